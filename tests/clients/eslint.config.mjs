@@ -1,10 +1,12 @@
-// What new JavaScript has to keep to; scripts/test lint runs it from the top of the checkout.
+// What new JavaScript and TypeScript have to keep to; scripts/test lint runs it from the top of the checkout.
 
+import { fileURLToPath } from "node:url";
 import js from "@eslint/js";
 import globals from "globals";
+import typescript from "typescript-eslint";
 
 export default [
-  { ignores: ["**/node_modules/**", "target/**", "tests/fuzz/**"] },
+  { ignores: ["**/node_modules/**", "target/**", "tests/fuzz/**", "actors/typescript/dist/**"] },
   js.configs.recommended,
   {
     languageOptions: { ecmaVersion: 2024, sourceType: "module", globals: globals.node },
@@ -19,5 +21,16 @@ export default [
       "no-implicit-coercion": ["error", { boolean: true, number: false, string: false }],
       "no-throw-literal": "error",
     },
+  },
+  ...typescript.config({
+    files: ["actors/typescript/src/**/*.ts"],
+    extends: [typescript.configs.recommendedTypeChecked],
+    languageOptions: { parserOptions: { projectService: true, tsconfigRootDir: fileURLToPath(new URL("../../actors/typescript", import.meta.url)) } },
+    rules: { "@typescript-eslint/no-unused-vars": ["error", { argsIgnorePattern: "^_" }] },
+  }),
+  {
+    // The published example, kept as it is written.
+    files: ["tests/clients/hosted/chat-agent.mjs"],
+    rules: { "no-unused-vars": "off", "prefer-const": "off" },
   },
 ];

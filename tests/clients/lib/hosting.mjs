@@ -10,22 +10,28 @@ import { until } from "./server.mjs";
 const here = path.dirname(fileURLToPath(import.meta.url));
 const library = path.join(here, "../../../actors/typescript/dist/cli.js");
 
-/** A process with the agents of a file in tests/clients/hosted. */
+/** A process with the agents of a file in tests/clients/hosted, or any `command` that prints "hosting …" when it is ready. */
 export class Hosting {
-  static async start(server, agent, { file = "agents.mjs", args = [], env = {} } = {}) {
+  static async start(server, agent, { file = "agents.mjs", args = [], env = {}, command, cwd } = {}) {
     const hosting = new Hosting();
     hosting.logs = "";
-    hosting.process = spawn(process.execPath, [library, path.join(here, "../hosted", file), ...args], {
+    const [program, ...first] = command ?? [process.execPath, library, path.resolve(here, "../hosted", file)];
+    hosting.process = spawn(program, [...first, ...args], {
+      cwd,
       env: { PATH: process.env.PATH, MUSTER_URL: server.url, MUSTER_KEY: agent.key, ...env },
       stdio: ["ignore", "pipe", "pipe"],
     });
-    hosting.exited = new Promise((resolve) => hosting.process.on("exit", (code, signal) => resolve({ code, signal })));
+    hosting.exited = new Promise((resolve) => hosting.process.on("close", (code, signal) => resolve({ code, signal })));
+    hosting.process.on("error", (error) => (hosting.logs += error.message));
     for (const stream of [hosting.process.stdout, hosting.process.stderr]) stream.on("data", (data) => (hosting.logs += data));
     let gone = false;
     hosting.exited.then(() => (gone = true));
     await until("it hosts", () => {
       if (gone) throw new Error(`the host ended: ${hosting.logs}`);
       return hosting.logs.includes("hosting ");
+    }).catch(async (error) => {
+      await hosting.kill();
+      throw error;
     });
     return hosting;
   }
@@ -47,8 +53,8 @@ export class Hosting {
 }
 
 /** A client of a hosted agent that notes all it hears. */
-export function client(server, agent, name, options = {}) {
-  const connected = new AgentClient({ agent, name, host: `127.0.0.1:${server.port}`, protocol: "ws", WebSocket, ...options });
+export function client(server, agent, name, { Client = AgentClient, ...options } = {}) {
+  const connected = new Client({ agent, name, host: `127.0.0.1:${server.port}`, protocol: "ws", WebSocket, ...options });
   connected.heard = [];
   connected.closes = [];
   connected.addEventListener("message", ({ data }) => connected.heard.push(data));
