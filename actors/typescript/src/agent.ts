@@ -1,96 +1,116 @@
-// What people write: a class that extends Agent. One object of it is one instance, with a name, a state and clients.
+// The class that people extend. One object of it is one instance, with a name, a state and clients.
 
-import { callableOptions, type CallableOptions } from "./callable.js";
+import { AgentContext } from "./agent-context.js";
+import { callableMethods, type CallableOptions } from "./callable.js";
 import type { Connection, ConnectionContext } from "./connection.js";
-import type { AgentContext, Runtime } from "./runtime.js";
-import { runtimeOf } from "./runtime.js";
-import type { Schedule, ScheduleCriteria, ScheduleOptions } from "./schedule.js";
-
-export type WSMessage = string | ArrayBuffer | ArrayBufferView;
+import type { WSMessage } from "./encoding.js";
+import type { Instance } from "./instance.js";
+import type { Task } from "./marketplace.js";
+import { retry, type RetryOptions, type RetryPolicy } from "./retry.js";
+import { matches, type QueueItem, type Schedule, type ScheduleCriteria, type ScheduleOptions, timingOf, toQueueItem, toSchedule } from "./schedule.js";
+import type { SqlBinding, SqlRow } from "./sql/cursor.js";
 
 export interface AgentOptions {
-  /** Whether clients are told the instance's name. */
+  /** With "credential", clients must show a key, token or session of Muster. Default "anyone". */
+  // TypeScript widens the literal of a subclass's `static options` to `string`. Muster refuses any other value.
+  access?: "anyone" | "credential" | (string & {});
+  /** A message that a host was lost with goes to the next one. Otherwise its sender is closed with 1012. */
+  again?: boolean;
+  /** Every text frame goes to `onMessage`, and Muster sends clients no frames of its own. */
+  raw?: boolean;
+  /** The instance that gets the key's tasks and notices, or `false` for none. Default: "default" if the class has a hook for them. */
+  marketplace?: string | boolean;
+  /** Whether clients are told the instance's name. Default true. */
   sendIdentityOnConnect?: boolean;
-  /** Whether a message that a host was lost with is given to the next one. */
-  repeatLostMessages?: boolean;
-  /** Milliseconds without anything to do after which the object is let go of. */
+  /** How long an idle instance stays in memory. Default 30,000. */
   sleepAfterMs?: number;
-}
-
-export interface RetryOptions {
-  maxAttempts?: number;
-  baseDelayMs?: number;
-  maxDelayMs?: number;
+  /** Defaults for schedules, the queue and `retry`. */
+  retry?: RetryOptions;
+  /** Accepted and ignored: these tune the hosted platform. */
+  hibernate?: boolean;
+  keepAliveIntervalMs?: number;
+  hungScheduleTimeoutSeconds?: number;
 }
 
 export class Agent<Env = unknown, State = unknown, Props = unknown> {
   static options: AgentOptions = {};
 
-  /** The state of an instance that has none yet. */
+  /** The state of an instance that has none stored. */
   declare initialState: State;
   readonly ctx: AgentContext;
   readonly env: Env;
-  readonly #runtime: Runtime;
+  readonly #instance: Instance;
 
   constructor(ctx: AgentContext, env: Env) {
+    if (!(ctx instanceof AgentContext)) throw new TypeError("A host makes agents, and a constructor passes its arguments on: super(ctx, env)");
+    if (this.onStateChanged !== Agent.prototype.onStateChanged && this.onStateUpdate !== Agent.prototype.onStateUpdate) {
+      throw new TypeError("Define onStateChanged or onStateUpdate, not both");
+    }
     this.ctx = ctx;
     this.env = env;
-    this.#runtime = runtimeOf(ctx);
+    this.#instance = ctx.instance;
+    this.#instance.agent = this;
   }
 
-  /** The instance's name. */
   get name(): string {
-    return this.#runtime.name;
+    return this.#instance.name;
   }
 
-  /** Aborted when this instance goes on elsewhere: what is done after that does not count. */
+  /** Aborted when the instance sleeps or moves. Nothing this object does afterwards is stored or sent. */
   get signal(): AbortSignal {
-    return this.#runtime.signal;
+    return this.#instance.signal;
   }
 
   get state(): State {
-    return this.#runtime.state as State;
+    return this.#instance.state.get() as State;
   }
 
-  /** Sets the state, stores it and sends it to all clients. */
+  /** Validates the state, stores it and sends it to all clients. */
   setState(state: State): void {
-    this.#runtime.setState(state);
+    this.#instance.state.set(state);
   }
 
-  // What the platform calls.
+  /** Queries the instance's own SQLite database. Interpolated values are bound as parameters. */
+  sql<Row = SqlRow>(strings: TemplateStringsArray, ...values: SqlBinding[]): Row[] {
+    return this.#instance.database.exec<Row>(strings.join("?"), values).toArray();
+  }
 
+  // Hooks
+
+  /** Runs each time the instance comes into memory. Everything else waits for it. */
   onStart(_props?: Props): void | Promise<void> {}
 
   getConnectionTags(_connection: Connection, _ctx: ConnectionContext): string[] | Promise<string[]> {
     return [];
   }
 
-  shouldConnectionBeReadonly(_connection: Connection, _ctx: ConnectionContext): boolean {
+  shouldConnectionBeReadonly(_connection: Connection, _ctx: ConnectionContext): boolean | Promise<boolean> {
     return false;
   }
 
-  shouldSendProtocolMessages(_connection: Connection, _ctx: ConnectionContext): boolean {
+  /** With `false`, the client never gets identity or state. */
+  shouldSendProtocolMessages(_connection: Connection, _ctx: ConnectionContext): boolean | Promise<boolean> {
     return true;
   }
 
+  /** The client has been sent the state by now. Its messages wait until this has finished. */
   onConnect(_connection: Connection, _ctx: ConnectionContext): void | Promise<void> {}
 
+  /** The next message does not wait for this one. */
   onMessage(_connection: Connection, _message: WSMessage): void | Promise<void> {}
 
   onClose(_connection: Connection, _code: number, _reason: string, _wasClean: boolean): void | Promise<void> {}
 
-  /** Something threw, for a connection or not. Who does not throw again has dealt with it. */
+  /** Gets `(connection, error)` if the error belongs to a connection, otherwise `(error)`. What it throws is logged. */
   onError(connectionOrError: unknown, error?: unknown): void | Promise<void> {
-    const thrown = error ?? connectionOrError;
-    console.error(`${this.#runtime.key}:`, thrown);
-    throw thrown;
+    throw error ?? connectionOrError;
   }
 
   onRequest(_request: Request): Response | Promise<Response> {
     return new Response("Not implemented", { status: 404 });
   }
 
-  /** Throws if the state shall not become this. */
+  /** Throws to refuse a state. Must be synchronous. */
   validateStateChange(_next: State, _source: Connection | "server"): void {}
 
   onStateChanged(state: State, source: Connection | "server"): void | Promise<void> {
@@ -98,24 +118,31 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   }
 
   /** The older name of `onStateChanged`. */
-  onStateUpdate(_state: State | undefined, _source: Connection | "server"): void | Promise<void> {}
+  onStateUpdate(_state: State, _source: Connection | "server"): void | Promise<void> {}
 
-  // What the code calls.
+  /** Does a task of the marketplace: the result completes it, a throw fails it. What an async generator yields is streamed. */
+  onTask?(task: Task): unknown;
 
-  /** Sends a message to all clients, but for those with these ids. */
-  broadcast(message: WSMessage, without: string[] = []): void {
-    this.#runtime.broadcast(message, without);
+  /** Gets the events of the key's agent. Returning from a `new_message` acknowledges the message. */
+  onNotice?(event: string, payload: unknown): void | Promise<void>;
+
+  // Connections
+
+  /** Sends to all clients but these. Clients choose their ids, so a connection itself is the safer way to name one. */
+  broadcast(message: WSMessage, without: readonly (string | Connection)[] = []): void {
+    this.#instance.clients.broadcast(message, without);
   }
 
   getConnections<T = unknown>(tag?: string): Iterable<Connection<T>> {
-    const all = [...this.#runtime.connections.values()] as Connection<T>[];
-    return tag === undefined ? all : all.filter((connection) => connection.tags.includes(tag));
+    const all = this.#instance.clients.open() as Connection<T>[];
+    return tag === undefined ? all : all.filter(({ tags }) => tags.includes(tag));
   }
 
+  /** Throws if several connections have the id. */
   getConnection<T = unknown>(id: string): Connection<T> | undefined {
-    const found = [...this.getConnections<T>()].filter((connection) => connection.id === id);
-    if (found.length > 1) throw new Error(`there are ${found.length} connections with the id ${id}`);
-    return found[0];
+    const found = this.#instance.clients.open().filter((connection) => connection.id === id);
+    if (found.length > 1) throw new Error(`More than one connection has the id ${id}`);
+    return found[0] as Connection<T> | undefined;
   }
 
   setConnectionReadonly(connection: Connection, readonly = true): void {
@@ -130,90 +157,98 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return connection.protocol;
   }
 
-  /** The methods that clients may call. */
   getCallableMethods(): Map<string, CallableOptions> {
-    const methods = new Map<string, CallableOptions>();
-    for (let owner = Object.getPrototypeOf(this) as object; owner !== Object.prototype; owner = Object.getPrototypeOf(owner) as object) {
-      for (const name of Object.getOwnPropertyNames(owner)) {
-        const options = callableOptions(Object.getOwnPropertyDescriptor(owner, name)?.value);
-        if (options && !methods.has(name)) methods.set(name, options);
-      }
-    }
-    return methods;
+    return callableMethods(this);
   }
 
-  /** Keeps this object until the function that this gives is called. */
-  keepAlive(): Promise<() => void> {
-    return Promise.resolve(this.#runtime.keepAlive());
+  // Schedules
+
+  /** Runs a method at a date, after so many seconds, or by a cron expression in UTC. Resolves once that is stored. */
+  async schedule<T = unknown>(when: Date | number | string, method: keyof this, payload?: T, options?: ScheduleOptions): Promise<Schedule<T>> {
+    return toSchedule(await this.#instance.timers.add(timingOf(when), String(method), payload, options));
   }
 
-  async keepAliveWhile<T>(work: () => Promise<T>): Promise<T> {
-    const release = this.#runtime.keepAlive();
-    try {
-      return await work();
-    } finally {
-      release();
-    }
+  async scheduleEvery<T = unknown>(seconds: number, method: keyof this, payload?: T, options?: ScheduleOptions): Promise<Schedule<T>> {
+    return toSchedule(await this.#instance.timers.add({ every_s: seconds }, String(method), payload, options));
   }
 
-  /** Runs a method later: at a time, after so many seconds, or by a cron expression (in UTC). */
-  schedule<T = unknown>(when: Date | number | string, method: keyof this & string, payload?: T, options: ScheduleOptions = {}): Promise<Schedule<T>> {
-    return this.#runtime.schedule(when, method, payload, options) as Promise<Schedule<T>>;
-  }
-
-  /** Runs a method again and again. */
-  scheduleEvery<T = unknown>(seconds: number, method: keyof this & string, payload?: T, options: ScheduleOptions = {}): Promise<Schedule<T>> {
-    return this.#runtime.schedule({ every: seconds }, method, payload, options) as Promise<Schedule<T>>;
-  }
-
-  /** Whether there was one to cancel. */
+  /** Resolves to whether there was such a schedule. */
   cancelSchedule(id: string): Promise<boolean> {
-    return this.#runtime.cancel(id);
+    return this.#instance.timers.cancel(id);
   }
 
-  listSchedules(criteria: ScheduleCriteria = {}): Promise<Schedule[]> {
-    return this.#runtime.schedules(criteria);
+  /** Has a new schedule once `schedule` has resolved. */
+  getSchedules<T = unknown>(criteria: ScheduleCriteria = {}): Schedule<T>[] {
+    return this.#schedules(criteria);
   }
 
-  async getScheduleById(id: string): Promise<Schedule | undefined> {
-    return (await this.listSchedules({ id }))[0];
+  getSchedule<T = unknown>(id: string): Schedule<T> | undefined {
+    return this.#schedules<T>({}).find((schedule) => schedule.id === id);
   }
 
-  getSchedule(id: string): Promise<Schedule | undefined> {
-    return this.getScheduleById(id);
+  async listSchedules<T = unknown>(criteria: ScheduleCriteria = {}): Promise<Schedule<T>[]> {
+    await this.#instance.timers.settled();
+    return this.#schedules(criteria);
   }
 
-  getSchedules(criteria: ScheduleCriteria = {}): Promise<Schedule[]> {
-    return this.listSchedules(criteria);
+  async getScheduleById<T = unknown>(id: string): Promise<Schedule<T> | undefined> {
+    await this.#instance.timers.settled();
+    return this.#schedules<T>({}).find((schedule) => schedule.id === id);
   }
 
-  /** Runs a method soon, one after the other. */
-  async queue<T = unknown>(method: keyof this & string, payload?: T, options: ScheduleOptions = {}): Promise<string> {
-    return (await this.#runtime.schedule(0, method, payload, options)).id;
+  /** Private, as subclasses make one of the public methods callable by way of another. */
+  #schedules<T>(criteria: ScheduleCriteria): Schedule<T>[] {
+    const all = this.#instance.timers.list("schedule").map(toSchedule<T>);
+    return all.filter((schedule) => matches(schedule, criteria));
+  }
+
+  // The queue
+
+  /** Runs a method after those queued before it. Resolves to the item's id once it is stored. */
+  async queue<T = unknown>(method: keyof this, payload?: T, options?: Omit<ScheduleOptions, "idempotent">): Promise<string> {
+    return (await this.#instance.timers.add({ queue: true }, String(method), payload, options)).id;
   }
 
   dequeue(id: string): Promise<boolean> {
-    return this.cancelSchedule(id);
+    return this.#instance.timers.cancel(id);
   }
 
-  /** Tries until it succeeds, with growing pauses. */
-  async retry<T>(
-    work: (attempt: number) => T | Promise<T>,
-    { maxAttempts = 3, baseDelayMs = 100, maxDelayMs = 3_000, shouldRetry = () => true }: RetryOptions & { shouldRetry?: (error: unknown, next: number) => boolean } = {},
-  ): Promise<T> {
-    for (let attempt = 1; ; attempt += 1) {
-      try {
-        return await work(attempt);
-      } catch (error) {
-        if (attempt >= maxAttempts || !shouldRetry(error, attempt + 1)) throw error;
-        const most = Math.min(maxDelayMs, baseDelayMs * 2 ** attempt);
-        await new Promise((resolve) => setTimeout(resolve, most * (0.5 + Math.random() / 2)));
-      }
-    }
+  dequeueAll(): Promise<number> {
+    return this.#instance.timers.dequeueWhere(() => true);
   }
 
-  /** Forgets the instance with all it has. Its clients are disconnected. */
+  dequeueAllByCallback(method: string): Promise<number> {
+    return this.#instance.timers.dequeueWhere(({ call }) => call === method);
+  }
+
+  getQueue<T = unknown>(id: string): QueueItem<T> | undefined {
+    const found = this.#instance.timers.list("queue").find((entry) => entry.id === id);
+    return found && toQueueItem(found);
+  }
+
+  /** The items whose payload has `value` under `key`; all without a key. */
+  getQueues<T = unknown>(key?: string, value?: unknown): QueueItem<T>[] {
+    const all = this.#instance.timers.list("queue").map(toQueueItem<T>);
+    return key === undefined ? all : all.filter(({ payload }) => (payload as Record<string, unknown> | null)?.[key] === value);
+  }
+
+  // Life cycle
+
+  /** Keeps the instance in memory until the function that this resolves to is called. */
+  keepAlive(): Promise<() => void> {
+    return Promise.resolve(this.#instance.keepAlive());
+  }
+
+  async keepAliveWhile<T>(work: () => Promise<T>): Promise<T> {
+    return this.#instance.track(work());
+  }
+
+  retry<T>(work: (attempt: number) => T | Promise<T>, options?: RetryPolicy): Promise<T> {
+    return retry(work, { ...this.#instance.hosted.options.retry, ...options }, this.#instance.signal);
+  }
+
+  /** Deletes state, database and timers, and closes all sockets with 1001. */
   destroy(): Promise<void> {
-    return this.#runtime.destroy();
+    return this.#instance.destroy();
   }
 }

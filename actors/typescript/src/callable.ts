@@ -1,75 +1,52 @@
-// Methods that clients may call.
+// Which methods of an agent there are, and which of them clients may call.
 
 export interface CallableOptions {
   description?: string;
-  /** The method's first argument is a StreamingResponse; what it sends comes to the caller in parts. */
+  /** The method's first argument is a `StreamingResponse`. */
   streaming?: boolean;
 }
 
+export type Method = (...args: unknown[]) => unknown;
+
 const marked = new WeakMap<object, CallableOptions>();
 
-/** Lets clients call a method: as a decorator, or in plain JavaScript `callable()(Counter.prototype.add)`. */
+/** Lets clients call a method: as a decorator, or without a compiler as `callable()(Counter.prototype.add)`. */
 export function callable(options: CallableOptions = {}) {
-  return <T>(method: T, ...rest: unknown[]): T => {
-    // Older compilers give the prototype, the name and a descriptor instead.
-    const [name, descriptor] = rest as [unknown, PropertyDescriptor | undefined];
-    const target: unknown = typeof name === "string" ? descriptor?.value : method;
-    if (typeof target !== "function") throw new TypeError("callable is for methods");
-    marked.set(target, options);
-    return (typeof name === "string" ? descriptor : method) as T;
+  // With `experimentalDecorators` the method comes in a descriptor.
+  return (target: object, _context?: unknown, descriptor?: PropertyDescriptor): void => {
+    const method: unknown = descriptor ? descriptor.value : target;
+    if (typeof method !== "function") throw new TypeError("callable() applies to methods");
+    marked.set(method, options);
   };
 }
 
-export const unstable_callable = callable;
+export const callableOptions = (method: Method | undefined): CallableOptions | undefined => method && marked.get(method);
 
-/** What was said of a method, if clients may call it. */
-export const callableOptions = (method: unknown): CallableOptions | undefined =>
-  typeof method === "function" ? marked.get(method) : undefined;
+function* prototypeChain(object: object): Generator<object> {
+  for (let owner = object; owner !== Object.prototype; owner = Object.getPrototypeOf(owner) as object) yield owner;
+}
 
-/** The way to a caller who hears a result in parts. */
-export class StreamingResponse<T = unknown> {
-  #part: (value: unknown) => void;
-  #closed = false;
-  #ended: { value?: unknown; error?: string } | undefined;
-  #settle!: () => void;
-  /** Resolves when it has ended. */
-  readonly closed = new Promise<void>((resolve) => {
-    this.#settle = resolve;
-  });
-
-  constructor(part: (value: unknown) => void) {
-    this.#part = part;
+/** By descriptor, so that a name that a client made up runs no getter. */
+export function findMethod(agent: object, name: string): Method | undefined {
+  if (name === "constructor") return undefined;
+  for (const owner of prototypeChain(agent)) {
+    const descriptor = Object.getOwnPropertyDescriptor(owner, name);
+    if (descriptor) return typeof descriptor.value === "function" ? (descriptor.value as Method) : undefined;
   }
+  return undefined;
+}
 
-  get isClosed(): boolean {
-    return this.#closed;
-  }
+export function requireMethod(agent: object, name: string): Method {
+  const method = findMethod(agent, name);
+  if (!method) throw new Error(`Method ${name} does not exist`);
+  return method;
+}
 
-  /** How it ended, if it has. */
-  get ended(): { value?: unknown; error?: string } | undefined {
-    return this.#ended;
+export function callableMethods(agent: object): Map<string, CallableOptions> {
+  const methods = new Map<string, CallableOptions>();
+  for (const name of [...prototypeChain(agent)].flatMap((owner) => Object.getOwnPropertyNames(owner))) {
+    const options = callableOptions(findMethod(agent, name));
+    if (options) methods.set(name, options);
   }
-
-  /** Sends a part; `false` if it has ended. */
-  send(chunk: T): boolean {
-    if (this.#closed) return false;
-    this.#part(chunk);
-    return true;
-  }
-
-  end(final?: unknown): boolean {
-    return this.#end(final === undefined ? {} : { value: final });
-  }
-
-  error(message: string): boolean {
-    return this.#end({ error: message });
-  }
-
-  #end(how: { value?: unknown; error?: string }): boolean {
-    if (this.#closed) return false;
-    this.#closed = true;
-    this.#ended = how;
-    this.#settle();
-    return true;
-  }
+  return methods;
 }

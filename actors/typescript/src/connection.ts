@@ -1,106 +1,139 @@
 // A client of an agent, as its code sees it. The socket is Muster's: it stays open whatever becomes of this process.
 
-import type { KnownConnection, ToMuster } from "./frames.js";
-import { content } from "./frames.js";
+import { checkSize, messageField, opaqueJson, type WSMessage } from "./encoding.js";
+import type { Caller, ListedConnection } from "./frames.js";
+import type { Instance } from "./instance.js";
 
 const STATE_BYTES_MAX = 16 * 1024;
+const REASON_BYTES_MAX = 123;
+const TAGS_MAX = 10;
+const TAG_LENGTH_MAX = 256;
 
-/** Where what a connection does goes. */
-export interface Way {
-  send: (frame: ToMuster) => void;
+const isCloseCode = (code: number) =>
+  Number.isInteger(code) && ((code >= 1000 && code <= 1003) || (code >= 1007 && code <= 1013) || (code >= 3000 && code <= 4999));
+
+export interface ConnectionContext {
+  /** The request with which the client connected. */
+  request: Request;
+  /** Set in classes with `access: "credential"`. */
+  caller?: Caller | undefined;
 }
 
 export class Connection<State = unknown> {
+  readonly OPEN = 1;
+  readonly CLOSED = 3;
+  /** Chosen by the client, so it proves nothing. */
   readonly id: string;
-  /** The address that the client connected to. */
+  /** The URL that the client connected to. */
   readonly uri: string;
-  /** Its number, as Muster knows it. */
+  /** Set in classes with `access: "credential"`. */
+  readonly caller: Caller | undefined;
+  /** @internal */
   readonly number: number;
-  #way: Way;
+  readonly #instance: Instance;
   #tags: string[];
   #state: State | null;
   #readonly: boolean;
   #protocol: boolean;
+  /** The first `connection` frame makes Muster greet the client, so none is sent until the hooks have decided how. */
+  #admitted: boolean;
   #open = true;
 
-  constructor(way: Way, known: KnownConnection) {
-    this.#way = way;
-    this.number = known.c;
-    this.id = known.id;
-    this.uri = known.url;
-    this.#tags = known.tags;
-    this.#state = known.state as State | null;
-    this.#readonly = known.readonly;
-    this.#protocol = known.protocol;
+  /** @internal */
+  constructor(instance: Instance, listed: ListedConnection, admitted: boolean) {
+    this.#instance = instance;
+    this.number = listed.c;
+    this.id = listed.id;
+    this.uri = listed.url;
+    this.caller = listed.caller ?? undefined;
+    this.#tags = [...new Set([listed.id, ...(listed.tags ?? [])])];
+    this.#state = (listed.state ?? null) as State | null;
+    this.#readonly = listed.readonly ?? false;
+    this.#protocol = listed.protocol ?? true;
+    this.#admitted = admitted;
   }
 
-  /** The id first. */
+  /** The id, then what `getConnectionTags` returned. */
   get tags(): readonly string[] {
     return this.#tags;
   }
 
-  /** What the agent's code keeps of this connection; it outlasts this process. */
+  /** The instance's name. */
+  get server(): string {
+    return this.#instance.name;
+  }
+
+  /** Kept by Muster as long as the socket is open. */
   get state(): State | null {
     return this.#state;
   }
 
   setState(next: State | null | ((previous: State | null) => State | null)): State | null {
-    const state = typeof next === "function" ? (next as (previous: State | null) => State | null)(this.#state) : next;
-    const text = JSON.stringify(state) ?? "null";
-    if (Buffer.byteLength(text) > STATE_BYTES_MAX) throw new RangeError("a connection's state has 16 KiB at most");
+    const state = (typeof next === "function" ? (next as (previous: State | null) => State | null)(this.#state) : next) ?? null;
+    opaqueJson("The connection's state", state, STATE_BYTES_MAX);
     this.#state = state;
-    this.#tell({ state });
+    this.#update({ state });
     return state;
   }
 
+  get readyState(): number {
+    return this.#open ? this.OPEN : this.CLOSED;
+  }
+
+  /** Does nothing: the socket is open already. */
+  accept(): void {}
+
+  /** A message to a client that has gone is dropped. */
+  send(message: WSMessage): void {
+    if (this.#open) this.#instance.sendFields("send", `"to":${this.number},${messageField(message)}`);
+  }
+
+  close(code = 1000, reason = ""): void {
+    if (!this.#open) return;
+    if (!isCloseCode(code)) throw new RangeError(`${code} is not a close code that may be sent`);
+    this.#instance.send("close", { c: this.number, code, reason: checkSize("The close reason", String(reason), REASON_BYTES_MAX) });
+    this.#open = false;
+  }
+
+  /** @internal */
   get readonly(): boolean {
     return this.#readonly;
   }
 
+  /** @internal */
   get protocol(): boolean {
     return this.#protocol;
   }
 
-  /** As of a WebSocket: 1 while it is open, 3 when it has gone. */
-  get readyState(): number {
-    return this.#open ? 1 : 3;
-  }
-
-  /** Does nothing: the connection is open. */
-  accept(): void {}
-
-  /** Sends a message. One to a client that has gone is dropped. */
-  send(message: string | ArrayBuffer | ArrayBufferView): void {
-    if (this.#open) this.#way.send({ t: "send", to: this.number, ...content(message) });
-  }
-
-  close(code = 1000, reason = ""): void {
-    if (this.#open) this.#way.send({ t: "close", c: this.number, code, reason });
+  /** @internal */
+  setTags(given: string[]): void {
+    const tags = [...new Set([this.id, ...given])];
+    if (tags.length > TAGS_MAX) throw new RangeError(`A connection has at most ${TAGS_MAX - 1} tags besides its id`);
+    if (!tags.every((tag) => typeof tag === "string" && tag !== "" && tag.length <= TAG_LENGTH_MAX)) {
+      throw new RangeError(`A tag is a string of 1 to ${TAG_LENGTH_MAX} characters`);
+    }
+    this.#tags = tags;
   }
 
   /** @internal */
-  decide(tags: string[], readonly: boolean, protocol: boolean): void {
-    [this.#tags, this.#readonly, this.#protocol] = [tags, readonly, protocol];
-    this.#tell({ tags, readonly, protocol });
+  setReadonly(readonly: unknown): void {
+    this.#readonly = Boolean(readonly);
+    this.#update({ readonly: this.#readonly });
   }
 
   /** @internal */
-  setReadonly(readonly: boolean): void {
-    this.#readonly = readonly;
-    this.#tell({ readonly });
+  admit(protocol: unknown): void {
+    this.#admitted = true;
+    this.#protocol = Boolean(protocol);
+    this.#update({ tags: this.#tags, readonly: this.#readonly, protocol: this.#protocol, state: this.#state ?? undefined });
   }
 
   /** @internal */
-  gone(): void {
+  markClosed(): void {
     this.#open = false;
   }
 
-  #tell(what: Record<string, unknown>): void {
-    if (this.#open) this.#way.send({ t: "connection", c: this.number, ...what });
+  #update(changes: object): void {
+    if (this.#open && this.#admitted) this.#instance.send("connection", { c: this.number, ...changes });
   }
-}
-
-export interface ConnectionContext {
-  /** The request with which the client connected. */
-  request: Request;
 }

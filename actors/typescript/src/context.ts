@@ -1,25 +1,35 @@
-// What the code that runs belongs to.
+// What the running code belongs to.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { Agent } from "./agent.js";
 import type { Connection } from "./connection.js";
+import type { Caller } from "./frames.js";
+import type { Instance } from "./instance.js";
 
-export interface Running {
-  agent: Agent;
-  connection: Connection | undefined;
-  request: Request | undefined;
+export interface Scope {
+  instance: Instance;
+  connection?: Connection | undefined;
+  request?: Request;
+  caller?: Caller | undefined;
+  /** The code acts on a call or message of `connection`, and so with its rights. */
+  forClient?: boolean;
+  /** How many agents have called each other to get here. */
+  level?: number | undefined;
 }
 
-const running = new AsyncLocalStorage<Running>();
+/** @internal */
+export const scopes = new AsyncLocalStorage<Scope>();
 
-export const runAs = <T>(what: Running, code: () => T): T => running.run(what, code);
-
-/** The agent whose code runs, and the connection or the request for which it does. */
-export function getCurrentAgent<T extends Agent = Agent>(): {
+export interface CurrentAgent<T> {
   agent: T | undefined;
   connection: Connection | undefined;
   request: Request | undefined;
-} {
-  const current = running.getStore();
-  return { agent: current?.agent as T | undefined, connection: current?.connection, request: current?.request };
+  /** Set in classes with `access: "credential"`. */
+  caller: Caller | undefined;
+}
+
+/** The agent whose code is running, and the connection or request it runs for. */
+export function getCurrentAgent<T extends Agent = Agent>(): CurrentAgent<T> {
+  const { instance, connection, request, caller }: Partial<Scope> = scopes.getStore() ?? {};
+  return { agent: instance?.agent as T | undefined, connection, request, caller: caller ?? connection?.caller };
 }

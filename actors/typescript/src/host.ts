@@ -1,187 +1,130 @@
-// Hosts the classes that people write: connects to Muster, and runs an instance wherever something happens to it.
+// Connects to Muster, and runs the instances that it starts here.
 
-import type { Agent } from "./agent.js";
-import type { FromMuster, InstanceEvent, KnownConnection, ToMuster } from "./frames.js";
+import { createRequire } from "node:module";
+import { type AgentClass, announce, type HostedClass, hostedClasses } from "./classes.js";
+import { json } from "./encoding.js";
+import type { CountedFrame, Frame } from "./frames.js";
+import { Instance, type Services } from "./instance.js";
 import { Link } from "./link.js";
-import { kebab } from "./names.js";
-import { Namespace } from "./remote.js";
-import { type AgentClass, Runtime } from "./runtime.js";
+import { Questions } from "./questions.js";
+import { Namespace, setDefaultQuestions } from "./remote.js";
+import { loadEngine } from "./sql/engine.js";
+import { containStrays } from "./strays.js";
+
+export const { version } = createRequire(import.meta.url)("../package.json") as { version: string };
+const IDLE_CHECK_MS = 500;
+
+/** Returns a Response to refuse, a Request to go on with that one, or nothing. */
+export type Guard = (request: Request, target: { className: string; name: string }) => Response | Request | void | Promise<Response | Request | void>;
 
 export interface HostOptions {
-  /** Where Muster is: `https://muster.example`. */
+  /** Where Muster is. Default: `MUSTER_URL`. */
   url?: string;
-  /** The key of an agent. */
+  /** The key of an agent. Default: `MUSTER_KEY`. */
   key?: string;
-  /** Instances at once. */
+  /** Instances that may be awake here at once. Default and maximum: 10,000. */
   slots?: number;
-  /** What agents get as `env`, beside the namespaces of their classes. */
+  /** Added to `this.env` of every agent. */
   env?: object;
+  /** What `onStart` gets, unless the caller that wakes the instance gives its own. */
+  props?: unknown;
+  /** Runs before a client is told anything. A 4xx response closes the socket with 4000 plus its status. */
+  onBeforeConnect?: Guard;
+  /** Runs before `onRequest`, except for requests made through a stub. */
+  onBeforeRequest?: Guard;
 }
 
-/** Muster did not do what it was asked for. */
-export class AskError extends Error {
-  override name = "AskError";
-  /** Whether it may work later. */
-  readonly retry: boolean;
+type Classes = Record<string, AgentClass>;
 
-  constructor(message: string, retry: boolean) {
-    super(message);
-    this.retry = retry;
-  }
-}
+export class Host<C extends Classes = Classes> {
+  /** What agents have as `this.env`: the process's environment, and a namespace for each class. */
+  readonly env: { [Name in keyof C]: Namespace<InstanceType<C[Name]>> } & Record<string, unknown>;
+  readonly #classes: Map<string, HostedClass>;
+  readonly #instances = new Map<number, Instance>();
+  readonly #services: Services;
 
-interface Starting {
-  frame: FromMuster & { t: "start" };
-  known: KnownConnection[];
-}
-
-export class Host {
-  readonly env: Record<string, unknown>;
-  readonly #classes = new Map<string, AgentClass>();
-  readonly #instances = new Map<number, Runtime>();
-  readonly #starting = new Map<number, Starting>();
-  readonly #questions = new Map<number, { resolve: (value: unknown) => void; reject: (error: Error) => void }>();
-  readonly #link: Link;
-  readonly #timer: NodeJS.Timeout;
-  #asked = 0;
-  #emptied: (() => void) | undefined;
-
-  constructor(classes: Record<string, AgentClass>, options: HostOptions) {
-    for (const [name, agentClass] of Object.entries(classes)) this.#classes.set(kebab(name), agentClass);
-    this.env = { ...process.env, ...options.env };
-    for (const name of Object.keys(classes)) this.env[name] = new Namespace(this, kebab(name));
-    this.#link = new Link({
-      url: address(options.url ?? process.env["MUSTER_URL"]),
-      key: secret(options.key ?? process.env["MUSTER_KEY"]),
-      hello: () => ({ library: "ts/0.1", classes: this.#described(), ...(options.slots ? { slots: options.slots } : {}) }),
-      hear: (frame) => this.#hear(frame),
-      begin: () => undefined,
-      lose: () => this.#lose(),
+  constructor(classes: C, options: HostOptions = {}) {
+    const { url = process.env["MUSTER_URL"], key = process.env["MUSTER_KEY"], slots } = options;
+    if (!url?.trim()) throw new TypeError("Set MUSTER_URL to Muster's address");
+    if (!key?.trim()) throw new TypeError("Set MUSTER_KEY to the key of an agent");
+    if (slots !== undefined && !(Number.isInteger(slots) && slots > 0)) throw new RangeError("slots must be a positive integer");
+    this.#classes = hostedClasses(classes);
+    const link = new Link({
+      url: linkUrl(url.trim()),
+      key: key.trim(),
+      hello: { library: `ts/${version}`, classes: [...this.#classes.values()].map(announce), slots },
+      onFrame: (frame) => this.#receive(frame),
+      onLost: () => this.#lose(),
     });
-    this.#timer = setInterval(() => {
-      for (const instance of this.#instances.values()) instance.mind(Date.now());
-    }, 1_000);
+    const questions = new Questions(link);
+    const namespaces = Object.fromEntries(Object.keys(classes).map((name) => [name, new Namespace(questions, name)]));
+    this.env = { ...process.env, ...options.env, ...namespaces } as typeof this.env;
+    this.#services = { link, questions, env: this.env, options, onEnded: (i) => this.#instances.delete(i) };
+    setDefaultQuestions(questions);
+    this.#run().catch((error: Error) => link.end(error));
   }
 
-  /** Resolves once Muster knows these classes; rejects if it never will. */
+  /** Resolves once Muster has accepted the host; rejects with `Refused` if it never will. */
   get ready(): Promise<void> {
-    return this.#link.ready;
+    return this.#services.link.ready;
   }
 
-  /** What it hosts, as addresses have it. */
+  /** Resolves after `close()`; rejects with `Refused` when Muster turns the host away, as when its key is revoked. */
+  get closed(): Promise<void> {
+    return this.#services.link.closed;
+  }
+
+  /** The classes' names as URLs have them. */
   get classes(): string[] {
     return [...this.#classes.keys()];
   }
 
-  #described(): object[] {
-    return [...this.#classes].map(([name, { options = {} }]) => ({
-      class: name,
-      ...(options.sendIdentityOnConnect === false ? { identity: false } : {}),
-      ...(options.repeatLostMessages ? { again: true } : {}),
-    }));
-  }
-
-  /** Lets every instance end what it does, which then goes on elsewhere, and disconnects. */
+  /** Lets running handlers finish, and disconnects. Clients stay connected, and instances go on at other hosts. */
   async close(): Promise<void> {
-    this.#link.send({ t: "drain" });
-    if (this.#instances.size > 0) {
-      const late = new Promise((resolve) => setTimeout(resolve, 45_000).unref());
-      await Promise.race([late, new Promise<void>((resolve) => (this.#emptied = resolve))]);
+    this.#services.link.drain();
+    await Promise.allSettled([this.closed]);
+  }
+
+  async #run(): Promise<void> {
+    if (this.#classes.size > 0) {
+      containStrays();
+      await loadEngine();
     }
-    clearInterval(this.#timer);
-    await this.#link.close();
+    this.#services.link.open();
+    const timer = setInterval(() => {
+      const now = performance.now();
+      for (const instance of this.#instances.values()) instance.checkIdle(now);
+    }, IDLE_CHECK_MS);
+    await this.closed.finally(() => clearInterval(timer));
   }
 
-  #hear(frame: FromMuster): void {
-    switch (frame.t) {
-      case "start":
-        this.#starting.set(frame.i, { frame, known: [] });
-        this.#startIfWhole(frame.i);
-        break;
-      case "connections":
-        this.#starting.get(frame.i)?.known.push(...frame.list);
-        this.#startIfWhole(frame.i);
-        break;
-      case "stop":
-        void this.#instances.get(frame.i)?.stop(frame.ms);
-        break;
-      case "answer": {
-        const question = this.#questions.get(frame.q);
-        this.#questions.delete(frame.q);
-        if (frame.error === undefined) question?.resolve(frame.value);
-        else question?.reject(new AskError(frame.error, frame.retry === true));
-        break;
-      }
-      default:
-        // What this version does not know is for newer ones.
-        if ("i" in frame) this.#instances.get(frame.i)?.take(frame as InstanceEvent);
-    }
+  #receive(frame: CountedFrame): void {
+    if (frame.t === "start") this.#start(frame);
+    else if (frame.t === "answer") this.#services.questions.answer(frame);
+    else this.#instances.get(frame.i)?.receive(frame);
   }
 
-  /** An instance starts once all its connections are known, for its code asks for them without waiting. */
-  #startIfWhole(i: number): void {
-    const starting = this.#starting.get(i);
-    if (!starting || starting.known.length < starting.frame.connections) return;
-    this.#starting.delete(i);
-    const agentClass = this.#classes.get(starting.frame.class);
-    if (!agentClass) return;
-    const ground = {
-      env: this.env,
-      send: (frame: ToMuster) => this.#link.send(frame),
-      ask: (question: ToMuster) => this.ask(question),
-      room: () => this.#link.room(),
-      ended: (ended: number) => this.#ended(ended),
-    };
-    const instance = new Runtime(ground, agentClass, starting.frame);
-    this.#instances.set(i, instance);
-    void instance.start(starting.known);
-  }
-
-  #ended(i: number): void {
-    this.#instances.delete(i);
-    if (this.#instances.size === 0) this.#emptied?.();
+  #start(start: Frame<"start">): void {
+    const hosted = this.#classes.get(start.class);
+    if (!hosted) return this.#services.link.send(json({ t: "done", i: start.i, n: 0, error: `This host has no class ${start.class}` }));
+    const instance = new Instance(this.#services, hosted, start);
+    this.#instances.set(start.i, instance);
+    instance.loaded(0);
   }
 
   #lose(): void {
-    this.#starting.clear();
-    for (const instance of [...this.#instances.values()]) instance.lose();
-    for (const { reject } of this.#questions.values()) reject(new AskError("the connection to Muster was lost", true));
-    this.#questions.clear();
-  }
-
-  /** @internal */
-  ask(question: ToMuster): Promise<unknown> {
-    const q = (this.#asked += 1);
-    return new Promise((resolve, reject) => {
-      this.#questions.set(q, { resolve, reject });
-      this.#link.send({ ...question, q });
-    });
+    for (const instance of this.#instances.values()) instance.end("the link to Muster was lost");
+    this.#services.questions.abandon(undefined, "There is no link to Muster");
   }
 }
 
-function address(url: string | undefined): string {
-  if (!url?.trim()) throw new TypeError("where is Muster? Set MUSTER_URL, or url");
-  const text = url.trim().replace(/^(?!\w+:\/\/)/, "https://");
-  const parsed = new URL(text);
-  parsed.protocol = parsed.protocol === "http:" || parsed.protocol === "ws:" ? "ws:" : "wss:";
-  parsed.pathname = `${parsed.pathname.replace(/\/+$/, "")}/socket/host`;
-  return parsed.href;
+function linkUrl(address: string): string {
+  if (!/^(http|ws)s?:\/\//i.test(address) || !URL.canParse(address)) throw new TypeError(`Muster's address is an http, https, ws or wss URL, not ${address}`);
+  const { protocol, host: authority, pathname } = new URL(address);
+  return `${protocol.replace("http", "ws")}//${authority}${pathname.replace(/\/+$/, "")}/socket/host`;
 }
 
-function secret(key: string | undefined): string {
-  if (!key?.trim()) throw new TypeError("as whom? Set MUSTER_KEY to the key of an agent, or key");
-  return key.trim();
+/** Hosts these classes. Without any, it only connects, so that `getAgentByName` works. */
+export function host<C extends Classes>(classes: C = {} as C, options: HostOptions = {}): Host<C> {
+  return new Host(classes, options);
 }
-
-let latest: Host | undefined;
-
-/** Hosts these classes. Without any it only calls agents. */
-export function host(classes: Record<string, AgentClass>, options: HostOptions = {}): Host {
-  latest = new Host(classes, options);
-  return latest;
-}
-
-/** The host that was made last: for code that has no `env`. */
-export const latestHost = (): Host | undefined => latest;
-
-export type { Agent };

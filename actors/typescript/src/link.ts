@@ -1,212 +1,260 @@
-// The link to Muster. Both sides count the frames they get and keep those they have sent until the other has them, so that a connection
-// that is cut is followed by another on which nothing is lost or doubled.
+// The link to Muster: a session that outlasts a cut connection with no frame lost or doubled, and a new session when it cannot.
 
+import type { IncomingMessage } from "node:http";
+import type { Socket } from "node:net";
+import { json as readJson } from "node:stream/consumers";
 import WebSocket from "ws";
-import type { FromMuster, ToMuster } from "./frames.js";
+import { Deferred } from "./deferred.js";
+import { checkSize, FRAME_BYTES_MAX, json } from "./encoding.js";
+import type { CountedFrame, Frame, Incoming } from "./frames.js";
+import { Outbox } from "./outbox.js";
 
-/** How long a cut link is tried to be taken up again: Muster waits a little longer. */
+/** Both shorter than Muster's, so that an instance has ended here before it starts elsewhere. */
 const RESUME_WITHIN_MS = 1_500;
-/** Muster says something every two seconds. */
-const SILENT_MS = 6_000;
-const ACK_EVERY_MS = 2_000;
-const ACK_EVERY_FRAMES = 64;
-/** Characters that are sent and not acknowledged, after which streams wait. */
-const ROOM_BYTES = 4 * 1024 * 1024;
-/** Pauses before a new connection is tried, once the old session is over. */
-const RETRY_MS = { first: 200, most: 5_000 };
-/** Muster will never take these: the key is none, or a class is somebody else's. */
-const FINAL_STATUS = new Set([401, 403]);
-const NOT_YOURS = 4403;
+const SILENCE_MAX_MS = 6_000;
+const ACK_EVERY = { ms: 1_000, frames: 64, bytes: 1024 * 1024 };
+const RECONNECT_MS = { resuming: 25, first: 200, max: 2_000 };
+/** How long questions wait for a session. */
+const OFFLINE_MAX_MS = 25_000;
+/** Muster gives busy instances 30 s, and their handlers 15 s more. */
+const DRAIN_MAX_MS = 50_000;
+const INCOMING_BYTES_MAX = 32 * 1024 * 1024;
+const CLOSE = { normal: 1000, protocolError: 1002, foreignClass: 4403 };
 
 export interface LinkOptions {
   url: string;
   key: string;
-  /** What the first frame says besides the session. */
-  hello: () => Record<string, unknown>;
-  /** A frame came. */
-  hear: (frame: FromMuster) => void;
-  /** There is a new session: what was hosted in an old one is hosted elsewhere now. */
-  begin: () => void;
-  /** The session is over. */
-  lose: () => void;
+  hello: object;
+  onFrame: (frame: CountedFrame) => void;
+  /** The session is over: its instances start elsewhere, and its questions get no answer. */
+  onLost: () => void;
 }
 
-/** Muster will not have this host. */
+/** Muster will not accept this host, however often it tries. */
 export class Refused extends Error {
   override name = "Refused";
 }
 
 export class Link {
-  #options: LinkOptions;
+  readonly #options: LinkOptions;
+  readonly #ready = new Deferred();
+  readonly #closed = new Deferred();
+  #outbox = new Outbox();
   #socket: WebSocket | undefined;
+  #tcp: Socket | undefined;
   #session: string | undefined;
-  #welcome = false;
-  #got = 0;
-  #told = 0;
-  #acked = 0;
-  #unacked: string[] = [];
-  #unackedBytes = 0;
-  #waiting: (() => void)[] = [];
-  #heardAt = 0;
-  /** Runs from a cut to the moment at which the session is given up. */
-  #giveUp: NodeJS.Timeout | undefined;
-  #retryMs = RETRY_MS.first;
-  #timer: NodeJS.Timeout;
-  #retry: NodeJS.Timeout | undefined;
+  #welcomed = false;
+  #flushPending = false;
+  #draining = false;
   #ended = false;
-  #ready: Promise<void>;
-  #settle!: { resolve: () => void; reject: (error: Error) => void };
+  #got = 0;
+  #sinceAck = { frames: 0, bytes: 0 };
+  #heardAt = 0;
+  #offlineMs = 0;
+  #reconnectMs = RECONNECT_MS.first;
+  /** The last one logged, so that an outage is one line. */
+  #problem: string | undefined;
+  #timers: { heartbeat?: NodeJS.Timeout; reconnect?: NodeJS.Timeout; giveUp?: NodeJS.Timeout | undefined; drain?: NodeJS.Timeout } = {};
 
   constructor(options: LinkOptions) {
     this.#options = options;
-    this.#ready = new Promise((resolve, reject) => {
-      this.#settle = { resolve, reject };
-    });
-    // Whoever does not wait for it is told by the log.
-    this.#ready.catch(() => undefined);
-    this.#timer = setInterval(() => this.#mind(), ACK_EVERY_MS);
-    this.#connect();
+    // A refusal is logged, so nobody has to wait for these.
+    void Promise.allSettled([this.ready, this.closed]);
   }
 
-  /** Resolves when Muster has this host for the first time; rejects if it never will. */
   get ready(): Promise<void> {
-    return this.#ready;
+    return this.#ready.promise;
   }
 
-  send(frame: ToMuster): void {
-    const text = JSON.stringify(frame);
-    this.#unacked.push(text);
-    this.#unackedBytes += text.length;
-    if (this.#welcome) this.#socket?.send(text);
+  get closed(): Promise<void> {
+    return this.#closed.promise;
   }
 
-  /** Ends the link for good. */
-  async close(): Promise<void> {
+  get ended(): boolean {
+    return this.#ended;
+  }
+
+  open(): void {
+    if (this.#ended) return;
+    this.#connect();
+    this.#timers.heartbeat = setInterval(() => this.#heartbeat(), ACK_EVERY.ms);
+  }
+
+  send(frame: string): void {
+    this.#outbox.push(checkSize("The data, written as JSON,", frame, FRAME_BYTES_MAX));
+    this.#flushSoon();
+  }
+
+  room(): Promise<void> {
+    return this.#outbox.room();
+  }
+
+  /** Asks Muster to stop all instances and then close the link. */
+  drain(): void {
+    if (this.#draining) return;
+    this.#draining = true;
+    if (this.#session === undefined) return this.end();
+    this.send('{"t":"drain"}');
+    this.#timers.drain = setTimeout(() => this.end(), DRAIN_MAX_MS);
+  }
+
+  end(error?: Error): void {
+    if (this.#ended) return;
     this.#ended = true;
-    clearInterval(this.#timer);
-    clearTimeout(this.#retry);
-    clearTimeout(this.#giveUp);
-    const socket = this.#socket;
-    if (!socket || socket.readyState === WebSocket.CLOSED) return;
-    const closed = new Promise((resolve) => socket.once("close", resolve));
-    socket.close(1000);
-    const late = setTimeout(() => socket.terminate(), 2_000);
-    await closed;
-    clearTimeout(late);
+    for (const timer of Object.values(this.#timers)) clearTimeout(timer);
+    this.#disconnect();
+    this.#loseSession();
+    this.#ready.reject(error ?? new Error("The host was closed"));
+    if (!error) return this.#closed.resolve();
+    this.#log(error.message);
+    this.#closed.reject(error);
   }
+
+  /** An immediate runs after all handlers and their promises, so what they send leaves as one write. */
+  #flushSoon(): void {
+    if (this.#flushPending) return;
+    this.#flushPending = true;
+    setImmediate(this.#flush);
+  }
+
+  readonly #flush = (): void => {
+    this.#flushPending = false;
+    const socket = this.#socket;
+    if (!socket || !this.#welcomed) return;
+    this.#tcp?.cork();
+    for (let frame; (frame = this.#outbox.take()) !== undefined; ) socket.send(frame);
+    if (this.#owesAck()) this.#acknowledge();
+    this.#tcp?.uncork();
+  };
 
   #connect(): void {
-    const socket = new WebSocket(this.#options.url, "muster-host.1", {
-      headers: { "x-api-key": this.#options.key },
-      handshakeTimeout: 5_000,
-      maxPayload: 64 * 1024 * 1024,
-      perMessageDeflate: false,
-    });
+    const { url, key, hello } = this.#options;
+    const socket = new WebSocket(url, "muster-host.1", { headers: { "x-api-key": key }, maxPayload: INCOMING_BYTES_MAX, perMessageDeflate: false });
     this.#socket = socket;
-    this.#welcome = false;
+    this.#heardAt = performance.now();
+    let failure: string | undefined;
+    socket.on("upgrade", (response) => (this.#tcp = response.socket));
     socket.on("open", () => {
-      this.#heardAt = Date.now();
-      const resume = this.#session === undefined ? {} : { resume: this.#session, got: this.#got };
-      socket.send(JSON.stringify({ t: "hello", ...this.#options.hello(), ...resume }));
+      // Any bytes are a sign of life: on a slow line one frame may take long.
+      this.#tcp?.on("data", () => (this.#heardAt = performance.now()));
+      socket.send(json({ t: "hello", ...hello, ...(this.#session !== undefined && { resume: this.#session, got: this.#got }) }));
     });
     socket.on("message", (data: Buffer) => {
-      if (socket === this.#socket) this.#hear(JSON.parse(data.toString()) as FromMuster);
+      if (socket === this.#socket) this.#receive(data);
     });
     socket.on("unexpected-response", (_request, response) => {
-      let body = "";
-      response.on("data", (part) => (body += part));
-      response.on("end", () => {
-        if (FINAL_STATUS.has(response.statusCode ?? 0)) this.#refuse(`${response.statusCode}: ${reasonOf(body)}`);
+      void describeRefusal(response).then((why) => {
+        failure = why;
+        if (response.statusCode === 401 || response.statusCode === 403) this.#refused(why);
         socket.terminate();
       });
     });
-    socket.on("error", () => undefined);
+    socket.on("error", (error: NodeJS.ErrnoException) => (failure ??= error.message || error.code));
     socket.on("close", (code, reason) => {
-      if (code === NOT_YOURS || (code === 1002 && !this.#welcome)) this.#refuse(reason.toString());
-      if (socket === this.#socket) this.#cut();
+      if (socket === this.#socket) this.#cut(code, failure ?? `${code} ${reason.toString()}`.trim());
     });
   }
 
-  #refuse(why: string): void {
-    this.#ended = true;
-    clearInterval(this.#timer);
-    this.#settle.reject(new Refused(`Muster does not take this host: ${why}`));
-    this.#end();
-  }
-
-  #hear(frame: FromMuster): void {
-    this.#heardAt = Date.now();
-    if (frame.t === "welcome") {
-      if (!frame.resumed) {
-        this.#end();
-        [this.#got, this.#told, this.#acked, this.#unackedBytes, this.#unacked] = [0, 0, 0, 0, []];
-      }
-      this.#session = frame.session;
-      this.#acknowledged(frame.got);
-      clearTimeout(this.#giveUp);
-      this.#giveUp = undefined;
-      this.#retryMs = RETRY_MS.first;
-      this.#welcome = true;
-      for (const text of this.#unacked) this.#socket?.send(text);
-      if (!frame.resumed) this.#options.begin();
-      this.#settle.resolve();
-    } else if (frame.t === "ack") {
-      this.#acknowledged(frame.got);
-    } else {
-      this.#got += 1;
-      if (this.#got - this.#told >= ACK_EVERY_FRAMES) this.#acknowledge();
-      this.#options.hear(frame);
+  #receive(data: Buffer): void {
+    const frame = JSON.parse(data.toString()) as Incoming;
+    if (frame.t === "welcome") return this.#welcome(frame);
+    if (frame.t === "ack") {
+      this.#outbox.acknowledge(frame.got);
+      return this.#flushSoon();
     }
+    this.#got += 1;
+    this.#sinceAck.frames += 1;
+    this.#sinceAck.bytes += data.length;
+    if (this.#owesAck()) this.#flushSoon();
+    this.#options.onFrame(frame);
   }
 
-  #acknowledged(got: number): void {
-    for (const text of this.#unacked.splice(0, got - this.#acked)) this.#unackedBytes -= text.length;
-    this.#acked = got;
-    if (this.#unackedBytes < ROOM_BYTES) for (const resolve of this.#waiting.splice(0)) resolve();
+  #welcome({ session, resumed, got }: Frame<"welcome">): void {
+    if (!resumed && this.#session !== undefined) this.#loseSession();
+    if (this.#ended) return;
+    this.#stopGivingUp();
+    this.#session = session;
+    this.#welcomed = true;
+    this.#reconnectMs = RECONNECT_MS.first;
+    this.#outbox.acknowledge(got);
+    this.#outbox.rewind();
+    this.#flushSoon();
+    if (this.#problem !== undefined) this.#log("connected to Muster");
+    this.#problem = undefined;
+    this.#ready.resolve();
   }
 
-  /** Resolves when Muster has taken most of what was sent. */
-  room(): Promise<void> {
-    return this.#unackedBytes < ROOM_BYTES ? Promise.resolve() : new Promise((resolve) => this.#waiting.push(resolve));
+  #owesAck(): boolean {
+    return this.#sinceAck.frames >= ACK_EVERY.frames || this.#sinceAck.bytes >= ACK_EVERY.bytes;
   }
 
   #acknowledge(): void {
-    this.#told = this.#got;
-    this.#socket?.send(JSON.stringify({ t: "ack", got: this.#got }));
+    this.#sinceAck = { frames: 0, bytes: 0 };
+    this.#socket?.send(`{"t":"ack","got":${this.#got}}`);
   }
 
-  /** Says that this host is there, and looks whether Muster is. */
-  #mind(): void {
-    if (!this.#welcome) return;
-    if (Date.now() - this.#heardAt > SILENT_MS) this.#socket?.terminate();
-    else this.#acknowledge();
+  #heartbeat(): void {
+    this.#offlineMs = this.#session === undefined && !this.#outbox.isEmpty ? this.#offlineMs + ACK_EVERY.ms : 0;
+    if (this.#offlineMs >= OFFLINE_MAX_MS) this.#loseSession();
+    if (this.#socket && performance.now() - this.#heardAt > SILENCE_MAX_MS) this.#giveUp("nothing was heard for too long");
+    else if (this.#welcomed) this.#acknowledge();
   }
 
-  /** The connection has ended: the session may go on. */
-  #cut(): void {
-    this.#welcome = false;
-    if (this.#ended) return this.#end();
-    if (this.#session !== undefined) this.#giveUp ??= setTimeout(() => this.#end(), RESUME_WITHIN_MS);
-    const pause = this.#session === undefined ? this.#retryMs * (0.5 + Math.random() / 2) : 50;
-    if (this.#session === undefined) this.#retryMs = Math.min(this.#retryMs * 2, RETRY_MS.most);
-    this.#retry = setTimeout(() => this.#connect(), pause);
+  #cut(code: number, why: string): void {
+    if (code === CLOSE.foreignClass || (code === CLOSE.protocolError && !this.#welcomed)) return this.#refused(why);
+    if (code === CLOSE.normal && this.#draining) return this.end();
+    if (code === CLOSE.protocolError || this.#session === undefined) return this.#giveUp(why);
+    this.#timers.giveUp ??= setTimeout(() => this.#giveUp(why), RESUME_WITHIN_MS);
+    this.#reconnect(RECONNECT_MS.resuming);
   }
 
-  /** The session is over: Muster starts elsewhere what was here. */
-  #end(): void {
-    clearTimeout(this.#giveUp);
-    this.#giveUp = undefined;
-    if (this.#session === undefined) return;
+  #refused(why: string): void {
+    this.end(new Refused(`Muster refuses this host: ${why}`));
+  }
+
+  /** Also drops a connection that is being made: it may be asking to resume the session that ends here. */
+  #giveUp(why: string): void {
+    this.#log(`no link to ${this.#options.url} (${why}); trying again`);
+    this.#reconnect(this.#reconnectMs * (0.5 + Math.random() / 2));
+    this.#reconnectMs = Math.min(this.#reconnectMs * 2, RECONNECT_MS.max);
+    if (this.#session !== undefined) this.#loseSession();
+  }
+
+  #stopGivingUp(): void {
+    clearTimeout(this.#timers.giveUp);
+    this.#timers.giveUp = undefined;
+  }
+
+  #reconnect(afterMs: number): void {
+    this.#disconnect();
+    clearTimeout(this.#timers.reconnect);
+    this.#timers.reconnect = setTimeout(() => this.#connect(), afterMs);
+  }
+
+  #disconnect(): void {
+    this.#socket?.terminate();
+    this.#socket = undefined;
+    this.#welcomed = false;
+  }
+
+  #loseSession(): void {
+    this.#stopGivingUp();
     this.#session = undefined;
-    this.#options.lose();
+    this.#got = 0;
+    // Before the outbox is replaced: nothing that ending instances send may reach the next session.
+    this.#options.onLost();
+    this.#outbox.wakeWriters();
+    this.#outbox = new Outbox();
+    if (this.#draining) this.end();
+  }
+
+  #log(problem: string): void {
+    if (problem !== this.#problem) console.error(`muster-agents: ${problem}`);
+    this.#problem = problem;
   }
 }
 
-/** What an answer of Muster says about a refusal. */
-function reasonOf(body: string): string {
-  try {
-    return (JSON.parse(body) as { message?: string }).message ?? body;
-  } catch {
-    return body;
-  }
+async function describeRefusal(response: IncomingMessage): Promise<string> {
+  const body = (await readJson(response).catch(() => null)) as { message?: string; errors?: { message?: string }[] } | null;
+  return `${response.statusCode} ${body?.errors?.[0]?.message ?? body?.message ?? response.statusMessage}`;
 }

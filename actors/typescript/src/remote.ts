@@ -1,51 +1,119 @@
-// Agents that other code calls: by name, wherever they run.
+// Calls agents by name, wherever they run.
 
-import { bytesOf, content, type Headers } from "./frames.js";
-import type { Host } from "./host.js";
+import { randomUUID } from "node:crypto";
+import type { StreamingResponse } from "./calls.js";
+import { scopes } from "./context.js";
+import { decodeBytes } from "./encoding.js";
+import type { Content, HeaderList } from "./frames.js";
+import { toHeaders } from "./http.js";
+import { AgentId, kebab } from "./names.js";
+import { AskError, type Question, type Questions } from "./questions.js";
+import { retry, type RetryOptions } from "./retry.js";
 
-/** The instances of a class, as `env` has them. */
-export class Namespace {
-  readonly host: Host;
-  readonly class: string;
+const STATUSES_WITHOUT_BODY = [204, 205, 304];
 
-  constructor(host: Host, name: string) {
-    this.host = host;
-    this.class = name;
+type Untyped = Record<string, (...args: unknown[]) => unknown>;
+
+type Remote<Method> = Method extends (...args: infer Args) => infer Result
+  ? Args extends [StreamingResponse, ...infer Rest]
+    ? (...args: Rest) => Promise<unknown>
+    : (...args: Args) => Promise<Awaited<Result>>
+  : never;
+
+/** The methods of an agent, each asynchronous. Arguments and results travel as JSON. */
+export type Stub<T = Untyped> = { [Name in keyof T as T[Name] extends (...args: never[]) => unknown ? Name : never]: Remote<T[Name]> } & {
+  readonly name: string;
+  readonly id: AgentId;
+  fetch(input: Request | string | URL, init?: RequestInit): Promise<Response>;
+};
+
+export interface StubOptions {
+  /** For `onStart`, whenever this stub wakes the instance. */
+  props?: unknown;
+  /** Tries again when no host has started the instance within Muster's 25 s. Default: one attempt. */
+  routingRetry?: RetryOptions | false;
+  /** Accepted and ignored: Muster places instances by load. */
+  jurisdiction?: string;
+  locationHint?: string;
+}
+
+/** The instances of one class. */
+export class Namespace<T = Untyped> {
+  readonly #questions: Questions;
+  readonly #class: string;
+
+  /** @internal */
+  constructor(questions: Questions, className: string) {
+    this.#questions = questions;
+    this.#class = kebab(className);
   }
 
-  /** The names that the platform's own namespaces have. */
-  idFromName(name: string): { name: string } {
-    return { name };
+  idFromName(name: string): AgentId {
+    return new AgentId(name);
   }
 
-  get(id: { name: string }): Stub {
-    return stub(this, id.name);
+  newUniqueId(): AgentId {
+    return new AgentId(randomUUID());
   }
 
-  getByName(name: string): Stub {
-    return stub(this, name);
+  get(id: AgentId, options?: StubOptions): Stub<T> {
+    return this.getByName(id.name, options);
+  }
+
+  /** Unlike `getAgentByName`, this wakes nothing until a method is called. */
+  getByName(name: string, { props }: StubOptions = {}): Stub<T> {
+    const ask = (question: Question) => this.ask({ name, props, ...question });
+    const local = { name, id: new AgentId(name), fetch: async (input: Request | string | URL, init?: RequestInit) => forward(new Request(input, init), ask) };
+    return new Proxy(local, {
+      get(target, method): unknown {
+        // `await` and `JSON.stringify` probe for the last two.
+        if (typeof method !== "string" || method in target || method === "then" || method === "toJSON") return Reflect.get(target, method);
+        // In JSON a trailing `undefined` would be `null`, and override a parameter's default.
+        return (...args: unknown[]) => ask({ what: "call", method, args: args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1) });
+      },
+    }) as Stub<T>;
+  }
+
+  /** @internal */
+  ask(question: Question): Promise<unknown> {
+    const scope = scopes.getStore();
+    const asker = scope?.instance.services.questions === this.#questions ? scope.instance : this.#questions;
+    return asker.ask({ ...question, class: this.#class, level: (scope?.level ?? 0) + 1 });
   }
 }
 
-// eslint-disable-next-line @typescript-eslint/no-explicit-any -- which methods there are is for the class to say
-export type Stub = { fetch: (request: Request | string | URL, init?: RequestInit) => Promise<Response> } & Record<string, (...args: any[]) => Promise<any>>;
+async function forward(request: Request, ask: (question: Question) => Promise<unknown>): Promise<Response> {
+  if (request.headers.has("upgrade")) throw new TypeError("A stub cannot forward a WebSocket: clients connect to Muster");
+  const b64 = Buffer.from(await request.arrayBuffer()).toString("base64");
+  const question = { what: "request", method: request.method, url: request.url, headers: [...request.headers], b64 };
+  const answer = (await ask(question)) as { status: number; headers: HeaderList } & Content;
+  return new Response(STATUSES_WITHOUT_BODY.includes(answer.status) ? null : decodeBytes(answer), { status: answer.status, headers: toHeaders(answer.headers) });
+}
 
-export function stub(namespace: Namespace, name: string): Stub {
-  const { host, class: of } = namespace;
-  const fetch = async (input: Request | string | URL, init?: RequestInit): Promise<Response> => {
-    const request = input instanceof Request && !init ? input : new Request(input, init);
-    const body = new Uint8Array(await request.arrayBuffer());
-    const question = { class: of, name, method: request.method, url: request.url, headers: [...request.headers], ...content(body) };
-    const answer = (await host.ask({ t: "ask", what: "request", ...question })) as { status: number; headers: Headers; text?: string; b64?: string };
-    const isEmpty = [101, 204, 205, 304].includes(answer.status);
-    return new Response(isEmpty ? null : bytesOf(answer), { status: answer.status, headers: answer.headers });
-  };
-  return new Proxy({ fetch } as Stub, {
-    get: (target, method) => {
-      // A promise that gives this must not take it for another promise.
-      if (typeof method !== "string" || method === "then") return undefined;
-      if (method === "fetch") return target.fetch;
-      return (...args: unknown[]) => host.ask({ t: "ask", what: "call", class: of, name, method, args });
-    },
-  });
+let defaultQuestions: Questions | undefined;
+
+/** Code outside any instance that names a class by a string uses the host that was made last. */
+export function setDefaultQuestions(questions: Questions): void {
+  defaultQuestions = questions;
+}
+
+function namespaceOf<T>(given: Namespace<T> | string): Namespace<T> {
+  if (given instanceof Namespace) return given;
+  if (typeof given !== "string") throw new TypeError("env has only the classes of this host: name any other by a string");
+  const questions = scopes.getStore()?.instance.services.questions ?? defaultQuestions;
+  if (!questions) throw new Error("Call host() first: it connects to Muster");
+  return new Namespace(questions, given);
+}
+
+/** Resolves once the instance's `onStart` has run. Its class is a namespace of `env`, or the name of any class of the same owner. */
+export async function getAgentByName<T = Untyped>(agent: Namespace<T> | string, name: string, options: StubOptions = {}): Promise<Stub<T>> {
+  const namespace = namespaceOf(agent);
+  const shouldRetry = (error: unknown) => error instanceof AskError && error.retry;
+  await retry(() => namespace.ask({ what: "wake", name, props: options.props }), { ...(options.routingRetry || { maxAttempts: 1 }), shouldRetry });
+  return namespace.getByName(name, options);
+}
+
+/** Always `null`: requests for agents go to Muster, so the rest of a `fetch` handler gets all that come here. */
+export function routeAgentRequest(_request: Request, _env?: unknown, _options?: unknown): Promise<Response | null> {
+  return Promise.resolve(null);
 }

@@ -1,24 +1,33 @@
-// Methods that run later, as the agent's code sees them.
+// Timers as the agent's code sees them: schedules and queue items.
 
-export interface Schedule<T = unknown> {
+import type { TimerEntry } from "./frames.js";
+import type { RetryOptions } from "./retry.js";
+
+interface Item<T> {
   id: string;
-  /** The method. */
+  /** The method's name. */
   callback: string;
   payload: T;
-  type: "scheduled" | "delayed" | "cron" | "interval";
-  /** When it runs next, in seconds since 1970. */
-  time: number;
-  delayInSeconds?: number;
-  cron?: string;
-  intervalSeconds?: number;
+  retry: RetryOptions;
 }
 
+/** `time` is the next run, in seconds since 1970. */
+export type Schedule<T = unknown> = Item<T> & { time: number } & (
+    | { type: "scheduled" }
+    | { type: "delayed"; delayInSeconds: number }
+    | { type: "cron"; cron: string }
+    | { type: "interval"; intervalSeconds: number }
+  );
+
+/** `createdAt` is in seconds since 1970. */
+export type QueueItem<T = unknown> = Item<T> & { createdAt: number };
+
 export interface ScheduleOptions {
-  /** Names it: one of the same id is replaced. */
+  /** Replaces the timer that has this id. */
   id?: string;
-  /** Whether the same method with the same payload at the same rhythm is there once; cron expressions and intervals are by default. */
+  /** Reuses a timer with the same method, payload and timing. The default for cron expressions and intervals. */
   idempotent?: boolean;
-  retry?: { maxAttempts?: number };
+  retry?: RetryOptions;
 }
 
 export interface ScheduleCriteria {
@@ -27,32 +36,30 @@ export interface ScheduleCriteria {
   timeRange?: { start?: Date; end?: Date };
 }
 
-/** What Muster says of one. */
-export interface Entry {
-  id: string;
-  call: string;
-  payload: unknown;
-  at: number;
-  after_s?: number;
-  every_s?: number;
-  cron?: string;
+const seconds = (ms: number) => Math.floor(ms / 1_000);
+
+function toItem<T>({ id, call, payload, attempts, pause_ms, pause_max_ms }: TimerEntry): Item<T> {
+  return { id, callback: call, payload: payload as T, retry: { maxAttempts: attempts, baseDelayMs: pause_ms, maxDelayMs: pause_max_ms } };
 }
 
-export function shown(entry: Entry): Schedule {
-  const { id, call: callback, payload } = entry;
-  const common = { id, callback, payload, time: Math.floor(entry.at / 1000) };
+export const toQueueItem = <T>(entry: TimerEntry): QueueItem<T> => ({ ...toItem<T>(entry), createdAt: seconds(entry.at) });
+
+export function toSchedule<T>(entry: TimerEntry): Schedule<T> {
+  const common = { ...toItem<T>(entry), time: seconds(entry.at) };
   if (entry.cron !== undefined) return { ...common, type: "cron", cron: entry.cron };
   if (entry.every_s !== undefined) return { ...common, type: "interval", intervalSeconds: entry.every_s };
   if (entry.after_s !== undefined) return { ...common, type: "delayed", delayInSeconds: entry.after_s };
   return { ...common, type: "scheduled" };
 }
 
-export type When = Date | number | string | { every: number };
+export function matches(schedule: Schedule, { id = schedule.id, type = schedule.type, timeRange: { start, end } = {} }: ScheduleCriteria): boolean {
+  const inRange = schedule.time >= seconds(start?.getTime() ?? -Infinity) && schedule.time <= seconds(end?.getTime() ?? Infinity);
+  return schedule.id === id && schedule.type === type && inRange;
+}
 
-/** As Muster is asked for it. */
-export function asked(when: When): Record<string, unknown> {
-  if (when instanceof Date) return { at: when.getTime() };
-  if (typeof when === "number") return { after_s: when };
+export function timingOf(when: Date | number | string): Partial<TimerEntry> {
+  if (when instanceof Date && !Number.isNaN(when.getTime())) return { at: when.getTime() };
+  if (typeof when === "number" && Number.isFinite(when)) return { after_s: Math.max(when, 0) };
   if (typeof when === "string") return { cron: when };
-  return { every_s: when.every };
+  throw new TypeError("A schedule needs a date, a number of seconds or a cron expression");
 }

@@ -1,0 +1,58 @@
+// The classes of a host, with their options, as they are announced to Muster.
+
+import { Agent, type AgentOptions } from "./agent.js";
+import type { AgentContext } from "./agent-context.js";
+import { kebab } from "./names.js";
+
+export interface AgentClass {
+  new (ctx: AgentContext, env: never): Agent;
+  options?: AgentOptions;
+}
+
+export interface HostedClass {
+  Class: AgentClass;
+  /** As in `env`. */
+  className: string;
+  /** As in URLs. */
+  name: string;
+  options: AgentOptions;
+  /** The instance that gets tasks and notices. */
+  marketplace: string | undefined;
+}
+
+export const isAgentClass = (value: unknown): value is AgentClass => typeof value === "function" && value.prototype instanceof Agent;
+
+/** Merged with those of its base classes: a subclass that sets one option must not lose `access`. */
+function optionsOf(Class: unknown): AgentOptions {
+  return isAgentClass(Class) ? { ...optionsOf(Object.getPrototypeOf(Class)), ...Class.options } : {};
+}
+
+function marketplaceInstance(Class: AgentClass, options: AgentOptions): string | undefined {
+  const { marketplace = "onTask" in Class.prototype || "onNotice" in Class.prototype } = options;
+  return marketplace === true ? "default" : marketplace || undefined;
+}
+
+export function hostedClasses(classes: Record<string, AgentClass>): Map<string, HostedClass> {
+  const hosted = new Map<string, HostedClass>();
+  let provider: HostedClass | undefined;
+  for (const [className, Class] of Object.entries(classes)) {
+    if (!isAgentClass(Class)) throw new TypeError(`${className} does not extend Agent of muster-agents`);
+    const name = kebab(className);
+    const namesake = hosted.get(name);
+    if (namesake?.Class === Class) continue;
+    if (namesake) throw new TypeError(`${namesake.className} and ${className} are both ${name} in URLs`);
+    const options = optionsOf(Class);
+    // A class with two names gets tasks under the first.
+    const entry = { Class, className, name, options, marketplace: provider?.Class === Class ? undefined : marketplaceInstance(Class, options) };
+    if (entry.marketplace !== undefined) {
+      if (provider) throw new TypeError(`${provider.className} and ${className} both take the key's tasks: give one static options = { marketplace: false }`);
+      provider = entry;
+    }
+    hosted.set(name, entry);
+  }
+  return hosted;
+}
+
+export function announce({ name, marketplace, options: { again, raw, access, sendIdentityOnConnect } }: HostedClass): object {
+  return { class: name, again, raw, access, identity: sendIdentityOnConnect, marketplace };
+}

@@ -1,0 +1,96 @@
+// The connections of an instance, and the hooks that are called as they come, speak and go.
+
+import { Connection } from "./connection.js";
+import { type Scope, scopes } from "./context.js";
+import { decodeBytes, messageField, type WSMessage } from "./encoding.js";
+import type { Frame, ListedConnection } from "./frames.js";
+import { guard, toHeaders } from "./http.js";
+import type { Instance } from "./instance.js";
+
+export class Clients {
+  readonly #instance: Instance;
+  readonly #connections = new Map<number, Connection>();
+
+  constructor(instance: Instance) {
+    this.#instance = instance;
+  }
+
+  get(c: number | undefined): Connection | undefined {
+    return c === undefined ? undefined : this.#connections.get(c);
+  }
+
+  open(): Connection[] {
+    return [...this.#connections.values()].filter((connection) => connection.readyState === connection.OPEN);
+  }
+
+  restore(list: ListedConnection[]): void {
+    for (const listed of list) if (!this.#connections.has(listed.c)) this.#connections.set(listed.c, new Connection(this.#instance, listed, true));
+  }
+
+  broadcast(message: WSMessage, without: readonly (string | Connection)[]): void {
+    const excluded = new Set(without);
+    const except = excluded.size === 0 ? [] : this.open().filter((connection) => excluded.has(connection) || excluded.has(connection.id));
+    this.#instance.sendFields("send", `"to":"*","except":[${except.map(({ number }) => number).join()}],${messageField(message)}`);
+  }
+
+  async connect(event: Frame<"connect">, scope: Scope): Promise<void> {
+    const instance = this.#instance;
+    const { agent } = instance;
+    const connection = (scope.connection ??= new Connection(instance, event, false));
+    try {
+      const request = await guard(instance, "onBeforeConnect", new Request(event.url, { headers: toHeaders(event.headers) }));
+      // The socket is open already, and only a code from 4000 keeps a client from coming back.
+      if (request instanceof Response) return connection.close(request.status >= 400 && request.status < 500 ? 4000 + request.status : 1011, "Refused");
+      scope.request = request;
+      const ctx = { request, caller: connection.caller };
+      connection.setTags(await agent.getConnectionTags(connection, ctx));
+      if (await agent.shouldConnectionBeReadonly(connection, ctx)) connection.setReadonly(true);
+      const protocol = await agent.shouldSendProtocolMessages(connection, ctx);
+      if (connection.readyState !== connection.OPEN) return;
+      instance.state.initialize();
+      this.#connections.set(event.c, connection);
+      connection.admit(protocol);
+      await agent.onConnect(connection, ctx);
+    } catch (error) {
+      await instance.report(error, connection);
+      connection.markClosed();
+      throw error;
+    }
+  }
+
+  /** The hot path: a synchronous `onMessage` costs no promise, an asynchronous one a single `then`. */
+  message(event: Frame<"message">): void {
+    const instance = this.#instance;
+    const connection = this.#connections.get(event.c);
+    const done = () => {
+      instance.sendFields("done", `"n":${event.n}`);
+      instance.leave();
+    };
+    instance.enter();
+    if (!connection) return done();
+    scopes.run({ instance, connection, forClient: true }, () => {
+      const failed = (error: unknown) => void instance.report(error, connection).then(done);
+      try {
+        const result = instance.agent.onMessage(connection, event.text ?? decodeBytes(event));
+        if (result === undefined) done();
+        else Promise.resolve(result).then(done, failed);
+      } catch (error) {
+        failed(error);
+      }
+    });
+  }
+
+  async closed({ c, code, reason, clean, error }: Frame<"closed">): Promise<void> {
+    const connection = this.#connections.get(c);
+    // One that was refused before `onConnect` gets no `onClose`.
+    if (!connection) return;
+    this.#connections.delete(c);
+    connection.markClosed();
+    if (error) await this.#instance.report(new Error(error), connection);
+    try {
+      await this.#instance.agent.onClose(connection, code, reason, clean);
+    } catch (thrown) {
+      this.#instance.log(thrown);
+    }
+  }
+}

@@ -1,0 +1,55 @@
+// Writes values as the link carries them. A frame that Muster cannot read ends every instance of the host, so whatever would make one
+// throws here, in the code that caused it.
+
+import type { Content } from "./frames.js";
+
+export type WSMessage = string | ArrayBuffer | ArrayBufferView;
+
+export const MESSAGE_BYTES_MAX = 1024 * 1024;
+export const FRAME_BYTES_MAX = 4 * 1024 * 1024;
+const ERROR_LENGTH_MAX = 8_192;
+
+const tooLarge = (what: string, bytesMax: number) => new RangeError(`${what} is larger than ${bytesMax} bytes`);
+
+export function checkSize(what: string, text: string, bytesMax: number): string {
+  // A UTF-16 unit takes three bytes at most, so short texts need not be measured.
+  if (text.length * 3 > bytesMax && Buffer.byteLength(text) > bytesMax) throw tooLarge(what, bytesMax);
+  return text;
+}
+
+/** JSON that Muster passes on without reading its strings. */
+export function opaqueJson(what: string, value: unknown, bytesMax = MESSAGE_BYTES_MAX): string {
+  const text = JSON.stringify(value) as string | undefined;
+  if (text === undefined) throw new TypeError(`${what} is not a JSON value`);
+  return checkSize(what, text, bytesMax);
+}
+
+/** JSON that Muster reads. UTF-8 has no lone surrogates: they become U+FFFD, as on any WebSocket. */
+export function json(value: string | object): string {
+  const text = JSON.stringify(value);
+  return text.includes("\\ud") ? text.replaceAll(/(\\\\)|\\ud[89a-f]../g, (_, backslash?: string) => backslash ?? "\ufffd") : text;
+}
+
+/** @internal */
+export function toBuffer(data: ArrayBuffer | ArrayBufferView): Buffer {
+  return ArrayBuffer.isView(data) ? Buffer.from(data.buffer, data.byteOffset, data.byteLength) : Buffer.from(data);
+}
+
+/** The `text` or `b64` field of a `send` frame. */
+export function messageField(message: WSMessage): string {
+  if (typeof message === "string") return `"text":${json(checkSize("The message", message, MESSAGE_BYTES_MAX))}`;
+  const bytes = toBuffer(message);
+  if (bytes.length > MESSAGE_BYTES_MAX) throw tooLarge("The message", MESSAGE_BYTES_MAX);
+  return `"b64":"${bytes.toString("base64")}"`;
+}
+
+export function decodeBytes({ text, b64 }: Content): ArrayBuffer {
+  // Copied, as small buffers share their memory.
+  return new Uint8Array(b64 === undefined ? Buffer.from(text ?? "") : Buffer.from(b64, "base64")).buffer;
+}
+
+/** What a caller is told of something thrown: never the stack. */
+export function errorText(error: unknown): string {
+  const text: unknown = error instanceof Error ? error.message : error;
+  return typeof text === "string" && text !== "" ? text.slice(0, ERROR_LENGTH_MAX) : "Unknown error";
+}

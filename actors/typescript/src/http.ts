@@ -1,0 +1,77 @@
+// HTTP requests to an instance, as Fetch's Request and Response.
+
+import type { Scope } from "./context.js";
+import { checkSize, decodeBytes, json, toBuffer } from "./encoding.js";
+import type { Frame, HeaderList } from "./frames.js";
+import type { Instance } from "./instance.js";
+import type { Reply } from "./reply.js";
+
+const PART_BYTES_MAX = 256 * 1024;
+const HEADERS_BYTES_MAX = 64 * 1024;
+
+/** Fetch holds a header as bytes, one to a character, and throws at anything wider. */
+export const toHeaders = (list: HeaderList): HeaderList =>
+  list.map(([name, value]) => [name, /[\u0100-\uffff]/.test(value) ? Buffer.from(value).toString("latin1") : value]);
+
+/** The request that the agent gets, or the response given in its place. */
+export async function guard(instance: Instance, hook: "onBeforeConnect" | "onBeforeRequest", request: Request): Promise<Request | Response> {
+  const result = await instance.services.options[hook]?.(request, { className: instance.hosted.className, name: instance.name });
+  return result instanceof Response || result instanceof Request ? result : request;
+}
+
+export async function handleRequest(event: Frame<"request">, reply: Reply, scope: Scope): Promise<void> {
+  const { instance } = scope;
+  try {
+    const body = event.method === "GET" || event.method === "HEAD" ? null : decodeBytes(event);
+    scope.caller = event.caller ?? undefined;
+    scope.request = new Request(event.url, { method: event.method, headers: toHeaders(event.headers), body, signal: reply.signal });
+    // Only the owner's own code sends a level, and the guard is for strangers.
+    const guarded = event.level ? scope.request : await guard(instance, "onBeforeRequest", scope.request);
+    const response = guarded instanceof Response ? guarded : await instance.agent.onRequest((scope.request = guarded));
+    if (!(response instanceof Response) || response.type === "error") throw new TypeError("onRequest must return a Response");
+    await respond(response, reply);
+  } catch (error) {
+    if (reply.isOpen) await instance.report(error);
+    throw error;
+  }
+}
+
+function headOf({ status, headers: given, type }: Response): object {
+  // `fetch` has decoded the body of a response that is passed on, but has left these as they were.
+  const stale = type !== "default" && given.has("content-encoding") ? ["content-encoding", "content-length"] : [];
+  const headers = [...given].filter(([name]) => !stale.includes(name));
+  checkSize("The response's head", json(headers), HEADERS_BYTES_MAX);
+  return { status, headers };
+}
+
+async function respond(response: Response, reply: Reply): Promise<void> {
+  // Held back for one turn of the event loop, so that a response that is complete goes out as a single frame.
+  let held: { b64?: string } | undefined = headOf(response);
+  if (!response.body) return reply.done(held);
+  const release = () => {
+    if (held) reply.part(held);
+    held = undefined;
+  };
+  const reader = (response.body as ReadableStream<Uint8Array>).getReader();
+  const cancel = () => void reader.cancel().catch(() => undefined);
+  reply.signal.addEventListener("abort", cancel);
+  const turn = setImmediate(release);
+  try {
+    while (reply.isOpen) {
+      const { done, value } = await reader.read();
+      if (done) break;
+      const bytes = toBuffer(value);
+      for (let at = 0; at < bytes.length && reply.isOpen; at += PART_BYTES_MAX) {
+        const part = bytes.subarray(at, at + PART_BYTES_MAX);
+        if (held?.b64 !== undefined) release();
+        if (held) held.b64 = part.toString("base64");
+        else reply.part({ b64: part.toString("base64") });
+        await reply.pace(part.length);
+      }
+    }
+    reply.done(held);
+  } finally {
+    clearImmediate(turn);
+    cancel();
+  }
+}

@@ -1,0 +1,34 @@
+// Trying again, with growing pauses.
+
+import { setTimeout as sleep } from "node:timers/promises";
+
+export interface RetryOptions {
+  /** Default 3. */
+  maxAttempts?: number;
+  /** Default 100. */
+  baseDelayMs?: number;
+  /** Default 3,000. */
+  maxDelayMs?: number;
+}
+
+export interface RetryPolicy extends RetryOptions {
+  shouldRetry?: (error: unknown, nextAttempt: number) => boolean;
+}
+
+export function withDefaults({ maxAttempts = 3, baseDelayMs = 100, maxDelayMs = 3_000 }: RetryOptions): Required<RetryOptions> {
+  if (!Number.isInteger(maxAttempts) || maxAttempts < 1) throw new RangeError("maxAttempts must be a positive integer");
+  if (![baseDelayMs, maxDelayMs].every((ms) => Number.isFinite(ms) && ms >= 0)) throw new RangeError("A delay must be a number of milliseconds");
+  return { maxAttempts, baseDelayMs: Math.round(baseDelayMs), maxDelayMs: Math.round(maxDelayMs) };
+}
+
+export async function retry<T>(work: (attempt: number) => T | Promise<T>, policy: RetryPolicy, signal?: AbortSignal): Promise<T> {
+  const { maxAttempts, baseDelayMs, maxDelayMs } = withDefaults(policy);
+  for (let attempt = 1; ; attempt += 1) {
+    try {
+      return await work(attempt);
+    } catch (error) {
+      if (attempt >= maxAttempts || (policy.shouldRetry && !policy.shouldRetry(error, attempt + 1))) throw error;
+      await sleep(Math.min(maxDelayMs, baseDelayMs * 2 ** attempt) * (0.5 + Math.random() / 2), undefined, { signal });
+    }
+  }
+}

@@ -1,0 +1,71 @@
+// The state that an instance shares with its clients. The host is its only writer: a client's value is a request.
+
+import type { Connection } from "./connection.js";
+import { scopes } from "./context.js";
+import { opaqueJson } from "./encoding.js";
+import type { Instance } from "./instance.js";
+import type { Reply } from "./reply.js";
+
+const READONLY = "Connection is readonly";
+const REJECTED = "State update rejected";
+
+export class SharedState {
+  readonly #instance: Instance;
+  #value: unknown;
+
+  constructor(instance: Instance, stored: unknown) {
+    this.#instance = instance;
+    this.#value = stored;
+  }
+
+  get(): unknown {
+    this.initialize();
+    return this.#value;
+  }
+
+  /** The initial state is stored when it is first seen: it may hold a time or a random id. */
+  initialize(): void {
+    if (this.#value !== undefined) return;
+    const { initialState } = this.#instance.agent;
+    if (initialState !== undefined) this.#store(initialState, "server");
+  }
+
+  set(value: unknown): void {
+    const scope = scopes.getStore();
+    if (scope?.forClient && scope.connection?.readonly) throw new Error(READONLY);
+    this.#change(value, "server");
+  }
+
+  write(value: unknown, connection: Connection | undefined, reply: Reply): void {
+    if (!connection) return reply.fail(REJECTED);
+    if (connection.readonly) return reply.fail(READONLY);
+    try {
+      this.#change(value, connection);
+    } catch (error) {
+      this.#instance.log(error);
+      reply.fail(REJECTED);
+    }
+  }
+
+  #change(value: unknown, source: Connection | "server"): void {
+    const verdict: unknown = this.#instance.agent.validateStateChange(value, source);
+    // Otherwise a validator that is declared `async` would let everything through.
+    if (verdict instanceof Promise) throw new TypeError("validateStateChange must be synchronous");
+    this.#store(value, source);
+    void this.#instance.track(this.#notify(value, source));
+  }
+
+  #store(value: unknown, source: Connection | "server"): void {
+    const fields = `"value":${opaqueJson("The state", value)}${source === "server" ? "" : `,"from":${source.number}`}`;
+    if (this.#instance.isAlive) this.#instance.sendFields("state", fields);
+    this.#value = value;
+  }
+
+  async #notify(value: unknown, source: Connection | "server"): Promise<void> {
+    try {
+      await this.#instance.agent.onStateChanged(value, source);
+    } catch (error) {
+      await this.#instance.report(error);
+    }
+  }
+}

@@ -1,0 +1,112 @@
+// The timers of an instance. Muster keeps and fires them; a mirror here lets the code read them synchronously.
+
+import { requireMethod } from "./callable.js";
+import type { Frame, TimerEntry } from "./frames.js";
+import type { Instance } from "./instance.js";
+import type { Question } from "./questions.js";
+import { withDefaults } from "./retry.js";
+import { type ScheduleOptions, toQueueItem, toSchedule } from "./schedule.js";
+
+const runOf = ({ id, at }: TimerEntry) => `${at} ${id}`;
+
+export class Timers {
+  readonly #instance: Instance;
+  readonly #entries = new Map<string, TimerEntry>();
+  /** Runs that ended during the current change: a timer that is due at once may overtake the answer that announces it. */
+  readonly #finished = new Set<string>();
+  #changing = false;
+  #lastChange: Promise<unknown> | undefined;
+
+  constructor(instance: Instance) {
+    this.#instance = instance;
+  }
+
+  async load(): Promise<void> {
+    for (let skip = 0, more = true; more; ) {
+      const page = (await this.#instance.ask({ what: "schedules", skip })) as { list: TimerEntry[]; more: boolean };
+      for (const entry of page.list) this.#entries.set(entry.id, entry);
+      skip += page.list.length;
+      more = page.more;
+    }
+  }
+
+  /** In the order in which they run. */
+  list(kind: "schedule" | "queue"): TimerEntry[] {
+    return [...this.#entries.values()].filter(({ queue = false }) => queue === (kind === "queue")).sort((a, b) => a.at - b.at);
+  }
+
+  /** Resolves when the mirror has all changes made so far, awaited or not. */
+  async settled(): Promise<void> {
+    await this.#lastChange;
+  }
+
+  async add(timing: Partial<TimerEntry>, call: string, payload: unknown, { id, idempotent, retry }: ScheduleOptions = {}): Promise<TimerEntry> {
+    requireMethod(this.#instance.agent, call);
+    const { maxAttempts, baseDelayMs, maxDelayMs } = withDefaults({ ...this.#instance.hosted.options.retry, ...retry });
+    const question = { what: "schedule", ...timing, call, payload, id, idempotent, attempts: maxAttempts, pause_ms: baseDelayMs, pause_max_ms: maxDelayMs };
+    return this.#change<TimerEntry>(question, (entry) => {
+      if (!this.#finished.has(runOf(entry))) this.#entries.set(entry.id, entry);
+    });
+  }
+
+  cancel(id: string): Promise<boolean> {
+    this.#entries.delete(id);
+    return this.#change({ what: "cancel", id: String(id) }, () => this.#entries.delete(id));
+  }
+
+  async dequeueWhere(chosen: (entry: TimerEntry) => boolean): Promise<number> {
+    await this.settled();
+    const cancelled = await Promise.all(this.list("queue").flatMap((entry) => (chosen(entry) ? [this.cancel(entry.id)] : [])));
+    return cancelled.filter(Boolean).length;
+  }
+
+  /** One at a time: the mirror sees changes in the store's order, and a long loop does not use up the host's open questions. */
+  #change<T>(question: Question, apply: (answer: T) => void): Promise<T> {
+    // The code may alter its payload while this waits.
+    const copy = JSON.parse(JSON.stringify(question)) as Question;
+    const run = async () => {
+      if (!this.#instance.isAlive) throw new Error("The agent has stopped");
+      this.#changing = true;
+      try {
+        const answer = (await this.#instance.ask(copy)) as T;
+        apply(answer);
+        return answer;
+      } finally {
+        this.#changing = false;
+        this.#finished.clear();
+      }
+    };
+    const change = this.#lastChange ? this.#lastChange.then(run) : run();
+    const last = Promise.allSettled([change]).then(() => {
+      if (this.#lastChange === last) this.#lastChange = undefined;
+    });
+    this.#lastChange = last;
+    return change;
+  }
+
+  async run(event: Frame<"timer">): Promise<void> {
+    const { entry } = event;
+    const { agent } = this.#instance;
+    try {
+      await requireMethod(agent, entry.call).call(agent, entry.payload, entry.queue ? toQueueItem(entry) : toSchedule(entry));
+      this.#finish(event);
+    } catch (error) {
+      if (event.last) {
+        this.#finish(event);
+        await this.#instance.report(error);
+      }
+      throw error;
+    }
+  }
+
+  /** The method may have cancelled or replaced its own timer. */
+  #finish({ entry, next_at: nextAt }: Frame<"timer">): void {
+    const current = this.#entries.get(entry.id);
+    if (nextAt !== undefined) {
+      if (current && current.cron === entry.cron && current.every_s === entry.every_s) current.at = nextAt;
+      return;
+    }
+    if (this.#changing) this.#finished.add(runOf(entry));
+    if (current?.at === entry.at) this.#entries.delete(entry.id);
+  }
+}
