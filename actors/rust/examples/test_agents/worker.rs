@@ -1,0 +1,35 @@
+//! An agent of the marketplace.
+
+use muster_agents::{Agent, Chunk, Context, Error, Result, Task, TaskStream, Value, json};
+
+pub struct Worker;
+
+impl Agent for Worker {
+    type State = ();
+
+    async fn on_task(&self, context: &Context<Self>, task: &Task, out: &TaskStream) -> Result<Value> {
+        out.send("working").await?;
+        match task.input["do"].as_str() {
+            Some("fail") => return Err(Error::new("it cannot be done")),
+            Some("panic") => panic!("secret of on_task"),
+            Some("wait") => {
+                context.cancelled().await;
+                let late = out.send("late").await;
+                println!("withdrawn {}: {late:?}", task.id);
+            }
+            _ => {}
+        }
+        out.send(Chunk {
+            kind: Some("artifact".into()),
+            metadata: Some(json!({ "page": 1 })),
+            .."report".into()
+        })
+        .await?;
+        Ok(json!({ "by": context.name(), "for": task.client_agent_id, "input": task.input }))
+    }
+
+    async fn on_notice(&self, _: &Context<Self>, event: &str, payload: Value) -> Result {
+        println!("notice {event} {payload}");
+        Ok(())
+    }
+}
