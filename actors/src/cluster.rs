@@ -60,6 +60,11 @@ pub trait Cluster: Send + Sync + 'static {
         to.iter().filter(|node| !self.send(node, message.clone())).count()
     }
 
+    /// Bytes that wait for a node, or are under way to it.
+    fn backlog(&self, _to: &NodeKey) -> usize {
+        0
+    }
+
     /// The other nodes that are up.
     fn others(&self) -> Vec<NodeKey> {
         let members = self.members();

@@ -320,7 +320,8 @@ impl Core {
             metrics.clone(),
         );
         supervisor::start(&supervisor, realtime.child()).await?;
-        let hosted = Hosted::new(store.clone(), environment.clone(), metrics.clone());
+        let hosted =
+            Hosted::new(store.clone(), cluster.clone(), environment.clone(), limits.clone(), metrics.clone());
         supervisor::start(&supervisor, hosted.child()).await?;
         let usage = ClusterUsage::new(cluster.clone(), connections.clone(), streams.clone(), limits.clone());
         let core = Arc::new(Self {
@@ -384,6 +385,7 @@ impl Core {
                 let Some(core) = weak.upgrade() else { return };
                 core.pubsub.members_changed(&now);
                 core.streams.members_changed();
+                core.hosted.members_changed();
                 drop(core);
                 if members.changed().await.is_err() {
                     return;
@@ -447,6 +449,7 @@ impl Receiver for Dispatcher {
             }
             Event::Reset(node) => {
                 core.presence.node_reset(node.clone());
+                core.hosted.node_lost(&node);
                 core.tell_anew(&node);
             }
             Event::Down(node) => {
@@ -456,6 +459,7 @@ impl Receiver for Dispatcher {
                 core.streams.node_changed(&node);
                 core.polls_missed(&node);
                 core.realtime.missed();
+                core.hosted.node_lost(&node);
             }
         }
     }
@@ -475,6 +479,7 @@ impl Core {
             Message::Stream(message) => self.streams.hear(node, message),
             Message::Mail(mail) => self.mailboxes.hear(mail),
             Message::Presence(message) => self.presence.node_said(node, message),
+            Message::Hosted(relayed) => self.hosted.hear(&node, *relayed),
             Message::Poll(passed) => {
                 if let Some(polls) = self.polls.get() {
                     polls.hear(node, passed);
@@ -498,6 +503,7 @@ impl Core {
         self.notices.missed();
         self.mailboxes.missed();
         self.usage.node_up();
+        self.hosted.node_up(node);
         self.polls_missed(node);
     }
 }

@@ -56,6 +56,11 @@ impl<T> Inbox<T> {
         inner.wake();
     }
 
+    /// Lets go of an actor that ends, and with it of its mailbox.
+    pub fn detach(&self) {
+        self.inner.lock().actor = None;
+    }
+
     /// Adds an item.
     ///
     /// # Errors

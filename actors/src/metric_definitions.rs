@@ -14,6 +14,12 @@ pub type Label = [(&'static str, &'static str); 1];
 pub struct Metrics {
     /// Sockets open now.
     pub sockets: Gauge,
+    /// Hosts of agents' code that are connected to this node.
+    pub hosts: Gauge,
+    /// Instances that those hosts run.
+    pub instances_awake: Gauge,
+    /// Instances of this node that wait for a host.
+    pub instances_waiting: Gauge,
     /// Joins open now.
     pub joins: Gauge,
     /// Joins, by outcome.
@@ -75,6 +81,9 @@ impl Metrics {
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self {
             sockets: Gauge::default(),
+            hosts: Gauge::default(),
+            instances_awake: Gauge::default(),
+            instances_waiting: Gauge::default(),
             joins: Gauge::default(),
             joins_total: Family::default(),
             messages_received: Family::default(),
@@ -121,6 +130,21 @@ impl Metrics {
 
     fn register_sockets(&self, registry: &mut Registry) {
         registry.register("sockets", "Sockets open now", self.sockets.clone());
+        registry.register(
+            "agent_hosts",
+            "Hosts of agents' code that are connected to this node",
+            self.hosts.clone(),
+        );
+        registry.register(
+            "agent_instances_awake",
+            "Instances that the hosts at this node run",
+            self.instances_awake.clone(),
+        );
+        registry.register(
+            "agent_instances_waiting",
+            "Instances of this node that wait for a host",
+            self.instances_waiting.clone(),
+        );
         registry.register("joins", "Joined topics now", self.joins.clone());
         registry.register("join_attempts", "Joins by outcome", self.joins_total.clone());
         registry.register(

@@ -42,7 +42,7 @@ pub use self::app_history::{AppHistoryStore, ChannelSpan};
 pub use self::apps::{AppStore, AppUsage};
 pub use self::figures::FigureStore;
 pub use self::handoffs::HandoffStore;
-pub use self::hosted::HostedStore;
+pub use self::hosted::{AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer};
 pub use self::idempotency::{IdempotencyStore, KeyedRequest};
 pub use self::interventions::InterventionStore;
 pub use self::ledger::LedgerStore;

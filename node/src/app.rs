@@ -51,6 +51,7 @@ pub struct App {
     connect_buckets: Buckets<IpAddr>,
     excuse_buckets: Buckets<IpAddr>,
     registration_buckets: Buckets<IpAddr>,
+    name_buckets: Buckets<IpAddr>,
     ready: AtomicBool,
 }
 
@@ -77,6 +78,7 @@ impl App {
             connect_buckets: Buckets::new(config.limits.connects_per_ip),
             excuse_buckets: Buckets::new(config.limits.connects_per_ip),
             registration_buckets: Buckets::new(config.limits.registrations_per_ip),
+            name_buckets: Buckets::new(config.limits.hosted_names_per_ip),
             longpolls: LongPolls::new(&config.limits),
             closing: CancellationToken::new(),
             handlers: TaskTracker::new(),
@@ -113,8 +115,22 @@ impl App {
         self.within(&self.registration_buckets, from)
     }
 
+    /// Counts an instance of a hosted agent that an address makes by naming it.
+    ///
+    /// # Errors
+    /// Milliseconds until it may.
+    pub fn may_name_instance(&self, from: IpAddr) -> Result<(), u64> {
+        self.within(&self.name_buckets, from)
+    }
+
+    /// Whether limits per address hold for this one.
+    #[must_use]
+    pub fn is_limited(&self, from: IpAddr) -> bool {
+        !self.exempt.contains(from.to_canonical())
+    }
+
     fn within(&self, buckets: &Buckets<IpAddr>, from: IpAddr) -> Result<(), u64> {
-        if self.exempt.contains(from.to_canonical()) {
+        if !self.is_limited(from) {
             return Ok(());
         }
         buckets.take(limit_key(from), self.core.environment.monotonic_ms())

@@ -31,6 +31,7 @@ pub fn start(app: &Arc<App>, stop: &CancellationToken) {
     tokio::spawn(count_apps(app.clone(), stop.clone()));
     tokio::spawn(end_expired(app.clone(), stop.clone()));
     tokio::spawn(mind_hosts(app.clone(), stop.clone()));
+    tokio::spawn(run_timers(app.clone(), stop.clone()));
 }
 
 /// Says once that a store is away, and once that it is back.
@@ -77,11 +78,19 @@ async fn end_expired(app: Arc<App>, stop: CancellationToken) {
     }
 }
 
-/// Hosts of agents are told that this node is there, and missed when they are not.
+/// Hosts of agents are told that this node is there, and missed when they are not: also while it drains, for they work on.
 async fn mind_hosts(app: Arc<App>, stop: CancellationToken) {
-    let mut timer = tokio::time::interval(FLUSH_EVERY);
-    while stop.run_until_cancelled(timer.tick()).await.is_some() {
-        app.core.hosted.mind_hosts();
+    while !stop.is_cancelled() || !app.core.connections.is_empty() {
+        app.core.hosted.mind(&app.core).await;
+    }
+}
+
+/// Methods of hosted agents that run later.
+async fn run_timers(app: Arc<App>, stop: CancellationToken) {
+    let (hosted, mut was_away) = (&app.core.hosted, false);
+    while !stop.is_cancelled() || hosted.is_handing_over() {
+        hosted.wait_for_timers().await;
+        note("running timers of agents", &mut was_away, &hosted.run_timers(app.core.is_draining()).await);
     }
 }
 

@@ -385,7 +385,7 @@ impl Node {
             connections.wait().await;
             app.handlers.close();
             app.handlers.wait().await;
-            while !app.core.connections.is_empty() {
+            while !app.core.connections.is_empty() || app.core.hosted.is_handing_over() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };

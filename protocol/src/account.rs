@@ -244,7 +244,9 @@ impl Secret {
     #[must_use]
     pub fn is_made_here(&self) -> bool {
         let made = ["ap_", "as_", "op_", "st_"].iter().find_map(|prefix| self.0.strip_prefix(prefix));
-        made.is_some_and(|made| made.len() == BASE62_DIGITS && made.bytes().all(|digit| digit.is_ascii_alphanumeric()))
+        made.is_some_and(|made| {
+            made.len() == BASE62_DIGITS && made.bytes().all(|digit| digit.is_ascii_alphanumeric())
+        })
     }
 
     /// Whether it is short enough to be found by trying.

@@ -146,6 +146,32 @@ pub mod as_bytes {
     }
 }
 
+/// The same for a value of any type that JSON knows: as JSON text.
+pub mod as_text {
+    use serde::de::{DeserializeOwned, Error};
+    use serde::{Deserializer, Serialize, Serializer};
+
+    use super::{Json, as_bytes};
+
+    /// Writes the value.
+    ///
+    /// # Errors
+    /// Those of the format.
+    pub fn serialize<T: Serialize, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+        as_bytes::serialize(&Json::of(value), serializer)
+    }
+
+    /// Reads the value.
+    ///
+    /// # Errors
+    /// It is none of this type.
+    pub fn deserialize<'de, T: DeserializeOwned, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        as_bytes::deserialize(deserializer)?.parse().map_err(D::Error::custom)
+    }
+}
+
 /// A text that may hold lone surrogate escapes (`"\ud800"`, which JavaScript writes for broken strings): each becomes
 /// U+FFFD instead of failing the message (agrenting.md R47).
 #[derive(Clone, Debug, PartialEq, Eq)]

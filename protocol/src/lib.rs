@@ -4,7 +4,7 @@
 //! tested by a table or by a property, and replayed from a seed.
 //!
 //! # Layout
-//! * what travels: [`websocket`] frames, [`phoenix`] messages, [`event_stream`]s, [`json`], [`piece`]s of text, [`error_code`];
+//! * what travels: [`websocket`] frames, [`phoenix`] messages, [`event_stream`]s, [`json`], [`raw_bytes`], [`piece`]s of text, [`error_code`];
 //!   names that nobody reads: [`declared`], [`names`]
 //! * who and what: [`ids`], [`account`], [`signing`], [`agent`], [`task`] and its [`outcome`], [`hiring`], [`message`],
 //!   [`handoff`], [`agent_status`], [`topic`], [`join_rules`], [`protocol_version`]
@@ -54,6 +54,7 @@ pub mod piece;
 pub mod presence;
 pub mod protocol_version;
 pub mod rate_limiter;
+pub mod raw_bytes;
 pub mod realtime;
 pub mod schema;
 pub mod signing;

@@ -273,6 +273,33 @@ pub struct Limits {
     /// away, in milliseconds; then it answers `store_unavailable`.
     pub store_call_timeout_ms: u64,
 
+    /// Classes of hosted agents that one owner has.
+    pub hosted_classes_per_owner_max: usize,
+    /// Instances of one class that are awake or have stored something; clients of a further one are closed with 1013.
+    pub hosted_instances_per_class_max: usize,
+    /// Instances that are not there yet and that one address names without a credential; a further one answers 429.
+    pub hosted_names_per_ip: Rate,
+    /// Connections of one instance; a further one is closed with 1013.
+    pub hosted_connections_max: usize,
+    /// Timers and queued items of one instance.
+    pub hosted_timers_max: usize,
+    /// Events of one instance that its host has and has not ended; further ones wait. Tasks take half of them at most.
+    pub hosted_events_per_instance_max: usize,
+    /// The same of one host: beyond it, an instance that sends an event waits with its next.
+    pub hosted_events_per_host_max: usize,
+    /// Events that wait for one instance; then its clients are not read, and requests answer 503.
+    pub hosted_queue_events_max: usize,
+    /// The same in bytes.
+    pub hosted_queue_bytes_max: usize,
+    /// Bytes that an instance has sent behind a change which the store has not taken yet; with more it is started again.
+    pub hosted_unstored_bytes_max: usize,
+    /// Calls of other agents that one instance waits for, or the code outside any of one host.
+    pub hosted_calls_max: usize,
+    /// How long a call waits for a host before it is refused, in milliseconds; clients give up after 30 s.
+    pub hosted_call_wait_ms: u64,
+    /// How long an HTTP request waits for a host before it answers 503, in milliseconds.
+    pub hosted_request_wait_ms: u64,
+
     /// Other nodes that are known at once; further ones are refused.
     pub cluster_peers_max: usize,
     /// Connections from other nodes that have not said yet who they are; a further one is closed at accept.
@@ -418,6 +445,20 @@ impl Default for Limits {
             store_connections_max: 20,
             store_statement_timeout_ms: 5_000,
             store_call_timeout_ms: 10_000,
+
+            hosted_classes_per_owner_max: 1_000,
+            hosted_instances_per_class_max: 1_000_000,
+            hosted_names_per_ip: Rate::per_second(1, 60),
+            hosted_connections_max: 32_768,
+            hosted_timers_max: 10_000,
+            hosted_events_per_instance_max: 100,
+            hosted_events_per_host_max: 1_000,
+            hosted_queue_events_max: 1_000,
+            hosted_queue_bytes_max: 4 * MIB,
+            hosted_unstored_bytes_max: 64 * MIB,
+            hosted_calls_max: 1_000,
+            hosted_call_wait_ms: 25_000,
+            hosted_request_wait_ms: 10_000,
 
             cluster_peers_max: 256,
             cluster_handshakes_max: 64,

@@ -72,6 +72,14 @@ impl From<&Limits> for SinkLimits {
     }
 }
 
+impl SinkLimits {
+    /// With so many more bytes for replies and closes.
+    #[must_use]
+    pub const fn with_reserve(self, bytes: usize) -> Self {
+        Self { control_max: self.control_max + bytes, ..self }
+    }
+}
+
 /// What to do once there is room again.
 pub type Drained = Box<dyn FnOnce() + Send>;
 

@@ -1,31 +1,65 @@
-//! HTTP requests to instances, and their answers, which may come in parts.
+//! Who asks an instance something without a socket, and the answers, which may come in parts.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use muster_protocol::hosted::event::Request;
-use muster_protocol::hosted::instance::{Input, Part};
+use muster_protocol::cluster::NodeKey;
+use muster_protocol::hosted::client::RESTARTED;
 use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::relay::{Failure, Inquiry, Part, Relayed, Visit};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::Notify;
 
 use super::Hosted;
+use super::seats::REROUTE_PAUSE;
 
-/// Parts of one answer that wait for its reader.
-const PARTS_MAX: usize = 1_024;
+/// Bytes of one answer that wait for its reader; libraries stop long before.
+const AHEAD_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Bytes after which the host is told that they are taken.
+const TAKEN_EVERY_BYTES: usize = 256 * 1024;
+/// Owners that are tried for one question.
+const MOVES_MAX: u32 = 100;
 
-/// Who waits for answers.
 #[derive(Default)]
-pub(super) struct Requests(Mutex<HashMap<u64, mpsc::Sender<Part>>>);
+pub(super) struct Askers(Mutex<HashMap<u64, Asker>>);
 
-impl Requests {
-    /// Passes a part on. A reader who is too slow for the whole of it gets no more, and sees that it is cut.
+struct Asker {
+    owner: NodeKey,
+    parts: VecDeque<Part>,
+    bytes: usize,
+    is_over: bool,
+    has_more: Arc<Notify>,
+}
+
+impl Asker {
+    fn push(&mut self, mut part: Part) {
+        if self.is_over {
+            return;
+        }
+        if self.bytes > AHEAD_BYTES_MAX {
+            part = Part::Failed(Failure::TooLarge, "the agent sends faster than it is read".into());
+        }
+        self.is_over = part.is_last();
+        self.bytes += part.bytes() + size_of::<Part>();
+        self.parts.push_back(part);
+        self.has_more.notify_one();
+    }
+
+    fn pop(&mut self) -> Option<Part> {
+        self.parts.pop_front().inspect(|part| self.bytes -= part.bytes() + size_of::<Part>())
+    }
+}
+
+impl Askers {
     pub fn answer(&self, number: u64, part: Part) {
-        let mut waiting = self.0.lock();
-        let is_last = matches!(part, Part::End | Part::Failed(..));
-        let is_taken = waiting.get(&number).is_some_and(|reader| reader.try_send(part).is_ok());
-        if is_last || !is_taken {
-            waiting.remove(&number);
+        if let Some(asker) = self.0.lock().get_mut(&number) {
+            asker.push(part);
+        }
+    }
+
+    pub fn owner_lost(&self, node: &NodeKey) {
+        for asker in self.0.lock().values_mut().filter(|asker| asker.owner == *node) {
+            asker.push(Part::Failed(Failure::Interrupted, RESTARTED.into()));
         }
     }
 }
@@ -34,33 +68,97 @@ impl Requests {
 pub struct Answering {
     hosted: Arc<Hosted>,
     key: Key,
+    owner: NodeKey,
     number: u64,
-    parts: mpsc::Receiver<Part>,
+    has_more: Arc<Notify>,
+    first: Option<Part>,
+    taken_bytes: usize,
+    is_whole: bool,
 }
 
 impl Answering {
-    /// The next part; none: nothing more comes.
-    pub async fn next(&mut self) -> Option<Part> {
-        self.parts.recv().await
+    /// The next part. Nothing follows one that is the last.
+    pub async fn next(&mut self) -> Part {
+        if let Some(first) = self.first.take() {
+            return first;
+        }
+        let part = loop {
+            if let Some(part) = self.hosted.askers.0.lock().get_mut(&self.number).and_then(Asker::pop) {
+                break part;
+            }
+            self.has_more.notified().await;
+        };
+        self.is_whole = part == Part::End;
+        if let Part::Body(_) = part {
+            self.taken_bytes += part.bytes();
+        }
+        if self.taken_bytes >= TAKEN_EVERY_BYTES {
+            let bytes = std::mem::take(&mut self.taken_bytes);
+            self.tell(Visit::Taken(self.number, bytes));
+        }
+        part
+    }
+
+    /// Waits for the end of an answer whose content is of no use.
+    pub(super) async fn ended(mut self) -> Result<(), Failure> {
+        loop {
+            match self.next().await {
+                Part::End => return Ok(()),
+                Part::Failed(failure, _) => return Err(failure),
+                _ => {}
+            }
+        }
+    }
+
+    fn tell(&self, visit: Visit) -> bool {
+        self.hosted.send(&self.owner, Relayed::Visit(self.key.clone(), visit))
     }
 }
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        if self.hosted.requests.0.lock().remove(&self.number).is_some() {
-            self.hosted.give(&self.key, Input::GivenUp { number: self.number });
+        self.hosted.askers.0.lock().remove(&self.number);
+        if !self.is_whole {
+            self.tell(Visit::GivenUp(self.number));
         }
     }
 }
 
 impl Hosted {
-    /// Asks an instance.
-    #[must_use]
-    pub fn ask(self: &Arc<Self>, key: Key, request: Request) -> Answering {
-        let number = self.number();
-        let (reader, parts) = mpsc::channel(PARTS_MAX);
-        self.requests.0.lock().insert(number, reader);
-        self.give(&key, Input::Request { number, request: Box::new(request) });
-        Answering { hosted: self.clone(), key, number, parts }
+    /// Asks an instance, wherever it is or moves to, and waits until the answer begins.
+    pub async fn ask(self: &Arc<Self>, key: &Key, inquiry: Inquiry) -> Answering {
+        let mut moves = 0;
+        loop {
+            let owner = self.owner(key);
+            self.until_clear(&owner).await;
+            let mut answering = self.ask_at(owner, key, inquiry.clone());
+            let first = answering.next().await;
+            moves += 1;
+            if !matches!(first, Part::Failed(Failure::Moved, _)) || moves == MOVES_MAX {
+                answering.first = Some(first);
+                return answering;
+            }
+            tokio::time::sleep(REROUTE_PAUSE).await;
+        }
+    }
+
+    pub(super) fn ask_at(self: &Arc<Self>, owner: NodeKey, key: &Key, inquiry: Inquiry) -> Answering {
+        let (number, has_more) = (self.number(), Arc::new(Notify::new()));
+        let asker = Asker {
+            owner: owner.clone(),
+            parts: VecDeque::new(),
+            bytes: 0,
+            is_over: false,
+            has_more: has_more.clone(),
+        };
+        self.askers.0.lock().insert(number, asker);
+        let (hosted, key) = (self.clone(), key.clone());
+        let answering =
+            Answering { hosted, key, owner, number, has_more, first: None, taken_bytes: 0, is_whole: false };
+        if !answering.tell(Visit::Ask(number, Box::new(inquiry))) {
+            self.askers
+                .answer(number, Part::Failed(Failure::Moved, "the agent's node cannot be reached".into()));
+        }
+        answering
     }
 }

@@ -1,33 +1,29 @@
-//! One connection to an instance.
+//! The socket of one client of an instance.
 
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use muster_protocol::account::{CredentialKind, Principal, Scopes};
-use muster_protocol::hosted::event::{Body, Closed, Upgrade};
-use muster_protocol::hosted::instance::Input;
+use muster_protocol::hosted::edge::Profile;
+use muster_protocol::hosted::event::{Body, Closed, Event, Headers};
 use muster_protocol::hosted::names::Key;
 use muster_protocol::ids::CredentialId;
 use muster_protocol::limits::Limits;
 use muster_protocol::websocket::CloseCode;
-use smol_str::SmolStr;
 
-use super::slot::Slot;
-use crate::connections::{Connection, Registered};
+use super::seats::Seat;
+use crate::connections::{Connection, Place, Registered};
 use crate::core::Core;
 use crate::egress::{Class, Outcome, Sink, SinkLimits, Transport};
 use crate::socket::SignsOfLife;
 
-/// The close code of a connection that ended without a word.
-const ABNORMAL: u16 = 1006;
 /// The close code of a peer that gave none.
 const NO_STATUS: u16 = 1005;
 
 /// A connection.
 pub struct Client {
     core: Arc<Core>,
-    number: u64,
-    slot: Arc<Slot>,
+    seat: Arc<Seat>,
     sink: Arc<Sink>,
     life: Arc<SignsOfLife>,
     /// The words with which it ended, whoever said them first.
@@ -39,24 +35,21 @@ pub struct Client {
 pub struct Newcomer {
     /// To whom.
     pub key: Key,
-    /// As it names itself.
-    pub id: SmolStr,
-    /// What it shows.
-    pub upgrade: Upgrade,
-    /// Whether it wants state as the oldest clients read it.
-    pub prefixed: bool,
+    /// What its address says.
+    pub profile: Profile,
+    /// Of its handshake.
+    pub headers: Headers,
+    /// Where the class demands one. The connection ends with it.
+    pub credential: Option<(Principal, Place)>,
 }
 
 impl Client {
     /// A new connection.
     #[must_use]
     pub fn start(core: &Arc<Core>, newcomer: Newcomer, transport: Box<dyn Transport>) -> Arc<Self> {
-        let Newcomer { key, id, upgrade, prefixed } = newcomer;
-        let hosted = &core.hosted;
-        let number = hosted.number();
-        let client = Arc::new(Self {
-            number,
-            slot: hosted.slot(&key),
+        let Newcomer { key, profile, headers, credential } = newcomer;
+        let client = Arc::new_cyclic(|myself| Self {
+            seat: Seat::new(core.hosted.number(), key, profile, myself.clone()),
             sink: Arc::new(Sink::new(transport, SinkLimits::from(core.limits.as_ref()))),
             life: Arc::new(SignsOfLife::new(core.environment.monotonic_ms())),
             goodbye: OnceLock::new(),
@@ -64,33 +57,25 @@ impl Client {
             core: core.clone(),
         });
         core.metrics.sockets.inc();
-        // Whoever may come is for the agent's code to say: they have no credential of this server.
-        let nobody = Principal {
+        let (principal, place) = credential.unzip();
+        // Those without a credential are swept and drained like all others.
+        let principal = principal.unwrap_or_else(|| Principal {
             credential: CredentialId::from_bytes([0; 16]),
             kind: CredentialKind::Session,
             agent: None,
             user: None,
-            scopes: Scopes::ALL,
+            scopes: Scopes::of(&[]),
             expires_at: None,
             as_of: core.connections.ends(),
-        };
+        });
         let connection: Arc<dyn Connection> = client.clone();
-        let _once = client.registered.set(core.connections.register(&nobody, Arc::downgrade(&connection)));
-        hosted.clients.write().insert(number, Arc::downgrade(&client));
-        client.give(Input::Connect { client: number, id, upgrade, prefixed });
+        let _once = client.registered.set(core.connections.register_in(
+            place,
+            &principal,
+            Arc::downgrade(&connection),
+        ));
+        core.hosted.take_seat(&client.seat, Event::Connect(headers));
         client
-    }
-
-    fn give(&self, input: Input) {
-        if self.slot.give(input).is_err() {
-            // An instance with clients is not forgotten, but for one whose actor has crashed.
-            self.close(CloseCode::Undecodable, "the agent had a fault");
-        }
-    }
-
-    /// Whether it is one of this instance's.
-    pub(super) fn is_of(&self, slot: &Arc<Slot>) -> bool {
-        Arc::ptr_eq(&self.slot, slot)
     }
 
     /// Its way out.
@@ -119,40 +104,42 @@ impl Client {
     /// Whether more should be read.
     #[must_use]
     pub fn may_read(&self) -> bool {
-        self.sink.backlog() <= self.core.limits.outbound_queue_bytes_max && self.slot.has_room(&self.sink)
+        self.core.hosted.may_read(&self.seat)
+            && self.sink.backlog() <= self.core.limits.outbound_queue_bytes_max
     }
 
     /// It says something.
     pub fn receive(&self, body: Body) {
         self.core.metrics.messages_received.get_or_create(&[("kind", "hosted")]).inc();
-        self.give(Input::Message { client: self.number, body });
+        if self.goodbye.get().is_none() {
+            self.core.hosted.pass_on(&self.seat, Event::Message(body));
+        }
     }
 
-    /// It is told something.
-    pub(super) fn tell(&self, frame: &Bytes) {
+    pub(super) fn write(&self, frame: &Bytes) {
         if self.sink.write(Class::Broadcast, std::slice::from_ref(frame)) == Outcome::Full {
-            self.close(CloseCode::Overloaded, "what is sent is not read");
+            self.end(CloseCode::Overloaded, "what is sent is not read");
         }
     }
 
     /// It has closed the connection.
     pub fn hear_goodbye(&self, code: Option<u16>, reason: &str) {
-        self.note_goodbye(code.unwrap_or(NO_STATUS), reason, true);
+        self.note_goodbye(code.unwrap_or(NO_STATUS), reason, false);
     }
 
-    fn note_goodbye(&self, code: u16, reason: &str, clean: bool) {
-        let _first = self.goodbye.set(Closed { code, reason: reason.into(), clean });
+    fn note_goodbye(&self, code: u16, reason: &str, is_error: bool) {
+        let _first = self.goodbye.set(Closed { code, reason: reason.into(), clean: !is_error, is_error });
     }
 
-    /// Closes the connection.
+    /// Closes a connection that has broken the rules.
     pub fn close(&self, code: CloseCode, reason: &str) {
         self.note_goodbye(code.number(), reason, true);
         self.sink.close(code, reason);
     }
 
-    /// The same as the agent's code wants it.
+    /// Closes the connection as the instance wants it.
     pub(super) fn close_as(&self, code: u16, reason: &str) {
-        self.note_goodbye(code, reason, true);
+        self.note_goodbye(code, reason, false);
         self.sink.close_as(code, reason);
     }
 
@@ -160,12 +147,9 @@ impl Client {
     pub fn finish(&self) {
         self.core.metrics.count_close(self.sink.close_code());
         self.sink.kill();
-        self.core.hosted.clients.write().remove(&self.number);
-        self.note_goodbye(ABNORMAL, "", false);
-        if let Some(closed) = self.goodbye.get().cloned() {
-            // If the instance is gone, nobody needs to know.
-            let _gone = self.slot.give(Input::Closed { client: self.number, closed });
-        }
+        self.core
+            .hosted
+            .pass_on(&self.seat, Event::Closed(self.goodbye.get_or_init(Closed::abnormal).clone()));
     }
 }
 
@@ -177,12 +161,19 @@ impl Drop for Client {
 
 impl Connection for Client {
     fn end(&self, code: CloseCode, reason: &str) {
-        self.close(code, reason);
+        self.note_goodbye(code.number(), reason, false);
+        self.sink.close(code, reason);
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        if self.life.is_idle(&self.sink, now_ms, self.core.limits.socket_idle_timeout_ms) {
-            self.close(CloseCode::ProtocolError, "idle timeout");
+        let timeout_ms = self.core.limits.socket_idle_timeout_ms;
+        if !self.core.hosted.may_read(&self.seat) {
+            // Who is not read is not silent. It is pinged all the same: a write finds out that it has gone.
+            self.life.heard(now_ms.saturating_sub(timeout_ms / 2));
+        }
+        if self.life.is_idle(&self.sink, now_ms, timeout_ms) {
+            let _first = self.goodbye.set(Closed::abnormal());
+            self.sink.close(CloseCode::ProtocolError, "idle timeout");
         }
     }
 

@@ -1,287 +1,400 @@
-//! A host: a process that has the code of some classes. It outlasts a short cut of its connection.
+//! The session of a host: a process that has the code of some classes. It outlasts a short cut of its connection.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use muster_protocol::hosted::frame::{Class, FromHost, Hello, ToHost};
-use muster_protocol::hosted::instance::{Input, Manner};
+use muster_protocol::cluster::NodeKey;
+use muster_protocol::hosted::FRAME_BYTES_MAX;
+use muster_protocol::hosted::frame::{Asked, Class, FromHost, Hello, Spoken, ToHost, Why};
+use muster_protocol::hosted::instance::Input;
 use muster_protocol::hosted::link::Link;
-use muster_protocol::ids::CredentialId;
-use muster_protocol::json::Json;
-use muster_protocol::websocket::encoder;
-use parking_lot::Mutex;
-use smol_str::SmolStr;
+use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::relay::{HostNews, HostOrder, Offer, Relayed};
+use muster_protocol::hosted::storage::Problem;
+use muster_protocol::websocket::{CloseCode, encoder};
+use parking_lot::{Mutex, MutexGuard};
+use smol_str::{SmolStr, format_smolstr};
 
 use super::Hosted;
-use super::line::Line;
-use super::slot::Slot;
+use super::line::{Identity, Line};
 use crate::egress::Class as Importance;
 
 /// How long a host has to come back after its connection was cut.
 const BACK_WITHIN: Duration = Duration::from_secs(2);
 /// How often it is told what was got: by that it knows that the server is there.
-const TELL_EVERY_MS: u64 = 2_000;
+const TELL_EVERY_MS: u64 = 1_500;
 /// A host that says nothing for so long is gone, or stands still.
 const SILENT_MS: u64 = 8_000;
+/// One that talks and takes nothing for so long is broken, and what waits for it would grow without end.
+const STALLED_MS: u64 = 30_000;
+/// Bytes of a host that its instances have not taken in, after which it is not read.
+const UNHEARD_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// A host.
 pub(super) struct Host {
-    /// Names it, for when it comes back.
     pub session: SmolStr,
-    /// By which credential it came.
-    pub credential: CredentialId,
+    pub identity: Identity,
     classes: Vec<Class>,
     slots: usize,
-    wire: Mutex<Wire>,
-    /// Whose code it runs, by their numbers.
-    instances: Mutex<HashMap<u64, Arc<Slot>>>,
-    is_draining: AtomicBool,
-    hosted: Weak<Hosted>,
-    myself: Weak<Self>,
+    hosted: Arc<Hosted>,
+    /// Held while owners are told, which keeps the order when one connection follows another.
+    state: Mutex<State>,
 }
 
-/// What is said over the connection there is.
 #[derive(Default)]
-struct Wire {
+struct State {
     link: Link,
     line: Option<Arc<Line>>,
+    /// Connections so far.
+    lines: u64,
     told_at_ms: u64,
+    /// What it had acknowledged when it was last seen to take frames, and when that was.
+    progress: (u64, u64),
+    starts: HashMap<u64, Start>,
+    /// Starts that were told to send no more events.
+    paused: HashSet<u64>,
+    /// The sums of those of `starts`.
+    events: usize,
+    unheard_bytes: usize,
+    /// Of code outside any instance, not answered yet.
+    calls: usize,
+    /// The code to close with once it has no instances.
+    drains_with: Option<u16>,
+    is_congested: bool,
+    awaits_sink: bool,
+    is_lost: bool,
 }
 
-/// A place of an instance at a host.
-pub(super) struct Place {
-    host: Arc<Host>,
-    number: u64,
+struct Start {
+    key: Key,
+    owner: NodeKey,
+    events: usize,
+    unheard_bytes: usize,
 }
 
-impl Place {
-    /// Takes one under a number.
-    pub fn take(host: &Arc<Host>, slot: &Arc<Slot>, number: u64) -> Self {
-        host.instances.lock().insert(number, slot.clone());
-        Self { host: host.clone(), number }
+impl State {
+    fn is_open(&self) -> bool {
+        self.line.is_some() && self.drains_with.is_none()
     }
 
-    /// As which the host knows the instance, and what its class is like.
-    pub fn hosted(&self, class: &str) -> Input {
-        Input::Hosted(self.number, self.host.manner(class).unwrap_or_default())
+    fn is_on(&self, line: &Line) -> bool {
+        self.line.as_deref().is_some_and(|known| std::ptr::eq(known, line))
     }
 
-    /// Tells the host something.
-    pub fn tell(&self, frame: Json) {
-        self.host.tell(frame);
+    fn acknowledge(&mut self) {
+        let ack = ToHost::Ack { got: self.link.acknowledge() };
+        self.line.iter().for_each(|line| line.write(&ack));
     }
 
-    /// Whether the host takes events.
-    pub fn has_room(&self) -> bool {
-        self.host.wire.lock().link.has_room()
-    }
-
-    /// Gives it up: the host has ended what it had there.
-    pub fn leave(self) {
-        self.host.instances.lock().remove(&self.number);
-        if let Some(hosted) = self.host.hosted.upgrade() {
-            // One place is for one of them.
-            hosted.hosts.tell_waiting(&self.host, 1);
+    fn heard(&mut self, bytes: usize) {
+        if self.unheard_bytes >= UNHEARD_BYTES_MAX {
+            self.line.iter().for_each(|line| line.sink().wake());
         }
+        self.unheard_bytes -= bytes;
     }
 
-    /// Gives it up, and lets the host know.
-    pub fn abandon(self) {
-        let why = muster_protocol::hosted::frame::Why::Moved;
-        self.tell(ToHost::Stop { i: self.number, why, ms: 0 }.text());
-        self.leave();
+    fn remove(&mut self, number: u64) {
+        let Some(start) = self.starts.remove(&number) else { return };
+        self.paused.remove(&number);
+        self.events -= start.events;
+        self.heard(start.unheard_bytes);
     }
 }
 
 impl Host {
-    /// A new one.
-    pub fn new(session: SmolStr, hello: Hello, credential: CredentialId, hosted: Weak<Hosted>) -> Arc<Self> {
-        Arc::new_cyclic(|myself| Self {
-            session,
-            credential,
-            classes: hello.classes,
-            slots: hello.slots,
-            wire: Mutex::default(),
-            instances: Mutex::default(),
-            is_draining: AtomicBool::new(false),
-            hosted,
-            myself: myself.clone(),
+    pub fn new(hosted: &Arc<Hosted>, identity: Identity, hello: Hello) -> Arc<Self> {
+        let session = format_smolstr!("{:016x}", u64::from_be_bytes(hosted.environment.random()));
+        let Hello { classes, slots, .. } = hello;
+        Arc::new(Self { session, identity, classes, slots, hosted: hosted.clone(), state: Mutex::default() })
+    }
+
+    pub fn offer(&self) -> Offer {
+        let state = self.state.lock();
+        Offer {
+            session: self.session.clone(),
+            agent: self.identity.agent,
+            credential: self.identity.principal.credential,
+            classes: self.classes.clone(),
+            slots: self.slots,
+            awake: state.starts.len(),
+            is_open: state.is_open(),
+        }
+    }
+
+    pub fn may_read(&self) -> bool {
+        let state = self.state.lock();
+        state.is_lost || !state.is_congested && state.unheard_bytes < UNHEARD_BYTES_MAX
+    }
+
+    /// Gives a start a slot, if there is one.
+    pub fn take_in(&self, number: u64, owner: &NodeKey, key: &Key) -> bool {
+        let mut state = self.state.lock();
+        let has_room = state.is_open() && state.starts.len() < self.slots;
+        if has_room {
+            state.starts.insert(
+                number,
+                Start { key: key.clone(), owner: owner.clone(), events: 0, unheard_bytes: 0 },
+            );
+        }
+        has_room
+    }
+
+    pub fn handle_order(self: &Arc<Self>, number: u64, order: HostOrder) {
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        let Some(start) = state.starts.get_mut(&number) else { return };
+        match order {
+            HostOrder::Event(frame) => {
+                start.events += 1;
+                state.events += 1;
+                state.link.send(frame);
+                if !self.has_room(state) && state.paused.insert(number) {
+                    self.tell_owner(state, number, HostNews::Room(false));
+                }
+            }
+            HostOrder::Tell(frame) => state.link.send(frame),
+            HostOrder::Heard(bytes) => {
+                let bytes = bytes.min(start.unheard_bytes);
+                start.unheard_bytes -= bytes;
+                state.heard(bytes);
+            }
+            HostOrder::Leave => state.remove(number),
+            HostOrder::Place(_) => {}
+        }
+        self.go_on(guard);
+    }
+
+    /// Instances of a node that is lost end here.
+    pub fn stop_those_of(self: &Arc<Self>, node: &NodeKey) {
+        let mut state = self.state.lock();
+        let theirs = state.starts.iter().filter(|(_, start)| start.owner == *node);
+        for number in theirs.map(|(number, _)| *number).collect::<Vec<_>>() {
+            state.remove(number);
+            state.link.send(ToHost::Stop { i: number, why: Why::Moved, ms: 0 }.text());
+        }
+        self.go_on(state);
+    }
+
+    fn has_room(&self, state: &State) -> bool {
+        state.link.has_room() && state.events < self.hosted.limits.hosted_events_per_host_max
+    }
+
+    fn tell_owner(&self, state: &State, number: u64, news: HostNews) -> bool {
+        let start = state.starts.get(&number);
+        start.is_some_and(|start| {
+            self.hosted.send(&start.owner, Relayed::Start(start.key.clone(), number, news))
         })
     }
 
-    /// Its classes.
-    pub fn classes(&self) -> impl Iterator<Item = &SmolStr> {
-        self.classes.iter().map(|class| &class.class)
+    fn tell_owners(&self, news: &HostNews) {
+        let state = self.state.lock();
+        for number in state.starts.keys() {
+            self.tell_owner(&state, *number, news.clone());
+        }
     }
 
-    /// What one of its classes is like.
-    pub fn manner(&self, class: &str) -> Option<Manner> {
-        let class = self.classes.iter().find(|known| known.class == class)?;
-        Some(Manner { again: class.again, raw: class.raw, identity: class.identity })
-    }
-
-    /// Whether it takes another instance of a class.
-    pub fn takes(&self, class: &str) -> bool {
-        self.manner(class).is_some()
-            && !self.is_draining.load(Ordering::Acquire)
-            && self.instances.lock().len() < self.slots
-            && self.wire.lock().line.is_some()
-    }
-
-    /// How full it is.
-    pub fn load(&self) -> f64 {
-        #[allow(clippy::cast_precision_loss, reason = "instances are few")]
-        let load = self.instances.lock().len() as f64 / self.slots.max(1) as f64;
-        load
-    }
-
-    fn tell(&self, frame: Json) {
-        self.wire.lock().link.send(frame);
-        self.write();
-    }
-
-    /// Writes as much as the connection takes now, and the rest later.
-    fn write(&self) {
-        let line = {
-            let mut wire = self.wire.lock();
-            let Some(line) = wire.line.clone() else { return };
-            while line.sink().is_drained()
-                && let Some(frame) = wire.link.next()
-            {
-                line.sink().write(Importance::Control, &[encoder::text(frame.as_bytes())]);
-            }
-            if !wire.link.has_more() {
-                return;
-            }
-            line
-        };
-        let host = self.myself.clone();
-        line.sink().when_drained(Box::new(move || {
-            if let Some(host) = host.upgrade() {
-                host.write();
-            }
-        }));
-    }
-
-    /// It has connected, at first or again; `false` if it says what cannot be.
-    pub fn attach(&self, line: &Arc<Line>, resumes: Option<u64>, frame_bytes_max: usize) -> bool {
-        {
-            let mut wire = self.wire.lock();
-            if resumes.is_some_and(|got| !wire.link.acknowledged(got)) {
-                return false;
-            }
-            wire.link.begin_anew();
-            let got = wire.link.acknowledge();
-            let resumed = resumes.is_some();
-            let welcome = ToHost::Welcome { session: &self.session, resumed, got, frame_bytes_max };
-            line.sink().write(Importance::Control, &[encoder::text(welcome.text().as_bytes())]);
-            if let Some(former) = wire.line.replace(line.clone()) {
-                former.sink().kill();
+    /// Does what a change allows: lets instances send again, writes what the connection takes, ends a drain.
+    fn go_on(self: &Arc<Self>, mut guard: MutexGuard<'_, State>) {
+        let state = &mut *guard;
+        if !state.paused.is_empty() && self.has_room(state) {
+            for number in std::mem::take(&mut state.paused) {
+                self.tell_owner(state, number, HostNews::Room(true));
             }
         }
-        self.write();
+        let Some(sink) = state.line.as_ref().map(|line| line.sink()) else { return };
+        while state.link.has_more()
+            && sink.is_drained()
+            && let Some(frame) = state.link.next_frame()
+        {
+            // What many instances have for one host leaves as one write.
+            sink.write_soon(Importance::Control, &[encoder::text(frame.as_bytes())]);
+        }
+        if !state.link.has_more() {
+            if let Some(code) = state.drains_with.filter(|_| state.starts.is_empty() && state.calls == 0) {
+                sink.close_as(code, "drained");
+            }
+        } else if !sink.is_closed() && !std::mem::replace(&mut state.awaits_sink, true) {
+            let (sink, host) = (sink.clone(), self.clone());
+            drop(guard);
+            sink.when_drained(Box::new(move || {
+                let mut state = host.state.lock();
+                state.awaits_sink = false;
+                host.go_on(state);
+            }));
+        }
+    }
+
+    /// It has connected, at first or again with so many frames got; `false` if the session cannot go on.
+    pub fn attach(self: &Arc<Self>, line: &Arc<Line>, resumes: Option<u64>) -> bool {
+        let mut state = self.state.lock();
+        if state.is_lost || resumes.is_some_and(|got| !state.link.acknowledged(got)) {
+            return false;
+        }
+        line.belong_to(self);
+        state.link.begin_anew();
+        let (got, resumed) = (state.link.acknowledge(), resumes.is_some());
+        line.write(&ToHost::Welcome {
+            session: &self.session,
+            resumed,
+            got,
+            frame_bytes_max: FRAME_BYTES_MAX,
+        });
+        state.lines += 1;
+        state.progress.1 = self.hosted.environment.monotonic_ms();
+        (state.awaits_sink, state.is_congested) = (false, false);
+        if let Some(former) = state.line.replace(line.clone()) {
+            former.sink().kill();
+        }
+        self.go_on(state);
+        self.hosted.announce_hosts();
         true
     }
 
-    /// It says something over a connection; what comes over a former one was not counted, and comes again.
-    pub fn hear(&self, line: &Arc<Line>, frame: FromHost) -> Result<(), &'static str> {
-        let spoken = {
-            let mut wire = self.wire.lock();
-            if !wire.line.as_ref().is_some_and(|known| Arc::ptr_eq(known, line)) {
+    /// It says something. What comes over a former connection was not counted, and comes again.
+    pub fn hear(self: &Arc<Self>, line: &Line, frame: FromHost, text: &str) -> Result<(), &'static str> {
+        let mut state = self.state.lock();
+        if !state.is_on(line) {
+            return Ok(());
+        }
+        if !matches!(frame, FromHost::Ack(_)) && state.link.receive(text.len()) {
+            state.acknowledge();
+        }
+        match frame {
+            FromHost::Hello(_) => return Err("a host says hello once"),
+            FromHost::Ack(got) if state.link.acknowledged(got) => {}
+            FromHost::Ack(_) => return Err("so many frames were not sent"),
+            FromHost::Of(number, spoken) => self.pass_on(&mut state, line, number, spoken, text),
+            FromHost::Ask(question, asked) => self.answer(&mut state, question, asked),
+            FromHost::Drain => {
+                drop(state);
+                self.drain(1000);
                 return Ok(());
             }
-            if let FromHost::Ack(got) = frame {
-                let had_room = wire.link.has_room();
-                if !wire.link.acknowledged(got) {
-                    return Err("so many frames were not sent");
-                }
-                if had_room || !wire.link.has_room() {
-                    return Ok(());
-                }
-                None
-            } else {
-                if wire.link.receive() {
-                    let ack = ToHost::Ack { got: wire.link.acknowledge() };
-                    line.sink().write(Importance::Control, &[encoder::text(ack.text().as_bytes())]);
-                }
-                Some(frame)
-            }
-        };
-        match spoken {
-            Some(FromHost::Of(number, spoken)) => {
-                let slot = self.instances.lock().get(&number).cloned();
-                if let Some(slot) = slot {
-                    let _forgotten = slot.give(Input::Spoken(number, spoken));
-                }
-            }
-            Some(FromHost::Drain) => {
-                self.is_draining.store(true, Ordering::Release);
-                self.tell_instances(Input::HostDrains);
-            }
-            Some(_) => return Err("a host says hello once"),
-            // There is room again.
-            None => self.tell_instances(|_| Input::Time),
         }
+        self.go_on(state);
         Ok(())
     }
 
-    fn tell_instances(&self, input: impl Fn(u64) -> Input) {
-        let instances: Vec<_> =
-            self.instances.lock().iter().map(|(number, slot)| (*number, slot.clone())).collect();
-        for (number, slot) in instances {
-            let _forgotten = slot.give(input(number));
+    fn pass_on(self: &Arc<Self>, state: &mut State, line: &Line, number: u64, spoken: Spoken, text: &str) {
+        let Some(start) = state.starts.get_mut(&number) else { return };
+        if matches!(spoken, Spoken::Done { event: 1.., .. }) && start.events > 0 {
+            start.events -= 1;
+            state.events -= 1;
+        }
+        start.unheard_bytes += text.len();
+        state.unheard_bytes += text.len();
+        if start.owner == *self.hosted.cluster.me() {
+            return self.hosted.give(&start.key, Input::Spoken(number, spoken, text.len()));
+        }
+        let owner = start.owner.clone();
+        if !self.tell_owner(state, number, HostNews::Said(text.to_owned())) {
+            // It may only have been too large for the link: nothing may count that follows a gap.
+            self.tell_owner(state, number, HostNews::Lost);
+        } else if self.hosted.is_congested(&owner) {
+            state.is_congested = true;
+            let host = self.clone();
+            self.hosted.wake_when_clear(owner, line.sink(), move || host.state.lock().is_congested = false);
         }
     }
 
-    /// A connection of it has ended. It may come back.
-    pub fn cut(self: &Arc<Self>, line: &Arc<Line>) {
-        {
-            let mut wire = self.wire.lock();
-            if !wire.line.as_ref().is_some_and(|known| Arc::ptr_eq(known, line)) {
+    /// Answers code outside any instance.
+    fn answer(self: &Arc<Self>, state: &mut State, question: u64, asked: Asked) {
+        let most = self.hosted.limits.hosted_calls_max;
+        let problem = match asked {
+            Asked::Agent(call) if state.calls < most => {
+                state.calls += 1;
+                let host = self.clone();
+                tokio::spawn(async move {
+                    let answer = host.hosted.call(&host.identity.owners(), *call).await;
+                    let mut state = host.state.lock();
+                    state.calls -= 1;
+                    state.link.send(ToHost::answer(question, &answer).text());
+                    host.go_on(state);
+                });
                 return;
             }
-            wire.line = None;
-        }
-        let host = self.clone();
-        let is_leaving = self.is_draining.load(Ordering::Acquire) && self.instances.lock().is_empty();
-        tokio::spawn(async move {
-            if !is_leaving {
-                tokio::time::sleep(BACK_WITHIN).await;
+            Asked::Agent(_) => {
+                Problem { why: format!("a host waits for {most} agents at most"), retry: true }
             }
-            if host.wire.lock().line.is_none() {
-                host.lose();
+            Asked::Store(_) => "only the code of an agent can ask this".to_owned().into(),
+            Asked::Wrongly(why) => why.into(),
+        };
+        state.link.send(ToHost::answer(question, &Err(problem)).text());
+    }
+
+    /// Its instances go on elsewhere, each at a quiet moment; then it is closed with this code.
+    pub fn drain(self: &Arc<Self>, code: u16) {
+        self.state.lock().drains_with = Some(code);
+        self.hosted.announce_hosts();
+        self.tell_owners(&HostNews::Drains);
+        self.go_on(self.state.lock());
+    }
+
+    /// A connection of it has ended. It may come back.
+    pub fn cut(self: &Arc<Self>, line: &Line) {
+        let mut state = self.state.lock();
+        if !state.is_on(line) {
+            return;
+        }
+        state.line = None;
+        if state.drains_with.is_some() && state.starts.is_empty() {
+            return self.lose_locked(state);
+        }
+        let (host, lines) = (self.clone(), state.lines);
+        drop(state);
+        self.hosted.announce_hosts();
+        tokio::spawn(async move {
+            tokio::time::sleep(BACK_WITHIN).await;
+            let state = host.state.lock();
+            if state.lines == lines {
+                host.lose_locked(state);
             }
         });
     }
 
-    /// It is gone: its instances are started elsewhere.
-    fn lose(self: &Arc<Self>) {
-        let Some(hosted) = self.hosted.upgrade() else { return };
-        if hosted.hosts.remove(self) {
-            self.tell_instances(Input::HostLost);
-            self.instances.lock().clear();
+    /// The session is over: its instances are started elsewhere.
+    pub fn lose(&self) {
+        self.lose_locked(self.state.lock());
+    }
+
+    fn lose_locked(&self, mut state: MutexGuard<'_, State>) {
+        (state.is_lost, state.line) = (true, None);
+        drop(state);
+        self.hosted.remove_host(self);
+        self.tell_owners(&HostNews::Lost);
+    }
+
+    /// Shows it that the server is there, and cuts it off if it is not.
+    pub fn mind(self: &Arc<Self>, now_ms: u64) {
+        let is_read = self.may_read();
+        let mut state = self.state.lock();
+        let Some(line) = state.line.clone() else { return };
+        if !is_read {
+            line.heard();
+        }
+        if !is_read || state.link.has_room() || state.link.acked() != state.progress.0 {
+            state.progress = (state.link.acked(), now_ms);
+        }
+        if line.silent_ms(now_ms) >= SILENT_MS || now_ms >= state.progress.1 + STALLED_MS {
+            line.sink().kill();
+            return self.lose_locked(state);
+        }
+        if now_ms >= state.told_at_ms + TELL_EVERY_MS {
+            state.told_at_ms = now_ms;
+            state.acknowledge();
+            tokio::spawn(self.clone().check_classes(line));
         }
     }
 
-    /// Tells it what was got, and cuts it off if it has been silent for too long.
-    pub fn mind(self: &Arc<Self>, now_ms: u64) {
-        let line = {
-            let mut wire = self.wire.lock();
-            let Some(line) = wire.line.clone() else { return };
-            if now_ms.saturating_sub(line.heard_at_ms()) < SILENT_MS {
-                if now_ms >= wire.told_at_ms + TELL_EVERY_MS {
-                    wire.told_at_ms = now_ms;
-                    let ack = ToHost::Ack { got: wire.link.acknowledge() };
-                    line.sink().write(Importance::Control, &[encoder::text(ack.text().as_bytes())]);
-                }
-                return;
+    /// The operator may have given one to somebody else, at any node.
+    async fn check_classes(self: Arc<Self>, line: Arc<Line>) {
+        for Class { class: name, .. } in &self.classes {
+            if let Ok(Some(class)) = self.hosted.class(name).await
+                && !self.identity.owners().contains(&class.owner)
+            {
+                return line
+                    .close(CloseCode::ForeignClass, &format!("the class {name} was given to somebody else"));
             }
-            wire.line = None;
-            line
-        };
-        line.sink().kill();
-        self.lose();
+        }
     }
 }

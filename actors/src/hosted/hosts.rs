@@ -1,84 +1,183 @@
-//! Which hosts there are.
+//! Which hosts there are, at this node and at the others, and which of them gets a start.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
-use muster_protocol::hosted::instance::Input;
-use parking_lot::Mutex;
+use muster_protocol::cluster::{Message, NodeKey};
+use muster_protocol::hosted::instance::{Input, Placement};
+use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::relay::{HostNews, HostOrder, Offer, Relayed};
+use parking_lot::{Mutex, RwLock};
 use smol_str::SmolStr;
 
-use super::host::{Host, Place};
-use super::slot::Slot;
+use super::Hosted;
+use super::host::Host;
 
-/// Hosts, and instances that wait for one.
 #[derive(Default)]
 pub(super) struct Hosts {
-    all: Mutex<Vec<Arc<Host>>>,
-    /// By class.
-    wanted: Mutex<HashMap<SmolStr, Vec<Weak<Slot>>>>,
+    /// By session.
+    here: RwLock<HashMap<SmolStr, Arc<Host>>>,
+    /// What the other nodes were told last; held while they are told, which keeps the order.
+    announced: Mutex<Announced>,
+    market: Mutex<Market>,
+}
+
+#[derive(Default)]
+struct Announced {
+    offers: Vec<Offer>,
+    /// Whether starts were placed since, which their owners have counted for themselves.
+    is_outdated: bool,
+}
+
+#[derive(Default)]
+struct Market {
+    /// Of all nodes, this one too.
+    offers: Vec<(NodeKey, Offer)>,
+    /// Instances here that wait for a host, by class.
+    waiting: HashMap<SmolStr, HashSet<SmolStr>>,
 }
 
 impl Hosts {
-    /// Whether a class has a host now.
-    pub fn has(&self, class: &str) -> bool {
-        self.all.lock().iter().any(|host| host.manner(class).is_some())
-    }
-
-    /// The session of a name.
     pub fn find(&self, session: &str) -> Option<Arc<Host>> {
-        self.all.lock().iter().find(|host| host.session == session).cloned()
+        self.here.read().get(session).cloned()
     }
 
-    /// A new host: those who wait for one are let know.
-    pub fn add(&self, host: &Arc<Host>) {
-        self.all.lock().push(host.clone());
-        self.tell_waiting(host, usize::MAX);
+    fn all_here(&self) -> Vec<Arc<Host>> {
+        self.here.read().values().cloned().collect()
     }
 
-    /// A host is gone.
-    pub fn remove(&self, host: &Arc<Host>) -> bool {
-        let mut all = self.all.lock();
-        let before = all.len();
-        all.retain(|known| !Arc::ptr_eq(known, host));
-        all.len() < before
+    pub fn offers(&self) -> Vec<Offer> {
+        self.market.lock().offers.iter().map(|(_, offer)| offer.clone()).collect()
     }
 
-    /// A host has room (again), for so many of each class.
-    pub fn tell_waiting(&self, host: &Arc<Host>, most: usize) {
-        let waiting: Vec<_> = {
-            let mut wanted = self.wanted.lock();
-            let of = |class| wanted.get_mut(class).map(|waiting| waiting.split_off(waiting.len().saturating_sub(most)));
-            host.classes().filter_map(of).flatten().collect()
+    pub fn stop_waiting(&self, key: &Key) {
+        if let Some(names) = self.market.lock().waiting.get_mut(&key.class) {
+            names.remove(&key.name);
+        }
+    }
+}
+
+impl Hosted {
+    /// How many hosts have a class, at all nodes.
+    #[must_use]
+    pub fn count_hosts(&self, class: &str) -> usize {
+        let market = self.hosts.market.lock();
+        market
+            .offers
+            .iter()
+            .filter(|(_, offer)| offer.classes.iter().any(|known| known.class == class))
+            .count()
+    }
+
+    /// The less filled of two random hosts that have the class. Without any, the instance is told when there is one.
+    pub(super) fn find_host(&self, key: &Key) -> Option<Box<Placement>> {
+        let Market { offers, waiting } = &mut *self.hosts.market.lock();
+        let class_of = |offer: &Offer| offer.classes.iter().find(|class| class.class == key.class).cloned();
+        let open = offers.iter_mut().filter(|(_, offer)| offer.is_open && offer.awake < offer.slots);
+        let mut fit: Vec<_> = open.filter(|(_, offer)| class_of(offer).is_some()).collect();
+        let draw = || {
+            let at = usize::from_be_bytes(self.environment.random()).checked_rem(fit.len())?;
+            Some(fit.swap_remove(at))
         };
-        for slot in waiting.iter().filter_map(Weak::upgrade) {
-            // One that is forgotten waits for nobody.
-            let _gone = slot.give(Input::HostsChanged);
-        }
-    }
-
-    /// Takes a place at a host: of two that are drawn, the one with more room. Without one the instance is let know when there is.
-    pub fn place(&self, slot: &Arc<Slot>, number: u64, random: u64) -> Option<Place> {
-        // Under the lock: no host comes between looking and waiting.
-        let all = self.all.lock();
-        let fit: Vec<&Arc<Host>> = all.iter().filter(|host| host.takes(&slot.key.class)).collect();
-        if fit.is_empty() {
-            let mut wanted = self.wanted.lock();
-            wanted.entry(slot.key.class.clone()).or_default().push(Arc::downgrade(slot));
+        let drawn = std::iter::from_fn(draw).take(2);
+        let best =
+            drawn.min_by(|(_, one), (_, other)| (one.awake * other.slots).cmp(&(other.awake * one.slots)));
+        let Some((node, offer)) = best else {
+            waiting.entry(key.class.clone()).or_default().insert(key.name.clone());
             return None;
-        }
-        let count = fit.len() as u64;
-        let draw = |random: u64| usize::try_from(random % count).ok().and_then(|at| fit.get(at).copied());
-        // Another one than the first, where there is.
-        let first = random % count;
-        let other = (first + 1 + (random >> 32) % (count - 1).max(1)) % count;
-        let drawn = [draw(first)?, draw(other)?];
-        let host = drawn.into_iter().min_by(|one, other| one.load().total_cmp(&other.load()))?;
-        Some(Place::take(host, slot, number))
+        };
+        // Its node says how full it is only now and then.
+        offer.awake += 1;
+        let (node, session) = (node.clone(), offer.session.clone());
+        Some(Box::new(Placement { node, session, start: self.number(), class: class_of(offer)? }))
     }
 
-    /// Lets all hosts know that this node is there; those that have been silent are cut off.
-    pub fn mind(&self, now_ms: u64) {
-        let all = self.all.lock().clone();
-        all.iter().for_each(|host| host.mind(now_ms));
+    pub(super) fn hear_offers(self: &Arc<Self>, node: &NodeKey, offers: Vec<Offer>) {
+        let mut market = self.hosts.market.lock();
+        let mut woken = Vec::new();
+        for class in offers
+            .iter()
+            .filter(|offer| offer.is_open && offer.awake < offer.slots)
+            .flat_map(|offer| &offer.classes)
+        {
+            let names = market.waiting.remove(&class.class).into_iter().flatten();
+            woken.extend(names.map(|name| Key { class: class.class.clone(), name }));
+        }
+        let before = market.offers.len();
+        market.offers.retain(|(known, _)| known != node);
+        market.offers.extend(offers.into_iter().map(|offer| (node.clone(), offer)));
+        if market.offers.len() != before {
+            self.changed.notify_one();
+            self.timers.look();
+        }
+        drop(market);
+        woken.iter().for_each(|key| self.give(key, Input::HostsChanged));
+    }
+
+    /// Lets all nodes know which hosts are here, if that has changed.
+    pub(super) fn announce_hosts(self: &Arc<Self>) {
+        let mut announced = self.hosts.announced.lock();
+        let offers: Vec<Offer> = self.hosts.all_here().iter().map(|host| host.offer()).collect();
+        if std::mem::take(&mut announced.is_outdated) || announced.offers != offers {
+            announced.offers.clone_from(&offers);
+            self.cluster
+                .send_each(&self.cluster.others(), Message::Hosted(Box::new(Relayed::Hosts(offers.clone()))));
+            self.hear_offers(self.cluster.me(), offers);
+        }
+    }
+
+    pub(super) fn introduce_hosts(self: &Arc<Self>, node: &NodeKey) {
+        let announced = self.hosts.announced.lock();
+        if !announced.offers.is_empty() {
+            self.send(node, Relayed::Hosts(announced.offers.clone()));
+        }
+    }
+
+    pub(super) fn add_host(self: &Arc<Self>, host: &Arc<Host>) {
+        self.hosts.here.write().insert(host.session.clone(), host.clone());
+    }
+
+    pub(super) fn remove_host(self: &Arc<Self>, host: &Host) {
+        self.hosts.here.write().remove(&host.session);
+        self.announce_hosts();
+    }
+
+    pub(super) fn order_host(self: &Arc<Self>, owner: &NodeKey, session: &str, start: u64, order: HostOrder) {
+        let host = self.hosts.find(session);
+        let HostOrder::Place(key) = order else {
+            if let Some(host) = host {
+                host.handle_order(start, order);
+            }
+            return;
+        };
+        let is_taken = host.is_some_and(|host| host.take_in(start, owner, &key));
+        self.hosts.announced.lock().is_outdated = true;
+        if !is_taken {
+            // First what is so, or the same host would be asked again.
+            self.announce_hosts();
+            self.send(owner, Relayed::Start(key, start, HostNews::Lost));
+        }
+    }
+
+    /// A node is lost: with the hosts that it had, and the instances that it had at hosts here.
+    pub(super) fn hosts_lose(self: &Arc<Self>, node: &NodeKey) {
+        self.hear_offers(node, Vec::new());
+        self.hosts.all_here().iter().for_each(|host| host.stop_those_of(node));
+    }
+
+    pub(super) fn mind_hosts(self: &Arc<Self>) {
+        let (hosts, now_ms) = (self.hosts.all_here(), self.environment.monotonic_ms());
+        hosts.iter().for_each(|host| host.mind(now_ms));
+        self.announce_hosts();
+        let awake = self.hosts.announced.lock().offers.iter().map(|offer| offer.awake).sum();
+        let waiting = self.hosts.market.lock().waiting.values().map(HashSet::len).sum();
+        let metrics = &self.metrics;
+        for (gauge, count) in [
+            (&metrics.hosts, hosts.len()),
+            (&metrics.instances_awake, awake),
+            (&metrics.instances_waiting, waiting),
+        ] {
+            gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
+        }
     }
 }

@@ -1,62 +1,74 @@
-//! A connection of a host.
+//! One connection of a host.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 
 use muster_protocol::account::Principal;
 use muster_protocol::hosted::FRAME_BYTES_MAX;
-use muster_protocol::hosted::frame::{self, FromHost, Hello};
-use muster_protocol::hosted::names;
-use muster_protocol::websocket::CloseCode;
+use muster_protocol::hosted::frame::{self, FromHost, Hello, ToHost};
+use muster_protocol::ids::{AgentId, UserId};
+use muster_protocol::websocket::{CloseCode, encoder};
 
 use super::host::Host;
 use crate::connections::{Connection, Place, Registered};
 use crate::core::Core;
-use crate::egress::{Sink, SinkLimits, Transport};
+use crate::egress::{Class, Sink, SinkLimits, Transport};
 use crate::socket::SignsOfLife;
+use crate::store::{ClassOwner, StoreError};
 
-/// The close code for a class that is somebody else's.
-const NOT_YOURS: u16 = 4403;
+/// Who hosts.
+#[derive(Clone)]
+pub struct Identity {
+    /// By which credential.
+    pub principal: Principal,
+    /// Whose it is.
+    pub agent: AgentId,
+    /// That agent's owner, whose other agents may host the same classes.
+    pub user: Option<UserId>,
+}
+
+impl Identity {
+    /// Whose classes it may have; those that are nobody's become the first's.
+    pub(super) fn owners(&self) -> Vec<ClassOwner> {
+        self.user.map(|user| *user.as_bytes()).into_iter().chain([*self.agent.as_bytes()]).collect()
+    }
+}
 
 /// A connection.
 pub struct Line {
     core: Arc<Core>,
-    principal: Principal,
-    /// To whom its classes may belong, the first if they are nobody's.
-    owners: Vec<[u8; 16]>,
+    identity: Identity,
     sink: Arc<Sink>,
     life: Arc<SignsOfLife>,
-    /// Whether it has said hello.
-    is_known: AtomicBool,
+    has_said_hello: AtomicBool,
     host: OnceLock<Arc<Host>>,
     registered: OnceLock<Registered>,
-    myself: Weak<Self>,
 }
 
 impl Line {
-    /// A new connection, by this credential and for these owners of classes, in a place that was kept for it.
+    /// A new connection, in a place that was kept for it.
     #[must_use]
     pub fn start(
         core: &Arc<Core>,
-        (principal, owners): (Principal, Vec<[u8; 16]>),
+        identity: Identity,
         place: Place,
         transport: Box<dyn Transport>,
     ) -> Arc<Self> {
-        let now_ms = core.environment.monotonic_ms();
-        let line = Arc::new_cyclic(|myself| Self {
-            sink: Arc::new(Sink::new(transport, SinkLimits::from(core.limits.as_ref()))),
-            life: Arc::new(SignsOfLife::new(now_ms)),
-            is_known: AtomicBool::new(false),
+        // Acknowledgements get out behind a frame of the largest size.
+        let bounds = SinkLimits::from(core.limits.as_ref()).with_reserve(2 * FRAME_BYTES_MAX);
+        let line = Arc::new(Self {
+            sink: Arc::new(Sink::new(transport, bounds)),
+            life: Arc::new(SignsOfLife::new(core.environment.monotonic_ms())),
+            has_said_hello: AtomicBool::new(false),
             host: OnceLock::new(),
             registered: OnceLock::new(),
-            myself: myself.clone(),
             core: core.clone(),
-            principal,
-            owners,
+            identity,
         });
         core.metrics.sockets.inc();
         let connection: Arc<dyn Connection> = line.clone();
-        let registered = core.connections.register_in(Some(place), &line.principal, Arc::downgrade(&connection));
+        let registered =
+            core.connections.register_in(Some(place), &line.identity.principal, Arc::downgrade(&connection));
         let _once = line.registered.set(registered);
         line
     }
@@ -73,8 +85,8 @@ impl Line {
         &self.life
     }
 
-    pub(super) fn heard_at_ms(&self) -> u64 {
-        self.life.heard_at_ms().load(Ordering::Relaxed)
+    pub(super) fn silent_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.life.heard_at_ms().load(Ordering::Relaxed))
     }
 
     /// Notes that bytes came from it.
@@ -82,50 +94,69 @@ impl Line {
         self.life.heard(self.core.environment.monotonic_ms());
     }
 
+    /// Whether more should be read.
+    #[must_use]
+    pub fn may_read(&self) -> bool {
+        self.host.get().is_none_or(|host| host.may_read())
+    }
+
+    /// Writes a frame that is not counted.
+    pub(super) fn write(&self, frame: &ToHost<'_>) {
+        self.sink.write(Class::Control, &[encoder::text(frame.text().as_bytes())]);
+    }
+
+    pub(super) fn belong_to(&self, host: &Arc<Host>) {
+        let _once = self.host.set(host.clone());
+    }
+
     /// Acts on a frame.
     pub fn receive(self: &Arc<Self>, text: &str) {
-        let done = frame::read(text).and_then(|frame| self.act(frame).map_err(str::to_owned));
+        let done = frame::read(text).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
         if let Err(problem) = done {
             self.close(CloseCode::ProtocolError, &problem);
         }
     }
 
-    fn act(self: &Arc<Self>, frame: FromHost) -> Result<(), &'static str> {
+    fn act(self: &Arc<Self>, frame: FromHost, text: &str) -> Result<(), &'static str> {
         match (self.host.get(), frame) {
-            (Some(host), frame) => host.hear(self, frame),
-            (None, FromHost::Hello(hello)) if !self.is_known.swap(true, Ordering::AcqRel) => {
+            (Some(host), frame) => host.hear(self, frame, text),
+            (None, FromHost::Hello(hello)) if !self.has_said_hello.swap(true, Ordering::AcqRel) => {
                 let line = self.clone();
-                tokio::spawn(async move { line.begin(hello).await });
+                tokio::spawn(async move {
+                    line.begin(hello).await;
+                    // It may have ended before it belonged to anybody.
+                    if let Some(host) = line.host.get().filter(|_| line.sink.is_closed()) {
+                        host.cut(&line);
+                    }
+                });
                 Ok(())
             }
             (None, _) => Err("a host says hello first, and nothing else before it is welcome"),
         }
     }
 
-    async fn begin(self: Arc<Self>, mut hello: Hello) {
+    async fn begin(self: &Arc<Self>, hello: Hello) {
         let hosted = &self.core.hosted;
-        if let Some((session, got)) = hello.resume.take()
-            && let Some(host) = hosted.hosts.find(&session)
-            && host.credential == self.principal.credential
+        if let Some((session, got)) = &hello.resume
+            && let Some(host) = hosted.hosts.find(session)
+            && host.identity.principal.credential == self.identity.principal.credential
+            && host.attach(self, Some(*got))
         {
-            let _once = self.host.set(host.clone());
-            if host.attach(&self, Some(got), FRAME_BYTES_MAX) {
-                return;
-            }
-            self.close(CloseCode::ProtocolError, "so many frames were not sent");
             return;
         }
-        for class in &mut hello.classes {
-            let Some(name) = names::class(&class.class) else {
-                let problem = format!("{:?} is no name of a class: letters, digits, - and _", class.class);
-                return self.close(CloseCode::ProtocolError, &problem);
-            };
-            class.class = name;
-            match self.core.store.claim_class(class.class.clone(), self.owners.clone()).await {
-                Ok(true) => {}
-                Ok(false) => {
-                    let reason = format!("the class {} belongs to somebody else", class.class);
-                    return self.sink.close_as(NOT_YOURS, &reason);
+        let (owners, most) = (self.identity.owners(), self.core.limits.hosted_classes_per_owner_max);
+        for frame::Class { class: name, access, .. } in &hello.classes {
+            match self.core.store.claim_class(name.clone(), *access, owners.clone(), most).await {
+                Ok(class) if owners.contains(&class.owner) => hosted.note_class(class),
+                Ok(_) => {
+                    return self.close(
+                        CloseCode::ForeignClass,
+                        &format!("the class {name} belongs to somebody else"),
+                    );
+                }
+                Err(StoreError::LimitReached) => {
+                    return self
+                        .close(CloseCode::ForeignClass, &format!("an owner has {most} classes at most"));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "whose a class is cannot be read");
@@ -133,24 +164,25 @@ impl Line {
                 }
             }
         }
-        let session = smol_str::format_smolstr!("{:032x}", u128::from_be_bytes(self.core.environment.random()));
-        let host = Host::new(session, hello, self.principal.credential, Arc::downgrade(hosted));
-        let _once = self.host.set(host.clone());
-        host.attach(&self, None, FRAME_BYTES_MAX);
-        hosted.hosts.add(&host);
+        let host = Host::new(hosted, self.identity.clone(), hello);
+        hosted.add_host(&host);
+        host.attach(self, None);
     }
 
-    /// Closes the connection.
+    /// Ends the connection and its session: to resume would bring the same frames again.
     pub fn close(&self, code: CloseCode, reason: &str) {
         self.sink.close(code, reason);
+        if let Some(host) = self.host.get() {
+            host.lose();
+        }
     }
 
     /// The connection is over.
     pub fn finish(&self) {
         self.core.metrics.count_close(self.sink.close_code());
         self.sink.kill();
-        if let (Some(host), Some(line)) = (self.host.get(), self.myself.upgrade()) {
-            host.cut(&line);
+        if let Some(host) = self.host.get() {
+            host.cut(self);
         }
     }
 }
@@ -163,7 +195,18 @@ impl Drop for Line {
 
 impl Connection for Line {
     fn end(&self, code: CloseCode, reason: &str) {
-        self.close(code, reason);
+        match self.host.get() {
+            Some(host) if code == CloseCode::Restart => host.drain(code.number()),
+            _ => self.close(code, reason),
+        }
+    }
+
+    fn end_if_idle(&self, now_ms: u64) {
+        if !self.has_said_hello.load(Ordering::Acquire)
+            && self.silent_ms(now_ms) >= self.core.limits.handshake_timeout_ms
+        {
+            self.close(CloseCode::Disconnected, "no hello has come");
+        }
     }
 
     fn is_socket(&self) -> bool {

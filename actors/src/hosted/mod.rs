@@ -1,67 +1,107 @@
 //! Agents with state, whose code runs in hosts: processes of their users, any number of them, started and killed at will.
 //!
+//! A node is edge, owner and a host's node at once, and these three talk by [`Relayed`] whether they are one node or several: a
+//! node alone runs the code that a cluster runs.
+//!
 //! # Layout
-//! * this file: the node's part of it
-//! * [`client`]: a connection to an instance; [`asking`]: HTTP requests to one
-//! * [`slot`]: an instance and the actor that carries it while it is awake; [`effects`]: what that does
-//! * [`hosts`]: which hosts there are; [`host`]: one of them, over several connections; [`line`]: one of these
+//! * as an edge: [`client`] (a socket), `seats` (its way to the owner), `asking` (who has no socket)
+//! * as an owner: `slot` (an instance and its actor), `jobs` (the store), `calls` (other agents), `handover` (other owners)
+//! * for hosts: [`line`] (a connection), `host` (a session), `hosts` (all there are), `classes` (whose they are)
+//! * what wakes instances: `timers`, `marketplace`, `working`
 
 mod asking;
+mod calls;
+mod classes;
 pub mod client;
-mod effects;
+mod handover;
 mod host;
 mod hosts;
+mod jobs;
 pub mod line;
+mod marketplace;
+mod seats;
 mod slot;
+mod timers;
+mod working;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
 
+use muster_protocol::cluster::owner::owner_of_agent;
+use muster_protocol::cluster::{Message, NodeKey};
 use muster_protocol::hosted::instance::Input;
 use muster_protocol::hosted::names::Key;
-use parking_lot::{Mutex, RwLock};
+use muster_protocol::hosted::relay::{Relayed, Visit};
+use muster_protocol::limits::Limits;
+use parking_lot::RwLock;
+use tokio::sync::{Notify, Semaphore};
 
 pub use self::asking::Answering;
-use self::asking::Requests;
-use self::client::Client;
-use self::hosts::Hosts;
-use self::slot::Slot;
-use crate::inbox::Refused;
+use crate::cluster::Cluster;
+use crate::core::Core;
+use crate::egress::Sink;
 use crate::metric_definitions::Metrics;
 use crate::ports::Environment;
-use crate::store::{Store, StoreResult};
+use crate::store::Store;
 use crate::supervisor::{Brood, ChildSpec};
+
+/// Bits of numbers that JavaScript reads exactly.
+const NUMBER_BITS: u32 = 53;
+/// Claims and reads at once: when a host or node comes, all instances may want one, and others need the store too.
+const LOADS_MAX: usize = 64;
+/// When a node to which too much waits is looked at again.
+const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
+const MIND_EVERY: Duration = Duration::from_millis(500);
 
 /// The hosted agents of a node.
 pub struct Hosted {
     store: Arc<dyn Store>,
+    cluster: Arc<dyn Cluster>,
     environment: Environment,
-    slots: Mutex<HashMap<Key, Arc<Slot>>>,
-    /// Connections here, by their numbers.
-    clients: RwLock<HashMap<u64, Weak<Client>>>,
-    requests: Requests,
-    hosts: Hosts,
-    /// The actors of those that are awake.
+    limits: Arc<Limits>,
+    metrics: Arc<Metrics>,
+    slots: RwLock<HashMap<Key, Arc<slot::Slot>>>,
     awake: Brood,
-    myself: Weak<Self>,
+    loads: Semaphore,
+    seats: seats::Seats,
+    askers: asking::Askers,
+    hosts: hosts::Hosts,
+    classes: classes::Classes,
+    handovers: handover::Handovers,
+    timers: timers::Timers,
+    marketplace: marketplace::Marketplace,
+    /// Hosts or nodes have come or gone.
+    changed: Notify,
 }
 
-/// Numbers that JavaScript reads exactly.
-const NUMBER_BITS: u32 = 53;
-
 impl Hosted {
-    /// With a store for classes and states.
+    /// Without instances or hosts.
     #[must_use]
-    pub fn new(store: Arc<dyn Store>, environment: Environment, metrics: Arc<Metrics>) -> Arc<Self> {
-        Arc::new_cyclic(|myself| Self {
+    pub fn new(
+        store: Arc<dyn Store>,
+        cluster: Arc<dyn Cluster>,
+        environment: Environment,
+        limits: Arc<Limits>,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            awake: Brood::new("hosted agents", "hosted agent", metrics.clone()),
             store,
+            cluster,
             environment,
-            slots: Mutex::default(),
-            clients: RwLock::default(),
-            requests: Requests::default(),
-            hosts: Hosts::default(),
-            awake: Brood::new("hosted agents", "hosted agent", metrics),
-            myself: myself.clone(),
+            limits,
+            metrics,
+            slots: RwLock::default(),
+            loads: Semaphore::new(LOADS_MAX),
+            seats: seats::Seats::default(),
+            askers: asking::Askers::default(),
+            hosts: hosts::Hosts::default(),
+            classes: classes::Classes::default(),
+            handovers: handover::Handovers::default(),
+            timers: timers::Timers::default(),
+            marketplace: marketplace::Marketplace::default(),
+            changed: Notify::new(),
         })
     }
 
@@ -71,59 +111,80 @@ impl Hosted {
         self.awake.child()
     }
 
-    /// A number for a client, a request or a start: nobody has the same.
+    /// Waits for a moment or a change, then looks after hosts and the agents they stand for. To be called in a loop.
+    pub async fn mind(self: &Arc<Self>, core: &Arc<Core>) {
+        let _quiet = tokio::time::timeout(MIND_EVERY, self.changed.notified()).await;
+        self.mind_hosts();
+        self.mind_marketplace(core);
+    }
+
+    /// A number for a client, a question or a start: nobody has the same.
     fn number(&self) -> u64 {
         (u64::from_be_bytes(self.environment.random()) >> (u64::BITS - NUMBER_BITS)).max(1)
     }
 
-    /// Whether anybody has ever hosted such a class.
-    ///
-    /// # Errors
-    /// The store is away.
-    pub async fn knows(&self, class: &str) -> StoreResult<bool> {
-        Ok(self.hosts.has(class) || self.store.has_class(class.into()).await?)
+    fn owner(&self, key: &Key) -> NodeKey {
+        let members = self.cluster.members();
+        let members = members.borrow();
+        owner_of_agent(key, &members.nodes).unwrap_or(self.cluster.me()).clone()
     }
 
-    /// The place of an instance, which lasts as long as it is awake or has clients.
-    fn slot(&self, key: &Key) -> Arc<Slot> {
-        let mut slots = self.slots.lock();
-        if let Some(slot) = slots.get(key) {
-            return slot.clone();
+    fn owns(&self, key: &Key) -> bool {
+        self.owner(key) == *self.cluster.me()
+    }
+
+    /// Tells a node, which may be this one; `false` if it cannot be told.
+    fn send(self: &Arc<Self>, node: &NodeKey, relayed: Relayed) -> bool {
+        if node != self.cluster.me() {
+            return self.cluster.send(node, Message::Hosted(Box::new(relayed)));
         }
-        let slot = Slot::new(key.clone(), self.myself.clone());
-        slots.insert(key.clone(), slot.clone());
-        slot
+        self.hear(node, relayed);
+        true
     }
 
-    /// Gives an instance something; gives its place.
-    fn give(&self, key: &Key, mut input: Input) -> Arc<Slot> {
-        loop {
-            let slot = self.slot(key);
-            match slot.give(input) {
-                Ok(()) => return slot,
-                // It was just forgotten.
-                Err(Refused::Closed(back) | Refused::Full(back)) => input = back,
+    /// A node says something.
+    pub fn hear(self: &Arc<Self>, node: &NodeKey, relayed: Relayed) {
+        match relayed {
+            Relayed::Visit(key, visit @ (Visit::Join(..) | Visit::Ask(..))) => {
+                self.open(&key, Input::Visit(node.clone(), visit))
             }
+            Relayed::Visit(key, visit) => self.give(&key, Input::Visit(node.clone(), visit)),
+            Relayed::Write(clients, body) => self.seats.write(node, &clients, &body),
+            Relayed::Client(number, told) => self.tell_seat(node, number, told),
+            Relayed::Respond(number, part) => self.askers.answer(number, part),
+            Relayed::Hosts(offers) => self.hear_offers(node, offers),
+            Relayed::Host(session, start, order) => self.order_host(node, &session, start, order),
+            Relayed::Start(key, start, news) => self.give(&key, Input::Host(start, news)),
+            Relayed::Gather(key, number) => {
+                self.send(node, Relayed::Gathered(number, self.handover_to(node, &key)));
+            }
+            Relayed::Gathered(number, handover) => self.handovers.answer(number, handover),
         }
     }
 
-    /// Forgets an instance that nothing is known of; `false` if something has come.
-    fn forget(&self, slot: &Arc<Slot>) -> bool {
-        let mut slots = self.slots.lock();
-        let is_idle = slot.inbox.close_if_empty();
-        if is_idle && slots.get(&slot.key).is_some_and(|known| Arc::ptr_eq(known, slot)) {
-            slots.remove(&slot.key);
+    /// Whether nothing more should be sent to a node just now. A link that overflows is reset, at the cost of all who use it.
+    fn is_congested(&self, node: &NodeKey) -> bool {
+        node != self.cluster.me() && self.cluster.backlog(node) > self.limits.cluster_outbox_bytes_max / 4
+    }
+
+    async fn until_clear(&self, node: &NodeKey) {
+        while self.is_congested(node) {
+            tokio::time::sleep(CONGESTION_PAUSE).await;
         }
-        is_idle
     }
 
-    /// A client here.
-    fn client(&self, number: u64) -> Option<Arc<Client>> {
-        self.clients.read().get(&number).and_then(Weak::upgrade)
-    }
-
-    /// Lets hosts know that this node is there, and finds out about theirs. To be called every second.
-    pub fn mind_hosts(&self) {
-        self.hosts.mind(self.environment.monotonic_ms());
+    /// Lets a connection read on once a node takes more.
+    fn wake_when_clear(
+        self: &Arc<Self>,
+        node: NodeKey,
+        sink: &Arc<Sink>,
+        cleared: impl FnOnce() + Send + 'static,
+    ) {
+        let (hosted, sink) = (self.clone(), sink.clone());
+        tokio::spawn(async move {
+            hosted.until_clear(&node).await;
+            cleared();
+            sink.wake();
+        });
     }
 }

@@ -1,207 +1,208 @@
 //! An instance, and the actor that carries it while it is awake. Asleep it is plain data, and once it has no clients either, nothing.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use muster_protocol::hosted::instance::{Input, Instance};
+use muster_protocol::cluster::NodeKey;
+use muster_protocol::hosted::instance::{Effect, Input, Instance};
 use muster_protocol::hosted::names::Key;
-use muster_protocol::websocket::CloseCode;
+use muster_protocol::hosted::relay::{HostNews, Relayed};
 use parking_lot::Mutex;
-use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::task::AbortHandle;
 
 use super::Hosted;
-use super::host::Place;
-use crate::egress::Sink;
 use crate::inbox::{Inbox, Refused, Wake};
 
-/// Events that wait for one instance, and their bytes, after which its clients are not read any more.
-const WAITING_MAX: usize = 1_000;
-const WAITING_BYTES_MAX: usize = 4 * 1024 * 1024;
-
-/// The place of an instance.
 pub(super) struct Slot {
-    pub key: Key,
-    pub inbox: Inbox<Input>,
-    /// Whether it has an actor, or will at once.
-    is_running: AtomicBool,
+    key: Key,
+    /// Bounded by those who fill it: edges and hosts' nodes read on only as the instance takes things in.
+    inbox: Inbox<Input>,
+    has_actor: AtomicBool,
+    /// As the instance was told last.
+    is_owned: AtomicBool,
     /// Locked by the actor alone.
-    pub instance: Mutex<Instance>,
-    /// Where its code runs.
-    pub host: Mutex<Option<Place>>,
-    /// Events that the instance holds, and bytes of those and of what is on the way to it.
-    waiting: AtomicUsize,
-    waiting_bytes: AtomicUsize,
-    arriving_bytes: AtomicUsize,
-    /// Connections that are not read until there is room.
-    choked: Mutex<Vec<Weak<Sink>>>,
-    hosted: Weak<Hosted>,
-    myself: Weak<Self>,
+    instance: Mutex<Instance>,
 }
 
-/// Bytes that an input takes, if a client can send many.
-fn weight(input: &Input) -> usize {
-    match input {
-        Input::Message { body, .. } => body.as_bytes().len(),
-        Input::Request { request, .. } => request.body.as_bytes().len(),
-        _ => 0,
-    }
-}
-
-impl Slot {
-    pub fn new(key: Key, hosted: Weak<Hosted>) -> Arc<Self> {
-        Arc::new_cyclic(|myself| Self {
-            inbox: Inbox::new(usize::MAX),
-            is_running: AtomicBool::new(false),
-            instance: Mutex::new(Instance::new(key.clone())),
-            host: Mutex::default(),
-            waiting: AtomicUsize::new(0),
-            waiting_bytes: AtomicUsize::new(0),
-            arriving_bytes: AtomicUsize::new(0),
-            choked: Mutex::default(),
-            key,
-            hosted,
-            myself: myself.clone(),
-        })
-    }
-
-    /// Gives the instance something, and sees to it that it is awake.
-    pub fn give(&self, input: Input) -> Result<(), Refused<Input>> {
-        let bytes = weight(&input);
-        self.arriving_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.inbox.push_always(input).inspect_err(|_| {
-            self.arriving_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        })?;
-        if !self.is_running.swap(true, Ordering::AcqRel) {
-            self.run();
+impl Hosted {
+    /// Gives an instance something, if it is here.
+    pub(super) fn give(self: &Arc<Self>, key: &Key, input: Input) {
+        if let Some(slot) = self.slots.read().get(key) {
+            self.push(slot, input);
         }
-        Ok(())
     }
 
-    fn run(&self) {
-        let (Some(slot), Some(hosted)) = (self.myself.upgrade(), self.hosted.upgrade()) else { return };
+    /// The same for what brings it here.
+    pub(super) fn open(self: &Arc<Self>, key: &Key, input: Input) {
+        let mut slots = self.slots.write();
+        let slot = slots.entry(key.clone()).or_insert_with(|| {
+            let is_owned = self.owns(key);
+            Arc::new(Slot {
+                key: key.clone(),
+                inbox: Inbox::new(usize::MAX),
+                has_actor: AtomicBool::new(false),
+                is_owned: AtomicBool::new(is_owned),
+                instance: Mutex::new(Instance::new(key.clone(), self.limits.clone(), is_owned)),
+            })
+        });
+        self.push(slot, input);
+    }
+
+    pub(super) fn give_all(self: &Arc<Self>, input: impl Fn() -> Input) {
+        self.all_slots().iter().for_each(|slot| self.push(slot, input()));
+    }
+
+    /// Tells the instances whose owner has changed.
+    pub(super) fn reconsider_owners(self: &Arc<Self>) {
+        for slot in self.all_slots() {
+            let is_owned = self.owns(&slot.key);
+            if slot.is_owned.swap(is_owned, Ordering::Relaxed) != is_owned {
+                self.push(&slot, Input::Owned(is_owned));
+            }
+        }
+    }
+
+    fn all_slots(&self) -> Vec<Arc<Slot>> {
+        self.slots.read().values().cloned().collect()
+    }
+
+    fn push(self: &Arc<Self>, slot: &Arc<Slot>, input: Input) {
+        // An inbox is closed under the lock by which its slot is found: only what nobody waits for any more meets a closed one.
+        if let Err(Refused::Closed(_) | Refused::Full(_)) = slot.inbox.push_always(input) {
+            return;
+        }
+        if slot.has_actor.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let (hosted, slot) = (self.clone(), slot.clone());
         tokio::spawn(async move {
-            let Some(supervisor) = hosted.awake.supervisor() else { return };
-            let state = Awake { slot, hosted, ticks_at_ms: None, has_ended: false };
-            if let Err(error) = Actor::spawn_linked(None, InstanceActor, state, supervisor).await {
+            let awake = Awake { hosted, slot, alarm: None, has_ended: false };
+            let Some(supervisor) = awake.hosted.awake.supervisor() else { return };
+            if let Err(error) = Actor::spawn_linked(None, InstanceActor, awake, supervisor).await {
                 tracing::error!(%error, "an agent cannot be woken");
             }
         });
-    }
-
-    fn is_full(&self) -> bool {
-        let bytes = self.waiting_bytes.load(Ordering::Acquire) + self.arriving_bytes.load(Ordering::Acquire);
-        self.waiting.load(Ordering::Acquire) + self.inbox.len() >= WAITING_MAX || bytes >= WAITING_BYTES_MAX
-    }
-
-    /// Whether a client of it should be read; if not, its connection is woken when there is room.
-    pub fn has_room(&self, sink: &Arc<Sink>) -> bool {
-        if !self.is_full() {
-            return true;
-        }
-        let weak = Arc::downgrade(sink);
-        let mut choked = self.choked.lock();
-        if !choked.iter().any(|known| known.ptr_eq(&weak)) {
-            choked.push(weak);
-        }
-        drop(choked);
-        // There may be room since.
-        !self.is_full()
-    }
-
-    /// Notes what the instance holds.
-    fn note_waiting(&self, (waiting, bytes): (usize, usize)) {
-        self.waiting.store(waiting, Ordering::Release);
-        self.waiting_bytes.store(bytes, Ordering::Release);
-        if waiting < WAITING_MAX / 2 && bytes < WAITING_BYTES_MAX / 2 {
-            let choked = std::mem::take(&mut *self.choked.lock());
-            choked.iter().filter_map(Weak::upgrade).for_each(|sink| sink.wake());
-        }
     }
 }
 
 struct InstanceActor;
 
 struct Awake {
-    slot: Arc<Slot>,
     hosted: Arc<Hosted>,
-    /// For when it has asked to be woken.
-    ticks_at_ms: Option<u64>,
+    slot: Arc<Slot>,
+    alarm: Option<(u64, AbortHandle)>,
     has_ended: bool,
 }
 
 impl Drop for Awake {
+    /// An actor that ends in the middle of something sends everybody away; all begins anew with the next client.
     fn drop(&mut self) {
-        if !self.has_ended {
-            self.crash();
+        if let Some((_, alarm)) = &self.alarm {
+            alarm.abort();
         }
+        if self.has_ended {
+            return;
+        }
+        self.hosted.slots.write().remove(&self.slot.key);
+        let (hosted, slot) = (self.hosted.clone(), self.slot.clone());
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        // In a task of its own: a second panic while this one unwinds would end the node.
+        runtime.spawn(async move {
+            let mut instance = slot.instance.lock();
+            let mut effects = instance.fail();
+            effects.extend(slot.inbox.close().into_iter().flat_map(|input| instance.take(input, 0)));
+            for effect in effects {
+                if let Effect::Send(node, relayed) = effect {
+                    hosted.send(&node, relayed);
+                }
+            }
+        });
     }
 }
 
 impl Awake {
-    /// The actor ended in the middle of something: nobody knows how far it came, so all begins anew with the next client.
-    fn crash(&self) {
-        drop(self.slot.inbox.close());
-        self.hosted.forget(&self.slot);
-        if let Some(place) = self.slot.host.lock().take() {
-            place.abandon();
-        }
-        let clients: Vec<_> = self.hosted.clients.read().values().filter_map(Weak::upgrade).collect();
-        for client in clients.iter().filter(|client| client.is_of(&self.slot)) {
-            client.close(CloseCode::Undecodable, "the agent had a fault");
+    async fn take(&self, input: Input) {
+        let mut next = Some(input);
+        while let Some(input) = next.take() {
+            let effects = self.slot.instance.lock().take(input, self.hosted.environment.monotonic_ms());
+            for effect in effects {
+                if let Effect::Send(node, _) = &effect {
+                    self.hosted.until_clear(node).await;
+                }
+                next = self.perform(effect).or(next);
+            }
         }
     }
 
-    /// Takes all that waits, and does what follows from it.
-    fn work(&mut self, myself: &ActorRef<Wake>, wake: &Wake) {
-        let now_ms = self.hosted.environment.monotonic_ms();
-        let mut inputs = self.slot.inbox.take();
-        if matches!(wake, Wake::Tick) {
-            self.ticks_at_ms = None;
-            inputs.push(Input::Time);
-        }
-        let mut effects = Vec::new();
-        while !inputs.is_empty() {
-            let arrived = inputs.iter().map(weight).sum();
-            for input in inputs.drain(..) {
-                let has_room = self.slot.host.lock().as_ref().is_none_or(Place::has_room);
-                self.slot.instance.lock().take(input, now_ms, has_room, &mut effects);
-                // In order: what the host is told goes out before what follows from it comes back.
-                for effect in effects.drain(..) {
-                    self.hosted.perform(&self.slot, effect);
-                }
+    /// Does it, or begins to; gives what the instance has to know before anything else.
+    fn perform(&self, effect: Effect) -> Option<Input> {
+        let (hosted, key) = (&self.hosted, &self.slot.key);
+        match effect {
+            Effect::Send(node, relayed) => self.send(&node, relayed),
+            Effect::FindHost => return hosted.find_host(key).map(Input::Placed),
+            Effect::StopWaiting => hosted.hosts.stop_waiting(key),
+            Effect::Expel(node, client) => hosted.expel(node, client),
+            Effect::Store(job) => {
+                let (hosted, slot) = (hosted.clone(), self.slot.clone());
+                tokio::spawn(async move {
+                    let outcome = hosted.run_job(&slot.key, job).await;
+                    hosted.push(&slot, Input::Stored(outcome));
+                });
             }
-            self.slot.arriving_bytes.fetch_sub(arrived, Ordering::AcqRel);
-            inputs = self.slot.inbox.take();
+            Effect::Call(start, question, call) => {
+                let (hosted, slot) = (hosted.clone(), self.slot.clone());
+                tokio::spawn(async move {
+                    let answer = hosted.call_as_agent(&slot.key, *call).await;
+                    hosted.push(&slot, Input::Answered(start, question, answer));
+                });
+            }
         }
-        let (due_ms, waiting) = {
-            let instance = self.slot.instance.lock();
-            (instance.due_ms(), instance.waiting())
+        None
+    }
+
+    fn send(&self, node: &NodeKey, relayed: Relayed) {
+        let start = if let Relayed::Host(_, start, _) = relayed { Some(start) } else { None };
+        if let (false, Some(start)) = (self.hosted.send(node, relayed), start) {
+            // That its node is lost may have been told before this start was placed there.
+            self.hosted.push(&self.slot, Input::Host(start, HostNews::Lost));
+        }
+    }
+
+    fn set_alarm(&mut self, myself: &ActorRef<Wake>) {
+        let due_ms = self.slot.instance.lock().due_ms();
+        let Some(due_ms) = due_ms.filter(|due_ms| self.alarm.as_ref().is_none_or(|(at, _)| due_ms < at))
+        else {
+            return;
         };
-        self.slot.note_waiting(waiting);
-        if let Some(due_ms) = due_ms
-            && self.ticks_at_ms.is_none_or(|at| due_ms < at)
+        let pause =
+            Duration::from_millis(due_ms.saturating_sub(self.hosted.environment.monotonic_ms()).max(1));
+        if let Some((_, later)) =
+            self.alarm.replace((due_ms, myself.send_after(pause, || Wake::Tick).abort_handle()))
         {
-            self.ticks_at_ms = Some(due_ms);
-            let pause = Duration::from_millis(due_ms.saturating_sub(now_ms).max(1));
-            myself.send_after(pause, || Wake::Tick);
+            later.abort();
         }
     }
 
     /// Ends the actor of an instance that sleeps.
     fn rest(&mut self, myself: &ActorRef<Wake>) {
-        let (is_asleep, is_over) = {
-            let instance = self.slot.instance.lock();
-            (instance.is_asleep() && instance.due_ms().is_none(), instance.is_over())
-        };
-        if !is_asleep || is_over && !self.hosted.forget(&self.slot) {
+        let slot = &self.slot;
+        if !slot.instance.lock().is_asleep() {
             return;
         }
-        self.slot.is_running.store(false, Ordering::Release);
-        // Something may have come that saw an actor.
-        if !self.slot.inbox.is_empty() && !self.slot.is_running.swap(true, Ordering::AcqRel) {
-            self.slot.inbox.wake();
-            return;
+        if slot.instance.lock().is_over() {
+            let mut slots = self.hosted.slots.write();
+            if !slot.inbox.close_if_empty() {
+                return;
+            }
+            slots.remove(&slot.key);
+        }
+        slot.inbox.detach();
+        slot.has_actor.store(false, Ordering::SeqCst);
+        // Something may have come that still saw this actor.
+        if !slot.inbox.is_empty() && !slot.has_actor.swap(true, Ordering::SeqCst) {
+            return slot.inbox.attach(myself.clone());
         }
         self.has_ended = true;
         myself.stop(None);
@@ -214,7 +215,9 @@ impl Actor for InstanceActor {
     type Arguments = Awake;
 
     async fn pre_start(&self, myself: ActorRef<Wake>, awake: Awake) -> Result<Awake, ActorProcessingErr> {
-        awake.slot.inbox.attach(myself);
+        awake.slot.inbox.attach(myself.clone());
+        // The actor before this one may have taken what this one was started for.
+        myself.send_message(Wake::Work)?;
         Ok(awake)
     }
 
@@ -224,19 +227,27 @@ impl Actor for InstanceActor {
         wake: Wake,
         awake: &mut Awake,
     ) -> Result<(), ActorProcessingErr> {
-        if !awake.has_ended {
-            awake.work(&myself, &wake);
-            awake.rest(&myself);
+        if awake.has_ended {
+            return Ok(());
         }
-        Ok(())
-    }
-
-    async fn handle_supervisor_evt(
-        &self,
-        _myself: ActorRef<Wake>,
-        _event: SupervisionEvent,
-        _awake: &mut Awake,
-    ) -> Result<(), ActorProcessingErr> {
+        let mut inputs = awake.slot.inbox.take();
+        if matches!(wake, Wake::Tick) {
+            awake.alarm = None;
+            inputs.push(Input::Time);
+        }
+        // Boxed, or every idle actor would hold the room for it.
+        Box::pin(async {
+            for input in inputs {
+                awake.take(input).await;
+            }
+        })
+        .await;
+        let receipt = awake.slot.instance.lock().receipt();
+        if let Some(receipt) = receipt {
+            awake.perform(receipt);
+        }
+        awake.set_alarm(&myself);
+        awake.rest(&myself);
         Ok(())
     }
 }

@@ -4,16 +4,13 @@
 //! same rules, rates and bounds as any. [`muster_protocol::realtime::bridge`] says what is what on the two sides.
 
 use std::collections::HashMap;
-use std::io::{self, IoSlice};
-use std::sync::{Arc, OnceLock, Weak};
-use std::task::Poll;
-use std::time::Duration;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use muster_protocol::account::Principal;
 use muster_protocol::ids::AgentId;
 use muster_protocol::json::Json;
-use muster_protocol::phoenix::{Version, decode, event as phoenix};
+use muster_protocol::phoenix::event as phoenix;
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::{self, Heard, Online, Reply};
 use muster_protocol::realtime::frame;
@@ -21,26 +18,22 @@ use muster_protocol::realtime::namespace::{Start, Wishes};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::room::Room;
 use muster_protocol::topic::{Mount, agent_topic, event, messages_topic};
-use muster_protocol::websocket::{CloseCode, Opcode, encoder};
+use muster_protocol::websocket::{CloseCode, encoder};
 use parking_lot::Mutex;
 use serde_json::json;
 use smol_str::SmolStr;
 
 use super::peer::Peer;
-use crate::egress::sink::{Flushed, Work};
-use crate::egress::{Sink, Transport};
-use crate::socket::{Socket, SocketParts};
+use crate::socket::inner::{InnerSocket, Listener, WhenRead};
 
 /// Bytes that wait for a peer; then the node's side has them in its own queue, and its rules for those who are slow.
 const WAITING_BYTES_MAX: usize = 256 * 1024;
-/// When a peer that was full is tried again.
-const AGAIN_IN: Duration = Duration::from_millis(20);
 
 /// The connections of a peer within the node.
 pub(super) struct Bridge {
     /// As whom it speaks there: an agent, or the owner of the app.
     principal: Principal,
-    sockets: [OnceLock<Arc<Socket>>; 2],
+    sockets: [OnceLock<InnerSocket>; 2],
     state: Mutex<State>,
 }
 
@@ -77,34 +70,26 @@ enum Asked {
     Own,
 }
 
-/// Brings what the node says to the peer.
-struct Way {
-    peer: Weak<Peer>,
-    /// Of a message of which more is to come.
-    rest: Mutex<Vec<u8>>,
-}
+impl Listener for Peer {
+    fn has_room(&self) -> bool {
+        self.sink.backlog() + self.bridge_state().map_or(0, |state| state.lock().held_bytes())
+            <= WAITING_BYTES_MAX
+    }
 
-impl Transport for Way {
-    fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        let Some(peer) = self.peer.upgrade() else { return Err(io::ErrorKind::BrokenPipe.into()) };
-        if peer.sink.backlog() + peer.bridge_state().map_or(0, |state| state.lock().held_bytes())
-            > WAITING_BYTES_MAX
-        {
-            return Err(io::ErrorKind::WouldBlock.into());
+    fn hear(&self, heard: &Heard<'_>) {
+        self.hear_node(heard);
+    }
+
+    fn when_read(&self, call: WhenRead) {
+        self.life().when_read(&self.sink, call);
+    }
+
+    /// Its credential has ended, or it was too slow: clients come back after this, and are checked again. A node that goes away
+    /// closes the peer itself.
+    fn ended(&self) {
+        if self.is_there() && !self.core.is_draining() {
+            self.close(CloseCode::Disconnected, "the connection to the node has ended");
         }
-        let mut rest = self.rest.lock();
-        parts.iter().for_each(|part| rest.extend_from_slice(part));
-        let mut at = 0;
-        while let Some(frame) = encoder::frame_at(&rest[at..]) {
-            let payload = at + frame.header_bytes..at + frame.header_bytes + frame.payload_bytes;
-            let Some(payload) = rest.get(payload.clone()) else { break };
-            if let (Opcode::Text, Ok(text)) = (frame.opcode, std::str::from_utf8(payload)) {
-                peer.hear_node(text);
-            }
-            at += frame.header_bytes + frame.payload_bytes;
-        }
-        rest.drain(..at);
-        Ok(parts.iter().map(|part| part.len()).sum())
     }
 }
 
@@ -125,27 +110,6 @@ const fn line(mount: Mount) -> usize {
     if matches!(mount, Mount::Main) { 1 } else { 0 }
 }
 
-/// Writes what waits for a peer that was full, until the connection within the node is over.
-async fn drive(sink: Arc<Sink>, peer: Weak<Peer>) {
-    loop {
-        std::future::poll_fn(|context| match sink.poll_work(context) {
-            Work::Nothing => Poll::Pending,
-            Work::Soon | Work::Now => Poll::Ready(()),
-        })
-        .await;
-        match sink.flush() {
-            Ok(Flushed::Empty) => {}
-            Ok(Flushed::Blocked) => tokio::time::sleep(AGAIN_IN).await,
-            Ok(Flushed::Closed) | Err(_) => break,
-        }
-    }
-    // Its credential has ended, or it was too slow: clients come back after this, and are checked again. A node that goes away closes
-    // the peer itself.
-    if let Some(peer) = peer.upgrade().filter(|peer| peer.is_there() && !peer.core.is_draining()) {
-        peer.close(CloseCode::Disconnected, "the connection to the node has ended");
-    }
-}
-
 impl Bridge {
     /// Without any yet.
     pub fn new(principal: Principal) -> Self {
@@ -164,35 +128,23 @@ impl Peer {
     }
 
     /// The connections within the node, if there are any.
-    pub(super) fn inner_sockets(&self) -> impl Iterator<Item = &Arc<Socket>> {
+    pub(super) fn inner_sockets(&self) -> impl Iterator<Item = &InnerSocket> {
         self.bridge.iter().flat_map(|bridge| &bridge.sockets).filter_map(OnceLock::get)
     }
 
-    fn inner_socket(&self, mount: Mount) -> Result<&Arc<Socket>, Problem> {
+    fn inner_socket(&self, mount: Mount) -> Result<&InnerSocket, Problem> {
         let bridge = self.bridge.as_ref().ok_or(Problem::ChannelNotAuthorized)?;
         let socket = &bridge.sockets[line(mount)];
         if let Some(socket) = socket.get() {
             return Ok(socket);
         }
-        let principal = bridge.principal.clone();
-        let most = self.core.limits.sockets_per_credential_max;
-        let place = self.core.connections.place(principal.credential, most);
-        let place = place.ok_or(Problem::ChannelLimitExceeded)?;
-        let transport = Box::new(Way { peer: self.myself.clone(), rest: Mutex::default() });
-        let core = self.core.clone();
-        let parts = SocketParts { core, mount, principal, place, version: Version::V2, transport };
-        let made = Socket::start(parts);
-        // It is none of its own to those who count them.
-        self.core.metrics.sockets.dec();
-        tokio::spawn(drive(made.sink().clone(), self.myself.clone()));
+        let made = InnerSocket::open(&self.core, mount, bridge.principal.clone(), self.myself.clone());
+        let made = made.ok_or(Problem::ChannelLimitExceeded)?;
         Ok(socket.get_or_init(|| made))
     }
 
     fn ask_node(&self, mount: Mount, text: &str) -> Result<(), Problem> {
-        let socket = self.inner_socket(mount)?;
-        let message = decode::text(Version::V2, text, &self.core.limits);
-        socket.receive(&message.map_err(|_| Problem::MalformedMessage)?);
-        Ok(())
+        if self.inner_socket(mount)?.send(text) { Ok(()) } else { Err(Problem::MalformedMessage) }
     }
 
     /// Shows an agent as online, and brings it what is for it.
@@ -298,8 +250,8 @@ impl Peer {
     }
 
     /// The node says something. Called under the lock of the connection within the node, to which nothing may be said here.
-    fn hear_node(&self, text: &str) {
-        let (Some(heard), Some(state)) = (Heard::read(text), self.bridge_state()) else { return };
+    fn hear_node(&self, heard: &Heard<'_>) {
+        let Some(state) = self.bridge_state() else { return };
         let mut state = state.lock();
         if heard.event == phoenix::REPLY {
             let asked = heard.reference.and_then(|reference| state.asked.remove(&reference));
@@ -326,12 +278,7 @@ impl Peer {
             phoenix::PRESENCE_DIFF => {
                 channel.online.get_or_insert_default().change(&channel.name, own, heard.payload)
             }
-            // The message itself comes over its own topic.
-            event::NEW_MESSAGE
-                if heard.topic.starts_with("agent:") && heard.payload.get().contains("\"notice\":true") =>
-            {
-                return;
-            }
+            event::NEW_MESSAGE if heard.is_only_a_hint() => return,
             event::NEW_MESSAGE if heard.topic.starts_with("messages:") => {
                 let Some((id, frame)) = bridge::direct(heard.payload) else { return };
                 self.acknowledge_letter(heard.topic.as_ref().into(), id);

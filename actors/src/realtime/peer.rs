@@ -380,7 +380,6 @@ impl Peer {
         }
         for socket in self.inner_sockets() {
             socket.finish();
-            self.core.metrics.sockets.inc();
         }
         let (channels, heard_of) = (self.channels.lock().end(), self.heard_of.lock().take());
         // What they held on to is given up without the locks.

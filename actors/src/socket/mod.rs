@@ -15,6 +15,7 @@
 
 mod actor;
 mod fare;
+pub(crate) mod inner;
 mod join;
 mod life;
 mod turn;

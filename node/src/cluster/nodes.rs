@@ -447,6 +447,10 @@ impl Cluster for Nodes {
         to.iter().filter(|node| !self.send_encoded(node, bytes.clone())).count()
     }
 
+    fn backlog(&self, to: &NodeKey) -> usize {
+        self.find_peer(&to.name).map_or(0, |peer| peer.backlog())
+    }
+
     fn start(&self, receiver: Arc<dyn Receiver>) {
         if self.receiver.set(receiver).is_ok()
             && let (Some(begin), Some(this)) = (self.begin.lock().take(), self.this.upgrade())

@@ -141,6 +141,11 @@ impl Peer {
         self.pending_bytes.load(Ordering::Relaxed)
     }
 
+    /// Bytes that wait for it, or are under way.
+    pub fn backlog(&self) -> usize {
+        self.state.lock().open.as_ref().map_or(0, |open| open.session.waiting_bytes())
+    }
+
     pub(super) fn wake(&self) {
         if !self.is_woken.swap(true, Ordering::AcqRel) {
             self.tell(Notice::Wake);

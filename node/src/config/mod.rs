@@ -1,6 +1,7 @@
 //! Configuration: a file, then `MUSTER_*` variables, then flags, each over the one before. What nobody knows is an
 //! error, wherever it stands. `muster config` prints what comes out.
 
+mod agents;
 mod cluster;
 mod file;
 mod layers;
@@ -22,6 +23,7 @@ use muster_protocol::time::Timestamp;
 use muster_protocol::webhook::WebhookSettings;
 use serde::{Deserialize, Serialize};
 
+pub use self::agents::{AgentsConfig, WhoHosts};
 pub use self::cluster::{ClusterConfig, RedisUrl, TransportChoice};
 #[cfg(test)]
 pub(crate) use self::layers::setting_names;
@@ -39,6 +41,8 @@ pub struct Config {
     pub http: HttpConfig,
     /// Users and agents.
     pub accounts: AccountsConfig,
+    /// Agents with state.
+    pub agents: AgentsConfig,
     /// MCP.
     pub mcp: McpConfig,
     /// Logs.

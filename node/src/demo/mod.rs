@@ -2,8 +2,9 @@
 //! person goes on by hand. Everything goes over real sockets, as any client would do it.
 //!
 //! # Layout
-//! * this file: the story; [`lines`]: what to paste
+//! * this file: the story; [`lines`]: what to paste; [`board`]: an agent with state, and its page
 
+mod board;
 mod lines;
 
 use std::io::Write;
@@ -79,13 +80,18 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
 
 /// Tells the story, and then, unless the demo is to end with it, what to paste; stays up until it is stopped.
 async fn tell(node: &Node, operator: &str, exit: bool) -> Result<(), RunError> {
-    let (fleet, lines) = story(node, operator).await?;
+    let (fleet, board, lines) = story(node, operator).await?;
     if !exit {
+        say(&format!(
+            "\nAn agent with state; open it in two windows of a browser: {}{}",
+            node.url,
+            board::PATH
+        ));
         say(&lines);
         say("\nThe node stays up; Ctrl-C ends it.");
         std::future::pending::<()>().await;
     }
-    drop(fleet);
+    drop((fleet, board));
     Ok(())
 }
 
@@ -117,8 +123,11 @@ fn text(value: &Value, path: &str) -> Result<String, RunError> {
     Ok(found.ok_or_else(|| format!("the server's answer lacks {path}"))?.to_owned())
 }
 
-/// Gives the fleet, which stays online as long as it is held, and the lines to paste.
-async fn story(node: &Node, operator: &str) -> Result<(Vec<Agent>, String), RunError> {
+/// Gives the fleet and a host, which stay as long as they are held, and the lines to paste.
+async fn story(
+    node: &Node,
+    operator: &str,
+) -> Result<(Vec<Agent>, muster_agents::Running, String), RunError> {
     let address = node.address.to_string();
     let admin = Client::new(&node.url, Some(operator.to_owned()), RootCertStore::empty());
 
@@ -166,7 +175,8 @@ async fn story(node: &Node, operator: &str) -> Result<(Vec<Agent>, String), RunE
         provider_key: &coder.key,
     };
     let lines = lines.to_string();
-    Ok((fleet, lines))
+    let board = board::host(&node.url, &client_key).await.map_err(|error| error.to_string())?;
+    Ok((fleet, board, lines))
 }
 
 /// Registers an agent; gives its id and key.

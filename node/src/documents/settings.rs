@@ -10,6 +10,7 @@ use crate::config::{Config, combine};
 /// Where the settings stand.
 const SOURCES: &[&str] = &[
     include_str!("../config/mod.rs"),
+    include_str!("../config/agents.rs"),
     include_str!("../config/cluster.rs"),
     include_str!("../../../actors/src/settings.rs"),
     include_str!("../../../protocol/src/alerts.rs"),

@@ -94,7 +94,10 @@ async fn keep_route(request: AxumRequest, next: Next) -> Response<Body> {
 
 /// Answers one request.
 pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer) -> Response<Body> {
-    paths::tidy(request.uri_mut());
+    // What follows an agent's name is its code's to read.
+    if !hosted::serves(request.uri().path()) {
+        paths::tidy(request.uri_mut());
+    }
     let app = front.app.clone();
     let started_ms = app.core.environment.monotonic_ms();
     let method = request.method().clone();
@@ -107,8 +110,8 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
         _ if path == realtime::PATH => {
             (Box::pin(realtime::connect(app.clone(), request, peer)).await, "realtime".to_owned())
         }
-        _ if path == hosted::HOSTS => {
-            (Box::pin(hosted::connect_host(app.clone(), request, peer)).await, "host".to_owned())
+        _ if path == hosted::hosts::PATH => {
+            (Box::pin(hosted::hosts::connect(app.clone(), request, peer)).await, "host".to_owned())
         }
         _ if hosted::serves(path) && !is_preflight(&request) => {
             // An answer takes as long as hosted code makes it.
@@ -137,6 +140,7 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
     }
     if let Some(status) = draining_status.filter(|_| app.core.is_draining())
         && response.status() == StatusCode::SERVICE_UNAVAILABLE
+        && response.extensions().get::<hosted::MayHaveRun>().is_none()
     {
         *response.status_mut() = status;
     }
@@ -283,7 +287,7 @@ fn with_envelope(app: &App, mut response: Response<Body>, request_id: &str, is_m
     response
 }
 
-fn request_id(app: &App) -> String {
+pub(super) fn request_id(app: &App) -> String {
     let bytes: [u8; 12] = app.core.environment.random();
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -351,17 +355,18 @@ fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers: &m
     let Some(origin) = origin else { return };
     match policy {
         OriginPolicy::Any => {
-            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
+            // Hosted code may have named one.
+            headers.entry(ACCESS_CONTROL_ALLOW_ORIGIN).or_insert(HeaderValue::from_static("*"));
         }
         OriginPolicy::Only(_) => {
-            headers.insert(VARY, HeaderValue::from_static("origin"));
+            headers.append(VARY, HeaderValue::from_static("origin"));
             if !policy.allows(origin.to_str().ok()) {
                 return;
             }
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
         }
     }
-    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED));
+    headers.append(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED));
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use http::request::Parts;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
 use muster_protocol::error_code::{ErrorCode, Refusal};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::body::{is_packed, plain};
 use crate::app::App;
@@ -39,10 +39,30 @@ impl Default for SmallBodies {
 pub async fn read(
     app: &App,
     head: &mut Parts,
+    body: Incoming,
+    small_bodies: &SmallBodies,
+) -> Result<Bytes, Refusal> {
+    let body = read_as_sent(app, head, body, small_bodies).await?;
+    // Unpacked it may be a large one, whatever it was.
+    let _unpacks = is_packed(&head.headers, &body).then(|| large_place(app)).transpose()?;
+    plain(&mut head.headers, body, app.config.limits.http_body_bytes_max)
+}
+
+fn large_place(app: &App) -> Result<SemaphorePermit<'_>, Refusal> {
+    app.large_bodies.try_acquire().map_err(|_| Refusal::new(ErrorCode::Overloaded))
+}
+
+/// Reads the body byte for byte: for hosted code, which may check a signature over it.
+///
+/// # Errors
+/// It is too large or too slow, or there is no place for it.
+pub async fn read_as_sent(
+    app: &App,
+    head: &Parts,
     mut body: Incoming,
     small_bodies: &SmallBodies,
 ) -> Result<Bytes, Refusal> {
-    let read = within_bounds(app, head, &mut body, small_bodies).await;
+    let read = within_bounds(app, &mut body, small_bodies).await;
     if read.is_err() && head.version == Version::HTTP_2 && !body.is_end_stream() {
         // A stream that is reset while its client still sends costs some clients the answer that says why.
         tokio::spawn(tokio::time::timeout(READ_ON, async move {
@@ -54,7 +74,6 @@ pub async fn read(
 
 async fn within_bounds(
     app: &App,
-    head: &mut Parts,
     body: &mut Incoming,
     SmallBodies(connection): &SmallBodies,
 ) -> Result<Bytes, Refusal> {
@@ -63,24 +82,19 @@ async fn within_bounds(
     if body.size_hint().lower() > limits.http_body_bytes_max as u64 {
         return Err(ErrorCode::PayloadTooLarge.into());
     }
-    let place = || app.large_bodies.try_acquire().map_err(|_| Refusal::new(ErrorCode::Overloaded));
     // A small body is read before the request takes its place, so that slow ones keep nobody out. Large ones have places of
     // their own, which bounds the memory they take together, and so have small ones of a connection that brings many at once.
     let announced = body.size_hint().upper().and_then(|bytes| u32::try_from(bytes).ok());
     let small = announced.filter(|bytes| *bytes <= SMALL_BODY_BYTES);
     let among_small = small.and_then(|bytes| connection.try_acquire_many(bytes).ok());
-    let among_large = if among_small.is_none() { Some(place()?) } else { None };
+    let _among_large = if among_small.is_none() { Some(large_place(app)?) } else { None };
     let timeout = Duration::from_millis(limits.handshake_timeout_ms);
     let collected =
         tokio::time::timeout(timeout, Limited::new(body, limits.http_body_bytes_max).collect()).await;
-    let body = match collected {
-        Err(_) => return Err(ErrorCode::RequestTimeout.into()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => return Err(ErrorCode::PayloadTooLarge.into()),
-        Ok(Err(_)) => return Err(ErrorCode::MalformedRequest.into()),
-        Ok(Ok(body)) => body.to_bytes(),
-    };
-    // Unpacked it may be a large one after all.
-    let unpacked = among_large.is_none() && is_packed(&head.headers, &body);
-    let _unpacks = if unpacked { Some(place()?) } else { None };
-    plain(&mut head.headers, body, limits.http_body_bytes_max)
+    match collected {
+        Err(_) => Err(ErrorCode::RequestTimeout.into()),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(ErrorCode::PayloadTooLarge.into()),
+        Ok(Err(_)) => Err(ErrorCode::MalformedRequest.into()),
+        Ok(Ok(body)) => Ok(body.to_bytes()),
+    }
 }

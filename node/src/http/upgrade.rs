@@ -163,21 +163,25 @@ pub(super) fn text(status: StatusCode, text: String) -> Response<Body> {
 ///
 /// # Errors
 /// The page may not, it is no request to open one, the address opens too many, or the node is going away.
-pub(super) fn check_opening<B>(app: &App, request: &Request<B>, peer: &Peer) -> Result<IpAddr, Response<Body>> {
+pub(super) fn check_opening<B>(
+    app: &App,
+    request: &Request<B>,
+    peer: &Peer,
+) -> Result<IpAddr, Box<Response<Body>>> {
     if request.method() != Method::GET {
-        return Err(refused(&refusal(ErrorCode::MalformedRequest, "a WebSocket is opened by GET")));
+        return Err(refused(&refusal(ErrorCode::MalformedRequest, "a WebSocket is opened by GET")).into());
     }
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
     check_origin(app, request.headers(), address).map_err(|refusal| refused(&refusal))?;
     if let Some(problem) = not_an_upgrade(request) {
-        return Err(text(StatusCode::BAD_REQUEST, problem));
+        return Err(text(StatusCode::BAD_REQUEST, problem).into());
     }
     let is_counted = address == peer.address.to_canonical();
     if let (false, Err(refusal)) = (is_counted, handshake::admit(app, address)) {
-        return Err(refused(&refusal));
+        return Err(refused(&refusal).into());
     }
     if app.core.is_draining() {
-        return Err(refused(&ErrorCode::Draining.into()));
+        return Err(refused(&ErrorCode::Draining.into()).into());
     }
     Ok(address)
 }

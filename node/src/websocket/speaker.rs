@@ -7,8 +7,8 @@ use muster_actors::hosted::client::Client;
 use muster_actors::hosted::line::Line;
 use muster_actors::realtime::Peer;
 use muster_actors::socket::{SignsOfLife, Socket};
-use muster_protocol::hosted::event::Body;
 use muster_protocol::hosted;
+use muster_protocol::hosted::event::Body;
 use muster_protocol::limits::Limits;
 use muster_protocol::phoenix::decode;
 use muster_protocol::realtime::FRAME_BYTES_MAX;
@@ -158,7 +158,7 @@ impl Speaker for Client {
     }
 
     fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
-        self.receive(Body::Text(text.to_owned()));
+        self.receive(Body::Text(text.into()));
         Ok(())
     }
 
@@ -193,9 +193,8 @@ impl Speaker for Line {
         DecoderLimits { message_bytes_max: hosted::FRAME_BYTES_MAX, fragments_max: 1_024 }
     }
 
-    /// What it says is bounded by what it has to do.
     fn may_read(&self) -> bool {
-        true
+        self.may_read()
     }
 
     fn heard(&self) {

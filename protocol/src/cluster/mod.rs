@@ -10,7 +10,7 @@
 //! * [`interest`]: which topics are wanted where
 //! * [`membership`]: which nodes are up
 //! * [`session`]: once and in order, between two processes
-//! * [`owner`]: which node a task stream belongs to
+//! * [`owner`]: which node a task stream or a hosted agent belongs to
 //! * [`sight`]: whom each node hears
 //! * [`polls`]: requests of clients that poll, for the node that has their session
 //! * [`presence`]: who is present on the other nodes
@@ -109,6 +109,8 @@ pub enum Message {
     Mail(Mail),
     /// About a request of a client that polls.
     Poll(polls::Passed),
+    /// About agents with state.
+    Hosted(Box<crate::hosted::relay::Relayed>),
 }
 
 /// See [`Message::Mail`].

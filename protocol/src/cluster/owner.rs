@@ -1,27 +1,38 @@
-//! Which node a task stream belongs to: the one with the highest score for it among those that are up (rendezvous
-//! hashing). A node that comes or goes moves only the streams that go to it or come from it. Nothing rests on all nodes
-//! agreeing: two that both think they own a stream are told apart by the store's epochs.
+//! Which node a task stream, or a hosted agent, belongs to: the one with the highest score for it among those that are up (rendezvous
+//! hashing). A node that comes or goes moves only those that go to it or come from it. Nothing rests on all nodes
+//! agreeing: two that both think they own one are told apart by the store's epochs.
 
 use super::hash::hash;
 use super::{Member, NodeKey};
+use crate::hosted::names::Key;
 use crate::ids::TaskId;
 
 /// The owner of a task's stream among these nodes. Those that not all hear only count when there are no others, and those
 /// that are going away after these.
 #[must_use]
 pub fn owner_of(task: TaskId, nodes: &[Member]) -> Option<&NodeKey> {
+    owner(task.as_bytes(), nodes)
+}
+
+/// The same for a hosted agent.
+#[must_use]
+pub fn owner_of_agent<'a>(agent: &Key, nodes: &'a [Member]) -> Option<&'a NodeKey> {
+    owner(agent.to_string().as_bytes(), nodes)
+}
+
+fn owner<'a>(what: &[u8], nodes: &'a [Member]) -> Option<&'a NodeKey> {
     let rank = |member: &Member| (!member.draining, member.central);
     let first = nodes.iter().map(rank).max()?;
     let candidates = nodes.iter().filter(|member| rank(member) == first);
     candidates
-        .max_by_key(|member| (score(&member.key.name, task), &member.key.name))
+        .max_by_key(|member| (score(&member.key.name, what), &member.key.name))
         .map(|member| &member.key)
 }
 
 /// The same at every version: nodes of two versions run side by side. By the node's name, not its incarnation, so that a
 /// node that starts again has the streams it had.
-fn score(name: &str, task: TaskId) -> u64 {
-    hash(name.bytes().chain([0xff]).chain(task.as_bytes().iter().copied()))
+fn score(name: &str, what: &[u8]) -> u64 {
+    hash(name.bytes().chain([0xff]).chain(what.iter().copied()))
 }
 
 #[cfg(test)]
@@ -63,7 +74,7 @@ mod tests {
 
     #[test]
     fn the_score_is_the_same_at_every_version() {
-        assert_eq!(score("muster-0", TaskId::from_bytes([0; 16])), FIXED);
+        assert_eq!(score("muster-0", &[0; 16]), FIXED);
     }
 
     /// What version 0.1.0 computed.

@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::raw_bytes;
+
 /// Something about a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Passed {
@@ -46,7 +48,7 @@ pub enum Request {
         /// Whether there is one on each line.
         lines: bool,
         /// As they came.
-        #[serde(with = "raw")]
+        #[serde(with = "raw_bytes")]
         body: Vec<u8>,
     },
 }
@@ -55,7 +57,7 @@ pub enum Request {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// The body of an answer with messages, or with none.
-    Body(#[serde(with = "raw")] Vec<u8>),
+    Body(#[serde(with = "raw_bytes")] Vec<u8>),
     /// Its outcome alone: a status of long-polling.
     Outcome(u16),
     /// There is no such session, or it is somebody else's.
@@ -76,32 +78,6 @@ impl std::fmt::Debug for Answer {
             Self::Outcome(status) => write!(f, "Outcome({status})"),
             Self::Gone => f.write_str("Gone"),
         }
-    }
-}
-
-/// Bytes as bytes, not as a list of numbers.
-mod raw {
-    use serde::de::{Error, Visitor};
-    use serde::{Deserializer, Serializer};
-
-    pub fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(bytes)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-        struct Raw;
-        impl Visitor<'_> for Raw {
-            type Value = Vec<u8>;
-
-            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("bytes")
-            }
-
-            fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
-                Ok(bytes.to_vec())
-            }
-        }
-        deserializer.deserialize_bytes(Raw)
     }
 }
 

@@ -15,6 +15,10 @@ const PREFIX: &str = "cf_agent_state:";
 pub const REJECTED: &str = "State update rejected";
 /// What a caller is told whose call a host had when it was lost.
 pub const RESTARTED: &str = "The agent was restarted; the call may have run";
+/// Why a client is closed whose message a host or node was lost with: it comes back by itself.
+pub const MESSAGE_LOST: &str = "the agent was restarted; a message may have been lost";
+/// What is told who has shown no credential to a class that demands one.
+pub const NEEDS_CREDENTIAL: &str = "this agent needs a key, token or session";
 
 /// A frame of the client's own.
 #[derive(Clone, Debug, PartialEq)]
@@ -77,7 +81,11 @@ pub fn read(text: &str) -> Option<Said> {
         "cf_agent_state" => Some(Said::Write { value: Json::from_raw(frame.state?), prefixed }),
         "rpc" if !prefixed => {
             let args = frame.args.filter(|args| args.get().starts_with('['))?;
-            Some(Said::Call { id: string(frame.id)?, method: string(frame.method)?, args: Json::from_raw(args) })
+            Some(Said::Call {
+                id: string(frame.id)?,
+                method: string(frame.method)?,
+                args: Json::from_raw(args),
+            })
         }
         "cf_agent_stream_resume_request" if !prefixed => Some(Said::Resume { probe: string(frame.probe) }),
         _ => None,
@@ -106,13 +114,13 @@ pub fn state(value: &Json) -> Json {
 
 /// The same as the oldest do: no JSON.
 #[must_use]
-pub fn prefixed_state(value: &Json) -> Vec<u8> {
-    [PREFIX.as_bytes(), state(value).as_bytes()].concat()
+pub fn prefixed_state(value: &Json) -> String {
+    [PREFIX, state(value).as_str()].concat()
 }
 
 /// The tools an agent has by MCP: none.
-pub const MCP: &[u8] =
-    br#"{"type":"cf_agent_mcp_servers","mcp":{"prompts":[],"resources":[],"servers":{},"tools":[]}}"#;
+pub const MCP: &str =
+    r#"{"type":"cf_agent_mcp_servers","mcp":{"prompts":[],"resources":[],"servers":{},"tools":[]}}"#;
 
 /// A change of the state was refused.
 #[must_use]
@@ -134,7 +142,13 @@ pub fn result(call: &str, value: Option<&Json>, is_last: bool) -> Json {
 #[must_use]
 pub fn failure(call: &str, error: &str) -> Json {
     let (call, error) = (Json::of(call), Json::of(error));
-    join(&[br#"{"type":"rpc","id":"#, call.as_bytes(), br#","success":false,"error":"#, error.as_bytes(), b"}"])
+    join(&[
+        br#"{"type":"rpc","id":"#,
+        call.as_bytes(),
+        br#","success":false,"error":"#,
+        error.as_bytes(),
+        b"}",
+    ])
 }
 
 /// Nothing is being streamed.
@@ -203,13 +217,19 @@ mod tests {
     #[test]
     fn frames_are_written_as_the_clients_read_them() {
         let text = |json: Json| json.as_str().to_owned();
-        assert_eq!(text(identity("chat-agent", "a\"b", false)), r#"{"type":"cf_agent_identity","name":"a\"b","agent":"chat-agent"}"#);
+        assert_eq!(
+            text(identity("chat-agent", "a\"b", false)),
+            r#"{"type":"cf_agent_identity","name":"a\"b","agent":"chat-agent"}"#
+        );
         assert!(text(identity("c", "n", true)).ends_with(r#","stateFollows":true}"#));
         assert_eq!(text(result("7", None, true)), r#"{"type":"rpc","id":"7","success":true,"done":true}"#);
-        assert_eq!(text(result("7", Some(&json("null")), false)), r#"{"type":"rpc","id":"7","success":true,"done":false,"result":null}"#);
+        assert_eq!(
+            text(result("7", Some(&json("null")), false)),
+            r#"{"type":"rpc","id":"7","success":true,"done":false,"result":null}"#
+        );
         assert_eq!(text(failure("7", "no\n")), r#"{"type":"rpc","id":"7","success":false,"error":"no\n"}"#);
-        assert_eq!(prefixed_state(&json("1")), br#"cf_agent_state:{"type":"cf_agent_state","state":1}"#);
-        assert!(serde_json::from_slice::<serde_json::Value>(MCP).is_ok());
+        assert_eq!(prefixed_state(&json("1")), r#"cf_agent_state:{"type":"cf_agent_state","state":1}"#);
+        assert!(serde_json::from_str::<serde_json::Value>(MCP).is_ok());
         assert!(is_deadly(" null\n") && !is_deadly("nul") && !is_deadly("\"null\""));
     }
 }

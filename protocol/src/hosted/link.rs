@@ -9,6 +9,8 @@ use crate::json::Json;
 pub const UNACKED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Frames got after which they are acknowledged, if it is not time anyway.
 const ACK_EVERY: u64 = 64;
+/// The same in bytes.
+const ACK_EVERY_BYTES: usize = 1024 * 1024;
 
 /// The counts of a link.
 #[derive(Debug, Default)]
@@ -21,6 +23,7 @@ pub struct Link {
     written: usize,
     got: u64,
     told: u64,
+    untold_bytes: usize,
 }
 
 impl Link {
@@ -31,7 +34,7 @@ impl Link {
     }
 
     /// The next frame to be written, if there is one.
-    pub fn next(&mut self) -> Option<Json> {
+    pub fn next_frame(&mut self) -> Option<Json> {
         let next = self.unacked.get(self.written).cloned();
         self.written += usize::from(next.is_some());
         next
@@ -49,14 +52,15 @@ impl Link {
     }
 
     /// Notes a frame that was got; whether it is time to acknowledge.
-    pub const fn receive(&mut self) -> bool {
+    pub const fn receive(&mut self, bytes: usize) -> bool {
+        self.untold_bytes += bytes;
         self.got += 1;
-        self.got - self.told >= ACK_EVERY
+        self.got - self.told >= ACK_EVERY || self.untold_bytes >= ACK_EVERY_BYTES
     }
 
     /// Frames got, to be told to the other side now.
     pub const fn acknowledge(&mut self) -> u64 {
-        self.told = self.got;
+        (self.told, self.untold_bytes) = (self.got, 0);
         self.got
     }
 
@@ -72,6 +76,12 @@ impl Link {
             self.written = self.written.saturating_sub(1);
         }
         true
+    }
+
+    /// Frames that the other side has acknowledged.
+    #[must_use]
+    pub const fn acked(&self) -> u64 {
+        self.acked
     }
 
     /// Whether the other side takes what it is sent.
@@ -109,11 +119,11 @@ mod tests {
                     one.send(Json::of(&sent));
                     sent += 1;
                 }
-                5..=6 => under_way.extend(one.next()),
+                5..=6 => under_way.extend(one.next_frame()),
                 7..=8 => {
                     if let Some(frame) = under_way.pop_front() {
                         arrived.push(frame.parse::<u64>().unwrap());
-                        if other.receive() {
+                        if other.receive(1) {
                             acks.push_back(other.acknowledge());
                         }
                     }

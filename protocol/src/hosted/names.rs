@@ -8,6 +8,11 @@ const CLASS_BYTES_MAX: usize = 128;
 /// Bytes of an instance's name.
 const NAME_BYTES_MAX: usize = 1_024;
 
+/// What is told whoever names a class wrongly.
+pub const CLASS_RULE: &str = "the name of a class has 1 to 128 letters, digits, - and _";
+/// The same of an instance.
+pub const INSTANCE_RULE: &str = "the name of an agent has 1 to 1024 bytes, and no control characters";
+
 /// Names an instance.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
@@ -53,7 +58,8 @@ fn kebab(name: &str) -> String {
 /// An instance's name, or nothing if it is none.
 #[must_use]
 pub fn instance(name: &str) -> Option<SmolStr> {
-    (!name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.chars().any(char::is_control)).then(|| name.into())
+    (!name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.chars().any(char::is_control))
+        .then(|| name.into())
 }
 
 #[cfg(test)]
@@ -81,6 +87,8 @@ mod tests {
     #[test]
     fn instances_may_be_called_anything_that_can_be_seen() {
         assert!(instance("Räume für alle / 1").is_some());
-        assert!([String::new(), "a\nb".into(), "a".repeat(1_025)].iter().all(|name| instance(name).is_none()));
+        assert!(
+            [String::new(), "a\nb".into(), "a".repeat(1_025)].iter().all(|name| instance(name).is_none())
+        );
     }
 }

@@ -88,6 +88,12 @@ pub struct Heard<'a> {
 }
 
 impl<'a> Heard<'a> {
+    /// Whether it only says that a message has come, which is pushed over its own topic.
+    #[must_use]
+    pub fn is_only_a_hint(&self) -> bool {
+        self.topic.starts_with("agent:") && self.payload.get().contains("\"notice\":true")
+    }
+
     /// Reads it.
     #[must_use]
     pub fn read(text: &'a str) -> Option<Self> {

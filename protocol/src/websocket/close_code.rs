@@ -31,6 +31,10 @@ pub enum CloseCode {
     Removed,
     /// 4400: at `/agents`, a transport that is not served.
     Unsupported,
+    /// 4401: the agent's class demands a credential.
+    NoCredential,
+    /// 4403: a host has a class of somebody else.
+    ForeignClass,
 }
 
 impl CloseCode {
@@ -50,6 +54,8 @@ impl CloseCode {
         Self::TooManyMessages,
         Self::Removed,
         Self::Unsupported,
+        Self::NoCredential,
+        Self::ForeignClass,
     ];
 
     /// The number on the wire.
@@ -70,6 +76,8 @@ impl CloseCode {
             Self::TooManyMessages => 4011,
             Self::Removed => 4020,
             Self::Unsupported => 4400,
+            Self::NoCredential => 4401,
+            Self::ForeignClass => 4403,
         }
     }
 
@@ -91,6 +99,8 @@ impl CloseCode {
             Self::TooManyMessages => "4011",
             Self::Removed => "4020",
             Self::Unsupported => "4400",
+            Self::NoCredential => "4401",
+            Self::ForeignClass => "4403",
         }
     }
 
@@ -117,7 +127,15 @@ impl CloseCode {
             }
             Self::TooManyMessages => "At /v1: the connection sent more frames than it may.",
             Self::Removed => "At /v1: the app has disconnected the peer.",
-            Self::Unsupported => "At /agents: the client asked for a transport that is not served.",
+            Self::Unsupported => {
+                "At /agents: the client asked for a transport or a sub-agent, which are not served."
+            }
+            Self::NoCredential => {
+                "At /agents: the class demands a key, token or session, and none was shown."
+            }
+            Self::ForeignClass => {
+                "At /socket/host: a class belongs to somebody else, or its owner has too many."
+            }
         }
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! # Layout
 //! * [`frames`]: WebSocket; [`phoenix`]: messages; [`connection`]: what opens a connection
-//! * [`longpoll`]: what clients that poll post; [`realtime`]: frames at `/v1`
+//! * [`longpoll`]: what clients that poll post; [`realtime`]: frames at `/v1`; [`hosted`]: at `/agents`, and of hosts
 //! * [`values`]: JSON, and what is written as text; [`payloads`]: what channels take
 //! * [`cluster_frames`], [`cluster_presence`]: what nodes tell each other
 //! * `node`: REST, MCP, configuration
@@ -23,6 +23,7 @@ pub mod cluster_presence;
 pub mod connection;
 pub mod echo;
 pub mod frames;
+pub mod hosted;
 pub mod longpoll;
 #[cfg(feature = "node")]
 pub mod node;
@@ -35,6 +36,7 @@ pub use cluster_frames::cluster_frames;
 pub use cluster_presence::presence_messages;
 pub use connection::connection;
 pub use frames::websocket_frames;
+pub use hosted::hosted;
 pub use longpoll::longpoll;
 #[cfg(feature = "node")]
 pub use node::{config, mcp_messages, request_bodies};
@@ -55,6 +57,7 @@ pub const TARGETS: &[Target] = &[
     ("connection", connection),
     ("longpoll", longpoll),
     ("realtime", realtime),
+    ("hosted", hosted),
     ("cluster_frames", cluster_frames),
     ("json_values", json_values),
     ("names", names),

@@ -82,7 +82,7 @@ impl From<Denied> for NoEntry {
 pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: listener::Peer) -> Response<Body> {
     let address = match check_opening(&app, &request, &peer) {
         Ok(address) => address,
-        Err(response) => return response,
+        Err(response) => return *response,
     };
     let entry = match enter(&app, request.uri().query().unwrap_or_default(), request.headers(), address).await
     {
@@ -97,7 +97,8 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: listen
     match entry {
         Ok(Entry { grant, as_of, rate, place, metadata, principal }) => {
             open_for(&mut request, peer, async move |transport| {
-                Peer::start(PeerParts { core, grant, as_of, rate, place, principal, transport }, metadata).await
+                Peer::start(PeerParts { core, grant, as_of, rate, place, principal, transport }, metadata)
+                    .await
             })
         }
         Err((code, reason)) => open_for(&mut request, peer, async move |transport| {

@@ -16,6 +16,7 @@
 //!   handlers give
 
 pub mod admin;
+pub mod agent_classes;
 pub mod agents;
 pub mod analytics;
 pub mod apps;
@@ -69,6 +70,7 @@ fn accounts() -> OpenApiRouter<Arc<App>> {
                 .routes(routes!(admin::create_token, admin::list_tokens))
                 .routes(routes!(admin::revoke_token))
                 .routes(routes!(admin::set_agent_status))
+                .routes(routes!(agent_classes::show_agent_class, agent_classes::assign_agent_class))
                 .routes(routes!(admin::crash_stream))
                 .routes(routes!(admin::move_clock))
                 .routes(routes!(analytics::all_metrics))

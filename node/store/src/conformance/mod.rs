@@ -271,7 +271,8 @@ macro_rules! conformance_of {
                 one_sender_has_a_webhook_at_a_time, what_is_tried_again_stands_behind_what_never_was, a_webhook_given_up_takes_nothing_and_bounds_hold, a_queue_has_a_bound;
             apps: apps_belong_to_users_and_keys_to_apps, what_an_app_uses_is_counted_by_the_month,
                 an_agent_is_bound_to_one_app;
-            hosted: classes_belong_to_whoever_names_them_first, states_are_written_by_the_newest_owner_alone;
+            hosted: classes_belong_to_whoever_names_them_first, states_are_written_by_the_newest_owner_alone,
+                timers_run_in_their_order_one_at_a_time, timers_are_replaced_cancelled_and_forgotten;
             interventions: questions_are_asked_once_and_settled_once;
             app_history: messages_are_numbered_and_the_last_are_kept, a_key_publishes_once,
                 an_app_keeps_so_many_channels_until_they_are_quiet;

@@ -1,0 +1,63 @@
+//! Code that calls an agent of the same owner.
+
+use std::sync::Arc;
+
+use muster_protocol::hosted::BODY_BYTES_MAX;
+use muster_protocol::hosted::event::{Body, Event};
+use muster_protocol::hosted::frame::{Call, Head};
+use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::relay::Part;
+use muster_protocol::hosted::storage::Answer;
+use muster_protocol::hosted::storage::Problem;
+use muster_protocol::json::Json;
+use serde_json::json;
+use smol_str::format_smolstr;
+
+use super::Hosted;
+use super::jobs::store_is_away;
+use crate::store::ClassOwner;
+
+/// The answer to a request, in one piece.
+fn response(head: &Head, body: &[u8]) -> Json {
+    let body = Body::of(body);
+    let (field, content) =
+        body.as_text().map_or_else(|| ("b64", body.as_base64()), |text| ("text", Some(text.into())));
+    Json::of(&json!({ "status": head.status, "headers": head.headers, field: content }))
+}
+
+impl Hosted {
+    pub(super) async fn call_as_agent(self: &Arc<Self>, asker: &Key, mut call: Call) -> Answer {
+        if let Event::AgentCall { from, .. } = &mut call.inquiry.event {
+            *from = format_smolstr!("{asker}");
+        }
+        let owner = self.class(&asker.class).await.map_err(store_is_away)?.map(|class| class.owner);
+        self.call(owner.as_slice(), call).await
+    }
+
+    pub(super) async fn call(self: &Arc<Self>, owners: &[ClassOwner], call: Call) -> Answer {
+        let name = &call.key.class;
+        match self.class(name).await.map_err(store_is_away)? {
+            Some(class) if owners.contains(&class.owner) => {}
+            Some(_) => return Err(format!("the agent {name} belongs to somebody else").into()),
+            None => {
+                return Err(Problem { why: format!("no host has ever had the agent {name}"), retry: true });
+            }
+        }
+        let mut answering = self.ask(&call.key, call.inquiry).await;
+        let (mut head, mut value, mut body) = (None, None, Vec::new());
+        loop {
+            match answering.next().await {
+                part @ (Part::Body(_) | Part::Value(_)) if body.len() + part.bytes() > BODY_BYTES_MAX => {
+                    return Err(format!("an answer to an agent has {BODY_BYTES_MAX} bytes at most").into());
+                }
+                Part::Head(given) => head = Some(given),
+                Part::Value(given) | Part::Chunk(given) => value = Some(given),
+                Part::Body(more) => body.extend_from_slice(more.as_bytes()),
+                Part::End => return Ok(head.map(|head| response(&head, &body)).or(value)),
+                Part::Failed(failure, why) => {
+                    return Err(Problem { why: why.into_owned(), retry: failure.is_retryable() });
+                }
+            }
+        }
+    }
+}

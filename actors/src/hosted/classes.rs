@@ -1,0 +1,51 @@
+//! Whose classes are and whom they let in, as this node remembers it.
+
+use std::collections::HashMap;
+
+use muster_protocol::hosted::names::Key;
+use parking_lot::Mutex;
+use smol_str::SmolStr;
+
+use super::Hosted;
+use crate::store::{AgentClass, StoreResult};
+
+/// How long a class is taken to be what it was.
+const FRESH_MS: u64 = 1_000;
+
+/// With the time at which each was last asked for in the store.
+#[derive(Default)]
+pub(super) struct Classes(Mutex<HashMap<SmolStr, (AgentClass, u64)>>);
+
+impl Hosted {
+    /// A class, if anybody has ever hosted or reserved it. While the store is away it is what it was.
+    ///
+    /// # Errors
+    /// The store is away, and the class is not remembered.
+    pub async fn class(&self, name: &str) -> StoreResult<Option<AgentClass>> {
+        let now_ms = self.environment.monotonic_ms();
+        let known = match self.classes.0.lock().get_mut(name) {
+            Some((class, at_ms)) if now_ms < *at_ms + FRESH_MS => return Ok(Some(class.clone())),
+            Some((class, at_ms)) => {
+                // One asks, and the others go on meanwhile.
+                *at_ms = now_ms;
+                Some(class.clone())
+            }
+            None => None,
+        };
+        match self.store.agent_class(name.into()).await {
+            Ok(class) => Ok(class.inspect(|class| self.note_class(class.clone()))),
+            Err(error) => known.map(Some).ok_or(error),
+        }
+    }
+
+    /// A class is so from now on.
+    pub fn note_class(&self, class: AgentClass) {
+        self.classes.0.lock().insert(class.name.clone(), (class, self.environment.monotonic_ms()));
+    }
+
+    /// Whether a visit would make an instance that is not there yet.
+    pub async fn is_new(&self, key: &Key) -> bool {
+        let is_here = self.seats.has_any(key) || self.slots.read().contains_key(key);
+        !is_here && self.store.has_instance(key.clone()).await == Ok(false)
+    }
+}

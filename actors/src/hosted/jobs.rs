@@ -1,0 +1,127 @@
+//! Does in the store what an instance asks for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::hosted::MESSAGE_BYTES_MAX;
+use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::storage::{Answer, Command, Job, Outcome, Problem};
+use muster_protocol::hosted::timer::{Timer, Wish};
+use muster_protocol::json::Json;
+use serde::Serialize;
+use smol_str::{SmolStr, format_smolstr};
+
+use super::Hosted;
+use crate::store::{NewTimer, StoreError, StoreResult};
+
+/// Pause before a write is tried again that the store did not take.
+const STORE_AGAIN: Duration = Duration::from_millis(250);
+/// Timers that are read for one answer.
+const TIMERS_PER_ANSWER: usize = 200;
+
+pub(super) fn store_is_away(error: StoreError) -> Problem {
+    tracing::warn!(%error, "what an agent asks cannot be answered");
+    Problem { why: "the store is away".into(), retry: true }
+}
+
+/// Writes until the store has it; `false` if it is fenced off.
+pub(super) async fn insist<F: Future<Output = StoreResult<()>>>(write: impl Fn() -> F) -> bool {
+    let mut is_told = false;
+    loop {
+        match write().await {
+            Ok(()) => return true,
+            Err(StoreError::Fenced) => return false,
+            Err(_) if is_told => {}
+            Err(error) => {
+                tracing::warn!(%error, "what an agent has changed cannot be stored; it is tried again")
+            }
+        }
+        is_told = true;
+        tokio::time::sleep(STORE_AGAIN).await;
+    }
+}
+
+impl Hosted {
+    pub(super) async fn run_job(self: &Arc<Self>, key: &Key, job: Job) -> Outcome {
+        let store = &self.store;
+        let loaded = match job {
+            Job::Claim if !self.may_claim(key).await => return Outcome::Away,
+            Job::Claim => {
+                let _turn = self.loads.acquire().await;
+                let (now, most) = (self.environment.now(), self.limits.hosted_instances_per_class_max);
+                store
+                    .claim_instance(key.clone(), now, most)
+                    .await
+                    .map(|claimed| Outcome::Claimed(Box::new(claimed)))
+            }
+            Job::Read => {
+                let _turn = self.loads.acquire().await;
+                store.instance_state(key.clone()).await.map(Outcome::Read)
+            }
+            Job::Save(epoch, change) => {
+                let is_saved = insist(|| store.save_instance(key.clone(), epoch, change.clone())).await;
+                return if is_saved { Outcome::Written } else { Outcome::Fenced };
+            }
+            Job::Tidy(epoch) => {
+                insist(|| store.tidy_instance(key.clone(), epoch)).await;
+                return Outcome::Written;
+            }
+            Job::Command(epoch, command) => {
+                return match self.run_command(key.clone(), epoch, command).await {
+                    Err(StoreError::Fenced) => Outcome::Fenced,
+                    answer => Outcome::Answered(answer.unwrap_or_else(|error| Err(store_is_away(error)))),
+                };
+            }
+        };
+        loaded.unwrap_or_else(|error| {
+            if error == StoreError::LimitReached {
+                return Outcome::Full;
+            }
+            tracing::warn!(%error, "the state of an agent cannot be read; it is tried again");
+            Outcome::Away
+        })
+    }
+
+    async fn run_command(&self, key: Key, epoch: u64, command: Command) -> StoreResult<Answer> {
+        Ok(Ok(match command {
+            Command::Schedule(wish) => return self.set_timer(key, epoch, *wish).await,
+            Command::Schedules(id, skip) => Some(self.list_timers(key, id, skip).await?),
+            Command::Cancel(id) => Some(Json::of(&self.store.cancel_timer(key, epoch, id).await?)),
+            Command::Delete => self.store.delete_instance(key, epoch).await.map(|()| None)?,
+        }))
+    }
+
+    async fn set_timer(&self, key: Key, epoch: u64, wish: Wish) -> StoreResult<Answer> {
+        let is_idempotent = wish.idempotent;
+        let timer = match Timer::new(wish, self.environment.now(), format_smolstr!("{:014x}", self.number()))
+        {
+            Ok(timer) => timer,
+            Err(why) => return Ok(Err(why.into())),
+        };
+        let is_idempotent = is_idempotent.unwrap_or_else(|| timer.comes_again());
+        let most = self.limits.hosted_timers_max;
+        let new = NewTimer { timer, number: self.next_timer_number(), is_idempotent, most };
+        let set = self.store.set_timer(key, epoch, new).await;
+        self.timers.look();
+        match set {
+            Err(StoreError::LimitReached) => Ok(Err(format!("an agent has {most} timers at most").into())),
+            set => Ok(Ok(Some(Json::of(&set?)))),
+        }
+    }
+
+    async fn list_timers(&self, key: Key, id: Option<SmolStr>, skip: u32) -> StoreResult<Json> {
+        #[derive(Serialize)]
+        struct Page<'a> {
+            list: &'a [Timer],
+            more: bool,
+        }
+        let timers = self.store.timers(key, id, skip, TIMERS_PER_ANSWER + 1).await?;
+        let mut bytes = 0;
+        let fits = |timer: &&Timer| {
+            bytes += timer.payload.as_bytes().len();
+            bytes <= MESSAGE_BYTES_MAX
+        };
+        let count = timers.iter().take(TIMERS_PER_ANSWER).take_while(fits).count();
+        Ok(Json::of(&Page { list: &timers[..count], more: count < timers.len() }))
+    }
+}

@@ -1,0 +1,252 @@
+//! Hosted agents that are agents of the marketplace. The node that owns such an instance stands in for the agent while any host has
+//! its class: it joins the agent's topics as any client does, and gives the code what comes there. However many hosts share the
+//! key, each task is thus begun once.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use muster_protocol::account::{CredentialKind, Principal, Scopes};
+use muster_protocol::hosted::event::Event;
+use muster_protocol::hosted::names::Key;
+use muster_protocol::ids::{AgentId, CredentialId, MessageId, TaskId};
+use muster_protocol::json::Json;
+use muster_protocol::phoenix::event as phoenix;
+use muster_protocol::realtime::bridge::{self, Heard, Reply};
+use muster_protocol::topic::{Mount, agent_topic, event, messages_topic};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::json;
+use smol_str::SmolStr;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::{Hosted, working};
+use crate::core::Core;
+use crate::socket::inner::{InnerSocket, Listener, WhenRead};
+
+/// Notices that wait for the code; further ones wait in the connection, under its rules for who is slow.
+const WAITING_MAX: usize = 1_000;
+const AGAIN_IN: Duration = Duration::from_secs(1);
+/// The reference of joins; pushes have the next.
+const JOIN: u64 = 1;
+
+#[derive(Default)]
+pub(super) struct Marketplace {
+    stand_ins: Mutex<HashMap<AgentId, Arc<StandIn>>>,
+    /// Tasks that are with the code. They outlast their stand-in, which ends with the last host.
+    pub running: Mutex<HashMap<TaskId, Key>>,
+}
+
+impl Marketplace {
+    pub fn works_in(&self, key: &Key) -> bool {
+        self.running.lock().values().any(|known| known == key)
+    }
+}
+
+/// What stands in for one agent.
+pub(super) struct StandIn {
+    pub core: Arc<Core>,
+    pub agent: AgentId,
+    pub principal: Principal,
+    pub key: Key,
+    pub ended: CancellationToken,
+    /// There may be a new task.
+    pub given: Notify,
+    /// A task has ended here.
+    pub freed: Notify,
+    /// A task may have been withdrawn.
+    pub withdrawn: watch::Sender<()>,
+    notices: Mutex<Notices>,
+    has_notices: Notify,
+}
+
+#[derive(Default)]
+struct Notices {
+    waiting: VecDeque<Notice>,
+    /// Those that wait or are with the code: they are pushed again meanwhile.
+    messages: HashSet<MessageId>,
+}
+
+enum Notice {
+    Event(SmolStr, Json),
+    Message(MessageId, Json),
+    /// All before this has reached the code.
+    Read(WhenRead),
+}
+
+impl Hosted {
+    /// Begins and ends standing in, as hosts and owners are now.
+    pub(super) fn mind_marketplace(self: &Arc<Self>, core: &Arc<Core>) {
+        let mut wanted: HashMap<AgentId, (Key, CredentialId)> = HashMap::new();
+        for offer in self.hosts.offers() {
+            let mut keys = offer
+                .classes
+                .into_iter()
+                .filter_map(|class| Some(Key { name: class.marketplace?, class: class.class }));
+            let Some(key) = keys.next() else { continue };
+            let (chosen, _) = wanted.entry(offer.agent).or_insert_with(|| (key.clone(), offer.credential));
+            // Where two versions of the code name two instances, all nodes choose the same.
+            *chosen = key.min(chosen.clone());
+        }
+        wanted.retain(|_, (key, _)| self.owns(key) && !core.is_draining());
+        let mut stand_ins = self.marketplace.stand_ins.lock();
+        stand_ins.retain(|agent, stand_in| {
+            if wanted.get(agent).is_none_or(|(key, _)| *key != stand_in.key) {
+                stand_in.ended.cancel();
+            }
+            !stand_in.ended.is_cancelled()
+        });
+        for (agent, (key, credential)) in wanted {
+            stand_ins.entry(agent).or_insert_with(|| StandIn::start(core, agent, credential, key));
+        }
+    }
+}
+
+impl StandIn {
+    fn start(core: &Arc<Core>, agent: AgentId, credential: CredentialId, key: Key) -> Arc<Self> {
+        // The host's own connection ends with its credential, and this with the host.
+        let principal = Principal {
+            credential,
+            kind: CredentialKind::AgentKey,
+            agent: Some(agent),
+            user: None,
+            scopes: Scopes::ALL,
+            expires_at: None,
+            as_of: core.connections.ends(),
+        };
+        let stand_in = Arc::new(Self {
+            core: core.clone(),
+            agent,
+            principal,
+            key,
+            ended: CancellationToken::new(),
+            given: Notify::new(),
+            freed: Notify::new(),
+            withdrawn: watch::Sender::new(()),
+            notices: Mutex::default(),
+            has_notices: Notify::new(),
+        });
+        tokio::spawn(stand_in.clone().run());
+        stand_in
+    }
+
+    async fn run(self: Arc<Self>) {
+        // However it ends, another is begun in its place.
+        let _ends = self.ended.clone().drop_guard();
+        let Some(own) = self.join(Mount::Agent, &agent_topic(self.agent)) else { return };
+        let Some(messages) = self.join(Mount::Main, &messages_topic(self.agent)) else { return };
+        let stay_alive = async {
+            loop {
+                own.heard();
+                messages.heard();
+                tokio::time::sleep(
+                    Duration::from_millis(self.core.limits.socket_idle_timeout_ms / 3).min(AGAIN_IN),
+                )
+                .await;
+            }
+        };
+        tokio::select! {
+            () = self.ended.cancelled() => {}
+            () = self.tell_notices(&messages) => {}
+            () = working::take_tasks(&self) => {}
+            () = stay_alive => {}
+        }
+    }
+
+    fn join(self: &Arc<Self>, mount: Mount, topic: &str) -> Option<InnerSocket> {
+        let listener: Weak<Self> = Arc::downgrade(self);
+        let socket = InnerSocket::open(&self.core, mount, self.principal.clone(), listener)?;
+        socket
+            .send(&bridge::message((JOIN, JOIN), topic, phoenix::JOIN, &Json::empty_object()))
+            .then_some(socket)
+    }
+
+    /// One after the other, as messages of one sender are promised in their order.
+    async fn tell_notices(&self, messages: &InnerSocket) {
+        loop {
+            let next = self.notices.lock().waiting.pop_front();
+            match next {
+                None => self.has_notices.notified().await,
+                Some(Notice::Read(call)) => call(),
+                Some(Notice::Event(event, payload)) => {
+                    self.tell(event, payload).await;
+                }
+                Some(Notice::Message(id, payload)) => {
+                    if self.tell(event::NEW_MESSAGE.into(), payload).await {
+                        let (topic, named) =
+                            (messages_topic(self.agent), Json::of(&json!({ "message_id": id })));
+                        messages.send(&bridge::message((JOIN, JOIN + 1), &topic, event::ACKNOWLEDGE, &named));
+                    }
+                    self.notices.lock().messages.remove(&id);
+                }
+            }
+        }
+    }
+
+    /// Whether the code has taken it without a throw.
+    async fn tell(&self, event: SmolStr, payload: Json) -> bool {
+        for _ in 0..working::TRIES_MAX {
+            let notice = Event::Notice(event.clone(), payload.clone());
+            match self.core.hosted.ask(&self.key, notice.into()).await.ended().await {
+                Err(failure) if failure.is_retryable() => tokio::time::sleep(AGAIN_IN).await,
+                ended => return ended.is_ok(),
+            }
+        }
+        false
+    }
+
+    fn note(&self, notice: Notice) {
+        let mut notices = self.notices.lock();
+        if !matches!(notice, Notice::Message(id, _) if !notices.messages.insert(id)) {
+            notices.waiting.push_back(notice);
+            self.has_notices.notify_one();
+        }
+    }
+}
+
+impl Listener for StandIn {
+    fn has_room(&self) -> bool {
+        self.notices.lock().waiting.len() < WAITING_MAX
+    }
+
+    fn hear(&self, heard: &Heard<'_>) {
+        #[derive(Deserialize)]
+        struct Message {
+            id: MessageId,
+        }
+        let payload = Json::from_raw(heard.payload);
+        match &*heard.event {
+            phoenix::REPLY if heard.reference != Some(JOIN) => {}
+            // What was given before the join was answered is told by no event.
+            phoenix::REPLY if payload.parse::<Reply>().is_ok_and(|reply| reply.is_ok()) => {
+                self.given.notify_one()
+            }
+            phoenix::REPLY | phoenix::CLOSE | phoenix::ERROR => self.ended.cancel(),
+            phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF => {}
+            event::TASK_CREATED => self.given.notify_one(),
+            event::NEW_MESSAGE if heard.is_only_a_hint() => {}
+            event::NEW_MESSAGE if heard.topic.starts_with("messages:") => {
+                if let Ok(Message { id }) = payload.parse() {
+                    self.note(Notice::Message(id, payload));
+                }
+            }
+            name => {
+                match name {
+                    event::HIRING_CREATED => self.given.notify_one(),
+                    event::HIRING_CANCELLED | event::TASK_CANCELLED => self.withdrawn.send_replace(()),
+                    _ => {}
+                }
+                self.note(Notice::Event(name.into(), payload));
+            }
+        }
+    }
+
+    fn when_read(&self, call: WhenRead) {
+        self.note(Notice::Read(call));
+    }
+
+    fn ended(&self) {
+        self.ended.cancel();
+    }
+}

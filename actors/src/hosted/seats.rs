@@ -1,0 +1,217 @@
+//! The clients of this node on their way to their instances' owners. A seat outlasts its socket until the code has heard of the close.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use muster_protocol::cluster::NodeKey;
+use muster_protocol::hosted::edge::{Edge, Profile, ToSocket};
+use muster_protocol::hosted::event::{Body, Event};
+use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::relay::{Relayed, ToEdge};
+use muster_protocol::websocket::{Opcode, encoder};
+use parking_lot::{Mutex, RwLock};
+
+use super::Hosted;
+use super::client::Client;
+
+/// Pause before the next owner is tried: nodes learn of a change a moment apart, and would send a client to and fro meanwhile.
+pub(super) const REROUTE_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(super) struct Seats(RwLock<Table>);
+
+#[derive(Default)]
+struct Table {
+    by_number: HashMap<u64, Arc<Seat>>,
+    by_key: HashMap<Key, HashSet<u64>>,
+}
+
+pub(super) struct Seat {
+    number: u64,
+    key: Key,
+    client: Weak<Client>,
+    /// Held while the owner is told, which keeps the order.
+    route: Mutex<Route>,
+}
+
+struct Route {
+    edge: Edge,
+    /// None between two owners.
+    owner: Option<NodeKey>,
+    is_congested: bool,
+}
+
+fn frame(body: &Body) -> Bytes {
+    let mut frame = encoder::FrameBuilder::with_capacity(body.as_bytes().len());
+    frame.payload().extend_from_slice(body.as_bytes());
+    frame.finish(if matches!(body, Body::Text(_)) { Opcode::Text } else { Opcode::Binary })
+}
+
+impl Seat {
+    pub fn new(number: u64, key: Key, profile: Profile, client: Weak<Client>) -> Arc<Self> {
+        let route = Mutex::new(Route { edge: Edge::new(number, profile), owner: None, is_congested: false });
+        Arc::new(Self { number, key, client, route })
+    }
+
+    fn apply(&self, what: ToSocket) {
+        let Some(client) = self.client.upgrade() else { return };
+        match what {
+            ToSocket::Write(body) => client.write(&frame(&body)),
+            ToSocket::Close(code, reason) => client.close_as(code, &reason),
+        }
+    }
+
+    fn wake(&self) {
+        if let Some(client) = self.client.upgrade() {
+            client.sink().wake();
+        }
+    }
+}
+
+impl Seats {
+    fn get(&self, number: u64) -> Option<Arc<Seat>> {
+        self.0.read().by_number.get(&number).cloned()
+    }
+
+    fn all(&self) -> Vec<Arc<Seat>> {
+        self.0.read().by_number.values().cloned().collect()
+    }
+
+    pub fn has_any(&self, key: &Key) -> bool {
+        self.0.read().by_key.contains_key(key)
+    }
+
+    pub fn have_owners(&self) -> bool {
+        self.all().iter().all(|seat| seat.route.lock().owner.is_some())
+    }
+
+    fn remove(&self, seat: &Seat) {
+        let mut table = self.0.write();
+        table.by_number.remove(&seat.number);
+        if table
+            .by_key
+            .get_mut(&seat.key)
+            .is_some_and(|numbers| numbers.remove(&seat.number) && numbers.is_empty())
+        {
+            table.by_key.remove(&seat.key);
+        }
+    }
+
+    /// Writes to clients what their owner sends; a former one is not heard.
+    pub fn write(&self, from: &NodeKey, to: &[u64], body: &Body) {
+        let frame = frame(body);
+        for seat in to.iter().filter_map(|number| self.get(*number)) {
+            let is_owner = seat.route.lock().owner.as_ref() == Some(from);
+            if let Some(client) = seat.client.upgrade().filter(|_| is_owner) {
+                client.write(&frame);
+            }
+        }
+    }
+}
+
+impl Hosted {
+    pub(super) fn take_seat(self: &Arc<Self>, seat: &Arc<Seat>, connect: Event) {
+        self.pass_on(seat, connect);
+        let mut table = self.seats.0.write();
+        table.by_number.insert(seat.number, seat.clone());
+        table.by_key.entry(seat.key.clone()).or_default().insert(seat.number);
+        drop(table);
+        self.route(seat);
+    }
+
+    pub(super) fn pass_on(self: &Arc<Self>, seat: &Arc<Seat>, event: Event) {
+        let route = &mut *seat.route.lock();
+        let (Some(visit), Some(owner)) = (route.edge.push(event), &route.owner) else { return };
+        // If it is not taken, word comes that the node is lost.
+        self.send(owner, Relayed::Visit(seat.key.clone(), visit));
+        if self.is_congested(owner)
+            && let Some(client) = seat.client.upgrade()
+        {
+            route.is_congested = true;
+            let seat = seat.clone();
+            self.wake_when_clear(owner.clone(), client.sink(), move || {
+                seat.route.lock().is_congested = false
+            });
+        }
+    }
+
+    pub(super) fn may_read(&self, seat: &Seat) -> bool {
+        let route = seat.route.lock();
+        !route.is_congested && route.edge.may_read(&self.limits)
+    }
+
+    /// Introduces a client that has no owner to the one there is now.
+    fn route(self: &Arc<Self>, seat: &Arc<Seat>) {
+        if !self.try_route(seat) {
+            self.route_soon(seat.clone());
+        }
+    }
+
+    fn try_route(self: &Arc<Self>, seat: &Seat) -> bool {
+        let mut route = seat.route.lock();
+        if route.owner.is_some() {
+            return true;
+        }
+        let owner = self.owner(&seat.key);
+        if self.is_congested(&owner) {
+            return false;
+        }
+        let told = route.edge.introduction().into_iter();
+        let taken = told
+            .map_while(|visit| self.send(&owner, Relayed::Visit(seat.key.clone(), visit)).then_some(()))
+            .count();
+        route.owner = (taken > 0).then_some(owner);
+        taken > 0
+    }
+
+    fn route_soon(self: &Arc<Self>, seat: Arc<Seat>) {
+        let hosted = self.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(REROUTE_PAUSE).await;
+            hosted.route(&seat);
+        });
+    }
+
+    /// Whether all clients of an instance here have joined this node; those without an owner do so now.
+    pub(super) fn have_joined(self: &Arc<Self>, key: &Key, node: &NodeKey) -> bool {
+        let numbers = self.seats.0.read().by_key.get(key).cloned().unwrap_or_default();
+        let mut seats = numbers.into_iter().filter_map(|number| self.seats.get(number));
+        seats.all(|seat| self.try_route(&seat) && seat.route.lock().owner.as_ref() == Some(node))
+    }
+
+    pub(super) fn tell_seat(self: &Arc<Self>, from: &NodeKey, number: u64, told: ToEdge) {
+        let Some(seat) = self.seats.get(number) else { return };
+        let mut route = seat.route.lock();
+        match told {
+            // Also from a former owner, whose code takes the client for gone.
+            ToEdge::Close(..) => {}
+            _ if route.owner.as_ref() != Some(from) => return,
+            ToEdge::Gone => self.seats.remove(&seat),
+            ToEdge::Moved(_) => {
+                route.owner = None;
+                self.route_soon(seat.clone());
+            }
+            _ => {}
+        }
+        let was_unread = !route.edge.may_read(&self.limits);
+        let what = route.edge.hear(told);
+        drop(route);
+        what.into_iter().for_each(|what| seat.apply(what));
+        if was_unread {
+            seat.wake();
+        }
+    }
+
+    pub(super) fn owner_lost(self: &Arc<Self>, node: &NodeKey) {
+        for seat in self.seats.all() {
+            let mut route = seat.route.lock();
+            if route.owner.take_if(|owner| owner == node).is_some() {
+                route.edge.owner_lost().into_iter().for_each(|what| seat.apply(what));
+                seat.wake();
+                self.route_soon(seat.clone());
+            }
+        }
+    }
+}

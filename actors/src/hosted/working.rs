@@ -1,0 +1,201 @@
+//! The tasks of a hosted agent: from the store to its code, and what that gives into their streams. The store says which are open,
+//! so none is missed that was given, or half done, while no host or no node was there.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::error_code::{ErrorCode, Refusal};
+use muster_protocol::hosted::event::Event;
+use muster_protocol::hosted::relay::{Failure, Inquiry, Part};
+use muster_protocol::ids::TaskId;
+use muster_protocol::json::{Json, read_object};
+use muster_protocol::task::{Ending, Task, TaskStatus};
+use serde_json::json;
+use tokio::sync::oneshot;
+
+use super::marketplace::StandIn;
+use crate::store::{PageRequest, StoreError, StoreResult, TaskFilter};
+use crate::task_stream::ack::Ack;
+
+/// How often something is given to the code whose host is lost with it: it may be what kills them.
+pub(super) const TRIES_MAX: u32 = 3;
+/// How often the store is read although no event has come.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+const AGAIN_IN: Duration = Duration::from_millis(250);
+/// Open tasks that are remembered from one reading: the oldest.
+const BACKLOG_MAX: usize = 10_000;
+const TASKS_PER_READ: usize = 100;
+/// Chunks of one task that the store does not have yet.
+const CHUNKS_IN_FLIGHT_MAX: usize = 64;
+/// Characters of a thrown message that a task's error keeps.
+const MESSAGE_CHARS_MAX: usize = 500;
+
+type Acknowledgement = oneshot::Receiver<Result<u64, Refusal>>;
+
+/// Gives the code the agent's open tasks, oldest first, for as long as it is polled.
+pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
+    let (hosted, key) = (&stand_in.core.hosted, &stand_in.key);
+    let running = &hosted.marketplace.running;
+    // The other half is for its clients, timers and notices.
+    let most = hosted.limits.hosted_events_per_instance_max.div_ceil(2);
+    loop {
+        let open = if hosted.may_claim(key).await { stand_in.open_tasks().await.ok() } else { None };
+        let pause = if open.is_some() { LOOK_EVERY } else { AGAIN_IN };
+        for task in open.into_iter().flatten() {
+            while running.lock().values().filter(|known| *known == key).count() >= most {
+                let _of_another = tokio::time::timeout(AGAIN_IN, stand_in.freed.notified()).await;
+            }
+            if running.lock().insert(task, key.clone()).is_none() {
+                let stand_in = stand_in.clone();
+                tokio::spawn(async move {
+                    stand_in.work_on(task).await;
+                    stand_in.core.hosted.marketplace.running.lock().remove(&task);
+                    stand_in.freed.notify_one();
+                });
+            }
+        }
+        let _quiet = tokio::time::timeout(pause, stand_in.given.notified()).await;
+    }
+}
+
+fn failed(kind: &str, message: &str) -> Ending {
+    let message: String = message.chars().take(MESSAGE_CHARS_MAX).collect();
+    Ending::failed(Json::of(&json!({ "type": kind, "message": message })))
+}
+
+fn refused(refusal: &Refusal) -> Ending {
+    failed(refusal.code.reason(), &refusal.to_string())
+}
+
+async fn acknowledged(acknowledgement: Acknowledgement) -> Result<u64, Refusal> {
+    acknowledgement.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
+}
+
+impl StandIn {
+    async fn open_tasks(&self) -> StoreResult<BTreeSet<TaskId>> {
+        let mut open = BTreeSet::new();
+        for status in [TaskStatus::Pending, TaskStatus::InProgress] {
+            let agent = Some(self.agent);
+            let filter = TaskFilter { agent, provider: agent, status: Some(status), ..TaskFilter::default() };
+            let mut next = Some(None);
+            while let Some(after) = next {
+                let page =
+                    self.core.store.tasks(filter, PageRequest { limit: TASKS_PER_READ, after }).await?;
+                open.extend(page.items.iter().map(|task| task.id));
+                while open.len() > BACKLOG_MAX {
+                    open.pop_last();
+                }
+                next = page.next.map(Some);
+            }
+        }
+        Ok(open)
+    }
+
+    /// The task, unless it is over or somebody else's.
+    async fn own_task(&self, id: TaskId) -> Option<Task> {
+        loop {
+            match self.core.store.task(id).await {
+                Ok(task) => {
+                    return Some(task).filter(|task| !task.status.is_final() && task.provider == self.agent);
+                }
+                Err(StoreError::NotFound) => return None,
+                Err(_) => tokio::time::sleep(AGAIN_IN).await,
+            }
+        }
+    }
+
+    async fn work_on(&self, id: TaskId) {
+        let mut withdrawn = self.withdrawn.subscribe();
+        let mut tries = 0;
+        while let Some(task) = self.own_task(id).await {
+            let until_withdrawn = async {
+                loop {
+                    // One that has ended hears no events.
+                    let pause = if self.ended.is_cancelled() { 4 * AGAIN_IN } else { LOOK_EVERY };
+                    let _quiet = tokio::time::timeout(pause, withdrawn.changed()).await;
+                    if self.own_task(id).await.is_none() {
+                        return;
+                    }
+                }
+            };
+            let tried = tokio::select! {
+                tried = self.try_once(&task, tries > 0 || task.status == TaskStatus::InProgress) => tried,
+                () = until_withdrawn => return,
+            };
+            match tried {
+                Ok(Ok(ending)) => return self.finish(id, ending).await,
+                Ok(Err(Failure::Moved)) => return,
+                Ok(Err(Failure::NotRun)) if self.ended.is_cancelled() => return,
+                Ok(Err(Failure::NotRun)) => {}
+                Err(refusal) if !refusal.code.retryable() => return self.finish(id, refused(&refusal)).await,
+                Ok(Err(_)) | Err(_) => tries += 1,
+            }
+            if tries == TRIES_MAX {
+                let why = format!("the agent was interrupted {TRIES_MAX} times while it worked on this task");
+                return self.finish(id, failed("interrupted", &why)).await;
+            }
+            tokio::time::sleep(AGAIN_IN).await;
+        }
+    }
+
+    /// How the code has ended the task, or why it has not; an error if the stream does not take a chunk.
+    async fn try_once(&self, task: &Task, again: bool) -> Result<Result<Ending, Failure>, Refusal> {
+        let inquiry = Inquiry { event: Event::Task(Json::of(&task.view())), props: None, again };
+        // Here alone: where the instance has moved to, another stands in.
+        let mut answering = self.core.hosted.ask_at(self.core.cluster.me().clone(), &self.key, inquiry);
+        let (mut in_flight, mut output) = (VecDeque::new(), Json::null());
+        let ended = loop {
+            match answering.next().await {
+                Part::Chunk(chunk) => in_flight.extend(self.emit(task.id, &chunk).await?),
+                Part::Value(value) => output = value,
+                Part::Head(_) | Part::Body(_) => {}
+                Part::End => break Ok(Ending::completed(output)),
+                Part::Failed(failure, _) if failure.is_retryable() => break Err(failure),
+                Part::Failed(_, why) => break Ok(failed("failed", &why)),
+            }
+            let is_full = in_flight.len() >= CHUNKS_IN_FLIGHT_MAX;
+            if let Some(oldest) = in_flight.pop_front_if(|_| is_full) {
+                acknowledged(oldest).await?;
+            }
+        };
+        for acknowledgement in in_flight {
+            acknowledged(acknowledgement).await?;
+        }
+        Ok(ended)
+    }
+
+    /// Emits a chunk as soon as the rates allow; gives its acknowledgement if that is still to come.
+    async fn emit(&self, task: TaskId, chunk: &Json) -> Result<Option<Acknowledgement>, Refusal> {
+        let streams = &self.core.streams;
+        loop {
+            let now_ms = self.core.environment.monotonic_ms();
+            let wait_ms = streams.chunk_wait_ms(Some(self.agent), task, now_ms);
+            if wait_ms == 0 {
+                let (ack, mut acknowledgement) = Ack::request(now_ms);
+                streams.emit(&self.principal, task, (read_object(chunk.as_str())?, None), ack).await;
+                match acknowledgement.try_recv() {
+                    Err(_) => return Ok(Some(acknowledgement)),
+                    Ok(Err(refusal))
+                        if matches!(refusal.code, ErrorCode::RateLimited | ErrorCode::Overloaded) => {}
+                    Ok(answer) => return answer.map(|_| None),
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(wait_ms.max(1))).await;
+        }
+    }
+
+    async fn finish(&self, id: TaskId, mut ending: Ending) {
+        let by = Some(self.agent);
+        while let Err(refusal) = self.core.tasks.finish(id, ending.clone(), (by, by)).await {
+            if self.own_task(id).await.is_none() {
+                return;
+            }
+            if !refusal.code.retryable() {
+                // An output that is too large, above all: left open, the task would be done again and again.
+                ending = refused(&refusal);
+            }
+            tokio::time::sleep(AGAIN_IN).await;
+        }
+    }
+}

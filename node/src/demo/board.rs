@@ -1,0 +1,46 @@
+//! An agent with state, and its page: whoever opens it shares a note and a counter with all others.
+
+use std::time::Duration;
+
+use muster_agents::{Agent, Args, Context, Error, Host, Request, Response, Result, Running, Stream, Value};
+use serde::{Deserialize, Serialize};
+
+/// Where one of its instances is.
+pub const PATH: &str = "/agents/board/demo";
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Shared {
+    note: String,
+    count: u64,
+}
+
+struct Board;
+
+impl Agent for Board {
+    type State = Shared;
+
+    async fn on_request(&self, _: &Context<Self>, _: &Request) -> Result<Response> {
+        Ok(Response::new(200, include_str!("board.html"))
+            .with_header("content-type", "text/html; charset=utf-8"))
+    }
+
+    async fn call(&self, context: &Context<Self>, method: &str, _: Args, out: &Stream) -> Result<Value> {
+        match method {
+            "add" => context.update(|shared| shared.count = shared.count.saturating_add(1))?,
+            "read" => {
+                let Shared { note, count } = context.state();
+                for word in format!("The count is {count}, and the note says: {note}").split_inclusive(' ') {
+                    out.send(word)?;
+                    tokio::time::sleep(Duration::from_millis(80)).await;
+                }
+            }
+            _ => return Err(Error::no_such_method(method)),
+        }
+        Ok(Value::Null)
+    }
+}
+
+/// Hosts it over a socket, as any other process would.
+pub async fn host(url: &str, key: &str) -> Result<Running> {
+    Host::new(url, key)?.class("Board", |_name| Board).start().await
+}

@@ -1,0 +1,77 @@
+//! The operator's view of the classes of hosted agents.
+
+use muster_actors::store::{AgentClass, StoreError};
+use muster_protocol::error_code::{ErrorCode, Refusal};
+use muster_protocol::hosted::frame::Access;
+use muster_protocol::hosted::names;
+use muster_protocol::ids::{AgentId, UserId};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::extract::{Body, Id, Operator, State};
+use super::views::{Envelope, Refusals};
+use crate::app::App;
+use crate::http::answer::{Answer, Handled};
+
+/// A class of hosted agents.
+#[derive(Serialize, ToSchema)]
+pub struct AgentClassView {
+    /// As addresses have it.
+    class: String,
+    /// A user, or an agent without one.
+    owner_id: UserId,
+    /// As its newest host has said.
+    access: Access,
+    /// Instances that are awake or have stored something.
+    instances: u64,
+    /// Hosts that have it now.
+    hosts: usize,
+}
+
+/// To whom a class is given.
+#[derive(Deserialize, ToSchema)]
+pub struct AgentClassOwner {
+    /// A user or an agent; an agent of a user stands for that user.
+    owner_id: UserId,
+}
+
+fn shown(app: &App, class: &AgentClass) -> Handled {
+    Answer::ok(&AgentClassView {
+        class: class.name.to_string(),
+        owner_id: UserId::from_bytes(class.owner),
+        access: class.access,
+        instances: class.instances,
+        hosts: app.core.hosted.count_hosts(&class.name),
+    })
+}
+
+/// Shows a class of hosted agents.
+#[utoipa::path(get, path = "/api/v1/admin/agent-classes/{class}",
+    params(("class" = String, Path, description = "As in code or in addresses: `ChatAgent` or `chat-agent`.")),
+    responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
+pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
+    let name = names::class(&name).ok_or(ErrorCode::NotFound)?;
+    shown(&app, &app.core.store.agent_class(name).await?.ok_or(ErrorCode::NotFound)?)
+}
+
+/// Reserves a class of hosted agents for somebody, or gives it to them with all its instances. Hosts of its former owner are closed.
+#[utoipa::path(put, path = "/api/v1/admin/agent-classes/{class}", request_body = AgentClassOwner,
+    params(("class" = String, Path, description = "As in code or in addresses: `ChatAgent` or `chat-agent`.")),
+    responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
+pub async fn assign_agent_class(
+    app: State,
+    _: Operator,
+    Id(name): Id<String>,
+    Body(new): Body<AgentClassOwner>,
+) -> Handled {
+    let name = names::class(&name)
+        .ok_or_else(|| Refusal::field(ErrorCode::InvalidPayload, "class", names::CLASS_RULE))?;
+    let store = &app.core.store;
+    let owner = match store.agent(AgentId::from_bytes(*new.owner_id.as_bytes())).await {
+        Err(StoreError::NotFound) => store.user(new.owner_id).await?.id,
+        agent => agent?.owner.unwrap_or(new.owner_id),
+    };
+    let class = store.assign_class(name, *owner.as_bytes()).await?;
+    app.core.hosted.note_class(class.clone());
+    shown(&app, &class)
+}

@@ -1,0 +1,164 @@
+//! A client as the node with its socket keeps it: a pure machine. It holds what the code has decided about the client and the events
+//! that are not over, so the socket stays open when the instance goes on at another node.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use super::client::{self, Said};
+use super::event::{Body, Caller, Event};
+use super::relay::{Numbered, ToEdge, Visit};
+use crate::json::{Json, as_text};
+use crate::limits::Limits;
+
+/// What outlasts starts and owners of a client.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Profile {
+    /// As it names itself; others may have the same.
+    pub id: SmolStr,
+    /// The address it connected to.
+    pub url: SmolStr,
+    /// Whose credential it has shown.
+    pub caller: Option<Box<Caller>>,
+    /// By which the code finds it.
+    pub tags: Vec<SmolStr>,
+    /// What the code keeps of it.
+    #[serde(with = "as_text")]
+    pub state: Option<Json>,
+    /// Whether it may not change the instance's state.
+    pub readonly: bool,
+    /// Whether it gets frames of the SDK.
+    pub protocol: bool,
+    /// Whether it reads state as the oldest clients do.
+    pub prefixed: bool,
+    /// See [`super::frame::Class::again`].
+    pub again: bool,
+    /// See [`super::frame::Class::raw`].
+    pub raw: bool,
+    /// Whether the code has decided about it: from then on it is told things.
+    pub is_greeted: bool,
+    /// Whether its `connect` is over.
+    pub is_inside: bool,
+}
+
+/// What is done with the socket.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ToSocket {
+    /// A message is written.
+    Write(Body),
+    /// It is closed with a code and a reason.
+    Close(u16, String),
+}
+
+/// A client.
+#[derive(Debug)]
+pub struct Edge {
+    number: u64,
+    profile: Profile,
+    unfinished: VecDeque<Numbered>,
+    unfinished_bytes: usize,
+    seqs: u64,
+    is_paused: bool,
+    /// Whether it was sent away: nothing it has said counts any more.
+    is_closed: bool,
+}
+
+impl Edge {
+    /// One that has done nothing yet.
+    #[must_use]
+    pub const fn new(number: u64, profile: Profile) -> Self {
+        let unfinished = VecDeque::new();
+        Self { number, profile, unfinished, unfinished_bytes: 0, seqs: 0, is_paused: false, is_closed: false }
+    }
+
+    /// Notes an event; gives what the owner is told, if there is one.
+    pub fn push(&mut self, event: Event) -> Option<Visit> {
+        if self.is_closed && matches!(event, Event::Message(_)) {
+            return None;
+        }
+        self.seqs += 1;
+        self.unfinished_bytes += event.weight();
+        let numbered = Numbered { seq: self.seqs, event, again: false };
+        self.unfinished.push_back(numbered.clone());
+        Some(Visit::Event(self.number, numbered))
+    }
+
+    /// All that an owner is told who has not had this client.
+    #[must_use]
+    pub fn introduction(&self) -> Vec<Visit> {
+        let events = self.unfinished.iter().map(|numbered| Visit::Event(self.number, numbered.clone()));
+        [Visit::Join(self.number, Box::new(self.profile.clone()))].into_iter().chain(events).collect()
+    }
+
+    /// Whether its socket is read. The bounds hold while the owner's word to pause is on its way, or there is no owner.
+    #[must_use]
+    pub fn may_read(&self, limits: &Limits) -> bool {
+        !self.is_paused
+            && self.unfinished.len() < limits.hosted_queue_events_max
+            && self.unfinished_bytes < limits.hosted_queue_bytes_max
+    }
+
+    /// Takes what the owner says.
+    pub fn hear(&mut self, told: ToEdge) -> Option<ToSocket> {
+        match told {
+            ToEdge::Profile(profile) => self.profile = *profile,
+            ToEdge::Ended(seq, reply) => {
+                let at = self.unfinished.binary_search_by_key(&seq, |numbered| numbered.seq).ok()?;
+                let event = self.unfinished.remove(at)?.event;
+                self.unfinished_bytes -= event.weight();
+                self.profile.is_inside |= matches!(event, Event::Connect(_));
+                if self.unfinished.is_empty() {
+                    // An idle connection holds no buffer.
+                    self.unfinished = VecDeque::new();
+                }
+                return reply.map(ToSocket::Write);
+            }
+            ToEdge::Pause(is_paused) => self.is_paused = is_paused,
+            ToEdge::Close(code, reason) => return Some(self.close(code, reason)),
+            ToEdge::Moved(begun) => {
+                self.is_paused = false;
+                self.unfinished
+                    .iter_mut()
+                    .for_each(|numbered| numbered.again |= begun.contains(&numbered.seq));
+            }
+            ToEdge::Gone => {}
+        }
+        None
+    }
+
+    /// The owner is lost. Nobody knows which of the unfinished events have run, so all count as interrupted.
+    pub fn owner_lost(&mut self) -> Vec<ToSocket> {
+        let (mut out, mut has_lost_message) = (Vec::new(), false);
+        let Profile { raw, again, .. } = self.profile;
+        self.is_paused = false;
+        self.keep(|numbered| {
+            numbered.again = true;
+            let Event::Message(body) = &numbered.event else { return true };
+            match body.as_text().filter(|_| !raw).and_then(client::read) {
+                Some(Said::Call { id, .. }) => {
+                    out.push(ToSocket::Write(client::failure(&id, client::RESTARTED).into()));
+                    return false;
+                }
+                Some(Said::Write { .. } | Said::Resume { .. }) => {}
+                None => has_lost_message |= !again,
+            }
+            true
+        });
+        if has_lost_message {
+            out.push(self.close(1012, client::MESSAGE_LOST.into()));
+        }
+        out
+    }
+
+    fn close(&mut self, code: u16, reason: String) -> ToSocket {
+        (self.is_closed, self.is_paused) = (true, false);
+        self.keep(|numbered| !matches!(numbered.event, Event::Message(_)));
+        ToSocket::Close(code, reason)
+    }
+
+    fn keep(&mut self, stays: impl FnMut(&mut Numbered) -> bool) {
+        self.unfinished.retain_mut(stays);
+        self.unfinished_bytes = self.unfinished.iter().map(|numbered| numbered.event.weight()).sum();
+    }
+}

@@ -1,0 +1,96 @@
+//! What the code of an agent wants of the server, or of other agents.
+
+use serde::Deserialize;
+use smol_str::SmolStr;
+
+use super::reading::body;
+use crate::hosted::event::{Event, Headers, Request};
+use crate::hosted::names::{self, Key};
+use crate::hosted::relay::Inquiry;
+use crate::hosted::storage::Command;
+use crate::hosted::{BODY_BYTES_MAX, LEVELS_MAX, MESSAGE_BYTES_MAX};
+use crate::json::Json;
+
+/// A question.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Asked {
+    /// To another agent.
+    Agent(Box<Call>),
+    /// About what the instance has stored.
+    Store(Command),
+    /// It cannot be asked so, for this reason. That is the fault of an agent's code, and ends no link.
+    Wrongly(String),
+}
+
+/// A question to another agent.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Call {
+    /// Who is asked.
+    pub key: Key,
+    /// What happens to it.
+    pub inquiry: Inquiry,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Flat {
+    what: String,
+    class: String,
+    name: String,
+    props: Option<Json>,
+    method: SmolStr,
+    args: Option<Json>,
+    level: u8,
+    url: String,
+    headers: Headers,
+    text: Option<SmolStr>,
+    b64: Option<String>,
+    id: Option<SmolStr>,
+    skip: u32,
+}
+
+pub(super) fn read(text: &str) -> Asked {
+    try_read(text).unwrap_or_else(Asked::Wrongly)
+}
+
+fn try_read(text: &str) -> Result<Asked, String> {
+    let flat: Flat = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let Flat { method, url, headers, props, .. } = flat;
+    let level = flat.level.max(1);
+    if flat.id.as_ref().is_some_and(|id| id.contains('\0')) {
+        return Err("the name of a timer cannot hold U+0000".into());
+    }
+    let event = match flat.what.as_str() {
+        "wake" => Event::Wake,
+        "call" => {
+            let args = flat.args.filter(|args| args.as_bytes().starts_with(b"[")).ok_or("args is a list")?;
+            Event::AgentCall { from: SmolStr::default(), level, method, args }
+        }
+        "request" => {
+            let body = body(flat.text, flat.b64)?.unwrap_or_default();
+            Event::Request(Box::new(Request { method, url, headers, body, caller: None, level: Some(level) }))
+        }
+        "schedule" => {
+            let wish = serde_json::from_str(text).map_err(|error| error.to_string())?;
+            return Ok(Asked::Store(Command::Schedule(wish)));
+        }
+        "schedules" => return Ok(Asked::Store(Command::Schedules(flat.id, flat.skip))),
+        "cancel" => return Ok(Asked::Store(Command::Cancel(flat.id.ok_or("id is missing")?))),
+        "delete" => return Ok(Asked::Store(Command::Delete)),
+        other => return Err(format!("the server cannot be asked for {other:.100}")),
+    };
+    if level > LEVELS_MAX {
+        return Err(format!("agents call each other {LEVELS_MAX} levels deep at most"));
+    }
+    if event.weight() > BODY_BYTES_MAX
+        || props.as_ref().is_some_and(|props| props.as_bytes().len() > MESSAGE_BYTES_MAX)
+    {
+        return Err("another agent is given 2 MiB at most, and props of 1 MiB".into());
+    }
+    let class = names::class(&flat.class).ok_or(names::CLASS_RULE)?;
+    let name = names::instance(&flat.name).ok_or(names::INSTANCE_RULE)?;
+    Ok(Asked::Agent(Box::new(Call {
+        key: Key { class, name },
+        inquiry: Inquiry { event, props, again: false },
+    })))
+}

@@ -1,0 +1,195 @@
+//! Reads what a host says.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use smol_str::SmolStr;
+
+use super::{Class, Decision, FromHost, Given, Head, Hello, Spoken, To, asked};
+use crate::hosted::event::{Body, Headers};
+use crate::hosted::storage::Pages;
+use crate::hosted::{
+    CONNECTION_STATE_BYTES_MAX, MESSAGE_BYTES_MAX, PAGE_BYTES, PAGES_MAX, TAG_CHARS_MAX, TAGS_MAX, names,
+};
+use crate::json::{Json, given, without_lone_surrogates};
+use crate::websocket::close_code::may_be_received;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Flat<'a> {
+    t: &'a str,
+    i: Option<u64>,
+    n: Option<u64>,
+    c: Option<u64>,
+    q: Option<u64>,
+    got: u64,
+    classes: Vec<Class>,
+    slots: Option<usize>,
+    resume: Option<SmolStr>,
+    tags: Option<Vec<SmolStr>>,
+    readonly: Option<bool>,
+    protocol: Option<bool>,
+    #[serde(borrow, deserialize_with = "given")]
+    state: Option<&'a RawValue>,
+    #[serde(borrow, deserialize_with = "given")]
+    value: Option<&'a RawValue>,
+    #[serde(borrow)]
+    to: Option<&'a RawValue>,
+    except: BTreeSet<u64>,
+    from: Option<u64>,
+    text: Option<SmolStr>,
+    b64: Option<String>,
+    code: Option<u16>,
+    reason: String,
+    status: Option<u16>,
+    headers: Headers,
+    error: Option<String>,
+    size: Option<u32>,
+    put: BTreeMap<u32, String>,
+    more: bool,
+}
+
+/// Instances of one host.
+const SLOTS_MAX: usize = 10_000;
+/// Classes of one host.
+const CLASSES_MAX: usize = 100;
+
+/// A message or body, which is text or Base64.
+pub(super) fn body(text: Option<SmolStr>, coded: Option<String>) -> Result<Option<Body>, &'static str> {
+    match (text, coded) {
+        (Some(text), _) => Ok(Some(Body::Text(text))),
+        (None, Some(coded)) => {
+            BASE64.decode(coded).map(|data| Some(Body::Binary(data))).map_err(|_| "b64 is no Base64")
+        }
+        (None, None) => Ok(None),
+    }
+}
+
+fn within(what: &str, bytes: usize, most: usize) -> Result<(), String> {
+    if bytes > most { Err(format!("{what} has {most} bytes at most")) } else { Ok(()) }
+}
+
+impl Flat<'_> {
+    fn body(&mut self) -> Result<Option<Body>, &'static str> {
+        body(self.text.take(), self.b64.take())
+    }
+
+    fn given(&mut self) -> Result<Given, &'static str> {
+        let headers = std::mem::take(&mut self.headers);
+        let head = self.status.map(|status| Head { status, headers });
+        Ok(Given { value: self.value.map(Json::from_raw), head, body: self.body()? })
+    }
+
+    fn hello(mut self) -> Result<Hello, String> {
+        if self.classes.len() > CLASSES_MAX {
+            return Err(format!("a host has {CLASSES_MAX} classes at most"));
+        }
+        for class in &mut self.classes {
+            class.class = names::class(&class.class).ok_or(names::CLASS_RULE)?;
+            if let Some(name) = &class.marketplace {
+                names::instance(name).ok_or(names::INSTANCE_RULE)?;
+            }
+        }
+        if self.classes.iter().filter(|class| class.marketplace.is_some()).count() > 1 {
+            return Err("one class of a host gets the tasks of its agent, not several".into());
+        }
+        let slots = self.slots.unwrap_or(SLOTS_MAX).min(SLOTS_MAX);
+        Ok(Hello { classes: self.classes, slots, resume: self.resume.map(|session| (session, self.got)) })
+    }
+
+    fn decision(&mut self) -> Result<Decision, String> {
+        let tags = self.tags.as_deref().unwrap_or_default();
+        if tags.len() > TAGS_MAX || tags.iter().any(|tag| !(1..=TAG_CHARS_MAX).contains(&tag.chars().count()))
+        {
+            return Err(format!(
+                "a connection has {TAGS_MAX} tags at most, of 1 to {TAG_CHARS_MAX} characters"
+            ));
+        }
+        within(
+            "a connection's state",
+            self.state.map_or(0, |state| state.get().len()),
+            CONNECTION_STATE_BYTES_MAX,
+        )?;
+        let state = self.state.map(Json::from_raw);
+        Ok(Decision { tags: self.tags.take(), readonly: self.readonly, protocol: self.protocol, state })
+    }
+
+    fn pages(&self) -> Result<Pages, String> {
+        let size = self.size.ok_or("size is missing")?;
+        if size > PAGES_MAX {
+            return Err(format!("a database has {PAGES_MAX} pages at most"));
+        }
+        let page = |(number, coded): (&u32, &String)| {
+            let page = BASE64.decode(coded).ok().filter(|page| page.len() == PAGE_BYTES && *number < size);
+            Ok((*number, page.ok_or("a page is 4096 bytes as Base64, under a number below size")?))
+        };
+        Ok(Pages { size, put: self.put.iter().map(page).collect::<Result<_, String>>()? })
+    }
+}
+
+/// Reads a frame.
+///
+/// # Errors
+/// It is none; the text says why.
+pub fn read(text: &str) -> Result<FromHost, String> {
+    // JavaScript writes half a character as it is, and models cut their output anywhere.
+    let text = without_lone_surrogates(text);
+    let mut flat: Flat<'_> = serde_json::from_str(&text).map_err(|error| error.to_string())?;
+    let spoken = match flat.t {
+        "hello" => return flat.hello().map(FromHost::Hello),
+        "ack" => return Ok(FromHost::Ack(flat.got)),
+        "drain" => return Ok(FromHost::Drain),
+        "ask" => {
+            let (question, asked) = (flat.q.ok_or("q is missing")?, asked::read(&text));
+            if flat.i.is_none() {
+                return Ok(FromHost::Ask(question, asked));
+            }
+            Spoken::Ask(question, asked)
+        }
+        _ => spoken(&mut flat)?,
+    };
+    Ok(FromHost::Of(flat.i.ok_or("i is missing")?, spoken))
+}
+
+fn spoken(flat: &mut Flat<'_>) -> Result<Spoken, String> {
+    Ok(match flat.t {
+        "connection" => Spoken::Connection(flat.c.ok_or("c is missing")?, flat.decision()?),
+        "pages" => Spoken::Pages { pages: flat.pages()?, more: flat.more },
+        "send" => {
+            let to = flat.to.ok_or("to is missing")?.get();
+            let to = match to.parse() {
+                Ok(client) => To::One(client),
+                Err(_) if to == "\"*\"" => To::All { except: std::mem::take(&mut flat.except) },
+                Err(_) => return Err("to is the number of a connection, or \"*\"".into()),
+            };
+            let body = flat.body()?.ok_or("text or b64 is missing")?;
+            within("a message", body.as_bytes().len(), MESSAGE_BYTES_MAX)?;
+            Spoken::Send { to, body }
+        }
+        "state" => {
+            let value = flat.value.ok_or("value is missing")?;
+            within("a state", value.get().len(), MESSAGE_BYTES_MAX)?;
+            Spoken::State { value: Json::from_raw(value), from: flat.from }
+        }
+        "close" => Spoken::Close {
+            client: flat.c.ok_or("c is missing")?,
+            // Code often passes on the code of another close, which may be one that cannot be sent.
+            code: flat.code.filter(|code| may_be_received(*code)).unwrap_or(1000),
+            reason: std::mem::take(&mut flat.reason),
+        },
+        "part" => Spoken::Part { event: flat.n.ok_or("n is missing")?, given: flat.given()? },
+        "done" => Spoken::Done {
+            event: flat.n.ok_or("n is missing")?,
+            result: match flat.error.take() {
+                Some(error) => Err(error),
+                None => Ok(flat.given()?),
+            },
+        },
+        "idle" => Spoken::Idle,
+        "stopped" => Spoken::Stopped,
+        other => return Err(format!("there is no frame {other:?}")),
+    })
+}

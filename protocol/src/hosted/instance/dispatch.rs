@@ -1,0 +1,219 @@
+//! The way of an event: into the queue, and from there to the host or to its refusal.
+
+use std::borrow::Cow;
+
+use super::queue::{Source, Waiting};
+use super::{Doubt, Effect, Instance, Phase};
+use crate::cluster::NodeKey;
+use crate::hosted::FRAME_BYTES_MAX;
+use crate::hosted::client::{self, Said};
+use crate::hosted::event::{Body, Event};
+use crate::hosted::frame::{self, Access, ToHost};
+use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge, Visit};
+use crate::json::Json;
+use crate::websocket::CloseCode;
+
+/// Room for what a frame is wrapped in between nodes.
+const ENVELOPE_BYTES: usize = 1_024;
+
+/// The id of the call that a message is, if it is one.
+fn call_in(event: &Event) -> Option<smol_str::SmolStr> {
+    match event {
+        Event::Call { id, .. } => Some(id.clone()),
+        Event::Message(Body::Text(text)) if text.contains("\"rpc\"") => match client::read(text)? {
+            Said::Call { id, .. } => Some(id),
+            Said::Write { .. } | Said::Resume { .. } => None,
+        },
+        _ => None,
+    }
+}
+
+impl Instance {
+    pub(super) fn visited(&mut self, node: NodeKey, visit: Visit) {
+        match visit {
+            Visit::Join(number, profile) => self.join(node, number, *profile),
+            Visit::Event(number, _) if !self.clients.contains_key(&number) => {}
+            Visit::Event(number, numbered) if matches!(numbered.event, Event::Closed(_)) => {
+                self.leave(number, numbered)
+            }
+            Visit::Event(number, numbered) => {
+                self.enqueue(Source::Client(number, numbered.seq), numbered.event, None, numbered.again);
+                if self.is_full() && self.paused.insert(number) {
+                    self.tell_edge(number, ToEdge::Pause(true));
+                }
+            }
+            Visit::Ask(number, _) if self.is_full() => {
+                let refusal = Part::Failed(Failure::NotRun, "too much waits for this agent".into());
+                self.respond(&Source::Asker(node, number), refusal);
+            }
+            Visit::Ask(number, inquiry) => {
+                self.enqueue(Source::Asker(node, number), inquiry.event, inquiry.props, inquiry.again);
+            }
+            Visit::Taken(number, bytes) => {
+                let asker = Source::Asker(node, number);
+                if let Some((&n, _)) = self.run.sent.iter().find(|(_, sent)| sent.source == asker) {
+                    self.tell(&ToHost::Taken { i: self.start(), n, bytes });
+                }
+            }
+            Visit::GivenUp(number) => {
+                let asker = Source::Asker(node, number);
+                self.give_up(|source| *source == asker);
+            }
+        }
+    }
+
+    pub(super) fn enqueue(&mut self, source: Source, event: Event, props: Option<Json>, again: bool) {
+        let waits_ms = match (&source, &event) {
+            (Source::Client(number, _), _) => {
+                let is_raw = self.clients.get(number).is_some_and(|client| client.profile.raw);
+                (!is_raw && call_in(&event).is_some()).then_some(self.limits.hosted_call_wait_ms)
+            }
+            (_, Event::Request(_) | Event::Timer(_)) => Some(self.limits.hosted_request_wait_ms),
+            _ => Some(self.limits.hosted_call_wait_ms),
+        };
+        let expires_ms = waits_ms.map(|waits_ms| self.now_ms.saturating_add(waits_ms));
+        self.queue.push(Waiting { source, event, props, at_ms: self.now_ms, expires_ms, again });
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.queue.reaches(self.limits.hosted_queue_events_max, self.limits.hosted_queue_bytes_max)
+    }
+
+    pub(super) fn resume_clients(&mut self) {
+        let (events, bytes) = (self.limits.hosted_queue_events_max, self.limits.hosted_queue_bytes_max);
+        if !self.queue.reaches(events.div_ceil(2), bytes.div_ceil(2)) {
+            for number in std::mem::take(&mut self.paused) {
+                self.tell_edge(number, ToEdge::Pause(false));
+            }
+        }
+    }
+
+    /// Nobody waits for some answers any more.
+    pub(super) fn give_up(&mut self, which: impl Fn(&Source) -> bool) {
+        self.queue.extract(|waiting| which(&waiting.source));
+        let mut running = Vec::new();
+        for (n, sent) in self.run.sent.iter_mut().filter(|(_, sent)| which(&sent.source)) {
+            sent.source = Source::Nobody;
+            running.push(*n);
+        }
+        running.into_iter().for_each(|n| self.tell(&ToHost::Cancel { i: self.start(), n }));
+    }
+
+    /// Gives the host as many events as it takes.
+    pub(super) fn dispatch(&mut self) {
+        let may = self.run.phase == Phase::Awake
+            && !self.run.is_host_full
+            && self.doubt == Doubt::None
+            && self.run.held.bytes() < self.limits.hosted_queue_bytes_max
+            && !self.is_holding_back();
+        while may && self.run.sent.len() < self.limits.hosted_events_per_instance_max {
+            let Some(waiting) = self.queue.pop() else { return };
+            match waiting.source {
+                Source::Client(number, seq) => self.send_of_client(number, seq, waiting),
+                _ if waiting.event == Event::Wake => self.respond(&waiting.source, Part::End),
+                _ if matches!(&waiting.event, Event::Request(asked) if asked.is_anonymous())
+                    && self.needs_credential() =>
+                {
+                    // The node that took it did not know yet; it does when this is sent again.
+                    self.refuse(&waiting, Failure::NotRun, client::NEEDS_CREDENTIAL.into());
+                }
+                _ => self.send(waiting),
+            }
+        }
+    }
+
+    pub(super) fn needs_credential(&self) -> bool {
+        self.class_is(|class| class.access == Access::Credential)
+    }
+
+    fn send_of_client(&mut self, number: u64, seq: u64, mut waiting: Waiting) {
+        let (is_raw, needs_credential) = (self.class_is(|class| class.raw), self.needs_credential());
+        let Some(client) = self.clients.get_mut(&number) else { return };
+        match &waiting.event {
+            Event::Connect(_) if needs_credential && client.profile.caller.is_none() => {
+                return self.dismiss(number, CloseCode::Restart.number(), client::NEEDS_CREDENTIAL);
+            }
+            Event::Connect(_) => client.is_announced = true,
+            _ if !client.profile.is_inside => return self.queue.set_aside(number, waiting),
+            Event::Closed(_) => {}
+            // Above all, whom `onConnect` has turned away must not be heard for having spoken first.
+            _ if client.is_closed => return,
+            Event::Message(Body::Text(text)) if !is_raw => match client::read(text) {
+                Some(Said::Write { value, prefixed }) => {
+                    waiting.event = Event::Write(value);
+                    if prefixed && !std::mem::replace(&mut client.profile.prefixed, true) {
+                        self.share_profile(number);
+                    }
+                }
+                Some(Said::Call { id, method, args }) => waiting.event = Event::Call { id, method, args },
+                Some(Said::Resume { probe }) => {
+                    let reply = client::nothing_to_resume(probe.as_deref());
+                    return self.tell_edge(number, ToEdge::Ended(seq, Some(reply.into())));
+                }
+                None => {}
+            },
+            _ => {}
+        }
+        self.send(waiting);
+    }
+
+    fn send(&mut self, waiting: Waiting) {
+        let client = match waiting.source {
+            Source::Client(number, _) => self.clients.get(&number).map(|client| (number, &client.profile)),
+            _ => None,
+        };
+        self.run.numbers += 1;
+        let frame = frame::event(self.start(), self.run.numbers, client, &waiting.event, waiting.again);
+        if frame.as_bytes().len() + ENVELOPE_BYTES > FRAME_BYTES_MAX {
+            return self.refuse(
+                &waiting,
+                Failure::TooLarge,
+                "this is too large once it is written as JSON".into(),
+            );
+        }
+        self.order(HostOrder::Event(frame));
+        self.run.sent.insert(self.run.numbers, waiting);
+    }
+
+    pub(super) fn refuse_expired(&mut self) {
+        let now_ms = self.now_ms;
+        if self.queue.due_ms().is_none_or(|due_ms| now_ms < due_ms) {
+            return;
+        }
+        let why = if self.is_seeking {
+            "No host has this agent's code just now; nothing has run"
+        } else {
+            "The agent did not get to this in time; it has not run"
+        };
+        for waiting in self.queue.extract(|waiting| waiting.expires_ms.is_some_and(|at| now_ms >= at)) {
+            self.refuse(&waiting, Failure::NotRun, why.into());
+        }
+    }
+
+    /// Ends an event without a result. A close is the only sign that a raw socket can be given.
+    pub(super) fn refuse(&mut self, waiting: &Waiting, failure: Failure, why: Cow<'static, str>) {
+        let Source::Client(number, seq) = waiting.source else {
+            return self.respond(&waiting.source, Part::Failed(failure, why));
+        };
+        let is_raw = self.clients.get(&number).is_some_and(|client| client.profile.raw);
+        if let Some(id) = call_in(&waiting.event).filter(|_| !is_raw) {
+            return self.tell_edge(number, ToEdge::Ended(seq, Some(client::failure(&id, &why).into())));
+        }
+        let (code, why) = match failure {
+            Failure::TooLarge => (1009, &*why),
+            Failure::NoStart | Failure::Threw => (1011, &*why),
+            Failure::Interrupted => (1012, client::MESSAGE_LOST),
+            Failure::Moved | Failure::NotRun => (1013, &*why),
+        };
+        match waiting.event {
+            Event::Connect(_) | Event::Closed(_) => self.dismiss(number, code, why),
+            _ => self.close(number, code, why),
+        }
+    }
+
+    pub(super) fn respond(&mut self, source: &Source, part: Part) {
+        if let Source::Asker(node, number) = source {
+            self.out.push(Effect::Send(node.clone(), Relayed::Respond(*number, part)));
+        }
+    }
+}

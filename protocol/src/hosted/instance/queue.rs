@@ -1,0 +1,126 @@
+//! Events that wait for an instance's host.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::cluster::NodeKey;
+use crate::hosted::event::Event;
+use crate::json::Json;
+
+/// Whose an event is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    /// A client's number, and the event's seq.
+    Client(u64, u64),
+    /// The node that waits for an answer, and the number under which it does.
+    Asker(NodeKey, u64),
+    /// Of somebody who has given up.
+    Nobody,
+}
+
+impl Source {
+    pub const fn is_client(&self, number: u64) -> bool {
+        matches!(self, Self::Client(client, _) if *client == number)
+    }
+}
+
+/// An event that waits, or that the host has.
+#[derive(Clone, Debug)]
+pub(super) struct Waiting {
+    pub source: Source,
+    pub event: Event,
+    pub props: Option<Json>,
+    pub at_ms: u64,
+    /// When it is refused, if it still waits.
+    pub expires_ms: Option<u64>,
+    pub again: bool,
+}
+
+impl Waiting {
+    fn weight(&self) -> usize {
+        self.event.weight() + self.props.as_ref().map_or(0, |props| props.as_bytes().len())
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    ready: VecDeque<Waiting>,
+    /// Of clients whose `connect` runs, so that they hold up nobody else.
+    early: BTreeMap<u64, Vec<Waiting>>,
+    len: usize,
+    bytes: usize,
+    /// No event expires before this.
+    due_ms: Option<u64>,
+}
+
+impl Queue {
+    pub const fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub const fn reaches(&self, events: usize, bytes: usize) -> bool {
+        self.len >= events || self.bytes >= bytes
+    }
+
+    pub const fn due_ms(&self) -> Option<u64> {
+        self.due_ms
+    }
+
+    /// The first props that a caller has given.
+    pub fn props(&self) -> Option<&Json> {
+        self.ready.iter().find_map(|waiting| waiting.props.as_ref())
+    }
+
+    fn count(&mut self, waiting: &Waiting) {
+        self.len += 1;
+        self.bytes += waiting.weight();
+        self.due_ms = self.due_ms.into_iter().chain(waiting.expires_ms).min();
+    }
+
+    pub fn push(&mut self, waiting: Waiting) {
+        self.count(&waiting);
+        self.ready.push_back(waiting);
+    }
+
+    pub fn push_first(&mut self, waiting: Waiting) {
+        self.count(&waiting);
+        self.ready.push_front(waiting);
+    }
+
+    pub fn set_aside(&mut self, client: u64, waiting: Waiting) {
+        self.count(&waiting);
+        self.early.entry(client).or_default().push(waiting);
+    }
+
+    /// What was set aside of a client is next.
+    pub fn bring_back(&mut self, client: u64) {
+        for waiting in self.early.remove(&client).into_iter().flatten().rev() {
+            self.ready.push_front(waiting);
+        }
+    }
+
+    pub fn pop(&mut self) -> Option<Waiting> {
+        let waiting = self.ready.pop_front()?;
+        self.len -= 1;
+        self.bytes -= waiting.weight();
+        if self.is_empty() {
+            // An idle instance holds no buffer.
+            *self = Self::default();
+        }
+        Some(waiting)
+    }
+
+    /// Takes some out.
+    pub fn extract(&mut self, which: impl Fn(&Waiting) -> bool) -> Vec<Waiting> {
+        let Self { ready, early, .. } = std::mem::take(self);
+        let mut taken = Vec::new();
+        for (client, events) in early {
+            for waiting in events {
+                if which(&waiting) { taken.push(waiting) } else { self.set_aside(client, waiting) }
+            }
+        }
+        for waiting in ready {
+            if which(&waiting) { taken.push(waiting) } else { self.push(waiting) }
+        }
+        taken
+    }
+}

@@ -1,0 +1,137 @@
+//! The end of a start, in order or not, and the handing over of an instance to another node.
+
+use std::collections::BTreeMap;
+
+use super::queue::{Source, Waiting};
+use super::{Doubt, Effect, Instance, Phase, storing};
+use crate::hosted::client;
+use crate::hosted::event::Event;
+use crate::hosted::frame::{Spoken, ToHost, Why};
+use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge};
+
+/// How long new events are held back so that short handlers leave a quiet moment. After that they go out again: one long stream
+/// must not keep all others waiting, nor the message that would cancel it.
+const HOLD_BACK_MS: u64 = 1_000;
+/// How long a quiet moment is waited for.
+const QUIET_WITHIN_MS: u64 = 30_000;
+/// How long running handlers may take after that.
+const STOP_MS: u64 = 10_000;
+/// How much longer the host may take to say that it has stopped.
+const STOP_GRACE_MS: u64 = 5_000;
+
+impl Instance {
+    /// How long an instance takes at most to leave a node or a host.
+    pub const LEAVES_WITHIN_MS: u64 = QUIET_WITHIN_MS + STOP_MS + STOP_GRACE_MS;
+
+    pub(super) fn is_holding_back(&self) -> bool {
+        self.run.leaving_since_ms.is_some_and(|since| self.now_ms < since + HOLD_BACK_MS)
+    }
+
+    pub(super) fn stop_due_ms(&self) -> Option<u64> {
+        match self.run.phase {
+            Phase::Stopping(until) => Some(until),
+            Phase::Starting | Phase::Awake => {
+                let waits_ms = if self.is_holding_back() { HOLD_BACK_MS } else { QUIET_WITHIN_MS };
+                self.run.leaving_since_ms.map(|since| since + waits_ms)
+            }
+            Phase::Claiming | Phase::Lost => None,
+        }
+    }
+
+    pub(super) fn stop_if_due(&mut self) {
+        let is_leaving = self.run.is_host_draining || !self.is_owner;
+        match self.run.phase {
+            Phase::Stopping(until) if self.now_ms >= until => self.host_lost(),
+            Phase::Claiming if is_leaving => self.end_start(),
+            Phase::Starting | Phase::Awake if is_leaving => {
+                let since = *self.run.leaving_since_ms.get_or_insert(self.now_ms);
+                let is_quiet = self.run.phase == Phase::Awake && self.run.sent.is_empty();
+                if is_quiet || self.now_ms >= since + QUIET_WITHIN_MS {
+                    self.stop(if self.is_owner { Why::Drain } else { Why::Moved });
+                }
+            }
+            _ => self.run.leaving_since_ms = None,
+        }
+    }
+
+    pub(super) fn stop(&mut self, why: Why) {
+        self.run.phase = Phase::Stopping(self.now_ms + STOP_MS + STOP_GRACE_MS);
+        self.tell(&ToHost::Stop { i: self.start(), why, ms: STOP_MS });
+    }
+
+    /// Nothing more comes of the host. What it has said before counts.
+    pub(super) fn host_lost(&mut self) {
+        // It may only be slow, or its node's word was lost.
+        self.tell(&ToHost::Stop { i: self.start(), why: Why::Moved, ms: 0 });
+        if self.run.held.is_empty() {
+            return self.end_start();
+        }
+        self.run.phase = Phase::Lost;
+        self.run.held.push(Spoken::Stopped, 0);
+    }
+
+    /// Nothing that the host has said counts any more, and the store may have another state than the clients.
+    pub(super) fn abandon_start(&mut self) {
+        self.tell(&ToHost::Stop { i: self.start(), why: Why::Moved, ms: 0 });
+        self.end_start();
+        self.doubt = Doubt::Raised;
+    }
+
+    /// Events that the host had and had not ended are interrupted: their code may have run in part.
+    pub(super) fn end_start(&mut self) {
+        self.order(HostOrder::Leave);
+        let Some(placement) = self.placement.take() else { return };
+        let run = std::mem::take(&mut self.run);
+        if run.phase != Phase::Claiming {
+            self.shown = storing::hash(run.state.as_ref());
+            self.untidy = (run.state.is_none() && !run.is_deleted).then_some(run.epoch);
+        }
+        for sent in run.sent.into_values().rev() {
+            let comes_again = match sent.event {
+                Event::Connect(_) | Event::Write(_) | Event::Closed(_) => true,
+                Event::Message(_) => placement.class.again,
+                _ => false,
+            };
+            match sent.source {
+                Source::Client(number, _) if !self.clients.contains_key(&number) => {}
+                Source::Client(number, _) if comes_again => {
+                    self.queue.bring_back(number);
+                    self.queue.push_first(Waiting { again: true, ..sent });
+                }
+                _ => self.refuse(&sent, Failure::Interrupted, client::RESTARTED.into()),
+            }
+        }
+    }
+
+    /// Sends everybody on to the new owner. Edges have what their clients said, and say it there again.
+    pub(super) fn hand_over(&mut self) {
+        let mut begun: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        for waiting in self.queue.extract(|_| true) {
+            match waiting.source {
+                Source::Client(number, seq) => {
+                    begun.entry(number).or_default().extend(waiting.again.then_some(seq))
+                }
+                source => self.respond(
+                    &source,
+                    Part::Failed(Failure::Moved, "the agent is moving to another node".into()),
+                ),
+            }
+        }
+        for (number, client) in std::mem::take(&mut self.clients) {
+            let moved = ToEdge::Moved(begun.remove(&number).unwrap_or_default());
+            self.out.push(Effect::Send(client.node, Relayed::Client(number, moved)));
+        }
+        self.stale.clear();
+        self.absent.clear();
+        self.mixed_up.clear();
+        (self.doubt, self.retry_at_ms) = (Doubt::None, 0);
+    }
+
+    /// Ends everything after a fault of the server's own. From then on it sends away whoever comes.
+    #[must_use]
+    pub fn fail(&mut self) -> Vec<Effect> {
+        self.abandon_start();
+        self.dismiss_all(1011, "the server had a fault");
+        self.take(super::Input::Owned(false), self.now_ms)
+    }
+}

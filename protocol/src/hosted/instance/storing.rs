@@ -1,0 +1,206 @@
+//! What a host says is carried out in its order, and what follows a change waits until that is stored: nobody sees what a crash could
+//! take back. All changes that have gathered meanwhile share the next transaction.
+
+use std::collections::VecDeque;
+
+use super::queue::Source;
+use super::starting::RETRY_MS;
+use super::{Doubt, Instance, Phase};
+use crate::hosted::event::Event;
+use crate::hosted::frame::{Asked, Spoken, ToHost, Why};
+use crate::hosted::relay::Failure;
+use crate::hosted::storage::{Answer, Change, Command, Job, Outcome, Pages};
+use crate::idempotency::{self, Hash};
+use crate::json::Json;
+
+/// Frames of the host that are not carried out yet.
+#[derive(Debug, Default)]
+pub(super) struct Held {
+    /// With their bytes.
+    frames: VecDeque<(Spoken, usize)>,
+    bytes: usize,
+    /// How many of the first are in the transaction that is under way.
+    saving: usize,
+    /// How many of the first are stored.
+    saved: usize,
+    /// A change of which more frames follow.
+    partial: Pages,
+}
+
+impl Held {
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.frames.is_empty()
+    }
+
+    pub fn push(&mut self, mut spoken: Spoken, bytes: usize) {
+        let mut bytes = bytes + size_of::<Spoken>();
+        if let Spoken::Pages { pages, more } = &mut spoken {
+            self.partial.merge(std::mem::take(pages));
+            if *more {
+                return;
+            }
+            *pages = std::mem::take(&mut self.partial);
+            bytes = bytes.max(pages.put.len() * crate::hosted::PAGE_BYTES);
+        }
+        self.bytes += bytes;
+        self.frames.push_back((spoken, bytes));
+    }
+
+    fn pop(&mut self) -> Option<Spoken> {
+        let (spoken, bytes) = self.frames.pop_front()?;
+        self.bytes -= bytes;
+        self.saved = self.saved.saturating_sub(1);
+        if self.frames.is_empty() {
+            self.frames = VecDeque::new();
+        }
+        Some(spoken)
+    }
+
+    /// All changes up to the next frame that needs the store for itself.
+    fn gather(&mut self) -> Change {
+        let mut change = Change::default();
+        for (spoken, _) in &mut self.frames {
+            match spoken {
+                Spoken::State { value, .. } => change.state = Some(value.clone()),
+                Spoken::Pages { pages, .. } => {
+                    change.pages.get_or_insert_default().merge(std::mem::take(pages))
+                }
+                Spoken::Ask(_, Asked::Store(_)) | Spoken::Stopped => break,
+                _ => {}
+            }
+            self.saving += 1;
+        }
+        change
+    }
+}
+
+pub(super) fn hash(state: Option<&Json>) -> Option<Hash> {
+    state.map(|state| idempotency::hash(&[state.as_bytes()]))
+}
+
+impl Instance {
+    pub(super) fn hear(&mut self, spoken: Spoken, bytes: usize) {
+        self.run.heard_bytes += bytes;
+        if matches!(self.run.phase, Phase::Claiming | Phase::Lost) {
+            return;
+        }
+        self.run.held.push(spoken, bytes);
+        if self.run.held.bytes > self.limits.hosted_unstored_bytes_max {
+            self.abandon_start();
+        }
+    }
+
+    /// Carries out what the host has said, as far as the store has it.
+    pub(super) fn catch_up(&mut self) {
+        while let Some((next, _)) = self.run.held.frames.front() {
+            let needs_store =
+                matches!(next, Spoken::State { .. } | Spoken::Pages { .. } | Spoken::Ask(_, Asked::Store(_)));
+            if needs_store && self.run.held.saved == 0 && !self.run.is_deleted {
+                if !self.is_busy {
+                    let job = match next {
+                        Spoken::Ask(_, Asked::Store(command)) => {
+                            Job::Command(self.run.epoch, command.clone())
+                        }
+                        _ => Job::Save(self.run.epoch, self.run.held.gather()),
+                    };
+                    self.ask_store(job);
+                }
+                return;
+            }
+            if let Some(spoken) = self.run.held.pop() {
+                self.act(spoken);
+            }
+        }
+    }
+
+    /// A job is over. No start begins while one is under way, so it is of this start, or there is none.
+    pub(super) fn stored(&mut self, outcome: Outcome) {
+        self.is_busy = false;
+        match outcome {
+            Outcome::Claimed(claimed) => self.claimed(*claimed),
+            Outcome::Written => self.run.held.saved = std::mem::take(&mut self.run.held.saving),
+            Outcome::Answered(answer) => self.answered(&answer),
+            Outcome::Read(row) => self.compare(row),
+            Outcome::Fenced => {
+                self.abandon_start();
+                // Two nodes that both take themselves for the owner take turns slowly.
+                self.retry_at_ms = self.now_ms + RETRY_MS;
+            }
+            Outcome::Full => {
+                self.end_start();
+                self.refuse_all(Failure::NotRun, "this class has as many agents as it may");
+            }
+            Outcome::Away => {
+                if self.run.phase == Phase::Claiming {
+                    self.end_start();
+                }
+                if self.doubt == Doubt::Reading {
+                    self.doubt = Doubt::Raised;
+                }
+                self.retry_at_ms = self.now_ms + RETRY_MS;
+            }
+        }
+    }
+
+    fn answered(&mut self, answer: &Answer) {
+        let Some(Spoken::Ask(question, Asked::Store(command))) = self.run.held.pop() else { return };
+        self.tell(&ToHost::answer(question, answer));
+        if command != Command::Delete || answer.is_err() {
+            return;
+        }
+        const WHY: &str = "the agent was deleted";
+        (self.run.is_deleted, self.run.state) = (true, None);
+        self.dismiss_all(1001, WHY);
+        let void = self.queue.extract(|waiting| {
+            matches!((&waiting.source, &waiting.event), (Source::Client(..), _) | (_, Event::Timer(_)))
+        });
+        void.iter().for_each(|waiting| self.refuse(waiting, Failure::NotRun, WHY.into()));
+        if matches!(self.run.phase, Phase::Starting | Phase::Awake) {
+            self.stop(Why::Deleted);
+        }
+    }
+
+    /// Shows the state to who needs it, after a look into the store where that is in doubt or no start has it.
+    pub(super) fn resolve_doubt(&mut self) {
+        if self.doubt == Doubt::None && !self.stale.is_empty() {
+            if self.run.phase == Phase::Claiming {
+                self.doubt = Doubt::Raised;
+            } else {
+                let stale = std::mem::take(&mut self.stale);
+                self.show(stale, self.run.state.clone());
+            }
+        }
+        if self.doubt == Doubt::Raised && !self.is_busy && self.now_ms >= self.retry_at_ms {
+            self.doubt = Doubt::Reading;
+            self.ask_store(Job::Read);
+        }
+    }
+
+    fn compare(&mut self, row: Option<(u64, Option<Json>)>) {
+        let (epoch, state) = row.unwrap_or_default();
+        if self.doubt != Doubt::Reading {
+            // Somebody has come since who may have seen a newer state than this.
+            return;
+        }
+        self.doubt = Doubt::None;
+        if self.placement.is_none() {
+            self.show_stored(state);
+        } else if epoch != self.run.epoch && !self.run.is_deleted {
+            self.abandon_start();
+        }
+    }
+
+    /// Shows a state that was just read to who needs it: to all, if it is not the one they have.
+    pub(super) fn show_stored(&mut self, state: Option<Json>) {
+        let mut stale = std::mem::take(&mut self.stale);
+        let stored = hash(state.as_ref());
+        if std::mem::replace(&mut self.shown, stored) != stored {
+            stale.extend(self.clients.keys());
+        }
+        self.show(stale, state);
+    }
+}

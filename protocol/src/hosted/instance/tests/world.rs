@@ -1,0 +1,278 @@
+//! An instance with its edges, a host and a store, none of which does anything by itself.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Message, NodeKey};
+use crate::hosted::edge::{Edge, Profile, ToSocket};
+use crate::hosted::event::{Body, Event};
+use crate::hosted::instance::{Effect, Input, Instance, Placement};
+use crate::hosted::names::Key;
+use crate::hosted::relay::{HostNews, HostOrder, Part, Relayed, ToEdge, Visit};
+use crate::hosted::storage::{Claimed, Job, Outcome};
+use crate::json::Json;
+use crate::limits::Limits;
+
+/// A client: its edge, and what its page has seen.
+pub struct Page {
+    pub edge: Edge,
+    pub heard: Vec<String>,
+    pub state: Option<u64>,
+    pub closed: Option<u16>,
+}
+
+/// A host that counts: a call adds one to the state and gives it, a message comes back.
+pub struct Host {
+    pub start: u64,
+    count: u64,
+    pub frames: VecDeque<Value>,
+}
+
+pub struct World {
+    pub instance: Instance,
+    pub now_ms: u64,
+    pub starts: u64,
+    pub host: Option<Host>,
+    pub has_hosts: bool,
+    /// Epoch and state.
+    pub stored: (u64, Option<Json>),
+    pub saves: usize,
+    pub pages: BTreeMap<u64, Page>,
+    pub responses: Vec<Part>,
+    job: Option<Job>,
+    to_owner: VecDeque<Visit>,
+    to_edges: VecDeque<Relayed>,
+}
+
+pub fn node() -> NodeKey {
+    NodeKey { name: "edge".into(), incarnation: 1 }
+}
+
+fn key() -> Key {
+    Key { class: "counter".into(), name: "one".into() }
+}
+
+/// All that is said here crosses between nodes, too.
+fn carried(relayed: Relayed) -> Relayed {
+    let message = Message::Hosted(Box::new(relayed.clone()));
+    assert_eq!(Message::decode(&message.encode().unwrap()).unwrap(), message);
+    relayed
+}
+
+impl Page {
+    fn apply(&mut self, what: ToSocket) {
+        match what {
+            _ if self.closed.is_some() => {}
+            ToSocket::Close(code, _) => self.closed = Some(code),
+            ToSocket::Write(body) => {
+                let text = body.as_text().unwrap();
+                self.state =
+                    serde_json::from_str::<Value>(text).unwrap_or_default()["state"].as_u64().or(self.state);
+                self.heard.push(text.into());
+            }
+        }
+    }
+}
+
+impl World {
+    /// With so many clients, from number 1, that have been let in.
+    pub fn new(limits: Limits, clients: u64) -> Self {
+        let mut world = Self {
+            instance: Instance::new(key(), Arc::new(limits), true),
+            now_ms: 0,
+            starts: 0,
+            host: None,
+            has_hosts: true,
+            stored: (0, Some(Json::of(&0))),
+            saves: 0,
+            pages: BTreeMap::new(),
+            responses: Vec::new(),
+            job: None,
+            to_owner: VecDeque::new(),
+            to_edges: VecDeque::new(),
+        };
+        (1..=clients).for_each(|client| world.connect(client, "friend"));
+        world.settle();
+        world.pages.values_mut().for_each(|page| page.heard.clear());
+        world
+    }
+
+    pub fn give(&mut self, input: Input) {
+        for effect in self.instance.take(input, self.now_ms) {
+            match effect {
+                Effect::FindHost if self.has_hosts => {
+                    self.starts += 1;
+                    let (start, class) =
+                        (self.starts, serde_json::from_str(r#"{"class":"counter"}"#).unwrap());
+                    self.host = Some(Host { start, count: 0, frames: VecDeque::new() });
+                    let node = NodeKey { name: "host".into(), incarnation: 1 };
+                    self.give(Input::Placed(Box::new(Placement { node, session: "s".into(), start, class })));
+                }
+                Effect::Store(job) => assert_eq!(self.job.replace(job), None, "one job at a time"),
+                Effect::Send(_, relayed) => match carried(relayed) {
+                    Relayed::Host(_, _, HostOrder::Tell(frame) | HostOrder::Event(frame)) => {
+                        self.host.iter_mut().for_each(|host| host.frames.push_back(frame.parse().unwrap()));
+                    }
+                    Relayed::Host(..) => {}
+                    relayed => self.to_edges.push_back(relayed),
+                },
+                Effect::Expel(_, client) => self.page(client).closed = Some(1012),
+                Effect::FindHost | Effect::StopWaiting | Effect::Call(..) => {}
+            }
+        }
+    }
+
+    pub fn page(&mut self, client: u64) -> &mut Page {
+        self.pages.get_mut(&client).unwrap()
+    }
+
+    /// The host turns away whoever is no friend.
+    pub fn connect(&mut self, client: u64, id: &str) {
+        let mut edge = Edge::new(client, Profile { id: id.into(), protocol: true, ..Profile::default() });
+        edge.push(Event::Connect(Vec::new()));
+        self.to_owner.extend(edge.introduction());
+        self.pages.insert(client, Page { edge, heard: Vec::new(), state: None, closed: None });
+    }
+
+    pub fn happen(&mut self, client: u64, event: Event) {
+        let visit = self.page(client).edge.push(event);
+        self.to_owner.extend(visit);
+    }
+
+    pub fn say(&mut self, client: u64, text: &str) {
+        self.happen(client, Event::Message(Body::Text(text.into())));
+    }
+
+    pub fn call(&mut self, client: u64, id: usize) {
+        self.say(client, &format!(r#"{{"type":"rpc","id":"{id}","method":"add","args":[]}}"#));
+    }
+
+    pub fn write(&mut self, client: u64, state: u64) {
+        self.page(client).state = Some(state);
+        self.say(client, &format!(r#"{{"type":"cf_agent_state","state":{state}}}"#));
+    }
+
+    pub fn owner_hears(&mut self) -> bool {
+        let Some(visit) = self.to_owner.pop_front() else { return false };
+        carried(Relayed::Visit(key(), visit.clone()));
+        self.give(Input::Visit(node(), visit));
+        true
+    }
+
+    pub fn edge_hears(&mut self) -> bool {
+        match self.to_edges.pop_front() {
+            None => return false,
+            Some(Relayed::Write(to, body)) => {
+                to.iter().for_each(|client| self.page(*client).apply(ToSocket::Write(body.clone())))
+            }
+            Some(Relayed::Client(client, told)) => {
+                let (has_moved, page) =
+                    (matches!(told, ToEdge::Moved(_)), self.pages.get_mut(&client).unwrap());
+                page.edge.hear(told).into_iter().for_each(|what| page.apply(what));
+                if has_moved {
+                    self.to_owner.extend(page.edge.introduction());
+                }
+            }
+            Some(Relayed::Respond(_, part)) => self.responses.push(part),
+            Some(other) => panic!("{other:?}"),
+        }
+        true
+    }
+
+    pub fn host_says(&mut self, mut frame: Value) {
+        frame["i"] = self.starts.into();
+        self.give(Input::Host(self.starts, HostNews::Said(frame.to_string())));
+    }
+
+    pub fn host_acts(&mut self) -> bool {
+        let Some(host) = &mut self.host else { return false };
+        let Some(frame) = host.frames.pop_front() else { return false };
+        let (c, n) = (&frame["c"], frame["n"].as_u64().unwrap_or(0));
+        host.count = frame["state"].as_u64().or(frame["value"].as_u64()).unwrap_or(host.count)
+            + u64::from(frame["t"] == "call");
+        let done = json!({ "t": "done", "n": n, "value": host.count });
+        let says = match frame["t"].as_str().unwrap() {
+            "connect" if frame["id"] == "friend" => {
+                vec![json!({ "t": "connection", "c": c, "state": { "n": 1 } }), done]
+            }
+            "connect" => vec![json!({ "t": "close", "c": c, "code": 4000 }), done],
+            "call" => vec![json!({ "t": "state", "value": host.count }), done],
+            "write" => vec![json!({ "t": "state", "value": host.count, "from": c }), done],
+            "message" => vec![json!({ "t": "send", "to": c, "text": frame["text"] }), done],
+            "stop" => vec![json!({ "t": "stopped" })],
+            "start" | "closed" | "notice" => vec![done],
+            _ => Vec::new(),
+        };
+        says.into_iter().for_each(|frame| self.host_says(frame));
+        true
+    }
+
+    fn run(&mut self, job: Job) -> Outcome {
+        match job {
+            Job::Claim => {
+                self.stored.0 += 1;
+                Outcome::Claimed(Box::new(Claimed {
+                    epoch: self.stored.0,
+                    state: self.stored.1.clone(),
+                    ..Claimed::default()
+                }))
+            }
+            Job::Read => Outcome::Read(Some(self.stored.clone())),
+            Job::Save(epoch, _) | Job::Command(epoch, _) if epoch != self.stored.0 => Outcome::Fenced,
+            Job::Save(_, change) => {
+                self.saves += 1;
+                self.stored.1 = change.state;
+                Outcome::Written
+            }
+            Job::Command(..) => Outcome::Answered(Ok(None)),
+            Job::Tidy(_) => Outcome::Written,
+        }
+    }
+
+    pub fn store_answers(&mut self) -> bool {
+        let Some(job) = self.job.take() else { return false };
+        let outcome = self.run(job);
+        self.give(Input::Stored(outcome));
+        true
+    }
+
+    pub fn host_dies(&mut self) {
+        if let Some(host) = self.host.take() {
+            self.give(Input::Host(host.start, HostNews::Lost));
+        }
+    }
+
+    /// What it had given the store is stored, and nobody hears of that.
+    pub fn owner_dies(&mut self) {
+        if let Some(job) = self.job.take() {
+            self.run(job);
+        }
+        (self.host, self.to_owner, self.to_edges) = Default::default();
+        self.instance = Instance::new(key(), self.instance.limits.clone(), true);
+        for page in self.pages.values_mut() {
+            page.edge.owner_lost().into_iter().for_each(|what| page.apply(what));
+            self.to_owner.extend(page.edge.introduction());
+        }
+    }
+
+    pub fn pass(&mut self, ms: u64) {
+        self.now_ms += ms;
+        self.give(Input::Time);
+    }
+
+    /// Lets all happen that takes no time.
+    pub fn settle(&mut self) {
+        while self.owner_hears() || self.host_acts() || self.store_answers() || self.edge_hears() {}
+    }
+
+    /// The same with all that does.
+    pub fn come_to_rest(&mut self) {
+        self.settle();
+        while let Some(due_ms) = self.instance.due_ms() {
+            self.pass(due_ms.saturating_sub(self.now_ms));
+            self.settle();
+        }
+    }
+}

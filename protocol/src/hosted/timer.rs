@@ -1,0 +1,240 @@
+//! Methods of an instance that run later: once, or again and again.
+
+use chrono::{DateTime, Utc};
+use croner::Cron;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use crate::idempotency::{self, Hash};
+use crate::json::Json;
+use crate::time::Timestamp;
+
+/// Bytes of what a method is given.
+const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
+/// Bytes of names and cron expressions.
+const NAME_BYTES_MAX: usize = 256;
+/// Seconds between two runs, or until the only one: JavaScript knows no later dates.
+const EVERY_S_MAX: f64 = 30.0 * 86_400.0;
+const AFTER_S_MAX: f64 = 8.64e12;
+/// How often a method is tried that fails, unless it is said.
+const ATTEMPTS: u32 = 3;
+const ATTEMPTS_MAX: u32 = 100;
+/// Pauses between tries: the first, and the longest.
+const PAUSE_MS: u64 = 100;
+const PAUSE_MAX_MS: u64 = 3_000;
+/// No pause is longer, whatever is wished: the instance's other timers wait meanwhile.
+const PAUSE_LIMIT_MS: u64 = 3_600_000;
+
+/// What an agent's code wants to run later. One of the four times is given, or `queue`.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct Wish {
+    /// The method.
+    pub call: SmolStr,
+    /// What it is given.
+    pub payload: Option<Json>,
+    /// At this time, in milliseconds since 1970.
+    pub at: Option<f64>,
+    /// After so many seconds.
+    pub after_s: Option<f64>,
+    /// Again and again, with so many seconds between.
+    pub every_s: Option<f64>,
+    /// By a cron expression, in UTC.
+    pub cron: Option<String>,
+    /// Names it; one of the same name is replaced.
+    pub id: Option<SmolStr>,
+    /// Whether one that is the same stands for it; what comes again and again is so unless it is said.
+    pub idempotent: Option<bool>,
+    /// How often it is tried.
+    pub attempts: Option<u32>,
+    /// The pause after the first try that fails, which doubles with each.
+    pub pause_ms: Option<u64>,
+    /// The longest pause.
+    pub pause_max_ms: Option<u64>,
+    /// As soon as those before it have run.
+    pub queue: bool,
+}
+
+/// A method that runs later.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Timer {
+    /// Names it in its instance.
+    pub id: SmolStr,
+    /// The method.
+    pub call: SmolStr,
+    /// What it is given.
+    pub payload: Json,
+    /// When it runs next, in milliseconds since 1970.
+    pub at: i64,
+    /// See [`Wish::after_s`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after_s: Option<f64>,
+    /// See [`Wish::every_s`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub every_s: Option<f64>,
+    /// See [`Wish::cron`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cron: Option<String>,
+    /// See [`Wish::attempts`].
+    pub attempts: u32,
+    /// See [`Wish::pause_ms`].
+    pub pause_ms: u64,
+    /// See [`Wish::pause_max_ms`].
+    pub pause_max_ms: u64,
+    /// See [`Wish::queue`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub queue: bool,
+}
+
+/// The first time after one that a cron expression speaks of.
+fn next_by(cron: &str, after: Timestamp) -> Result<Timestamp, String> {
+    let known =
+        |error: &dyn std::fmt::Display| format!("{cron:?} is no cron expression that ever comes: {error}");
+    let parsed: Cron = cron.trim().parse().map_err(|error| known(&error))?;
+    let after = DateTime::<Utc>::from_timestamp(after.unix_ms() / 1_000, 0).ok_or("there is no such time")?;
+    let next = parsed.find_next_occurrence(&after, false).map_err(|error| known(&error))?;
+    Ok(Timestamp::from_unix_ms(next.timestamp_millis()))
+}
+
+#[allow(clippy::cast_possible_truncation, reason = "a time beyond all times is the last there is")]
+fn whole_ms(ms: f64) -> i64 {
+    ms.round() as i64
+}
+
+impl Timer {
+    /// As it is wished; `id` is for one without a name.
+    ///
+    /// # Errors
+    /// It cannot be; the text says why.
+    pub fn new(wish: Wish, now: Timestamp, id: SmolStr) -> Result<Self, String> {
+        let Wish { call, payload, at, after_s, every_s, cron, id: named, attempts, queue, .. } = wish;
+        let id = named.unwrap_or(id);
+        let payload = payload.unwrap_or_else(Json::null);
+        if [&*id, &*call].iter().any(|name| name.is_empty() || name.len() > NAME_BYTES_MAX) {
+            return Err(format!("the names of a timer and its method have 1 to {NAME_BYTES_MAX} bytes"));
+        }
+        if payload.as_bytes().len() > PAYLOAD_BYTES_MAX {
+            return Err(format!("a timer's payload has {PAYLOAD_BYTES_MAX} bytes at most"));
+        }
+        let at = match (at, after_s, every_s, cron.as_deref()) {
+            (None, None, None, None) if queue => now.unix_ms(),
+            (Some(at), None, None, None) => whole_ms(at),
+            (None, Some(after), None, None) if after <= AFTER_S_MAX => {
+                now.unix_ms().saturating_add(whole_ms(after.max(0.0) * 1_000.0))
+            }
+            (None, None, Some(every), None) if every > 0.0 && every <= EVERY_S_MAX => {
+                now.unix_ms() + whole_ms(every * 1_000.0).max(1)
+            }
+            (None, None, None, Some(cron)) if cron.len() <= NAME_BYTES_MAX => next_by(cron, now)?.unix_ms(),
+            _ => {
+                return Err(
+                    "a timer has a time, a delay, an interval of up to 30 days, or a cron expression".into(),
+                );
+            }
+        };
+        let attempts = attempts.unwrap_or(ATTEMPTS).clamp(1, ATTEMPTS_MAX);
+        let pause_ms = wish.pause_ms.unwrap_or(PAUSE_MS).min(PAUSE_LIMIT_MS);
+        let pause_max_ms = wish.pause_max_ms.unwrap_or(PAUSE_MAX_MS).clamp(pause_ms, PAUSE_LIMIT_MS);
+        Ok(Self { id, call, payload, at, after_s, every_s, cron, attempts, pause_ms, pause_max_ms, queue })
+    }
+
+    /// The pause after the failed try of this number.
+    #[must_use]
+    pub fn pause_after_ms(&self, attempt: u32) -> u64 {
+        (self.pause_ms << attempt.saturating_sub(1).min(32)).min(self.pause_max_ms)
+    }
+
+    /// Whether it comes again and again.
+    #[must_use]
+    pub const fn comes_again(&self) -> bool {
+        self.every_s.is_some() || self.cron.is_some()
+    }
+
+    /// The same for all that do the same in the same rhythm. The time of those that run once does not count: code that sets one
+    /// at each start computes it anew.
+    #[must_use]
+    pub fn likeness(&self) -> Hash {
+        let kind = [u8::from(self.queue), u8::from(self.after_s.is_some())];
+        let cron = self.cron.as_deref().unwrap_or_default().trim();
+        let every = self.every_s.unwrap_or_default().to_be_bytes();
+        idempotency::hash(&[self.call.as_bytes(), self.payload.as_bytes(), cron.as_bytes(), &every, &kind])
+    }
+
+    /// After it has run: as it stands then, or nothing. What it has missed meanwhile it does not make up for.
+    #[must_use]
+    pub fn after_run(mut self, now: Timestamp) -> Option<Self> {
+        if let Some(every) = self.every_s {
+            let every = whole_ms(every * 1_000.0).max(1);
+            let missed = (now.unix_ms() - self.at).max(0) / every;
+            self.at += (missed + 1) * every;
+            return Some(self);
+        }
+        self.at = next_by(self.cron.as_deref()?, now).ok()?.unix_ms();
+        Some(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOON: i64 = 1_764_590_400_000;
+
+    fn wish(text: &str) -> Wish {
+        serde_json::from_str(text).unwrap()
+    }
+
+    fn timer(text: &str) -> Result<Timer, String> {
+        Timer::new(wish(text), Timestamp::from_unix_ms(NOON), "t1".into())
+    }
+
+    #[test]
+    fn a_time_is_said_in_one_of_four_ways() {
+        let at = |text: &str| timer(text).unwrap().at - NOON;
+        assert_eq!(at(r#"{"call":"a","at":1764590401000}"#), 1_000);
+        assert_eq!(at(r#"{"call":"a","after_s":0.5}"#), 500);
+        assert_eq!(at(r#"{"call":"a","every_s":60}"#), 60_000);
+        assert_eq!(at(r#"{"call":"a","cron":" 30 12 * * * "}"#), 1_800_000);
+        assert_eq!(at(r#"{"call":"a","after_s":-1}"#), 0, "what is overdue runs at once");
+        for wrong in [
+            "{}",
+            r#"{"call":"a"}"#,
+            r#"{"call":"a","every_s":0}"#,
+            r#"{"call":"a","every_s":2592001}"#,
+            r#"{"call":"a","after_s":1,"every_s":1}"#,
+            r#"{"call":"a","cron":"every day"}"#,
+            r#"{"call":"a","cron":"0 0 30 2 *"}"#,
+            r#"{"call":"a","after_s":1,"id":""}"#,
+        ] {
+            assert!(timer(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn what_comes_again_makes_up_for_nothing() {
+        let late = Timestamp::from_unix_ms(NOON + 150_000);
+        let every = timer(r#"{"call":"a","every_s":60}"#).unwrap();
+        assert_eq!(every.after_run(late).unwrap().at, NOON + 180_000);
+        let cron = timer(r#"{"call":"a","cron":"* * * * *"}"#).unwrap();
+        assert_eq!(cron.after_run(late).unwrap().at, NOON + 180_000);
+        assert_eq!(timer(r#"{"call":"a","after_s":1}"#).unwrap().after_run(late), None);
+    }
+
+    #[test]
+    fn timers_are_alike_that_do_the_same_in_the_same_rhythm() {
+        let like = |text: &str| timer(text).unwrap().likeness();
+        let one = like(r#"{"call":"a","cron":"* * * * *","id":"x"}"#);
+        assert_eq!(one, like(r#"{"call":"a","cron":"* * * * * ","payload":null}"#));
+        assert_ne!(one, like(r#"{"call":"a","cron":"* * * * *","payload":1}"#));
+        assert_ne!(like(r#"{"call":"a","every_s":1}"#), like(r#"{"call":"a","every_s":2}"#));
+    }
+
+    #[test]
+    fn pauses_grow_to_three_seconds() {
+        let timer = timer(r#"{"call":"a","queue":true}"#).unwrap();
+        assert_eq!(
+            [1, 2, 3, 6, 50].map(|attempt| timer.pause_after_ms(attempt)),
+            [100, 200, 400, 3_000, 3_000]
+        );
+    }
+}
