@@ -29,6 +29,11 @@ export default [
     rules: { "@typescript-eslint/no-unused-vars": ["error", { argsIgnorePattern: "^_" }] },
   }),
   {
+    // Agents have decorators, which ESLint's own parser does not know.
+    files: ["tests/clients/hosted/*.mjs"],
+    languageOptions: { parser: typescript.parser },
+  },
+  {
     // The published example, kept as it is written.
     files: ["tests/clients/hosted/chat-agent.mjs"],
     rules: { "no-unused-vars": "off", "prefer-const": "off" },

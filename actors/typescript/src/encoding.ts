@@ -17,7 +17,7 @@ export function checkSize(what: string, text: string, bytesMax: number): string 
   return text;
 }
 
-/** JSON that Muster passes on without reading its strings. */
+/** A value of the agent's code. Muster takes any JSON here, lone surrogates too. */
 export function opaqueJson(what: string, value: unknown, bytesMax = MESSAGE_BYTES_MAX): string {
   const text = JSON.stringify(value) as string | undefined;
   if (text === undefined) throw new TypeError(`${what} is not a JSON value`);

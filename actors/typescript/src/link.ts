@@ -4,6 +4,7 @@ import type { IncomingMessage } from "node:http";
 import type { Socket } from "node:net";
 import { json as readJson } from "node:stream/consumers";
 import WebSocket from "ws";
+import { encodeBatch } from "./batch.js";
 import { Deferred } from "./deferred.js";
 import { checkSize, FRAME_BYTES_MAX, json } from "./encoding.js";
 import type { CountedFrame, Frame, Incoming } from "./frames.js";
@@ -119,12 +120,11 @@ export class Link {
 
   readonly #flush = (): void => {
     this.#flushPending = false;
-    const socket = this.#socket;
-    if (!socket || !this.#welcomed) return;
-    this.#tcp?.cork();
-    for (let frame; (frame = this.#outbox.take()) !== undefined; ) socket.send(frame);
-    if (this.#owesAck()) this.#acknowledge();
-    this.#tcp?.uncork();
+    if (!this.#welcomed || this.#socket?.readyState !== WebSocket.OPEN) return;
+    const frames = this.#owesAck() ? [this.#takeAck()] : [];
+    for (let frame; (frame = this.#outbox.take()) !== undefined; ) frames.push(frame);
+    // Without compression `ws` writes its own frames at once and whole, so the two do not interleave.
+    if (frames.length > 0) this.#tcp?.write(encodeBatch(frames));
   };
 
   #connect(): void {
@@ -188,16 +188,16 @@ export class Link {
     return this.#sinceAck.frames >= ACK_EVERY.frames || this.#sinceAck.bytes >= ACK_EVERY.bytes;
   }
 
-  #acknowledge(): void {
+  #takeAck(): string {
     this.#sinceAck = { frames: 0, bytes: 0 };
-    this.#socket?.send(`{"t":"ack","got":${this.#got}}`);
+    return `{"t":"ack","got":${this.#got}}`;
   }
 
   #heartbeat(): void {
     this.#offlineMs = this.#session === undefined && !this.#outbox.isEmpty ? this.#offlineMs + ACK_EVERY.ms : 0;
     if (this.#offlineMs >= OFFLINE_MAX_MS) this.#loseSession();
     if (this.#socket && performance.now() - this.#heardAt > SILENCE_MAX_MS) this.#giveUp("nothing was heard for too long");
-    else if (this.#welcomed) this.#acknowledge();
+    else if (this.#welcomed) this.#socket?.send(this.#takeAck());
   }
 
   #cut(code: number, why: string): void {

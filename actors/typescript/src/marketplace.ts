@@ -1,6 +1,6 @@
 // The tasks and notices of the agent whose key the host has.
 
-import { checkSize, opaqueJson } from "./encoding.js";
+import { checkSize, json, opaqueJson } from "./encoding.js";
 import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
@@ -26,8 +26,10 @@ export interface Task<Input = unknown> extends TaskRecord<Input> {
 
 function sendChunk(reply: Reply, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
   if (typeof content !== "string") throw new TypeError("The content of a chunk is a string");
-  reply.part({ value: { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata } });
-  return reply.pace(0);
+  const value = { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata };
+  reply.part({ value });
+  // Muster counts a chunk as the bytes of its JSON.
+  return reply.pace(Buffer.byteLength(json(value)));
 }
 
 type Chunks = AsyncIterable<TaskChunk, unknown>;

@@ -2,6 +2,8 @@
 
 import { Agent, callable, getCurrentAgent } from "muster-agents";
 
+export { ChatAgent } from "./chat-agent.mjs";
+
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 /** Counts, and lets clients do so. */
@@ -54,6 +56,8 @@ export class Counter extends Agent {
 
 /** Takes its time to greet, then says everything back. */
 export class Slow extends Agent {
+  initialState = {};
+
   async onConnect(connection) {
     await sleep(6_000);
     connection.send("welcome");
@@ -64,10 +68,9 @@ export class Slow extends Agent {
   }
 }
 
-/** Says everything back; tells how often it was started, and what it knows of its clients. */
+/** Says everything back; tells when it was started, and what it knows of its clients. */
 export class Echo extends Agent {
   static options = { sleepAfterMs: 1_000 };
-  starts = 0;
 
   onStart() {
     this.startedAt = Date.now();
