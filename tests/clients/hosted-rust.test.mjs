@@ -62,7 +62,7 @@ describe("the Rust library", { concurrency: 4 }, () => {
 
   test("an embedded host calls its agent and prints nothing; a refused one ends", async () => {
     for (const stdout of ["run 1\n", "run 2\n"]) assert.deepEqual(await runExample("embedded", world.server, world.agent.key), { stdout, stderr: "" });
-    await assert.rejects(runExample("embedded", world.server, "unknown"), { code: 1, stderr: /401/ });
+    await assert.rejects(runExample("embedded", world.server, "unknown"), { code: 1, stderr: /refused the key/ });
     const stranger = await world.server.agent({ owner: await world.server.user() });
     await assert.rejects(runExample("test_agents", world.server, stranger.key), { code: 1, stderr: /4403/ });
   });
@@ -84,9 +84,9 @@ describe("the Rust library", { concurrency: 4 }, () => {
     await becomes(() => errors, ["State update rejected"]);
     await assert.rejects(counter.call("add", [2e6]), /too many/);
     await assert.rejects(counter.call("nan"), /cannot be read back/);
-    await assert.rejects(counter.call("nested"), /cannot be nested/);
     await counter.call("add", [1]);
     await becomes(() => messages(counter), ["1.5 by ada", "2.5 by the server"]);
+    await assert.rejects(counter.call("nested"), /cannot be nested/);
   });
 
   test("connections have tags and flags, and can be refused before they see the state", async () => {
@@ -154,7 +154,7 @@ describe("the Rust library", { concurrency: 4 }, () => {
     // In JSON each of these takes six bytes.
     await assert.rejects(room.call("large", ["message", "\u0001", MIB]), /the frame is too large/);
     await assert.rejects(room.call("large", ["error", "x", 4 * MIB]), { message: "x".repeat(16 * 1024) });
-    await assert.rejects(room.call("set", ["\ud800"]), /Invalid arguments/);
+    await assert.rejects(room.call("set", JSON.parse("[".repeat(200) + "]".repeat(200))), /Invalid arguments/);
     await room.call("large", ["message", "x", MIB]);
     assert.equal(messages(room)[0].length, MIB);
     room.send("huge");
@@ -267,7 +267,7 @@ describe("the Rust library", { concurrency: 4 }, () => {
     await server.ok("POST", `/api/v1/tasks/${waiting.id}/cancel`, { key: hirer.key, body: {} });
     await world.logged(`withdrawn ${waiting.id}: Err(Cancelled)`);
     await server.ok("POST", "/api/v1/messages", { key: hirer.key, body: { to_agent_id: agent.id, type: "note", payload: { text: "good work" } } });
-    await until("the notice", () => /notice message.*good work/.test(world.hosting.logs));
+    await until("the notice", () => /notice new_message.*good work/.test(world.hosting.logs));
   });
 });
 

@@ -130,7 +130,7 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(Err(Error::new("This agent takes no tasks")))
     }
 
-    /// Any other event for the key's agent, such as a message. An error leaves a message unacknowledged.
+    /// Any other event for the key's agent, such as `new_message`. An error leaves a message unacknowledged.
     fn on_notice(
         &self,
         context: &Context<Self>,

@@ -86,9 +86,8 @@ impl Endpoint {
         let upgraded: Box<dyn Io> = match handshake::client(&Spawner, request, self.dial().await?).await {
             Ok((socket, _)) => Box::new(socket.into_inner()),
             Err(WebSocketError::InvalidStatusCode(status @ (401 | 403))) => {
-                let why = if status == 401 { "it is unknown" } else { "it may not host agents" };
                 return Err(Ended::Refused(Error::new(format_args!(
-                    "Muster refused the key ({status}): {why}"
+                    "Muster refused the key ({status}): it is unknown or may not host agents"
                 ))));
             }
             Err(error) => return Err(Ended::Cut(error.into())),
