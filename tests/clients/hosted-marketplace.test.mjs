@@ -53,13 +53,14 @@ describe("hosted agents in the marketplace", { concurrency: true }, () => {
     await becomes(task.contents, [...Array.from({ length: 500 }, (_, n) => `${n}`), "last"]);
   });
 
-  test("a task that produces faster than Muster stores is slowed down, not cut", async (t) => {
+  test("a task streams more than the link holds at once, in chunks of the largest size", async (t) => {
     const own = await World.ofTest(t);
     await own.host("provider.mjs");
     const patient = await customerOf(own);
-    const task = await patient.order({ how: "generate", count: 400, length: 65_536 });
+    const task = await patient.order({ how: "generate", count: 200, length: 65_536 });
     await until("the stream ends", () => task.stream.ended, 120_000);
     await patient.outcome(task, "completed");
+    assert.equal(task.chunks().length, 201);
   });
 
   test("a hiring is a notice and a task", async () => {

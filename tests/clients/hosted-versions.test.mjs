@@ -124,6 +124,16 @@ describe("clients of the Agents SDK", () => {
     await becomes(() => early.closes[0]?.[0], 1013);
   });
 
+  test("a page of another origin may use agentFetch, and Muster answers the preflight itself", async () => {
+    const origin = "http://localhost:5173";
+    const asked = { origin, "access-control-request-method": "POST", "access-control-request-headers": "content-type" };
+    const preflight = await world.fetch("echo/cors", { method: "OPTIONS", headers: asked });
+    assert.deepEqual([preflight.ok, preflight.headers.get("x-method")], [true, null]);
+    for (const { headers } of [preflight, await world.fetch("echo/cors", { method: "POST", headers: { origin } })]) {
+      assert.ok(["*", origin].includes(headers.get("access-control-allow-origin")));
+    }
+  });
+
   test("a bare WebSocket gets a sub-protocol it offered, an id, pongs and its close code back", async () => {
     const socket = new WebSocket(`${world.server.ws}/agents/echo/bare`, ["chat", "other"]);
     const heard = [];

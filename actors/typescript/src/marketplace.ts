@@ -1,6 +1,6 @@
 // The tasks and notices of the agent whose key the host has.
 
-import { checkSize, json, opaqueJson } from "./encoding.js";
+import { checkSize, opaqueJson } from "./encoding.js";
 import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
@@ -28,8 +28,8 @@ function sendChunk(reply: Reply, content: string, { kind, metadata }: ChunkOptio
   if (typeof content !== "string") throw new TypeError("The content of a chunk is a string");
   const value = { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata };
   reply.part({ value });
-  // Muster counts a chunk as the bytes of its JSON.
-  return reply.pace(Buffer.byteLength(json(value)));
+  // Muster sends no `taken` for tasks, so only the link holds them back.
+  return reply.pace(0);
 }
 
 type Chunks = AsyncIterable<TaskChunk, unknown>;

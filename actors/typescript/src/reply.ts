@@ -4,7 +4,7 @@ import { Deferred } from "./deferred.js";
 import { errorText, opaqueJson } from "./encoding.js";
 import type { Instance } from "./instance.js";
 
-/** Bytes that a response or task may be ahead of its reader. */
+/** Bytes that a response may be ahead of its reader. */
 const AHEAD_MAX = 2 * 1024 * 1024;
 
 const valueField = (value: unknown) => (value === undefined ? "" : `,"value":${opaqueJson("The result", value)}`);
