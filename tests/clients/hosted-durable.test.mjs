@@ -180,7 +180,7 @@ describe("timers, calls and databases of hosted agents", { concurrency: true }, 
     const watcher = await world.ready("notebook", "doomed");
     const notebook = await stubOf(world, "Notebook", "doomed");
     await Promise.all([notebook.add("a"), notebook.setState(1), notebook.schedule(3_600, "add")]);
-    await notebook.destroy();
+    await assert.rejects(notebook.destroyAndWrite(), { message: "The agent is destroyed" });
     await becomes(() => watcher.closes[0]?.[0], 1001);
     const { state } = await world.ready("notebook", "doomed");
     assert.deepEqual([state, await notebook.texts(), await notebook.getSchedules()], [undefined, [], []]);

@@ -49,7 +49,7 @@ export class Instance {
   /** `undefined` after any activity: the clock is read by `checkIdle`, not for each message. */
   #quietSince: number | undefined;
   #stopDeadline: NodeJS.Timeout | undefined;
-  #destroyed = false;
+  #deletion: Promise<unknown> | undefined;
   #ended = false;
 
   constructor(
@@ -69,7 +69,12 @@ export class Instance {
 
   /** False once nothing may be stored any more. */
   get isAlive(): boolean {
-    return !this.#ended && !this.#destroyed;
+    return !this.#ended && !this.isDestroyed;
+  }
+
+  /** From the call of `destroy` on, unless that fails. */
+  get isDestroyed(): boolean {
+    return this.#deletion !== undefined;
   }
 
   get database(): Database {
@@ -235,9 +240,10 @@ export class Instance {
   }
 
   async destroy(): Promise<void> {
-    if (this.#destroyed) return;
-    this.#destroyed = true;
-    await this.ask({ what: "delete" });
+    await (this.#deletion ??= this.ask({ what: "delete" }).catch((error: unknown) => {
+      this.#deletion = undefined;
+      throw error;
+    }));
   }
 
   #stop(withinMs: number): void {

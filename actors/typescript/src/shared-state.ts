@@ -20,12 +20,12 @@ export class SharedState {
 
   get(): unknown {
     this.initialize();
-    return this.#value;
+    return this.#value === undefined ? this.#instance.agent.initialState : this.#value;
   }
 
   /** The initial state is stored when it is first seen: it may hold a time or a random id. */
   initialize(): void {
-    if (this.#value !== undefined) return;
+    if (this.#value !== undefined || this.#instance.isDestroyed) return;
     const { initialState } = this.#instance.agent;
     if (initialState !== undefined) this.#store(initialState, "server");
   }
@@ -48,6 +48,7 @@ export class SharedState {
   }
 
   #change(value: unknown, source: Connection | "server"): void {
+    if (this.#instance.isDestroyed) throw new Error("The agent is destroyed");
     const verdict: unknown = this.#instance.agent.validateStateChange(value, source);
     // Otherwise a validator that is declared `async` would let everything through.
     if (verdict instanceof Promise) throw new TypeError("validateStateChange must be synchronous");
@@ -57,7 +58,7 @@ export class SharedState {
 
   #store(value: unknown, source: Connection | "server"): void {
     const fields = `"value":${opaqueJson("The state", value)}${source === "server" ? "" : `,"from":${source.number}`}`;
-    if (this.#instance.isAlive) this.#instance.sendFields("state", fields);
+    this.#instance.sendFields("state", fields);
     this.#value = value;
   }
 

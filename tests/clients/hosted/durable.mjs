@@ -92,6 +92,11 @@ export class Notebook extends Agent {
     this.sql`INSERT INTO notes (text) VALUES (${text})`;
   }
 
+  async destroyAndWrite() {
+    await this.destroy();
+    this.setState("too late");
+  }
+
   @callable() texts() {
     return this.sql`SELECT text FROM notes ORDER BY rowid`.map(({ text }) => text);
   }
