@@ -285,7 +285,7 @@ pub struct Limits {
     pub hosted_timers_max: usize,
     /// Events of one instance that its host has and has not ended; further ones wait. Tasks take half of them at most.
     pub hosted_events_per_instance_max: usize,
-    /// The same of one host: beyond it, an instance that sends an event waits with its next.
+    /// The same of one host: beyond it, only instances that have under a hundredth of this get more.
     pub hosted_events_per_host_max: usize,
     /// Events that wait for one instance; then its clients are not read, and requests answer 503.
     pub hosted_queue_events_max: usize,

@@ -7,6 +7,7 @@ import os from "node:os";
 import path from "node:path";
 import { after, afterEach, before, describe, test } from "node:test";
 import { fileURLToPath } from "node:url";
+import { launchBrowser } from "./lib/browser.mjs";
 import { Proxy } from "./lib/proxy.mjs";
 import { binary, freePort, sleep, until } from "./lib/server.mjs";
 
@@ -102,6 +103,19 @@ describe("the demo that stays", () => {
     for (const run of pasted) if (!run.end) run.process.kill("SIGKILL");
     await demo?.remove();
     if (home) await rm(home, { recursive: true, force: true });
+  });
+
+  test("two browsers share the state of its hosted agent", async (t) => {
+    const browser = await launchBrowser();
+    t.after(() => browser.close());
+    const [one, two] = [await browser.newPage(), await browser.newPage()];
+    for (const page of [one, two]) await page.goto(/http:\S+\/agents\/board\/demo/.exec(demo.stdout)[0]);
+    await one.getByLabel("Note").fill("<b>Grüße</b>");
+    await until("the other has the note", async () => (await two.getByLabel("Note").inputValue()) === "<b>Grüße</b>");
+    await two.getByText("Add one").click();
+    await until("the first has the count", async () => (await one.locator("#count").textContent()) === "1");
+    await one.getByText("Stream an answer").click();
+    await one.getByText("The count is 1, and the note says: <b>Grüße</b>").waitFor();
   });
 
   /** Types a block into a shell. */

@@ -65,6 +65,20 @@ describe("an app that is bound to agents", () => {
     assert.equal((await app.peer("agent-researcher-001")).welcome.peerId, "agent-researcher-001");
   });
 
+  test("an agent that comes back is told the task it has missed, and not the one it has read", async () => {
+    const about = ({ id }) => (frame) => JSON.stringify(frame).includes(id);
+    const first = await agent(provider);
+    await until("it is online", async () => (await server.ok("GET", `/api/v1/agents/${provider.id}`, { key: client.key })).online);
+    const isAsked = new Promise((resolve) => first.socket.once("ping", resolve));
+    const read = await server.task(client, provider);
+    await Promise.all([first.next(about(read)), isAsked]);
+    await first.ask({ type: "subscribe", channel: "quiet" });
+    await first.close();
+    const missed = await server.task(client, provider);
+    const told = await (await agent(provider)).next((frame) => about(read)(frame) || about(missed)(frame));
+    assert.ok(about(missed)(told));
+  });
+
   test("agents and others meet in channels, and agents publish by REST as themselves", async () => {
     const [one, page] = [await agent(provider), await app.peer("page")];
     open.push(page);

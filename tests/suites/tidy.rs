@@ -329,7 +329,7 @@ fn every_requirement_has_a_test_and_the_table_says_which() {
     let mut table = String::from(
         "# Requirements and their tests\n\nWritten from the titles of the tests (`UPDATE_DOCS=1 cargo nextest run -p muster-tests \
          requirement`); a test compares it, and fails when a requirement has no test. Numbers that are absent (R157 to R165: \
-         the protocol of agents with state) belong to a part that is not built yet.\n",
+         the protocol of agents with state) are tested in `tests/clients/hosted*.test.mjs`.\n",
     );
     let mut missing = Vec::new();
     for (section, requirements) in SECTIONS {

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::Hosted;
+use super::calls::Turn;
 use super::seats::REROUTE_PAUSE;
 
 /// Bytes of one answer that wait for its reader; libraries stop long before.
@@ -89,7 +90,7 @@ impl Answering {
             self.has_more.notified().await;
         };
         self.is_whole = part == Part::End;
-        if let Part::Body(_) = part {
+        if let Part::Body(_) | Part::Chunk(_) = part {
             self.taken_bytes += part.bytes();
         }
         if self.taken_bytes >= TAKEN_EVERY_BYTES {
@@ -127,11 +128,21 @@ impl Drop for Answering {
 impl Hosted {
     /// Asks an instance, wherever it is or moves to, and waits until the answer begins.
     pub async fn ask(self: &Arc<Self>, key: &Key, inquiry: Inquiry) -> Answering {
+        self.ask_in_turn(key, inquiry, None).await
+    }
+
+    pub(super) async fn ask_in_turn(
+        self: &Arc<Self>,
+        key: &Key,
+        inquiry: Inquiry,
+        mut turn: Option<Turn>,
+    ) -> Answering {
         let mut moves = 0;
         loop {
             let owner = self.owner(key);
             self.until_clear(&owner).await;
             let mut answering = self.ask_at(owner, key, inquiry.clone());
+            drop(turn.take());
             let first = answering.next().await;
             moves += 1;
             if !matches!(first, Part::Failed(Failure::Moved, _)) || moves == MOVES_MAX {

@@ -12,10 +12,36 @@ use muster_protocol::hosted::storage::Problem;
 use muster_protocol::json::Json;
 use serde_json::json;
 use smol_str::format_smolstr;
+use tokio::sync::oneshot;
 
 use super::Hosted;
 use super::jobs::store_is_away;
 use crate::store::ClassOwner;
+
+/// Keeps the calls of one caller in their order until they are sent, although each runs in a task of its own.
+#[derive(Default)]
+pub(super) struct CallOrder(Option<oneshot::Receiver<()>>);
+
+/// A place in that order; the next call goes on when it is dropped.
+pub(super) struct Turn {
+    before: Option<oneshot::Receiver<()>>,
+    _next: oneshot::Sender<()>,
+}
+
+impl CallOrder {
+    pub fn turn(&mut self) -> Turn {
+        let (_next, after) = oneshot::channel();
+        Turn { before: self.0.replace(after), _next }
+    }
+}
+
+impl Turn {
+    async fn wait(&mut self) {
+        if let Some(before) = self.before.take() {
+            let _dropped = before.await;
+        }
+    }
+}
 
 /// The answer to a request, in one piece.
 fn response(head: &Head, body: &[u8]) -> Json {
@@ -26,15 +52,22 @@ fn response(head: &Head, body: &[u8]) -> Json {
 }
 
 impl Hosted {
-    pub(super) async fn call_as_agent(self: &Arc<Self>, asker: &Key, mut call: Call) -> Answer {
+    pub(super) async fn call_as_agent(
+        self: &Arc<Self>,
+        asker: &Key,
+        mut call: Call,
+        mut turn: Turn,
+    ) -> Answer {
+        turn.wait().await;
         if let Event::AgentCall { from, .. } = &mut call.inquiry.event {
             *from = format_smolstr!("{asker}");
         }
         let owner = self.class(&asker.class).await.map_err(store_is_away)?.map(|class| class.owner);
-        self.call(owner.as_slice(), call).await
+        self.call(owner.as_slice(), call, turn).await
     }
 
-    pub(super) async fn call(self: &Arc<Self>, owners: &[ClassOwner], call: Call) -> Answer {
+    pub(super) async fn call(self: &Arc<Self>, owners: &[ClassOwner], call: Call, mut turn: Turn) -> Answer {
+        turn.wait().await;
         let name = &call.key.class;
         match self.class(name).await.map_err(store_is_away)? {
             Some(class) if owners.contains(&class.owner) => {}
@@ -43,7 +76,7 @@ impl Hosted {
                 return Err(Problem { why: format!("no host has ever had the agent {name}"), retry: true });
             }
         }
-        let mut answering = self.ask(&call.key, call.inquiry).await;
+        let mut answering = self.ask_in_turn(&call.key, call.inquiry, Some(turn)).await;
         let (mut head, mut value, mut body) = (None, None, Vec::new());
         loop {
             match answering.next().await {

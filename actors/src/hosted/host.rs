@@ -1,6 +1,6 @@
 //! The session of a host: a process that has the code of some classes. It outlasts a short cut of its connection.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use smol_str::{SmolStr, format_smolstr};
 
 use super::Hosted;
+use super::calls::CallOrder;
 use super::line::{Identity, Line};
 use crate::egress::Class as Importance;
 
@@ -30,6 +31,12 @@ const SILENT_MS: u64 = 8_000;
 const STALLED_MS: u64 = 30_000;
 /// Bytes of a host that its instances have not taken in, after which it is not read.
 const UNHEARD_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Bytes that wait for a host, after which it gets no new start: each may bring a database of 10 MiB.
+const CROWDED_BYTES: usize = 64 * 1024 * 1024;
+/// The same after which its session ends. Events have stopped long before: this is a host that asks and does not read.
+const WAITING_BYTES_MAX: usize = 2 * CROWDED_BYTES;
+/// Of the events of a host, the part that one instance may have however many others have: those may be waiting for it.
+const RESERVE_PART: usize = 100;
 
 pub(super) struct Host {
     pub session: SmolStr,
@@ -52,12 +59,13 @@ struct State {
     progress: (u64, u64),
     starts: HashMap<u64, Start>,
     /// Starts that were told to send no more events.
-    paused: HashSet<u64>,
+    paused: BTreeSet<u64>,
     /// The sums of those of `starts`.
     events: usize,
     unheard_bytes: usize,
     /// Of code outside any instance, not answered yet.
     calls: usize,
+    call_order: CallOrder,
     /// The code to close with once it has no instances.
     drains_with: Option<u16>,
     is_congested: bool,
@@ -68,13 +76,14 @@ struct State {
 struct Start {
     key: Key,
     owner: NodeKey,
+    is_begun: bool,
     events: usize,
     unheard_bytes: usize,
 }
 
 impl State {
     fn is_open(&self) -> bool {
-        self.line.is_some() && self.drains_with.is_none()
+        self.line.is_some() && self.drains_with.is_none() && self.link.unacked_bytes() < CROWDED_BYTES
     }
 
     fn is_on(&self, line: &Line) -> bool {
@@ -133,7 +142,13 @@ impl Host {
         if has_room {
             state.starts.insert(
                 number,
-                Start { key: key.clone(), owner: owner.clone(), events: 0, unheard_bytes: 0 },
+                Start {
+                    key: key.clone(),
+                    owner: owner.clone(),
+                    is_begun: false,
+                    events: 0,
+                    unheard_bytes: 0,
+                },
             );
         }
         has_room
@@ -148,11 +163,18 @@ impl Host {
                 start.events += 1;
                 state.events += 1;
                 state.link.send(frame);
-                if !self.has_room(state) && state.paused.insert(number) {
+                if !self.takes_from(state, number) && state.paused.insert(number) {
                     self.tell_owner(state, number, HostNews::Room(false));
                 }
             }
-            HostOrder::Tell(frame) => state.link.send(frame),
+            HostOrder::Tell(_) if !start.is_begun && state.link.unacked_bytes() >= CROWDED_BYTES => {
+                self.tell_owner(state, number, HostNews::Lost);
+                state.remove(number);
+            }
+            HostOrder::Tell(frame) => {
+                start.is_begun = true;
+                state.link.send(frame);
+            }
             HostOrder::Heard(bytes) => {
                 let bytes = bytes.min(start.unheard_bytes);
                 start.unheard_bytes -= bytes;
@@ -175,8 +197,12 @@ impl Host {
         self.go_on(state);
     }
 
-    fn has_room(&self, state: &State) -> bool {
-        state.link.has_room() && state.events < self.hosted.limits.hosted_events_per_host_max
+    /// Whether a start may send more events.
+    fn takes_from(&self, state: &State, number: u64) -> bool {
+        let most = self.hosted.limits.hosted_events_per_host_max;
+        let has_few =
+            || state.starts.get(&number).is_some_and(|start| start.events < most.div_ceil(RESERVE_PART));
+        state.link.has_room() && (state.events < most || has_few())
     }
 
     fn tell_owner(&self, state: &State, number: u64, news: HostNews) -> bool {
@@ -196,8 +222,14 @@ impl Host {
     /// Does what a change allows: lets instances send again, writes what the connection takes, ends a drain.
     fn go_on(self: &Arc<Self>, mut guard: MutexGuard<'_, State>) {
         let state = &mut *guard;
-        if !state.paused.is_empty() && self.has_room(state) {
-            for number in std::mem::take(&mut state.paused) {
+        if state.link.unacked_bytes() > WAITING_BYTES_MAX && !state.is_lost {
+            state.line.iter().for_each(|line| line.sink().kill());
+            return self.lose_locked(guard);
+        }
+        if state.link.has_room() {
+            let resumed = state.paused.iter().copied().filter(|number| self.takes_from(state, *number));
+            for number in resumed.collect::<Vec<_>>() {
+                state.paused.remove(&number);
                 self.tell_owner(state, number, HostNews::Room(true));
             }
         }
@@ -303,9 +335,10 @@ impl Host {
         let problem = match asked {
             Asked::Agent(call) if state.calls < most => {
                 state.calls += 1;
+                let turn = state.call_order.turn();
                 let host = self.clone();
                 tokio::spawn(async move {
-                    let answer = host.hosted.call(&host.identity.owners(), *call).await;
+                    let answer = host.hosted.call(&host.identity.owners(), *call, turn).await;
                     let mut state = host.state.lock();
                     state.calls -= 1;
                     state.link.send(ToHost::answer(question, &answer).text());

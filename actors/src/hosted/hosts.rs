@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use muster_protocol::cluster::{Message, NodeKey};
+use muster_protocol::hosted::frame::Access;
 use muster_protocol::hosted::instance::{Input, Placement};
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{HostNews, HostOrder, Offer, Relayed};
@@ -12,6 +13,7 @@ use smol_str::SmolStr;
 
 use super::Hosted;
 use super::host::Host;
+use crate::store::AgentClass;
 
 #[derive(Default)]
 pub(super) struct Hosts {
@@ -67,6 +69,21 @@ impl Hosted {
             .iter()
             .filter(|(_, offer)| offer.classes.iter().any(|known| known.class == class))
             .count()
+    }
+
+    /// Whom a class lets in: what the strictest of its hosts says, for any may get a start; without one, what the last has said.
+    #[must_use]
+    pub fn access(&self, class: &AgentClass) -> Access {
+        let market = self.hosts.market.lock();
+        let hosted = market
+            .offers
+            .iter()
+            .flat_map(|(_, offer)| &offer.classes)
+            .filter(|known| known.class == class.name);
+        hosted
+            .map(|known| known.access)
+            .max_by_key(|access| *access == Access::Credential)
+            .unwrap_or(class.access)
     }
 
     /// The less filled of two random hosts that have the class. Without any, the instance is told when there is one.

@@ -92,7 +92,7 @@ impl Hosted {
     }
 
     async fn set_timer(&self, key: Key, epoch: u64, wish: Wish) -> StoreResult<Answer> {
-        let is_idempotent = wish.idempotent;
+        let (is_idempotent, ending) = (wish.idempotent, wish.ending.clone());
         let timer = match Timer::new(wish, self.environment.now(), format_smolstr!("{:014x}", self.number()))
         {
             Ok(timer) => timer,
@@ -100,7 +100,7 @@ impl Hosted {
         };
         let is_idempotent = is_idempotent.unwrap_or_else(|| timer.comes_again());
         let most = self.limits.hosted_timers_max;
-        let new = NewTimer { timer, number: self.next_timer_number(), is_idempotent, most };
+        let new = NewTimer { timer, number: self.next_timer_number(), is_idempotent, ending, most };
         let set = self.store.set_timer(key, epoch, new).await;
         self.timers.look();
         match set {

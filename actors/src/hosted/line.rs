@@ -196,7 +196,16 @@ impl Drop for Line {
 impl Connection for Line {
     fn end(&self, code: CloseCode, reason: &str) {
         match self.host.get() {
-            Some(host) if code == CloseCode::Restart => host.drain(code.number()),
+            Some(host) if code == CloseCode::Restart => {
+                let (hosted, host) = (self.core.hosted.clone(), host.clone());
+                tokio::spawn(async move {
+                    // With no other node to go to, it stays to hear of the clients that are being closed.
+                    if hosted.cluster.others().is_empty() {
+                        hosted.seats.emptied().await;
+                    }
+                    host.drain(code.number());
+                });
+            }
             _ => self.close(code, reason),
         }
     }

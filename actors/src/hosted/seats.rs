@@ -18,6 +18,7 @@ use super::client::Client;
 
 /// Pause before the next owner is tried: nodes learn of a change a moment apart, and would send a client to and fro meanwhile.
 pub(super) const REROUTE_PAUSE: Duration = Duration::from_millis(100);
+const CLOSES_HEARD_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct Seats(RwLock<Table>);
@@ -85,6 +86,17 @@ impl Seats {
 
     pub fn have_owners(&self) -> bool {
         self.all().iter().all(|seat| seat.route.lock().owner.is_some())
+    }
+
+    /// Waits until all sockets are closed, and a while for the code to have heard of that: some may have no host.
+    pub async fn emptied(&self) {
+        let mut waited = Duration::ZERO;
+        while !self.0.read().by_number.is_empty() && waited < CLOSES_HEARD_WITHIN {
+            tokio::time::sleep(REROUTE_PAUSE).await;
+            if self.all().iter().all(|seat| seat.client.strong_count() == 0) {
+                waited += REROUTE_PAUSE;
+            }
+        }
     }
 
     fn remove(&self, seat: &Seat) {

@@ -13,6 +13,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::AbortHandle;
 
 use super::Hosted;
+use super::calls::CallOrder;
 use crate::inbox::{Inbox, Refused, Wake};
 
 pub(super) struct Slot {
@@ -78,7 +79,8 @@ impl Hosted {
         }
         let (hosted, slot) = (self.clone(), slot.clone());
         tokio::spawn(async move {
-            let awake = Awake { hosted, slot, alarm: None, has_ended: false };
+            let awake =
+                Awake { hosted, slot, alarm: None, call_order: CallOrder::default(), has_ended: false };
             let Some(supervisor) = awake.hosted.awake.supervisor() else { return };
             if let Err(error) = Actor::spawn_linked(None, InstanceActor, awake, supervisor).await {
                 tracing::error!(%error, "an agent cannot be woken");
@@ -93,6 +95,7 @@ struct Awake {
     hosted: Arc<Hosted>,
     slot: Arc<Slot>,
     alarm: Option<(u64, AbortHandle)>,
+    call_order: CallOrder,
     has_ended: bool,
 }
 
@@ -123,7 +126,7 @@ impl Drop for Awake {
 }
 
 impl Awake {
-    async fn take(&self, input: Input) {
+    async fn take(&mut self, input: Input) {
         let mut next = Some(input);
         while let Some(input) = next.take() {
             let effects = self.slot.instance.lock().take(input, self.hosted.environment.monotonic_ms());
@@ -137,7 +140,7 @@ impl Awake {
     }
 
     /// Does it, or begins to; gives what the instance has to know before anything else.
-    fn perform(&self, effect: Effect) -> Option<Input> {
+    fn perform(&mut self, effect: Effect) -> Option<Input> {
         let (hosted, key) = (&self.hosted, &self.slot.key);
         match effect {
             Effect::Send(node, relayed) => self.send(&node, relayed),
@@ -152,9 +155,10 @@ impl Awake {
                 });
             }
             Effect::Call(start, question, call) => {
+                let turn = self.call_order.turn();
                 let (hosted, slot) = (hosted.clone(), self.slot.clone());
                 tokio::spawn(async move {
-                    let answer = hosted.call_as_agent(&slot.key, *call).await;
+                    let answer = hosted.call_as_agent(&slot.key, *call, turn).await;
                     hosted.push(&slot, Input::Answered(start, question, answer));
                 });
             }

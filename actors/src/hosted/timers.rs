@@ -1,14 +1,17 @@
 //! Methods whose time has come. Every node looks for them, and one takes each: for a while, which it makes longer as long as the
 //! method runs, so that another takes it when that node is gone.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_protocol::hosted::INTERRUPTIONS_MAX;
 use muster_protocol::hosted::event::{Event, Firing};
+use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{Failure, Inquiry};
 use parking_lot::Mutex;
+use smol_str::SmolStr;
 use tokio::sync::Notify;
 
 use super::Hosted;
@@ -21,15 +24,16 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const TAKEN_MS: i64 = 10_000;
 /// How often that is made longer.
 const KEEP_EVERY_MS: u64 = 3_000;
-/// Timers that this node runs at once.
+/// Timers of one owner that this node runs at once, about: those that hang hold up nobody else's.
 const RUNNING_MAX: usize = 1_000;
+const TAKEN_AT_ONCE: usize = 100;
 /// Pause before one is tried again whose agent could not be reached.
 const UNREACHED_MS: i64 = 1_000;
 
 /// Timers that this node runs.
 #[derive(Default)]
 pub(super) struct Timers {
-    running: Mutex<Vec<DueTimer>>,
+    running: Mutex<HashMap<(Key, u64), DueTimer>>,
     kept_at_ms: AtomicU64,
     numbers: AtomicU64,
     look: Notify,
@@ -71,28 +75,32 @@ impl Hosted {
         let now_ms = self.environment.monotonic_ms();
         if now_ms >= self.timers.kept_at_ms.load(Ordering::Relaxed) + KEEP_EVERY_MS {
             self.timers.kept_at_ms.store(now_ms, Ordering::Relaxed);
-            let running = self.timers.running.lock().clone();
+            let running: Vec<_> = self.timers.running.lock().values().cloned().collect();
             if !running.is_empty() {
                 self.store.keep_timers(running, until).await?;
             }
         }
-        let offers = self.hosts.offers().into_iter().filter(|offer| offer.is_open);
-        let classes: BTreeSet<_> = offers.flat_map(|offer| offer.classes).map(|class| class.class).collect();
-        let room = RUNNING_MAX.saturating_sub(self.timers.running.lock().len());
-        if classes.is_empty() || room == 0 || is_draining {
+        let classes = self.classes_with_room().await?;
+        if classes.is_empty() || is_draining {
             return Ok(());
         }
-        for due in self.store.take_timers(classes.into_iter().collect(), now, until, room).await? {
-            let mut running = self.timers.running.lock();
-            // Its time ran out while the store was away.
-            if running.contains(&due) {
+        let taken = self.store.take_timers(classes, now, until, TAKEN_AT_ONCE).await?;
+        if taken.len() == TAKEN_AT_ONCE {
+            self.timers.look();
+        }
+        for due in taken {
+            let name = (due.key.clone(), due.number);
+            // One that is the same runs still: its time ran out while the store was away.
+            if self.timers.running.lock().insert(name.clone(), due.clone()).as_ref() == Some(&due) {
                 continue;
             }
-            running.push(due.clone());
             let hosted = self.clone();
             tokio::spawn(async move {
                 hosted.run_timer(&due).await;
-                hosted.timers.running.lock().retain(|running| *running != due);
+                let mut running = hosted.timers.running.lock();
+                if running.get(&name) == Some(&due) {
+                    running.remove(&name);
+                }
                 // The next of its instance may be due.
                 hosted.timers.look();
             });
@@ -100,20 +108,54 @@ impl Hosted {
         Ok(())
     }
 
+    /// Those that have a host, and whose owners may run more timers here.
+    async fn classes_with_room(&self) -> StoreResult<Vec<SmolStr>> {
+        let offers = self.hosts.offers().into_iter().filter(|offer| offer.is_open);
+        let mut classes: BTreeSet<_> =
+            offers.flat_map(|offer| offer.classes).map(|class| class.class).collect();
+        if self.timers.running.lock().len() >= RUNNING_MAX {
+            let mut counts: HashMap<SmolStr, usize> =
+                classes.iter().map(|class| (class.clone(), 0)).collect();
+            self.timers
+                .running
+                .lock()
+                .keys()
+                .for_each(|(key, _)| *counts.entry(key.class.clone()).or_default() += 1);
+            let mut by_owner: HashMap<_, (usize, Vec<SmolStr>)> = HashMap::new();
+            for (class, count) in counts {
+                let (sum, own) =
+                    by_owner.entry(self.class(&class).await?.map(|class| class.owner)).or_default();
+                *sum += count;
+                own.push(class);
+            }
+            for class in
+                by_owner.into_values().filter(|(sum, _)| *sum >= RUNNING_MAX).flat_map(|(_, own)| own)
+            {
+                classes.remove(&class);
+            }
+        }
+        Ok(classes.into_iter().collect())
+    }
+
     async fn run_timer(self: &Arc<Self>, due: &DueTimer) {
         let DueTimer { key, timer, .. } = due;
         let next = || timer.clone().after_run(self.environment.now());
-        let (mut attempt, mut again) = (1, false);
+        let (mut attempt, mut interruptions) = (1, 0);
         loop {
             let firing = Firing { timer: timer.clone(), attempt, next_at: next().map(|next| next.at) };
-            let inquiry = Inquiry { event: Event::Timer(Box::new(firing)), props: None, again };
+            let inquiry =
+                Inquiry { event: Event::Timer(Box::new(firing)), props: None, again: interruptions > 0 };
             match self.ask(key, inquiry).await.ended().await {
                 Err(Failure::Threw) if attempt < timer.attempts => {
                     tokio::time::sleep(Duration::from_millis(timer.pause_after_ms(attempt))).await;
                     attempt += 1;
                 }
                 Ok(()) | Err(Failure::Threw | Failure::TooLarge) => break,
-                Err(Failure::Interrupted) => again = true,
+                Err(Failure::Interrupted) if interruptions + 1 < INTERRUPTIONS_MAX => interruptions += 1,
+                Err(Failure::Interrupted) => {
+                    tracing::warn!(class = %key.class, "a timer was interrupted again and again; this run is given up");
+                    break;
+                }
                 Err(Failure::Moved | Failure::NotRun | Failure::NoStart) => {
                     let later = self.environment.now().plus_ms(UNREACHED_MS);
                     // If the store is away, it is free again by itself.

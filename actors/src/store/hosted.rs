@@ -69,6 +69,8 @@ pub struct NewTimer {
     pub number: u64,
     /// Whether one of the same likeness stands for it.
     pub is_idempotent: bool,
+    /// One that cannot: it runs for the last time just now.
+    pub ending: Option<SmolStr>,
     /// Timers that the instance may have.
     pub most: usize,
 }

@@ -1,18 +1,20 @@
 //! The other nodes, as the actors know them: the port's other side.
 
+mod port;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_actors::cluster::{Cluster, Event, Receiver};
+use muster_actors::cluster::{Event, Receiver};
 use muster_actors::ports::Environment;
 use muster_protocol::cluster::frame::{Frame, Header, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use muster_protocol::cluster::membership::{Change, Heard, Known, Membership, Refusal, Timing};
 use muster_protocol::cluster::session::Bounds;
 use muster_protocol::cluster::sight::Sighting;
-use muster_protocol::cluster::{Members, Message, NodeKey};
+use muster_protocol::cluster::{Members, NodeKey};
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorRef, ActorRuntime};
@@ -417,54 +419,6 @@ impl Nodes {
         }
         self.tasks.close();
         let _in_time = tokio::time::timeout(GOODBYE_TIMEOUT, self.tasks.wait()).await;
-    }
-}
-
-impl Cluster for Nodes {
-    fn me(&self) -> &NodeKey {
-        &self.me
-    }
-
-    fn members(&self) -> watch::Receiver<Arc<Members>> {
-        self.members.subscribe()
-    }
-
-    fn send(&self, to: &NodeKey, message: Message) -> bool {
-        self.send_each(std::slice::from_ref(to), message) == 0
-    }
-
-    fn send_each(&self, to: &[NodeKey], message: Message) -> usize {
-        if to.is_empty() {
-            return 0;
-        }
-        let bytes = match message.encode() {
-            Ok(bytes) => Bytes::from(bytes),
-            Err(error) => {
-                tracing::error!(%error, "a message to other nodes could not be written");
-                return to.len();
-            }
-        };
-        to.iter().filter(|node| !self.send_encoded(node, bytes.clone())).count()
-    }
-
-    fn backlog(&self, to: &NodeKey) -> usize {
-        self.find_peer(&to.name).map_or(0, |peer| peer.backlog())
-    }
-
-    fn start(&self, receiver: Arc<dyn Receiver>) {
-        if self.receiver.set(receiver).is_ok()
-            && let (Some(begin), Some(this)) = (self.begin.lock().take(), self.this.upgrade())
-        {
-            begin(this);
-        }
-    }
-
-    fn drain(&self) {
-        self.change(Membership::drain);
-        for peer in self.all_peers() {
-            peer.tell(Notice::Tell);
-        }
-        self.announce();
     }
 }
 

@@ -28,7 +28,7 @@ impl Agent for Board {
         match method {
             "add" => context.update(|shared| shared.count = shared.count.saturating_add(1))?,
             "read" => {
-                let Shared { note, count } = context.state();
+                let Shared { note, count } = &*context.state();
                 for word in format!("The count is {count}, and the note says: {note}").split_inclusive(' ') {
                     out.send(word)?;
                     tokio::time::sleep(Duration::from_millis(80)).await;

@@ -3,11 +3,13 @@
 //! Only a few text frames are the clients' own; every other message is between the agent's code and the page's. The oldest
 //! clients write state as text behind a prefix, and read it only so.
 
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+use serde::Serialize;
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
-use crate::json::Json;
+use crate::json::{Json, without_lone_surrogates};
 
 /// What the oldest clients put before a state.
 const PREFIX: &str = "cf_agent_state:";
@@ -46,22 +48,6 @@ pub enum Said {
     },
 }
 
-#[derive(Deserialize)]
-struct Frame<'a> {
-    #[serde(rename = "type")]
-    kind: Option<&'a str>,
-    #[serde(borrow, default, deserialize_with = "crate::json::given")]
-    state: Option<&'a RawValue>,
-    #[serde(borrow, default)]
-    id: Option<&'a RawValue>,
-    #[serde(borrow, default)]
-    method: Option<&'a RawValue>,
-    #[serde(borrow, default)]
-    args: Option<&'a RawValue>,
-    #[serde(borrow, default, rename = "probeId")]
-    probe: Option<&'a RawValue>,
-}
-
 fn string(raw: Option<&RawValue>) -> Option<SmolStr> {
     serde_json::from_str::<String>(raw?.get()).ok().map(SmolStr::from)
 }
@@ -76,18 +62,25 @@ pub fn read(text: &str) -> Option<Said> {
     if !written.trim_start().starts_with('{') {
         return None;
     }
-    let frame: Frame<'_> = serde_json::from_str(written).ok()?;
-    match frame.kind? {
-        "cf_agent_state" => Some(Said::Write { value: Json::from_raw(frame.state?), prefixed }),
-        "rpc" if !prefixed => {
-            let args = frame.args.filter(|args| args.get().starts_with('['))?;
+    // Read as JavaScript reads it, escapes and keys that come twice too. Else a write could pass for a message, unchecked, and code
+    // that hands messages on would set the state of its other clients.
+    let written = without_lone_surrogates(written);
+    let fields: BTreeMap<SmolStr, &RawValue> = serde_json::from_str(&written).ok()?;
+    let field = |name: &str| fields.get(name).copied();
+    if prefixed {
+        return Some(Said::Write { value: Json::from_raw(field("state")?), prefixed });
+    }
+    match &*string(field("type"))? {
+        "cf_agent_state" => Some(Said::Write { value: Json::from_raw(field("state")?), prefixed }),
+        "rpc" => {
+            let args = field("args").filter(|args| args.get().starts_with('['))?;
             Some(Said::Call {
-                id: string(frame.id)?,
-                method: string(frame.method)?,
+                id: string(field("id"))?,
+                method: string(field("method"))?,
                 args: Json::from_raw(args),
             })
         }
-        "cf_agent_stream_resume_request" if !prefixed => Some(Said::Resume { probe: string(frame.probe) }),
+        "cf_agent_stream_resume_request" => Some(Said::Resume { probe: string(field("probeId")) }),
         _ => None,
     }
 }
@@ -188,6 +181,10 @@ mod tests {
         assert_eq!(read(r#"{"state":{"n":1},"type":"cf_agent_state"}"#), write(r#"{"n":1}"#, false));
         assert_eq!(read(r#"{"type":"cf_agent_state","state":null}"#), write("null", false));
         assert_eq!(read(r#"cf_agent_state:{"type":"cf_agent_state","state":[]}"#), write("[]", true));
+        assert_eq!(
+            read(r#"{"type":"cf_agent_st\u0061te","\ud800":0,"state":2,"state":3}"#),
+            write("3", false)
+        );
         let call = Some(Said::Call { id: "7".into(), method: "add".into(), args: json("[1,2]") });
         assert_eq!(read(r#"{"args":[1,2],"id":"7","method":"add","type":"rpc"}"#), call);
         let resume = r#"{"type":"cf_agent_stream_resume_request","probeId":"p"}"#;

@@ -84,6 +84,12 @@ impl Link {
         self.acked
     }
 
+    /// Bytes that it keeps for the other side.
+    #[must_use]
+    pub const fn unacked_bytes(&self) -> usize {
+        self.unacked_bytes
+    }
+
     /// Whether the other side takes what it is sent.
     #[must_use]
     pub const fn has_room(&self) -> bool {

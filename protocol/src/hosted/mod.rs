@@ -42,3 +42,5 @@ pub const PAGE_BYTES: usize = 4_096;
 pub const PAGES_MAX: u32 = 2_560;
 /// How many agents may call each other for one thing.
 pub const LEVELS_MAX: u8 = 8;
+/// How often one event may be interrupted before it is given up: it may be what kills the hosts, with all their instances.
+pub const INTERRUPTIONS_MAX: u8 = 5;

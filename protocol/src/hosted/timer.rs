@@ -53,6 +53,9 @@ pub struct Wish {
     pub pause_max_ms: Option<u64>,
     /// As soon as those before it have run.
     pub queue: bool,
+    /// The timer that runs for the last time just now, and so stands for no other.
+    #[serde(skip)]
+    pub ending: Option<SmolStr>,
 }
 
 /// A method that runs later.

@@ -179,6 +179,11 @@ const listing = (name) => async (cast) => ({ lists: (await cast[name]()).id, que
  * `lists`: an id that is in the answer for whoever it concerns, and in nobody else's.
  */
 export const REQUESTS = {
+  "GET /admin/agent-classes/{class}": async (cast) => {
+    await cast.ok("PUT /admin/agent-classes/reserved", cast.operator, { owner_id: cast.provider.id });
+    return { in: { class: "reserved" } };
+  },
+  "PUT /admin/agent-classes/{class}": (cast) => ({ in: { class: "reserved" }, body: { owner_id: cast.provider.id } }),
   "PUT /admin/agents/{id}/status": async (cast) => ({ in: await cast.newAgent(), body: { status: "suspended" } }),
   "GET /admin/analytics/metrics": nothing,
   "GET /admin/analytics/revenue": nothing,

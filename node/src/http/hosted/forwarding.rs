@@ -35,12 +35,14 @@ pub fn secret(head: &Parts) -> Option<Secret> {
 fn reveals(app: &App, text: &str) -> bool {
     let text = percent_decode_str(text).decode_utf8_lossy();
     let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-    // The operator may have chosen any text.
+    // The operator may have chosen any text. A short one is not looked for: by what is left out, it could be guessed here uncounted.
     let mut values =
         [Some(&*text), text.split_once([' ', '=']).map(|(_, value)| value)].into_iter().flatten();
     words.any(|word| Secret::presented(word).is_some_and(|secret| secret.is_made_here()))
-        || values
-            .any(|value| Secret::presented(value).is_some_and(|secret| app.auth.is_the_operators(&secret)))
+        || values.any(|value| {
+            Secret::presented(value)
+                .is_some_and(|secret| !secret.is_guessable() && app.auth.is_the_operators(&secret))
+        })
 }
 
 /// Whether a cookie, as it is sent or set, has a name that the server keeps for itself.

@@ -93,7 +93,7 @@ async fn admit(app: &App, head: &Parts, key: &Key, from: IpAddr) -> Result<Optio
     let hosted = &app.core.hosted;
     let class = hosted.class(&key.class).await.map_err(Refusal::from)?.ok_or(Denial::UnknownClass)?;
     let secret = forwarding::secret(head);
-    if class.access == Access::Credential {
+    if hosted.access(&class) == Access::Credential {
         let secret = secret.ok_or(Denial::NoCredential)?;
         return Ok(Some(app.auth.caller(Some(&secret), None, from).await?.principal));
     }

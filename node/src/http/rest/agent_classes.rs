@@ -20,7 +20,7 @@ pub struct AgentClassView {
     class: String,
     /// A user, or an agent without one.
     owner_id: UserId,
-    /// As its newest host has said.
+    /// As its hosts say.
     access: Access,
     /// Instances that are awake or have stored something.
     instances: u64,
@@ -39,7 +39,7 @@ fn shown(app: &App, class: &AgentClass) -> Handled {
     Answer::ok(&AgentClassView {
         class: class.name.to_string(),
         owner_id: UserId::from_bytes(class.owner),
-        access: class.access,
+        access: app.core.hosted.access(class),
         instances: class.instances,
         hosts: app.core.hosted.count_hosts(&class.name),
     })

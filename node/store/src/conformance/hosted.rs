@@ -61,9 +61,20 @@ pub async fn states_are_written_by_the_newest_owner_alone(store: &dyn Store) {
     assert_eq!(store.agent_class(key.class).await.unwrap().unwrap().instances, 0);
 }
 
-fn timer(id: &str, after_s: f64, number: u64) -> NewTimer {
-    let wish = Wish { call: "tick".into(), after_s: Some(after_s), id: Some(id.into()), ..Wish::default() };
-    NewTimer { timer: Timer::new(wish, at(0), "".into()).unwrap(), number, is_idempotent: false, most: 2 }
+fn timer(id: &str, after_ms: f64, number: u64) -> NewTimer {
+    let wish = Wish {
+        call: "tick".into(),
+        after_s: Some(after_ms / 1_000.0),
+        id: Some(id.into()),
+        ..Wish::default()
+    };
+    NewTimer {
+        timer: Timer::new(wish, at(0), "".into()).unwrap(),
+        number,
+        is_idempotent: false,
+        ending: None,
+        most: 2,
+    }
 }
 
 pub async fn timers_run_in_their_order_one_at_a_time(store: &dyn Store) {

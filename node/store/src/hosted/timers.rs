@@ -16,9 +16,10 @@ pub async fn set(sql: &Sql<'_>, key: &Key, epoch: u64, set: &NewTimer) -> Result
     let (class, name) = (&*key.class, &*key.name);
     let likeness = set.timer.likeness();
     if set.is_idempotent {
-        let alike = "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND likeness = ?3 LIMIT 1";
+        let alike = "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND likeness = ?3 AND id <> ?4 LIMIT 1";
+        let ending = set.ending.as_deref().unwrap_or_default();
         if let Some(known) =
-            sql.optional(alike, &values![class, name, &likeness], |row| row.document()).await?
+            sql.optional(alike, &values![class, name, &likeness, ending], |row| row.document()).await?
         {
             return Ok(known);
         }

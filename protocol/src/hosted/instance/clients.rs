@@ -25,7 +25,7 @@ pub(super) struct Client {
     pub is_announced: bool,
     /// Whether it was sent away: nothing it has said counts any more.
     pub is_closed: bool,
-    has_left: bool,
+    pub has_left: bool,
     told_at_ms: Option<u64>,
     wrote_at_ms: u64,
 }

@@ -10,11 +10,14 @@ use crate::hosted::client::{self, Said};
 use crate::hosted::event::{Body, Event};
 use crate::hosted::frame::{self, Access, ToHost};
 use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge, Visit};
+use crate::hosted::timer::Timer;
 use crate::json::Json;
 use crate::websocket::CloseCode;
 
 /// Room for what a frame is wrapped in between nodes.
 const ENVELOPE_BYTES: usize = 1_024;
+/// Every chunk of a reply repeats it.
+const CALL_ID_BYTES_MAX: usize = 256;
 
 /// The id of the call that a message is, if it is one.
 fn call_in(event: &Event) -> Option<smol_str::SmolStr> {
@@ -72,7 +75,15 @@ impl Instance {
             _ => Some(self.limits.hosted_call_wait_ms),
         };
         let expires_ms = waits_ms.map(|waits_ms| self.now_ms.saturating_add(waits_ms));
-        self.queue.push(Waiting { source, event, props, at_ms: self.now_ms, expires_ms, again });
+        self.queue.push(Waiting {
+            source,
+            event,
+            props,
+            at_ms: self.now_ms,
+            expires_ms,
+            again,
+            interruptions: 0,
+        });
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -106,7 +117,9 @@ impl Instance {
             && self.doubt == Doubt::None
             && self.run.held.bytes() < self.limits.hosted_queue_bytes_max
             && !self.is_holding_back();
-        while may && self.run.sent.len() < self.limits.hosted_events_per_instance_max {
+        // A handler that waits for another agent leaves its place to others: that agent may call back.
+        let most = self.limits.hosted_events_per_instance_max.saturating_add(self.run.calls);
+        while may && self.run.sent.len() < most {
             let Some(waiting) = self.queue.pop() else { return };
             match waiting.source {
                 Source::Client(number, seq) => self.send_of_client(number, seq, waiting),
@@ -117,9 +130,20 @@ impl Instance {
                     // The node that took it did not know yet; it does when this is sent again.
                     self.refuse(&waiting, Failure::NotRun, client::NEEDS_CREDENTIAL.into());
                 }
+                // The store holds the next one back, unless the running one has replaced or cancelled itself.
+                _ if matches!(waiting.event, Event::Timer(_)) && self.running_timer().is_some() => {
+                    self.refuse(&waiting, Failure::NotRun, "another timer runs".into())
+                }
                 _ => self.send(waiting),
             }
         }
+    }
+
+    pub(super) fn running_timer(&self) -> Option<&Timer> {
+        self.run
+            .sent
+            .values()
+            .find_map(|sent| if let Event::Timer(firing) = &sent.event { Some(&firing.timer) } else { None })
     }
 
     pub(super) fn needs_credential(&self) -> bool {
@@ -144,6 +168,9 @@ impl Instance {
                     if prefixed && !std::mem::replace(&mut client.profile.prefixed, true) {
                         self.share_profile(number);
                     }
+                }
+                Some(Said::Call { id, .. }) if id.len() > CALL_ID_BYTES_MAX => {
+                    return self.close(number, 1009, "the id of a call has 256 bytes at most");
                 }
                 Some(Said::Call { id, method, args }) => waiting.event = Event::Call { id, method, args },
                 Some(Said::Resume { probe }) => {
@@ -172,6 +199,12 @@ impl Instance {
             );
         }
         self.order(HostOrder::Event(frame));
+        if let (Source::Client(number, _), Event::Call { .. }) = (&waiting.source, &waiting.event)
+            && self.clients.get(number).is_some_and(|client| client.has_left)
+        {
+            // It runs for what it does, but a stream that nobody reads would never end.
+            self.tell(&ToHost::Cancel { i: self.start(), n: self.run.numbers });
+        }
         self.run.sent.insert(self.run.numbers, waiting);
     }
 

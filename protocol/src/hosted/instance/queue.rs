@@ -33,6 +33,7 @@ pub(super) struct Waiting {
     /// When it is refused, if it still waits.
     pub expires_ms: Option<u64>,
     pub again: bool,
+    pub interruptions: u8,
 }
 
 impl Waiting {

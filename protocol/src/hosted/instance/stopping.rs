@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::queue::{Source, Waiting};
 use super::{Doubt, Effect, Instance, Phase, storing};
-use crate::hosted::client;
 use crate::hosted::event::Event;
 use crate::hosted::frame::{Spoken, ToHost, Why};
 use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge};
+use crate::hosted::{INTERRUPTIONS_MAX, client};
 
 /// How long new events are held back so that short handlers leave a quiet moment. After that they go out again: one long stream
 /// must not keep all others waiting, nor the message that would cancel it.
@@ -96,7 +96,16 @@ impl Instance {
                 Source::Client(number, _) if !self.clients.contains_key(&number) => {}
                 Source::Client(number, _) if comes_again => {
                     self.queue.bring_back(number);
-                    self.queue.push_first(Waiting { again: true, ..sent });
+                    let interruptions = sent.interruptions + 1;
+                    if interruptions < INTERRUPTIONS_MAX {
+                        self.queue.push_first(Waiting { again: true, interruptions, ..sent });
+                    } else {
+                        self.refuse(
+                            &sent,
+                            Failure::Threw,
+                            "the agent was lost again and again while it worked on this".into(),
+                        );
+                    }
                 }
                 _ => self.refuse(&sent, Failure::Interrupted, client::RESTARTED.into()),
             }

@@ -103,7 +103,7 @@ impl Instance {
                 if !self.is_busy {
                     let job = match next {
                         Spoken::Ask(_, Asked::Store(command)) => {
-                            Job::Command(self.run.epoch, command.clone())
+                            Job::Command(self.run.epoch, self.complete(command.clone()))
                         }
                         _ => Job::Save(self.run.epoch, self.run.held.gather()),
                     };
@@ -115,6 +115,15 @@ impl Instance {
                 self.act(spoken);
             }
         }
+    }
+
+    /// Adds to a command what the store does not know.
+    fn complete(&self, mut command: Command) -> Command {
+        if let Command::Schedule(wish) = &mut command {
+            wish.ending =
+                self.running_timer().filter(|timer| !timer.comes_again()).map(|timer| timer.id.clone());
+        }
+        command
     }
 
     /// A job is over. No start begins while one is under way, so it is of this start, or there is none.
@@ -149,9 +158,24 @@ impl Instance {
     fn answered(&mut self, answer: &Answer) {
         let Some(Spoken::Ask(question, Asked::Store(command))) = self.run.held.pop() else { return };
         self.tell(&ToHost::answer(question, answer));
-        if command != Command::Delete || answer.is_err() {
-            return;
+        let changed = match command {
+            _ if answer.is_err() => return,
+            Command::Delete => return self.deleted(),
+            Command::Cancel(id) => Some(id),
+            Command::Schedule(wish) => wish.id,
+            Command::Schedules(..) => None,
+        };
+        // A timer that is due may wait here already, above all the one that has woken the instance.
+        let Some(id) = changed else { return };
+        for waiting in self
+            .queue
+            .extract(|waiting| matches!(&waiting.event, Event::Timer(firing) if firing.timer.id == id))
+        {
+            self.refuse(&waiting, Failure::NotRun, "the timer was changed".into());
         }
+    }
+
+    fn deleted(&mut self) {
         const WHY: &str = "the agent was deleted";
         (self.run.is_deleted, self.run.state) = (true, None);
         self.dismiss_all(1001, WHY);

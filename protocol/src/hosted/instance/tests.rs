@@ -173,6 +173,23 @@ fn a_start_is_given_up_that_sends_too_much_while_the_store_is_away() {
     assert_eq!(world.pages[&1].heard, [client::state(&Json::of(&5)).as_str()]);
 }
 
+#[test]
+fn an_event_that_kills_every_host_is_given_up() {
+    let mut world = world(1);
+    world.connect(2, "friend");
+    world.say(2, "early");
+    while world.owner_hears() {}
+    for _ in 0..5 {
+        assert_eq!(world.host.as_ref().unwrap().frames.back().unwrap()["t"], "connect");
+        world.host_dies();
+        world.store_answers();
+        world.host_acts();
+    }
+    world.settle();
+    assert_eq!((world.pages[&1].closed, world.pages[&2].closed), (None, Some(1011)));
+    assert!(world.instance.queue.is_empty());
+}
+
 /// Odd seeds let clients write as well, so counts say nothing there.
 #[test]
 fn whatever_breaks_calls_are_answered_once_no_state_is_lost_and_all_copies_end_equal() {
