@@ -122,6 +122,18 @@ describe("hosted agents on a cluster", () => {
     await becomes(() => senders.map(({ heard, code }) => code ?? heard.length), senders.map(() => 7));
   });
 
+  test("a character that is cut between two chunks arrives whole, in a call and in a task", async () => {
+    const hosting = await host(third);
+    let text = "";
+    await (await connect(edge, room())).call("halves", [], { stream: { onChunk: (chunk) => (text += chunk) } });
+    assert.equal(text, "😀");
+    const hirer = await edge.agent();
+    const reader = await world.sse(edge, hirer, await edge.task(hirer, agent, { ms: 0 }));
+    await until("the task is done", () => reader.named("stream.done").length > 0);
+    assert.equal(reader.named("stream.chunk").map(({ data }) => data.content).join(""), "a😀");
+    await hosting.stop();
+  });
+
   test("hosts at two nodes do each task once, and again what its node was killed with", async () => {
     const standsIn = world.cluster.node(ownerOfAgent("worker", "default", NAMES));
     const [one, two] = world.others(standsIn);

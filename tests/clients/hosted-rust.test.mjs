@@ -205,6 +205,7 @@ describe("the Rust library", { concurrency: 4 }, () => {
     await until("it repeats", () => heard(/^every/).length > 1);
     for (const existed of [true, false]) assert.equal(await clock.call("cancel", [every.id]), existed);
     await becomes(() => clock.call("list", [null]), [yearly]);
+    assert.deepEqual([await clock.call("clear", ["every"]), await clock.call("clear", ["cron"]), await clock.call("list", [null])], [0, 1, []]);
   });
 
   test("an instance sleeps unless it is kept alive, and wakes with its state and connections", async () => {

@@ -44,8 +44,12 @@ pub trait Agent: Send + Sync + Sized + 'static {
     ///
     /// # Errors
     /// An error closes the connection with 1011.
-    fn admit(&self, context: &Context<Self>, upgrade: &Upgrade) -> Result<Admission> {
-        Ok(Admission::default())
+    fn admit(
+        &self,
+        context: &Context<Self>,
+        upgrade: &Upgrade,
+    ) -> impl Future<Output = Result<Admission>> + Send {
+        ready(Ok(Admission::default()))
     }
 
     /// A client has connected and was sent the state. Its messages wait for this hook. An error closes it with 1011.

@@ -82,7 +82,7 @@ async fn run_hook<A: Agent>(
         ("call" | "write", None, _) if frame.c.is_some() => return Err(Error::new("Connection is closed")),
         ("connect", Some(connection), _) => {
             let upgrade = Upgrade { url: take(&mut frame.url), headers: take(&mut frame.headers) };
-            connection.admit(agent.admit(context, &upgrade)?)?;
+            connection.admit(agent.admit(context, &upgrade).await?)?;
             if connection.is_open() {
                 agent.on_connect(context, connection, &upgrade).await?;
             }
@@ -111,7 +111,7 @@ async fn run_hook<A: Agent>(
             return agent.on_request(context, &request).await?.send(flow).await;
         }
         ("task", _, Some(flow)) => {
-            let output = agent.on_task(context, &frame.task.read()?, &TaskStream(flow.clone())).await?;
+            let output = agent.on_task(context, &frame.task.read()?, &TaskStream::new(flow.clone())).await?;
             return Ok(done.maybe("value", unless_null(output)));
         }
         ("timer", ..) => {

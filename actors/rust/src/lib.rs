@@ -49,6 +49,7 @@ mod link;
 mod message;
 mod outlet;
 mod remote;
+mod retry;
 mod session;
 mod socket;
 #[cfg(feature = "sql")]
@@ -73,6 +74,7 @@ pub use crate::http::{Headers, Request, Response};
 pub use crate::message::Message;
 pub use crate::outlet::KeepAlive;
 pub use crate::remote::{Agents, Remote};
+pub use crate::retry::retry;
 pub use crate::state::Source;
 pub use crate::task::{Chunk, Task, TaskStream};
 pub use crate::timer::{Schedule, Timer, When};

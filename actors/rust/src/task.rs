@@ -1,6 +1,7 @@
 //! Tasks of the marketplace.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -57,15 +58,26 @@ impl<T: Into<String>> From<T> for Chunk {
 }
 
 /// Writes a task's stream.
-pub struct TaskStream(pub(crate) Arc<Flow>);
+pub struct TaskStream {
+    flow: Arc<Flow>,
+    sent_bytes: AtomicU64,
+}
 
 impl TaskStream {
-    /// Sends a chunk, and waits first if Muster is behind.
+    pub(crate) fn new(flow: Arc<Flow>) -> Self {
+        Self { flow, sent_bytes: AtomicU64::new(0) }
+    }
+
+    /// Sends a chunk, and waits if Muster is behind.
     ///
     /// # Errors
     /// The task was withdrawn, or the chunk is too large.
     pub async fn send(&self, chunk: impl Into<Chunk>) -> Result {
-        self.0.outlet.link.wait_for_room().await;
-        self.0.send(Outgoing::part(self.0.event).with("value", chunk.into()))
+        let chunk = chunk.into();
+        let bytes = serde_json::to_vec(&chunk)?.len() as u64;
+        self.flow.send(Outgoing::part(self.flow.event).with("value", chunk))?;
+        let sent = self.sent_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.flow.cancelled.run_until_cancelled(self.flow.wait_for_reader(sent)).await;
+        Ok(())
     }
 }

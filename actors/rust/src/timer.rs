@@ -164,6 +164,18 @@ impl<A: Agent> Context<A> {
         Ok(self.outlet().ask(Outgoing::ask("schedules").with("id", id)).await?.read::<Page>()?.list.pop())
     }
 
+    /// Removes the timers and queued items that `which` picks, and gives how many those were.
+    ///
+    /// # Errors
+    /// As for [`Context::timers`].
+    pub async fn cancel_timers(&self, which: impl Fn(&Timer) -> bool) -> Result<usize> {
+        let mut cancelled = 0;
+        for timer in self.timers().await? {
+            cancelled += usize::from(which(&timer) && self.cancel_timer(&timer.id).await?);
+        }
+        Ok(cancelled)
+    }
+
     /// Removes a timer or queued item, and gives whether there was one.
     ///
     /// # Errors

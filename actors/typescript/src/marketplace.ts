@@ -27,9 +27,8 @@ export interface Task<Input = unknown> extends TaskRecord<Input> {
 function sendChunk(reply: Reply, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
   if (typeof content !== "string") throw new TypeError("The content of a chunk is a string");
   const value = { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata };
-  reply.part({ value });
-  // Muster sends no `taken` for tasks, so only the link holds them back.
-  return reply.pace(0);
+  reply.partValue(value);
+  return reply.pace(Buffer.byteLength(JSON.stringify(value)));
 }
 
 type Chunks = AsyncIterable<TaskChunk, unknown>;

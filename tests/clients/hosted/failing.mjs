@@ -90,6 +90,11 @@ export class Room extends Agent {
     if (isAlone && this.links > 1) this.add();
   }
 
+  halves(stream) {
+    for (const unit of "😀".split("")) stream.send(unit);
+    stream.end();
+  }
+
   freeze() {
     process.kill(process.pid, "SIGSTOP");
     this.setState({ count: -1 });
@@ -99,7 +104,7 @@ export class Room extends Agent {
 
   static {
     for (const method of ["about", "add", "addLater", "addAt", "keep", "chain", "freeze"]) callable()(this.prototype[method]);
-    callable({ streaming: true })(this.prototype.numbers);
+    for (const method of ["numbers", "halves"]) callable({ streaming: true })(this.prototype[method]);
   }
 }
 
@@ -117,7 +122,7 @@ export class Forgetful extends Room {
 export class Worker extends Agent {
   async onTask(task) {
     console.log(`task ${task.id}`);
-    task.send("begun");
+    for (const unit of "a😀".split("")) task.send(unit);
     await sleep(task.again ? 0 : task.input.ms);
     return { again: task.again };
   }

@@ -24,6 +24,7 @@ impl Agent for Clock {
             "queue" => return context.queue(method, value).await.map(|item| json!(item)),
             "list" => return context.timers().await.map(|timers| json!(timers)),
             "get" => return context.timer(text).await.map(|timer| json!(timer)),
+            "clear" => return context.cancel_timers(|timer| timer.call == text).await.map(Value::from),
             "cancel" => return context.cancel_timer(text).await.map(Value::from),
             _ => return Err(Error::no_such_method(method)),
         };

@@ -62,7 +62,7 @@ impl Agent for Room {
         Ok(())
     }
 
-    fn admit(&self, context: &Context<Self>, upgrade: &Upgrade) -> Result<Admission> {
+    async fn admit(&self, context: &Context<Self>, upgrade: &Upgrade) -> Result<Admission> {
         if let Some(connection) = context.connection() {
             connection.set_state(upgrade.query("note"))?;
             if upgrade.query("banned").is_some() {

@@ -135,15 +135,19 @@ impl Flat<'_> {
 /// # Errors
 /// It is none; the text says why.
 pub fn read(text: &str) -> Result<FromHost, String> {
-    // JavaScript writes half a character as it is, and models cut their output anywhere.
-    let text = without_lone_surrogates(text);
-    let mut flat: Flat<'_> = serde_json::from_str(&text).map_err(|error| error.to_string())?;
+    // JavaScript writes half a character as it is, which no text of ours can hold.
+    read_exactly(text).or_else(|_| read_exactly(&without_lone_surrogates(text)))
+}
+
+fn read_exactly(text: &str) -> Result<FromHost, String> {
+    let mut flat: Flat<'_> = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let spoken = match flat.t {
         "hello" => return flat.hello().map(FromHost::Hello),
         "ack" => return Ok(FromHost::Ack(flat.got)),
         "drain" => return Ok(FromHost::Drain),
         "ask" => {
-            let (question, asked) = (flat.q.ok_or("q is missing")?, asked::read(&text));
+            let (question, asked) =
+                (flat.q.ok_or("q is missing")?, asked::read(&without_lone_surrogates(text)));
             if flat.i.is_none() {
                 return Ok(FromHost::Ask(question, asked));
             }
@@ -180,7 +184,11 @@ fn spoken(flat: &mut Flat<'_>) -> Result<Spoken, String> {
             code: flat.code.filter(|code| may_be_received(*code)).unwrap_or(1000),
             reason: std::mem::take(&mut flat.reason),
         },
-        "part" => Spoken::Part { event: flat.n.ok_or("n is missing")?, given: flat.given()? },
+        "part" => {
+            // As it came: a chunk may end in half a character, which its reader puts together with the next.
+            let value = flat.value.take().map(|raw| Json::from_trusted_bytes(raw.get().to_owned().into()));
+            Spoken::Part { event: flat.n.ok_or("n is missing")?, given: Given { value, ..flat.given()? } }
+        }
         "done" => Spoken::Done {
             event: flat.n.ok_or("n is missing")?,
             result: match flat.error.take() {

@@ -1,0 +1,39 @@
+//! Trying again within a hook.
+
+use std::time::Duration;
+
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(3);
+
+/// Runs `work` with the number of the try, from 1, until it succeeds. Pauses double from 100 ms to 3 s.
+///
+/// # Errors
+/// The error of try number `attempts`, or the first one that `should_retry` declines.
+pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
+    attempts: u32,
+    should_retry: impl Fn(&E) -> bool,
+    mut work: impl FnMut(u32) -> F,
+) -> Result<T, E> {
+    let (mut attempt, mut pause) = (1, FIRST_PAUSE);
+    loop {
+        match work(attempt).await {
+            Err(error) if attempt < attempts && should_retry(&error) => {}
+            result => return result,
+        }
+        tokio::time::sleep(pause).await;
+        (attempt, pause) = (attempt + 1, LONGEST_PAUSE.min(2 * pause));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::retry;
+
+    #[tokio::test]
+    async fn it_ends_with_a_success_the_last_try_or_an_error_that_stays() {
+        let third = |attempt| async move { if attempt == 3 { Ok(()) } else { Err(attempt) } };
+        assert_eq!(retry(5, |_| true, third).await, Ok(()));
+        assert_eq!(retry(2, |_| true, third).await, Err(2));
+        assert_eq!(retry(5, |_| false, third).await, Err(1));
+    }
+}
