@@ -121,11 +121,14 @@ impl News {
         let read_at = self.environment.now();
         let kept_ms = i64::try_from(self.limits.message_retention_ms).unwrap_or(i64::MAX);
         let oldest = read_at.plus_ms(-kept_ms);
+        // What the store does not have yet. Looked at before it is asked, too: who is back within a moment of its first visit has
+        // missed what came since that, and a mark is let go of once it is stored.
+        let here = || self.marks.lock().get(&reader).map(|mark| mark.heard.clone());
+        let before = here();
+        let until = before.as_ref().map_or(until, Heard::all_until);
         let (stored, mut news) = self.store.task_news(reader, until, oldest, MISSED_MAX).await?;
-        // What the store does not have yet.
-        let here = self.marks.lock().get(&reader).map(|mark| mark.heard.clone());
         let is_kept = stored.is_some();
-        let known = stored.into_iter().chain(here).reduce(Heard::and);
+        let known = stored.into_iter().chain(before).chain(here()).reduce(Heard::and);
         let heard = known.unwrap_or_else(|| {
             // From now on what it misses can be told.
             Heard::until(if news.is_empty() { read_at } else { until })
