@@ -22,6 +22,8 @@ describe("hosts that are lost", { concurrency: true }, () => {
     await until("all stream", () => stream.chunks.length > 2 && messages(raw).length > 2 && messages(again).length > 2);
     const heard = idle.heard.length;
     await first.kill();
+    await sleep(1_000);
+    assert.equal((await calls.call("about")).count, 1, "what is asked after the host's end waits for the next");
     assert.equal(await until("the call fails", () => stream.ended, promised(5_000)), "The agent was restarted; the call may have run");
     assert.equal(await calls.call("add"), 2);
     await becomes(() => [raw.state, idle.state, messages(again).at(-1)], [{ count: 2 }, { count: 2 }, "streamed"]);

@@ -104,6 +104,20 @@ describe("the package muster-agents", { concurrency: true }, () => {
     await assert.rejects(world.host("agents.mjs", { env: { MUSTER_KEY: "wrong" } }), /refuses this host: 403 the credential is unknown/);
   });
 
+  test("the command points at slips in the code, and ends with the npx that started it", async () => {
+    const hosted = async (members, options) => {
+      await writeFile(temporary.file("slip.mjs"), `import { Agent, callable } from "muster-agents";\nexport class Slip extends Agent { ${members} }`);
+      return world.host(temporary.file("slip.mjs"), options);
+    };
+    await assert.rejects(hosted("a() { 1 + ; }"), /slip\.mjs:2:\d+/);
+    await assert.rejects(hosted("@callable a() {}"), /with parentheses/);
+    await assert.rejects(hosted("static options = { access: 'credentials' };"), /Slip\.options\.access is/);
+    const command = ["npx", "--call", `node ../../actors/typescript/dist/cli.js ${temporary.file("slip.mjs")}; true`];
+    const hosting = await hosted("static options = { acess: 'credential' };", { command, cwd: local("."), env: { MUSTER_KEY: ` “${world.agent.key}”\r\n` } });
+    await hosting.stop();
+    assert.match(hosting.logs, /Slip\.options\.acess is unknown/);
+  });
+
   test("host() in a program survives its agents' faults but not the program's, and lets the program end after close()", async () => {
     const start = () => world.host(undefined, { command: [process.execPath, local("hosted/embedded.mjs")] });
     const first = await start();

@@ -161,6 +161,7 @@ describe("channels that keep their messages", () => {
     await world.app.namespace("later", { history_ms: 60_000 });
     for (let n = 1; n <= 3; n += 1) assert.equal((await publish("later/1", n)).body.seq, n);
     assert.deepEqual(await hear(one, 3), [1, 2, 3]);
+    assert.equal((await world.app.owned("PUT", "/namespaces/ends/so/", { groups: true })).prefix, "ends/so/");
     await world.app.owned("DELETE", "/namespaces/later");
     assert.equal((await publish("later/1", 4)).body.seq, undefined);
     assert.deepEqual(await hear(one, 1), [4]);

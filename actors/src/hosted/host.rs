@@ -1,6 +1,6 @@
 //! The session of a host: a process that has the code of some classes. It outlasts a short cut of its connection.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ struct State {
     told_at_ms: u64,
     /// What it had acknowledged when it was last seen to take frames, and when that was.
     progress: (u64, u64),
-    starts: HashMap<u64, Start>,
+    starts: BTreeMap<u64, Start>,
     /// Starts that were told to send no more events.
     paused: BTreeSet<u64>,
     /// The sums of those of `starts`.
@@ -202,7 +202,7 @@ impl Host {
         let most = self.hosted.limits.hosted_events_per_host_max;
         let has_few =
             || state.starts.get(&number).is_some_and(|start| start.events < most.div_ceil(RESERVE_PART));
-        state.link.has_room() && (state.events < most || has_few())
+        state.line.is_some() && state.link.has_room() && (state.events < most || has_few())
     }
 
     fn tell_owner(&self, state: &State, number: u64, news: HostNews) -> bool {
@@ -372,6 +372,11 @@ impl Host {
         state.line = None;
         if state.drains_with.is_some() && state.starts.is_empty() {
             return self.lose_locked(state);
+        }
+        // What comes meanwhile waits with the instances: given to a host that may be dead, it would count as interrupted.
+        state.paused = state.starts.keys().copied().collect();
+        for number in &state.paused {
+            self.tell_owner(&state, *number, HostNews::Room(false));
         }
         let (host, lines) = (self.clone(), state.lines);
         drop(state);

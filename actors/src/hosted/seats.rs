@@ -1,6 +1,7 @@
 //! The clients of this node on their way to their instances' owners. A seat outlasts its socket until the code has heard of the close.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
+use std::hash::BuildHasher;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -26,7 +27,23 @@ pub(super) struct Seats(RwLock<Table>);
 #[derive(Default)]
 struct Table {
     by_number: HashMap<u64, Arc<Seat>>,
-    by_key: HashMap<Key, HashSet<u64>>,
+    /// Numbers behind the hash of their instance's key, which is smaller than the key.
+    by_key: BTreeSet<(u64, u64)>,
+}
+
+impl Table {
+    fn hash(&self, key: &Key) -> u64 {
+        self.by_number.hasher().hash_one(key)
+    }
+
+    fn of(&self, key: &Key) -> impl Iterator<Item = &Arc<Seat>> {
+        let hash = self.hash(key);
+        let seats = self
+            .by_key
+            .range((hash, 0)..=(hash, u64::MAX))
+            .filter_map(|(_, number)| self.by_number.get(number));
+        seats.filter(move |seat| seat.key == *key)
+    }
 }
 
 pub(super) struct Seat {
@@ -81,7 +98,7 @@ impl Seats {
     }
 
     pub fn has_any(&self, key: &Key) -> bool {
-        self.0.read().by_key.contains_key(key)
+        self.0.read().of(key).next().is_some()
     }
 
     pub fn have_owners(&self) -> bool {
@@ -102,13 +119,8 @@ impl Seats {
     fn remove(&self, seat: &Seat) {
         let mut table = self.0.write();
         table.by_number.remove(&seat.number);
-        if table
-            .by_key
-            .get_mut(&seat.key)
-            .is_some_and(|numbers| numbers.remove(&seat.number) && numbers.is_empty())
-        {
-            table.by_key.remove(&seat.key);
-        }
+        let hash = table.hash(&seat.key);
+        table.by_key.remove(&(hash, seat.number));
     }
 
     /// Writes to clients what their owner sends; a former one is not heard.
@@ -128,7 +140,8 @@ impl Hosted {
         self.pass_on(seat, connect);
         let mut table = self.seats.0.write();
         table.by_number.insert(seat.number, seat.clone());
-        table.by_key.entry(seat.key.clone()).or_default().insert(seat.number);
+        let hash = table.hash(&seat.key);
+        table.by_key.insert((hash, seat.number));
         drop(table);
         self.route(seat);
     }
@@ -188,9 +201,8 @@ impl Hosted {
 
     /// Whether all clients of an instance here have joined this node; those without an owner do so now.
     pub(super) fn have_joined(self: &Arc<Self>, key: &Key, node: &NodeKey) -> bool {
-        let numbers = self.seats.0.read().by_key.get(key).cloned().unwrap_or_default();
-        let mut seats = numbers.into_iter().filter_map(|number| self.seats.get(number));
-        seats.all(|seat| self.try_route(&seat) && seat.route.lock().owner.as_ref() == Some(node))
+        let seats: Vec<_> = self.seats.0.read().of(key).cloned().collect();
+        seats.iter().all(|seat| self.try_route(seat) && seat.route.lock().owner.as_ref() == Some(node))
     }
 
     pub(super) fn tell_seat(self: &Arc<Self>, from: &NodeKey, number: u64, told: ToEdge) {

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use muster_protocol::cluster::NodeKey;
-use muster_protocol::hosted::instance::{Effect, Input, Instance};
+use muster_protocol::hosted::instance::{Dormant, Effect, Input, Instance};
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{HostNews, Relayed};
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::AbortHandle;
 
@@ -24,7 +24,30 @@ pub(super) struct Slot {
     /// As the instance was told last.
     is_owned: AtomicBool,
     /// Locked by the actor alone.
-    instance: Mutex<Instance>,
+    kept: Mutex<Kept>,
+}
+
+/// The instance; without one, what it is made from again.
+struct Kept {
+    instance: Option<Box<Instance>>,
+    dormant: Dormant,
+}
+
+impl Slot {
+    fn instance(&self, hosted: &Hosted) -> MappedMutexGuard<'_, Box<Instance>> {
+        MutexGuard::map(self.kept.lock(), |Kept { instance, dormant }| {
+            instance.get_or_insert_with(|| {
+                Box::new(std::mem::take(dormant).revive(self.key.clone(), hosted.limits.clone()))
+            })
+        })
+    }
+
+    fn shrink(&self) {
+        let mut kept = self.kept.lock();
+        if let Some(dormant) = kept.instance.as_mut().and_then(|instance| instance.make_dormant()) {
+            *kept = Kept { instance: None, dormant };
+        }
+    }
 }
 
 impl Hosted {
@@ -45,7 +68,10 @@ impl Hosted {
                 inbox: Inbox::new(usize::MAX),
                 has_actor: AtomicBool::new(false),
                 is_owned: AtomicBool::new(is_owned),
-                instance: Mutex::new(Instance::new(key.clone(), self.limits.clone(), is_owned)),
+                kept: Mutex::new(Kept {
+                    instance: Some(Box::new(Instance::new(key.clone(), self.limits.clone(), is_owned))),
+                    dormant: Dormant::default(),
+                }),
             })
         });
         self.push(slot, input);
@@ -113,7 +139,7 @@ impl Drop for Awake {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         // In a task of its own: a second panic while this one unwinds would end the node.
         runtime.spawn(async move {
-            let mut instance = slot.instance.lock();
+            let mut instance = slot.instance(&hosted);
             let mut effects = instance.fail();
             effects.extend(slot.inbox.close().into_iter().flat_map(|input| instance.take(input, 0)));
             for effect in effects {
@@ -129,7 +155,8 @@ impl Awake {
     async fn take(&mut self, input: Input) {
         let mut next = Some(input);
         while let Some(input) = next.take() {
-            let effects = self.slot.instance.lock().take(input, self.hosted.environment.monotonic_ms());
+            let effects =
+                self.slot.instance(&self.hosted).take(input, self.hosted.environment.monotonic_ms());
             for effect in effects {
                 if let Effect::Send(node, _) = &effect {
                     self.hosted.until_clear(node).await;
@@ -175,7 +202,7 @@ impl Awake {
     }
 
     fn set_alarm(&mut self, myself: &ActorRef<Wake>) {
-        let due_ms = self.slot.instance.lock().due_ms();
+        let due_ms = self.slot.instance(&self.hosted).due_ms();
         let Some(due_ms) = due_ms.filter(|due_ms| self.alarm.as_ref().is_none_or(|(at, _)| due_ms < at))
         else {
             return;
@@ -192,16 +219,17 @@ impl Awake {
     /// Ends the actor of an instance that sleeps.
     fn rest(&mut self, myself: &ActorRef<Wake>) {
         let slot = &self.slot;
-        if !slot.instance.lock().is_asleep() {
+        if !slot.instance(&self.hosted).is_asleep() {
             return;
         }
-        if slot.instance.lock().is_over() {
+        if slot.instance(&self.hosted).is_over() {
             let mut slots = self.hosted.slots.write();
             if !slot.inbox.close_if_empty() {
                 return;
             }
             slots.remove(&slot.key);
         }
+        slot.shrink();
         slot.inbox.detach();
         slot.has_actor.store(false, Ordering::SeqCst);
         // Something may have come that still saw this actor.
@@ -246,7 +274,7 @@ impl Actor for InstanceActor {
             }
         })
         .await;
-        let receipt = awake.slot.instance.lock().receipt();
+        let receipt = awake.slot.instance(&awake.hosted).receipt();
         if let Some(receipt) = receipt {
             awake.perform(receipt);
         }

@@ -12,6 +12,7 @@ const marked = new WeakMap<object, CallableOptions>();
 
 /** Lets clients call a method: as a decorator, or without a compiler as `callable()(Counter.prototype.add)`. */
 export function callable(options: CallableOptions = {}) {
+  if (arguments.length > 1) throw new TypeError("Write @callable(), with parentheses");
   // With `experimentalDecorators` the method comes in a descriptor.
   return (target: object, _context?: unknown, descriptor?: PropertyDescriptor): void => {
     const method: unknown = descriptor ? descriptor.value : target;

@@ -42,6 +42,7 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
     if (namesake?.Class === Class) continue;
     if (namesake) throw new TypeError(`${namesake.className} and ${className} are both ${name} in URLs`);
     const options = optionsOf(Class);
+    checkOptions(className, options);
     // A class with two names gets tasks under the first.
     const entry = { Class, className, name, options, marketplace: provider?.Class === Class ? undefined : marketplaceInstance(Class, options) };
     if (entry.marketplace !== undefined) {
@@ -55,4 +56,16 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
 
 export function announce({ name, marketplace, options: { again, raw, access, sendIdentityOnConnect } }: HostedClass): object {
   return { class: name, again, raw, access, identity: sendIdentityOnConnect, marketplace };
+}
+
+const OPTION_NAMES: string[] = [
+  "access", "again", "raw", "marketplace", "sendIdentityOnConnect", "sleepAfterMs", "retry", "hibernate", "keepAliveIntervalMs", "hungScheduleTimeoutSeconds",
+] satisfies (keyof AgentOptions)[];
+
+/** A misspelt `access` leaves a class open to all. Unknown names are no error, as the hosted platform has more. */
+function checkOptions(className: string, options: AgentOptions): void {
+  for (const name of Object.keys(options)) {
+    if (!OPTION_NAMES.includes(name)) console.error(`muster-agents: ${className}.options.${name} is unknown and has no effect`);
+  }
+  if (![undefined, "anyone", "credential"].includes(options.access)) throw new TypeError(`${className}.options.access is "anyone" or "credential"`);
 }

@@ -66,6 +66,9 @@ async function main(): Promise<void> {
   for (const stream of [process.stdout, process.stderr]) stream.on("error", () => undefined);
   // Not `once`: under npx, Ctrl-C comes from both the terminal and npm.
   for (const signal of ["SIGTERM", "SIGINT"]) process.on(signal, () => void running.close());
+  // npm passes a signal to its shell alone, which ends and would leave this host running the old code.
+  const parent = process.ppid;
+  if (process.env["npm_command"] === "exec") setInterval(() => process.ppid !== parent && void running.close(), 500).unref();
   const [ready] = await Promise.allSettled([running.ready]);
   if (ready.status === "fulfilled") console.log(`hosting ${running.classes.join(", ")}`);
   const [closed] = await Promise.allSettled([running.closed]);

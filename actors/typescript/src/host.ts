@@ -44,14 +44,16 @@ export class Host<C extends Classes = Classes> {
   readonly #services: Services;
 
   constructor(classes: C, options: HostOptions = {}) {
-    const { url = process.env["MUSTER_URL"], key = process.env["MUSTER_KEY"], slots } = options;
+    const { url = process.env["MUSTER_URL"], slots } = options;
+    // A pasted key brings blanks and quotes along.
+    const key = (options.key ?? process.env["MUSTER_KEY"])?.replaceAll(/^\W+|\W+$/g, "");
     if (!url?.trim()) throw new TypeError("Set MUSTER_URL to Muster's address");
-    if (!key?.trim()) throw new TypeError("Set MUSTER_KEY to the key of an agent");
+    if (!key) throw new TypeError("Set MUSTER_KEY to the key of an agent");
     if (slots !== undefined && !(Number.isInteger(slots) && slots > 0)) throw new RangeError("slots must be a positive integer");
     this.#classes = hostedClasses(classes);
     const link = new Link({
       url: linkUrl(url.trim()),
-      key: key.trim(),
+      key,
       hello: { library: `ts/${version}`, classes: [...this.#classes.values()].map(announce), slots },
       onFrame: (frame) => this.#receive(frame),
       onLost: () => this.#lose(),

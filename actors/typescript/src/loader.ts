@@ -37,7 +37,9 @@ async function resolveAsBundler(specifier: string, importer: string): Promise<st
 
 async function needsCompiling(file: string): Promise<boolean> {
   if (/\.(m?ts|[jt]sx|json)$/.test(file)) return true;
-  return /\.m?js$/.test(file) && /^\s*@\w|@callable\(/m.test(await readFile(file, "utf8"));
+  // Also those that need nothing of it: Node does not say where a syntax error of an imported module is.
+  if (file.endsWith(".mjs")) return true;
+  return file.endsWith(".js") && /^\s*@\w|@callable/m.test(await readFile(file, "utf8"));
 }
 
 export const load: LoadHook = async (url, context, next) => {

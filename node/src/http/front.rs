@@ -94,10 +94,7 @@ async fn keep_route(request: AxumRequest, next: Next) -> Response<Body> {
 
 /// Answers one request.
 pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer) -> Response<Body> {
-    // What follows an agent's name is its code's to read.
-    if !hosted::serves(request.uri().path()) {
-        paths::tidy(request.uri_mut());
-    }
+    paths::tidy(request.uri_mut());
     let app = front.app.clone();
     let started_ms = app.core.environment.monotonic_ms();
     let method = request.method().clone();

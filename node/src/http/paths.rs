@@ -3,11 +3,17 @@
 use http::Uri;
 use http::uri::PathAndQuery;
 
+/// What follows an agent's name is its code's to read, and the namespace `room/` is not `room`.
+fn means_its_slashes(path: &str) -> bool {
+    let prefix = path.strip_prefix("/api/v1/apps/").and_then(|rest| rest.split_once("/namespaces/"));
+    super::hosted::serves(path) || prefix.is_some_and(|(_, prefix)| !prefix.is_empty())
+}
+
 /// Takes them away, so that `/api/v1/tasks/` and `/socket//websocket` are what was meant.
 pub(super) fn tidy(uri: &mut Uri) {
     let path = uri.path();
     let is_tidy = path.len() == 1 || !(path.ends_with('/') || path.contains("//"));
-    if is_tidy || !path.starts_with('/') {
+    if is_tidy || !path.starts_with('/') || means_its_slashes(path) {
         return;
     }
     let mut tidied = String::with_capacity(path.len());

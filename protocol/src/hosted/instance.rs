@@ -6,10 +6,11 @@
 //! * this file: what comes in and what is done next
 //! * `clients`: who comes and goes, and is shown the state; `queue`: what waits; `dispatch`: events on their way to the host
 //! * `hearing`: what the host says; `storing`: what of it waits for the store
-//! * `starting`, `stopping`: the beginning and the end of a start
+//! * `starting`, `stopping`: the beginning and the end of a start; `dormant`: what is kept between two
 
 mod clients;
 mod dispatch;
+mod dormant;
 mod hearing;
 mod queue;
 mod starting;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use smol_str::SmolStr;
 
 use self::clients::Client;
+pub use self::dormant::Dormant;
 use self::queue::{Queue, Waiting};
 use self::storing::Held;
 use super::frame::{self, Call, Class, FromHost, Spoken, ToHost};

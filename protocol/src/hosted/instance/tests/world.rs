@@ -100,6 +100,9 @@ impl World {
     }
 
     pub fn give(&mut self, input: Input) {
+        if let Some(dormant) = self.instance.make_dormant() {
+            self.instance = dormant.revive(key(), self.instance.limits.clone());
+        }
         for effect in self.instance.take(input, self.now_ms) {
             match effect {
                 Effect::FindHost if self.has_hosts => {
