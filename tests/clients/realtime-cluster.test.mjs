@@ -134,17 +134,22 @@ describe("/v1 on a cluster", () => {
     for (const one of [works, reads]) assert.equal((await one.closed).code, 4001);
   });
 
-  test("R156: a worker in Python goes on at another node when its own is killed", async () => {
-    const sockets = async (node) => {
-      const metrics = await (await fetch(`${node.url}/metrics`, { headers: { authorization: `Bearer ${node.adminToken}` } })).text();
-      return Number(metrics.match(/^muster_sockets (\d+)$/m)[1]);
-    };
+  /** Gives a function that names the node to which the balancer has sent most sockets since: one that was just restarted gets none. */
+  const watchSockets = async () => {
+    const sockets = async (node) => Number((await node.request("GET", "/metrics", { token: node.adminToken })).text.match(/^muster_sockets (\d+)$/m)[1]);
     const before = await Promise.all(world.nodes.map(sockets));
+    return async () => {
+      const gains = (await Promise.all(world.nodes.map(sockets))).map((now, at) => now - before[at]);
+      return world.nodes[gains.indexOf(Math.max(...gains))];
+    };
+  };
+
+  test("R156: a worker in Python goes on at another node when its own is killed", async () => {
+    const busiest = await watchSockets();
     const worker = new Worker(world.front.ws, app.token("worker"));
     try {
       await worker.told("ready");
-      const now = await Promise.all(world.nodes.map(sockets));
-      const own = world.nodes.find((_, at) => now[at] > before[at]);
+      const own = await busiest();
       const known = worker.events.length;
       await own.kill();
       assert.equal((await worker.told("connected", known)).again, true);
@@ -160,6 +165,7 @@ describe("/v1 on a cluster", () => {
   });
 
   test("R156: the official client stays in its room when a node is killed", async () => {
+    const busiest = await watchSockets();
     const peers = [];
     for (let n = 0; n < 6; n += 1) {
       const one = new MeteredPeer({ url: world.front.ws, tokenProvider: async () => app.token(`m-${n}`), rtcPeerConnectionFactory: () => new NoMedia() });
@@ -173,7 +179,7 @@ describe("/v1 on a cluster", () => {
     // By whom a connection is served is known by its end alone, which clients see a moment after the node's.
     const lost = new Set();
     for (const one of peers) one.on("state-change", ({ to }) => to === "reconnecting" && lost.add(one));
-    await world.one.kill();
+    await (await busiest()).kill();
     await until("somebody has lost their node", () => lost.size > 0);
     await until("all know each other again", isWhole);
     const heardAll = ({ heard }, own) => peers.every((_, n) => n === own || heard.includes(n));
