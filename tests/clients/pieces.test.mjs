@@ -110,6 +110,22 @@ describe("pieces of a text", () => {
 describe("pieces of a text on several nodes", () => {
   const world = onCluster();
 
+  test("R46: pieces keep their order while their node claims the stream", async () => {
+    const { client, provider } = await world.cast(world.one);
+    const wire = await world.appear(world.one, provider);
+    const pieces = Array.from({ length: 60 }, (_, n) => `${n} `);
+    for (let round = 0; round < 40; round += 1) {
+      const task = await world.taskOf(world.one, client, provider);
+      for (const content of pieces) {
+        wire.send(["1", "2", `agent:${provider.id}`, "task.stream_chunk", { task_id: task.id, content }]);
+        // Spread over the milliseconds that a claim takes; a timer is too coarse.
+        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 0.1);
+      }
+      await until("all are stored", async () => (await log(world.one, client, task)).length === pieces.length);
+      assert.equal(joined(await log(world.one, client, task)), pieces.join(""));
+    }
+  });
+
   test("R46 R47: halves meet whichever node they come to, and whoever owns the stream by then", async () => {
     const { client, provider, task } = await world.cast(world.two);
     for (const [node, content] of [[world.one, "a"], [world.three, "\ud83d"]]) {

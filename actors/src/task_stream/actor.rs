@@ -220,6 +220,11 @@ impl State {
         let commands = joined(commands.into_iter().map(|command| self.as_chunk(command)));
         let known = self.seqs_known_to_store(&commands).await;
         for command in commands {
+            // What has waited for an owner goes first, or chunks would change places.
+            if self.run_held_again && !self.held.is_empty() {
+                self.held.push(command);
+                continue;
+            }
             // Another node may have come to own the stream by one of those before.
             let Some(command) = self.hold(myself, command) else { continue };
             match (command, &self.role) {
