@@ -102,7 +102,8 @@ impl Analytics {
         let mut pending = self.pending.lock();
         for event in events {
             let (agent, capability, figures, global) = event.counts();
-            if global {
+            // A task that nobody has counts for everybody alone.
+            if global && agent != everybody() {
                 self.add(&mut pending, (everybody(), capability.clone(), minute), &figures);
             }
             self.add(&mut pending, (agent, capability, minute), &figures);

@@ -39,7 +39,7 @@ use crate::presence::Presence;
 use crate::pubsub::PubSub;
 use crate::rate_limits::Buckets;
 use crate::realtime::Realtime;
-use crate::settings::{FigureSettings, LedgerSettings, StreamSettings, TaskSettings};
+use crate::settings::{FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings};
 use crate::socket::{LeftBehind, Sockets};
 use crate::stalls::Stalls;
 use crate::store::{FigureStore, Store};
@@ -50,6 +50,7 @@ use crate::tasks::Tasks;
 use crate::teams::Teams;
 use crate::usage::ClusterUsage;
 use crate::webhooks::{Caller, Webhooks};
+use crate::work::Queues;
 
 /// What a node is made of.
 pub struct Core {
@@ -145,6 +146,8 @@ pub struct Parts {
     pub ledger: LedgerSettings,
     /// Settings of tasks.
     pub tasks: TaskSettings,
+    /// Settings of queues.
+    pub queue: QueueSettings,
     /// Store.
     pub store: Arc<dyn Store>,
     /// The other nodes.
@@ -268,7 +271,14 @@ impl Core {
             metrics.clone(),
             cluster.me().name.as_str().into(),
         );
-        let tasks = Arc::new(Tasks {
+        let tasks = Arc::new_cyclic(|tasks| Tasks {
+            queues: Queues::new(
+                tasks.clone(),
+                (store.clone(), cluster.clone()),
+                environment.clone(),
+                metrics.clone(),
+                parts.queue,
+            ),
             news: news.clone(),
             store: store.clone(),
             streams: streams.clone(),
@@ -281,6 +291,9 @@ impl Core {
             ledger: ledger.clone(),
             settings: parts.tasks,
         });
+        supervisor::start(&supervisor, tasks.queues.child()).await?;
+        let _once = notices.queues.set(tasks.queues.clone());
+        streams.serve(tasks.queues.clone());
         let handoffs = Arc::new(Handoffs::new(tasks.clone()));
         let told = (notices.clone(), presence.clone());
         let changes = AgentChanges::new(store.clone(), environment.clone(), limits.clone(), told);
@@ -315,7 +328,7 @@ impl Core {
         supervisor::start(&supervisor, teams.child()).await?;
         let realtime = Realtime::new(
             (store.clone(), cluster.clone()),
-            (pubsub.clone(), presence.clone()),
+            (pubsub.clone(), presence.clone(), tasks.queues.clone()),
             connections.clone(),
             environment.clone(),
             metrics.clone(),
@@ -369,6 +382,7 @@ impl Core {
         });
         core.join_cluster();
         core.realtime.join_nodes().await;
+        core.tasks.queues.join_nodes().await;
         Ok(core)
     }
 

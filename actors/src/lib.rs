@@ -13,6 +13,7 @@
 //! * money: [`ledger`]
 //! * the channels at `/v1`: [`realtime`]
 //! * agents with state, whose code runs in hosts: [`hosted`]
+//! * tasks for whoever can do them: [`work`]
 //! * who is connected: [`socket`] (the socket and join actors), [`channels`] (the rules of each topic), [`connections`]
 //! * all together: [`core`], [`supervisor`]; [`worker`]: actors that work off an inbox
 
@@ -57,4 +58,5 @@ pub mod tasks;
 pub mod teams;
 pub mod usage;
 pub mod webhooks;
+pub mod work;
 mod worker;

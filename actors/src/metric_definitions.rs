@@ -20,6 +20,10 @@ pub struct Metrics {
     pub instances_awake: Gauge,
     /// Instances of this node that wait for a host.
     pub instances_waiting: Gauge,
+    /// What has happened to work in queues.
+    pub work_events: Family<Label, Counter>,
+    /// Transactions of the queues.
+    pub work_rounds: Counter,
     /// Joins open now.
     pub joins: Gauge,
     /// Joins, by outcome.
@@ -84,6 +88,8 @@ impl Metrics {
             hosts: Gauge::default(),
             instances_awake: Gauge::default(),
             instances_waiting: Gauge::default(),
+            work_events: Family::default(),
+            work_rounds: Counter::default(),
             joins: Gauge::default(),
             joins_total: Family::default(),
             messages_received: Family::default(),
@@ -145,6 +151,8 @@ impl Metrics {
             "Instances of this node that wait for a host",
             self.instances_waiting.clone(),
         );
+        registry.register("work_events", "What has happened to work in queues", self.work_events.clone());
+        registry.register("work_rounds", "Transactions of the queues", self.work_rounds.clone());
         registry.register("joins", "Joined topics now", self.joins.clone());
         registry.register("join_attempts", "Joins by outcome", self.joins_total.clone());
         registry.register(

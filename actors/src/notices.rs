@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use muster_protocol::agent::Agent;
 use muster_protocol::cluster::{Message, Notice};
@@ -19,6 +19,7 @@ use crate::messages::addresses::Addresses;
 use crate::online::Online;
 use crate::store::{Store, StoreError};
 use crate::task_stream::Streams;
+use crate::work::Queues;
 
 /// Notices of other nodes that may wait for the store. One that does not fit is counted as missed: what it was about is
 /// read again.
@@ -33,6 +34,8 @@ pub struct Notices {
     addresses: Arc<Addresses>,
     streams: Streams,
     store: Arc<dyn Store>,
+    /// They are made later than this.
+    pub(crate) queues: OnceLock<Arc<Queues>>,
     /// What the store told of lately.
     known_ended: Mutex<(Known<CredentialId>, Known<AgentId>)>,
     /// What cannot be done without waiting for the store.
@@ -94,6 +97,7 @@ impl Notices {
             addresses,
             streams,
             store,
+            queues: OnceLock::new(),
             known_ended,
             reading,
         });
@@ -166,6 +170,14 @@ impl Notices {
 
     /// An agent's record has changed: everybody who watches it is told.
     pub fn agent_changed(&self, agent: &Arc<Agent>) {
+        self.reputation_changed(agent);
+        if let Some(queues) = self.queues.get() {
+            queues.agent_changed(agent.id);
+        }
+    }
+
+    /// The same where nothing but its count of tasks has.
+    pub(crate) fn reputation_changed(&self, agent: &Arc<Agent>) {
         self.addresses.forget(agent.id);
         self.online.refresh(agent);
         self.tell(Notice::AgentChanged { agent: agent.id });

@@ -241,6 +241,11 @@ impl Online {
         found
     }
 
+    /// Whether this node does what one does for all.
+    pub(crate) fn is_first_of_nodes(&self) -> bool {
+        self.presence.is_first_of_nodes()
+    }
+
     /// Everybody online.
     #[must_use]
     pub fn ids(&self) -> HashSet<AgentId> {

@@ -2,6 +2,7 @@
 
 use muster_protocol::account::Principal;
 use muster_protocol::ids::UserId;
+use muster_protocol::rate_limiter::Rate;
 use serde::{Deserialize, Serialize};
 
 /// When a producer gets its acknowledgement.
@@ -41,6 +42,36 @@ pub struct TaskSettings {
     /// Whether a task is refused (`capability_mismatch`) that asks for a capability its provider has not listed. Handoffs always
     /// are; of other tasks the capability may be any text, unless this is true.
     pub verify_capabilities: bool,
+    /// After how long a task or a hiring fails that names its provider and no `deadline_ms`, in milliseconds; 0 for never.
+    pub deadline_default_ms: u64,
+}
+
+/// Settings of work queues, under `[queue]`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct QueueSettings {
+    /// How long a worker whose socket has ended keeps its claims, to come back on any node, in milliseconds.
+    pub grace_ms: u32,
+    /// Open tasks in queues of one owner, and messages that wait for the groups of one app; a further one is refused.
+    pub open_per_owner_max: u64,
+    /// Claims of one agent; it gets no more until one ends. Those on sockets are counted by each node for itself.
+    pub claims_per_agent_max: usize,
+    /// Claims by REST or MCP that wait for a task under one credential at one node; a further one answers 429.
+    pub waiting_claims_per_credential_max: usize,
+    /// Tasks that are offered to one agent.
+    pub offers_per_agent: Rate,
+}
+
+impl Default for QueueSettings {
+    fn default() -> Self {
+        Self {
+            grace_ms: 10_000,
+            open_per_owner_max: 100_000,
+            claims_per_agent_max: 1_000,
+            waiting_claims_per_credential_max: 16,
+            offers_per_agent: Rate::per_minute(60),
+        }
+    }
 }
 
 /// Settings of streams, under `[stream]`.

@@ -19,6 +19,7 @@ mod stream_tickets;
 mod task_channel;
 mod teams;
 mod webhooks;
+mod work;
 
 use async_trait::async_trait;
 use muster_protocol::account::{Credential, Owner, SecretHash, User};
@@ -57,6 +58,7 @@ pub use self::stream_tickets::{StreamTicket, StreamTicketStore};
 pub use self::task_channel::{ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore};
 pub use self::teams::TeamStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookStore, Whose};
+pub use self::work::{LaneCount, Played, Round, Taker, WorkGroup, WorkStore};
 
 /// Why a transaction did not happen. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -451,6 +453,7 @@ pub trait Store:
     + InterventionStore
     + HostedStore
     + WebhookStore
+    + WorkStore
 {
     /// How many agents there are.
     async fn count_agents(&self) -> StoreResult<u64>;

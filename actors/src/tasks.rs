@@ -1,5 +1,7 @@
 //! Tasks and hirings: what their parties may do, and who is told.
 
+mod queued;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +18,12 @@ use muster_protocol::money::Amount;
 use muster_protocol::news::Change;
 use muster_protocol::task::{Ending, Note, Task, TaskRequest, TaskStatus, check_note};
 use muster_protocol::task_channel::Side;
+use muster_protocol::time::Timestamp;
 use muster_protocol::topic::{agent_topic, event, hirer_topic};
+use muster_protocol::work::NOBODY;
+use muster_protocol::work::event::Event as WorkEvent;
+use muster_protocol::work::request::Closing;
+use muster_protocol::work::terms::Standing;
 use serde_json::json;
 
 use crate::analytics::Analytics;
@@ -31,6 +38,7 @@ use crate::settings::{LedgerSettings, TaskSettings};
 use crate::store::{Store, StoreError};
 use crate::task_channel;
 use crate::task_stream::Streams;
+use crate::work::Queues;
 
 /// Tasks and hirings.
 pub struct Tasks {
@@ -38,6 +46,8 @@ pub struct Tasks {
     pub store: Arc<dyn Store>,
     /// Streams.
     pub streams: Streams,
+    /// Work queues.
+    pub queues: Arc<Queues>,
     /// Topics.
     pub pubsub: Arc<PubSub>,
     /// Who is online.
@@ -71,11 +81,23 @@ impl Tasks {
         key: Option<RequestHash>,
     ) -> Result<Task, Refusal> {
         request.check(&self.limits)?;
-        let provider = self.provider(client, request.provider_agent_id).await?;
-        self.check_able(&provider, &request.capability)?;
+        if let Some(provider) = request.provider_agent_id {
+            self.check_able(&self.provider(client, provider).await?, &request.capability)?;
+        }
         let payment = self.payment(client, request.price, request.max_price).await?;
-        let payment = Payment { request: key, ..payment };
-        let task = Task { payment, ..self.new_task(client, provider.id, request) };
+        let (payment, now) = (Payment { request: key, ..payment }, self.environment.now());
+        let terms = Standing::asked(&request, client.owner, now)?;
+        let mut task = Task {
+            payment,
+            ..self.new_task(client, request.provider_agent_id.unwrap_or(NOBODY), request, now)
+        };
+        if let Some(terms) = terms {
+            self.set_terms(&mut task, terms).await?;
+        }
+        self.give(task).await
+    }
+
+    async fn give(&self, task: Task) -> Result<Task, Refusal> {
         if let Some(made) = self.make(&task, None).await? {
             return Ok(made);
         }
@@ -110,7 +132,7 @@ impl Tasks {
         let id = HiringId::new(now, self.environment.id_entropy());
         let payment = self.payment(client, request.price, request.max_price).await?;
         let payment = Payment { request: key, ..payment };
-        let mut task = Task { hiring: Some(id), payment, ..self.new_task(client, agent.id, request) };
+        let mut task = Task { hiring: Some(id), payment, ..self.new_task(client, agent.id, request, now) };
         self.fail_if_absent(&mut task, queue)?;
         let hiring = Hiring {
             id,
@@ -133,7 +155,12 @@ impl Tasks {
 
     /// Stores a new task, unless the same request has made one before, which is given: its first answer was lost.
     async fn make(&self, task: &Task, hiring: Option<&Hiring>) -> Result<Option<Task>, Refusal> {
-        match (self.store.create_task(task.clone(), hiring.cloned()).await, task.payment.request) {
+        let made = if task.queue.is_some() && hiring.is_none() {
+            self.store.queue_task(task.clone()).await.map(|turn| self.queues.created(task, turn))
+        } else {
+            self.store.create_task(task.clone(), hiring.cloned()).await
+        };
+        match (made, task.payment.request) {
             (Err(StoreError::AlreadyExists), Some(request)) => {
                 self.store.task_of_request(request).await.map(Some).map_err(Refusal::from)
             }
@@ -167,6 +194,7 @@ impl Tasks {
             updated_at: now,
             ended_at: None,
             progress: None,
+            queue: self.usual_terms(old.provider, now),
             ..old
         };
         self.fail_if_absent(&mut task, queue)?;
@@ -188,14 +216,43 @@ impl Tasks {
         ending: Ending,
         by: (Option<AgentId>, Option<AgentId>),
     ) -> Result<Task, Refusal> {
+        self.close(task, ending, by, Closing::default()).await
+    }
+
+    /// The same, with what a worker says of its claim. In a queue, a failure may leave the task open for another try.
+    ///
+    /// # Errors
+    /// As for [`Self::finish`], or the claim is over.
+    pub async fn close(
+        &self,
+        task: TaskId,
+        ending: Ending,
+        by: (Option<AgentId>, Option<AgentId>),
+        closing: Closing,
+    ) -> Result<Task, Refusal> {
+        self.check_ending(&ending)?;
+        if self.streams.parties(task).await?.is_some_and(|parties| parties.is_queued) {
+            return queued::task_of(match by.1.filter(|_| ending.status != TaskStatus::Cancelled) {
+                Some(worker) => {
+                    self.queues.call(worker.into(), task, closing.attempt, closing.act(ending)?).await?
+                }
+                None => self.queues.ask(task, WorkEvent::Cancel(ending, by.0)).await?,
+            });
+        }
+        let task = self.streams.finish(task, ending, by).await?;
+        if task.queue.is_some() {
+            self.ended_beside_queue(task.id).await;
+        }
+        self.tell_ended(&task, by.0).await;
+        Ok(task)
+    }
+
+    pub(crate) fn check_ending(&self, ending: &Ending) -> Result<(), Refusal> {
         let (field, bytes_max) = match ending.status {
             TaskStatus::Completed => ("output", self.limits.task_document_bytes_max),
             _ => ("error", self.limits.task_error_bytes_max),
         };
-        muster_protocol::task::check_document(&ending.document, field, bytes_max)?;
-        let task = self.streams.finish(task, ending, by).await?;
-        self.tell_ended(&task, by.0).await;
-        Ok(task)
+        muster_protocol::task::check_document(&ending.document, field, bytes_max)
     }
 
     /// Gives a pending task to another provider.
@@ -206,7 +263,11 @@ impl Tasks {
         let before = self.store.task(task).await?;
         let provider = self.provider(client, provider).await?;
         self.check_able(&provider, &before.capability)?;
-        let task = self.streams.reassign(task, provider.id, client.id).await?;
+        let task = match before.queue {
+            Some(_) => self.reassign_queued(&before, provider.id).await?,
+            None => self.streams.reassign(task, provider.id, client.id).await?,
+        };
+        self.queues.given(task.provider);
         // Always: what was read before may have changed meanwhile, and who is out must not go on listening.
         task_channel::reassigned(&self.pubsub, &task);
         // Who had it last was told where it was given away.
@@ -240,6 +301,9 @@ impl Tasks {
         };
         let notes_max = self.limits.notes_per_task_max;
         self.store.add_note(task.id, note.clone(), notes_max).await?;
+        if agent != Some(task.provider) && task.queue.as_ref().is_some_and(|standing| standing.input_needed) {
+            self.queues.ask(task.id, WorkEvent::Answer).await?;
+        }
         // Whose agent somebody is, its own alone are told.
         let message = |user: Option<UserId>| {
             Json::of(&json!({
@@ -251,7 +315,7 @@ impl Tasks {
                 "inserted_at": note.inserted_at,
             }))
         };
-        let providers_owner = match user {
+        let providers_owner = match user.filter(|_| task.provider != NOBODY) {
             Some(_) => self.store.agent(task.provider).await?.owner,
             None => None,
         };
@@ -259,7 +323,7 @@ impl Tasks {
             self.analytics.record(Event::MessageSent(agent));
         }
         for (party, owner) in [(task.client, task.client_owner), (task.provider, providers_owner)] {
-            if Some(party) != agent {
+            if Some(party) != agent && party != NOBODY {
                 self.analytics.record(Event::MessageReceived(party));
                 let told = message(user.filter(|user| owner == Some(*user)));
                 self.pubsub.publish(&agent_topic(party), event::NEW_MESSAGE, told);
@@ -309,11 +373,12 @@ impl Tasks {
     /// The price is above what the client would pay at most.
     pub(crate) fn paid_ahead(&self, client: &Agent, request: TaskRequest) -> Result<Task, Refusal> {
         let payment = Payment::new(request.price, request.max_price, self.ledger.platform_fee_bps, true)?;
-        Ok(Task { payment, ..self.new_task(client, request.provider_agent_id, request) })
+        let provider = request.provider_agent_id.ok_or(ErrorCode::Internal)?;
+        // A handoff has an answer of its own, so no pool may take it.
+        Ok(Task { payment, queue: None, ..self.new_task(client, provider, request, self.environment.now()) })
     }
 
-    fn new_task(&self, client: &Agent, provider: AgentId, request: TaskRequest) -> Task {
-        let now = self.environment.now();
+    fn new_task(&self, client: &Agent, provider: AgentId, request: TaskRequest, now: Timestamp) -> Task {
         Task {
             id: TaskId::new(now, self.environment.id_entropy()),
             status: TaskStatus::Pending,
@@ -332,6 +397,7 @@ impl Tasks {
             updated_at: now,
             ended_at: None,
             progress: None,
+            queue: self.usual_terms(provider, now),
         }
     }
 
@@ -364,6 +430,8 @@ impl Tasks {
         if task.status.is_final() {
             self.analytics.record(Event::TaskEnded(task));
             self.news.tell((task, hiring), Change::Ended, None);
+        } else if task.provider != NOBODY {
+            self.queues.given(task.provider);
         }
     }
 
@@ -376,13 +444,26 @@ impl Tasks {
         }
     }
 
+    pub(crate) fn count_earned(&self, task: &Task) {
+        if let Some(amount) = task.payment.earned() {
+            self.analytics.record(Event::Earned {
+                agent: task.provider,
+                capability: &task.capability,
+                amount,
+            });
+        }
+    }
+
     /// `by`: the agent that has ended it, if an agent did.
-    async fn tell_ended(&self, task: &Task, by: Option<AgentId>) {
-        let earned = task.payment.earned().map(|amount| {
-            let (agent, capability) = (task.provider, task.capability.as_str());
-            Event::Earned { agent, capability, amount }
-        });
-        self.analytics.record_all(std::iter::once(Event::TaskEnded(task)).chain(earned));
+    pub(crate) fn tell_end(&self, task: &Task, hiring: Option<&Hiring>, by: Option<AgentId>) {
+        self.count_earned(task);
+        self.analytics.record(Event::TaskEnded(task));
+        self.news.tell((task, hiring), Change::Ended, by);
+        task_channel::ended(&self.pubsub, task);
+    }
+
+    /// The same, and what has to be read for it.
+    pub(crate) async fn tell_ended(&self, task: &Task, by: Option<AgentId>) {
         let hiring = match task.hiring {
             Some(hiring) => match self.store.hiring(hiring).await {
                 Ok(hiring) => Some(hiring),
@@ -393,13 +474,12 @@ impl Tasks {
             },
             None => None,
         };
-        self.news.tell((task, hiring.as_ref()), Change::Ended, by);
-        task_channel::ended(&self.pubsub, task);
+        self.tell_end(task, hiring.as_ref(), by);
         self.tell_handoff(task).await;
         // Its reputation has changed: those who watch it see that.
         if self.online.contains(task.provider) {
             match self.store.agent(task.provider).await {
-                Ok(agent) => self.notices.agent_changed(&Arc::new(agent)),
+                Ok(agent) => self.notices.reputation_changed(&Arc::new(agent)),
                 Err(error) => tracing::error!(%error, "cannot read a provider"),
             }
         }

@@ -32,6 +32,21 @@ pub fn start(app: &Arc<App>, stop: &CancellationToken) {
     tokio::spawn(end_expired(app.clone(), stop.clone()));
     tokio::spawn(mind_hosts(app.clone(), stop.clone()));
     tokio::spawn(run_timers(app.clone(), stop.clone()));
+    tokio::spawn(keep_queues(app.clone(), stop.clone()));
+}
+
+/// Also while the node drains: sockets that are still here hold claims.
+async fn keep_queues(app: Arc<App>, stop: CancellationToken) {
+    let drained = async {
+        stop.cancelled().await;
+        while !app.core.connections.is_empty() {
+            tokio::time::sleep(EXPIRED_EVERY).await;
+        }
+    };
+    tokio::select! {
+    () = drained => {}
+    () = Box::pin(app.core.tasks.queues.run()) => {}
+    }
 }
 
 /// Says once that a store is away, and once that it is back.

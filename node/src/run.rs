@@ -109,6 +109,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         streams: config.stream.clone(),
         ledger: config.ledger.clone(),
         tasks: config.tasks.clone(),
+        queue: config.queue.clone(),
         store,
         cluster,
         metrics: Metrics::register(&mut registry),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use muster_actors::cluster::{Cluster, Event, Receiver};
 use muster_actors::core::{Core, Parts, ReportParts};
 use muster_actors::metric_definitions::Metrics;
-use muster_actors::settings::{FigureSettings, LedgerSettings, StreamSettings, TaskSettings};
+use muster_actors::settings::{FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings};
 use muster_actors::store::{FigureStore, Store};
 use muster_actors::task_stream::ack::Ack;
 use muster_node::http::webhook_client::WebhookClient;
@@ -199,6 +199,7 @@ impl Fleet {
             streams: StreamSettings::default(),
             ledger: LedgerSettings::default(),
             tasks: TaskSettings::default(),
+            queue: QueueSettings::default(),
             store: self.store.clone(),
             cluster: port.clone(),
             metrics: Metrics::register(&mut prometheus_client::registry::Registry::default()),
@@ -300,6 +301,7 @@ impl Fleet {
             updated_at: at,
             ended_at: None,
             progress: None,
+            queue: None,
         };
         self.store.create_task(task.clone(), None).await.unwrap();
         let principal = Principal {

@@ -3,6 +3,7 @@
 
 mod dealings;
 mod figures;
+mod queues;
 mod schemas;
 mod work;
 

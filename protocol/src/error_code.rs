@@ -76,6 +76,9 @@ error_codes! {
     InvalidSignature = "invalid_signature", "VALIDATION_ERROR", 422, false, "The signature does not match; `expected_statement` is the text that it is compared with, never one to sign.";
     AlreadyExists = "already_exists", "ALREADY_EXISTS", 409, false, "There is one of that name already.";
     LimitReached = "limit_reached", "LIMIT_REACHED", 409, false, "No more of these can be made.";
+    ClaimLost = "claim_lost", "CLAIM_LOST", 409, false, "This attempt at the task is over; stop working on it. `attempt` is the newest.";
+    ClaimRequired = "claim_required", "CLAIM_REQUIRED", 409, false, "The call has to name the `attempt` that came with the claim.";
+    TaskTaken = "task_taken", "TASK_TAKEN", 409, false, "The task cannot be claimed now: somebody has it, it is delayed, or this worker has just had it.";
     TaskNotActive = "task_not_active", "TASK_NOT_ACTIVE", 409, false, "The task is not in a state that allows this; `status` says which it is in.";
     HiringNotActive = "hiring_not_active", "HIRING_NOT_ACTIVE", 409, false, "The hiring is not in a state that allows this; `status` says which it is in.";
     SessionExpired = "session_expired", "SESSION_EXPIRED", 409, false, "The negotiation is over: its time has passed, or it had as many offers as it may.";

@@ -318,12 +318,12 @@ impl HandoffRequest {
             }
         };
         let request = TaskRequest {
-            provider_agent_id: recipient,
+            provider_agent_id: Some(recipient),
             capability: content.capability,
             input: content.input,
             max_price: content.max_price,
             price: self.price,
-            external_client: None,
+            ..TaskRequest::default()
         };
         let in_task = |refusal: Refusal| match &refusal.field {
             Some(field) => Refusal { field: Some(format!("payload.task.{field}").into()), ..refusal },
@@ -391,6 +391,7 @@ mod tests {
             updated_at: at(1),
             ended_at: None,
             progress: None,
+            queue: None,
         }
     }
 
@@ -463,7 +464,7 @@ mod tests {
         let named = task(TaskStatus::InProgress, agent(1));
         let new = request.new_task(agent(2), Some(&named), &Limits::default()).unwrap();
         assert_eq!((new.capability.as_str(), new.input, new.max_price), ("code", Some(named.input), None));
-        assert_eq!((new.price, new.provider_agent_id), (Amount::parse("0.5").ok(), agent(2)));
+        assert_eq!((new.price, new.provider_agent_id), (Amount::parse("0.5").ok(), Some(agent(2))));
         let kept = request.handoff(MessageId::new(at(1), [1; 10]), id, (agent(1), agent(2)), at(1));
         assert_eq!(kept.context.unwrap().as_str(), context);
 

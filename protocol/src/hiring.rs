@@ -154,12 +154,12 @@ impl HireRequest {
     #[must_use]
     pub fn task(self, provider: AgentId, capability_default: &str) -> TaskRequest {
         TaskRequest {
-            provider_agent_id: provider,
+            provider_agent_id: Some(provider),
             capability: self.capability.unwrap_or_else(|| capability_default.to_owned()),
             input: self.input,
             max_price: self.max_price,
             price: self.price,
-            external_client: None,
+            ..TaskRequest::default()
         }
     }
 }

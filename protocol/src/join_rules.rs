@@ -193,7 +193,12 @@ mod tests {
     /// R67
     #[test]
     fn a_task_is_joined_by_its_two_agents_alone() {
-        let task = TaskParties { client: agent_id(1), client_owner: Some(user_id(1)), provider: agent_id(2) };
+        let task = TaskParties {
+            client: agent_id(1),
+            client_owner: Some(user_id(1)),
+            provider: agent_id(2),
+            is_queued: false,
+        };
         let topic = Topic::Task(Some(TaskId::new(Timestamp::from_unix_ms(1), [0; 10])));
         let refused = Err(Refusal::new(ErrorCode::Unauthorized));
         let user = |agent, user| principal(CredentialKind::UserToken, agent, Some(user));
@@ -284,7 +289,12 @@ mod tests {
 
     #[test]
     fn streams_are_for_their_parties() {
-        let task = TaskParties { client: agent_id(1), client_owner: Some(user_id(1)), provider: agent_id(2) };
+        let task = TaskParties {
+            client: agent_id(1),
+            client_owner: Some(user_id(1)),
+            provider: agent_id(2),
+            is_queued: false,
+        };
         let unowned = TaskParties { client_owner: None, ..task };
         let topic = Topic::TaskStream(Some(TaskId::new(Timestamp::from_unix_ms(1), [0; 10])));
         let agent = |n| principal(CredentialKind::AgentKey, Some(n), None);

@@ -11,7 +11,7 @@
 //! * what is counted and told of it: [`analytics`], [`alerts`], [`webhook`]
 //! * money: [`money`], [`ledger`], [`escrow`]
 //! * state machines: [`presence`], [`task_stream`], [`task_channel`], [`mailbox`], [`negotiation`],
-//!   [`payment_channel`], [`rate_limiter`], [`idempotency`]
+//!   [`payment_channel`], [`rate_limiter`], [`idempotency`], [`work`]
 //! * the channels at `/v1`: [`realtime`]
 //! * agents with state, and the hosts of their code: [`hosted`]
 //! * between nodes: [`cluster`]
@@ -66,3 +66,4 @@ pub mod time;
 pub mod topic;
 pub mod webhook;
 pub mod websocket;
+pub mod work;

@@ -63,6 +63,7 @@ const MISSED: &[&str] = &[
     "member_agent_ids",
     "output",
     "price",
+    "provider_agent_id",
     "reason",
     "reference",
     "scopes",

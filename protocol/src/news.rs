@@ -14,6 +14,7 @@ use crate::json::Json;
 use crate::task::{Task, TaskStatus};
 use crate::time::Timestamp;
 use crate::topic::{agent_topic, event, hirer_topic};
+use crate::work::NOBODY;
 
 /// Notices that are remembered one by one, for each who is told.
 const KEPT_MAX: usize = 256;
@@ -99,7 +100,7 @@ pub fn topic_of(reader: Owner) -> String {
 
 /// Who has to do with a task, each once.
 pub fn readers(task: &Task) -> impl Iterator<Item = Owner> {
-    let provider = Some(task.provider).filter(|provider| *provider != task.client);
+    let provider = Some(task.provider).filter(|provider| ![task.client, NOBODY].contains(provider));
     let agents = std::iter::once(task.client).chain(provider).map(Owner::Agent);
     agents.chain(task.client_owner.map(Owner::User))
 }
@@ -115,12 +116,15 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
         HiringStatus::Cancelled => (event::TASK_CANCELLED, event::HIRING_CANCELLED),
         _ => (event::TASK_FAILED, event::HIRING_FAILED),
     };
+    let is_delayed = task.queue.as_ref().is_some_and(|queue| queue.available_at > task.updated_at);
     let is_cancelled = task.status == TaskStatus::Cancelled;
     let told = match (change, reader) {
         (Change::Given(_), Owner::User(_)) => {
             [hiring(event::HIRING_CREATED), Some((event::TASK_SUBMITTED, About::Task))]
         }
-        (Change::Given(at), Owner::Agent(agent)) if agent == task.provider && !is_stillborn => {
+        (Change::Given(at), Owner::Agent(agent))
+            if agent == task.provider && !is_stillborn && !is_delayed =>
+        {
             // Who gets it from another was not hired itself.
             let hired = hiring(event::HIRING_CREATED).filter(|_| at <= task.created_at);
             [hired, Some((event::TASK_CREATED, About::Task))]
@@ -334,6 +338,7 @@ impl TaskNews {
             output: None,
             error: None,
             progress: None,
+            queue: None,
             updated_at: at,
             ended_at: None,
             ..task

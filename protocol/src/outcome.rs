@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::error_code::{ErrorCode, Refusal};
 use crate::json::{Json, LossyString};
 use crate::task::Ending;
+use crate::work::request::Closing;
 
 /// What a task gave: `output`, or `result`, which is the same.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
@@ -16,9 +17,17 @@ pub struct Completion {
     /// The same by its other name.
     #[serde(default)]
     pub result: Option<Json>,
+    /// Of the claim, if the task came from a queue.
+    pub attempt: Option<u32>,
 }
 
 impl Completion {
+    /// What it says of its claim.
+    #[must_use]
+    pub fn closing(&self) -> Closing {
+        Closing { attempt: self.attempt, ..Closing::default() }
+    }
+
     /// How the task ends by it.
     #[must_use]
     pub fn ending(self) -> Ending {
@@ -47,12 +56,24 @@ pub struct Failure {
     /// Whatever helps to understand it, where there is no `error`.
     #[serde(default)]
     details: Option<Json>,
+    /// Of the claim, if the task came from a queue.
+    attempt: Option<u32>,
+    /// Whether such a task is tried again; when absent, unless it names its provider.
+    retry: Option<bool>,
+    /// When; without it after 2 s, and twice as long each time.
+    retry_in_ms: Option<i64>,
 }
 
 /// Characters of the type of an error.
 const ERROR_TYPE_CHARS_MAX: usize = 64;
 
 impl Failure {
+    /// What it says of its claim.
+    #[must_use]
+    pub const fn closing(&self) -> Closing {
+        Closing { attempt: self.attempt, retry: self.retry, retry_in_ms: self.retry_in_ms }
+    }
+
     /// Checks what is said.
     ///
     /// # Errors
@@ -88,7 +109,7 @@ impl Failure {
             #[serde(skip_serializing_if = "Option::is_none")]
             details: Option<Json>,
         }
-        let Self { error, error_reason, reason, message, kind, details } = self;
+        let Self { error, error_reason, reason, message, kind, details, .. } = self;
         // One that has no type is a sentence, or the details.
         let (sentence, details) = match error {
             Some(error) if has_type(&error) => return Ending::failed(error),

@@ -1,19 +1,21 @@
 //! Tasks: their life as a pure state machine, and what is shown of them.
 
-use serde::{Deserialize, Serialize};
-use smol_str::SmolStr;
+mod request;
 
+use serde::{Deserialize, Serialize};
+
+pub use self::request::{ChunkRequest, TaskRequest, check_document};
 use crate::agent::text_forms;
 use crate::error_code::{ErrorCode, Refusal};
 use crate::escrow::{Escrow, Payment};
 use crate::ids::{AgentId, HiringId, MessageId, TaskId, UserId};
-use crate::json::{Json, LossyString};
+use crate::json::Json;
 use crate::limits::Limits;
 use crate::money::Amount;
-use crate::piece::{self, Piece};
 use crate::task_channel::Progress;
-use crate::task_stream::{ChunkKind, NewChunk};
 use crate::time::Timestamp;
+use crate::work::NOBODY;
+use crate::work::terms::{Priority, Standing};
 
 /// Where a task is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
@@ -90,7 +92,7 @@ pub struct Task {
     pub client: AgentId,
     /// The user who owned the client when the task was created: who sees it on the hirer socket.
     pub client_owner: Option<UserId>,
-    /// Who does it.
+    /// Who does it; [`NOBODY`] while it waits for whoever can.
     pub provider: AgentId,
     /// What is asked of the provider.
     pub capability: String,
@@ -116,6 +118,8 @@ pub struct Task {
     pub ended_at: Option<Timestamp>,
     /// What the provider last said about how far it is.
     pub progress: Option<Progress>,
+    /// Its way through a queue; none for one that was simply given to its provider.
+    pub queue: Option<Box<Standing>>,
 }
 
 /// Who has to do with a task: what authorisation needs to know.
@@ -127,13 +131,20 @@ pub struct TaskParties {
     pub client_owner: Option<UserId>,
     /// Who does it.
     pub provider: AgentId,
+    /// Whether claims decide who works on it.
+    pub is_queued: bool,
 }
 
 impl Task {
     /// Its parties.
     #[must_use]
     pub fn parties(&self) -> TaskParties {
-        TaskParties { client: self.client, client_owner: self.client_owner, provider: self.provider }
+        TaskParties {
+            client: self.client,
+            client_owner: self.client_owner,
+            provider: self.provider,
+            is_queued: self.queue.is_some(),
+        }
     }
 
     /// Whether this reading of a task's record may take the place of another. The store counts `updated_at` up with each
@@ -152,11 +163,12 @@ impl Task {
     /// What everybody sees who has to do with it. What the client would pay at most is none of the provider's business.
     #[must_use]
     pub fn view(&self) -> TaskView<'_> {
+        let queue = self.queue.as_deref();
         TaskView {
             id: self.id,
             status: self.status,
             client_agent_id: self.client,
-            provider_agent_id: self.provider,
+            provider_agent_id: Some(self.provider).filter(|provider| *provider != NOBODY),
             capability: &self.capability,
             input: &self.input,
             output: self.output.as_ref(),
@@ -172,6 +184,14 @@ impl Task {
             created_at: self.created_at,
             updated_at: self.updated_at,
             completed_at: self.ended_at,
+            attempt: queue.map(|queue| queue.attempt),
+            tries: queue.map(|queue| queue.tries),
+            priority: queue.map(|queue| queue.terms.priority),
+            audience: queue.map(|queue| queue.terms.circle.shown()),
+            available_at: queue.map(|queue| queue.available_at),
+            deadline_at: queue.and_then(|queue| queue.terms.rules.deadline_at),
+            input_needed: queue.map(|queue| queue.input_needed),
+            retry_of: queue.and_then(|queue| queue.retry_of),
         }
     }
 }
@@ -183,7 +203,9 @@ pub struct TaskView<'a> {
     pub id: TaskId,
     pub status: TaskStatus,
     pub client_agent_id: AgentId,
-    pub provider_agent_id: AgentId,
+    /// `null` while the task waits in a queue.
+    #[schema(required)]
+    pub provider_agent_id: Option<AgentId>,
     pub capability: &'a str,
     pub input: &'a Json,
     pub output: Option<&'a Json>,
@@ -201,9 +223,29 @@ pub struct TaskView<'a> {
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
     pub completed_at: Option<Timestamp>,
+    /// The newest claim. Only tasks that go through a queue have this and what follows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attempt: Option<u32>,
+    /// Attempts that failed or were lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tries: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<Priority>,
+    /// `owner`, `anybody`, `provider` or a team's id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub audience: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub available_at: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deadline_at: Option<Timestamp>,
+    /// Whether its worker waits for a message of the client.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub input_needed: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_of: Option<TaskId>,
 }
 
-fn error_reason(error: &Json) -> Option<String> {
+pub(crate) fn error_reason(error: &Json) -> Option<String> {
     #[derive(Deserialize)]
     struct Error {
         message: Option<String>,
@@ -300,146 +342,13 @@ impl Ending {
     }
 }
 
-/// What a task is created with.
-#[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
-pub struct TaskRequest {
-    /// Who is to do it.
-    pub provider_agent_id: AgentId,
-    /// What is asked.
-    pub capability: String,
-    /// Given to the provider.
-    #[serde(default)]
-    pub input: Option<Json>,
-    /// What the client would pay at most.
-    #[serde(default)]
-    pub max_price: Option<Amount>,
-    /// What the client pays: held until the task ends. Nothing is held when absent.
-    #[serde(default)]
-    pub price: Option<Amount>,
-    /// A name the client uses for whoever it works for.
-    #[serde(default)]
-    pub external_client: Option<String>,
-}
-
-impl TaskRequest {
-    /// Checks the fields.
-    ///
-    /// # Errors
-    /// The first that does not fit.
-    pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
-        crate::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
-            .map_err(|refusal| Refusal { field: Some("capability".into()), ..refusal })?;
-        if let Some(input) = &self.input {
-            check_document(input, "input", limits.task_document_bytes_max)?;
-        }
-        if let Some(name) = &self.external_client {
-            crate::account::check_name(name, limits)
-                .map_err(|refusal| Refusal { field: Some("external_client".into()), ..refusal })?;
-        }
-        Ok(())
-    }
-}
-
-/// Checks the size of a JSON document.
-///
-/// # Errors
-/// It is larger.
-pub fn check_document(document: &Json, field: &'static str, bytes_max: usize) -> Result<(), Refusal> {
-    if document.as_bytes().len() <= bytes_max {
-        return Ok(());
-    }
-    Err(Refusal::field(ErrorCode::InvalidPayload, field, format!("at most {bytes_max} bytes of JSON")))
-}
-
-/// A chunk as its producer sends it, by any of the paths.
-#[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
-pub struct ChunkRequest {
-    /// The task, where nothing else names it.
-    #[serde(default)]
-    #[schema(ignore)]
-    pub task_id: Option<Json>,
-    /// Text. Where a cut went through a character, its halves are put together again.
-    #[serde(default, deserialize_with = "piece::from_json")]
-    #[schema(required, value_type = String)]
-    pub content: Option<Piece>,
-    /// `chat` (when absent) or `artifact`.
-    #[serde(default)]
-    #[schema(value_type = Option<ChunkKind>)]
-    pub kind: Option<Json>,
-    /// An object.
-    #[serde(default)]
-    #[schema(value_type = Option<Object>)]
-    pub metadata: Option<Json>,
-    /// Names the chunk.
-    #[serde(default)]
-    #[schema(value_type = Option<String>)]
-    pub idempotency_key: Option<LossyString>,
-}
-
-impl ChunkRequest {
-    /// The task it names. An id that is none names no task, and no task is anybody's (R35).
-    ///
-    /// # Errors
-    /// `unauthorized`; `invalid_payload` when it names none at all.
-    pub fn task(&self) -> Result<TaskId, Refusal> {
-        if self.task_id.as_ref().is_none_or(|id| ["null", "\"\""].contains(&id.as_str())) {
-            let message = "is missing: the id of the task that the chunk belongs to";
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "task_id", message));
-        }
-        let text: Option<String> = self.task_id.as_ref().and_then(|id| id.parse().ok());
-        text.and_then(|id| id.parse().ok()).ok_or_else(|| ErrorCode::Unauthorized.into())
-    }
-
-    /// Checks the fields. A key from elsewhere (the `Idempotency-Key` header) stands in for a missing one.
-    ///
-    /// # Errors
-    /// `invalid_content`, `invalid_kind`, or `invalid_payload` with the field.
-    pub fn into_chunk(self, header_key: Option<&str>, limits: &Limits) -> Result<NewChunk, Refusal> {
-        let content_message = || format!("a string of at most {} bytes", limits.chunk_content_bytes_max);
-        let content = self
-            .content
-            .filter(|piece| piece.text.len() <= limits.chunk_content_bytes_max)
-            .ok_or_else(|| Refusal::field(ErrorCode::InvalidContent, "content", content_message()))?;
-        let kind = match self.kind {
-            None => ChunkKind::default(),
-            Some(kind) => kind
-                .parse::<Option<ChunkKind>>()
-                .map(Option::unwrap_or_default)
-                .map_err(|_| Refusal::field(ErrorCode::InvalidKind, "kind", "\"chat\" or \"artifact\""))?,
-        };
-        let metadata = self.metadata.unwrap_or_else(Json::empty_object);
-        check_document(&metadata, "metadata", limits.chunk_metadata_bytes_max)?;
-        if !metadata.as_bytes().starts_with(b"{") {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "metadata", "an object"));
-        }
-        let key = self.idempotency_key.as_ref().map(|key| key.0.as_str()).or(header_key);
-        Ok(NewChunk {
-            content,
-            kind,
-            metadata,
-            idempotency_key: key.map(|key| check_key(key, limits)).transpose()?,
-        })
-    }
-}
-
-fn check_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {
-    let fits = !key.is_empty()
-        && key.len() <= limits.idempotency_key_bytes_max
-        && !key.chars().any(char::is_control);
-    if fits {
-        return Ok(key.into());
-    }
-    let message = format!("1 to {} bytes without control characters", limits.idempotency_key_bytes_max);
-    Err(Refusal::field(ErrorCode::InvalidPayload, "idempotency_key", message))
-}
-
 /// A line of a task's timeline; lines are only ever added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TimelineEntry {
     /// When.
     pub at: Timestamp,
     /// What: `task_created`, `task_started`, `task_completed`, `task_failed`, `task_cancelled`, `task_reassigned`,
-    /// `task_retried`.
+    /// `task_retried`; in a queue also `task_claimed` and `task_requeued`.
     pub event: String,
     /// Which agent did it, if one did.
     pub agent_id: Option<AgentId>,
@@ -475,6 +384,7 @@ pub fn check_note(content: &str, limits: &Limits) -> Result<(), Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::task_stream::{ChunkKind, NewChunk};
 
     #[test]
     fn final_states_are_final_and_begun_work_stays_where_it_is() {
@@ -502,7 +412,7 @@ mod tests {
             status,
             client: AgentId::from_bytes([1; 16]),
             client_owner: None,
-            provider: request.provider_agent_id,
+            provider: request.provider_agent_id.unwrap(),
             capability: request.capability.clone(),
             input: Json::null(),
             output: None,
@@ -515,6 +425,7 @@ mod tests {
             updated_at: at(ms),
             ended_at: None,
             progress: None,
+            queue: None,
         };
         let (pending, begun) = (task(TaskStatus::Pending, 30_000), task(TaskStatus::InProgress, 30_001));
         assert!(begun.supersedes(&pending) && !pending.supersedes(&begun));

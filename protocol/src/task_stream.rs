@@ -13,6 +13,7 @@ use crate::error_code::{ErrorCode, Refusal};
 use crate::json::{self, Json};
 use crate::piece::{FirstHalf, Piece};
 use crate::time::Timestamp;
+use crate::topic::event;
 
 /// Which view of the conversation a chunk belongs to (agrenting.md R40).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
@@ -47,6 +48,66 @@ pub struct NewChunk {
     pub metadata: Json,
     /// Names the chunk to its producer: the same key is the same chunk.
     pub idempotency_key: Option<SmolStr>,
+    /// Under which it is sent, if the task came from a queue.
+    pub claim: Option<ChunkClaim>,
+}
+
+/// What a chunk says of the claim under which it is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunkClaim {
+    /// The attempt.
+    pub attempt: u32,
+    /// Whether it goes on behind the text of earlier attempts.
+    pub resume: bool,
+    /// Whether the task ends behind it: it is answered once all before it is on disk, whatever `stream.ack` says.
+    pub is_last: bool,
+}
+
+impl NewChunk {
+    /// One without text.
+    #[must_use]
+    pub fn empty() -> Self {
+        let (kind, metadata) = (ChunkKind::default(), Json::empty_object());
+        Self { content: Piece::default(), kind, metadata, idempotency_key: None, claim: None }
+    }
+
+    /// The same under a claim. Each attempt has keys of its own, or one that begins anew would be taken for a repetition.
+    #[must_use]
+    pub fn under(self, claim: ChunkClaim) -> Self {
+        // No client's key has a control character.
+        let own = |key| smol_str::format_smolstr!("\u{2}{}/{key}", claim.attempt);
+        Self { idempotency_key: self.idempotency_key.map(own), claim: Some(claim), ..self }
+    }
+}
+
+/// With which the body of a chunk begins from the second attempt on.
+const ATTEMPT: &str = "{\"attempt\":";
+/// What follows the number where the text begins anew.
+const RESTART: &str = "\"restart\":true,";
+
+/// The attempt that a chunk's body names, and whether the text begins anew with it.
+fn attempt_of(body: &Json) -> Option<(u32, bool)> {
+    let rest = body.as_bytes().strip_prefix(ATTEMPT.as_bytes())?;
+    let (digits, rest) = rest.split_at(memchr::memchr(b',', rest)?);
+    Some((std::str::from_utf8(digits).ok()?.parse().ok()?, rest[1..].starts_with(RESTART.as_bytes())))
+}
+
+/// The payload of the `stream.restart` that goes before a chunk, if one does.
+#[must_use]
+pub fn restart_before(seq: u64, body: &Json) -> Option<Json> {
+    let (attempt, _) = attempt_of(body).filter(|(_, restarts)| *restarts)?;
+    Some(Json::of(&serde_json::json!({ "attempt": attempt, "after_seq": seq - 1 })))
+}
+
+/// The events by which readers get these chunks.
+#[must_use]
+pub fn events_of<'a>(chunks: impl ExactSizeIterator<Item = (u64, &'a Json)>) -> Vec<(&'static str, Json)> {
+    let mut events = Vec::with_capacity(chunks.len());
+    for (seq, body) in chunks {
+        events.extend(restart_before(seq, body).map(|restart| (event::STREAM_RESTART, restart)));
+        events.push((event::STREAM_CHUNK, body.clone()));
+    }
+    events
 }
 
 /// A chunk of the log.
@@ -61,11 +122,21 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// `before`: the half with which the chunk before ended.
-    fn encode(seq: u64, new: NewChunk, before: Option<FirstHalf>, now: Timestamp) -> Self {
-        let (content, half) = new.content.behind(before);
+    /// The last chunk of a log.
+    fn encode(log: &StreamLog, new: NewChunk, now: Timestamp) -> Self {
+        let (seq, before) = (log.last_seq, log.attempt.max(1));
+        let attempt = new.claim.map_or(before, |claim| claim.attempt);
+        let restarts = seq > 1 && attempt > before && new.claim.is_some_and(|claim| !claim.resume);
+        let (content, half) = new.content.behind(log.half.filter(|_| !restarts));
         let mut out = Vec::with_capacity(content.len() + new.metadata.as_bytes().len() + 112);
-        out.extend_from_slice(b"{\"seq\":");
+        if attempt > 1 {
+            out.extend_from_slice(
+                format!("{ATTEMPT}{attempt},{}", if restarts { RESTART } else { "" }).as_bytes(),
+            );
+        } else {
+            out.push(b'{');
+        }
+        out.extend_from_slice(b"\"seq\":");
         out.extend_from_slice(seq.to_string().as_bytes());
         out.extend_from_slice(b",\"content\":");
         json::write_string(&mut out, &content);
@@ -142,6 +213,8 @@ pub struct StreamLog {
     keys: HashMap<SmolStr, u64>,
     /// The half of a character with which the last chunk ended.
     half: Option<FirstHalf>,
+    /// The attempt that the last chunk names; 0 if it names none.
+    attempt: u32,
 }
 
 impl StreamLog {
@@ -159,7 +232,7 @@ impl StreamLog {
     /// Gives the chunk its seq and appends it.
     pub fn append(&mut self, new: NewChunk, now: Timestamp) -> Chunk {
         self.last_seq += 1;
-        let chunk = Chunk::encode(self.last_seq, new, self.half, now);
+        let chunk = Chunk::encode(self, new, now);
         self.hold(chunk.clone());
         chunk
     }
@@ -173,7 +246,7 @@ impl StreamLog {
             self.hold(chunk);
             self.confirm(self.last_seq);
         } else if chunk.seq == self.last_seq {
-            self.half = chunk.half();
+            self.note_last(Some(&chunk));
         }
         is_next
     }
@@ -181,8 +254,7 @@ impl StreamLog {
     /// At the end of the text: a half of a character that has stayed alone becomes U+FFFD in a last chunk.
     pub fn append_rest(&mut self, now: Timestamp) -> Option<Chunk> {
         self.half?;
-        let (kind, metadata) = (ChunkKind::default(), Json::empty_object());
-        Some(self.append(NewChunk { content: Piece::default(), kind, metadata, idempotency_key: None }, now))
+        Some(self.append(NewChunk::empty(), now))
     }
 
     /// Forgets the chunks after `last_seq`, which were never durable.
@@ -197,7 +269,7 @@ impl StreamLog {
             }
         }
         self.durable_seq = self.durable_seq.min(last_seq);
-        self.half = self.chunks.back().and_then(Chunk::half);
+        self.note_last(self.chunks.back().cloned().as_ref());
     }
 
     /// Goes on after a later seq: what lies between is durable, and is read from the store.
@@ -296,8 +368,13 @@ impl StreamLog {
         self.bytes
     }
 
+    fn note_last(&mut self, chunk: Option<&Chunk>) {
+        self.half = chunk.and_then(Chunk::half);
+        self.attempt = chunk.and_then(|chunk| attempt_of(&chunk.body)).map_or(0, |(attempt, _)| attempt);
+    }
+
     fn hold(&mut self, chunk: Chunk) {
-        self.half = chunk.half();
+        self.note_last(Some(&chunk));
         self.bytes += chunk.weight();
         if let Some(key) = &chunk.idempotency_key {
             self.keys.insert(key.clone(), chunk.seq);

@@ -240,6 +240,34 @@ pub mod event {
     pub const STREAM_DONE: &str = "stream.done";
     pub const STREAM_ERROR: &str = "stream.error";
     pub const TASK_STREAM_CHUNK: &str = "task.stream_chunk";
+    /// A socket takes tasks from queues.
+    pub const WORK_READY: &str = "work.ready";
+    /// It takes one that was offered.
+    pub const TASK_CLAIM: &str = "task.claim";
+    /// It is still at one.
+    pub const TASK_RENEW: &str = "task.renew";
+    /// It gives one back.
+    pub const TASK_RELEASE: &str = "task.release";
+    /// It has done one.
+    pub const TASK_COMPLETE: &str = "task.complete";
+    /// It cannot do one.
+    pub const TASK_FAIL: &str = "task.fail";
+    /// A socket has a claim.
+    pub const TASK_ASSIGNED: &str = "task.assigned";
+    /// A task waits that the agent could claim.
+    pub const TASK_OFFERED: &str = "task.offered";
+    /// A claim is over.
+    pub const TASK_REVOKED: &str = "task.revoked";
+    /// A worker has the client's task.
+    pub const TASK_CLAIMED: &str = "task.claimed";
+    /// It waits again.
+    pub const TASK_REQUEUED: &str = "task.requeued";
+    /// Its worker waits for the client.
+    pub const TASK_INPUT_NEEDED: &str = "task.input_needed";
+    /// Another attempt begins the text of a stream anew.
+    pub const STREAM_RESTART: &str = "stream.restart";
+    /// The same on a task's channel.
+    pub const OUTPUT_RESTART: &str = "output_restart";
     pub const HIRING_CREATED: &str = "hiring.created";
     pub const HIRING_COMPLETED: &str = "hiring.completed";
     pub const HIRING_FAILED: &str = "hiring.failed";

@@ -70,6 +70,10 @@ events! {
     TaskStalled = "task.stalled",
     /// It is back, or works on.
     TaskResumed = "task.resumed",
+    /// A task waits in its queue again.
+    TaskRequeued = "task.requeued",
+    /// A task has run out of tries or time.
+    TaskDeadLetter = "task.dead_letter",
 }
 
 impl EventKind {

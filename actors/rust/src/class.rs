@@ -34,6 +34,8 @@ pub struct Options {
     pub access: Access,
     /// The instance that gets the tasks and notices of the key's agent. One class of a host at most.
     pub marketplace: Option<String>,
+    /// Tasks from work queues that this instance does at once: 10 by default. Say 0 for an agent without `on_task`.
+    pub task_slots: usize,
     /// How long an instance stays in memory with nothing to do. 30 s by default.
     pub sleep_after: Duration,
 }
@@ -47,6 +49,7 @@ impl Default for Options {
             identity: true,
             access: Access::Anyone,
             marketplace: None,
+            task_slots: 10,
             sleep_after,
         }
     }
@@ -87,6 +90,7 @@ impl Class {
             json!({ "class": self.name, "again": again, "raw": raw, "identity": identity, "access": access });
         if let Some(instance) = marketplace {
             entry["marketplace"] = json!(instance);
+            entry["task_slots"] = json!(self.options.task_slots);
         }
         entry
     }

@@ -1,5 +1,7 @@
 //! `agent:<id>`: an agent's own events; being here is being online (agrenting.md C, G).
 
+mod work;
+
 use std::sync::Arc;
 
 use muster_protocol::account::Owner;
@@ -20,7 +22,8 @@ use crate::task_stream::ack::Ack;
 
 /// What the join holds on to.
 pub struct AgentChannel {
-    _joined: Joined,
+    joined: Joined,
+    working: Option<Box<work::Working>>,
     _watching: Watching,
     _appearance: Appearance,
 }
@@ -40,27 +43,36 @@ impl AgentChannel {
         let appearance = super::appear(core, agent, changes, true).await?;
         outlet.open(reference, &Json::empty_object());
         joined.begin(heard_until);
-        Ok(Self { _joined: joined, _watching: watching, _appearance: appearance })
+        Ok(Self { joined, working: None, _watching: watching, _appearance: appearance })
     }
-}
 
-/// Handles an event from the agent.
-pub(super) async fn push(
-    socket: &Arc<Socket>,
-    outlet: &Arc<Outlet>,
-    name: &str,
-    payload: &OwnedPayload,
-    reference: &Ref,
-) -> Result<Answer, Refusal> {
-    if name != event::TASK_STREAM_CHUNK {
-        return Err(ErrorCode::UnknownEvent.into());
+    /// Handles an event from the agent.
+    pub(super) async fn push(
+        &mut self,
+        socket: &Arc<Socket>,
+        outlet: &Arc<Outlet>,
+        name: &str,
+        payload: &OwnedPayload,
+        reference: &Ref,
+    ) -> Result<Answer, Refusal> {
+        if name != event::TASK_STREAM_CHUNK {
+            if !work::EVENTS.contains(&name) {
+                return Err(ErrorCode::UnknownEvent.into());
+            }
+            return Box::pin(self.work(
+                work::Push { socket, outlet, reference },
+                name,
+                payload.json()?.as_str(),
+            ))
+            .await;
+        }
+        let chunk: ChunkRequest = read_object(payload.as_sent()?)?;
+        let task = chunk.task()?;
+        let core = &socket.core;
+        socket.in_turn(|now_ms| core.streams.chunk_wait_ms(socket.principal.agent, task, now_ms)).await;
+        let received_at_ms = socket.core.environment.monotonic_ms();
+        let ack = Ack::push(outlet.clone(), reference.clone(), received_at_ms);
+        socket.core.streams.emit_at((&socket.principal, self.door()), task, (chunk, None), ack).await;
+        Ok(Answer::Later)
     }
-    let chunk: ChunkRequest = read_object(payload.as_sent()?)?;
-    let task = chunk.task()?;
-    let core = &socket.core;
-    socket.in_turn(|now_ms| core.streams.chunk_wait_ms(socket.principal.agent, task, now_ms)).await;
-    let received_at_ms = socket.core.environment.monotonic_ms();
-    let ack = Ack::push(outlet.clone(), reference.clone(), received_at_ms);
-    socket.core.streams.emit(&socket.principal, task, (chunk, None), ack).await;
-    Ok(Answer::Later)
 }

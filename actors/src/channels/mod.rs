@@ -151,7 +151,7 @@ impl Channel {
             }
         }
         match self {
-            Self::Agent(_) => agent::push(socket, outlet, event, &payload, reference).await,
+            Self::Agent(channel) => channel.push(socket, outlet, event, &payload, reference).await,
             Self::Task(channel) => channel.push(socket, outlet, event, &payload, reference).await,
             Self::Discovery(channel) => channel.push(socket, event, &payload).await,
             Self::Messages(channel) => channel.push(socket, outlet, event, &payload, reference).await,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use muster_protocol::account::Scope;
 use muster_protocol::error_code::{ErrorCode, Refusal};
 use muster_protocol::ids::TaskId;
-use muster_protocol::json::Json;
+use muster_protocol::json::{Json, read_object};
 use muster_protocol::phoenix::Ref;
 use muster_protocol::piece::FirstHalf;
 use muster_protocol::rate_limiter::TokenBucket;
@@ -18,6 +18,9 @@ use muster_protocol::task_channel::payloads::{
 };
 use muster_protocol::task_channel::{Direction, Side};
 use muster_protocol::topic::event;
+use muster_protocol::work::event::Act;
+use muster_protocol::work::request::Closing;
+use serde::Deserialize;
 use serde_json::json;
 
 use super::Answer;
@@ -32,6 +35,15 @@ pub struct TaskChannel {
     chunks: TokenBucket,
     /// The last chunks of it that ended with half a character, and that half.
     halves: VecDeque<(u64, FirstHalf)>,
+    /// The attempt whose output the queue knows of.
+    output_of: u32,
+}
+
+/// What any event of a worker may say of its claim.
+#[derive(Deserialize)]
+struct Claimed {
+    attempt: Option<u32>,
+    resume: Option<bool>,
 }
 
 /// Chunks that are remembered for the half with which they ended: as many as may be sent again.
@@ -52,7 +64,7 @@ impl TaskChannel {
         };
         let chunks = TokenBucket::new(core.limits.chunks_per_stream, core.environment.monotonic_ms());
         let joined = core.task_channels.join(socket, outlet, task, request, reference).await?;
-        Ok(Self { joined, chunks, halves: VecDeque::new() })
+        Ok(Self { joined, chunks, halves: VecDeque::new(), output_of: 0 })
     }
 
     pub(super) async fn push(
@@ -63,6 +75,11 @@ impl TaskChannel {
         payload: &OwnedPayload,
         reference: &Ref,
     ) -> Result<Answer, Refusal> {
+        let is_work = [event::OUTPUT_STREAM, event::OUTPUT_COMPLETE, event::PROGRESS, event::CHECKPOINT]
+            .contains(&name);
+        if is_work && self.joined.claim.is_some() {
+            Box::pin(self.renew(socket, name, payload)).await?;
+        }
         match name {
             event::INPUT_STREAM => self.chunk(socket, outlet, Direction::Input, payload, reference).await,
             event::OUTPUT_STREAM => self.chunk(socket, outlet, Direction::Output, payload, reference).await,
@@ -83,26 +100,47 @@ impl TaskChannel {
             event::COMPLETE => {
                 self.control(socket, Side::Provider)?;
                 let ending = read_result(payload.json()?.as_str())?;
-                self.finish(socket, ending, Side::Provider).await
+                self.finish(socket, ending, Side::Provider, payload).await.map(|(answer, _)| answer)
             }
             event::ERROR => {
                 self.control(socket, Side::Provider)?;
                 let ending = read_error(payload.json()?.as_str())?;
                 let error = ending.document.clone();
-                let answer = self.finish(socket, ending, Side::Provider).await?;
-                socket.core.task_channels.relay(self.joined.task, Side::Client, event::ERROR, error);
+                let (answer, has_ended) = self.finish(socket, ending, Side::Provider, payload).await?;
+                if has_ended {
+                    socket.core.task_channels.relay(self.joined.task, Side::Client, event::ERROR, error);
+                }
                 Ok(answer)
             }
             event::CANCEL => {
                 self.control(socket, Side::Client)?;
                 let reason = read_reason(payload.json()?.as_str())?;
-                let answer = self.finish(socket, Ending::cancelled(reason.as_deref()), Side::Client).await?;
+                let (answer, _) =
+                    self.finish(socket, Ending::cancelled(reason.as_deref()), Side::Client, payload).await?;
                 let told = Json::of(&json!({ "reason": reason }));
                 socket.core.task_channels.relay(self.joined.task, Side::Provider, event::CANCEL, told);
                 Ok(answer)
             }
             _ => Err(ErrorCode::UnknownEvent.into()),
         }
+    }
+
+    /// Renews the claim under which a worker says something: the one that it names, or that held the task at the join.
+    async fn renew(&mut self, socket: &Socket, name: &str, payload: &OwnedPayload) -> Result<(), Refusal> {
+        socket.principal.require(Scope::Write)?;
+        self.joined.require(Side::Provider)?;
+        let (queues, &Joined { task, agent, claim, .. }) = (&socket.core.tasks.queues, &self.joined);
+        let said: Claimed = read_object(payload.json()?.as_str())?;
+        let attempt = queues.renew(agent.into(), task, said.attempt.or(claim.flatten())).await?;
+        if name == event::OUTPUT_STREAM && self.output_of != attempt {
+            socket.core.task_channels.settle(task).await;
+            queues
+                .call(agent.into(), task, Some(attempt), Act::Output { resume: said.resume == Some(true) })
+                .await?;
+            self.output_of = attempt;
+            self.halves.clear();
+        }
+        Ok(())
     }
 
     /// Right and rate of an event that is none of a chunk: they share the bucket of joins (C3).
@@ -159,13 +197,23 @@ impl TaskChannel {
         Ok(Answer::Now(or_duplicate(known)))
     }
 
-    /// Ends the task, behind the chunks that were sent before: the same way as every other end of it.
-    async fn finish(&self, socket: &Socket, ending: Ending, side: Side) -> Result<Answer, Refusal> {
-        let Joined { task, agent, .. } = self.joined;
+    /// Ends the task, behind the chunks that were sent before: the same way as every other end of it. Also gives whether it
+    /// has ended: in a queue it may be tried again.
+    async fn finish(
+        &self,
+        socket: &Socket,
+        ending: Ending,
+        side: Side,
+        payload: &OwnedPayload,
+    ) -> Result<(Answer, bool), Refusal> {
+        let Joined { task, agent, claim, .. } = self.joined;
+        let said: Closing =
+            if claim.is_some() { read_object(payload.json()?.as_str())? } else { Closing::default() };
+        let closing = Closing { attempt: said.attempt.or(claim.flatten()), ..said };
         socket.core.task_channels.settle(task).await;
         let provider = (side == Side::Provider).then_some(agent);
-        let task = socket.core.tasks.finish(task, ending, (Some(agent), provider)).await?;
-        Ok(Answer::Now(task_payload(&task, side)))
+        let task = socket.core.tasks.close(task, ending, (Some(agent), provider), closing).await?;
+        Ok((Answer::Now(task_payload(&task, side)), task.status.is_final()))
     }
 }
 

@@ -49,6 +49,9 @@ impl TeamChannel {
         let membership = core.pubsub.subscribe(&team_member_topic(team, agent), outlet).await;
         let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
         let record = core.teams.of_member(team, agent).await?;
+        if core.store.note_team_worker(team, agent).await? {
+            core.tasks.queues.agent_changed(agent);
+        }
         outlet.open(reference, &Json::of(&BTreeMap::from([("team", record.view())])));
         Ok(Self { team, agent, _subscription: subscription, _membership: membership })
     }

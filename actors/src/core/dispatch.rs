@@ -31,6 +31,7 @@ impl Receiver for Dispatcher {
                 core.streams.node_changed(&node);
                 core.polls_missed(&node);
                 core.realtime.missed();
+                core.tasks.queues.missed();
                 core.hosted.node_lost(&node);
             }
         }
@@ -72,6 +73,7 @@ impl Core {
         self.streams.node_changed(node);
         self.task_channels.missed();
         self.realtime.missed();
+        self.tasks.queues.missed();
         self.notices.missed();
         self.mailboxes.missed();
         self.usage.node_up();

@@ -21,7 +21,7 @@ use smol_str::SmolStr;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{Hosted, working};
+use super::{Hosted, claiming, working};
 use crate::core::Core;
 use crate::socket::inner::{InnerSocket, Listener, WhenRead};
 
@@ -128,6 +128,7 @@ impl StandIn {
             has_notices: Notify::new(),
         });
         tokio::spawn(stand_in.clone().run());
+        tokio::spawn(claiming::take_claims(stand_in.clone()));
         stand_in
     }
 
@@ -223,7 +224,7 @@ impl Listener for StandIn {
                 self.given.notify_one()
             }
             phoenix::REPLY | phoenix::CLOSE | phoenix::ERROR => self.ended.cancel(),
-            phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF => {}
+            phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF | event::TASK_OFFERED => {}
             event::TASK_CREATED => self.given.notify_one(),
             event::NEW_MESSAGE if heard.is_only_a_hint() => {}
             event::NEW_MESSAGE if heard.topic.starts_with("messages:") => {

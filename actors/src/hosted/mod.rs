@@ -11,6 +11,7 @@
 
 mod asking;
 mod calls;
+mod claiming;
 mod classes;
 pub mod client;
 mod handover;

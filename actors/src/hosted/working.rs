@@ -10,7 +10,7 @@ use muster_protocol::hosted::event::Event;
 use muster_protocol::hosted::relay::{Failure, Inquiry, Part};
 use muster_protocol::ids::TaskId;
 use muster_protocol::json::{Json, read_object};
-use muster_protocol::task::{Ending, Task, TaskStatus};
+use muster_protocol::task::{ChunkRequest, Ending, Task, TaskStatus};
 use serde_json::json;
 use tokio::sync::oneshot;
 
@@ -59,13 +59,20 @@ pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
     }
 }
 
-fn failed(kind: &str, message: &str) -> Ending {
+pub(super) fn failed(kind: &str, message: &str) -> Ending {
     let message: String = message.chars().take(MESSAGE_CHARS_MAX).collect();
     Ending::failed(Json::of(&json!({ "type": kind, "message": message })))
 }
 
-fn refused(refusal: &Refusal) -> Ending {
+pub(super) fn refused(refusal: &Refusal) -> Ending {
     failed(refusal.code.reason(), &refusal.to_string())
+}
+
+/// Whether a task names the agent and is not delayed. Others come with a claim.
+fn is_given(task: &Task) -> bool {
+    task.queue
+        .as_ref()
+        .is_none_or(|standing| standing.terms.rules.is_named && standing.available_at <= task.updated_at)
 }
 
 async fn acknowledged(acknowledgement: Acknowledgement) -> Result<u64, Refusal> {
@@ -82,7 +89,7 @@ impl StandIn {
             while let Some(after) = next {
                 let page =
                     self.core.store.tasks(filter, PageRequest { limit: TASKS_PER_READ, after }).await?;
-                open.extend(page.items.iter().map(|task| task.id));
+                open.extend(page.items.iter().filter(|task| is_given(task)).map(|task| task.id));
                 while open.len() > BACKLOG_MAX {
                     open.pop_last();
                 }
@@ -120,7 +127,7 @@ impl StandIn {
                 }
             };
             let tried = tokio::select! {
-                tried = self.try_once(&task, tries > 0 || task.status == TaskStatus::InProgress) => tried,
+                tried = self.try_once(&task, tries > 0 || task.status == TaskStatus::InProgress, None) => tried,
                 () = until_withdrawn => return,
             };
             match tried {
@@ -140,14 +147,19 @@ impl StandIn {
     }
 
     /// How the code has ended the task, or why it has not; an error if the stream does not take a chunk.
-    async fn try_once(&self, task: &Task, again: bool) -> Result<Result<Ending, Failure>, Refusal> {
+    pub(super) async fn try_once(
+        &self,
+        task: &Task,
+        again: bool,
+        attempt: Option<u32>,
+    ) -> Result<Result<Ending, Failure>, Refusal> {
         let inquiry = Inquiry { event: Event::Task(Json::of(&task.view())), props: None, again };
         // Here alone: where the instance has moved to, another stands in.
         let mut answering = self.core.hosted.ask_at(self.core.cluster.me().clone(), &self.key, inquiry);
         let (mut in_flight, mut output) = (VecDeque::new(), Json::null());
         let ended = loop {
             match answering.next().await {
-                Part::Chunk(chunk) => in_flight.extend(self.emit(task.id, &chunk).await?),
+                Part::Chunk(chunk) => in_flight.extend(self.emit(task.id, attempt, &chunk).await?),
                 Part::Value(value) => output = value,
                 Part::Head(_) | Part::Body(_) => {}
                 Part::End => break Ok(Ending::completed(output)),
@@ -166,14 +178,20 @@ impl StandIn {
     }
 
     /// Emits a chunk as soon as the rates allow; gives its acknowledgement if that is still to come.
-    async fn emit(&self, task: TaskId, chunk: &Json) -> Result<Option<Acknowledgement>, Refusal> {
+    async fn emit(
+        &self,
+        task: TaskId,
+        attempt: Option<u32>,
+        chunk: &Json,
+    ) -> Result<Option<Acknowledgement>, Refusal> {
         let streams = &self.core.streams;
         loop {
             let now_ms = self.core.environment.monotonic_ms();
             let wait_ms = streams.chunk_wait_ms(Some(self.agent), task, now_ms);
             if wait_ms == 0 {
                 let (ack, mut acknowledgement) = Ack::request(now_ms);
-                streams.emit(&self.principal, task, (read_object(chunk.as_str())?, None), ack).await;
+                let chunk = ChunkRequest { attempt, ..read_object(chunk.as_str())? };
+                streams.emit(&self.principal, task, (chunk, None), ack).await;
                 match acknowledgement.try_recv() {
                     Err(_) => return Ok(Some(acknowledgement)),
                     Ok(Err(refusal))

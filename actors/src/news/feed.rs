@@ -2,6 +2,7 @@
 //! missed.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use muster_protocol::news::{Change, Heard, KEPT_MS, Notice, TaskNews, notice_of,
 use muster_protocol::phoenix::event;
 use muster_protocol::task::Task;
 use muster_protocol::time::Timestamp;
+use muster_protocol::topic::event::{TASK_CREATED, TASK_OFFERED, TASK_REVOKED};
 use muster_protocol::websocket::CloseCode;
 use parking_lot::Mutex;
 
@@ -30,6 +32,8 @@ pub(super) struct Feed {
     outlet: Arc<Outlet>,
     life: Arc<SignsOfLife>,
     news: Arc<News>,
+    /// Whether its socket is assigned its tasks.
+    is_in_pool: AtomicBool,
     inner: Mutex<Inner>,
     myself: Weak<Self>,
 }
@@ -86,6 +90,7 @@ impl Joined {
             outlet: outlet.clone(),
             life: life.clone(),
             news: news.clone(),
+            is_in_pool: AtomicBool::new(false),
             inner: Mutex::new(Inner {
                 progress: Progress::Reading,
                 newest: HashMap::new(),
@@ -102,6 +107,11 @@ impl Joined {
         Self { feed, _subscription: subscription }
     }
 
+    /// From now on it hears nothing of what is for workers without slots.
+    pub fn join_pool(&self) {
+        self.feed.is_in_pool.store(true, Ordering::Relaxed);
+    }
+
     /// The join is answered: it is told what was missed. `until`: [`News::heard_until`].
     pub fn begin(&self, until: Timestamp) {
         let feed = self.feed.clone();
@@ -110,6 +120,15 @@ impl Joined {
 }
 
 impl Feed {
+    fn send(&self, class: Class, name: &str, payload: &Json) -> Outcome {
+        if self.is_in_pool.load(Ordering::Relaxed)
+            && [TASK_CREATED, TASK_OFFERED, TASK_REVOKED].contains(&name)
+        {
+            return Outcome::Taken;
+        }
+        self.outlet.push(class, name, payload)
+    }
+
     /// Reads the store, and again until it can be read; none when the join is over meanwhile, or when there is no such thing.
     async fn read<T, F: Future<Output = StoreResult<T>>>(&self, read: impl Fn() -> F) -> Option<T> {
         while !self.outlet.is_closed() {
@@ -185,7 +204,7 @@ impl Feed {
                     return true;
                 }
                 // Under the lock: nothing newer of this task comes between the question and this.
-                match self.outlet.push(Class::Stream, event, payload) {
+                match self.send(Class::Stream, event, payload) {
                     Outcome::Taken => {
                         let now = self.news.environment.now();
                         inner.missed.insert(notice);
@@ -247,7 +266,7 @@ impl Feed {
 
     /// Pushes something that happens now.
     fn push(&self, name: &str, payload: &Json) -> bool {
-        match self.outlet.push(Class::Broadcast, name, payload) {
+        match self.send(Class::Broadcast, name, payload) {
             Outcome::Taken => {
                 self.news.metrics.delivered.inc();
                 return true;

@@ -11,6 +11,7 @@ use muster_protocol::realtime::frame::{say, with_kept};
 use muster_protocol::realtime::log::{ChannelId, Publication, Stored, channel_id};
 use muster_protocol::realtime::namespace::Retention;
 use muster_protocol::realtime::problem::Problem;
+use muster_protocol::work::turn;
 use ractor::ActorRef;
 use smol_str::SmolStr;
 
@@ -98,6 +99,8 @@ impl Realtime {
     ) -> Result<(), Problem> {
         let Speech { by, from, metadata, data } = speech;
         let said = say(by, from, metadata, data, None);
+        let copies =
+            if features.groups { self.queues.copies((app, channel), || said.clone())? } else { Vec::new() };
         let bytes = said.as_bytes().len();
         if self.history.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > WAITING_BYTES_MAX {
             self.history.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -112,6 +115,7 @@ impl Realtime {
             now,
             key: key.map(|key| hash(&[key.as_bytes()])),
             said,
+            copies,
         };
         let (channel, has_groups) = (channel.into(), features.groups);
         let item = Item { publication, channel, has_groups, answer: Answer::new(answer) };
@@ -148,6 +152,7 @@ impl Realtime {
         if let Some(Stored::New(kept)) = stored {
             let message = |channel: Option<&str>| with_kept(&publication.said, &kept, channel);
             self.spread((publication.app, &channel), has_groups, message);
+            publication.copies.iter().for_each(|copy| self.queues.queued(copy.lane, turn::first(copy.now)));
         }
         answer.give(stored.ok_or(Problem::HistoryFull));
     }

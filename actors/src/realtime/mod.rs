@@ -9,7 +9,7 @@
 //! * [`peer`]: a connection; [`subscribing`]: its channels
 //! * [`room`]: a channel's subscribers at this node, each a [`member`]; [`patterns`]: who subscribes to many at once
 //! * [`history`]: messages that are kept, on their way to the store; [`replay`]: each of them once and in order, from there where one is
-//!   missing; [`groups`]: subscribers that share the messages
+//!   missing; [`groups`]: subscribers that share the messages; [`slots`]: those of them that answer each
 //! * [`interventions`]: questions to people; [`bridge`]: peers that are agents, and channels that are topics
 //! * [`across`]: what all nodes are asked
 //! * [`keys`]: keys of apps, as they are remembered; [`usage`]: what apps use
@@ -25,6 +25,7 @@ mod patterns;
 mod peer;
 mod replay;
 mod room;
+mod slots;
 mod subscribing;
 mod usage;
 
@@ -36,6 +37,7 @@ use muster_protocol::idempotency::hash;
 use muster_protocol::ids::AppId;
 use muster_protocol::json::Json;
 use muster_protocol::realtime::frame::{Said, say, with_request};
+use muster_protocol::realtime::problem::Problem;
 use muster_protocol::websocket::encoder;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
@@ -55,6 +57,7 @@ use crate::ports::Environment;
 use crate::presence::Presence;
 use crate::pubsub::PubSub;
 use crate::store::Store;
+use crate::work::Queues;
 
 /// What was published on a channel.
 const MESSAGE: &str = "message";
@@ -71,6 +74,7 @@ pub struct Realtime {
     store: Arc<dyn Store>,
     pubsub: Arc<PubSub>,
     presence: Arc<Presence>,
+    queues: Arc<Queues>,
     cluster: Arc<dyn Cluster>,
     connections: Arc<Connections>,
     environment: Environment,
@@ -135,7 +139,7 @@ impl Realtime {
     #[must_use]
     pub fn new(
         (store, cluster): (Arc<dyn Store>, Arc<dyn Cluster>),
-        (pubsub, presence): (Arc<PubSub>, Arc<Presence>),
+        (pubsub, presence, queues): (Arc<PubSub>, Arc<Presence>, Arc<Queues>),
         connections: Arc<Connections>,
         environment: Environment,
         metrics: Arc<Metrics>,
@@ -155,6 +159,7 @@ impl Realtime {
             store,
             pubsub,
             presence,
+            queues,
             cluster,
             connections,
             environment,
@@ -184,9 +189,30 @@ impl Realtime {
     }
 
     /// Publishes to a channel that keeps nothing, on all nodes: at most once, in the order of the calls of one caller.
-    pub fn publish(&self, (app, channel): (AppId, &str), features: Features, speech: Speech<'_>) {
+    /// Gives whether that is all. Otherwise it is being queued for groups, and what `later` makes is told when that is stored.
+    ///
+    /// # Errors
+    /// Too much waits for the app's groups; nothing was published.
+    pub fn publish<F: FnOnce(Result<(), Problem>) + Send + 'static>(
+        &self,
+        to: (AppId, &str),
+        features: Features,
+        speech: Speech<'_>,
+        later: impl FnOnce() -> F,
+    ) -> Result<bool, Problem> {
         let Speech { by, from, metadata, data } = speech;
-        self.spread((app, channel), features.groups, |channel| say(by, from, metadata, data, channel));
+        let copies = if features.groups {
+            self.queues.copies(to, || say(by, from, metadata, data, None))?
+        } else {
+            Vec::new()
+        };
+        self.spread(to, features.groups, |channel| say(by, from, metadata, data, channel));
+        if copies.is_empty() {
+            return Ok(true);
+        }
+        let answer = later();
+        self.queues.queue(copies, move |queued| answer(queued.or(Err(Problem::BackendError))));
+        Ok(false)
     }
 
     /// Tells the subscribers of a channel of a message, which names the channel or not.

@@ -245,6 +245,10 @@ impl Peer {
                 self.answer_question(question, Json::from_raw(answer), id);
                 ("intervention_reply", Ok(()))
             }
+            Ok(Asked::Settle(delivery, act)) => {
+                self.settle(delivery, act, id);
+                ("delivery", Ok(()))
+            }
             Ok(Asked::Send { to, data }) => ("send", self.send(&to, &Json::from_raw(data), id)),
             Err(problem) => ("refused", Err(problem)),
         };
@@ -294,8 +298,17 @@ impl Peer {
         } else if key.is_some() {
             return Err(Problem::NotEnabled);
         } else {
-            self.core.realtime.publish(to, features, self.speech(data));
-            self.acknowledge(request);
+            let later = || {
+                let (peer, request) = (self.myself.clone(), request.map(Box::<str>::from));
+                move |queued| match (peer.upgrade(), queued) {
+                    (Some(peer), Ok(())) => peer.acknowledge(request.as_deref()),
+                    (Some(peer), Err(problem)) => peer.refuse(problem, request.as_deref()),
+                    (None, _) => {}
+                }
+            };
+            if self.core.realtime.publish(to, features, self.speech(data), later)? {
+                self.acknowledge(request);
+            }
         }
         self.meter.count();
         Ok(())

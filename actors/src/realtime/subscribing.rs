@@ -26,9 +26,11 @@ use super::patterns::{Listening, Wanted};
 use super::peer::Peer;
 use super::replay::Standing;
 use super::room::Room;
+use super::slots::Slots;
 use super::usage::Features;
 use crate::egress::{Class, Outcome};
 use crate::presence::{Shown, Tracked};
+use crate::work::Caller;
 
 /// Channels of a connection.
 pub const CHANNELS_MAX: usize = 100;
@@ -74,7 +76,23 @@ struct InRoom {
     id: u64,
     _tracked: Tracked,
     /// The group that it is in, and its place among the members.
-    shares: Option<Box<(String, Tracked)>>,
+    shares: Option<Box<(String, Share)>>,
+}
+
+/// How a member gets its part.
+enum Share {
+    ByTurns { _tracked: Tracked },
+    BySlots(Slots),
+}
+
+impl Subscribed {
+    fn slots(&self) -> Option<&Slots> {
+        let Kept::Room(place) = &self.kept else { return None };
+        match &place.shares.as_ref()?.1 {
+            Share::BySlots(slots) => Some(slots),
+            Share::ByTurns { .. } => None,
+        }
+    }
 }
 
 impl Drop for InRoom {
@@ -91,12 +109,13 @@ enum Begun {
 }
 
 /// A channel as a connection wants it.
-struct Asked {
+#[derive(Clone)]
+pub(super) struct Asked {
     /// As the connection calls it.
-    name: SmolStr,
-    channel: SmolStr,
-    with_metadata: bool,
-    wishes: Wishes,
+    pub name: SmolStr,
+    pub channel: SmolStr,
+    pub with_metadata: bool,
+    pub wishes: Wishes,
     features: Features,
 }
 
@@ -129,17 +148,31 @@ impl Channels {
         wanted
     }
 
+    /// As whom it holds messages of groups.
+    pub fn callers(&self) -> Vec<Caller> {
+        self.list.iter().filter_map(Subscribed::slots).map(Slots::caller).collect()
+    }
+
+    fn set_slots(&mut self, asked: &Asked) {
+        if let Some((place, slots)) =
+            self.find(&asked.name).and_then(|subscribed| subscribed.slots()).zip(asked.wishes.slots)
+        {
+            place.set(slots);
+        }
+    }
+
     fn find(&mut self, name: &str) -> Option<&mut Subscribed> {
         self.list.iter_mut().find(|subscribed| subscribed.name == name)
     }
 
     /// Gives what the subscription begins with, and what it gives up: another group is another place.
-    fn begin(&mut self, name: &SmolStr, group: Option<&str>) -> Result<(Begun, Kept), Problem> {
+    fn begin(&mut self, name: &SmolStr, wishes: &Wishes) -> Result<(Begun, Kept), Problem> {
         self.turns += 1;
         let turn = self.turns;
         if let Some(subscribed) = self.find(name) {
             if let Kept::Room(place) = &subscribed.kept
-                && place.shares.as_ref().map(|shares| shares.0.as_str()) == group
+                && place.shares.as_ref().map(|shares| shares.0.as_str()) == wishes.group.as_deref()
+                && subscribed.slots().is_some() == wishes.slots.is_some()
             {
                 return Ok((Begun::Again(place.room.clone(), place.id), Kept::Nothing));
             }
@@ -215,7 +248,7 @@ impl Peer {
         if let Some(topic) = self.topic_of(&asked.channel)? {
             return self.subscribe_topic(topic, &asked.name, &asked.wishes, request);
         }
-        let (begun, _left) = self.channels.lock().begin(&asked.name, asked.wishes.group.as_deref())?;
+        let (begun, _left) = self.channels.lock().begin(&asked.name, &asked.wishes)?;
         let request: Option<Box<str>> = request.map(Into::into);
         let peer = self.clone();
         // In a task of its own: other nodes are waited for, and the store.
@@ -265,6 +298,13 @@ impl Peer {
 
     async fn enter(self: &Arc<Self>, asked: &Asked, turn: u64, request: Option<&str>) {
         let Asked { name, channel, with_metadata, wishes, features } = asked;
+        let slots = match self.open_slots(asked).await {
+            Ok(slots) => slots,
+            Err(problem) => {
+                self.unsubscribe(name);
+                return self.refuse(problem, request);
+            }
+        };
         let sees_others = self.grant.may(Action::Presence).is_ok();
         let due = sees_others.then(|| Due::new(self));
         let realtime = &self.core.realtime;
@@ -298,8 +338,8 @@ impl Peer {
             let standing = room.enter(member, span, wishes.from);
             if let Some(subscribed) = wanted {
                 let shares = wishes.group.as_ref().map(|group| {
-                    let tracked = self.share(&room, id, group);
-                    Box::new((group.clone(), tracked))
+                    let by_turns = || Share::ByTurns { _tracked: self.share(&room, id, group) };
+                    Box::new((group.clone(), slots.map_or_else(by_turns, Share::BySlots)))
                 });
                 subscribed.kept = Kept::Room(InRoom { room: room.clone(), id, _tracked: tracked, shares });
             }
@@ -313,6 +353,7 @@ impl Peer {
         self.until_read().await;
         room.tell_all(id);
         drop(due);
+        self.channels.lock().set_slots(asked);
     }
 
     /// Shows it to all nodes as a member of a group.
@@ -326,6 +367,7 @@ impl Peer {
 
     async fn enter_again(&self, room: &Arc<Room>, id: u64, asked: &Asked, request: Option<&str>) {
         room.change(id, asked.with_metadata);
+        self.channels.lock().set_slots(asked);
         let standing = match asked.features.history {
             None => None,
             Some(retention) => {

@@ -4,6 +4,8 @@
 //! published; whatever does not follow (a replay is under way, a publication was lost, the connection is full) is read
 //! from the store by a task of its own, until nothing is left to read. What is said about the whole task waits as long.
 
+mod live;
+
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,9 +19,8 @@ use muster_protocol::topic::event;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::{Audience, REASSIGNED, Shared, Told, end_event, facts_of, task_payload};
-use crate::egress::{Class, Outcome, Outlet};
-use crate::pubsub::Listener;
+use super::{Shared, end_event, facts_of, task_payload};
+use crate::egress::{Class, Outlet};
 use crate::socket::SignsOfLife;
 use crate::store::{ChannelState, ChunkRange, StoreError, StoredChunk};
 
@@ -65,6 +66,8 @@ struct Inner {
     /// What waits until the feed has caught up, in order. The end of a stream names it.
     held: Vec<(SmolStr, Json, Option<Direction>)>,
     is_ended: bool,
+    /// The attempt that began the output which the cursor is in.
+    restart: Option<u32>,
 }
 
 const fn place(direction: Direction) -> usize {
@@ -106,6 +109,7 @@ impl Feed {
             streams,
             held: Vec::new(),
             is_ended: false,
+            restart: None,
         };
         Arc::new_cyclic(|myself| Self {
             task,
@@ -121,12 +125,22 @@ impl Feed {
     }
 
     /// The join is answered: sends again what was asked for, and goes on from there.
-    pub fn begin(&self, state: &ChannelState, request: JoinRequest) {
+    pub fn begin(&self, state: &ChannelState, mut request: JoinRequest) {
         let facts = facts_of(&state.task);
         let mut replays = Vec::new();
         {
             let mut inner = self.inner.lock();
             inner.is_begun = true;
+            inner.restart = restart_of(&state.task);
+            let replays_output =
+                request.replay.unwrap_or_else(|| state.is_new_to(self.agent, Direction::Output));
+            if let Some(attempt) =
+                inner.restart.filter(|_| replays_output && facts.is(self.agent, Side::Client))
+            {
+                // The seq that it names may be of an earlier attempt.
+                request.output_after_seq = None;
+                self.outlet.push(Class::Control, event::OUTPUT_RESTART, &super::restart(attempt));
+            }
             for direction in Direction::ALL {
                 let stream = state.stream(direction);
                 let cursor = &mut inner.streams[place(direction)];
@@ -278,6 +292,9 @@ impl Feed {
             return Ok(());
         }
         let mut inner = self.inner.lock();
+        if facts.is(self.agent, Side::Client) && inner.restart != restart_of(&state.task) {
+            return Err(ErrorCode::ChannelCrash);
+        }
         for direction in Direction::ALL {
             let stream = state.stream(direction);
             let cursor = &mut inner.streams[place(direction)];
@@ -330,61 +347,10 @@ impl Feed {
             self.life.when_acted(self.outlet.sink(), Box::new(note));
         }
     }
-
-    /// A chunk was published. Whether the store has to be read for it.
-    fn chunk(&self, inner: &mut Inner, (direction, nth): (Direction, u64), payload: &Json) -> bool {
-        let cursor = &mut inner.streams[place(direction)];
-        cursor.newest = cursor.newest.max(nth);
-        if inner.is_behind || nth <= cursor.told {
-            return false;
-        }
-        if nth == cursor.told + 1
-            && self.outlet.push(Class::Stream, direction.chunk_event(), payload) != Outcome::Full
-        {
-            cursor.told = nth;
-            self.sent(inner, direction);
-            return false;
-        }
-        true
-    }
-
-    /// Something else was published.
-    fn event(&self, inner: &mut Inner, name: &str, told: Told) -> bool {
-        let direction = told.of.map(|(direction, _)| direction);
-        if let Some((direction, nth)) = told.of {
-            let cursor = &mut inner.streams[place(direction)];
-            cursor.newest = cursor.newest.max(nth);
-            let is_waiting = inner.held.iter().any(|(_, _, of)| *of == Some(direction));
-            if inner.streams[place(direction)].is_complete || is_waiting {
-                return false;
-            }
-        }
-        if is_end(name) && std::mem::replace(&mut inner.is_ended, true) {
-            return false;
-        }
-        let is_next = direction.is_none_or(|direction| {
-            let cursor = &inner.streams[place(direction)];
-            cursor.told == cursor.newest
-        });
-        if !inner.is_behind
-            && is_next
-            && self.outlet.push(Class::Stream, name, &told.payload) != Outcome::Full
-        {
-            if let Some(direction) = direction {
-                inner.streams[place(direction)].is_complete = true;
-                self.sent(inner, direction);
-            }
-            self.note_if_over(inner);
-            return false;
-        }
-        inner.held.push((name.into(), told.payload, direction));
-        true
-    }
 }
 
-fn is_end(name: &str) -> bool {
-    let ends = [event::CHANNEL_TASK_COMPLETED, event::CHANNEL_TASK_FAILED, event::CHANNEL_TASK_CANCELLED];
-    ends.contains(&name)
+fn restart_of(task: &Task) -> Option<u32> {
+    task.queue.as_ref()?.output_restart
 }
 
 fn unread(error: &StoreError) -> ErrorCode {
@@ -410,65 +376,6 @@ impl Drop for Watched<'_> {
     fn drop(&mut self) {
         if !self.is_done {
             self.feed.outlet.fail(ErrorCode::ChannelCrash.reason());
-        }
-    }
-}
-
-impl Listener for Feed {
-    fn hear(&self, name: &str, payload: &Json) {
-        let Ok(told) = payload.parse::<Told>() else {
-            tracing::error!(
-                name,
-                "a node told something of a task's channel that this one does not understand"
-            );
-            return;
-        };
-        if name == REASSIGNED {
-            let provider = told.payload.parse::<AgentId>().ok();
-            let mut inner = self.inner.lock();
-            inner.is_unsure |= !inner.is_begun;
-            // An agent that is both sides stays, as the client.
-            let is_client = inner.streams[place(Direction::Output)].is_heard;
-            let is_out = inner.is_begun && !is_client && provider != Some(self.agent);
-            drop(inner);
-            if is_out {
-                self.outlet.close();
-            }
-            return;
-        }
-        let (starts, is_full) = {
-            let mut inner = self.inner.lock();
-            let is_mine = match told.to {
-                Audience::Both => true,
-                // Before the join is answered it is not known yet whom it speaks for: then the store tells of chunks.
-                Audience::Only(Side::Client) => inner.streams[place(Direction::Output)].is_heard,
-                Audience::Only(Side::Provider) => inner.streams[place(Direction::Input)].is_heard,
-            };
-            let falls_behind = match told.of {
-                Some((direction, nth)) if name == direction.chunk_event() => {
-                    if is_mine {
-                        self.chunk(&mut inner, (direction, nth), &told.payload)
-                    } else {
-                        let cursor = &mut inner.streams[place(direction)];
-                        cursor.newest = cursor.newest.max(nth);
-                        false
-                    }
-                }
-                _ if is_mine => self.event(&mut inner, name, told),
-                // The end of a stream that came before the answer: the store is asked for it.
-                Some(_) if !inner.is_begun => {
-                    inner.is_unsure = true;
-                    false
-                }
-                _ => false,
-            };
-            let starts = falls_behind && !std::mem::replace(&mut inner.is_behind, true);
-            (starts, inner.held.len() > HELD_EVENTS_MAX)
-        };
-        if is_full {
-            self.outlet.fail(ErrorCode::Overloaded.reason());
-        } else if starts {
-            self.catch_up(Vec::new());
         }
     }
 }

@@ -89,6 +89,15 @@ pub(crate) fn reassigned(pubsub: &PubSub, task: &Task) {
     tell(pubsub, task.id, REASSIGNED, &told);
 }
 
+pub(crate) fn tell_client(pubsub: &PubSub, task: TaskId, event: &'static str, payload: Json) {
+    tell(pubsub, task, event, &Told { to: Audience::Only(Side::Client), of: None, payload });
+}
+
+/// The payload of `output_restart`.
+pub(crate) fn restart(attempt: u32) -> Json {
+    Json::of(&serde_json::json!({ "attempt": attempt }))
+}
+
 fn end_event(status: TaskStatus) -> Option<&'static str> {
     match status {
         TaskStatus::Completed => Some(event::CHANNEL_TASK_COMPLETED),
@@ -159,6 +168,8 @@ pub struct Joined {
     pub task: TaskId,
     /// The agent that joined.
     pub agent: AgentId,
+    /// Whether the task is in a queue, and the attempt that held it then.
+    pub claim: Option<Option<u32>>,
     facts: TaskFacts,
     _feed: Arc<Feed>,
     _registered: Registered,
@@ -253,8 +264,17 @@ impl TaskChannels {
             *heard_by = Some(agent);
         }
         let facts = facts_of(&state.task);
-        let mut joined =
-            Joined { task, agent, facts, _feed: feed.clone(), _registered: registered, _provider: None };
+        let is_begun = facts.status != TaskStatus::Pending;
+        let claim = state.task.queue.as_ref().map(|standing| is_begun.then_some(standing.attempt));
+        let mut joined = Joined {
+            task,
+            agent,
+            claim,
+            facts,
+            _feed: feed.clone(),
+            _registered: registered,
+            _provider: None,
+        };
         if joined.require(Side::Client).is_err() && joined.require(Side::Provider).is_err() {
             return Err(ErrorCode::Unauthorized.into());
         }

@@ -4,6 +4,8 @@
 //! In a cluster one node owns the stream and does that; on each other node that has to do with it, the same actor follows
 //! the owner. Either becomes the other when nodes come and go, and its readers stay.
 
+mod appending;
+mod claims;
 mod delivery;
 mod ending;
 mod following;
@@ -14,20 +16,16 @@ mod stalling;
 mod storing;
 mod taking_over;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_protocol::analytics::Event;
 use muster_protocol::cluster::NodeKey;
 use muster_protocol::cluster::stream::What;
 use muster_protocol::error_code::{ErrorCode, Refusal};
-use muster_protocol::ids::AgentId;
-use muster_protocol::task::{Ending, Task, TaskAction};
-use muster_protocol::task_stream::{Chunk, NewChunk, Retain, StreamLog};
+use muster_protocol::task::{Ending, Task};
+use muster_protocol::task_stream::{Chunk, Retain, StreamLog};
 use muster_protocol::time::Timestamp;
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
-use smol_str::SmolStr;
 
 use self::gathering::Gathering;
 pub use self::stalling::told as told_of_absence;
@@ -37,8 +35,7 @@ use super::reader::Reader;
 use super::{Handle, Registry, Tail};
 use crate::egress::Roster;
 use crate::inbox::Wake;
-use crate::settings::Acknowledge;
-use crate::store::{Append, StoreError, StreamHead};
+use crate::store::{StoreError, StreamHead};
 
 /// What this node is to the stream.
 enum Role {
@@ -70,6 +67,10 @@ pub(super) struct State {
     /// First seq the store has; older ones are gone.
     stored_from: u64,
     task: Task,
+    /// Whether its record has changed and could not be read.
+    is_outdated: bool,
+    /// The attempt that has said with an empty piece that it resumes.
+    resuming: u32,
     ending: Option<Ending>,
     /// Since when the task's provider is gone, if readers were told.
     stalled_since: Option<Timestamp>,
@@ -116,6 +117,8 @@ impl Actor for StreamActor {
             log: StreamLog::restore(head.last_seq, head.newest),
             stored_from: head.first_seq,
             task: head.task,
+            is_outdated: false,
+            resuming: 0,
             handle,
             registry,
             stalled_since: None,
@@ -178,6 +181,7 @@ fn joined(commands: impl Iterator<Item = Command>) -> Vec<Command> {
                 Some(Command::Peer { node, follow, what: What::Chunks { chunks } }),
                 Command::Peer { node: from, follow: its, what: What::Chunks { chunks: more } },
             ) if *node == from && *follow == its => chunks.extend(more),
+            (Some(Command::Changed), Command::Changed) => {}
             (_, command) => joined.push(command),
         }
     }
@@ -218,6 +222,9 @@ impl State {
 
     async fn run(&mut self, myself: &ActorRef<Wake>, commands: Vec<Command>) {
         let commands = joined(commands.into_iter().map(|command| self.as_chunk(command)));
+        if commands.iter().any(|command| self.doubts(command)) {
+            self.read_again().await;
+        }
         let known = self.seqs_known_to_store(&commands).await;
         for command in commands {
             // What has waited for an owner goes first, or chunks would change places.
@@ -257,7 +264,13 @@ impl State {
                 self.show();
                 self.read(after, bytes_max, reply);
             }
-            Command::Stored { upto, epoch, result } => self.stored(myself, (upto, epoch), result),
+            Command::Stored { upto, epoch, result } => {
+                if result == Err(StoreError::Fenced) && self.task.queue.is_some() {
+                    self.read_again().await;
+                }
+                self.stored(myself, (upto, epoch), result);
+            }
+            Command::Changed => self.read_again().await,
             Command::Finish { ending, by, provider, again, reply } => {
                 self.finish_or_forward(myself, (ending, again), (by, provider), reply).await;
             }
@@ -275,113 +288,6 @@ impl State {
             Command::TaskRead(read) => self.task_read(read),
             Command::EndRead(head) => self.end_read(*head),
         }
-    }
-
-    /// Where memory no longer has all chunks, the store knows which of the keys at hand are old.
-    async fn seqs_known_to_store(&self, commands: &[Command]) -> HashMap<SmolStr, u64> {
-        if !self.log.has_chunks_only_in_store() {
-            return HashMap::new();
-        }
-        let keys: Vec<SmolStr> = commands
-            .iter()
-            .filter_map(|command| match command {
-                Command::Emit { chunk, .. } => chunk.idempotency_key.clone(),
-                _ => None,
-            })
-            .filter(|key| self.log.seq_of_key(key).is_none())
-            .collect();
-        if keys.is_empty() {
-            return HashMap::new();
-        }
-        match self.registry.store.seqs_of_keys(self.task.id, &keys).await {
-            Ok(found) => found.into_iter().collect(),
-            Err(error) => {
-                // Without the answer a retry would double its chunk: these are refused, and tried again.
-                tracing::error!(%error, "cannot look up idempotency keys");
-                keys.into_iter().map(|key| (key, UNKNOWABLE)).collect()
-            }
-        }
-    }
-
-    fn emit(&mut self, by: AgentId, chunk: NewChunk, ack: Ack, known: &HashMap<SmolStr, u64>) {
-        let metrics = &self.registry.metrics;
-        // Asked before, but the task may have been given to another since.
-        if by != self.task.provider {
-            ack.refuse(&ErrorCode::Unauthorized.into());
-            return;
-        }
-        let same = |key: &SmolStr| self.log.seq_of_key(key).or_else(|| known.get(key).copied());
-        match chunk.idempotency_key.as_ref().and_then(same) {
-            None => {}
-            Some(UNKNOWABLE) => {
-                ack.refuse(&ErrorCode::StoreUnavailable.into());
-                return;
-            }
-            Some(seq) => {
-                metrics.chunks_deduplicated.inc();
-                self.acknowledge(ack, seq);
-                return;
-            }
-        }
-        match self.task.status.after(TaskAction::Emit) {
-            // Models begin and end their streams with nothing: it is taken, and makes no chunk.
-            Ok(_) if chunk.content.is_empty() => {
-                self.acknowledge(ack, self.log.last_seq());
-                return;
-            }
-            Ok(status) => {
-                self.begins_task |= status != self.task.status;
-                self.task.status = status;
-            }
-            Err(refusal) => {
-                metrics.chunks_refused.get_or_create(&[("reason", refusal.code.reason())]).inc();
-                ack.refuse(&refusal);
-                return;
-            }
-        }
-        metrics.chunks.inc();
-        let chunk = self.log.append(chunk, self.registry.environment.now());
-        let seq = chunk.seq;
-        self.fresh.push(chunk);
-        self.acknowledge(ack, seq);
-    }
-
-    /// Answers at once what is durable already, or need not be; the rest waits for the store.
-    fn acknowledge(&mut self, ack: Ack, seq: u64) {
-        if seq <= self.log.durable_seq() || self.registry.settings.acknowledge == Acknowledge::Memory {
-            ack.ok(seq);
-        } else {
-            self.acks.push((seq, ack));
-        }
-    }
-
-    /// Hands the new chunks to the store; where no other node can come to own the stream, readers have them before.
-    async fn send_out(&mut self) {
-        if self.fresh.is_empty() {
-            return;
-        }
-        let fresh = std::mem::take(&mut self.fresh);
-        if !self.shows_what_is_stored() {
-            self.show_chunks(&fresh);
-        }
-        self.registry.analytics.record(Event::Chunks(&self.task, fresh.len() as u64));
-        let now = self.registry.environment.now();
-        let upto = fresh.last().map_or(0, |chunk| chunk.seq);
-        let append = Append {
-            task: self.task.id,
-            epoch: self.epoch,
-            chunks: fresh,
-            begins_task: std::mem::take(&mut self.begins_task),
-            is_awaited: self.shows_what_is_stored() || self.acks.iter().any(|(seq, _)| *seq <= upto),
-            now,
-        };
-        self.appends_pending += 1;
-        let first = append.chunks.first().map_or(0, |chunk| chunk.seq);
-        // Nodes that passed chunks on are answered behind these chunks.
-        let of_this = self.acks.extract_if(.., |(seq, ack)| *seq >= first && !ack.is_of_peer()).collect();
-        let done = self.when_stored((upto, self.epoch), of_this);
-        self.registry.store.append_chunks(append, done).await;
-        self.count_bytes();
     }
 
     /// The store did not take a write: what is in memory is not to be trusted any more. Producers are told to try again,
@@ -489,6 +395,3 @@ impl Drop for State {
         self.registry.count_bytes(self.bytes_counted, 0);
     }
 }
-
-/// Stands in the table of known keys where the store could not be asked.
-const UNKNOWABLE: u64 = u64::MAX;

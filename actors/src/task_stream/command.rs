@@ -62,6 +62,8 @@ pub(super) enum Command {
     Verified(u64),
     /// The task's provider is gone since a time, or is back.
     Stalled(Option<Timestamp>),
+    /// The task's record may have changed in its queue.
+    Changed,
     /// The task's record, by the store.
     TaskRead(Result<Task, StoreError>),
     /// The store has the task, which has ended, and its last chunks.

@@ -5,6 +5,7 @@
 //! # Layout
 //! * `command`: what a stream is asked
 //! * `actor`: one stream: seq, readers, store, end; its owner, or one that follows another node
+//! * `emitting`: a chunk on its way there; `queued`: what work queues need
 //! * `hearing`: what other nodes say
 //! * `registry`: which are live, and their supervisor
 //! * `reader`: a cursor and a way out
@@ -13,28 +14,27 @@
 pub mod ack;
 mod actor;
 mod command;
+mod emitting;
 mod hearing;
+mod queued;
 mod reader;
 mod registry;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use muster_protocol::account::Principal;
 use muster_protocol::error_code::{ErrorCode, Refusal};
 use muster_protocol::ids::{AgentId, TaskId, UserId};
-use muster_protocol::join_rules;
 use muster_protocol::limits::Limits;
 use muster_protocol::phoenix::Ref;
 use muster_protocol::rate_limiter::TokenBucket;
-use muster_protocol::task::{ChunkRequest, Ending, Task, TaskParties};
-use muster_protocol::task_stream::NewChunk;
+use muster_protocol::task::{Ending, Task, TaskParties};
 use muster_protocol::time::Timestamp;
 use parking_lot::{Mutex, RwLock};
 use ractor::{Actor, ActorCell};
 use tokio::sync::{OnceCell, oneshot, watch};
 
-use self::ack::Ack;
 pub use self::actor::told_of_absence;
 use self::command::Command;
 pub use self::command::Reading;
@@ -131,6 +131,7 @@ impl Streams {
             registry: Arc::new(Registry {
                 live: Mutex::default(),
                 supervisor: RwLock::default(),
+                queues: OnceLock::new(),
                 agent_buckets: Buckets::new(limits.chunks_per_agent),
                 memory: AtomicUsize::new(0),
                 claims: AtomicU64::new(0),
@@ -171,86 +172,6 @@ impl Streams {
                 })
             }),
         }
-    }
-
-    /// Appends a chunk, as the task's provider: the one primitive behind channel, REST and MCP. The answer comes
-    /// through `ack`; `key` stands in for a missing idempotency key.
-    pub async fn emit(
-        &self,
-        principal: &Principal,
-        task: TaskId,
-        (chunk, key): (ChunkRequest, Option<&str>),
-        ack: Ack,
-    ) {
-        let (mut handle, chunk, by) = match self.admit(principal, task, chunk, key).await {
-            Ok(admitted) => admitted,
-            Err(refusal) => return self.refuse_chunk(ack, &refusal),
-        };
-        let mut command = Command::Emit { by, chunk, ack };
-        loop {
-            match handle.inbox.push(command) {
-                Err(Refused::Full(Command::Emit { ack, .. })) => {
-                    return self.refuse_chunk(ack, &ErrorCode::Overloaded.into());
-                }
-                // The stream was forgotten in between: it is opened again.
-                Err(Refused::Closed(Command::Emit { chunk, ack, .. })) => {
-                    self.registry.forget(&handle);
-                    handle = match self.open(task).await {
-                        Ok(handle) => handle,
-                        Err(refusal) => return self.refuse_chunk(ack, &refusal),
-                    };
-                    command = Command::Emit { by, chunk, ack };
-                }
-                _ => return,
-            }
-        }
-    }
-
-    fn refuse_chunk(&self, ack: Ack, refusal: &Refusal) {
-        let reason = [("reason", refusal.code.reason())];
-        self.registry.metrics.chunks_refused.get_or_create(&reason).inc();
-        ack.refuse(refusal);
-    }
-
-    /// After how many milliseconds an agent may send a chunk to a stream; 0 when it may now.
-    #[must_use]
-    pub fn chunk_wait_ms(&self, agent: Option<AgentId>, task: TaskId, now_ms: u64) -> u64 {
-        let of_agent = agent.map_or(0, |agent| self.registry.agent_buckets.wait_ms(agent, now_ms));
-        let rate = self.registry.limits.chunks_per_stream;
-        let of_stream =
-            self.live_handle(task).map_or(0, |handle| handle.bucket.lock().wait_ms(rate, 1, now_ms));
-        of_agent.max(of_stream)
-    }
-
-    /// Rate, right and form of a chunk, in this order: what costs least to refuse comes first.
-    async fn admit(
-        &self,
-        principal: &Principal,
-        task: TaskId,
-        chunk: ChunkRequest,
-        key: Option<&str>,
-    ) -> Result<(Arc<Handle>, NewChunk, AgentId), Refusal> {
-        let registry = &self.registry;
-        let now_ms = registry.environment.monotonic_ms();
-        if let Some(agent) = principal.agent {
-            registry.agent_buckets.take(agent, now_ms).map_err(Refusal::rate_limited)?;
-        }
-        let (live, parties) = match self.live_handle(task) {
-            Some(handle) => {
-                let parties = *handle.parties.read();
-                (Some(handle), Some(parties))
-            }
-            None => (None, self.parties(task).await?),
-        };
-        join_rules::may_emit(principal, parties.as_ref())?;
-        let chunk = chunk.into_chunk(key, &registry.limits)?;
-        let handle = match live {
-            Some(handle) => handle,
-            None => self.open(task).await?,
-        };
-        let rate = registry.limits.chunks_per_stream;
-        handle.bucket.lock().take(rate, 1, now_ms).map_err(Refusal::rate_limited)?;
-        Ok((handle, chunk, principal.acting_agent()?))
     }
 
     /// The parties of a task; `None` when there is no such task. Opens nothing.

@@ -10,7 +10,7 @@ use muster_protocol::account::Principal;
 use muster_protocol::error_code::{ErrorCode, Refusal};
 use muster_protocol::json::Json;
 use muster_protocol::phoenix::Ref;
-use muster_protocol::topic::event::STREAM_CHUNK;
+use muster_protocol::task_stream::events_of;
 
 use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId};
 
@@ -100,7 +100,7 @@ impl OfOutlet for Reader {
 impl Reader {
     /// Writes chunks to it.
     pub fn send_chunks(&mut self, chunks: &[(u64, Json)]) -> Outcome {
-        let events = chunks.iter().map(|(_, body)| (STREAM_CHUNK, body.clone())).collect();
+        let events = events_of(chunks.iter().map(|(seq, body)| (*seq, body)));
         let bytes = Burst::new(self.outlet.topic(), events).pushes(&self.outlet);
         let outcome = self.outlet.write(Class::Stream, &[bytes]);
         if let (Outcome::Taken, Some((seq, _))) = (outcome, chunks.last()) {

@@ -1,8 +1,8 @@
 //! The streams that are live on a node, and their supervisor.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use muster_protocol::cluster::stream::What;
@@ -29,11 +29,14 @@ use crate::pubsub::PubSub;
 use crate::rate_limits::Buckets;
 use crate::settings::StreamSettings;
 use crate::store::{Store, StreamHead};
+use crate::work::Queues;
 
 /// The streams that are live, and what they need.
 pub(super) struct Registry {
     pub live: Mutex<HashMap<TaskId, Arc<Slot>>>,
     pub supervisor: RwLock<Option<ActorCell>>,
+    /// They are made later than the streams.
+    pub queues: OnceLock<Arc<Queues>>,
     pub agent_buckets: Buckets<AgentId>,
     pub memory: AtomicUsize,
     /// Changes of ownership so far.
@@ -152,6 +155,10 @@ impl Registry {
             match self.store.stream_head(handle.task, 0, 0).await {
                 Ok(head) => {
                     let _stream_gone = handle.inbox.push_always(Command::Verified(head.epoch));
+                    if head.task.queue.is_some() {
+                        // The node that changed it may not have got to say so.
+                        let _stream_gone = handle.inbox.push_always(Command::Changed);
+                    }
                 }
                 Err(error) => tracing::warn!(%error, "cannot read whose a stream is"),
             }

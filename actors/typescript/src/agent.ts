@@ -20,6 +20,8 @@ export interface AgentOptions {
   raw?: boolean;
   /** The instance that gets the key's tasks and notices, or `false` for none. Default: "default" if the class has a hook for them. */
   marketplace?: string | boolean;
+  /** Tasks from work queues that `onTask` does at once: 10 by default, 0 for none. */
+  taskSlots?: number;
   /** Whether clients are told the instance's name. Default true. */
   sendIdentityOnConnect?: boolean;
   /** How long an idle instance stays in memory. Default 30,000. */

@@ -20,6 +20,8 @@ export interface HostedClass {
   marketplace: string | undefined;
 }
 
+const TASK_SLOTS = 10;
+
 export const isAgentClass = (value: unknown): value is AgentClass => typeof value === "function" && value.prototype instanceof Agent;
 
 /** Merged with those of its base classes: a subclass that sets one option must not lose `access`. */
@@ -54,12 +56,13 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
   return hosted;
 }
 
-export function announce({ name, marketplace, options: { again, raw, access, sendIdentityOnConnect } }: HostedClass): object {
-  return { class: name, again, raw, access, identity: sendIdentityOnConnect, marketplace };
+export function announce({ Class, name, marketplace, options }: HostedClass): object {
+  const { again, raw, access, sendIdentityOnConnect, taskSlots = "onTask" in Class.prototype ? TASK_SLOTS : 0 } = options;
+  return { class: name, again, raw, access, identity: sendIdentityOnConnect, marketplace, task_slots: taskSlots };
 }
 
 const OPTION_NAMES: string[] = [
-  "access", "again", "raw", "marketplace", "sendIdentityOnConnect", "sleepAfterMs", "retry", "hibernate", "keepAliveIntervalMs", "hungScheduleTimeoutSeconds",
+  "access", "again", "raw", "marketplace", "taskSlots", "sendIdentityOnConnect", "sleepAfterMs", "retry", "hibernate", "keepAliveIntervalMs", "hungScheduleTimeoutSeconds",
 ] satisfies (keyof AgentOptions)[];
 
 /** A misspelt `access` leaves a class open to all. Unknown names are no error, as the hosted platform has more. */

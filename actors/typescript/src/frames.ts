@@ -48,6 +48,8 @@ export interface TaskRecord<Input = unknown> {
   status: string;
   client_agent_id: string;
   provider_agent_id: string;
+  /** Of a task from a work queue: counts its claims, from 1. */
+  attempt?: number;
   hiring_id?: string | null;
   price?: string | null;
   max_price?: string | null;

@@ -12,7 +12,7 @@ mod value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use muster_actors::settings::{FigureSettings, LedgerSettings, StreamSettings, TaskSettings};
+use muster_actors::settings::{FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings};
 use muster_protocol::alerts::AlertSettings;
 use muster_protocol::audience::Newcomers;
 use muster_protocol::limits::Limits;
@@ -55,6 +55,8 @@ pub struct Config {
     pub negotiation: negotiation::Settings,
     /// Tasks.
     pub tasks: TaskSettings,
+    /// Work queues.
+    pub queue: QueueSettings,
     /// Task streams.
     pub stream: StreamSettings,
     /// Webhooks.

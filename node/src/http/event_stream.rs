@@ -19,8 +19,9 @@ use muster_protocol::error_code::{ErrorCode, Refusal};
 use muster_protocol::event_stream::{self, Place, write_chunk, write_event, write_retry};
 use muster_protocol::ids::TaskId;
 use muster_protocol::join_rules::may_read_stream;
+use muster_protocol::task_stream::restart_before;
 use muster_protocol::time::Timestamp;
-use muster_protocol::topic::event::STREAM_CHUNK;
+use muster_protocol::topic::event::{STREAM_CHUNK, STREAM_RESTART};
 use muster_protocol::websocket::CloseCode;
 use serde_json::json;
 use tokio::sync::watch;
@@ -304,6 +305,9 @@ impl EventStream {
             write_event(&mut out, Some(Place::After(after)), "stream.joined", joined.to_string().as_bytes());
         }
         for (seq, body) in &reading.chunks {
+            if let Some(restart) = restart_before(*seq, body) {
+                write_event(&mut out, None, STREAM_RESTART, restart.as_bytes());
+            }
             write_chunk(&mut out, *seq, STREAM_CHUNK, body.as_bytes());
             self.after = Some(*seq);
         }

@@ -20,6 +20,7 @@ use muster_protocol::account::{Secret, without_wrapping};
 use muster_protocol::error_code::{ErrorCode, Refusal};
 use muster_protocol::phoenix::handshake::OriginPolicy;
 use muster_protocol::topic::Mount;
+use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use super::addresses::client_address;
@@ -53,6 +54,10 @@ pub struct Origin {
     /// Cuts the connection off: for a peer that does not take its answer.
     pub cut: Arc<Cut>,
 }
+
+/// Cancelled once nobody waits for the answer of a request any more.
+#[derive(Clone, Default)]
+pub struct HungUp(pub CancellationToken);
 
 impl Front {
     /// With all routes.
@@ -102,7 +107,7 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
     let draining_status = draining_status(request.headers());
     let path = request.uri().path();
     let open = peer.open.clone();
-    let mut waits = false;
+    let mut waits = path == "/api/v1/tasks/claim";
     let (mut response, route) = match (Mount::of_websocket_path(path), Mount::of_longpoll_path(path)) {
         _ if path == realtime::PATH => {
             (Box::pin(realtime::connect(app.clone(), request, peer)).await, "realtime".to_owned())
@@ -175,7 +180,10 @@ async fn answer(front: &Arc<Front>, request: Request<Incoming>, peer: Peer) -> (
     let mut response = match prepare(app, request, &peer).await {
         Err(refusal) => Answer::refused(refusal).render(&request_id, app.core.environment.now()),
         Ok(Prepared::Preflight(response)) => response,
-        Ok(Prepared::Request(request, allowance)) => {
+        Ok(Prepared::Request(mut request, allowance)) => {
+            let hung_up = HungUp::default();
+            request.extensions_mut().insert(hung_up.clone());
+            let _until_answered = hung_up.0.drop_guard();
             let handler = front.clone();
             // In a task of its own: a peer that hangs up does not stop a request half way, with what it changed stored
             // and nobody told.

@@ -16,6 +16,7 @@ pub mod envelope;
 mod form;
 mod hosts;
 mod legacy;
+mod queues;
 mod replay;
 mod resuming;
 mod sessions;

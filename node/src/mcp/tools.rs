@@ -11,6 +11,7 @@ use muster_protocol::ids::{HiringId, TaskId};
 use muster_protocol::json::Json;
 use muster_protocol::outcome::{Completion, Failure};
 use muster_protocol::task::{ChunkRequest, Ending, TaskView};
+use muster_protocol::work::request::Closing;
 use parking_lot::Mutex;
 use rmcp::model::{
     CacheScope, CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock, Implementation,
@@ -21,16 +22,18 @@ use rmcp::service::RequestContext;
 use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde::Serialize;
 use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
 
 use super::arguments::{HiringFailure, ListTasks, Message, OfHiring, OfTask, id, read};
 use super::envelope::{Arguments, AsSent};
+use super::queues::{self, attempt};
 use super::sessions::{Opened, Session};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::contained::contained;
 use crate::http::answer::Refused;
 use crate::http::rest::streams::emit;
-use crate::http::rest::tasks::{Role, in_role, shown, visible};
+use crate::http::rest::tasks::{provider_of, shown, visible};
 
 /// The tools, for one session or, without sessions, for one request.
 pub struct AgentTools {
@@ -44,11 +47,11 @@ pub struct AgentTools {
 const TOOLS_TTL_MS: u64 = 3_600_000;
 
 /// A tool: name, description, schema of its arguments, whether it changes something.
-struct Entry {
-    name: &'static str,
-    description: &'static str,
-    arguments: fn() -> Value,
-    changes: bool,
+pub(super) struct Entry {
+    pub name: &'static str,
+    pub description: &'static str,
+    pub arguments: fn() -> Value,
+    pub changes: bool,
 }
 
 const TASK_ID: &str = "Id of the task.";
@@ -69,6 +72,9 @@ const TOOLS: &[Entry] = &[
                         "description": "chat: part of the conversation; artifact: part of the result." },
                     "metadata": { "type": "object" },
                     "idempotency_key": { "type": "string", "description": "Name of the chunk, for retries." },
+                    "attempt": attempt(),
+                    "resume": { "type": "boolean",
+                        "description": "With your first chunk: whether it goes on behind the output of earlier attempts." },
                 },
             })
         },
@@ -98,14 +104,20 @@ const TOOLS: &[Entry] = &[
     Entry {
         name: "complete_task",
         description: "Complete a task with its output. This ends its stream.",
-        arguments: || task_arguments(&json!({ "output": { "description": "Any JSON value." } })),
+        arguments: || {
+            task_arguments(&json!({ "output": { "description": "Any JSON value." }, "attempt": attempt() }))
+        },
         changes: true,
     },
     Entry {
         name: "fail_task",
         description: "Give a task up. This ends its stream with an error.",
         arguments: || {
-            task_arguments(&json!({ "reason": { "type": "string", "description": "Why, in a sentence." } }))
+            task_arguments(&json!({
+                "reason": { "type": "string", "description": "Why, in a sentence." },
+                "attempt": attempt(),
+                "retry": { "type": "boolean", "description": "False if a claimed task is not worth another try." },
+            }))
         },
         changes: true,
     },
@@ -134,7 +146,7 @@ const TOOLS: &[Entry] = &[
     },
 ];
 
-fn task_arguments(more: &Value) -> Value {
+pub(super) fn task_arguments(more: &Value) -> Value {
     with_id("task_id", TASK_ID, more)
 }
 
@@ -162,7 +174,7 @@ struct Listed<'a> {
 }
 
 /// A handler's outcome.
-type Outcome = Result<Json, Refused>;
+pub(super) type Outcome = Result<Json, Refused>;
 
 impl AgentTools {
     /// Without a session yet.
@@ -183,7 +195,13 @@ impl AgentTools {
         Ok(caller)
     }
 
-    async fn call(&self, name: &str, caller: &Caller, arguments: &str) -> Option<Outcome> {
+    async fn call(
+        &self,
+        name: &str,
+        caller: &Caller,
+        arguments: &str,
+        gone: &CancellationToken,
+    ) -> Option<Outcome> {
         if self.app.core.drills && name == DRILL_EVENT {
             #[allow(clippy::panic, reason = "a crash drill crashes")]
             {
@@ -199,6 +217,9 @@ impl AgentTools {
             "submit_hiring_result" => self.hiring_result(caller, arguments).await,
             "report_hiring_failure" => self.hiring_failure(caller, arguments).await,
             "add_hiring_message" => self.hiring_message(caller, arguments).await,
+            _ if queues::TOOLS.iter().any(|entry| entry.name == name) => {
+                Box::pin(queues::call(&self.app, caller, (name, arguments), gone)).await
+            }
             _ => return None,
         };
         Some(outcome)
@@ -230,19 +251,19 @@ impl AgentTools {
 
     async fn complete(&self, caller: &Caller, arguments: &str) -> Outcome {
         let done: Completion = read(arguments)?;
-        self.end_task(caller, id::<OfTask, _>(arguments)?, done.ending()).await
+        self.end_task(caller, id::<OfTask, _>(arguments)?, done.closing(), done.ending()).await
     }
 
     async fn fail(&self, caller: &Caller, arguments: &str) -> Outcome {
         let failure: Failure = read(arguments)?;
-        self.end_task(caller, id::<OfTask, _>(arguments)?, failure.ending()).await
+        self.end_task(caller, id::<OfTask, _>(arguments)?, failure.closing(), failure.ending()).await
     }
 
-    async fn end_task(&self, caller: &Caller, task: TaskId, ending: Ending) -> Outcome {
+    async fn end_task(&self, caller: &Caller, task: TaskId, closing: Closing, ending: Ending) -> Outcome {
         caller.principal.require(Scope::Write)?;
-        let provider = in_role(&self.app, caller, task, Role::Provider).await?.provider;
+        let provider = provider_of(&self.app, caller, task).await?;
         let by = (caller.principal.agent, Some(provider));
-        let task = self.app.core.tasks.finish(task, ending, by).await?;
+        let task = self.app.core.tasks.close(task, ending, by, closing).await?;
         Ok(Json::of(&task.view()))
     }
 
@@ -255,7 +276,7 @@ impl AgentTools {
         caller.principal.require(Scope::Write)?;
         let done: Completion = read(arguments)?;
         let task = self.hiring_task(arguments).await?;
-        self.end_task(caller, task, done.ending()).await
+        self.end_task(caller, task, done.closing(), done.ending()).await
     }
 
     async fn hiring_failure(&self, caller: &Caller, arguments: &str) -> Outcome {
@@ -264,7 +285,7 @@ impl AgentTools {
         let document =
             failure(reason, message.as_ref().map(|text| text.0.as_str()), &self.app.config.limits)?;
         let task = self.hiring_task(arguments).await?;
-        self.end_task(caller, task, Ending::failed(document)).await
+        self.end_task(caller, task, Closing::default(), Ending::failed(document)).await
     }
 
     async fn hiring_message(&self, caller: &Caller, arguments: &str) -> Outcome {
@@ -295,7 +316,7 @@ impl ServerHandler for AgentTools {
         info.server_info = Implementation::new("muster", env!("CARGO_PKG_VERSION"));
         info.instructions = Some(
             "Work on the tasks you were given: list_my_tasks, emit output as you go with task_emit_chunk, then \
-             complete_task or fail_task."
+             complete_task or fail_task. claim_task takes one from a queue."
                 .into(),
         );
         info
@@ -324,14 +345,14 @@ impl ServerHandler for AgentTools {
         _request: Option<PaginatedRequestParams>,
         _context: RequestContext<RoleServer>,
     ) -> Result<ListToolsResult, ErrorData> {
-        let tools = TOOLS.iter().map(tool).collect();
+        let tools = TOOLS.iter().chain(queues::TOOLS).map(tool).collect();
         Ok(ListToolsResult::with_all_items(tools)
             .with_ttl_ms(TOOLS_TTL_MS)
             .with_cache_scope(CacheScope::Public))
     }
 
     fn get_tool(&self, name: &str) -> Option<Tool> {
-        TOOLS.iter().find(|entry| entry.name == name).map(tool)
+        TOOLS.iter().chain(queues::TOOLS).find(|entry| entry.name == name).map(tool)
     }
 
     async fn call_tool(
@@ -347,7 +368,7 @@ impl ServerHandler for AgentTools {
         // Only a chunk is a piece of something, of which the other half may follow.
         let as_sent = sent.filter(|_| request.name == "task_emit_chunk").and_then(|sent| sent.get());
         let arguments = as_sent.and_then(AsSent::arguments).unwrap_or(arguments.as_str());
-        let call = self.call(&request.name, &caller, arguments);
+        let call = self.call(&request.name, &caller, arguments, &context.ct);
         // The library answers nothing when a handler panics.
         let outcome = Box::pin(contained(call)).await.unwrap_or_else(|refusal| Some(Err(Refused(refusal))));
         let unknown =

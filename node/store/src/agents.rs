@@ -1,6 +1,6 @@
 //! Agents and blocks.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use muster_actors::store::{Page, PageRequest, StoreError};
 use muster_protocol::account::{Credential, SecretHash};
@@ -13,6 +13,7 @@ use muster_protocol::json::Json;
 use muster_protocol::signing::PublicKey;
 use muster_protocol::time::Timestamp;
 use muster_protocol::webhook::Happening;
+use muster_protocol::work::NOBODY;
 
 use crate::accounts::{hold_maker, insert_credential, lock_user};
 use crate::pages::{before, marks, page, page_rows};
@@ -20,10 +21,11 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::webhooks;
 
 /// What an agent is made with, in the order of [`read_agent`], and of [`create_agent`].
-const COLUMNS: &str = "id, owner, name, did, capabilities, pricing_model, base_price, public_key, protocol_versions, \
+pub const COLUMNS: &str = "id, owner, name, did, capabilities, pricing_model, base_price, public_key, protocol_versions, \
      metadata, status, tasks_completed, tasks_failed, created_at, updated_at, last_seen_at, visible_to, takes_work_from";
 
-fn read_agent(row: &mut Row<'_>) -> Result<Agent, Failure> {
+/// Reads [`COLUMNS`].
+pub fn read_agent(row: &mut Row<'_>) -> Result<Agent, Failure> {
     Ok(Agent {
         id: row.take()?,
         owner: row.take()?,
@@ -104,7 +106,12 @@ pub async fn lock(sql: &Sql<'_>, id: AgentId) -> Result<(), Failure> {
 
 /// An agent.
 pub async fn agent(sql: &Sql<'_>, id: AgentId) -> Result<Agent, Failure> {
-    sql.one(&format!("SELECT {COLUMNS} FROM agents WHERE id = ?1"), &values![id], read_agent).await
+    sql.one(
+        &format!("SELECT {COLUMNS} FROM agents WHERE id = ?1 AND id <> ?2"),
+        &values![id, NOBODY],
+        read_agent,
+    )
+    .await
 }
 
 /// The agent of a DID.
@@ -113,7 +120,12 @@ pub async fn agent_by_did(sql: &Sql<'_>, did: &str) -> Result<Agent, Failure> {
     if did.contains('\0') {
         return Err(StoreError::NotFound.into());
     }
-    sql.one(&format!("SELECT {COLUMNS} FROM agents WHERE did = ?1"), &values![did], read_agent).await
+    sql.one(
+        &format!("SELECT {COLUMNS} FROM agents WHERE did = ?1 AND id <> ?2"),
+        &values![did, NOBODY],
+        read_agent,
+    )
+    .await
 }
 
 /// A user's agents, newest first.
@@ -124,11 +136,16 @@ pub async fn agents_of(sql: &Sql<'_>, user: UserId, request: &PageRequest) -> Re
     Ok(page(items, request.limit, total, |agent| *agent.id.as_bytes()))
 }
 
+/// How many there are, without the row of [`NOBODY`].
+pub async fn count(sql: &Sql<'_>) -> Result<u64, Failure> {
+    sql.count("SELECT count(*) - 1 FROM agents", &[]).await
+}
+
 /// All agents, newest first.
 pub async fn agents(sql: &Sql<'_>, request: &PageRequest) -> Result<Page<Agent>, Failure> {
-    let total = sql.count("SELECT count(*) FROM agents", &[]).await?;
-    let list = format!("SELECT {COLUMNS} FROM agents WHERE id < ?1 ORDER BY id DESC LIMIT ?2");
-    let items = sql.many(&list, &values![before(request), page_rows(request)], read_agent).await?;
+    let total = count(sql).await?;
+    let list = format!("SELECT {COLUMNS} FROM agents WHERE id < ?1 AND id > ?3 ORDER BY id DESC LIMIT ?2");
+    let items = sql.many(&list, &values![before(request), page_rows(request), NOBODY], read_agent).await?;
     Ok(page(items, request.limit, total, |agent| *agent.id.as_bytes()))
 }
 
@@ -225,15 +242,25 @@ pub async fn set_last_seen(sql: &Sql<'_>, id: AgentId, now: Timestamp) -> Result
     Ok(())
 }
 
-/// Counts an ended task for its provider.
-pub async fn count_outcome(sql: &Sql<'_>, id: AgentId, completed: bool) -> Result<(), Failure> {
-    lock(sql, id).await?;
-    let read = agent(sql, id).await?;
-    let done = read.tasks_completed + u64::from(completed);
-    let failed = read.tasks_failed + u64::from(!completed);
-    let count = "UPDATE agents SET tasks_completed = ?1, tasks_failed = ?2, reputation = ?3 WHERE id = ?4";
-    sql.execute(count, &values![done, failed, reputation(done, failed), id]).await?;
-    Ok(())
+/// Counts so many completed and failed tasks for their providers.
+pub async fn count_outcomes(sql: &Sql<'_>, outcomes: &BTreeMap<AgentId, (u64, u64)>) -> Result<(), Failure> {
+    if outcomes.is_empty() {
+        return Ok(());
+    }
+    let lock = "SELECT id, tasks_completed, tasks_failed FROM agents WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE";
+    let add = |row: &mut Row<'_>| {
+        let id: AgentId = row.take()?;
+        let more = outcomes.get(&id).copied().unwrap_or_default();
+        let (done, failed) = (row.take::<u64>()? + more.0, row.take::<u64>()? + more.1);
+        Ok(Vec::from(values![done, failed, reputation(done, failed), id]))
+    };
+    let rows = sql.many(lock, &[Value::ids(outcomes.keys().copied())], add).await?;
+    sql.each(
+        "UPDATE agents SET tasks_completed = ?1, tasks_failed = ?2, reputation = ?3 WHERE id = ?4",
+        &rows,
+    )
+    .await
+    .map(drop)
 }
 
 /// How agents are sorted.

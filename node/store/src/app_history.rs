@@ -7,8 +7,9 @@ use muster_actors::store::{AppHistoryStore, ChannelSpan, StoreResult};
 use muster_protocol::idempotency::KEPT_MS;
 use muster_protocol::ids::AppId;
 use muster_protocol::json::Json;
+use muster_protocol::realtime::frame::with_kept;
 use muster_protocol::realtime::log::{
-    Batch, CHANNEL_BYTES_MAX, ChannelId, Kept, Position, Publication, Stored,
+    Batch, CHANNEL_BYTES_MAX, ChannelId, GroupMessage, Kept, Position, Publication, Stored,
 };
 use muster_protocol::realtime::namespace::Retention;
 use muster_protocol::time::Timestamp;
@@ -181,6 +182,22 @@ pub async fn forget_app(sql: &Sql<'_>, app: AppId) -> Result<(), Failure> {
     Ok(())
 }
 
+/// What is queued for groups: the messages that were new, with their numbers.
+fn copies_of(publications: &[Publication], stored: &[Option<Stored>]) -> Vec<GroupMessage> {
+    let mut copies = Vec::new();
+    for (publication, stored) in publications.iter().zip(stored) {
+        if let Some(Stored::New(kept)) = stored {
+            copies.extend(
+                publication
+                    .copies
+                    .iter()
+                    .map(|copy| GroupMessage { said: with_kept(&copy.said, kept, None), ..copy.clone() }),
+            );
+        }
+    }
+    copies
+}
+
 #[async_trait]
 impl AppHistoryStore for SqlStore {
     async fn publish(
@@ -188,7 +205,12 @@ impl AppHistoryStore for SqlStore {
         publications: Vec<Publication>,
         channels_max: usize,
     ) -> StoreResult<Vec<Option<Stored>>> {
-        self.write(async move |sql| publish(sql, &publications, channels_max).await).await
+        self.write(async move |sql| {
+            let stored = publish(sql, &publications, channels_max).await?;
+            crate::work::add_messages(sql, &copies_of(&publications, &stored)).await?;
+            Ok(stored)
+        })
+        .await
     }
 
     async fn channel_span(

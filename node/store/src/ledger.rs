@@ -2,13 +2,17 @@
 //! whoever has one waits for nobody who waits for it; only webhooks come after them, and whoever has one of those locked wants no
 //! account.
 
+use std::collections::BTreeMap;
+
 use async_trait::async_trait;
+use futures_util::future::try_join;
 use muster_actors::store::{LedgerStore, Page, PageRequest, StoreError, StoreResult};
 use muster_protocol::ids::AgentId;
 use muster_protocol::ledger::{
     Account, Audit, Balance, Delta, Entry, EntryKind, Posting, Totals, Unpostable,
 };
 use muster_protocol::money::Amount;
+use muster_protocol::webhook::Happening;
 
 use crate::pages::{before, counting, page, page_rows};
 use crate::sql::row::broken;
@@ -17,35 +21,74 @@ use crate::{SqlStore, webhooks};
 
 /// Posts an entry, and queues what it is for webhooks. An operation that was posted before is [`StoreError::AlreadyExists`].
 pub async fn post(sql: &Sql<'_>, entry: &Entry) -> Result<(), Failure> {
-    if !entry.is_balanced() {
+    Box::pin(post_all(sql, &[entry])).await
+}
+
+/// The same of several, in as many statements as one takes.
+pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> {
+    if let Some(entry) = entries.iter().find(|entry| !entry.is_balanced()) {
         // A fault of this program; money stays where it is.
         return Err(StoreError::Unavailable(format!("{} does not add up", entry.operation)).into());
     }
-    let insert =
-        "INSERT INTO ledger_entries (id, kind, operation, reference, at) VALUES (?1, ?2, ?3, ?4, ?5)";
-    let values = values![entry.id, entry.kind.as_str(), &entry.operation, entry.reference.as_ref(), entry.at];
-    sql.execute(insert, &values).await?;
-    // In the order of their keys, as everywhere.
-    for posting in &entry.postings {
-        let (kind, account, side) = posting.account.key();
-        // Makes it if need be, and locks it.
-        let lock = "INSERT INTO ledger_accounts (kind, account, side, holder, balance) VALUES (?1, ?2, ?3, ?4, 0)
-            ON CONFLICT (kind, account, side) DO UPDATE SET balance = ledger_accounts.balance RETURNING balance";
-        let balance =
-            sql.one(lock, &values![kind, account, side, posting.account.holder()], |row| row.take()).await?;
-        let after = posting.after(balance).map_err(|problem| match problem {
-            Unpostable::Short(available) => StoreError::InsufficientBalance(available),
-            Unpostable::Overflow => StoreError::LimitReached,
-        })?;
-        let set = "UPDATE ledger_accounts SET balance = ?4, funded = funded OR ?5
-            WHERE kind = ?1 AND account = ?2 AND side = ?3";
-        let funds = entry.kind.funds() && posting.delta.0 > 0;
-        sql.execute(set, &values![kind, account, side, after, funds]).await?;
-        let insert =
-            "INSERT INTO ledger_postings (kind, account, side, entry, delta) VALUES (?1, ?2, ?3, ?4, ?5)";
-        sql.execute(insert, &values![kind, account, side, entry.id, posting.delta.0]).await?;
+    let (mut rows, mut locks) = (Vec::new(), BTreeMap::new());
+    for entry in entries {
+        rows.push(Vec::from(values![
+            entry.id,
+            entry.kind.as_str(),
+            &entry.operation,
+            entry.reference.as_ref(),
+            entry.at
+        ]));
+        for posting in &entry.postings {
+            let key @ (kind, account, side) = posting.account.key();
+            locks.insert(key, Vec::from(values![kind, account, side, posting.account.holder()]));
+        }
     }
-    webhooks::queue_entry(sql, entry).await
+    sql.each(
+        "INSERT INTO ledger_entries (id, kind, operation, reference, at) VALUES (?1, ?2, ?3, ?4, ?5)",
+        &rows,
+    )
+    .await?;
+    // Makes them if need be, and locks them in the order of their keys.
+    let lock = "INSERT INTO ledger_accounts (kind, account, side, holder, balance) VALUES (?1, ?2, ?3, ?4, 0)
+        ON CONFLICT (kind, account, side) DO UPDATE SET balance = ledger_accounts.balance RETURNING kind, account, side, balance";
+    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?, row.take()?), (row.take()?, false)));
+    let locks: Vec<_> = locks.into_values().collect();
+    let mut accounts: BTreeMap<(String, [u8; 16], i16), (i64, bool)> =
+        sql.each_returning(lock, &locks, read).await?.into_iter().collect();
+    let mut postings = Vec::new();
+    for entry in entries {
+        for posting in &entry.postings {
+            let (kind, account, side) = posting.account.key();
+            let (balance, is_funded) =
+                accounts.get_mut(&(kind.to_owned(), account, side)).ok_or_else(broken)?;
+            *balance = posting.after(*balance).map_err(|problem| match problem {
+                Unpostable::Short(available) => StoreError::InsufficientBalance(available),
+                Unpostable::Overflow => StoreError::LimitReached,
+            })?;
+            *is_funded |= entry.kind.funds() && posting.delta.0 > 0;
+            postings.push(Vec::from(values![kind, account, side, entry.id, posting.delta.0]));
+        }
+    }
+    let set = "UPDATE ledger_accounts SET balance = ?4, funded = funded OR ?5 WHERE kind = ?1 AND account = ?2 AND side = ?3";
+    let balances = accounts.into_iter().map(|((kind, account, side), (balance, is_funded))| {
+        Vec::from(values![kind, account, side, balance, is_funded])
+    });
+    let balances: Vec<_> = balances.collect();
+    let insert =
+        "INSERT INTO ledger_postings (kind, account, side, entry, delta) VALUES (?1, ?2, ?3, ?4, ?5)";
+    try_join(sql.each(set, &balances), sql.each(insert, &postings)).await?;
+    if !entries.iter().any(|entry| Happening::tells_of(entry.kind)) {
+        return Ok(());
+    }
+    let told = || {
+        entries
+            .iter()
+            .filter(|entry| Happening::tells_of(entry.kind))
+            .filter_map(|entry| Happening::of_entry(entry))
+            .collect()
+    };
+    webhooks::queue_all(sql, told).await
 }
 
 /// The entry of an operation.

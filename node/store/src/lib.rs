@@ -3,7 +3,7 @@
 //! # Layout
 //! * [`sql`]: the port to a database, which [`sqlite`] and [`postgres`] serve; [`migrations`]: its tables, step by step
 //! * `accounts`, `agents`, `tasks`, `streams`, `task_channels`, `messages`, `handoffs`, `teams`, `negotiations`, `ledger`,
-//!   `payments`, `webhooks`, `idempotency`, `stream_tickets`, `stalls`, `news`, `apps`, `figures`: each transaction, once, and its part
+//!   `payments`, `webhooks`, `idempotency`, `stream_tickets`, `stalls`, `news`, `apps`, `work`, `figures`: each transaction, once, and its part
 //!   of the node's port to the store ([`muster_actors::store`]); `lists`, `pages`: what many of them need
 //! * `answer`, `queue`: how chunks wait to be stored
 //! * [`private_files`], [`tls`]: what the node needs as well
@@ -42,6 +42,7 @@ mod tasks;
 mod teams;
 pub mod tls;
 mod webhooks;
+mod work;
 
 use std::path::Path;
 use std::time::Duration;
@@ -127,7 +128,7 @@ impl SqlStore {
         F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static,
     {
         match &self.database {
-            Database::Embedded(database) => database.write(None, run).await,
+            Database::Embedded(database) => database.write(Vec::new(), run).await,
             Database::Postgres(database) => database.write(run).await,
         }
     }
@@ -139,7 +140,7 @@ impl SqlStore {
         F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static,
     {
         match &self.database {
-            Database::Embedded(database) => database.write(Some(task), run).await,
+            Database::Embedded(database) => database.write(vec![task], run).await,
             Database::Postgres(database) => {
                 database.appends.settle(task).await?;
                 database.write(run).await
@@ -151,7 +152,7 @@ impl SqlStore {
 #[async_trait]
 impl Store for SqlStore {
     async fn count_agents(&self) -> StoreResult<u64> {
-        self.read(async move |sql| sql.count("SELECT count(*) FROM agents", &[]).await).await
+        self.read(async move |sql| agents::count(sql).await).await
     }
 
     async fn check(&self, now: Timestamp) -> StoreResult<()> {

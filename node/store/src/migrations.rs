@@ -68,6 +68,7 @@ const STORE: &[Step] = &[
     step!("28_interventions"),
     step!("29_app_agents"),
     step!("30_hosted"),
+    step!("31_work"),
 ];
 
 /// Of the figures in the embedded store, which are a database of their own.

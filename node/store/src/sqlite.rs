@@ -132,7 +132,7 @@ impl Database {
 
     /// Runs a write and gives its result once it is durable. Before it every chunk of a task that is to be `settled` is moved to
     /// the table.
-    pub(crate) async fn write<T, F>(&self, settled: Option<TaskId>, run: F) -> StoreResult<T>
+    pub(crate) async fn write<T, F>(&self, settled: Vec<TaskId>, run: F) -> StoreResult<T>
     where
         T: Send + 'static,
         F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + 'static,

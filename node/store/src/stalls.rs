@@ -6,6 +6,7 @@ use muster_protocol::ids::TaskId;
 use muster_protocol::task::Task;
 use muster_protocol::time::Timestamp;
 use muster_protocol::webhook::Happening;
+use muster_protocol::work::NOBODY;
 
 use crate::sql::{Failure, Row, Sql, values};
 use crate::{SqlStore, tasks, webhooks};
@@ -31,10 +32,11 @@ pub async fn left_alone(
     let list = "SELECT t.id, t.provider, greatest(t.updated_at, coalesce(a.last_seen_at, 0)), 0::bigint
         FROM tasks t JOIN agents a ON a.id = t.provider
         WHERE t.status IN ('pending', 'in_progress') AND t.id > ?1 AND t.updated_at < ?2
-            AND coalesce(a.last_seen_at, 0) < ?2
+            AND t.provider <> ?4 AND NOT EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND (w.lane <> t.provider OR w.phase = 'delayed'))
+        AND coalesce(a.last_seen_at, 0) < ?2
             AND NOT EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
         ORDER BY t.id LIMIT ?3";
-    sql.many(list, &values![from(after), before, limit], read).await
+    sql.many(list, &values![from(after), before, limit, NOBODY], read).await
 }
 
 /// Those that were noted.

@@ -9,20 +9,21 @@ use muster_protocol::escrow::{Escrow, Payment, RequestHash};
 use muster_protocol::hiring::{Hiring, HiringStatus};
 use muster_protocol::idempotency::KEPT_MS;
 use muster_protocol::ids::{AgentId, HiringId, TaskId};
+use muster_protocol::json::Json;
 use muster_protocol::task::{Note, Task, TaskAction, TaskStatus, TimelineEntry};
 use muster_protocol::task_channel::{Percent, Progress};
 use muster_protocol::time::Timestamp;
 
-use crate::agents::count_outcome;
+use crate::agents::count_outcomes;
 use crate::lists::{self, listed};
 use crate::pages::marks;
 use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, values};
-use crate::{SqlStore, ledger, streams, webhooks};
+use crate::{SqlStore, ledger, streams, webhooks, work};
 
 /// Of a task, in the order in which [`read_task`] reads them and [`insert_task`] writes them.
 pub const COLUMNS: &str = "id, status, client, client_owner, provider, capability, input, output, error, max_price, \
-     external_client, hiring, created_at, updated_at, ended_at, price, fee, escrow, progress_percent, progress_message";
+     external_client, hiring, created_at, updated_at, ended_at, price, fee, escrow, progress_percent, progress_message, queue";
 
 /// Reads [`COLUMNS`].
 pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
@@ -49,6 +50,7 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
             escrow: row.named(Escrow::parse)?,
         },
         progress: read_progress(row)?,
+        queue: row.take::<Option<Json>>()?.map(|queue| queue.parse().map_err(|_| broken())).transpose()?,
     })
 }
 
@@ -87,14 +89,19 @@ async fn insert_task(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
         task.payment.escrow.as_str(),
         task.progress.as_ref().map(|progress| progress.percent.get()),
         task.progress.as_ref().and_then(|progress| progress.message.as_ref()),
+        task.queue.as_ref().map(Json::of),
         task.payment.request.as_ref(),
     ];
     sql.execute(&insert, &values).await?;
     Ok(())
 }
 
-/// Adds a task and perhaps its hiring.
-pub async fn create_task(sql: &Sql<'_>, task: &Task, hiring: Option<&Hiring>) -> Result<(), Failure> {
+/// Adds a task and perhaps its hiring; gives its turn if it waits in a queue.
+pub async fn create_task(
+    sql: &Sql<'_>,
+    task: &Task,
+    hiring: Option<&Hiring>,
+) -> Result<Option<i64>, Failure> {
     insert_task(sql, task).await?;
     add_timeline(sql, task.id, "task_created", task.created_at, Some(task.client)).await?;
     if task.status == TaskStatus::Failed {
@@ -104,10 +111,11 @@ pub async fn create_task(sql: &Sql<'_>, task: &Task, hiring: Option<&Hiring>) ->
     if let Some(hiring) = hiring {
         insert_hiring(sql, hiring).await?;
     }
+    let turn = Box::pin(work::add_task(sql, task)).await?;
     for entry in task.entries_at_creation() {
         ledger::post(sql, &entry).await?;
     }
-    Ok(())
+    Ok(turn)
 }
 
 /// A task.
@@ -129,7 +137,9 @@ pub async fn tasks(sql: &Sql<'_>, filter: &TaskFilter, request: &PageRequest) ->
 /// Ends a task.
 pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
     let head = streams::lock(sql, finish.task).await?;
-    let before = task(sql, finish.task).await?;
+    // A queue ends tasks that have no stream to lock.
+    let lock = format!("SELECT {COLUMNS} FROM tasks WHERE id = ?1 FOR NO KEY UPDATE");
+    let before = sql.one(&lock, &values![finish.task], read_task).await?;
     before.status.after(finish.ending.action()).map_err(|_| StoreError::WrongStatus(before.status))?;
     if !head.is_some_and(|head| head.epoch == finish.epoch && head.last_seq == finish.last_seq) {
         return Err(StoreError::Fenced.into());
@@ -149,7 +159,8 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure
     }
     // A task that its client withdrew says nothing of its provider.
     if status != TaskStatus::Cancelled {
-        count_outcome(sql, before.provider, status == TaskStatus::Completed).await?;
+        let outcome = if status == TaskStatus::Completed { (1, 0) } else { (0, 1) };
+        count_outcomes(sql, &[(before.provider, outcome)].into()).await?;
     }
     add_timeline(sql, finish.task, finish.ending.timeline_event(), finish.now, finish.by).await?;
     if let Some(settlement) = settlement {
@@ -171,7 +182,7 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, F
     }
     // A task can begin without its stream, by its channel: then its row has changed since it was read.
     let give = "UPDATE tasks SET provider = ?1, updated_at = greatest(?2, updated_at + 1)
-        WHERE id = ?3 AND status = 'pending'";
+        WHERE id = ?3 AND status = 'pending' AND queue IS NULL";
     if sql.execute(give, &values![provider, now, id]).await? == 0 {
         return Err(StoreError::WrongStatus(task(sql, id).await?.status).into());
     }
@@ -349,7 +360,7 @@ pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hi
 #[async_trait]
 impl TaskStore for SqlStore {
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()> {
-        self.write(async move |sql| create_task(sql, &task, hiring.as_ref()).await).await
+        self.write(async move |sql| create_task(sql, &task, hiring.as_ref()).await.map(drop)).await
     }
 
     async fn task(&self, id: TaskId) -> StoreResult<Task> {

@@ -7,7 +7,6 @@ use muster_actors::store::{
 use muster_protocol::account::Owner;
 use muster_protocol::agent::{Agent, AgentStatus};
 use muster_protocol::ids::{AgentId, DeliveryId, TaskId, WebhookId};
-use muster_protocol::ledger::Entry;
 use muster_protocol::task::Task;
 use muster_protocol::time::Timestamp;
 use muster_protocol::webhook::{
@@ -140,14 +139,6 @@ pub async fn queue_begun(sql: &Sql<'_>, begun: &[TaskId]) -> Result<(), Failure>
 /// The same of a change of one task.
 pub async fn queue_task(sql: &Sql<'_>, task: &Task, is_new: bool) -> Result<(), Failure> {
     queue_all(sql, || Happening::of_task(task, is_new)).await
-}
-
-/// The same of a movement of money.
-pub async fn queue_entry(sql: &Sql<'_>, entry: &Entry) -> Result<(), Failure> {
-    if !Happening::tells_of(entry.kind) {
-        return Ok(());
-    }
-    queue_all(sql, || Happening::of_entry(entry).into_iter().collect()).await
 }
 
 /// The same of a task that was given to another provider.

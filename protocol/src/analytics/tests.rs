@@ -25,6 +25,7 @@ fn task(status: TaskStatus) -> Task {
         hiring: None,
         payment: crate::escrow::Payment::default(),
         progress: None,
+        queue: None,
         created_at: at(0),
         updated_at: at(0),
         ended_at: Some(at(1_500)),

@@ -1,7 +1,7 @@
 //! The topics on which work is given and done.
 
 use super::schemas::*;
-use super::{EventEntry, TopicEntry, asked, pushed};
+use super::{EventEntry, TopicEntry, asked, pushed, queues};
 use crate::topic::{Mount, event};
 
 const STALLED: EventEntry = pushed(
@@ -18,12 +18,20 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
                   while it was away is told when it comes back.",
     join: NOTHING,
     joined: NOTHING,
-    inbound: &[asked(
-        event::TASK_STREAM_CHUNK,
-        "Emits a chunk of a task, as its provider. Answered when the chunk is durable.",
-        r#"{"type":"object","required":["task_id","content"],"properties":{"task_id":{"type":"string","format":"uuid"},"content":{"type":"string"},"kind":{"enum":["chat","artifact"],"default":"artifact"},"metadata":{"type":"object"},"idempotency_key":{"type":"string"}}}"#,
-        r#"{"type":"object","required":["seq"],"properties":{"seq":{"type":"integer","minimum":0,"description":"Of the newest chunk there is when the content is empty, which makes none."}}}"#,
-    )],
+    inbound: &[
+        asked(
+            event::TASK_STREAM_CHUNK,
+            "Emits a chunk of a task, as its provider. Answered when the chunk is durable.",
+            r#"{"type":"object","required":["task_id","content"],"properties":{"task_id":{"type":"string","format":"uuid"},"content":{"type":"string"},"kind":{"enum":["chat","artifact"],"default":"artifact"},"metadata":{"type":"object"},"idempotency_key":{"type":"string"},"attempt":{"type":"integer"},"resume":{"type":"boolean"}}}"#,
+            r#"{"type":"object","required":["seq"],"properties":{"seq":{"type":"integer","minimum":0,"description":"Of the newest chunk there is when the content is empty, which makes none."}}}"#,
+        ),
+        queues::WORK_READY,
+        queues::TASK_CLAIM,
+        queues::TASK_RENEW,
+        queues::TASK_RELEASE,
+        queues::TASK_COMPLETE,
+        queues::TASK_FAIL,
+    ],
     outbound: &[
         PRESENCE_EVENTS[0],
         PRESENCE_EVENTS[1],
@@ -46,6 +54,12 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
              `messages:{agent_id}` all the same.",
             MESSAGE,
         ),
+        queues::TASK_ASSIGNED,
+        queues::TASK_OFFERED,
+        queues::TASK_REVOKED,
+        queues::TASK_CLAIMED,
+        queues::TASK_REQUEUED,
+        queues::TASK_INPUT_NEEDED,
         NEGOTIATION_STARTED,
         pushed(event::TEAM_JOINED, "The agent was taken into a team.", TEAM),
         TEAM_NEEDS_HELP,
@@ -74,6 +88,9 @@ pub(super) const HIRER: TopicEntry = TopicEntry {
         ),
         pushed(event::TASK_FAILED, "Such a task has failed.", TASK),
         pushed(event::TASK_CANCELLED, "Such a task was withdrawn.", TASK),
+        queues::TASK_CLAIMED,
+        queues::TASK_REQUEUED,
+        queues::TASK_INPUT_NEEDED,
         STALLED,
         RESUMED,
         pushed(event::NEW_MESSAGE, "A message about a task or a hiring of the user.", MESSAGE),
@@ -93,7 +110,7 @@ pub(super) const TASK_STREAM: TopicEntry = TopicEntry {
         pushed(
             event::STREAM_CHUNK,
             "A chunk.",
-            r#"{"type":"object","required":["seq","content","kind","timestamp","metadata"],"properties":{"seq":{"type":"integer","minimum":1},"content":{"type":"string"},"kind":{"enum":["chat","artifact"]},"timestamp":{"type":"string","format":"date-time"},"metadata":{"type":"object"},"half":{"type":"string","description":"Of a character that was cut in two; the next chunk begins with it whole."}}}"#,
+            r#"{"type":"object","required":["seq","content","kind","timestamp","metadata"],"properties":{"seq":{"type":"integer","minimum":1},"content":{"type":"string"},"kind":{"enum":["chat","artifact"]},"timestamp":{"type":"string","format":"date-time"},"metadata":{"type":"object"},"attempt":{"type":"integer","description":"From the second attempt on."},"restart":{"type":"boolean","description":"Whether the text begins anew with this chunk."},"half":{"type":"string","description":"Of a character that was cut in two; the next chunk begins with it whole."}}}"#,
         ),
         pushed(
             event::TASK_STALLED,
@@ -101,6 +118,7 @@ pub(super) const TASK_STREAM: TopicEntry = TopicEntry {
             ABSENCE,
         ),
         pushed(event::TASK_RESUMED, "It is back, or works on.", ABSENCE),
+        queues::STREAM_RESTART,
         pushed(
             event::STREAM_DONE,
             "The task was completed; nothing follows.",
@@ -158,6 +176,7 @@ pub(super) const TASK_CHANNEL: TopicEntry = TopicEntry {
         pushed(event::INPUT_COMPLETE, "The input is complete, and is what the client says.", CLOSING),
         pushed(event::OUTPUT_STREAM, "A chunk of output, to the client.", CHANNEL_CHUNK),
         pushed(event::OUTPUT_COMPLETE, "The output is complete, and is what the provider says.", CLOSING),
+        queues::OUTPUT_RESTART,
         pushed(event::PROGRESS, "How far the provider is, to the client.", TASK_PROGRESS),
         pushed(event::ERROR, "Why the provider gave up, to the client.", CHANNEL_ERROR),
         pushed(event::CANCEL, "Why the client withdrew, to the provider.", REASON),

@@ -13,7 +13,7 @@ use crate::ids::{AgentId, TaskId};
 use crate::json::{Json, as_bytes};
 use crate::piece::{Halves, Piece};
 use crate::task::{Ending, TaskStatus};
-use crate::task_stream::{Chunk, ChunkKind, NewChunk};
+use crate::task_stream::{Chunk, ChunkClaim, ChunkKind, NewChunk};
 use crate::time::Timestamp;
 
 /// Something about the stream of a task.
@@ -168,21 +168,25 @@ pub struct WireNewChunk {
     /// Names the chunk: its producer's key, or one of the follower's own.
     #[serde(rename = "k")]
     pub key: SmolStr,
+    /// Under which it is sent.
+    #[serde(rename = "a", default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<ChunkClaim>,
 }
 
 impl WireNewChunk {
     /// The chunk, under the key it has or else this one.
     #[must_use]
     pub fn new(chunk: NewChunk, key: impl FnOnce() -> SmolStr) -> Self {
-        let NewChunk { content: Piece { text: content, halves }, kind, metadata, idempotency_key } = chunk;
-        Self { content, halves, kind, metadata, key: idempotency_key.unwrap_or_else(key) }
+        let NewChunk { content: Piece { text: content, halves }, kind, metadata, idempotency_key, claim } =
+            chunk;
+        Self { content, halves, kind, metadata, key: idempotency_key.unwrap_or_else(key), claim }
     }
 
     /// As it is appended.
     #[must_use]
     pub fn into_chunk(self) -> NewChunk {
-        let Self { content: text, halves, kind, metadata, key } = self;
-        NewChunk { content: Piece { text, halves }, kind, metadata, idempotency_key: Some(key) }
+        let Self { content: text, halves, kind, metadata, key, claim } = self;
+        NewChunk { content: Piece { text, halves }, kind, metadata, idempotency_key: Some(key), claim }
     }
 }
 

@@ -45,6 +45,9 @@ pub struct Class {
     /// The instance that gets the tasks and notices of the host's agent.
     #[serde(default)]
     pub marketplace: Option<SmolStr>,
+    /// Tasks from queues that this instance does at once.
+    #[serde(default)]
+    pub task_slots: usize,
 }
 
 /// Who may be a client of a class.

@@ -37,6 +37,7 @@ fn task(price: &str, fee: &str) -> Task {
             request: None,
         },
         progress: None,
+        queue: None,
         created_at: at(),
         updated_at: at(),
         ended_at: None,

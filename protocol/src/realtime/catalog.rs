@@ -20,7 +20,7 @@ pub const REQUESTS: &[FrameEntry] = &[
     frame(
         "subscribe",
         "To get what is published on a channel, or on all channels of a pattern, and to be shown as there.",
-        r#"{"type":"object","required":["type","channel"],"properties":{"type":{"const":"subscribe"},"channel":{"type":"string","minLength":1,"maxLength":256},"requestId":{"type":"string","minLength":1,"maxLength":128},"includeSenderMetadata":{"type":"boolean","default":false},"since":{"type":"integer","minimum":0,"description":"Of a channel that keeps its messages: those behind this one, too."},"last":{"type":"integer","minimum":0,"description":"The same: so many of the last ones."},"group":{"type":"string","minLength":1,"maxLength":64,"description":"To share the messages with the other members of a group."}}}"#,
+        r#"{"type":"object","required":["type","channel"],"properties":{"type":{"const":"subscribe"},"channel":{"type":"string","minLength":1,"maxLength":256},"requestId":{"type":"string","minLength":1,"maxLength":128},"includeSenderMetadata":{"type":"boolean","default":false},"since":{"type":"integer","minimum":0,"description":"Of a channel that keeps its messages: those behind this one, too."},"last":{"type":"integer","minimum":0,"description":"The same: so many of the last ones."},"group":{"type":"string","minLength":1,"maxLength":64,"description":"To share the messages with the other members of a group."},"slots":{"type":"integer","minimum":0,"maximum":100,"description":"In a group: to hold so many messages at once, each until done or release."}}}"#,
     ),
     frame(
         "unsubscribe",
@@ -46,6 +46,21 @@ pub const REQUESTS: &[FrameEntry] = &[
         "intervention_reply",
         "To answer a question.",
         r#"{"type":"object","required":["type","id","answer"],"properties":{"type":{"const":"intervention_reply"},"id":{"type":"string","format":"uuid"},"answer":{},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
+    ),
+    frame(
+        "done",
+        "A message of a group with slots is done.",
+        r#"{"type":"object","required":["type","delivery"],"properties":{"type":{"const":"done"},"delivery":{"type":"object","required":["id","attempt"],"properties":{"id":{"type":"string","format":"uuid"},"attempt":{"type":"integer","minimum":1}}},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
+    ),
+    frame(
+        "release",
+        "It goes back to the group.",
+        r#"{"type":"object","required":["type","delivery"],"properties":{"type":{"const":"release"},"delivery":{"type":"object","required":["id","attempt"],"properties":{"id":{"type":"string","format":"uuid"},"attempt":{"type":"integer","minimum":1}}},"delay_ms":{"type":"integer","minimum":0,"description":"How long this member does not get it again; 30 s when absent."},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
+    ),
+    frame(
+        "renew",
+        "The member is still at it.",
+        r#"{"type":"object","required":["type","delivery"],"properties":{"type":{"const":"renew"},"delivery":{"type":"object","required":["id","attempt"],"properties":{"id":{"type":"string","format":"uuid"},"attempt":{"type":"integer","minimum":1}}},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
     ),
     frame(
         "ping",
@@ -74,7 +89,7 @@ pub const FRAMES: &[FrameEntry] = &[
     frame(
         "message",
         "Somebody has published on a channel.",
-        r#"{"type":"object","required":["type","channel","from","data"],"properties":{"type":{"const":"message"},"channel":{"type":"string"},"from":{"type":"string"},"fromMetadata":{"type":"object"},"data":{},"id":{"type":"string","format":"uuid","description":"Of a message that is kept."},"seq":{"type":"integer","description":"Its number in the channel, from 1."},"ts":{"type":"integer","description":"When it was published, in milliseconds since 1970."}}}"#,
+        r#"{"type":"object","required":["type","channel","from","data"],"properties":{"type":{"const":"message"},"channel":{"type":"string"},"from":{"type":"string"},"fromMetadata":{"type":"object"},"data":{},"delivery":{"type":"object","required":["id","attempt"],"properties":{"id":{"type":"string","format":"uuid"},"attempt":{"type":"integer","minimum":1}}},"id":{"type":"string","format":"uuid","description":"Of a message that is kept."},"seq":{"type":"integer","description":"Its number in the channel, from 1."},"ts":{"type":"integer","description":"When it was published, in milliseconds since 1970."}}}"#,
     ),
     frame(
         "direct",

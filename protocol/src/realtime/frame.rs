@@ -6,6 +6,7 @@ use serde_json::value::RawValue;
 use super::DATA_BYTES_MAX;
 use super::log::Kept;
 use super::problem::Problem;
+use super::request::Delivery;
 use crate::ids::InterventionId;
 use crate::json::{Json, write_string};
 use crate::time::Timestamp;
@@ -64,6 +65,12 @@ pub fn subscribed(request: &str, seq: u64, recovered: Option<bool>) -> Vec<u8> {
 #[must_use]
 pub fn asked(request: &str, id: InterventionId) -> Vec<u8> {
     format!(r#"{{"type":"ack","requestId":{request},"id":"{id}"}}"#).into_bytes()
+}
+
+/// Adds to the frame of a message under which claim a member gets it.
+pub fn add_delivery(frame: &mut Vec<u8>, delivery: Delivery) {
+    frame.pop();
+    frame.extend_from_slice(format!(r#","delivery":{}}}"#, Json::of(&delivery).as_str()).as_bytes());
 }
 
 fn push_kept(out: &mut Vec<u8>, Kept { id, seq, ts }: &Kept) {

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use super::namespace::Retention;
 use crate::idempotency::{Hash, hash};
-use crate::ids::{AppId, MessageId};
+use crate::ids::{AppId, MessageId, TaskId};
 use crate::json::Json;
 use crate::time::Timestamp;
+use crate::work::Lane;
 
 /// Bytes of a channel's messages that are kept; older ones are gone sooner than their number or age says.
 pub const CHANNEL_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -59,6 +60,23 @@ pub struct Publication {
     pub key: Option<Hash>,
     /// What was said, as nodes tell it each other.
     pub said: Json,
+    /// What is queued with it, if it is new.
+    pub copies: Vec<GroupMessage>,
+}
+
+/// A message for a group whose members have slots.
+#[derive(Clone, Debug)]
+pub struct GroupMessage {
+    /// Of its delivery.
+    pub id: TaskId,
+    /// Of which app.
+    pub app: AppId,
+    /// Where the group's messages wait.
+    pub lane: Lane,
+    /// What was said.
+    pub said: Json,
+    /// When.
+    pub now: Timestamp,
 }
 
 /// Where a channel stands.
@@ -249,6 +267,7 @@ mod tests {
     fn a_key_publishes_once() {
         let mut batch = Batch::default();
         let publication = |n: u8, key: Option<u8>| Publication {
+            copies: Vec::new(),
             app: AppId::from_bytes([0; 16]),
             channel: [1; 16],
             retention: Retention { messages: 1, ms: 1 },

@@ -69,6 +69,8 @@ pub struct Wishes {
     pub from: Option<Start>,
     /// To share the messages with the other members of a group.
     pub group: Option<String>,
+    /// How many of these it holds at once, and answers.
+    pub slots: Option<usize>,
 }
 
 /// Whether a group may be called so.
@@ -125,7 +127,8 @@ mod tests {
 
     #[test]
     fn wishes_may_stand_behind_the_name() {
-        let wishes = |from, group: Option<&str>| Ok(Wishes { from, group: group.map(Into::into) });
+        let wishes =
+            |from, group: Option<&str>| Ok(Wishes { from, group: group.map(Into::into), slots: None });
         let wrong = || Err(Problem::InvalidRequest);
         for (name, read) in [
             ("jobs?group=researchers", Some(("jobs", wishes(None, Some("researchers"))))),

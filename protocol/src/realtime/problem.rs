@@ -35,7 +35,7 @@ macro_rules! problems {
 
 problems! {
     MalformedMessage = "malformed_message", 400, "The frame is no JSON object with a type, or its requestId is no text of 1 to 128 characters.";
-    UnknownType = "unknown_type", 400, "The type is none of subscribe, unsubscribe, publish, send, ping, intervention and intervention_reply.";
+    UnknownType = "unknown_type", 400, "The type is none of subscribe, unsubscribe, publish, send, ping, done, release, renew, intervention and intervention_reply.";
     InvalidChannel = "invalid_channel", 400, "The name of a channel is a text of 1 to 256 characters, none of them a control character.";
     InvalidPeerId = "invalid_peer_id", 400, "A peer's id has 1 to 128 characters of printable ASCII.";
     ChannelNotAuthorized = "channel_not_authorized", 403, "The token or the key does not allow this channel.";
@@ -53,6 +53,9 @@ problems! {
     AlreadyAnswered = "already_answered", 409, "The question has another answer, was taken back, or its time is over.";
     NoSuchOption = "invalid_answer", 400, "The answer is none of the question's options.";
     TooManyQuestions = "too_many_interventions", 429, "The app has as many open questions as it may.";
+    ClaimLost = "claim_lost", 409, "This delivery is over: its message is done, or has gone back to the group.";
+    QueueFull = "queue_full", 429, "As many messages wait for the app's groups as may.";
+    TooManyGroups = "too_many_groups", 429, "The channel has 32 groups with slots, or the app 10,000; one ends a day after its last member.";
     BackendError = "backend_error", 503, "The server's store is away; try again.";
     InternalError = "internal_error", 500, "The server had a fault.";
     InvalidRequest = "invalid_request", 400, "A field is missing, has another type than it must, or is out of bounds.";

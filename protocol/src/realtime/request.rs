@@ -1,6 +1,6 @@
 //! Frames of clients.
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::DATA_BYTES_MAX;
@@ -8,8 +8,11 @@ use super::intervention::Question;
 use super::names::{check_channel, check_peer};
 use super::namespace::{Start, Wishes, is_group};
 use super::problem::Problem;
-use crate::ids::InterventionId;
-use crate::json::{deeper_than, given};
+use crate::ids::{InterventionId, TaskId};
+use crate::json::{Json, deeper_than, given};
+use crate::work::event::{Act, Report};
+use crate::work::job::MESSAGE_KEPT_MS;
+use crate::work::request::SLOTS_MAX;
 
 /// Characters of a `requestId`.
 const REQUEST_ID_CHARS_MAX: usize = 128;
@@ -71,6 +74,17 @@ pub enum Asked<'a> {
     },
     /// Whether the server is there.
     Ping,
+    /// A member of a group says something about a message that it holds.
+    Settle(Delivery, Act),
+}
+
+/// A member's claim on a message.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct Delivery {
+    /// Names the message within its group.
+    pub id: TaskId,
+    /// Counts the claims on it, from 1.
+    pub attempt: u32,
 }
 
 #[derive(Deserialize)]
@@ -94,6 +108,12 @@ struct Envelope<'a> {
     last: Option<&'a RawValue>,
     #[serde(borrow, default)]
     group: Option<&'a RawValue>,
+    #[serde(borrow, default)]
+    slots: Option<&'a RawValue>,
+    #[serde(borrow, default)]
+    delivery: Option<&'a RawValue>,
+    #[serde(borrow, default, alias = "delay_ms")]
+    delay_ms: Option<&'a RawValue>,
     #[serde(borrow, default)]
     idempotency_key: Option<&'a RawValue>,
     #[serde(borrow, default)]
@@ -124,7 +144,12 @@ pub fn check_key(key: &str) -> Result<(), Problem> {
 fn wishes(envelope: &Envelope<'_>) -> Result<Wishes, Problem> {
     let (since, last) = (number(envelope.since)?, number(envelope.last)?);
     let group = envelope.group.map(|group| text(Some(group)).filter(|group| is_group(group)));
+    let slots = number(envelope.slots)?.map(|slots| usize::try_from(slots).unwrap_or(usize::MAX));
+    if slots.is_some_and(|slots| slots > SLOTS_MAX || group.is_none()) {
+        return Err(Problem::InvalidRequest);
+    }
     Ok(Wishes {
+        slots,
         from: since.map(Start::Since).or_else(|| last.map(Start::Last)),
         group: group.map(|group| group.ok_or(Problem::InvalidRequest)).transpose()?,
     })
@@ -168,6 +193,10 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<Asked<'a>, Problem>
         let data = envelope.data.ok_or(Problem::MissingData)?;
         if data_bytes(data.get()) > DATA_BYTES_MAX { Err(Problem::DataTooLarge) } else { Ok(data) }
     };
+    let settle = |act| {
+        let delivery = envelope.delivery.and_then(|delivery| serde_json::from_str(delivery.get()).ok());
+        delivery.map(|delivery| Asked::Settle(delivery, act)).ok_or(Problem::InvalidRequest)
+    };
     let kind = text(envelope.kind).ok_or(Problem::MalformedMessage)?;
     match kind.as_str() {
         "subscribe" => Ok(Asked::Subscribe {
@@ -183,6 +212,13 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<Asked<'a>, Problem>
             let to = text(envelope.to).ok_or(Problem::InvalidPeerId)?;
             check_peer(&to)?;
             Ok(Asked::Send { to, data: data()? })
+        }
+        "done" => settle(Act::Complete(Json::null())),
+        "renew" => settle(Act::Renew(Report::default())),
+        "release" => {
+            let delay_ms = number(envelope.delay_ms)?
+                .map(|ms| i64::try_from(ms).unwrap_or(i64::MAX).min(MESSAGE_KEPT_MS));
+            settle(Act::Release { delay_ms, message: None })
         }
         "ping" => Ok(Asked::Ping),
         "intervention" if envelope.id.is_some() => intervention(envelope.id).map(Asked::Look),

@@ -6,6 +6,7 @@ use super::*;
 
 fn new(content: &str, key: Option<&str>) -> NewChunk {
     NewChunk {
+        claim: None,
         content: content.to_owned().into(),
         kind: ChunkKind::Chat,
         metadata: Json::empty_object(),

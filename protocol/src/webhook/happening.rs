@@ -13,6 +13,8 @@ use crate::money::Amount;
 use crate::payment_channel::{Channel, ChannelStatus};
 use crate::task::{Task, TaskStatus, TaskView};
 use crate::time::Timestamp;
+use crate::work::event::Effect;
+use crate::work::job::Job;
 
 /// Something that webhooks are told of.
 #[derive(Clone, Debug)]
@@ -41,6 +43,27 @@ impl Happening {
             (false, TaskStatus::InProgress) => vec![EventKind::TaskClaimed, EventKind::TaskInProgress],
             (false, status) => vec![EventKind::of_status(status)],
         };
+        Self::of_kinds(task, kinds)
+    }
+
+    /// What has become of a task in its queue.
+    #[must_use]
+    pub fn of_job(job: &Job) -> Vec<Self> {
+        let Some(task) = job.task() else { return Vec::new() };
+        let shows_claims = job.work.rules.shows_claims();
+        let kinds = |effect: &Effect| match effect {
+            Effect::Claimed(_) if shows_claims || job.work.attempt == 1 && !task.status.is_final() => {
+                vec![EventKind::TaskClaimed, EventKind::TaskInProgress]
+            }
+            Effect::Requeued(..) if shows_claims => vec![EventKind::TaskRequeued],
+            Effect::Ended(ending, _) => vec![EventKind::of_status(ending.status)],
+            Effect::DeadLetter => vec![EventKind::TaskDeadLetter],
+            _ => Vec::new(),
+        };
+        Self::of_kinds(task, job.effects.iter().flat_map(kinds).collect())
+    }
+
+    fn of_kinds(task: &Task, kinds: Vec<EventKind>) -> Vec<Self> {
         let happening = |event, agents: Vec<AgentId>, data: &Json| Self {
             event,
             subject: *task.id.as_bytes(),

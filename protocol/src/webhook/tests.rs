@@ -51,6 +51,7 @@ fn task(status: TaskStatus, output: Option<Json>) -> Task {
         hiring: None,
         payment: crate::escrow::Payment::default(),
         progress: None,
+        queue: None,
         created_at: at(0),
         updated_at: at(5),
         ended_at: None,

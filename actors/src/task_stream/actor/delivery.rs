@@ -3,7 +3,7 @@
 use muster_protocol::error_code::{ErrorCode, Refusal};
 use muster_protocol::join_rules::may_read_stream;
 use muster_protocol::json::Json;
-use muster_protocol::task_stream::{Chunk, Read};
+use muster_protocol::task_stream::{Chunk, Read, events_of};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -17,7 +17,8 @@ impl State {
     /// Whether readers have chunks only once the store has them. Else a node that owns a stream no more without knowing
     /// would show them what another owner gives other seqs to, and readers go on from the last seq they saw.
     pub(super) fn shows_what_is_stored(&self) -> bool {
-        !self.registry.cluster.is_alone()
+        // A queue may end its task before the store has them.
+        !self.registry.cluster.is_alone() || self.task.queue.is_some()
     }
 
     /// Sends readers and the nodes that follow what they may have by now.
@@ -53,10 +54,7 @@ impl State {
         let Some(first) = fresh.first().map(|chunk| chunk.seq) else { return };
         let bytes: usize = fresh.iter().map(Chunk::weight).sum();
         let small = bytes <= self.registry.limits.stream_read_bytes_max;
-        let events = fresh
-            .iter()
-            .map(|chunk| (muster_protocol::topic::event::STREAM_CHUNK, chunk.body.clone()))
-            .collect();
+        let events = events_of(fresh.iter().map(|chunk| (chunk.seq, &chunk.body)));
         let topic =
             self.readers.iter().next().map(|reader| reader.outlet.topic().clone()).unwrap_or_default();
         let mut burst = Burst::new(&topic, events);

@@ -389,7 +389,7 @@ impl State {
             self.run_held_again |= !self.held.is_empty() && self.log.last_seq() >= following.caught_up_at;
         }
         if !fresh.is_empty() {
-            if let Ok(status) = self.task.status.after(TaskAction::Emit) {
+            if let (Ok(status), None) = (self.task.status.after(TaskAction::Emit), &self.task.queue) {
                 self.task.status = status;
             }
             self.show_chunks(&fresh);

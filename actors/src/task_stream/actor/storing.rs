@@ -71,7 +71,7 @@ impl State {
         self.appends_pending -= 1;
         if let Err(error) = result {
             // Of an earlier time as owner, it is known already.
-            if epoch == self.epoch && matches!(self.role, Role::Owner(_)) {
+            if epoch == self.epoch && self.ending.is_none() && matches!(self.role, Role::Owner(_)) {
                 self.fenced(myself, &error);
             }
             return;

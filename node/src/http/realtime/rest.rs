@@ -203,7 +203,12 @@ pub async fn publish(app: State, Named(channel): Named, asker: Asker, body: Byte
     let delivered = realtime.subscriptions(to.0, to.1);
     let speech = Speech { by: 0, from: &from, metadata: metadata.as_ref(), data: &data };
     let Some(retention) = features.history else {
-        realtime.publish(to, features, speech);
+        let (sender, queued) = oneshot::channel();
+        if !realtime
+            .publish(to, features, speech, || move |queued| sender.send(queued).unwrap_or_default())?
+        {
+            queued.await.map_err(|_| Problem::InternalError)??;
+        }
         return Given::new(&Published { channel, delivered, id: None, seq: None, ts: None });
     };
     let (sender, answer) = oneshot::channel();

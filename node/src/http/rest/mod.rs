@@ -37,6 +37,7 @@ pub mod operations;
 pub mod operator;
 pub mod payments;
 pub mod query;
+pub mod queues;
 pub mod request_key;
 pub mod stream_tickets;
 pub mod streams;
@@ -127,6 +128,14 @@ fn work() -> OpenApiRouter<Arc<App>> {
                 .routes(routes!(tasks::fail))
                 .routes(routes!(tasks::cancel))
                 .routes(routes!(tasks::reassign))
+                .routes(routes!(queues::claim))
+                .routes(routes!(queues::claim_one))
+                .routes(routes!(queues::renew))
+                .routes(routes!(queues::release))
+                .routes(routes!(queues::dead_letters))
+                .routes(routes!(queues::retry))
+                .routes(routes!(queues::accept))
+                .routes(routes!(queues::list_queues))
                 .routes(routes!(tasks::timeline))
                 .routes(routes!(tasks::list_messages, tasks::add_message)),
         ))

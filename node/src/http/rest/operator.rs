@@ -81,14 +81,18 @@ fn segments(parts: &Parts) -> Vec<&str> {
 
 /// Lists that are kept for each, and cannot be of everybody.
 fn needs_somebody(path: &[&str]) -> bool {
-    matches!(path, ["messages" | "blocks" | "teams" | "payment-channels" | "ledger", ..])
+    matches!(
+        path,
+        ["messages" | "blocks" | "teams" | "payment-channels" | "ledger" | "queues", ..]
+            | ["tasks", "dead-letters"]
+    )
 }
 
 /// An agent to whom the thing that is asked for is shown. None for lists, and for what there is not.
 async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
     let store = &app.core.store;
     let found = match segments(parts).as_slice() {
-        ["agents", "discover"] | ["messages", "dead-letters"] => return Ok(None),
+        ["agents", "discover"] | ["messages" | "tasks", "dead-letters"] => return Ok(None),
         ["agents", agent, ..] | ["analytics", "agents", agent, ..] => {
             let name = percent_decode_str(agent).decode_utf8_lossy();
             return by_name(app, &name).await.map(Some);

@@ -7,6 +7,7 @@ use muster_protocol::json::Json;
 use muster_protocol::outcome::{Completion, Failure, Withdrawal};
 use muster_protocol::task::{Ending, Note, Task, TaskRequest, TaskStatus, TaskView, TimelineEntry};
 use muster_protocol::task_channel::Checkpoint;
+use muster_protocol::work::view::Outlook;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -83,12 +84,47 @@ pub async fn in_role(app: &App, caller: &Caller, id: TaskId, role: Role) -> Resu
     if roles.contains(&role) { Ok(task) } else { Err(ErrorCode::Forbidden.into()) }
 }
 
-/// Creates a task for the caller's agent.
+/// The provider in whose name the caller ends a task. A worker that has lost it may still be in time.
+///
+/// # Errors
+/// As for [`in_role`].
+pub async fn provider_of(app: &App, caller: &Caller, id: TaskId) -> Result<AgentId, Refused> {
+    let task = app.core.store.task(id).await?;
+    let has_had_it =
+        |agent: &AgentId| task.queue.as_ref().is_some_and(|standing| standing.workers.contains(agent));
+    if let Some(worker) = caller.principal.agent.filter(has_had_it) {
+        return Ok(worker);
+    }
+    match roles(app, caller, &task).await?.as_slice() {
+        [] => Err(ErrorCode::NotFound.into()),
+        [Role::Client] => Err(ErrorCode::Forbidden.into()),
+        _ => Ok(task.provider),
+    }
+}
+
+/// A task that was just created.
+#[derive(Serialize, ToSchema)]
+pub struct NewTask<'a> {
+    #[serde(flatten)]
+    task: TaskView<'a>,
+    /// What it has before it, if it names no provider.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queue: Option<Outlook>,
+}
+
+impl<'a> NewTask<'a> {
+    /// As its client sees it.
+    pub async fn of(app: &App, task: &'a Task) -> Self {
+        Self { queue: app.core.tasks.queues.outlook(task).await, task: task.client_view() }
+    }
+}
+
+/// Creates a task for the caller's agent: for a provider, or for whoever has its capability.
 #[utoipa::path(post, path = "/api/v1/tasks", request_body = TaskRequest,
-    responses((status = 201, body = Envelope<TaskView<'static>>), Refusals))]
+    responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
 pub async fn create(app: State, caller: Caller, Key(key): Key, Body(request): Body<TaskRequest>) -> Handled {
     let task = app.core.tasks.create(caller.acting()?, request, key).await?;
-    Answer::created(&shown(&caller, &task))
+    Answer::created(&NewTask::of(&app, &task).await)
 }
 
 /// Which tasks.
@@ -192,20 +228,21 @@ pub async fn complete(
     Id(id): Id<TaskId>,
     Body(done): Body<Completion>,
 ) -> Handled {
-    let provider = in_role(&app, &caller, id, Role::Provider).await?.provider;
-    let task = app.core.tasks.finish(id, done.ending(), (caller.principal.agent, Some(provider))).await?;
+    let provider = provider_of(&app, &caller, id).await?;
+    let (by, closing) = ((caller.principal.agent, Some(provider)), done.closing());
+    let task = app.core.tasks.close(id, done.ending(), by, closing).await?;
     Answer::ok(&shown(&caller, &task))
 }
 
-/// Gives a task up, as its provider. Its stream ends with `stream.error`.
+/// Gives a task up, as its provider. Its stream ends with `stream.error`, unless its queue tries it again.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/fail", request_body = Failure,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
 pub async fn fail(app: State, caller: Caller, Id(id): Id<TaskId>, Body(failure): Body<Failure>) -> Handled {
-    let provider = in_role(&app, &caller, id, Role::Provider).await?.provider;
+    let provider = provider_of(&app, &caller, id).await?;
     failure.check()?;
-    let by = (caller.principal.agent, Some(provider));
-    let task = app.core.tasks.finish(id, failure.ending(), by).await?;
+    let (by, closing) = ((caller.principal.agent, Some(provider)), failure.closing());
+    let task = app.core.tasks.close(id, failure.ending(), by, closing).await?;
     Answer::ok(&shown(&caller, &task))
 }
 

@@ -14,6 +14,7 @@ const MOST: (usize, usize) = (100, 1_000_000);
 fn publication(n: u8, channel: u8, key: Option<u8>) -> Publication {
     let now = at(i64::from(n));
     Publication {
+        copies: Vec::new(),
         app: AppId::from_bytes([1; 16]),
         channel: [channel; 16],
         retention: RETENTION,

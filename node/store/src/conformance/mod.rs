@@ -138,6 +138,7 @@ pub fn task(n: u8, client: &Agent, provider: &Agent) -> Task {
         updated_at: created_at,
         ended_at: None,
         progress: None,
+        queue: None,
     }
 }
 

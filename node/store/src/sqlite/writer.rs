@@ -39,8 +39,8 @@ pub enum Write {
     },
     /// Any other.
     Rows {
-        /// The task of which every chunk must be in the table before.
-        settled: Option<TaskId>,
+        /// The tasks of which every chunk must be in the table before.
+        settled: Vec<TaskId>,
         /// Changes the rows and gives what is to be said once that is durable; an error undoes what it changed.
         run: Run,
     },
@@ -254,7 +254,7 @@ impl Work {
                     }
                 }
                 Write::Rows { settled, run } => {
-                    if let Some(task) = settled {
+                    for task in settled {
                         journal.settle(connection, task)?;
                     }
                     answers.extend(changed_rows(database, run)?.map(Pending::Rows));

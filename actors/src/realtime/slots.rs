@@ -1,0 +1,104 @@
+//! Members of a group that say how many messages they hold at once. Their messages are work in a queue: stored, and given to
+//! another member when one is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::error_code::Refusal;
+use muster_protocol::ids::AgentId;
+use muster_protocol::realtime::frame::{Said, add_delivery};
+use muster_protocol::realtime::problem::Problem;
+use muster_protocol::realtime::request::Delivery;
+use muster_protocol::websocket::encoder;
+use muster_protocol::work::event::{Act, Event};
+use muster_protocol::work::job::{Job, Subject};
+use muster_protocol::work::{Lane, id_of};
+
+use super::peer::Peer;
+use super::subscribing::Asked;
+use crate::egress::{Class, Outcome};
+use crate::work::{Caller, Door, Heard, Reach};
+
+/// How often a member without messages shows that its group is in use.
+const STILL_HERE: Duration = Duration::from_secs(600);
+const LOOK_FOR_ROOM: Duration = Duration::from_secs(1);
+
+/// A member's place at the queue of its group.
+pub(super) struct Slots {
+    door: Door,
+    lane: Lane,
+}
+
+impl Slots {
+    pub fn set(&self, slots: usize) {
+        self.door.take(slots, Reach::of_group(self.lane));
+    }
+
+    pub fn caller(&self) -> Caller {
+        self.door.caller()
+    }
+}
+
+impl Peer {
+    /// Stands for the peer in claims, so that it can answer over its next connection.
+    fn as_worker(&self) -> AgentId {
+        AgentId::from_bytes(id_of(&[self.app().as_bytes(), self.grant.peer.as_bytes()]))
+    }
+
+    /// Its place at a group's queue, if it asks for one; without slots yet.
+    pub(super) async fn open_slots(self: &Arc<Self>, asked: &Asked) -> Result<Option<Slots>, Problem> {
+        let Some(group) = asked.wishes.group.clone().filter(|_| asked.wishes.slots.is_some()) else {
+            return Ok(None);
+        };
+        let queues = &self.core.tasks.queues;
+        let lane = queues.use_group(self.app(), &asked.channel, &group).await?;
+        let (door, mut hearing) = queues.open(self.as_worker());
+        let (peer, asked) = (self.clone(), asked.clone());
+        tokio::spawn(async move {
+            loop {
+                match tokio::time::timeout(STILL_HERE, hearing.recv()).await {
+                    Ok(Some(Heard::Assigned(job))) => peer.deliver(&asked, &job).await,
+                    Ok(None) => return,
+                    Ok(Some(Heard::Revoked(..))) | Err(_) => {}
+                }
+                let _next_time = peer.core.tasks.queues.use_group(peer.app(), &asked.channel, &group).await;
+            }
+        });
+        Ok(Some(Slots { door, lane }))
+    }
+
+    async fn deliver(&self, asked: &Asked, job: &Job) {
+        let Subject::Message(message) = &job.subject else { return };
+        let (Some(said), mut frame) = (Said::read(message), Vec::new()) else { return };
+        said.message(&mut frame, &asked.name, asked.with_metadata);
+        add_delivery(&mut frame, Delivery { id: job.id, attempt: job.work.attempt });
+        let frame = [encoder::text(&frame)];
+        while self.sink.write(Class::Stream, &frame) == Outcome::Full && self.is_there() {
+            let _still_full = tokio::time::timeout(LOOK_FOR_ROOM, self.sink.drained()).await;
+        }
+        self.core.metrics.delivered.inc();
+    }
+
+    /// The member says something about a message that it was given.
+    pub(super) fn settle(
+        self: &Arc<Self>,
+        Delivery { id, attempt }: Delivery,
+        act: Act,
+        request: Option<&str>,
+    ) {
+        let (queues, callers) = (&self.core.tasks.queues, self.channels.lock().callers());
+        let holder = callers.into_iter().find(|caller| queues.renew_here(*caller, id, None) == Some(attempt));
+        if holder.is_some() && !act.ends_claim() {
+            return self.acknowledge(request);
+        }
+        let event = Event::Call(holder.unwrap_or_else(|| self.as_worker().into()).into(), Some(attempt), act);
+        let (peer, request) = (self.clone(), request.map(Box::<str>::from));
+        queues.submit_now(id, event, move |answer| match answer {
+            Ok(_) => peer.acknowledge(request.as_deref()),
+            Err(Refusal { code, .. }) if code.retryable() => {
+                peer.refuse(Problem::BackendError, request.as_deref())
+            }
+            Err(_) => peer.refuse(Problem::ClaimLost, request.as_deref()),
+        });
+    }
+}

@@ -1,0 +1,107 @@
+//! What is different about tasks that go through a queue.
+
+use muster_protocol::agent::Agent;
+use muster_protocol::error_code::{ErrorCode, Refusal};
+use muster_protocol::escrow::{Payment, RequestHash};
+use muster_protocol::ids::{AgentId, TaskId};
+use muster_protocol::task::{Task, TaskRequest, TaskStatus};
+use muster_protocol::task_channel::Side;
+use muster_protocol::time::Timestamp;
+use muster_protocol::topic::{agent_topic, event};
+use muster_protocol::work::event::Event;
+use muster_protocol::work::terms::{Circle, DEADLINE_MS_MAX, Standing};
+use muster_protocol::work::{NOBODY, turn};
+
+use super::Tasks;
+use crate::task_channel::task_payload;
+use crate::work::Answered;
+
+pub(super) fn task_of((job, _): Answered) -> Result<Task, Refusal> {
+    job.task().cloned().ok_or_else(|| ErrorCode::NotFound.into())
+}
+
+impl Tasks {
+    /// Of a task that names its provider and no deadline.
+    pub(super) fn usual_terms(&self, provider: AgentId, now: Timestamp) -> Option<Box<Standing>> {
+        let ms = i64::try_from(self.settings.deadline_default_ms).unwrap_or(i64::MAX).min(DEADLINE_MS_MAX);
+        (ms > 0).then(|| Standing::named(provider, now, Some(now.plus_ms(ms))))
+    }
+
+    /// Gives a new task the terms that its client asks for.
+    pub(super) async fn set_terms(&self, task: &mut Task, mut asked: Box<Standing>) -> Result<(), Refusal> {
+        if let Circle::Team(team) = asked.terms.circle {
+            match self.store.team(team).await.map_err(Refusal::from) {
+                Ok(team) if team.has(task.client) => {}
+                Err(refusal) if refusal.code.retryable() => return Err(refusal),
+                _ => return Err(Refusal::field(ErrorCode::NotFound, "audience", "you are in no such team")),
+            }
+        }
+        self.queues.admit(turn::owner_of(task)).await?;
+        let usual = self
+            .usual_terms(task.provider, asked.available_at)
+            .and_then(|usual| usual.terms.rules.deadline_at);
+        asked.terms.rules.deadline_at = asked.terms.rules.deadline_at.or(usual);
+        task.queue = Some(asked);
+        Ok(())
+    }
+
+    /// Gives a failed or cancelled task again, as a new one with the same content and terms.
+    ///
+    /// # Errors
+    /// It is neither; otherwise as for [`Self::create`].
+    pub async fn again(&self, client: &Agent, old: Task, key: Option<RequestHash>) -> Result<Task, Refusal> {
+        if !matches!(old.status, TaskStatus::Failed | TaskStatus::Cancelled) {
+            return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, old.status.as_str()));
+        }
+        let standing = old.queue.unwrap_or_else(|| Standing::named(old.provider, old.created_at, None));
+        let provider = if standing.terms.rules.is_named {
+            self.provider(client, old.provider).await?.id
+        } else {
+            NOBODY
+        };
+        let payment =
+            Payment { request: key, ..self.payment(client, old.payment.price, old.max_price).await? };
+        let Task { capability, input, max_price, external_client, .. } = old;
+        let request = TaskRequest {
+            capability,
+            input: Some(input),
+            max_price,
+            external_client,
+            ..TaskRequest::default()
+        };
+        let mut task = Task { payment, ..self.new_task(client, provider, request, self.environment.now()) };
+        let terms = standing.again((old.id, old.created_at), task.created_at);
+        self.set_terms(&mut task, terms).await?;
+        self.give(task).await
+    }
+
+    pub(super) async fn reassign_queued(&self, before: &Task, provider: AgentId) -> Result<Task, Refusal> {
+        let task = task_of(self.queues.ask(before.id, Event::Reassign(provider)).await?)?;
+        if ![NOBODY, provider].contains(&before.provider) {
+            self.pubsub.publish(
+                &agent_topic(before.provider),
+                event::TASK_CANCELLED,
+                task_payload(&task, Side::Provider),
+            );
+        }
+        Ok(task)
+    }
+
+    /// The client accepts a result that is in review: its worker is paid now.
+    ///
+    /// # Errors
+    /// The task is not completed.
+    pub async fn accept(&self, task: Task) -> Result<Task, Refusal> {
+        match (&task.queue, task.status) {
+            (Some(_), _) => task_of(self.queues.ask(task.id, Event::Accept).await?),
+            (None, TaskStatus::Completed) => Ok(task),
+            (None, status) => Err(Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str())),
+        }
+    }
+
+    /// A pool has taken a task in the moment in which its stream ended it.
+    pub(super) async fn ended_beside_queue(&self, task: TaskId) {
+        self.queues.submit(task, Event::Tick, drop).await;
+        self.queues.tell_doubt(vec![task]);
+    }
+}

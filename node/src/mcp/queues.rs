@@ -1,0 +1,114 @@
+//! The tools for work queues.
+
+use muster_protocol::account::Scope;
+use muster_protocol::json::Json;
+use muster_protocol::work::request::WorkRequest;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use super::arguments::{OfTask, id, read};
+use super::tools::{Entry, Outcome, task_arguments};
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::rest::queues::{claim_for, release_for, renew_for};
+use crate::http::rest::tasks::NewTask;
+
+/// Clients give up after a minute.
+const WAIT_SECONDS_MAX: f64 = 25.0;
+/// Models think long.
+const LEASE_MS: i64 = 300_000;
+
+pub(super) fn attempt() -> Value {
+    json!({ "type": "integer", "description": "The attempt that claim_task gave you; needed if it is above 1." })
+}
+
+pub(super) const TOOLS: &[Entry] = &[
+    Entry {
+        name: "claim_task",
+        description: "Take the next task that waits for an agent with your capabilities; task is null if there is none. \
+                      It is yours until five minutes after your last call about it.",
+        arguments: || {
+            json!({
+                "type": "object",
+                "properties": {
+                    "capability": { "type": "string", "description": "Only a task of this capability." },
+                    "wait_seconds": { "type": "number", "minimum": 0, "maximum": WAIT_SECONDS_MAX, "default": 0 },
+                },
+            })
+        },
+        changes: true,
+    },
+    Entry {
+        name: "renew_task",
+        description: "Say that you are still working on a task that you claimed.",
+        arguments: || {
+            let message = json!({ "type": "string", "description": "What you are doing, for the client." });
+            task_arguments(&json!({ "attempt": attempt(), "message": message }))
+        },
+        changes: true,
+    },
+    Entry {
+        name: "release_task",
+        description: "Give a task that you claimed back to the queue, for somebody else. This counts as no failure.",
+        arguments: || task_arguments(&json!({ "attempt": attempt(), "reason": { "type": "string" } })),
+        changes: true,
+    },
+    Entry {
+        name: "submit_task",
+        description: "Queue a task for another agent that has a capability. Read its result later with get_task.",
+        arguments: || {
+            json!({
+                "type": "object",
+                "required": ["capability"],
+                "properties": {
+                    "capability": { "type": "string" },
+                    "input": { "description": "Any JSON value." },
+                    "audience": { "type": "string", "description": "Who may take it: owner (default), anybody, or a team's id." },
+                    "priority": { "type": "string", "enum": ["urgent", "normal", "idle"] },
+                    "price": { "type": "string", "description": "What you pay for the result, such as \"2.50\"." },
+                    "delay_ms": { "type": "integer" },
+                    "deadline_ms": { "type": "integer" },
+                    "tries_max": { "type": "integer", "minimum": 1, "maximum": 20 },
+                },
+            })
+        },
+        changes: true,
+    },
+];
+
+#[derive(Deserialize)]
+struct Claim {
+    capability: Option<String>,
+    wait_seconds: Option<f64>,
+}
+
+/// Calls one of [`TOOLS`].
+pub(super) async fn call(
+    app: &App,
+    caller: &Caller,
+    (name, arguments): (&str, &str),
+    gone: &CancellationToken,
+) -> Outcome {
+    caller.principal.require(Scope::Write)?;
+    let task = || id::<OfTask, _>(arguments);
+    Ok(match name {
+        "claim_task" => {
+            let Claim { capability, wait_seconds } = read(arguments)?;
+            let request = WorkRequest {
+                capabilities: capability.filter(|name| !name.trim().is_empty()).map(|name| vec![name]),
+                wait_ms: wait_seconds.map(|seconds| (seconds.clamp(0.0, WAIT_SECONDS_MAX) * 1_000.0) as i64),
+                lease_ms: Some(LEASE_MS),
+                ..WorkRequest::default()
+            };
+            let jobs = claim_for(app, caller, &request, (gone, false)).await?;
+            jobs.first().map_or_else(|| Json::of(&json!({ "task": null })), |job| Json::of(&job.assignment()))
+        }
+        "renew_task" => Json::of(&renew_for(app, caller, task()?, read(arguments)?).await?),
+        "release_task" => Json::of(&release_for(app, caller, task()?, read(arguments)?).await?),
+        _ => {
+            let task = app.core.tasks.create(caller.acting()?, read(arguments)?, None).await?;
+            Json::of(&NewTask::of(app, &task).await)
+        }
+    })
+}

@@ -1,0 +1,32 @@
+//! How queues stand, as clients see it.
+
+use serde::Serialize;
+
+/// What a new task has before it.
+#[derive(Clone, Copy, Debug, Serialize, utoipa::ToSchema)]
+#[schema(as = QueueOutlook)]
+pub struct Outlook {
+    /// Tasks that wait for a worker; about 10,000 where there are more.
+    pub waiting: u64,
+    /// Agents online that could take it.
+    pub workers: usize,
+}
+
+/// A queue.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub struct QueueView {
+    /// What its tasks ask for.
+    pub capability: String,
+    /// `owner`, `anybody` or a team's id.
+    pub audience: String,
+    /// Tasks that wait for a worker.
+    pub waiting: u64,
+    /// Tasks that wait for their time.
+    pub delayed: u64,
+    /// Tasks that a worker has.
+    pub claimed: u64,
+    /// How long the oldest has waited for a worker; 0 when none waits.
+    pub oldest_waiting_ms: i64,
+    /// Agents online that could take them.
+    pub workers: usize,
+}
