@@ -34,7 +34,7 @@ export function onCluster(options = {}) {
   after(async () => {
     await world.cluster?.close();
     // Logs of what failed stay.
-    if (!failed) forget(world.folder);
+    if (world.cluster && !failed) forget(world.folder);
   });
 
   /** The others, in turn behind a node. */

@@ -42,8 +42,8 @@ export async function until(what, check, ms = PATIENCE_MS) {
   }
 }
 
-/** Below those that connections get which go out: such a one might take a port before its server listens. */
-const PORTS = { first: 10_000, count: 22_000 };
+/** Below those that connections get which go out: such a one might take a port before its server listens. Above 10080, which fetch refuses. */
+const PORTS = { first: 10_100, count: 22_000 };
 const given = new Set();
 
 const isFree = (port) =>
