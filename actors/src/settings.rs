@@ -65,7 +65,7 @@ pub struct QueueSettings {
 impl Default for QueueSettings {
     fn default() -> Self {
         Self {
-            grace_ms: 10_000,
+            grace_ms: muster_protocol::work::machine::GRACE_MS,
             open_per_owner_max: 100_000,
             claims_per_agent_max: 1_000,
             waiting_claims_per_credential_max: 16,

@@ -20,7 +20,7 @@ use crate::egress::{Class, Outcome};
 use crate::work::{Caller, Door, Heard, Reach};
 
 /// How often a member without messages shows that its group is in use.
-const STILL_HERE: Duration = Duration::from_secs(600);
+const STILL_HERE: Duration = Duration::from_secs(60);
 const LOOK_FOR_ROOM: Duration = Duration::from_secs(1);
 
 /// A member's place at the queue of its group.
@@ -34,8 +34,8 @@ impl Slots {
         self.door.take(slots, Reach::of_group(self.lane));
     }
 
-    pub fn caller(&self) -> Caller {
-        self.door.caller()
+    pub fn caller(&self) -> (Caller, Lane) {
+        (self.door.caller(), self.lane)
     }
 }
 
@@ -87,14 +87,29 @@ impl Peer {
         request: Option<&str>,
     ) {
         let (queues, callers) = (&self.core.tasks.queues, self.channels.lock().callers());
-        let holder = callers.into_iter().find(|caller| queues.renew_here(*caller, id, None) == Some(attempt));
+        let holder = callers
+            .iter()
+            .map(|(caller, _)| *caller)
+            .find(|caller| queues.renew_here(*caller, id, None) == Some(attempt));
         if holder.is_some() && !act.ends_claim() {
             return self.acknowledge(request);
         }
         let event = Event::Call(holder.unwrap_or_else(|| self.as_worker().into()).into(), Some(attempt), act);
         let (peer, request) = (self.clone(), request.map(Box::<str>::from));
         queues.submit_now(id, event, move |answer| match answer {
-            Ok(_) => peer.acknowledge(request.as_deref()),
+            Ok((job, _)) => {
+                // It has renewed what its last connection held.
+                if let Some((caller, _)) =
+                    callers.iter().find(|(_, lane)| *lane == job.lane && job.work.held().is_some())
+                {
+                    peer.core.tasks.queues.submit_now(
+                        id,
+                        Event::Call((*caller).into(), Some(attempt), Act::Hold),
+                        drop,
+                    );
+                }
+                peer.acknowledge(request.as_deref());
+            }
             Err(Refusal { code, .. }) if code.retryable() => {
                 peer.refuse(Problem::BackendError, request.as_deref())
             }

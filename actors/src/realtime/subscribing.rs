@@ -17,6 +17,7 @@ use muster_protocol::realtime::namespace::{Wishes, wishes_in};
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::topic::Mount;
+use muster_protocol::work::Lane;
 use smol_str::SmolStr;
 use tokio::sync::{OnceCell, oneshot};
 
@@ -149,7 +150,7 @@ impl Channels {
     }
 
     /// As whom it holds messages of groups.
-    pub fn callers(&self) -> Vec<Caller> {
+    pub fn callers(&self) -> Vec<(Caller, Lane)> {
         self.list.iter().filter_map(Subscribed::slots).map(Slots::caller).collect()
     }
 

@@ -4,7 +4,7 @@ use muster_protocol::error_code::{ErrorCode, Refusal};
 use muster_protocol::ids::{AgentId, TaskId};
 use muster_protocol::task_stream::ChunkClaim;
 use muster_protocol::work::event::{Act, Event, Report, Socket, Worker};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
 use super::{Answered, Command, Queues, ROOM_KIB, Reply};
 
@@ -39,7 +39,7 @@ pub(super) fn kib(bytes: usize) -> u32 {
 
 impl<T> Reply<T> {
     pub(super) fn new(
-        room: OwnedSemaphorePermit,
+        room: impl Send + 'static,
         then: impl FnOnce(Result<T, Refusal>) + Send + 'static,
     ) -> Self {
         Self(Some(Box::new(move |answer| {
@@ -63,8 +63,14 @@ impl Queues {
             }
             _ => 0,
         };
+        let share = match &event {
+            Event::Call(worker, ..) | Event::Claim(worker, _) => {
+                self.shares[usize::from(worker.agent.as_bytes()[15])].clone().acquire_owned().await.ok()
+            }
+            _ => None,
+        };
         match self.room.clone().acquire_many_owned(kib(bytes)).await {
-            Ok(room) => self.send(Command::Happen(task, event, Reply::new(room, then))),
+            Ok(room) => self.send(Command::Happen(task, event, Reply::new((room, share), then))),
             Err(_) => then(Err(ErrorCode::Draining.into())),
         }
     }

@@ -7,7 +7,7 @@ use muster_protocol::ids::{AgentId, TaskId};
 use muster_protocol::time::Timestamp;
 use muster_protocol::work::Lane;
 use muster_protocol::work::board::Board;
-use muster_protocol::work::event::{Act, Event, Socket, Worker};
+use muster_protocol::work::event::{Event, Socket, Worker};
 use muster_protocol::work::job::Job;
 use muster_protocol::work::matching::{Candidate, Wishes};
 use muster_protocol::work::state::Hold;
@@ -252,18 +252,8 @@ impl Desk {
         let Err(refused) = seat.sender.try_send(heard) else { return };
         seat.demand.slots = 0;
         if let Heard::Assigned(job) = refused.into_inner() {
-            let event = give_back(seat.agent, job.work.attempt);
-            self.happen(job.id, event);
+            self.happen(job.id, Event::Undelivered(job.work.attempt));
         }
         self.count_free(taker);
     }
-}
-
-/// A claim goes back that its worker does not know of.
-pub(super) fn give_back(agent: AgentId, attempt: u32) -> Event {
-    Event::Call(
-        Worker { agent, socket: None },
-        Some(attempt),
-        Act::Release { delay_ms: Some(0), message: None },
-    )
 }

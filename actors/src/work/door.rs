@@ -12,7 +12,7 @@ use muster_protocol::work::request::{Named, WorkRequest};
 use muster_protocol::work::{Lane, turn};
 use tokio::sync::mpsc;
 
-use super::desk::{Demand, Seat, give_back};
+use super::desk::{Demand, Seat};
 use super::{Caller, Command, Heard, Queues, new_id};
 
 /// What waits for a taker: several times its slots.
@@ -71,17 +71,23 @@ impl Door {
         self.queues.send(Command::Ready(self.id, Box::new(Demand { slots, ..demand })));
     }
 
-    /// Takes these claims over, and gives back the others that it has; gives those of them that are lost.
+    /// Takes these claims over, and gives back the others that it has; gives those of them that are lost. It has no slots afterwards.
     ///
     /// # Errors
     /// The store.
     pub async fn hold(&self, holding: &[Named]) -> Result<Vec<TaskId>, Refusal> {
+        self.take(0, Reach(Demand::default()));
         let hold =
             |named: &Named| (named.task_id, Event::Call(self.caller().into(), named.attempt, Act::Hold));
         let mut events: Vec<_> = holding.iter().map(hold).collect();
         let had = self.queues.desk.lock().claims_of(self.id);
         let unnamed = had.into_iter().filter(|(task, _)| holding.iter().all(|named| named.task_id != *task));
-        events.extend(unnamed.map(|(task, attempt)| (task, give_back(self.agent, attempt))));
+        // Not as this socket, which is thus told.
+        let (agent, release) =
+            (Caller::from(self.agent).into(), Act::Release { delay_ms: Some(0), message: None });
+        events.extend(
+            unnamed.map(|(task, attempt)| (task, Event::Call(agent, Some(attempt), release.clone()))),
+        );
         let mut lost = Vec::new();
         for (named, answer) in holding.iter().zip(self.queues.ask_all(events).await) {
             match answer {
@@ -169,7 +175,7 @@ impl Queues {
     }
 
     /// Claims go back that their worker has never heard of.
-    pub async fn give_back(&self, agent: AgentId, jobs: &[Arc<Job>]) {
-        self.ask_all(jobs.iter().map(|job| (job.id, give_back(agent, job.work.attempt))).collect()).await;
+    pub async fn give_back(&self, jobs: &[Arc<Job>]) {
+        self.ask_all(jobs.iter().map(|job| (job.id, Event::Undelivered(job.work.attempt))).collect()).await;
     }
 }

@@ -22,7 +22,9 @@ const GROUPS_PER_APP_MAX: usize = 10_000;
 /// Each is a copy of every message.
 const GROUPS_PER_CHANNEL_MAX: usize = 32;
 /// How often the store is told that a group has a member.
-const NOTE_EVERY_MS: i64 = 600_000;
+const NOTE_EVERY_MS: i64 = 60_000;
+/// After how long without that a group counts as left.
+const LEFT_MS: i64 = 300_000;
 /// Further than clocks are apart and transactions take.
 const LOOK_BACK_MS: i64 = 60_000;
 
@@ -86,13 +88,17 @@ impl Queues {
             let queues = self.clone();
             tokio::spawn(async move { queues.recount(owner).await });
         }
-        if !self.take_room(owner, groups.len() as u64) {
+        // A group that was left must not stop the app's other groups.
+        let (now, is_tight) = (self.environment.now(), self.is_half_full(owner));
+        let served = groups.iter().filter(|(_, used_at)| !is_tight || now.ms_since(**used_at) < LEFT_MS);
+        let lanes: Vec<Lane> = served.map(|(lane, _)| *lane).collect();
+        if !lanes.is_empty() && !self.take_room(owner, lanes.len() as u64) {
             return Err(Problem::QueueFull);
         }
-        let (said, now) = (said(), self.environment.now());
+        let said = said();
         let id = || TaskId::new(now, self.environment.id_entropy());
-        Ok(groups
-            .keys()
+        Ok(lanes
+            .iter()
             .map(|lane| GroupMessage { id: id(), app, lane: *lane, said: said.clone(), now })
             .collect())
     }

@@ -56,6 +56,8 @@ pub struct Queues {
     settings: QueueSettings,
     inbox: Inbox<Command>,
     room: Arc<Semaphore>,
+    /// Calls that agents have waiting, by the last byte of their ids: one agent keeps the others waiting for one round at most.
+    shares: Vec<Arc<Semaphore>>,
     desk: Mutex<Desk>,
     /// Wakes the sweeper: something is due before it would look again.
     due_soon: Notify,
@@ -139,6 +141,7 @@ impl Queues {
             inbox: Inbox::new(usize::MAX),
             room: Arc::new(Semaphore::new(ROOM_KIB)),
             desk: Mutex::new(Desk::new(new_id(&environment))),
+            shares: (0..=u8::MAX).map(|_| Arc::new(Semaphore::new(rounds::EVENTS_MAX))).collect(),
             due_soon: Notify::new(),
             changed: Mutex::default(),
             waiting: Mutex::default(),

@@ -145,6 +145,14 @@ impl Queues {
         Ok(())
     }
 
+    pub(super) fn is_half_full(&self, owner: [u8; 16]) -> bool {
+        self.counts
+            .owners
+            .lock()
+            .get(&owner)
+            .is_some_and(|open| open.counted + open.added > self.settings.open_per_owner_max / 2)
+    }
+
     /// Whether an owner has room for so much more, which it has used then.
     pub(super) fn take_room(&self, owner: [u8; 16], more: u64) -> bool {
         let mut owners = self.counts.owners.lock();

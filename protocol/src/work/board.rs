@@ -9,6 +9,10 @@ use super::turn::{Place, START};
 const LANES_MAX: usize = 16;
 /// Rows of one lane in one transaction.
 const ROWS_MAX: usize = 256;
+/// Rows of a lane that are passed over for a request that waits no longer.
+const WALK_MAX: usize = 5_000;
+/// How long what was passed over is left alone at most.
+const PASSED_MS_MAX: u64 = 60_000;
 
 /// A look at a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +48,14 @@ pub struct Scanned {
     pub is_end: bool,
 }
 
+/// There is nothing for a taker before a place.
+#[derive(Clone, Copy, Debug, Default)]
+struct Passed {
+    until: Place,
+    is_end: bool,
+    rows: usize,
+}
+
 #[derive(Debug, Default)]
 struct Line {
     takers: usize,
@@ -51,9 +63,7 @@ struct Line {
     idle: BTreeMap<u64, u64>,
     /// Nothing waits before this place; none: nothing waits at all.
     floor: Option<Place>,
-    /// Takers for whom there is nothing before a place, and whether that is the end.
-    passed: HashMap<u64, (Place, bool)>,
-    unfit: usize,
+    passed: HashMap<u64, Passed>,
     /// Since when `passed` stands.
     passed_since_ms: u64,
     served: u64,
@@ -61,7 +71,7 @@ struct Line {
 
 impl Line {
     fn may_have_for(&self, taker: u64) -> bool {
-        self.floor.is_some() && !self.passed.get(&taker).is_some_and(|(_, is_end)| *is_end)
+        self.floor.is_some() && !self.passed.get(&taker).is_some_and(|passed| passed.is_end)
     }
 }
 
@@ -132,11 +142,13 @@ impl Board {
         self.seats.get(&taker).map_or(0, |seat| seat.free)
     }
 
-    /// Whether all its lanes were looked through for it.
+    /// Whether all its lanes were looked through for it, or far enough.
     #[must_use]
     pub fn has_nothing_for(&self, taker: u64) -> bool {
         let lanes = self.seats.get(&taker).into_iter().flat_map(|seat| &seat.lanes);
-        !lanes.filter_map(|lane| self.lines.get(lane)).any(|line| line.may_have_for(taker))
+        !lanes.filter_map(|lane| self.lines.get(lane)).any(|line| {
+            line.may_have_for(taker) && line.passed.get(&taker).is_none_or(|passed| passed.rows < WALK_MAX)
+        })
     }
 
     /// The lanes that somebody takes from.
@@ -150,16 +162,19 @@ impl Board {
         let Some(line) = self.lines.get_mut(&lane) else { return };
         let place = (turn, START.1);
         line.floor = Some(line.floor.map_or(place, |floor| floor.min(place)));
-        line.passed.values_mut().for_each(|passed| *passed = (passed.0.min(place), false));
+        line.passed
+            .values_mut()
+            .for_each(|passed| (passed.until, passed.is_end) = (passed.until.min(place), false));
         self.active.insert(lane);
     }
 
     /// The store has this as a lane's lowest turn. What was passed over is looked at again, the later the more of it there is.
     pub fn polled(&mut self, lane: Lane, turn: i64, now_ms: u64) {
         let Some(line) = self.lines.get_mut(&lane) else { return };
-        if now_ms >= line.passed_since_ms + line.unfit as u64 {
+        let rows = line.passed.values().map(|passed| passed.rows).max().unwrap_or(0);
+        if now_ms >= line.passed_since_ms + (rows as u64).min(PASSED_MS_MAX) {
             line.passed.clear();
-            (line.unfit, line.passed_since_ms) = (0, now_ms);
+            line.passed_since_ms = now_ms;
             self.hint(lane, turn);
         }
     }
@@ -181,9 +196,9 @@ impl Board {
                 .filter(|taker| line.may_have_for(*taker))
                 .take(ROWS_MAX)
                 .collect();
-            let passed =
-                takers.iter().map(|taker| line.passed.get(taker).map_or(START, |passed| passed.0)).min();
-            Scan { lane: *lane, from: passed.max(line.floor).unwrap_or(START), takers, spare: line.unfit }
+            let passed = || takers.iter().map(|taker| line.passed.get(taker).copied().unwrap_or_default());
+            let from = passed().map(|passed| passed.until).min().max(line.floor).unwrap_or(START);
+            Scan { lane: *lane, from, spare: passed().map(|passed| passed.rows).min().unwrap_or(0), takers }
         };
         waiting.into_iter().take(LANES_MAX).map(scan).collect()
     }
@@ -193,19 +208,24 @@ impl Board {
         let Some(line) = self.lines.get_mut(&scan.lane) else { return };
         self.count += 1;
         line.served = self.count;
-        line.unfit += found.unfit;
         if line.floor == Some(scan.from) {
             line.floor = found.left.or((!found.is_end).then_some(found.last));
             if found.left.is_none() {
-                line.unfit = 0;
                 return;
             }
         }
         for taker in
             scan.takers.iter().filter(|taker| self.seats.get(taker).is_some_and(|seat| seat.free > 0))
         {
-            let passed = line.passed.entry(*taker).or_insert((START, false));
-            *passed = (passed.0.max(found.last), found.is_end);
+            let passed = line.passed.entry(*taker).or_default();
+            // Rows that it had passed before were read for others.
+            if found.last >= passed.until || found.is_end {
+                *passed = Passed {
+                    until: passed.until.max(found.last),
+                    is_end: found.is_end,
+                    rows: passed.rows + found.unfit,
+                };
+            }
         }
     }
 }

@@ -92,6 +92,8 @@ pub enum Event {
     SocketLost(u64, Timestamp, Timestamp),
     /// The same of all sockets of a holder.
     HolderLost(u64, Timestamp),
+    /// This attempt has never reached its worker.
+    Undelivered(u32),
     /// This agent may not do it any more.
     Disqualify(AgentId),
     /// The client withdraws it.

@@ -14,6 +14,9 @@ use crate::time::Timestamp;
 /// The type of the error with which work ends at its deadline.
 pub const DEADLINE_EXCEEDED: &str = "deadline_exceeded";
 
+/// How long a worker without its socket keeps a claim after a call about it.
+pub const GRACE_MS: u32 = 10_000;
+
 const LEASE_MS: i64 = 60_000;
 const BACKOFF_MS: i64 = 2_000;
 const BACKOFF_MS_MAX: i64 = 600_000;
@@ -112,6 +115,10 @@ impl Step<'_> {
                 self.work.claim = None;
                 self.requeue(claim, Reason::Released, self.now, None);
             }
+            (Event::Undelivered(attempt), Some(claim)) if *attempt == self.work.attempt => {
+                self.work.claim = None;
+                self.requeue(claim, Reason::Released, self.now, None);
+            }
             (Event::Cancel(ending, by), _) => {
                 self.revoke(Reason::Cancelled);
                 self.end(ending.clone(), *by);
@@ -150,7 +157,8 @@ impl Step<'_> {
             |claim: &Claim| claim.agent == worker.agent && attempt.is_none_or(|attempt| attempt == newest);
         let claim = self.work.claim.filter(is_it).ok_or_else(|| claim_lost(newest))?;
         let goes_without_saying = worker.socket.map_or(newest == 1, |socket| claim.socket == Some(socket.id));
-        if attempt.is_some() || goes_without_saying || self.work.rules.is_named {
+        let is_of_two_sockets = worker.socket.is_some() && claim.socket.is_some();
+        if attempt.is_some() || goes_without_saying || self.work.rules.is_named && !is_of_two_sockets {
             Ok(claim)
         } else {
             Err(Refusal::field(
@@ -161,16 +169,31 @@ impl Step<'_> {
         }
     }
 
+    /// A named provider works on a task that nobody holds, and names no attempt.
+    fn begin_unasked(&mut self, worker: Worker, act: &Act) -> Result<(), Refusal> {
+        let Work { rules, phase, attempt, claim, .. } = *self.work;
+        if matches!(phase, Phase::Delayed(_)) && attempt == 0 {
+            return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, TaskStatus::Pending.as_str()));
+        }
+        // Without a socket, a late process cannot be told from the next one; were it always the late one, tries would never run out.
+        let is_late = |lost: Claim| {
+            worker.socket.map_or(matches!(act, Act::Complete(_)), |socket| lost.socket == Some(socket.id))
+        };
+        if claim.is_some_and(is_late) {
+            return Ok(());
+        }
+        if worker.socket.is_some() && self.work.shuns(worker, self.now) {
+            return Err(claim_lost(attempt));
+        }
+        // What a pool has had stays watched.
+        let lease_ms = rules.lease_ms.or((attempt > 0).then_some(rules.quiet_ms));
+        self.claim(Worker { socket: None, ..worker }, lease_ms.map_or(Hold::Unwatched, Hold::Lease));
+        Ok(())
+    }
+
     fn call(&mut self, worker: Worker, attempt: Option<u32>, act: &Act) -> Result<(), Refusal> {
-        let Work { rules, phase, .. } = *self.work;
-        if rules.is_named && attempt.is_none() && phase != Phase::Claimed {
-            if matches!(phase, Phase::Delayed(_)) && self.work.attempt == 0 {
-                return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, TaskStatus::Pending.as_str()));
-            }
-            self.claim(
-                Worker { socket: None, ..worker },
-                rules.lease_ms.map_or(Hold::Unwatched, Hold::Lease),
-            );
+        if self.work.rules.is_named && attempt.is_none() && self.work.phase != Phase::Claimed {
+            self.begin_unasked(worker, act)?;
         }
         let mut claim = Claim { heard_at: self.now, ..self.own_claim(worker, attempt)? };
         let was_lost = self.work.phase != Phase::Claimed;
@@ -183,14 +206,18 @@ impl Step<'_> {
                 self.effects.push(Effect::Claimed(claim.agent));
             }
         }
-        let has_moved = match claim.hold {
-            Hold::Grace(_) => true,
-            Hold::Socket(_) => was_lost,
-            Hold::Lease(_) | Hold::Unwatched => false,
-        };
-        if has_moved || *act == Act::Hold {
-            claim.hold = self.hold_of(worker, None);
-            claim.socket = worker.socket.map(|socket| socket.id).or(claim.socket);
+        let is_loose =
+            matches!(claim.hold, Hold::Grace(_)) || was_lost && matches!(claim.hold, Hold::Socket(_));
+        match (worker.socket, claim.hold) {
+            (Some(socket), _) if is_loose || *act == Act::Hold => {
+                (claim.hold, claim.socket) = (Hold::Socket(socket.holder), Some(socket.id))
+            }
+            // It may be the last word of a process that has died.
+            (None, Hold::Grace(until)) => {
+                claim.hold = Hold::Grace(until.max(self.now.plus_ms(GRACE_MS.into())))
+            }
+            (None, _) if is_loose => claim.hold = self.hold_of(worker, None),
+            _ => {}
         }
         self.work.claim = Some(claim);
         self.act(claim, act);

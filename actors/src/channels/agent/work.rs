@@ -178,17 +178,19 @@ impl AgentChannel {
         let (slots, wishes) = ready.read(&core.limits)?;
         self.joined.join_pool();
         let Working { door, pool } = self.working(push)?;
-        let lost = match &ready.holding {
-            Some(holding) => door.hold(holding).await?,
-            None => Vec::new(),
-        };
         if pool.is_none() {
             *pool = Some(core.pubsub.subscribe(&pool_topic(door.caller().agent), push.outlet).await);
         }
         let reach = door.reach(wishes).await?;
-        // Who stops what it has lost must not stop a new claim of the same task.
-        push.outlet.reply(push.reference, Status::Ok, &Json::of(&json!({ "lost": lost })));
+        let lost = match &ready.holding {
+            Some(holding) => door.hold(holding).await,
+            None => Ok(Vec::new()),
+        };
+        // Before any slot is filled: who stops what it has lost must not stop a new claim of the same task.
+        let answered = lost
+            .map(|lost| push.outlet.reply(push.reference, Status::Ok, &Json::of(&json!({ "lost": lost }))));
         door.take(slots, reach);
+        answered?;
         Ok(Answer::Later)
     }
 }

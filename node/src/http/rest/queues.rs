@@ -55,7 +55,7 @@ pub async fn claim_for(
     let over = async { gone.run_until_cancelled(wait.0.cancelled()).await.unwrap_or_default() };
     let jobs = queues.claim((agent, caller.principal.credential), request, over).await?;
     if gone.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
-        queues.give_back(agent, &jobs).await;
+        queues.give_back(&jobs).await;
         // Nobody reads it; under a key, the request is done again after such an answer.
         return Err(ErrorCode::ReaderStalled.into());
     }

@@ -61,7 +61,7 @@ pub async fn front(sql: &Sql<'_>, lane: Lane, limit: usize) -> Result<Vec<Task>,
     sql.many(&list, &values![lane, limit], read_task).await
 }
 
-fn without_input() -> String {
+pub fn without_input() -> String {
     COLUMNS.replace("input", "'null'::text")
 }
 

@@ -142,6 +142,11 @@ async fn count_strikes(
     strikes: &BTreeMap<AgentId, (bool, u32)>,
     now: Timestamp,
 ) -> Result<(), Failure> {
+    if strikes.is_empty() {
+        return Ok(());
+    }
+    let lock = "SELECT 1 FROM work_strikes WHERE agent = ANY(?1) ORDER BY agent FOR UPDATE";
+    sql.lock(lock, &[Value::ids(strikes.keys().copied())]).await?;
     let cleared = strikes.iter().filter(|(_, (has_completed, _))| *has_completed);
     let cleared: Rows<'_> = cleared.map(|(agent, _)| Vec::from(values![*agent])).collect();
     sql.each("UPDATE work_strikes SET in_a_row = 0 WHERE agent = ?1 AND in_a_row > 0", &cleared).await?;

@@ -10,12 +10,12 @@ use muster_protocol::ids::{AgentId, TaskId};
 use muster_protocol::task::{Task, TaskStatus};
 use muster_protocol::work::board::{Scan, Scanned};
 use muster_protocol::work::event::{Event, Worker};
-use muster_protocol::work::job::Job;
+use muster_protocol::work::job::{Job, Subject};
 use muster_protocol::work::matching::{Candidate, Wishes};
 use muster_protocol::work::state::Phase;
 
 use super::rows::{self, Open, Stored, UNQUEUED};
-use super::{records, workers};
+use super::{looks, records, workers};
 use crate::sql::{Failure, Sql, Value, values};
 use crate::tasks::{COLUMNS, read_task};
 
@@ -186,7 +186,9 @@ impl<'a> Table<'a> {
             rows::COLUMNS
         );
         let rows = sql.many(&front, &values![scan.lane, scan.from.0, scan.from.1, limit], rows::read).await?;
-        let mut tasks = lock_tasks(sql, &rows).await?;
+        // Where rows are being passed over, inputs are read of those alone that are taken.
+        let (is_walk, dealt_before) = (scan.spare > 0, self.played.claimed.len());
+        let mut tasks = lock_tasks(sql, &rows, is_walk).await?;
         let mut found = Scanned { last: scan.from, left: None, unfit: 0, is_end: rows.len() < limit };
         for stored in rows {
             let id = stored.id;
@@ -199,10 +201,27 @@ impl<'a> Table<'a> {
             }
             self.open.extend(open.filter(Open::differs).map(|open| (id, open)));
         }
+        if is_walk {
+            self.read_inputs(sql, dealt_before).await?;
+        }
         if found.is_end && self.candidates.contains_key(&AgentId::from_bytes(scan.lane)) {
             found.is_end = self.adopt(sql, scan, &mut takers).await?;
         }
         Ok(Some(found))
+    }
+
+    async fn read_inputs(&mut self, sql: &Sql<'_>, from_claim: usize) -> Result<(), Failure> {
+        let rows: Vec<_> =
+            self.played.claimed[from_claim..].iter().map(|(_, id)| Vec::from(values![*id])).collect();
+        let read = "SELECT id, input FROM tasks WHERE id = ?1";
+        for (id, input) in
+            sql.each_returning(read, &rows, |row| Ok((row.take::<TaskId>()?, row.take()?))).await?
+        {
+            if let Some(Subject::Task(task)) = self.open.get_mut(&id).map(|open| &mut open.job.subject) {
+                task.input = input;
+            }
+        }
+        Ok(())
     }
 
     /// Takes tasks into the queue that were simply given to the agent of a pool; whether these were all.
@@ -228,11 +247,12 @@ impl<'a> Table<'a> {
     }
 }
 
-async fn lock_tasks(sql: &Sql<'_>, rows: &[Stored]) -> Result<HashMap<TaskId, Task>, Failure> {
+async fn lock_tasks(sql: &Sql<'_>, rows: &[Stored], is_bare: bool) -> Result<HashMap<TaskId, Task>, Failure> {
     if rows.iter().all(|stored| stored.message.is_some()) {
         return Ok(HashMap::new());
     }
-    let lock = format!("SELECT {COLUMNS} FROM tasks WHERE id = ANY(?1) FOR NO KEY UPDATE SKIP LOCKED");
+    let columns = if is_bare { looks::without_input() } else { COLUMNS.into() };
+    let lock = format!("SELECT {columns} FROM tasks WHERE id = ANY(?1) FOR NO KEY UPDATE SKIP LOCKED");
     let tasks = sql.many(&lock, &[Value::ids(rows.iter().map(|stored| stored.id))], read_task).await?;
     Ok(tasks.into_iter().map(|task| (task.id, task)).collect())
 }

@@ -23,7 +23,7 @@ pub const COLUMNS: &str = "id, lane, turn, due_at, state, message";
 pub const UNQUEUED: &str = "status = 'pending' AND queue IS NULL AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id)";
 
 /// Less urgent tasks of a client that step back for a new one. Beyond that they alternate with the more urgent ones.
-const STEP_BACK_MAX: usize = 64;
+const STEP_BACK_MAX: usize = 32;
 
 const INSERT: &str = "INSERT INTO work (id, lane, party, phase, available_at, turn, due_at, holder, state, owner, priority, message)
     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)";
@@ -155,12 +155,18 @@ async fn take_turn(
     let rank = rank(job);
     let turn = turn::next(*lowest, own[..=rank].iter().copied().max().flatten(), now);
     own[rank] = Some(turn);
+    let mut last = turn;
     for behind in (rank + 1..own.len()).filter(|behind| own[*behind].is_some()) {
-        let step_back = "UPDATE work SET turn = ?4 WHERE id = ANY(ARRAY(
-            SELECT id FROM work WHERE party = ?1 AND priority = ?2 AND turn < ?4 AND turn IS NOT NULL
-            ORDER BY turn DESC LIMIT ?3 FOR UPDATE SKIP LOCKED))";
-        sql.execute(step_back, &values![party(job), behind, STEP_BACK_MAX, turn + (behind - rank) as i64])
-            .await?;
+        let front = "SELECT id, turn FROM work WHERE party = ?1 AND priority = ?2 AND turn IS NOT NULL
+            ORDER BY turn LIMIT ?3 FOR UPDATE SKIP LOCKED";
+        let read = |row: &mut Row<'_>| Ok((row.take::<TaskId>()?, row.take::<i64>()?));
+        let (front, mut moved) =
+            (sql.many(front, &values![party(job), behind, STEP_BACK_MAX], read).await?, Vec::new());
+        for (id, before) in front {
+            last = before.max(last + 1);
+            moved.extend((last != before).then(|| Vec::from(values![id, last])));
+        }
+        sql.each("UPDATE work SET turn = ?2 WHERE id = ?1", &moved).await?;
     }
     Ok(turn)
 }
@@ -177,7 +183,10 @@ pub async fn add_task(sql: &Sql<'_>, task: &Task) -> Result<Option<i64>, Failure
     }
     let (job, mut turn) = (Job::of_task(task.clone(), None), None);
     if job.work.phase == Phase::Queued {
-        let ((), mut turns) = try_join(keep_to_indexes(sql), read_turns(sql, &job)).await?;
+        // Or a client would get one turn for as many tasks as it sends at once.
+        let party = values![i64::from_be_bytes(party(&job).first_chunk().copied().unwrap_or_default())];
+        try_join(keep_to_indexes(sql), sql.lock("SELECT pg_advisory_xact_lock(?1)", &party)).await?;
+        let mut turns = read_turns(sql, &job).await?;
         turn = Some(take_turn(sql, &job, &mut turns, task.created_at).await?);
     }
     sql.execute(INSERT, &whole(&job, turn, turn::owner_of(task))).await?;
