@@ -23,9 +23,9 @@ const register = (name: string) => ask("post", "/api/v1/agents/register", { agen
 
 // @ts-expect-error A chunk has content.
 const nothing: Schemas["ChunkRequest"] = {};
-// @ts-expect-error A task has a provider.
-const nobodys: Schemas["TaskRequest"] = { capability: "code" };
-void [nothing, nobodys];
+// @ts-expect-error A task has a capability.
+const aimless: Schemas["TaskRequest"] = { input: 1 };
+void [nothing, aimless];
 
 const [ada, ben] = [await register("ada"), await register("ben")];
 const task = await ask("post", "/api/v1/tasks", { provider_agent_id: ben.agent.id, capability: "code", input: { prompt: "Hi" } }, { key: ada.api_key });

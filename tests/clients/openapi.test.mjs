@@ -91,6 +91,17 @@ describe("the OpenAPI document", () => {
     await v1("GET /tasks/{id}", { ...as(client), id: moved.id });
     await v1("POST /tasks/{id}/cancel", { ...as(client), id: withdrawn.id, body: { reason: "no more" } });
 
+    const queued = await create({ provider_agent_id: undefined, audience: "anybody", tries_max: 1, review_ms: 60_000 });
+    await v1("GET /queues", as(client));
+    await v1("POST /tasks/{id}/claim", { ...as(provider), id: queued.id, body: {} });
+    await v1("POST /tasks/{id}/renew", { ...as(provider), id: queued.id, body: { percent: 5 } });
+    await v1("POST /tasks/{id}/release", { ...as(provider), id: queued.id, body: { delay_ms: 0 } });
+    await v1("POST /tasks/claim", { ...as(provider), body: { wait_ms: 5_000 } });
+    await v1("PUT /tasks/{id}/fail", { ...as(provider), id: queued.id, body: { attempt: 2, reason: "no" } });
+    await v1("GET /tasks/dead-letters", as(client));
+    await v1("POST /tasks/{id}/retry", { ...as(client), id: queued.id });
+    await v1("POST /tasks/{id}/accept", { ...as(client), id: task.id });
+
     const { fees } = await v1("GET /admin/ledger", operator);
     await v1("POST /admin/ledger/fees/withdraw", { ...operator, body: { amount: fees, reference: "payout 1" } });
 

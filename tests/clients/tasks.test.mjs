@@ -96,8 +96,6 @@ onNode("tasks", [], (world) => {
     const [suspended] = strangers;
     await world.ok("PUT", `/admin/agents/${suspended.id}/status`, { token: world.server.adminToken }, { status: "suspended" });
     const cases = [
-      [{ provider_agent_id: undefined }, 422, "VALIDATION_ERROR"],
-      [{ provider_agent_id: null }, 422, "VALIDATION_ERROR"],
       [{ provider_agent_id: "me" }, 422, "VALIDATION_ERROR"],
       [{ provider_agent_id: 7 }, 422, "VALIDATION_ERROR"],
       [{ provider_agent_id: UNKNOWN_ID }, 404, "NOT_FOUND", "provider_agent_id"],

@@ -95,7 +95,8 @@ describe("alerts and dashboard", () => {
     // Little is allowed, so that all that can be refused is.
     const set = ["drills.enabled=true", "limits.connections_max=24", "limits.chunks_per_stream={tokens=1,period_ms=60000,burst=3}"];
     server = await Server.start({ set });
-    const { user, provider, task } = await cast(server);
+    const { user, client, provider, task } = await cast(server);
+    await server.ok("POST", "/api/v1/tasks", { key: client.key, body: { capability: "queued" } });
     const socket = await connect("1.8.16", server, "/socket", { api_key: provider.key });
     const discovery = socket.channel("agents:discovery", {});
     const updates = collect(discovery, "agent_updated");

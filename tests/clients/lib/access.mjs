@@ -70,6 +70,16 @@ export class Cast {
     return this.ok("POST /tasks", this.client, { provider_agent_id: this.provider.id, capability: "code", ...more });
   }
 
+  /** A task in a queue that the provider alone may take. */
+  queued() {
+    return this.task({ provider_agent_id: undefined, audience: "anybody", agents: [this.provider.id] });
+  }
+
+  /** One that it has claimed. It is named, so that giving many back bars nobody. */
+  async claimed() {
+    return (await this.ok(`POST /tasks/${(await this.task()).id}/claim`, this.provider, {})).task;
+  }
+
   async hiring() {
     const { hiring } = await this.ok(`POST /agents/${this.provider.id}/hire`, this.client, { queue: true });
     return hiring;
@@ -325,7 +335,15 @@ export const REQUESTS = {
 
   "GET /tasks": listing("task"),
   "POST /tasks": (cast) => ({ body: { provider_agent_id: cast.bystander.id, capability: "code" } }),
+  "GET /queues": nothing,
+  "POST /tasks/claim": () => ({ body: { capabilities: ["none"] } }),
+  "GET /tasks/dead-letters": nothing,
   "GET /tasks/{id}": onTask(),
+  "POST /tasks/{id}/accept": async (cast) => ({ in: await cast.ok(`PUT /tasks/${(await cast.task()).id}/complete`, cast.provider, {}) }),
+  "POST /tasks/{id}/claim": made("queued"),
+  "POST /tasks/{id}/release": made("claimed"),
+  "POST /tasks/{id}/renew": made("claimed"),
+  "POST /tasks/{id}/retry": async (cast) => ({ in: await cast.ok(`POST /tasks/${(await cast.task()).id}/cancel`, cast.client, {}) }),
   "POST /tasks/{id}/cancel": onTask({}),
   "POST /tasks/{id}/chunk": onTask({ content: "…" }),
   "PUT /tasks/{id}/complete": onTask({ output: 1 }),
@@ -403,6 +421,7 @@ const ending = (who, event) => async (cast) => {
 };
 const inTeam = (payload) => async (cast) => ({ id: (await cast.team()).id, payload });
 const ofAgent = (who, make) => async (cast) => ({ id: cast[who].id, payload: await make(cast) });
+const ofClaim = async (cast) => ({ task_id: (await cast.claimed()).id, attempt: 1 });
 const figures = { request_heatmap: {}, request_metrics: {}, request_revenue: {}, request_time_series: { metric: "tasks_total" }, subscribe_alerts: {} };
 const ofFigures = (topic, id) => Object.fromEntries(Object.entries(figures).map(([event, payload]) => [`${event} on analytics:${topic}`, (cast) => ({ id: id?.(cast), payload })]));
 /** A transfer that waits for the provider's answer. */
@@ -416,6 +435,9 @@ const proposed = async (cast) => {
 /** For each event that clients push: the id in its topic, and a payload, or what makes one for the agent that pushes. */
 export const PUSHES = {
   "task.stream_chunk on agent:{agent_id}": ofAgent("provider", async (cast) => ({ task_id: (await cast.task()).id, content: "…" })),
+  "work.ready on agent:{agent_id}": ofAgent("provider", () => ({ slots: 0 })),
+  "task.claim on agent:{agent_id}": ofAgent("provider", async (cast) => ({ task_id: (await cast.task()).id })),
+  ...Object.fromEntries(["renew", "release", "complete", "fail"].map((event) => [`task.${event} on agent:{agent_id}`, ofAgent("provider", ofClaim)])),
   "announce on agents:discovery": anywhere({ capabilities: ["code"] }),
   "discover on agents:discovery": anywhere({}),
   "update_metadata on agents:discovery": anywhere({ metadata: { region: "eu" } }),
@@ -481,6 +503,10 @@ const ofHiring = (more) => async (cast) => ({ hiring_id: (await cast.hiring()).i
 /** For each tool its arguments. */
 export const TOOLS = {
   add_hiring_message: ofHiring({ content: "When?" }),
+  claim_task: () => ({ capability: "none" }),
+  release_task: ofClaim,
+  renew_task: ofClaim,
+  submit_task: () => ({ capability: "other", audience: "anybody" }),
   complete_task: ofTask({ output: 1 }),
   fail_task: ofTask(),
   get_task: ofTask(),

@@ -173,7 +173,7 @@ export function said(message) {
   return { failed: result.isError === true, ...JSON.parse(result.content[0].text) };
 }
 
-export const TOOLS = ["task_emit_chunk", "list_my_tasks", "get_task", "complete_task", "fail_task", "submit_hiring_result", "report_hiring_failure", "add_hiring_message"].sort();
+export const TOOLS = ["task_emit_chunk", "list_my_tasks", "get_task", "complete_task", "fail_task", "submit_hiring_result", "report_hiring_failure", "add_hiring_message", "claim_task", "renew_task", "release_task", "submit_task"].sort();
 
 /** A node of its own for some tests; after each it has to be well. */
 export function onNode(title, set, define) {
