@@ -89,7 +89,7 @@ describe("queues on a cluster", () => {
     const fleet = await newFleet();
     const [agent, answers] = [await fleet.agent(), []];
     await credit(world.one, fleet.client, "10");
-    await inBatches(4, () => fleet.give({ price: "2" }));
+    await inBatches(4, () => fleet.give({ price: "2", input: "x".repeat(200_000) }));
     for (const at of world.nodes) answers.push(await fleet.ok(agent, "POST /claim", { max: 2 }, { at, headers: { "x-idempotency-key": "k" } }));
     assert.deepEqual([answers[0].length, answers[1], answers[2]], [2, answers[0], answers[0]]);
     await Promise.all(world.nodes.map((at) => fleet.ok(agent, `PUT /${answers[0][0].task.id}/complete`, { attempt: 1 }, { at })));

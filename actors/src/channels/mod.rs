@@ -42,7 +42,7 @@ pub enum Channel {
     /// `payment:<id>`
     Payment(payment::PaymentChannel),
     /// `task:<id>`
-    Task(task::TaskChannel),
+    Task(Box<task::TaskChannel>),
     /// `messages:<id>`
     Messages(messages::MessagesChannel),
     /// `negotiation:<id>`
@@ -105,7 +105,10 @@ impl Channel {
             }
             Topic::Task(task) => {
                 let task = task.ok_or(ErrorCode::Unauthorized)?;
-                task::TaskChannel::join(socket, outlet, task, payload, reference).await.map(Self::Task)
+                task::TaskChannel::join(socket, outlet, task, payload, reference)
+                    .await
+                    .map(Box::new)
+                    .map(Self::Task)
             }
             Topic::Messages(agent) => {
                 let agent = agent.ok_or(ErrorCode::Unauthorized)?;

@@ -7,8 +7,10 @@ use std::time::Duration;
 use muster_protocol::error_code::{ErrorCode, Refusal};
 use muster_protocol::realtime::log::GroupMessage;
 use muster_protocol::time::Timestamp;
+use muster_protocol::work::job::Job;
 use muster_protocol::work::turn;
 use ractor::ActorRef;
+use tokio::task::JoinSet;
 
 use super::calls::RENEWED_MS;
 use super::desk::Desk;
@@ -118,7 +120,8 @@ impl Queues {
         desk.is_in_doubt.then_some((round, replies))
     }
 
-    fn conclude(&self, round: &Round, replies: Replies, mut played: Played) {
+    /// Gives what is still to be told.
+    fn conclude(&self, round: &Round, replies: Replies, mut played: Played) -> Vec<Arc<Job>> {
         let (mut heard, grace_until) = (Vec::new(), self.grace_until());
         {
             let mut desk = self.desk.lock();
@@ -139,7 +142,7 @@ impl Queues {
             played.queued.entry(message.lane).or_insert_with(|| turn::first(message.now));
         }
         // Streams know of a claim before its worker does, and a worker has its answers before its next task.
-        self.tell_played(&played);
+        let untold = self.tell_played(&played);
         for (((task, _), reply), answer) in round.events.iter().zip(replies.events).zip(played.answers) {
             reply.give(answer.and_then(|attempt| {
                 Ok((played.jobs.get(task).ok_or(ErrorCode::NotFound)?.clone(), attempt))
@@ -157,6 +160,7 @@ impl Queues {
             found.into_iter().for_each(|found| desk.board.scanned(scan, found));
         }
         desk.is_in_doubt = false;
+        untold
     }
 }
 
@@ -168,12 +172,18 @@ impl Worker for Queues {
     }
 
     async fn work_off(&self) {
-        let mut messages = Messages::new();
+        let (mut messages, mut telling) = (Messages::new(), JoinSet::new());
         while let Some((round, replies)) = self.plan(&mut messages) {
             let round = Arc::new(round);
             self.metrics.work_rounds.inc();
             match self.store.play(round.clone()).await {
-                Ok(played) => self.conclude(&round, replies, played),
+                Ok(played) => {
+                    // One round is told while the store plays the next, and before that is.
+                    telling.join_next().await;
+                    let (untold, tasks) = (self.conclude(&round, replies, played), self.tasks());
+                    telling
+                        .spawn(async move { tasks.iter().for_each(|tasks| tasks.queues.tell_jobs(&untold)) });
+                }
                 Err(error) => {
                     tracing::warn!(%error, "the queues cannot be written");
                     let refusal = Refusal::new(ErrorCode::StoreUnavailable);
@@ -184,5 +194,6 @@ impl Worker for Queues {
                 }
             }
         }
+        telling.join_next().await;
     }
 }

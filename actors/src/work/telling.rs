@@ -124,8 +124,8 @@ impl Queues {
         });
     }
 
-    pub(super) fn tell_played(&self, played: &Played) {
-        let Ok(tasks) = self.tasks() else { return };
+    /// Tells what has to be known before the answers. Gives the jobs that were only claimed or ended, which can be told meanwhile.
+    pub(super) fn tell_played(&self, played: &Played) -> Vec<Arc<Job>> {
         let changed = played.jobs.values().filter(|job| job.is_changed || job.has_moved);
         let changed: Vec<_> = changed.map(|job| (job.id, job.task().map(|task| task.provider))).collect();
         if !changed.is_empty() || !played.queued.is_empty() {
@@ -135,7 +135,17 @@ impl Queues {
                 ..Hints::default()
             });
         }
-        for job in played.jobs.values() {
+        let can_wait =
+            |effect: &Effect| matches!(effect, Effect::Claimed(_) | Effect::Ended(..) | Effect::Settle);
+        let (later, now): (Vec<_>, _) =
+            played.jobs.values().cloned().partition(|job| job.effects.iter().all(can_wait));
+        self.tell_jobs(&now);
+        later
+    }
+
+    pub(super) fn tell_jobs(&self, jobs: &[Arc<Job>]) {
+        let Ok(tasks) = self.tasks() else { return };
+        for job in jobs {
             self.mind_due(job.work.due_at());
             for effect in &job.effects {
                 match effect {

@@ -111,7 +111,7 @@ const TOOLS: &[Entry] = &[
     },
     Entry {
         name: "fail_task",
-        description: "Give a task up. This ends its stream with an error.",
+        description: "Give a task up. This ends its stream with an error, unless its queue tries it again.",
         arguments: || {
             task_arguments(&json!({
                 "reason": { "type": "string", "description": "Why, in a sentence." },

@@ -112,6 +112,8 @@ impl Database {
         configure(&connection)?;
         let connection = Embedded::new(connection);
         migrations::sqlite(&connection)?;
+        // What undoes a statement would go to a file from 64 KiB on. Not before: a migration may sort a whole table.
+        connection.lock().pragma_update(None, "temp_store", "MEMORY").map_err(sql_error)?;
         let readers = Arc::new(Readers::open(&path, READERS)?);
         let journal = Journal::load(&connection.lock(), limits.store_journal_bytes_max)?;
         let memtable = journal.memtable();

@@ -114,7 +114,10 @@ fn events_keep_their_bits() {
         EventKind::ALL.iter().map(|kind| (kind.as_str(), kind.bit().trailing_zeros())).collect();
     assert_eq!(bits[0], ("task.created", 0));
     assert_eq!(bits[11..14], [("message.dead_letter", 11), ("webhook.test", 12), ("payment.disputed", 13)]);
-    assert_eq!(bits[14..], [("task.stalled", 14), ("task.resumed", 15)]);
+    assert_eq!(
+        bits[14..],
+        [("task.stalled", 14), ("task.resumed", 15), ("task.requeued", 16), ("task.dead_letter", 17)]
+    );
 }
 
 /// R144

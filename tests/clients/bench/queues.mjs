@@ -96,7 +96,7 @@ class Bench {
     const file = path.join(this.folder, "script.sql");
     writeFileSync(file, script);
     const words = ["-n", "-M", "prepared", "-c", connections, "-t", count / connections, "-f", file, this.postgres.url];
-    return Number(/tps = ([\d.]+)/.exec((await run(path.join(path.dirname(this.postgres.server), "pgbench"), words)).stdout)[1]);
+    return Number(/tps = ([\d.]+)/.exec((await run("pgbench", words)).stdout)[1]);
   }
 
   async loop() {

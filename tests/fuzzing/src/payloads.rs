@@ -15,6 +15,8 @@ use muster_protocol::task_channel::SEQ_MAX;
 use muster_protocol::task_channel::payloads as on_channel;
 use muster_protocol::task_stream::{Read, StreamLog, join_cursor};
 use muster_protocol::time::Timestamp;
+use muster_protocol::work::request::{Ready, Release, Renewal, WorkRequest};
+use muster_protocol::work::terms::Standing;
 use serde_json::Value;
 
 use crate::echo::never_echoes;
@@ -36,6 +38,17 @@ pub fn channel_payloads(data: &[u8]) {
     registration(text, &limits);
     task_channel(text, &limits);
     negotiation(text, &limits);
+    work(text, &limits);
+}
+
+fn work(text: &str, limits: &Limits) {
+    never_echoes(text, |text| read_object::<Ready>(text).and_then(|said| said.read(limits)).err());
+    never_echoes(text, |text| read_object::<WorkRequest>(text).and_then(|said| said.read(limits)).err());
+    never_echoes(text, |text| read_object::<Renewal>(text).and_then(|said| said.read(limits)).err());
+    never_echoes(text, |text| read_object::<Release>(text).and_then(|said| said.read(limits)).err());
+    never_echoes(text, |text| {
+        read_object(text).and_then(|said| Standing::asked(&said, None, Timestamp::default())).err()
+    });
 }
 
 fn task_channel(text: &str, limits: &Limits) {

@@ -60,6 +60,8 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         Err(refusal) => return refused(refusal),
     };
     let keeps_body = !answers_a_secret(request.uri().path());
+    // Claims cannot be read in any other way; ten tasks are their bound.
+    let has_claims = request.uri().path().ends_with("/claim");
     let begun = app.core.store.begin_request(keyed, app.core.environment.now()).await;
     if let (false, Some(credential)) = (matches!(begun, Ok(Ok(Begun::Run))), owner.credential) {
         // It counts as what is done does; that there was one left was seen before.
@@ -78,7 +80,7 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     let (head, body) = run(request).await.into_parts();
     // It is in memory; reading it cannot fail.
     let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-    let is_kept = keeps_body && body.len() <= app.config.limits.idempotency_answer_bytes_max;
+    let is_kept = keeps_body && (has_claims || body.len() <= app.config.limits.idempotency_answer_bytes_max);
     let kept = KeptAnswer { status: head.status.as_u16(), body: is_kept.then(|| body.to_vec()) };
     if let Err(error) = app.core.store.end_request(keyed, kept).await {
         tracing::error!(%error, "an answer cannot be kept; its key is free again after a minute");

@@ -11,7 +11,7 @@ use crate::agents;
 /// Many agents that can each do something else.
 const MANY: &str = "
     INSERT INTO agents SELECT (jsonb_populate_record(a, jsonb_build_object('id', gen_random_uuid(), 'did', 'did:x:' || 9 + n))).*
-    FROM agents a, generate_series(1, 5000) n;
+    FROM agents a, generate_series(1, 5000) n WHERE a.status = 'active';
     INSERT INTO agent_capabilities (capability, agent, folded)
     SELECT 'C' || row_number() OVER (), id, 'c' || row_number() OVER () FROM agents;
     ANALYZE agents; ANALYZE agent_capabilities";
