@@ -70,7 +70,9 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
             postings.push(Vec::from(values![kind, account, side, entry.id, posting.delta.0]));
         }
     }
-    let set = "UPDATE ledger_accounts SET balance = ?4, funded = funded OR ?5 WHERE kind = ?1 AND account = ?2 AND side = ?3";
+    // They are all there. An UPDATE of several is a join, whose plan from when the table was small would read all of it.
+    let set = "INSERT INTO ledger_accounts (kind, account, side, balance, funded) VALUES (?1, ?2, ?3, ?4, ?5)
+        ON CONFLICT (kind, account, side) DO UPDATE SET balance = excluded.balance, funded = ledger_accounts.funded OR excluded.funded";
     let balances = accounts.into_iter().map(|((kind, account, side), (balance, is_funded))| {
         Vec::from(values![kind, account, side, balance, is_funded])
     });

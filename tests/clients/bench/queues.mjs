@@ -153,6 +153,8 @@ const PARTS = {
     for (const end = Date.now() + PINNED_MS; Date.now() < end; ) pairs.push([await pinned.rate(), await free.rate()]);
     session.stdin.end();
     compare(`a transaction open for ${PINNED_MS / 1_000} s and ${pairs.length * TASKS} tasks, of none`, pairs.slice(-5), 0.8);
+    const walked = await pinned.postgres.query("SELECT indexrelname, idx_tup_read FROM pg_stat_user_indexes ORDER BY 2 DESC LIMIT 3");
+    console.log(`| entries of indexes that were read meanwhile | ${walked.map((row) => row.join(" ")).join(", ")} | | |`);
   })),
   idle: () => Bench.with({}, async (bench) => {
     const [agents, claims] = [await inBatches(1_000, () => bench.fleet.agent()), []];
