@@ -1,6 +1,9 @@
 -- What a task keeps of its queue (muster-protocol, work::terms::Standing).
 ALTER TABLE tasks ADD COLUMN queue text;
 
+-- What pools reach for. Behind a long queue nearly all tasks have one provider, and the planner takes no index by provider alone.
+CREATE INDEX tasks_unqueued ON tasks (provider, id) WHERE status = 'pending' AND queue IS NULL;
+
 -- The provider of tasks that nobody has.
 INSERT INTO agents (id, name, did, capabilities, pricing_model, base_price, protocol_versions, metadata, status, reputation,
     created_at, updated_at, visible_to, takes_work_from)
