@@ -48,6 +48,24 @@ describe("/v1 on a cluster", () => {
     assert.deepEqual((await there[5].next(({ left }) => left?.length > 0)).left, [{ peerId: "peer-3", metadata: { n: 3 } }]);
   });
 
+  test("a message published on seeing a newcomer reaches it", async () => {
+    const [greeter, newcomer] = [await peer(world.one, "greeter"), await peer(world.one, "newcomer")];
+    await greeter.join("lobby");
+    // The newcomer's ack waits for every node, so a paused one widens the time between presence and ack.
+    process.kill(world.three.pid, "SIGSTOP");
+    try {
+      newcomer.write({ type: "subscribe", channel: "lobby", requestId: "joining" });
+      await greeter.next("presence");
+      greeter.write({ type: "publish", channel: "lobby", data: "welcome" });
+      await sleep(100);
+    } finally {
+      process.kill(world.three.pid, "SIGCONT");
+    }
+    await newcomer.next("ack");
+    await newcomer.next("presence");
+    assert.equal((await newcomer.next("message")).data, "welcome");
+  });
+
   test("a peer is found on any node, and disconnected from all", async () => {
     const [here, there, asks] = [await peer(world.one, "device"), await peer(world.two, "device"), await peer(world.three, "asks")];
     for (let n = 0; n < 20; n += 1) asks.write({ type: "send", to: "device", data: n });

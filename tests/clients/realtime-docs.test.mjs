@@ -59,12 +59,8 @@ describe("docs/realtime.md", () => {
       await asks.next("welcome");
       const channel = "workflows/run-1/subtasks";
       await until("both are there", async () => (await app.call("GET", `/channels/${channel}/peers`)).body.peers.length === 2);
-      // A peer is listed shortly before its subscription begins, so the first message may not reach it.
-      const answers = await until("both answer", () => {
-        asks.write({ type: "publish", channel, data: { kind: "whales" } });
-        const byPeer = new Map(asks.frames.filter(({ type }) => type === "direct").map((frame) => [frame.from, frame]));
-        return byPeer.size === 2 && [...byPeer.values()];
-      });
+      asks.write({ type: "publish", channel, data: { kind: "whales" } });
+      const answers = [await asks.next("direct"), await asks.next("direct")];
       assert.deepEqual(answers.map(({ data }) => data), [{ finding: "about whales" }, { finding: "about whales" }]);
       assert.deepEqual(answers.map(({ from }) => from).sort(), ["agent-researcher-001", "snake"]);
       await asks.close();

@@ -315,9 +315,6 @@ impl Peer {
         let realtime = &self.realtime;
         let room = realtime.room(self.app(), channel);
         room.open(realtime).await;
-        let shown = Shown { fields: self.entry.clone(), facts: NO_FACTS.clone() };
-        let tracked = realtime.presence.track(room.topic().clone(), self.grant.peer.clone(), shown);
-        realtime.settled().await;
         let span = match features.history {
             Some(retention) => match room.stand(realtime, retention).await {
                 Ok(span) => Some(span),
@@ -346,14 +343,14 @@ impl Peer {
                     let by_turns = || Share::ByTurns { _tracked: self.share(&room, id, group) };
                     Box::new((group.clone(), slots.map_or_else(by_turns, Share::BySlots)))
                 });
+                // Only now, so that a message published on seeing the peer reaches it.
+                let shown = Shown { fields: self.entry.clone(), facts: NO_FACTS.clone() };
+                let tracked = realtime.presence.track(room.topic().clone(), self.grant.peer.clone(), shown);
                 subscribed.kept = Kept::Room(InRoom { room: room.clone(), id, _tracked: tracked, shares });
             }
             standing
         };
-        if wishes.group.is_some() {
-            // Whoever publishes once this is answered knows of it.
-            realtime.settled().await;
-        }
+        realtime.settled().await;
         self.acknowledge_standing(request, standing);
         self.until_read().await;
         room.tell_all(id);
@@ -380,6 +377,8 @@ impl Peer {
                 Err(_) => return self.refuse(Problem::BackendError, request),
             },
         };
+        // The first subscription may not have been announced yet.
+        self.realtime.settled().await;
         self.acknowledge_standing(request, standing);
         self.until_read().await;
         room.tell_all(id);
