@@ -63,8 +63,11 @@ impl Rules for TeamRules {
 
     async fn save(&self, _before: &Team, change: &Change) -> StoreResult<Team> {
         let (team, entries) = (change.team.clone(), change.entries.clone());
-        let most = (self.context.limits.team_entries_max, self.context.limits.team_entries_bytes_max);
-        self.context.store.save_team(team, entries, most).await?;
+        let limits = &self.context.limits;
+        self.context
+            .store
+            .save_team(team, entries, limits.team_entries_max, limits.team_entries_bytes_max)
+            .await?;
         Ok(change.team.clone())
     }
 

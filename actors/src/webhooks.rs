@@ -198,7 +198,7 @@ impl Webhooks {
         let lease = u64::from_be_bytes(self.context.environment.random()) >> 1;
         let until_ms = self.settings.timeout_ms.saturating_add(LEASE_MARGIN_MS);
         let until = now.plus_ms(i64::try_from(until_ms).unwrap_or(i64::MAX));
-        let claims = self.context.store.claim_deliveries(now, (lease, until), free).await?;
+        let claims = self.context.store.claim_deliveries(now, lease, until, free).await?;
         let count = claims.len();
         for claim in claims {
             // Nobody else takes places, so there are as many as there were.

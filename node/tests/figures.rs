@@ -54,9 +54,10 @@ impl FigureStore for Cut {
         &self,
         interval: Interval,
         since: Timestamp,
-        part: (Option<AgentId>, usize),
+        after: Option<AgentId>,
+        limit: usize,
     ) -> StoreResult<Vec<(AgentId, Figures)>> {
-        self.reach()?.figures_by_agent(interval, since, part).await
+        self.reach()?.figures_by_agent(interval, since, after, limit).await
     }
 
     async fn purge_figures(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {

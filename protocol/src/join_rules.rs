@@ -1,4 +1,5 @@
-//! Who may connect where, and who may join what. The one place where a join is authorised.
+//! Who may connect where, and who may join what. Every join is authorised here, except for team membership, which
+//! `actors/src/teams.rs` checks.
 
 use crate::agents::account::{CredentialKind, Principal, Scope};
 use crate::base::error_code::{ErrorCode, Refusal};

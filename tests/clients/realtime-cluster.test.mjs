@@ -52,14 +52,14 @@ describe("/v1 on a cluster", () => {
     const [greeter, newcomer] = [await peer(world.one, "greeter"), await peer(world.one, "newcomer")];
     await greeter.join("lobby");
     // The newcomer's ack waits for every node, so a paused one widens the time between presence and ack.
-    process.kill(world.three.pid, "SIGSTOP");
+    world.three.pause();
     try {
       newcomer.write({ type: "subscribe", channel: "lobby", requestId: "joining" });
       await greeter.next("presence");
       greeter.write({ type: "publish", channel: "lobby", data: "welcome" });
       await sleep(100);
     } finally {
-      process.kill(world.three.pid, "SIGCONT");
+      world.three.resume();
     }
     await newcomer.next("ack");
     await newcomer.next("presence");

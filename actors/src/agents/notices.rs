@@ -132,15 +132,15 @@ impl Notices {
         let now = self.context.environment.now();
         let from = now.plus_ms(-LOOK_BACK_MS);
         let mut part = Some((from, None));
-        while let Some(since) = part {
-            let found = self.context.store.credentials_ended_since(since, ENDED_AT_ONCE).await?;
+        while let Some((at, after)) = part {
+            let found = self.context.store.credentials_ended_since(at, after, ENDED_AT_ONCE).await?;
             let new = self.known_ended.lock().0.note(&found, now);
             self.end_credentials(&new, "credential revoked");
             part = next_part(&found);
         }
         let mut part = Some((from, None));
-        while let Some(since) = part {
-            let found = self.context.store.agents_stopped_since(since, ENDED_AT_ONCE).await?;
+        while let Some((at, after)) = part {
+            let found = self.context.store.agents_stopped_since(at, after, ENDED_AT_ONCE).await?;
             let new = self.known_ended.lock().1.note(&found, now);
             for agent in new {
                 self.connections.end_agent(agent, "agent stopped");

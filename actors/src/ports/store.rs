@@ -260,7 +260,8 @@ pub trait AccountStore: Send + Sync + 'static {
     /// goes back a little each time.
     async fn credentials_ended_since(
         &self,
-        since: (Timestamp, Option<CredentialId>),
+        at: Timestamp,
+        after: Option<CredentialId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, CredentialId)>>;
     /// Revokes a credential of that owner and removes the webhooks made with it. An agent's key takes along the
@@ -309,7 +310,8 @@ pub trait AccountStore: Send + Sync + 'static {
     /// credentials: when, and which, oldest first.
     async fn agents_stopped_since(
         &self,
-        since: (Timestamp, Option<AgentId>),
+        at: Timestamp,
+        after: Option<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, AgentId)>>;
     /// Notes when an agent was last online.

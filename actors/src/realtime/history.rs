@@ -30,7 +30,8 @@ const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Channels of an app whose messages are kept.
 const CHANNELS_MAX: usize = 100_000;
 /// Messages that are read from the store at once, and their bytes.
-const PAGE: (usize, usize) = (1_000, 256 * 1024);
+const PAGE_MESSAGES_MAX: usize = 1_000;
+const PAGE_BYTES_MAX: usize = 256 * 1024;
 
 type Answered = Box<dyn FnOnce(Result<Stored, Problem>) + Send>;
 
@@ -102,11 +103,11 @@ impl Realtime {
     pub fn keep(
         &self,
         Destination { app, channel, retention, features }: Destination<'_>,
-        speech: PeerMessage<'_>,
+        outgoing: PeerMessage<'_>,
         key: Option<&str>,
         answer: impl FnOnce(Result<Stored, Problem>) + Send + 'static,
     ) -> Result<(), Problem> {
-        let PeerMessage { by, from, metadata, data } = speech;
+        let PeerMessage { by, from, metadata, data } = outgoing;
         let said = say(by, from, metadata, data, None);
         let copies =
             if features.groups { self.queues.copies(app, channel, || said.clone())? } else { Vec::new() };
@@ -170,9 +171,14 @@ impl Realtime {
     pub(super) async fn read_back(
         &self,
         channel: ChannelId,
-        between: (u64, u64),
+        after: u64,
+        up_to: u64,
     ) -> StoreResult<Vec<(u64, Json)>> {
-        let page = self.context.store.channel_messages(channel, between, PAGE).await?;
+        let page = self
+            .context
+            .store
+            .channel_messages(channel, after, up_to, PAGE_MESSAGES_MAX, PAGE_BYTES_MAX)
+            .await?;
         Ok(page.into_iter().map(|(kept, said)| (kept.seq, with_kept(&said, &kept, None))).collect())
     }
 }

@@ -132,7 +132,7 @@ impl Realtime {
         after: Option<InterventionId>,
         most: usize,
     ) -> StoreResult<Vec<Intervention>> {
-        self.context.store.open_interventions(app, peer, (after, most)).await
+        self.context.store.open_interventions(app, peer, after, most).await
     }
 
     /// Answers a question as a peer.

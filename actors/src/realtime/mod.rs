@@ -181,10 +181,10 @@ impl Realtime {
         app: AppId,
         channel: &str,
         features: Features,
-        speech: PeerMessage<'_>,
+        outgoing: PeerMessage<'_>,
         later: impl FnOnce() -> F,
     ) -> Result<bool, Problem> {
-        let PeerMessage { by, from, metadata, data } = speech;
+        let PeerMessage { by, from, metadata, data } = outgoing;
         let copies = if features.groups {
             self.queues.copies(app, channel, || say(by, from, metadata, data, None))?
         } else {
@@ -227,8 +227,8 @@ impl Realtime {
 
     /// Sends to every connection of a peer, on all nodes, with the `requestId` under which it is asked; whether there
     /// is any.
-    pub fn send(&self, app: AppId, to: &str, speech: PeerMessage<'_>, request: Option<&str>) -> bool {
-        let PeerMessage { by, from, metadata, data } = speech;
+    pub fn send(&self, app: AppId, to: &str, outgoing: PeerMessage<'_>, request: Option<&str>) -> bool {
+        let PeerMessage { by, from, metadata, data } = outgoing;
         let topic = peer_topic(app, to);
         let said = say(by, from, metadata, data, None);
         let message = request.map_or(said.clone(), |request| with_request(&said, request));

@@ -255,7 +255,7 @@ impl Peer {
         self.write(&frame::error(problem, request));
     }
 
-    fn speech<'a>(&'a self, data: &'a Json) -> PeerMessage<'a> {
+    fn outgoing<'a>(&'a self, data: &'a Json) -> PeerMessage<'a> {
         PeerMessage { by: self.id, from: &self.grant.peer, metadata: self.grant.metadata.as_ref(), data }
     }
 
@@ -289,7 +289,7 @@ impl Peer {
             };
             self.realtime.keep(
                 Destination { app, channel, retention, features },
-                self.speech(data),
+                self.outgoing(data),
                 key,
                 answer,
             )?;
@@ -304,7 +304,7 @@ impl Peer {
                     (None, _) => {}
                 }
             };
-            if self.realtime.publish(app, channel, features, self.speech(data), later)? {
+            if self.realtime.publish(app, channel, features, self.outgoing(data), later)? {
                 self.acknowledge(request);
             }
         }
@@ -315,7 +315,7 @@ impl Peer {
     fn send(&self, to: &str, data: &Json, request: Option<&str>) -> Result<(), Problem> {
         self.grant.may(Action::Send)?;
         self.meter.check()?;
-        if self.realtime.send(self.app(), to, self.speech(data), request) {
+        if self.realtime.send(self.app(), to, self.outgoing(data), request) {
             self.acknowledge(request);
         } else {
             // An agent that is elsewhere, or away.

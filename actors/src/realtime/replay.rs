@@ -129,7 +129,7 @@ impl Room {
                 _ => return Ok(()),
             };
             let channel = channel_id(self.app, &self.channel);
-            let read = realtime.read_back(channel, (position, up_to)).await?;
+            let read = realtime.read_back(channel, position, up_to).await?;
             let mut inner = self.inner.lock();
             let Inner { members, order, .. } = &mut *inner;
             let Some(order) = order else { return Ok(()) };
@@ -186,7 +186,7 @@ impl Room {
                         None => return member.go_live(),
                     }
                 };
-                let read = match realtime.read_back(channel, (behind, up_to)).await {
+                let read = match realtime.read_back(channel, behind, up_to).await {
                     Ok(read) => read,
                     Err(error) => {
                         tracing::warn!(%error, "cannot read a channel's history");
@@ -278,7 +278,7 @@ impl Realtime {
         let id = channel_id(app, channel);
         let span = self.span(id, retention).await?;
         let (behind, _) = begin(Some(from), span.last, span);
-        let read = self.read_back(id, (behind, span.last)).await?;
+        let read = self.read_back(id, behind, span.last).await?;
         let message = |(seq, message): (u64, Json)| {
             let mut text = Vec::new();
             Said::read(&message)?.message(&mut text, channel, true);

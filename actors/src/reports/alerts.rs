@@ -105,8 +105,8 @@ impl Alerts {
         let (now, figures) = (self.context.environment.now(), self.analytics.store());
         let since = |minutes: i64| Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
         let after = self.told.lock().window_after;
-        let part = (after, AGENTS_MAX);
-        let window = figures.figures_by_agent(Interval::Minute, since(WINDOW_MINUTES), part).await?;
+        let window =
+            figures.figures_by_agent(Interval::Minute, since(WINDOW_MINUTES), after, AGENTS_MAX).await?;
         let upto = window.last().filter(|_| window.len() >= AGENTS_MAX).map(|(agent, _)| *agent);
         let window: HashMap<AgentId, Figures> = window.into_iter().collect();
         // Of those that are not in this part nothing is known.
@@ -137,14 +137,13 @@ impl Alerts {
     async fn look_at_open(&self) -> StoreResult<()> {
         let (now, figures) = (self.context.environment.now(), self.analytics.store());
         let after = self.told.lock().open_after;
-        let part = (after, AGENTS_MAX);
         let yesterday = Interval::Day.floor(now.plus_ms(-DAY_MS));
-        let days = figures.figures_by_agent(Interval::Day, yesterday, part).await?;
+        let days = figures.figures_by_agent(Interval::Day, yesterday, after, AGENTS_MAX).await?;
         let upto = days.last().filter(|_| days.len() >= AGENTS_MAX).map(|(agent, _)| *agent);
         let minutes = i64::try_from(self.settings.stalled_minutes).unwrap_or(WINDOW_MINUTES);
         let since = Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
         // Whoever has some of a minute has some of its day, so these are all of the same part.
-        let recent = figures.figures_by_agent(Interval::Minute, since, part).await?;
+        let recent = figures.figures_by_agent(Interval::Minute, since, after, AGENTS_MAX).await?;
         let recent: HashMap<AgentId, Figures> = recent.into_iter().collect();
         let is_open = |(_, days): &(AgentId, Figures)| {
             let ended = days.tasks_completed + days.tasks_failed + days.tasks_cancelled;

@@ -179,9 +179,9 @@ mod tests {
     }
 
     /// After how many tenths of a second a connection is given up, and why.
-    async fn given_up(stillness: &mut ReadTimeout) -> (u128, TimeoutKind) {
+    async fn given_up(read_timeout: &mut ReadTimeout) -> (u128, TimeoutKind) {
         let from = tokio::time::Instant::now();
-        let still = stillness.await;
+        let still = read_timeout.await;
         (from.elapsed().as_millis() / 100, still)
     }
 
@@ -193,9 +193,9 @@ mod tests {
             (10, TimeoutKind::Head)
         );
 
-        let mut stillness = ReadTimeout::new(pace.clone(), &limits(), true);
+        let mut read_timeout = ReadTimeout::new(pace.clone(), &limits(), true);
         drop(pace.begin(false));
-        assert_eq!(given_up(&mut stillness).await, (70, TimeoutKind::Idle));
+        assert_eq!(given_up(&mut read_timeout).await, (70, TimeoutKind::Idle));
 
         pace.heard();
         let mut trickling = ReadTimeout::new(pace.clone(), &limits(), true);
@@ -214,21 +214,25 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_in_work_may_take_any_time() {
         let pace = Arc::new(ConnectionActivity::default());
-        let mut stillness = ReadTimeout::new(pace.clone(), &limits(), true);
+        let mut read_timeout = ReadTimeout::new(pace.clone(), &limits(), true);
         let in_work = pace.begin(true);
-        let quiet = tokio::time::timeout(Duration::from_secs(100), &mut stillness).await;
+        let quiet = tokio::time::timeout(Duration::from_secs(100), &mut read_timeout).await;
         assert!(quiet.is_err() && pace.had_body());
         pace.heard();
         drop(in_work);
-        assert_eq!(given_up(&mut stillness).await, (70, TimeoutKind::Idle), "what came meanwhile is no head");
+        assert_eq!(
+            given_up(&mut read_timeout).await,
+            (70, TimeoutKind::Idle),
+            "what came meanwhile is no head"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_is_heard_between_requests_of_http_2_is_no_head() {
         let pace = Arc::new(ConnectionActivity::default());
-        let mut stillness = ReadTimeout::new(pace.clone(), &limits(), false);
+        let mut read_timeout = ReadTimeout::new(pace.clone(), &limits(), false);
         drop(pace.begin(false));
         pace.heard();
-        assert_eq!(given_up(&mut stillness).await, (70, TimeoutKind::Idle));
+        assert_eq!(given_up(&mut read_timeout).await, (70, TimeoutKind::Idle));
     }
 }

@@ -47,7 +47,7 @@ pub async fn emit_chunk(
     Body(chunk): Body<ChunkRequest>,
 ) -> Handled {
     let key = key_text(&app, &headers)?;
-    let seq = emit(&app, &caller, task, (chunk, key.as_deref())).await?;
+    let seq = emit(&app, &caller, task, chunk, key.as_deref()).await?;
     Answer::accepted(&Emitted { seq })
 }
 
@@ -59,10 +59,10 @@ pub async fn emit(
     app: &App,
     caller: &Caller,
     task: TaskId,
-    chunk: (ChunkRequest, Option<&str>),
+    chunk: ChunkRequest,
+    key: Option<&str>,
 ) -> Result<u64, Refused> {
     let (ack, answer) = Ack::request(app.core.environment.monotonic_ms());
-    let (chunk, key) = chunk;
     app.core.streams.emit(&caller.principal, task, chunk, key, ack).await;
     Ok(answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?)
 }

@@ -137,7 +137,7 @@ pub(super) async fn over_http1<S, F, E>(
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let (stream, pace) = patient(limits, stream, &cut);
-    let stillness = ReadTimeout::new(pace.clone(), limits, true);
+    let read_timeout = ReadTimeout::new(pace.clone(), limits, true);
     let mut builder = http1::Builder::new();
     // Its own timeout of heads would count the pause before them, too.
     builder
@@ -150,7 +150,7 @@ pub(super) async fn over_http1<S, F, E>(
         async move { answered.await.map(|response| response.map(|body| Held { body, in_work })) }
     });
     let connection = builder.serve_connection(stream, service).with_upgrades();
-    drive_connection(connection, |connection| connection.graceful_shutdown(), cut, stop, stillness).await;
+    drive_connection(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout).await;
 }
 
 async fn http2<S>(front: Arc<Front>, stream: S, peer: Peer, stop: CancellationToken)
@@ -159,7 +159,7 @@ where
 {
     let limits = &front.app.config.limits;
     let (stream, pace) = patient(limits, stream, &peer.cut);
-    let stillness = ReadTimeout::new(pace.clone(), limits, false);
+    let read_timeout = ReadTimeout::new(pace.clone(), limits, false);
     let tasks = http2::Tasks::new(limits);
     let builder = http2::builder(limits, tasks.clone());
     let cut = peer.cut.clone();
@@ -180,7 +180,7 @@ where
         }
     });
     let connection = builder.serve_connection(stream, service);
-    drive_connection(connection, |connection| connection.graceful_shutdown(), cut, stop, stillness).await;
+    drive_connection(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout).await;
 }
 
 /// How long a connection that was idle takes at most to close in order.
@@ -193,15 +193,15 @@ async fn drive_connection<C: Future>(
     close: impl Fn(Pin<&mut C>),
     cut: Arc<ConnectionAbort>,
     stop: CancellationToken,
-    stillness: ReadTimeout,
+    read_timeout: ReadTimeout,
 ) {
     tokio::pin!(connection);
     let is_idle = tokio::select! {
-        // First what comes and goes, which stillness looks at.
+        // First what comes and goes, which the read timeout looks at.
         biased;
         _ended = connection.as_mut() => return,
         () = cut.done() => return,
-        still = stillness => match still {
+        still = read_timeout => match still {
             TimeoutKind::Head => return,
             TimeoutKind::Idle => true,
         },

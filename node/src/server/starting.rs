@@ -78,8 +78,8 @@ impl StartupListener {
         let (opened, front) = watch::channel(None);
         let (limits, environment) = (Arc::new(limits.clone()), Arc::new(environment.clone()));
         let tls = tls.as_ref().map(over_http1_alone);
-        let porch = StartupState { front, tls, limits, environment, stop };
-        Self { opened, accepting: tokio::spawn(accept(socket, porch, connections)) }
+        let startup = StartupState { front, tls, limits, environment, stop };
+        Self { opened, accepting: tokio::spawn(accept(socket, startup, connections)) }
     }
 
     /// Releases waiting requests and returns the listener. Fails if the accept task panicked.
@@ -89,9 +89,9 @@ impl StartupListener {
     }
 }
 
-async fn accept(socket: TcpListener, porch: StartupState, connections: TaskTracker) -> TcpListener {
-    let places = Arc::new(Semaphore::new(porch.limits.connections_max));
-    let mut opened = porch.front.clone();
+async fn accept(socket: TcpListener, startup: StartupState, connections: TaskTracker) -> TcpListener {
+    let places = Arc::new(Semaphore::new(startup.limits.connections_max));
+    let mut opened = startup.front.clone();
     loop {
         let (stream, address) = tokio::select! {
             biased;
@@ -114,26 +114,26 @@ async fn accept(socket: TcpListener, porch: StartupState, connections: TaskTrack
             cut: Arc::new(ConnectionAbort::new(Counter::default())),
             open: Arc::default(),
         };
-        connections.spawn(connection(porch.clone(), stream, caller));
+        connections.spawn(connection(startup.clone(), stream, caller));
     }
 }
 
-async fn connection(porch: StartupState, stream: TcpStream, caller: Caller) {
-    let Some(acceptor) = porch.tls.clone() else { return http(porch, stream, caller).await };
-    let timeout = Duration::from_millis(porch.limits.handshake_timeout_ms);
+async fn connection(startup: StartupState, stream: TcpStream, caller: Caller) {
+    let Some(acceptor) = startup.tls.clone() else { return http(startup, stream, caller).await };
+    let timeout = Duration::from_millis(startup.limits.handshake_timeout_ms);
     if let Ok(Ok(stream)) = tokio::time::timeout(timeout, acceptor.accept(stream)).await {
-        http(porch, stream, caller).await;
+        http(startup, stream, caller).await;
     }
 }
 
-async fn http<S>(porch: StartupState, stream: S, caller: Caller)
+async fn http<S>(startup: StartupState, stream: S, caller: Caller)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (limits, cut, stop) = (porch.limits.clone(), caller.cut.clone(), porch.stop.clone());
+    let (limits, cut, stop) = (startup.limits.clone(), caller.cut.clone(), startup.stop.clone());
     let answer = move |request| {
-        let (porch, caller) = (porch.clone(), caller.clone());
-        async move { porch.answer(request, caller).await }
+        let (startup, caller) = (startup.clone(), caller.clone());
+        async move { startup.answer(request, caller).await }
     };
     over_http1(stream, &limits, cut, stop, answer).await;
 }

@@ -161,6 +161,27 @@ fn layers_know_only_what_is_below_them() {
     none("layers", &problems);
 }
 
+/// Replacing one of these libraries must not touch the rest of the node.
+#[test]
+fn protocol_libraries_stay_in_their_folders() {
+    let homes: [(&str, &[&str]); 3] = [
+        ("rmcp::", &["mcp/"]),
+        ("fastwebsockets::", &["http/", "client/"]),
+        ("hyper::", &["http/", "client/", "server/", "hosted/", "rest/realtime/mod.rs"]),
+    ];
+    let mut problems = Vec::new();
+    for (path, text) in files(&["node/src"], &[".rs"]) {
+        for (library, folders) in homes {
+            if text.contains(library)
+                && !folders.iter().any(|folder| path.starts_with(&format!("node/src/{folder}")))
+            {
+                problems.push(format!("{path} uses {library}"));
+            }
+        }
+    }
+    none("libraries", &problems);
+}
+
 #[test]
 fn metrics_are_named_in_one_file_per_crate() {
     let mut problems = Vec::new();

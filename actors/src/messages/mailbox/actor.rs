@@ -149,8 +149,7 @@ impl State {
         let now = environment.now();
         match step {
             Step::Fetch { known, room } => {
-                let most = (room, BYTES_AT_ONCE);
-                let (found, full) = store.fetch_mail(live.agent, known, most, now).await?;
+                let (found, full) = store.fetch_mail(live.agent, known, room, BYTES_AT_ONCE, now).await?;
                 self.push(found, |inner, counted, now_ms, jitter| {
                     inner.mailbox.fetched(counted, full, now_ms, jitter)
                 });

@@ -46,8 +46,10 @@ pub trait AppHistoryStore: Send + Sync + 'static {
     async fn channel_messages(
         &self,
         channel: ChannelId,
-        between: (u64, u64),
-        most: (usize, usize),
+        after: u64,
+        up_to: u64,
+        count_max: usize,
+        bytes_max: usize,
     ) -> StoreResult<Vec<(Kept, Json)>>;
     /// Drops what is not kept any longer, a bounded number; gives how many.
     async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize>;

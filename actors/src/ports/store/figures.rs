@@ -50,7 +50,8 @@ pub trait FigureStore: Send + Sync + 'static {
         &self,
         interval: Interval,
         since: Timestamp,
-        part: (Option<AgentId>, usize),
+        after: Option<AgentId>,
+        limit: usize,
     ) -> StoreResult<Vec<(AgentId, Figures)>>;
     /// Drops what is older than its interval is kept, about so many rows; gives how many.
     async fn purge_figures(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize>;

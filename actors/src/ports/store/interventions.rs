@@ -25,7 +25,8 @@ pub trait InterventionStore: Send + Sync + 'static {
         &self,
         app: AppId,
         peer: Option<String>,
-        page: (Option<InterventionId>, usize),
+        after: Option<InterventionId>,
+        limit: usize,
     ) -> StoreResult<Vec<Intervention>>;
     /// Stores how a question was settled; conflict: it was settled before.
     async fn settle_intervention(&self, app: AppId, settled: Intervention) -> StoreResult<()>;

@@ -156,7 +156,8 @@ pub trait MessageStore: Send + Sync + 'static {
         &self,
         to: AgentId,
         known: Vec<u64>,
-        most: (usize, usize),
+        count_max: usize,
+        bytes_max: usize,
         now: Timestamp,
     ) -> StoreResult<(Vec<Mail>, bool)>;
     /// Counts one more push of each of these, unless it was counted since; gives those that are not settled, by place.

@@ -15,7 +15,13 @@ pub trait TeamStore: Send + Sync + 'static {
     async fn team(&self, id: TeamId) -> StoreResult<Team>;
     /// Stores a team that is one version further than the one stored, and what it keeps; of its entries the newest
     /// stay, so many and so many bytes of them. Conflict: another version is stored.
-    async fn save_team(&self, team: Team, entries: Vec<Entry>, most: (usize, usize)) -> StoreResult<()>;
+    async fn save_team(
+        &self,
+        team: Team,
+        entries: Vec<Entry>,
+        count_max: usize,
+        bytes_max: usize,
+    ) -> StoreResult<()>;
     /// The teams an agent belongs to.
     async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Team>>;
     /// What a team keeps, of one sort or of all; with `terms`, only what it knows and finds by all of them.

@@ -78,7 +78,8 @@ pub trait WebhookStore: Send + Sync + 'static {
     async fn claim_deliveries(
         &self,
         now: Timestamp,
-        (lease, until): (u64, Timestamp),
+        lease: u64,
+        until: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<Claim>>;
     /// Whether a claim still holds: its webhook has not ended, its delivery is still to be sent, and nobody else has

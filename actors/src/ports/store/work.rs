@@ -102,7 +102,8 @@ pub trait WorkStore: Send + Sync + 'static {
     async fn orphans(
         &self,
         me: u64,
-        dead: (Timestamp, SmolStr),
+        before: Timestamp,
+        name: SmolStr,
         limit: usize,
     ) -> StoreResult<Vec<(TaskId, u64)>>;
 

@@ -75,7 +75,7 @@ impl Queues {
             if self.context.cluster.is_alone() { self.context.cluster.me().name.clone() } else { "".into() };
         let (me, before) = (self.desk.lock().holder, self.context.environment.now().plus_ms(-DEAD_MS));
         let (orphans, until) =
-            (self.context.store.orphans(me, (before, name), 20 * EVENTS_MAX).await?, self.grace_until());
+            (self.context.store.orphans(me, before, name, 20 * EVENTS_MAX).await?, self.grace_until());
         self.ask_all(
             orphans.into_iter().map(|(task, holder)| (task, Event::HolderLost(holder, until))).collect(),
         )

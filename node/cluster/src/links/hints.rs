@@ -55,7 +55,7 @@ pub struct Gossip {
 
 impl Nodes {
     /// This node's gossip, with a varying sample of peer addresses.
-    pub(crate) fn surroundings(&self) -> Gossip {
+    pub(crate) fn known_nodes(&self) -> Gossip {
         let mut others: Vec<SmolStr> =
             self.all_peers().iter().filter_map(|peer| peer.address_if_up()).collect();
         if others.len() > OTHERS_MAX {
@@ -70,7 +70,7 @@ impl Nodes {
     /// Lets all nodes that listen know that this one is there.
     pub(crate) fn announce(&self) {
         let Some(fallback) = &self.fallback else { return };
-        let Gossip { own, others, .. } = self.surroundings();
+        let Gossip { own, others, .. } = self.known_nodes();
         let header = Header { address: own, others, ..self.header(None) };
         if let Ok(frame) = Frame::encode(&header, &[]) {
             // One that is not taken is followed by the next.

@@ -335,7 +335,7 @@ impl Link {
     /// when it recovers.
     fn heartbeat(&self) {
         // Before the lock: it looks at all peers.
-        let surroundings = self.nodes.surroundings();
+        let known_nodes = self.nodes.known_nodes();
         let (now_ms, now_us) = (self.nodes.now_ms(), self.nodes.now_us());
         let mut state = self.peer.state.lock();
         state.heartbeat_at_ms = now_ms + self.nodes.config.heartbeat_ms;
@@ -348,10 +348,10 @@ impl Link {
             let out = open.iter().find(|(key, _)| *key == connection.peer).map(|(_, out)| out.clone());
             let out = out.unwrap_or_else(no_session);
             let carrier = Carrier { id: connection.id, reliable: true };
-            is_taken |= self.put(&state, carrier, &connection.peer, &out, now_us, Some(&surroundings));
+            is_taken |= self.put(&state, carrier, &connection.peer, &out, now_us, Some(&known_nodes));
         }
         if let (Some((key, out)), Some(carrier)) = (open, carrier.filter(|carrier| !carrier.reliable)) {
-            is_taken |= self.put(&state, carrier, &key, &out, now_us, Some(&surroundings));
+            is_taken |= self.put(&state, carrier, &key, &out, now_us, Some(&known_nodes));
         }
         if !is_taken {
             give_back_bare(&mut state);
@@ -372,7 +372,7 @@ impl Link {
         to: &NodeKey,
         out: &Outgoing,
         now_us: u64,
-        surroundings: Option<&Gossip>,
+        known_nodes: Option<&Gossip>,
     ) -> bool {
         let (echo_us, heard_us) = state.echo.unwrap_or((0, now_us));
         let mut header = Header {
@@ -382,7 +382,7 @@ impl Link {
             hears: self.hears(state, now_us / 1_000),
             ..out.header(self.nodes.header(Some(to.clone())))
         };
-        if let Some(Gossip { own, others, sightings }) = surroundings {
+        if let Some(Gossip { own, others, sightings }) = known_nodes {
             header.address.clone_from(own);
             header.others.clone_from(others);
             header.sightings.clone_from(sightings);

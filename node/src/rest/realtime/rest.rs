@@ -201,10 +201,10 @@ pub async fn publish(app: State, Named(channel): Named, asker: RealtimeCaller, b
     }
     realtime.spend(of)?;
     let delivered = realtime.subscriptions(of.id, &channel);
-    let speech = PeerMessage { by: 0, from: &from, metadata: metadata.as_ref(), data: &data };
+    let outgoing = PeerMessage { by: 0, from: &from, metadata: metadata.as_ref(), data: &data };
     let Some(retention) = features.history else {
         let (sender, queued) = oneshot::channel();
-        if !realtime.publish(of.id, &channel, features, speech, || {
+        if !realtime.publish(of.id, &channel, features, outgoing, || {
             move |queued| sender.send(queued).unwrap_or_default()
         })? {
             queued.await.map_err(|_| Problem::InternalError)??;
@@ -214,7 +214,7 @@ pub async fn publish(app: State, Named(channel): Named, asker: RealtimeCaller, b
     let (sender, answer) = oneshot::channel();
     realtime.keep(
         Destination { app: of.id, channel: &channel, retention, features },
-        speech,
+        outgoing,
         key,
         move |stored| sender.send(stored).unwrap_or_default(),
     )?;

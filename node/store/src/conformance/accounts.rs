@@ -70,19 +70,19 @@ pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
         store.create_credential(key.clone(), hash(n), 10).await.unwrap();
     }
     store.create_credential(session.clone(), hash(6), 10).await.unwrap();
-    assert_eq!(store.credentials_ended_since((at(0), None), 10).await, Ok(vec![]), "all are live");
+    assert_eq!(store.credentials_ended_since(at(0), None, 10).await, Ok(vec![]), "all are live");
     for (key, ms) in [(&keys[0], 300), (&keys[2], 200), (&keys[3], 300)] {
         store.revoke_credential(owner, key.id, at(ms), false).await.unwrap();
     }
     let all =
         vec![(at(200), keys[2].id), (at(300), keys[0].id), (at(300), keys[3].id), (at(300), session.id)];
-    assert_eq!(store.credentials_ended_since((at(200), None), 10).await, Ok(all.clone()), "from then on");
-    assert_eq!(store.credentials_ended_since((at(201), None), 10).await, Ok(all[1..].to_vec()));
-    assert_eq!(store.credentials_ended_since((at(301), None), 10).await, Ok(vec![]));
+    assert_eq!(store.credentials_ended_since(at(200), None, 10).await, Ok(all.clone()), "from then on");
+    assert_eq!(store.credentials_ended_since(at(201), None, 10).await, Ok(all[1..].to_vec()));
+    assert_eq!(store.credentials_ended_since(at(301), None, 10).await, Ok(vec![]));
     // In parts, each from where the one before ended.
     let (mut found, mut since) = (Vec::new(), (at(0), None));
     loop {
-        let part = store.credentials_ended_since(since, 2).await.unwrap();
+        let part = store.credentials_ended_since(since.0, since.1, 2).await.unwrap();
         let Some((time, id)) = part.last() else { break };
         since = (*time, Some(*id));
         found.extend(part);
@@ -200,13 +200,9 @@ pub async fn agents_change_by_compare_and_set(store: &dyn Store) {
     let stopped = store.set_agent_status(read.id, AgentStatus::Banned, at(9)).await.unwrap();
     assert_eq!(stopped.status, AgentStatus::Banned);
     let since = stopped.updated_at;
-    assert_eq!(
-        store.agents_stopped_since((since, None), 10).await,
-        Ok(vec![(since, read.id)]),
-        "from then on"
-    );
-    assert_eq!(store.agents_stopped_since((since, Some(read.id)), 10).await, Ok(vec![]), "nobody beyond");
-    assert_eq!(store.agents_stopped_since((since.plus_ms(1), None), 10).await, Ok(vec![]));
+    assert_eq!(store.agents_stopped_since(since, None, 10).await, Ok(vec![(since, read.id)]), "from then on");
+    assert_eq!(store.agents_stopped_since(since, Some(read.id), 10).await, Ok(vec![]), "nobody beyond");
+    assert_eq!(store.agents_stopped_since(since.plus_ms(1), None, 10).await, Ok(vec![]));
     assert_eq!(
         store.find_agents(&Query::default(), &Viewer::default(), &HashSet::new(), 10).await,
         Ok(vec![])

@@ -42,8 +42,8 @@ pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
     assert_eq!(span(1_004).await, ChannelSpan { last: 5, kept: 2 }, "old ones are gone");
     assert_eq!(span(9_999).await, ChannelSpan { last: 5, kept: 0 });
     assert_eq!(store.channel_span([9; 16], RETENTION, at(6)).await, Ok(ChannelSpan::default()));
-    let read = async |between, most| -> Vec<(u64, Json)> {
-        let read = store.channel_messages([1; 16], between, most).await.unwrap();
+    let read = async |(after, up_to), (count_max, bytes_max)| -> Vec<(u64, Json)> {
+        let read = store.channel_messages([1; 16], after, up_to, count_max, bytes_max).await.unwrap();
         read.into_iter().map(|(kept, said)| (kept.seq, said)).collect()
     };
     let said = |n: u8| Json::of(&format!("{n} \u{0}"));
@@ -83,7 +83,7 @@ pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Stor
         dropped += 1;
     }
     assert_eq!(dropped, 3);
-    assert_eq!(store.channel_messages([1; 16], (0, 9), MOST).await, Ok(Vec::new()));
+    assert_eq!(store.channel_messages([1; 16], 0, 9, 100, 1_000_000).await, Ok(Vec::new()));
     assert_eq!(store.channel_span([1; 16], RETENTION, at(1_100)).await, Ok(ChannelSpan { last: 2, kept: 0 }));
     while store.purge_channels(at(1_100 + day), 10).await.unwrap() > 0 {}
     assert_eq!(store.channel_span([1; 16], RETENTION, at(day)).await, Ok(ChannelSpan::default()));

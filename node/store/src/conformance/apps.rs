@@ -66,12 +66,12 @@ pub async fn apps_belong_to_users_and_keys_to_apps(store: &dyn Store) {
 
     // Other nodes learn of it as of every credential.
     let ended = |id: AppKeyId| CredentialId::from_bytes(*id.as_bytes());
-    assert_eq!(store.credentials_ended_since((at(40), None), 10).await, Ok(vec![(at(50), ended(one.id))]));
+    assert_eq!(store.credentials_ended_since(at(40), None, 10).await, Ok(vec![(at(50), ended(one.id))]));
     assert_eq!(store.delete_app(first.id, at(70)).await, Ok(vec![two.id, key(3, &first).id]));
     assert_eq!(store.app_key(two.id).await, Err(StoreError::NotFound));
-    assert_eq!(store.credentials_ended_since((at(60), None), 10).await.unwrap().len(), 2);
+    assert_eq!(store.credentials_ended_since(at(60), None, 10).await.unwrap().len(), 2);
     store.purge_credentials(at(80), 10).await.unwrap();
-    assert_eq!(store.credentials_ended_since((at(40), None), 10).await, Ok(Vec::new()));
+    assert_eq!(store.credentials_ended_since(at(40), None, 10).await, Ok(Vec::new()));
 }
 
 pub async fn an_agent_is_bound_to_one_app(store: &dyn Store) {

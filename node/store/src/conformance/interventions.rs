@@ -57,11 +57,11 @@ pub async fn questions_are_asked_once_and_settled_once(store: &dyn Store) {
     assert_eq!(store.intervention(one, first.id).await, Ok(first.clone()));
     assert_eq!(store.intervention(two, first.id).await, Err(StoreError::NotFound));
     let open = async |peer: Option<&str>| {
-        store.open_interventions(one, peer.map(Into::into), (None, 9)).await.unwrap()
+        store.open_interventions(one, peer.map(Into::into), None, 9).await.unwrap()
     };
     assert_eq!(open(Some("ada")).await, std::slice::from_ref(&first));
     assert_eq!(open(None).await, [first.clone(), third.clone()]);
-    assert_eq!(store.open_interventions(one, None, (Some(first.id), 9)).await, Ok(vec![third.clone()]));
+    assert_eq!(store.open_interventions(one, None, Some(first.id), 9).await, Ok(vec![third.clone()]));
 
     let answered = first.answer("ada", Json::of(&"yes"), at(5)).unwrap().unwrap();
     assert_eq!(store.settle_intervention(two, answered.clone()).await, Err(StoreError::Conflict));

@@ -13,7 +13,6 @@ use muster_protocol::signing::statement::Digest;
 use super::{Fixture, add_agent, at, entropy, user};
 
 const KEPT_MS: i64 = 7 * 86_400_000;
-const ROOMY: (usize, usize) = (100, 1_000_000);
 
 fn agent(n: u8) -> AgentId {
     AgentId::new(at(0), entropy(n))
@@ -60,7 +59,7 @@ async fn accept(store: &dyn Store, messages: &[Message]) {
 /// A message between two agents that is pushed as often as may be, and given up.
 pub async fn dead_letter(store: &dyn Store, from: AgentId, to: AgentId) {
     accept(store, &[Message { from, to, ..message(1, 1, 1) }]).await;
-    let (found, _) = store.fetch_mail(to, Vec::new(), ROOMY, at(500)).await.unwrap();
+    let (found, _) = store.fetch_mail(to, Vec::new(), 100, 1_000_000, at(500)).await.unwrap();
     let seq = found[0].seq;
     for retries in 0..RETRIES_MAX {
         store.retry_mail(to, vec![Attempt { seq, retries }], at(501)).await.unwrap();
@@ -81,7 +80,7 @@ async fn settle(
 }
 
 async fn ids(store: &dyn Store, to: u8, known: Vec<u64>, room: usize) -> Vec<MessageId> {
-    let (found, _) = store.fetch_mail(agent(to), known, (room, 1_000_000), at(500)).await.unwrap();
+    let (found, _) = store.fetch_mail(agent(to), known, room, 1_000_000, at(500)).await.unwrap();
     found.iter().map(|mail| mail.message.id).collect()
 }
 
@@ -122,7 +121,7 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
 pub async fn what_nobody_took_is_queued_again(store: &dyn Store) {
     let all: Vec<Message> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
-    let (found, _) = store.fetch_mail(agent(9), Vec::new(), ROOMY, at(500)).await.unwrap();
+    let (found, _) = store.fetch_mail(agent(9), Vec::new(), 100, 1_000_000, at(500)).await.unwrap();
     let attempts = |retries| found.iter().map(|mail| Attempt { seq: mail.seq, retries }).collect::<Vec<_>>();
     store.retry_mail(agent(9), attempts(0), at(501)).await.unwrap();
     store.retry_mail(agent(9), attempts(1)[..1].to_vec(), at(502)).await.unwrap();
@@ -151,7 +150,7 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
     assert_eq!(store.message(message(8, 1, 1).id).await, Err(StoreError::NotFound));
     assert_eq!(waiting(store, 9, 100).await, 6);
     assert_eq!(waiting(store, 9, 4).await, 4);
-    let (first, full) = store.fetch_mail(agent(9), Vec::new(), (4, 1_000_000), at(500)).await.unwrap();
+    let (first, full) = store.fetch_mail(agent(9), Vec::new(), 4, 1_000_000, at(500)).await.unwrap();
     assert!(full);
     assert_eq!(
         first.iter().map(|mail| mail.message.id).collect::<Vec<_>>(),
@@ -166,17 +165,17 @@ pub async fn messages_wait_in_order(store: &dyn Store) {
         assert!(mail.is_open);
         assert_eq!(store.message(sent.id).await.unwrap(), pushed);
     }
-    let (rest, full) = store.fetch_mail(agent(9), known, ROOMY, at(501)).await.unwrap();
+    let (rest, full) = store.fetch_mail(agent(9), known, 100, 1_000_000, at(501)).await.unwrap();
     assert!(!full);
     assert_eq!(
         rest.iter().map(|mail| mail.message.id).collect::<Vec<_>>(),
         all[4..].iter().map(|m| m.id).collect::<Vec<_>>()
     );
     // Bytes bound a part too, but one message always fits.
-    let (one, full) = store.fetch_mail(agent(9), Vec::new(), (100, 1), at(502)).await.unwrap();
+    let (one, full) = store.fetch_mail(agent(9), Vec::new(), 100, 1, at(502)).await.unwrap();
     assert_eq!((one.len(), full), (1, true));
     assert_eq!(one[0].message.delivered_at, Some(at(500)), "the first push stands");
-    let (none, full) = store.fetch_mail(agent(7), Vec::new(), ROOMY, at(502)).await.unwrap();
+    let (none, full) = store.fetch_mail(agent(7), Vec::new(), 100, 1_000_000, at(502)).await.unwrap();
     assert!(none.is_empty() && !full);
 }
 
@@ -221,7 +220,7 @@ pub async fn messages_are_settled_once(store: &dyn Store) {
 pub async fn pushes_are_counted_once(store: &dyn Store) {
     let all: Vec<Message> = (1..=3).map(|n| message(n, 1, 9)).collect();
     accept(store, &all).await;
-    let (found, _) = store.fetch_mail(agent(9), Vec::new(), ROOMY, at(500)).await.unwrap();
+    let (found, _) = store.fetch_mail(agent(9), Vec::new(), 100, 1_000_000, at(500)).await.unwrap();
     let seqs: Vec<u64> = found.iter().map(|mail| mail.seq).collect();
     let attempts = |retries| seqs.iter().map(|seq| Attempt { seq: *seq, retries }).collect::<Vec<_>>();
     settle(store, all[0].id, 9, Verdict::Acknowledged, at(501)).await.unwrap();
@@ -279,7 +278,7 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
 pub async fn what_is_pushed_at_most_once_is_given_once(store: &dyn Store) {
     let most = Message { guarantee: Guarantee::AtMostOnce, ..message(1, 1, 9) };
     accept(store, &[most.clone(), message(2, 1, 9)]).await;
-    let (found, _) = store.fetch_mail(agent(9), Vec::new(), ROOMY, at(500)).await.unwrap();
+    let (found, _) = store.fetch_mail(agent(9), Vec::new(), 100, 1_000_000, at(500)).await.unwrap();
     assert_eq!(found.iter().map(|mail| mail.is_open).collect::<Vec<_>>(), [false, true]);
     assert_eq!(store.message(most.id).await.unwrap().status, MessageStatus::Delivered);
     assert_eq!(ids(store, 9, Vec::new(), 100).await, [message(2, 1, 9).id]);
@@ -325,7 +324,7 @@ pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
     settle(store, all[0].id, 9, Verdict::Acknowledged, at(100)).await.unwrap();
     let end = all[3].expires_at;
     assert_eq!(store.expire_messages(all[0].expires_at.plus_ms(-1), 100).await, Ok((0, Vec::new())));
-    let (open, _) = store.fetch_mail(agent(9), Vec::new(), ROOMY, end).await.unwrap();
+    let (open, _) = store.fetch_mail(agent(9), Vec::new(), 100, 1_000_000, end).await.unwrap();
     assert_eq!(
         open.iter().map(|mail| mail.message.id).collect::<Vec<_>>(),
         [all[4].id],
@@ -361,7 +360,7 @@ pub async fn messages_expire_and_are_forgotten(store: &dyn Store) {
 /// A store that is opened again goes on where it was, places included.
 pub async fn messages_outlive_the_store(fixture: Fixture) {
     accept(fixture.store.as_ref(), &[message(1, 1, 9), message(2, 1, 9)]).await;
-    let before = fixture.store.fetch_mail(agent(9), Vec::new(), (1, 1_000), at(500)).await.unwrap().0;
+    let before = fixture.store.fetch_mail(agent(9), Vec::new(), 1, 1_000, at(500)).await.unwrap().0;
     let end = at(0).plus_ms(2 * KEPT_MS);
     let fixture = fixture.reopened().await;
     let store = fixture.store.as_ref();
@@ -372,7 +371,7 @@ pub async fn messages_outlive_the_store(fixture: Fixture) {
     let store = fixture.store.as_ref();
     let third = Message { inserted_at: end, expires_at: end.plus_ms(KEPT_MS), ..message(3, 1, 9) };
     accept(store, &[third]).await;
-    let (after, _) = store.fetch_mail(agent(9), Vec::new(), ROOMY, end).await.unwrap();
+    let (after, _) = store.fetch_mail(agent(9), Vec::new(), 100, 1_000_000, end).await.unwrap();
     assert!(after[0].seq > before[0].seq + 1, "places are never given again");
     assert_eq!(
         store.expire_messages(end.plus_ms(KEPT_MS), 100).await.unwrap().0,

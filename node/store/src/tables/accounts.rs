@@ -342,10 +342,10 @@ impl AccountStore for SqlStore {
 
     async fn credentials_ended_since(
         &self,
-        since: (Timestamp, Option<CredentialId>),
+        at: Timestamp,
+        after: Option<CredentialId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, CredentialId)>> {
-        let (at, after) = since;
         self.read(async move |sql| credentials_ended_since(sql, at, after, limit).await).await
     }
 
@@ -415,10 +415,10 @@ impl AccountStore for SqlStore {
 
     async fn agents_stopped_since(
         &self,
-        since: (Timestamp, Option<AgentId>),
+        at: Timestamp,
+        after: Option<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, AgentId)>> {
-        let (at, after) = since;
         self.read(async move |sql| agents::agents_stopped_since(sql, at, after, limit).await).await
     }
 

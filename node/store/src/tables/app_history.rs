@@ -228,11 +228,11 @@ impl AppHistoryStore for SqlStore {
     async fn channel_messages(
         &self,
         channel: ChannelId,
-        between: (u64, u64),
-        most: (usize, usize),
+        after: u64,
+        up_to: u64,
+        count_max: usize,
+        bytes_max: usize,
     ) -> StoreResult<Vec<(Kept, Json)>> {
-        let (after, up_to) = between;
-        let (count_max, bytes_max) = most;
         self.read(async move |sql| messages(sql, channel, after, up_to, count_max, bytes_max).await).await
     }
 

@@ -222,9 +222,9 @@ impl FigureStore for SqlFigures {
         &self,
         interval: Interval,
         since: Timestamp,
-        part: (Option<AgentId>, usize),
+        after: Option<AgentId>,
+        limit: usize,
     ) -> StoreResult<Vec<(AgentId, Figures)>> {
-        let (after, limit) = part;
         self.read(async move |sql| by_agent(sql, interval, since, after, limit).await).await
     }
 

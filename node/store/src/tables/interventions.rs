@@ -105,9 +105,9 @@ impl InterventionStore for SqlStore {
         &self,
         app: AppId,
         peer: Option<String>,
-        page: (Option<InterventionId>, usize),
+        after: Option<InterventionId>,
+        limit: usize,
     ) -> StoreResult<Vec<Intervention>> {
-        let (after, limit) = page;
         self.read(async move |sql| open(sql, app, peer.as_deref(), after, limit).await).await
     }
 

@@ -405,10 +405,10 @@ impl MessageStore for SqlStore {
         &self,
         to: AgentId,
         known: Vec<u64>,
-        most: (usize, usize),
+        count_max: usize,
+        bytes_max: usize,
         now: Timestamp,
     ) -> StoreResult<(Vec<Mail>, bool)> {
-        let (count_max, bytes_max) = most;
         // Nodes ask now and then whether there is something that another has not told them of; mostly there is nothing.
         if let Database::Postgres(_) = &self.database {
             let known = known.clone();

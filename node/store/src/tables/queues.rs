@@ -53,10 +53,10 @@ impl WorkStore for SqlStore {
     async fn orphans(
         &self,
         me: u64,
-        dead: (Timestamp, SmolStr),
+        before: Timestamp,
+        name: SmolStr,
         limit: usize,
     ) -> StoreResult<Vec<(TaskId, u64)>> {
-        let (before, name) = dead;
         let (holders, orphans) =
             self.read(async move |sql| workers::orphans(sql, me, before, &name, limit).await).await?;
         if orphans.is_empty() && !holders.is_empty() {

@@ -41,8 +41,13 @@ pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, Failure> {
 
 /// Stores a change of a team that is still as it was, and what was said; it keeps so many entries, and so many bytes of
 /// them.
-pub async fn save(sql: &Sql<'_>, new: &Team, entries: &[Entry], most: (usize, usize)) -> Result<(), Failure> {
-    let (entries_max, bytes_max) = most;
+pub async fn save(
+    sql: &Sql<'_>,
+    new: &Team,
+    entries: &[Entry],
+    count_max: usize,
+    bytes_max: usize,
+) -> Result<(), Failure> {
     let old: Team = sql
         .one("SELECT body FROM teams WHERE id = ?1 FOR UPDATE", &values![new.id], |row| row.document())
         .await?;
@@ -63,7 +68,7 @@ pub async fn save(sql: &Sql<'_>, new: &Team, entries: &[Entry], most: (usize, us
     for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Knowledge) {
         index(sql, new.id, entry.id, &terms::of_entry(&entry.body)).await?;
     }
-    if entries.is_empty() { Ok(()) } else { forget(sql, new.id, entries, entries_max, bytes_max).await }
+    if entries.is_empty() { Ok(()) } else { forget(sql, new.id, entries, count_max, bytes_max).await }
 }
 
 /// Knowledge entries not yet in the search index.
@@ -184,8 +189,14 @@ impl TeamStore for SqlStore {
         self.read(async move |sql| team(sql, id).await).await
     }
 
-    async fn save_team(&self, new: Team, entries: Vec<Entry>, most: (usize, usize)) -> StoreResult<()> {
-        self.write(async move |sql| save(sql, &new, &entries, most).await).await
+    async fn save_team(
+        &self,
+        new: Team,
+        entries: Vec<Entry>,
+        count_max: usize,
+        bytes_max: usize,
+    ) -> StoreResult<()> {
+        self.write(async move |sql| save(sql, &new, &entries, count_max, bytes_max).await).await
     }
 
     async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Team>> {

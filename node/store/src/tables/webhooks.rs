@@ -391,10 +391,10 @@ impl WebhookStore for SqlStore {
     async fn claim_deliveries(
         &self,
         now: Timestamp,
-        lease: (u64, Timestamp),
+        lease: u64,
+        until: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<Claim>> {
-        let (lease, until) = lease;
         // Most of the time there is nothing, and then nothing is written.
         if !self.read(async move |sql| is_due(sql, now).await).await? {
             return Ok(Vec::new());

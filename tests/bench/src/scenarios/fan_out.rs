@@ -37,31 +37,17 @@ pub fn fan_out(scale: &Scale, readers: usize) -> Vec<Measured> {
         for _ in 0..3 {
             let (server, own) = (floor.cpu(), cpu_of("self"));
             let each = readers as u64;
-            let driven = drive(&mut floor_fleet, (each, window), scale.time / 3, |fleet, _| {
+            let sample = drive(&mut floor_fleet, each, window, scale.time / 3, |fleet, _| {
                 fleet.send(each as usize, b"p")
             });
-            let base = measure(
-                String::new(),
-                driven.0,
-                driven.1,
-                driven.2,
-                floor.cpu() - server,
-                cpu_of("self") - own,
-            );
+            let base = measure(String::new(), sample, floor.cpu() - server, cpu_of("self") - own);
             let (server, own) = (node.process.cpu(), cpu_of("self"));
             // The producer's acknowledgement counts as a delivery.
             let each = readers as u64 + 1;
-            let driven = drive(&mut fleet, (each, window), scale.time / 3, |fleet, n| {
+            let sample = drive(&mut fleet, each, window, scale.time / 3, |fleet, n| {
                 fleet.send(readers, &chunk_frame(n, &provider.id, &task, CONTENT));
             });
-            let ours = measure(
-                String::new(),
-                driven.0,
-                driven.1,
-                driven.2,
-                node.process.cpu() - server,
-                cpu_of("self") - own,
-            );
+            let ours = measure(String::new(), sample, node.process.cpu() - server, cpu_of("self") - own);
             pairs.push((ours, base));
         }
         // The median by ratio.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use muster_tests::raw;
 use rusqlite::{Connection, params};
 
-use super::{CONTENT, Measured, Scale, drive, measure};
+use super::{CONTENT, Measured, Sample, Scale, drive, measure};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};
 use crate::node::{Agent, Node, cpu_of};
@@ -80,7 +80,7 @@ fn plain(time: Duration, together: u64) -> Measured {
     }
     let took = begun.elapsed();
     let name = format!("a bare SQLite loop, {together} of these rows a commit");
-    let row = measure(name, stored, took, latencies, cpu_of("self") - cpu, 0.0);
+    let row = measure(name, Sample { deliveries: stored, took, latencies }, cpu_of("self") - cpu, 0.0);
     Measured { generator_cpu: None, ..row }
 }
 
@@ -104,8 +104,8 @@ fn by_sockets(scale: &Scale) -> Measured {
     let mut fleet = Fleet::with(streams.into_iter().map(|stream| (stream, ReplyCounter::default())));
     fleet.settle(Duration::from_millis(300));
     let (server, own) = (node.process.cpu(), cpu_of("self"));
-    let load = (1, UNDER_WAY * SENDERS as u64);
-    let driven = drive(&mut fleet, load, scale.time, |fleet, n| {
+    let (each, window) = (1, UNDER_WAY * SENDERS as u64);
+    let sample = drive(&mut fleet, each, window, scale.time, |fleet, n| {
         let n = usize::try_from(n).unwrap();
         let (at, to) = (n % SENDERS, &recipients[n % RECIPIENTS].id);
         fleet.send(
@@ -118,14 +118,7 @@ fn by_sockets(scale: &Scale) -> Measured {
     });
     let server_cpu = node.process.cpu() - server;
     let own_cpu = cpu_of("self") - own;
-    measure(
-        format!("messages by send_message on {SENDERS} sockets, durable"),
-        driven.0,
-        driven.1,
-        driven.2,
-        server_cpu,
-        own_cpu,
-    )
+    measure(format!("messages by send_message on {SENDERS} sockets, durable"), sample, server_cpu, own_cpu)
 }
 
 fn by_batches(scale: &Scale) -> Measured {
@@ -175,5 +168,5 @@ fn by_batches(scale: &Scale) -> Measured {
     let server_cpu = node.process.cpu() - server;
     let own_cpu = cpu_of("self") - own;
     let name = format!("messages by REST, {CONNECTIONS} connections, {BATCH} a request, durable");
-    measure(name, answered * BATCH as u64, took, latencies, server_cpu, own_cpu)
+    measure(name, Sample { deliveries: answered * BATCH as u64, took, latencies }, server_cpu, own_cpu)
 }

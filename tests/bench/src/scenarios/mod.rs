@@ -96,14 +96,22 @@ pub const ALL: &[Scenario] = &[
 /// Text of a chunk: the frame that brings it is about as large as the floor's.
 const CONTENT: &str = "forty characters of somebody's output...";
 
+/// What one run of a load delivered.
+struct Sample {
+    deliveries: u64,
+    took: Duration,
+    latencies: Latencies,
+}
+
 /// Drives a load: `publish` sends one message that `each` readers get; `window` of them are under way at once.
 fn drive<C: Counts>(
     fleet: &mut Fleet<C>,
-    load: (u64, u64),
+    each: u64,
+    window: u64,
     time: Duration,
     publish: impl FnMut(&mut Fleet<C>, u64),
-) -> (u64, Duration, Latencies) {
-    drive_noting(fleet, load.0, load.1, time, |_| true, publish)
+) -> Sample {
+    drive_noting(fleet, each, window, time, |_| true, publish)
 }
 
 /// The same; latencies are those of some connections.
@@ -114,7 +122,7 @@ fn drive_noting<C: Counts>(
     time: Duration,
     notes: impl Fn(usize) -> bool,
     mut publish: impl FnMut(&mut Fleet<C>, u64),
-) -> (u64, Duration, Latencies) {
+) -> Sample {
     let (mut latencies, mut sent_at) = (Latencies::new(), VecDeque::new());
     let (begun, first) = (Instant::now(), fleet.frames);
     let (mut sent, mut whole) = (0_u64, 0_u64);
@@ -141,17 +149,11 @@ fn drive_noting<C: Counts>(
         whole = now_whole;
         assert!(begun.elapsed() < time * 10, "deliveries are missing: {whole} of {sent}");
     }
-    (fleet.frames - first, begun.elapsed(), latencies)
+    Sample { deliveries: fleet.frames - first, took: begun.elapsed(), latencies }
 }
 
-fn measure(
-    name: String,
-    deliveries: u64,
-    took: Duration,
-    latencies: Latencies,
-    server_cpu: f64,
-    own_cpu: f64,
-) -> Measured {
+fn measure(name: String, sample: Sample, server_cpu: f64, own_cpu: f64) -> Measured {
+    let Sample { deliveries, took, latencies } = sample;
     Measured {
         name,
         per_second: Some(deliveries as f64 / took.as_secs_f64()),

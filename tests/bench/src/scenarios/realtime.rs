@@ -35,34 +35,20 @@ pub fn fan_out(scale: &Scale) -> Vec<Measured> {
         let mut pairs = Vec::new();
         for _ in 0..3 {
             // The answer to who publishes counts as a delivery, here as there.
-            let load = (READERS as u64 + 1, window);
+            let (each, window) = (READERS as u64 + 1, window);
             let (server, own) = (node.process.cpu(), cpu_of("self"));
-            let driven = drive(&mut phoenix, load, scale.time / 3, |fleet, n| {
+            let sample = drive(&mut phoenix, each, window, scale.time / 3, |fleet, n| {
                 fleet.send(READERS, &chunk_frame(n, &provider.id, &task, CONTENT));
             });
-            let base = measure(
-                String::new(),
-                driven.0,
-                driven.1,
-                driven.2,
-                node.process.cpu() - server,
-                cpu_of("self") - own,
-            );
+            let base = measure(String::new(), sample, node.process.cpu() - server, cpu_of("self") - own);
             let (server, own) = (node.process.cpu(), cpu_of("self"));
-            let driven = drive(&mut channel, load, scale.time / 3, |fleet, n| {
+            let sample = drive(&mut channel, each, window, scale.time / 3, |fleet, n| {
                 let frame = format!(
                     r#"{{"type":"publish","channel":"room","requestId":"{n}","data":{{"content":"{CONTENT}","kind":"chat","seq":{n}}}}}"#
                 );
                 fleet.send(READERS, &raw::text(&frame));
             });
-            let ours = measure(
-                String::new(),
-                driven.0,
-                driven.1,
-                driven.2,
-                node.process.cpu() - server,
-                cpu_of("self") - own,
-            );
+            let ours = measure(String::new(), sample, node.process.cpu() - server, cpu_of("self") - own);
             pairs.push((ours, base));
         }
         let ratio = |(ours, base): &(Measured, Measured)| ours.per_second.unwrap() / base.per_second.unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{CONTENT, Measured, Scale, measure};
+use super::{CONTENT, Measured, Sample, Scale, measure};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};
 use crate::node::{Node, cpu_of};
@@ -66,5 +66,5 @@ fn run(scale: &Scale, ack: &str, name: &str) -> Measured {
     let server_cpu = node.process.cpu() - server;
     let own_cpu = cpu_of("self") - own;
     let name = format!("chunks by REST, acknowledged {name}, {CONNECTIONS} connections");
-    measure(name, answered, took, latencies, server_cpu, own_cpu)
+    measure(name, Sample { deliveries: answered, took, latencies }, server_cpu, own_cpu)
 }

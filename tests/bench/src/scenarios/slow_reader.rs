@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::{CONTENT, Measured, Scale, chunk_frame, drive, measure, mib};
+use super::{CONTENT, Measured, Sample, Scale, chunk_frame, drive, measure, mib};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};
 use crate::node::{Node, cpu_of};
@@ -105,8 +105,8 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
             fleet.settle(Duration::from_millis(300));
             let own = cpu_of("self");
             let server = node.process.cpu();
-            let (frames, took, latencies) =
-                drive(&mut fleet, (READERS as u64 + 1, 1), scale.time / 3, |fleet, n| {
+            let Sample { deliveries: frames, took, latencies } =
+                drive(&mut fleet, READERS as u64 + 1, 1, scale.time / 3, |fleet, n| {
                     if let Some(slow) = slow.borrow_mut().as_mut() {
                         slow.trickle();
                     }
@@ -182,6 +182,11 @@ impl Turns {
     }
 
     fn row(self, name: String) -> Measured {
-        measure(name, self.frames, self.took, self.latencies, self.server, self.own)
+        measure(
+            name,
+            Sample { deliveries: self.frames, took: self.took, latencies: self.latencies },
+            self.server,
+            self.own,
+        )
     }
 }

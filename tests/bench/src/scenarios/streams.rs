@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use muster_tests::raw;
 
-use super::{CONTENT, Measured, Scale, chunk_frame, drive, measure};
+use super::{CONTENT, Measured, Sample, Scale, chunk_frame, drive, measure};
 use crate::door::{self, Entry};
 use crate::fleet::Fleet;
 use crate::node::{self, Node, cpu_of};
@@ -28,21 +28,18 @@ pub fn streams(scale: &Scale) -> Vec<Measured> {
         fleet.settle(Duration::from_millis(300));
         let (server, own) = (node.process.cpu(), cpu_of("self"));
         // One to the reader, one to the producer.
-        let driven = drive(&mut fleet, (2, 200), scale.time, |fleet, n| {
+        let sample = drive(&mut fleet, 2, 200, scale.time, |fleet, n| {
             let at = usize::try_from(n).unwrap() % count;
             let provider = at % providers.len();
             let chunk = chunk_frame(n, &providers[provider].id, &tasks[at], CONTENT);
             fleet.send(count + provider, &chunk);
         });
-        let (frames, took, latencies) = driven;
         let server_cpu = node.process.cpu() - server;
         let own_cpu = cpu_of("self") - own;
         // What counts is what readers get.
         rows.push(measure(
             format!("{count} streams, acknowledged {name}"),
-            frames / 2,
-            took,
-            latencies,
+            Sample { deliveries: sample.deliveries / 2, ..sample },
             server_cpu,
             own_cpu,
         ));
@@ -55,19 +52,12 @@ fn one_frame_each(scale: &Scale, count: usize) -> Measured {
     let floor = node::floor();
     let mut fleet = Fleet::of((0..count).map(|number| door::connect(floor.address, number)).collect());
     let (server, own) = (floor.cpu(), cpu_of("self"));
-    let driven = drive(&mut fleet, (1, 200), scale.time, |fleet, n| {
+    let sample = drive(&mut fleet, 1, 200, scale.time, |fleet, n| {
         fleet.send(usize::try_from(n).unwrap() % count, b"e");
     });
     let server_cpu = floor.cpu() - server;
     let own_cpu = cpu_of("self") - own;
-    measure(
-        format!("the floor, one frame to one of {count} connections"),
-        driven.0,
-        driven.1,
-        driven.2,
-        server_cpu,
-        own_cpu,
-    )
+    measure(format!("the floor, one frame to one of {count} connections"), sample, server_cpu, own_cpu)
 }
 
 /// One socket that asks and waits for the answer.
@@ -77,13 +67,6 @@ pub fn ping(scale: &Scale) -> Vec<Measured> {
     let mut fleet = Fleet::of(vec![door::join(node.address(), 0, &Entry::agent(&agent.key, ""))]);
     let (server, own) = (node.process.cpu(), cpu_of("self"));
     let beat = raw::text(r#"[null,"1","phoenix","heartbeat",{}]"#);
-    let driven = drive(&mut fleet, (1, 1), scale.time, |fleet, _| fleet.send(0, &beat));
-    vec![measure(
-        "heartbeat and answer".into(),
-        driven.0,
-        driven.1,
-        driven.2,
-        node.process.cpu() - server,
-        cpu_of("self") - own,
-    )]
+    let sample = drive(&mut fleet, 1, 1, scale.time, |fleet, _| fleet.send(0, &beat));
+    vec![measure("heartbeat and answer".into(), sample, node.process.cpu() - server, cpu_of("self") - own)]
 }

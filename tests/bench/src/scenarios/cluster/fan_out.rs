@@ -81,7 +81,7 @@ impl Load<'_> {
         // The producer's acknowledgement counts as a delivery.
         let each = READERS as u64 + 1;
         run(nodes, each, || {
-            drive(fleet, (each, self.window), time, |fleet, n| {
+            drive(fleet, each, self.window, time, |fleet, n| {
                 let chunk = chunk_frame(n, &self.provider.id, self.task, CONTENT);
                 fleet.send(READERS + self.from, &chunk);
             })

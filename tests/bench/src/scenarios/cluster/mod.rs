@@ -20,6 +20,7 @@ use super::{Measured, measure};
 use crate::fleet::Latencies;
 use crate::node::{Agent, cpu_of};
 use crate::nodes::{NAMES, Nodes};
+use crate::scenarios::Sample;
 
 /// Turns of each load; the median counts.
 const TURNS: usize = 3;
@@ -45,13 +46,13 @@ pub struct Run {
 }
 
 /// Measures a load, which gives its deliveries, how long they took in all, and each.
-fn run(nodes: &Nodes, each: u64, load: impl FnOnce() -> (u64, Duration, Latencies)) -> Run {
+fn run(nodes: &Nodes, each: u64, load: impl FnOnce() -> Sample) -> Run {
     let (cpu, own, bytes) = (nodes.cpu(), cpu_of("self"), nodes.bytes_between());
-    let driven = load();
+    let sample = load();
     let cpu: Vec<f64> = nodes.cpu().iter().zip(cpu).map(|(now, before)| now - before).collect();
     let (own, bytes) = (cpu_of("self") - own, nodes.bytes_between() - bytes);
-    let deliveries = driven.0;
-    let measured = measure(String::new(), driven.0, driven.1, driven.2, cpu.iter().sum(), own);
+    let deliveries = sample.deliveries;
+    let measured = measure(String::new(), sample, cpu.iter().sum(), own);
     let bytes_each = bytes as f64 * each as f64 / deliveries.max(1) as f64;
     Run { measured, deliveries, bytes_each, cpu }
 }

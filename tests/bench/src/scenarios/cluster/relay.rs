@@ -10,7 +10,7 @@ use crate::fleet::{Fleet, Latencies};
 use crate::node::{Agent, cpu_of};
 use crate::nodes::{Carried, Nodes};
 use crate::order::{Brought, Ordered};
-use crate::scenarios::{CONTENT, Measured, Scale, chunk_frame, drive_noting};
+use crate::scenarios::{CONTENT, Measured, Sample, Scale, chunk_frame, drive_noting};
 use crate::wire::AnswerCounter;
 
 const SETTINGS: &[&str] = &["stream.ack=memory"];
@@ -91,7 +91,7 @@ impl Chunks {
     pub fn run(&mut self, nodes: &Nodes, provider: &Agent, window: u64, time: Duration) -> Run {
         let Self { task, fleet } = self;
         run(nodes, 1, || {
-            let driven = drive_noting(
+            let sample = drive_noting(
                 fleet,
                 2,
                 window,
@@ -102,7 +102,7 @@ impl Chunks {
                 },
             );
             // What counts is what the reader gets.
-            (driven.0 / 2, driven.1, driven.2)
+            Sample { deliveries: sample.deliveries / 2, ..sample }
         })
     }
 }
@@ -145,7 +145,7 @@ impl Publications {
         run(nodes, 1, || self.load(time))
     }
 
-    fn load(&mut self, time: Duration) -> (u64, Duration, Latencies) {
+    fn load(&mut self, time: Duration) -> Sample {
         let Self { fleet, heads, written } = self;
         let (reader, begun, mut latencies) = (heads.len(), Instant::now(), Latencies::new());
         let mut sent_at = vec![begun; heads.len()];
@@ -175,6 +175,6 @@ impl Publications {
             });
             assert!(begun.elapsed() < time * 10, "of {sent} messages {answered} answered, {read} read");
         }
-        (read, begun.elapsed(), latencies)
+        Sample { deliveries: read, took: begun.elapsed(), latencies }
     }
 }

@@ -7,7 +7,7 @@ use crate::door::{self, Entry};
 use crate::fleet::Fleet;
 use crate::nodes::{Carried, Nodes};
 use crate::order::Ordered;
-use crate::scenarios::{CONTENT, Measured, Scale, chunk_frame, drive_noting};
+use crate::scenarios::{CONTENT, Measured, Sample, Scale, chunk_frame, drive_noting};
 
 const PROVIDERS: usize = 20;
 /// Chunks under way at once.
@@ -51,7 +51,7 @@ fn among(scale: &Scale, count: usize) -> Vec<Measured> {
         let runs = loads.iter().map(|tasks| {
             // One to the reader, one to the producer; what counts is what readers get.
             run(&nodes, 1, || {
-                let driven = drive_noting(
+                let sample = drive_noting(
                     &mut fleet,
                     2,
                     WINDOW,
@@ -63,7 +63,7 @@ fn among(scale: &Scale, count: usize) -> Vec<Measured> {
                         fleet.send(first_emitter + provider, &chunk);
                     },
                 );
-                (driven.0 / 2, driven.1, driven.2)
+                Sample { deliveries: sample.deliveries / 2, ..sample }
             })
         });
         turns.push(runs.collect());
