@@ -7,6 +7,7 @@ import os from "node:os";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { promisify } from "node:util";
+import { launchBrowser } from "./lib/browser.mjs";
 import { codeBlocks } from "./lib/manual.mjs";
 import { startPython } from "./lib/python.mjs";
 import { App, Peer } from "./lib/realtime.mjs";
@@ -22,7 +23,7 @@ describe("docs/realtime.md", () => {
     folder = await mkdtemp(path.join(os.tmpdir(), "muster-docs-"));
     const all = await codeBlocks("docs/realtime.md");
     const of = (wanted) => all.filter(({ language }) => language === wanted).map(({ code }) => code.replaceAll("localhost:4000", `127.0.0.1:${server.port}`));
-    blocks = { sh: of("sh"), js: of("js"), python: of("python") };
+    blocks = { sh: of("sh"), js: of("js"), python: of("python"), html: of("html") };
   });
   after(async () => {
     for (const child of children) child.kill("SIGKILL");
@@ -65,5 +66,21 @@ describe("docs/realtime.md", () => {
       assert.deepEqual(answers.map(({ from }) => from).sort(), ["agent-researcher-001", "snake"]);
       await asks.close();
     }
+  });
+
+  test("two pages talk with a publishable key", async (t) => {
+    const key = await (await App.make(server)).makeKey({ type: "publishable", channels: ["lobby/*"] });
+    const file = path.join(folder, "lobby.html");
+    await writeFile(file, blocks.html[0].replace("wss://muster.example.com", server.ws).replace("pk_live_…", key.id));
+    const browser = await launchBrowser();
+    t.after(() => browser.close());
+    const pages = [await browser.newPage(), await browser.newPage()];
+    // The installed SDK stands in for the CDN's.
+    const sdk = path.join(import.meta.dirname, "node_modules/@metered-ca/realtime/dist/index.mjs");
+    for (const page of pages) {
+      await page.route(/@metered-ca\/realtime/, (route) => route.fulfill({ path: sdk }));
+      await page.goto(`file://${file}`);
+    }
+    await Promise.any(pages.map((page) => page.getByText(/\S: hello/).waitFor()));
   });
 });
