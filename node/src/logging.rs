@@ -1,8 +1,11 @@
 //! Logging to standard error. Secrets stay out: they have no revealing `Debug` or `Display`, and request targets are
 //! never logged.
 
+use std::io::IsTerminal;
+
 use muster_platform::error::ConfigError;
 use tracing_subscriber::filter::EnvFilter;
+use tracing_subscriber::fmt::layer;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -21,12 +24,13 @@ pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     let filter =
         EnvFilter::try_new(format!("{QUIET},{directives}")).map_err(|error| invalid(error.to_string()))?;
     let registry = tracing_subscriber::registry().with(filter);
-    let started = match config.format {
-        LogFormat::Json => registry
-            .with(tracing_subscriber::fmt::layer().json().flatten_event(true).with_writer(std::io::stderr))
-            .try_init(),
-        LogFormat::Text => {
-            registry.with(tracing_subscriber::fmt::layer().with_writer(std::io::stderr)).try_init()
+    let started = match (config.format, std::io::stderr().is_terminal()) {
+        (LogFormat::Json, _) | (LogFormat::Auto, false) => {
+            registry.with(layer().json().flatten_event(true).with_writer(std::io::stderr)).try_init()
+        }
+        (_, true) => registry.with(layer().with_target(false).with_writer(std::io::stderr)).try_init(),
+        (LogFormat::Text, false) => {
+            registry.with(layer().with_ansi(false).with_writer(std::io::stderr)).try_init()
         }
     };
     started.map_err(|error| ConfigError(format!("log: {error}")))?;

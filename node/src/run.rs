@@ -57,11 +57,12 @@ const LAST_SEEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The configuration cannot be used, the store cannot be opened, or the address cannot be listened on.
 pub async fn start(config: Config, operator_token: Option<String>) -> Result<Node, RunError> {
     let tls = tls::acceptor(&config.http)?;
-    check_plaintext(&config, tls.is_some())?;
-    check_cluster(&config)?;
+    check(&config)?;
     let environment = system_clock::environment();
     let listen = &config.http.listen;
-    let socket = bind(listen).map_err(|error| format!("cannot listen on {listen}: {error}"))?;
+    let socket = bind(listen).map_err(|error| {
+        format!("cannot listen on {listen}: {error}; choose another address with --listen")
+    })?;
     let address = socket.local_addr()?;
     let (stop, connections) = (CancellationToken::new(), TaskTracker::new());
     // A store may take long to be migrated: whoever looks after the process is told, and does not end it.
@@ -129,7 +130,6 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     jobs::start(&app, &stop);
     app.set_ready();
     let url = format!("{scheme}://{address}");
-    tracing::info!(%address, "serving");
     Ok(Node { address, url, new_operator_token, actors, app, stop, connections })
 }
 
@@ -142,6 +142,12 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
     };
     let figures = opened.figures(limits)?;
     Ok((Arc::new(opened), Arc::new(figures)))
+}
+
+/// Checks the combinations of settings that a node refuses to start with.
+pub(crate) fn check(config: &Config) -> Result<(), RunError> {
+    check_plaintext(config, config.http.tls_certificate.is_some() && config.http.tls_key.is_some())?;
+    check_cluster(config)
 }
 
 /// Plain HTTP beyond loopback exposes credentials to eavesdroppers, so it must be allowed explicitly.
@@ -214,7 +220,7 @@ async fn operator(
 async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationToken) {
     let metrics = axum::routing::get(move || {
         let app = app.clone();
-        async move { crate::rest::operations::metrics_text(&app.registry) }
+        async move { crate::rest::operations::metrics_text(&app).await }
     });
     let router = axum::Router::new().route("/metrics", metrics.clone()).route("/metrics/", metrics);
     if let Err(error) = axum::serve(socket, router).with_graceful_shutdown(stop.cancelled_owned()).await {
@@ -223,6 +229,13 @@ async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationTok
 }
 
 impl Node {
+    /// The console's address. Browsers refuse a wildcard address, so that becomes `localhost`.
+    #[must_use]
+    pub fn console_url(&self) -> String {
+        let url = self.url.replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:");
+        format!("{url}/console")
+    }
+
     /// Waits until the node cannot go on.
     pub async fn failed(&self) {
         match &self.app.nodes {

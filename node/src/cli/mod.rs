@@ -1,32 +1,39 @@
 //! The command line.
 
+mod advice;
 mod agents;
 pub mod agreement;
 mod apps;
 pub mod backup;
+mod bench;
 pub mod demo;
+mod doctor;
 pub mod documents;
+mod lists;
 pub mod operator_token;
+mod output;
+mod serve;
+mod task;
+mod top;
+mod watch;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use http::Method;
 use muster_cluster::certificates;
 use muster_cluster::certificates::CertificateArguments;
 use muster_platform::error::{ConfigError, RunError};
 use muster_platform::system_clock;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
-use crate::client::rest::Client;
-use crate::config::{Config, Sources};
-use crate::{config, logging, run};
+use crate::client::rest::{Client, ClientError};
+use crate::config::{self, Config, Sources};
 
 /// A realtime server for fleets of AI agents.
 #[derive(Parser)]
@@ -42,6 +49,17 @@ enum Command {
     Serve(Serve),
     /// Run a node in a fresh folder with a small fleet that streams, and print how to try it.
     Demo(demo::DemoArguments),
+    /// Show the fleet's totals, queues and stuck tasks, live.
+    Top(top::TopArguments),
+    #[command(flatten)]
+    List(lists::ListCommand),
+    /// Watch, cancel, retry or reassign a task.
+    #[command(subcommand)]
+    Task(task::TaskCommand),
+    /// Check this machine and a configuration, without changing anything.
+    Doctor(doctor::DoctorArguments),
+    /// Measure streaming throughput and latency, by default on a temporary node.
+    Bench(bench::BenchArguments),
     /// Print the effective configuration.
     Config(Serve),
     /// Write the generated documents into a checkout.
@@ -93,6 +111,18 @@ enum Command {
     /// Create cluster certificates and show cluster status.
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Print this program's version.
+    Version {
+        /// Print a JSON array.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Print a shell's completion script.
+    Completions {
+        /// The shell.
+        #[arg(ignore_case = true)]
+        shell: clap_complete::Shell,
+    },
 }
 
 /// Where the configuration comes from.
@@ -152,7 +182,7 @@ struct Server {
     /// Address of the server.
     #[arg(long, env = "MUSTER_URL", default_value = "http://127.0.0.1:4000")]
     url: String,
-    /// The operator's token, or a user's where a command says so.
+    /// The operator's token, or a user's for what that user owns.
     #[arg(long, env = "MUSTER_ADMIN_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// PEM file with the certificates to trust; the system's when absent.
@@ -245,7 +275,8 @@ impl Server {
     }
 
     fn at_once(&self) -> Result<Client, RunError> {
-        let url = config::given(&self.url).ok_or("--url, or MUSTER_URL, is empty")?;
+        let url =
+            config::given(&self.url).ok_or("--url, or MUSTER_URL, is empty: give the address of a node")?;
         let token = self.token.as_deref().and_then(config::given);
         Ok(Client::new(&url, token, roots(self.ca.as_deref())?))
     }
@@ -280,16 +311,34 @@ pub fn main() -> ExitCode {
     }
 }
 
-#[allow(clippy::print_stderr, reason = "this is where the program says why it ends")]
 fn fail(error: &RunError) -> ExitCode {
-    eprintln!("muster: {error}");
+    output::note(&format!("muster: {error}"));
+    if let Some(advice) = error.downcast_ref::<ClientError>().and_then(advice::advice) {
+        output::note(advice);
+    }
     ExitCode::FAILURE
 }
 
 async fn execute(command: Command) -> Result<(), RunError> {
     match command {
-        Command::Serve(arguments) => Box::pin(serve(arguments.load()?)).await,
+        Command::Serve(arguments) => Box::pin(serve::run(arguments.load()?)).await,
         Command::Demo(arguments) => Box::pin(demo::run(arguments)).await,
+        Command::Top(arguments) => Box::pin(top::run(arguments)).await,
+        Command::List(command) => Box::pin(lists::run(command)).await,
+        Command::Task(command) => Box::pin(task::run(command)).await,
+        Command::Doctor(arguments) => Box::pin(doctor::run(arguments)).await,
+        Command::Bench(arguments) => Box::pin(bench::run(arguments)).await,
+        Command::Version { json } => {
+            print(&version(json));
+            Ok(())
+        }
+        Command::Completions { shell } => {
+            // Buffered because the generator panics on a closed pipe.
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "muster", &mut script);
+            print(&String::from_utf8_lossy(&script));
+            Ok(())
+        }
         Command::Config(arguments) => {
             print(&toml::to_string_pretty(&arguments.load()?)?);
             Ok(())
@@ -332,40 +381,13 @@ fn print(text: &str) {
     let _gone = writeln!(std::io::stdout(), "{}", text.trim_end());
 }
 
-async fn serve(config: Config) -> Result<(), RunError> {
-    logging::start(&config.log)?;
-    raise_descriptors(config.limits.connections_max);
-    let data_dir = config.store.data_dir.clone();
-    let node = Box::pin(run::start(config, config::operator_token())).await?;
-    if let Some(token) = &node.new_operator_token {
-        print(&operator_token::hand_over(token, &data_dir));
+fn version(as_json: bool) -> String {
+    use std::env::consts::{ARCH, OS};
+    let version = env!("CARGO_PKG_VERSION");
+    if as_json {
+        return output::json_array(vec![json!({ "version": version, "os": OS, "arch": ARCH })]);
     }
-    tokio::select! {
-        () = node.failed() => Err("the node's actors cannot be kept running".into()),
-        () = asked_to_stop() => {
-            tokio::select! {
-                () = node.drain() => Ok(()),
-                () = asked_to_stop() => Err("second stop signal: exiting immediately".into()),
-            }
-        }
-    }
-}
-
-/// Raises the limit of open files as far as it may go, and says so when that is not enough.
-fn raise_descriptors(connections_max: usize) {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    if setrlimit(Resource::Nofile, raised).is_err() {
-        tracing::warn!("cannot raise the open-file limit");
-    }
-    let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    if most < connections_max as u64 {
-        tracing::warn!(
-            open_files_max = most,
-            connections_max,
-            "the open-file limit is below the connection limit"
-        );
-    }
+    format!("muster {version}")
 }
 
 /// Waits for SIGTERM or SIGINT.

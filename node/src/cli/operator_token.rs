@@ -25,6 +25,17 @@ pub fn hand_over(token: &Secret, folder: &Path) -> String {
     }
 }
 
+/// Says where to find the token, without revealing it.
+pub fn location(folder: &Path) -> String {
+    if crate::config::operator_token().is_some() {
+        "operator token in MUSTER_ADMIN_TOKEN".into()
+    } else if is_kept(folder) {
+        format!("operator token in {}", folder.join(FILE).display())
+    } else {
+        "operator token from the first start, or restart with a new one in MUSTER_ADMIN_TOKEN".into()
+    }
+}
+
 /// Whether a folder has one.
 pub fn is_kept(folder: &Path) -> bool {
     folder.join(FILE).exists()

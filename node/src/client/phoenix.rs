@@ -1,4 +1,4 @@
-//! A small Phoenix client: one socket, one channel. The demo's agents and its hirer speak through it.
+//! A small Phoenix client: one socket, one channel. The demo and `muster bench` use it.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -6,18 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-use fastwebsockets::{FragmentCollector, Frame, OpCode, Payload, Role, WebSocket, handshake};
-use http::Request;
-use http_body_util::Empty;
+use fastwebsockets::{FragmentCollector, Frame, OpCode, Payload, Role, WebSocket};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use muster_platform::error::RunError;
 use parking_lot::Mutex;
+use rustls::RootCertStore;
 use serde_json::{Value, json};
 use tokio::io::{ReadHalf, WriteHalf};
-use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
+
+use super::rest::Client;
 
 pub struct Event {
     pub name: String,
@@ -53,7 +52,19 @@ impl Channel {
         topic: &str,
         payload: Value,
     ) -> Result<Self, RunError> {
-        let socket = connect(address, mount, credential).await?;
+        let client =
+            Client::new(&format!("http://{address}"), Some(credential.to_owned()), RootCertStore::empty());
+        Self::join_as(&client, mount, topic, payload).await
+    }
+
+    /// The same with a client's address, credential and trusted certificates.
+    pub async fn join_as(
+        client: &Client,
+        mount: &str,
+        topic: &str,
+        payload: Value,
+    ) -> Result<Self, RunError> {
+        let socket = client.websocket(&format!("{mount}/websocket?vsn=2.0.0")).await?;
         let (outgoing, to_send) = mpsc::channel(QUEUE_MAX);
         let (deliver, events) = mpsc::channel(QUEUE_MAX);
         let replies: Replies = Arc::new(Mutex::new(Some(HashMap::new())));
@@ -122,35 +133,7 @@ impl Channel {
     }
 }
 
-struct Spawn;
-
-impl<F> hyper::rt::Executor<F> for Spawn
-where
-    F: Future + Send + 'static,
-    F::Output: Send + 'static,
-{
-    fn execute(&self, future: F) {
-        tokio::spawn(future);
-    }
-}
-
 type Stream = TokioIo<Upgraded>;
-
-async fn connect(address: &str, mount: &str, credential: &str) -> Result<Stream, RunError> {
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    let request = Request::builder()
-        .uri(format!("http://{address}{mount}/websocket?vsn=2.0.0"))
-        .header("host", address)
-        .header("upgrade", "websocket")
-        .header("connection", "upgrade")
-        .header("sec-websocket-key", handshake::generate_key())
-        .header("sec-websocket-version", "13")
-        .header("x-api-key", credential)
-        .body(Empty::<Bytes>::new())?;
-    let (socket, _) = handshake::client(&Spawn, request, stream).await?;
-    Ok(socket.into_inner())
-}
 
 /// Hands out what comes. The library's reader must not be given up half-way, so it has a task of its own.
 async fn receive_all(stream: ReadHalf<Stream>, deliver: mpsc::Sender<Event>, replies: Replies) {

@@ -1,4 +1,4 @@
-//! A small HTTP client for the command line and the demo: one request, one JSON answer.
+//! A small HTTP client for the command line and the demo: one connection per request.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
-use http::{Method, Request, Uri};
+use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use muster_protocol::agents::account::Secret;
 use rustls::pki_types::ServerName;
@@ -19,6 +21,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::events::Events;
+
+/// Time for a response's head, and again for its body. A node answers sooner even while its store is down.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const NOT_MUSTER: &str = "not a response of Muster's API";
 /// Bytes of an answer.
 const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Connection attempts, and the pause between them, while waiting for a server that is starting.
@@ -42,6 +49,14 @@ pub enum ClientError {
         /// As the server put it.
         message: String,
     },
+}
+
+impl ClientError {
+    /// Whether the same request may succeed later.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Unreachable(..) | Self::Refused { status: 408 | 429 | 500.., .. })
+    }
 }
 
 /// A server, and who speaks to it.
@@ -86,6 +101,82 @@ impl Client {
         headers: &[(&str, &str)],
         body: Option<&Value>,
     ) -> Result<(u16, Bytes), ClientError> {
+        let response = self.open(method, path, headers, body).await?;
+        self.collect(response).await
+    }
+
+    /// Gets a whole response envelope, with `data` and `meta`.
+    pub async fn envelope(&self, path: &str) -> Result<Value, ClientError> {
+        let (status, bytes) = self.send_with(Method::GET, path, &[], None).await?;
+        let answer: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        if status == 200 && answer.get("data").is_some() { Ok(answer) } else { Err(refusal(status, &bytes)) }
+    }
+
+    /// Opens an event stream that continues after an event id.
+    pub async fn events(&self, path: &str, after: &str) -> Result<Events, ClientError> {
+        let headers = [("accept", "text/event-stream"), ("last-event-id", after)];
+        let response = self.open(Method::GET, path, &headers, None).await?;
+        if response
+            .headers()
+            .get(CONTENT_TYPE)
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"))
+        {
+            return Ok(Events::new(response.into_body()));
+        }
+        let (status, bytes) = self.collect(response).await?;
+        Err(refusal(status, &bytes))
+    }
+
+    /// Performs a WebSocket handshake and returns the connection.
+    pub async fn websocket(&self, path: &str) -> Result<TokioIo<Upgraded>, ClientError> {
+        let key = fastwebsockets::handshake::generate_key();
+        let headers = [
+            ("connection", "upgrade"),
+            ("upgrade", "websocket"),
+            ("sec-websocket-version", "13"),
+            ("sec-websocket-key", key.as_str()),
+        ];
+        let response = self.open(Method::GET, path, &headers, None).await?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return hyper::upgrade::on(response)
+                .await
+                .map(TokioIo::new)
+                .map_err(|error| self.unreachable(error));
+        }
+        let (status, bytes) = self.collect(response).await?;
+        Err(refusal(status, &bytes))
+    }
+
+    fn unreachable(&self, why: impl ToString) -> ClientError {
+        ClientError::Unreachable(self.base.clone(), why.to_string())
+    }
+
+    async fn collect(&self, response: Response<Incoming>) -> Result<(u16, Bytes), ClientError> {
+        let status = response.status().as_u16();
+        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect();
+        let body = tokio::time::timeout(TIMEOUT, body).await.map_err(|_| self.unreachable("timed out"))?;
+        Ok((status, body.map_err(|error| self.unreachable(error))?.to_bytes()))
+    }
+
+    async fn open(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Option<&Value>,
+    ) -> Result<Response<Incoming>, ClientError> {
+        // Boxed because TLS state would make every caller's future large.
+        let request = Box::pin(self.request(method, path, headers, body));
+        tokio::time::timeout(TIMEOUT, request).await.map_err(|_| self.unreachable("timed out"))?
+    }
+
+    async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Option<&Value>,
+    ) -> Result<Response<Incoming>, ClientError> {
         let address = format!("{}{path}", self.base);
         let uri: Uri = address.parse().map_err(|_| ClientError::Address(address.clone()))?;
         let authority = uri.authority().cloned().ok_or_else(|| ClientError::Address(address.clone()))?;
@@ -110,19 +201,19 @@ impl Client {
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(|_| ClientError::Address(address.clone()))?;
-        let unreachable = |error: String| ClientError::Unreachable(self.base.clone(), error);
         let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
-        let tcp =
-            self.connect(authority.host(), port).await.map_err(|error| unreachable(error.to_string()))?;
-        if tls {
-            let name = ServerName::try_from(authority.host().to_owned())
-                .map_err(|error| unreachable(error.to_string()))?;
+        let host = authority.host().trim_matches(['[', ']']);
+        let tcp = self.connect(host, port).await.map_err(|error| self.unreachable(error))?;
+        tcp.set_nodelay(true).map_err(|error| self.unreachable(error))?;
+        let response = if tls {
+            let name = ServerName::try_from(host.to_owned()).map_err(|error| self.unreachable(error))?;
             let stream =
-                self.connector()?.connect(name, tcp).await.map_err(|error| unreachable(error.to_string()))?;
-            exchange(stream, request).await.map_err(unreachable)
+                self.connector()?.connect(name, tcp).await.map_err(|error| self.unreachable(error))?;
+            exchange(stream, request).await
         } else {
-            exchange(tcp, request).await.map_err(unreachable)
-        }
+            exchange(tcp, request).await
+        };
+        response.map_err(|error| self.unreachable(error))
     }
 
     async fn connect(&self, host: &str, port: u16) -> std::io::Result<TcpStream> {
@@ -138,7 +229,7 @@ impl Client {
     fn connector(&self) -> Result<TlsConnector, ClientError> {
         let config = ClientConfig::builder_with_provider(muster_platform::tls::provider())
             .with_safe_default_protocol_versions()
-            .map_err(|error| ClientError::Unreachable(self.base.clone(), error.to_string()))?
+            .map_err(|error| self.unreachable(error))?
             .with_root_certificates(self.roots.clone())
             .with_no_client_auth();
         Ok(TlsConnector::from(Arc::new(config)))
@@ -165,29 +256,32 @@ fn address(base: &str) -> String {
     format!("{}://{base}", if is_near { "http" } else { "https" })
 }
 
-async fn exchange<S>(stream: S, request: Request<Full<Bytes>>) -> Result<(u16, Bytes), String>
+async fn exchange<S>(stream: S, request: Request<Full<Bytes>>) -> hyper::Result<Response<Incoming>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-    let connection = tokio::spawn(connection);
-    let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-    let status = response.status().as_u16();
-    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-    connection.abort();
-    Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    // Ends once the response has been read or dropped.
+    tokio::spawn(connection.with_upgrades());
+    sender.send_request(request).await
 }
 
 fn read_answer(status: u16, bytes: &[u8]) -> Result<Value, ClientError> {
-    let answer: Value = serde_json::from_slice(bytes).unwrap_or_default();
-    if (200..300).contains(&status) {
-        return Ok(answer.get("data").cloned().unwrap_or(answer));
+    if !(200..300).contains(&status) {
+        return Err(refusal(status, bytes));
     }
-    let first = &answer["errors"][0];
+    let answer: Value = serde_json::from_slice(bytes).unwrap_or_default();
+    Ok(answer.get("data").cloned().unwrap_or(answer))
+}
+
+fn refusal(status: u16, bytes: &[u8]) -> ClientError {
+    let answer: Value = serde_json::from_slice(bytes).unwrap_or_default();
+    let Some(first) = answer["errors"].get(0) else {
+        return ClientError::Refused { status, message: NOT_MUSTER.into() };
+    };
     let text = |field: &str| first[field].as_str().unwrap_or_default();
     let place = if text("field").is_empty() { String::new() } else { format!(" ({})", text("field")) };
-    Err(ClientError::Refused { status, message: format!("{}{place}: {}", text("code"), text("message")) })
+    ClientError::Refused { status, message: format!("{}{place}: {}", text("code"), text("message")) }
 }
 
 #[cfg(test)]

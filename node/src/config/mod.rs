@@ -172,7 +172,7 @@ pub struct McpConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogConfig {
-    /// `json` or `text`.
+    /// `json`, `text`, or `auto`: text in a terminal and JSON elsewhere.
     pub format: LogFormat,
     /// `off`, `error`, `warn`, `info`, `debug` or `trace`, or a filter such as `info,muster_actors=debug`.
     pub level: String,
@@ -180,7 +180,7 @@ pub struct LogConfig {
 
 impl Default for LogConfig {
     fn default() -> Self {
-        Self { format: LogFormat::Json, level: "info".into() }
+        Self { format: LogFormat::Auto, level: "info".into() }
     }
 }
 
@@ -188,6 +188,8 @@ impl Default for LogConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
+    /// Text if standard error is a terminal, otherwise JSON.
+    Auto,
     /// One JSON object a line.
     Json,
     Text,

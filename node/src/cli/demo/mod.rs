@@ -82,6 +82,8 @@ async fn tell(node: &Node, operator: &str, exit: bool) -> Result<(), RunError> {
             board::PATH
         ));
         say(&lines);
+        say(&format!("\nConsole: {}\nSign in with the operator token: {operator}", node.console_url()));
+        say(&format!("Or in a terminal: muster top --url {} --token {operator}", node.url));
         say("\nThe node stays up; Ctrl-C ends it.");
         std::future::pending::<()>().await;
     }

@@ -10,6 +10,7 @@
 
 pub mod appends;
 mod clocks;
+pub mod inspect;
 pub mod privileges;
 #[cfg(test)]
 mod tests;

@@ -33,7 +33,7 @@ pub fn lock(folder: &Path) -> StoreResult<File> {
 
 /// Refuses to create a store under an empty name (often an unset variable) or one with an unexpanded `~` or variable.
 /// An existing store opens under any name.
-fn check_name(folder: &Path) -> StoreResult<()> {
+pub fn check_name(folder: &Path) -> StoreResult<()> {
     if folder.join(STORE).exists() {
         return Ok(());
     }

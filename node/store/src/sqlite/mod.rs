@@ -3,6 +3,7 @@
 
 pub mod backup;
 pub mod folder;
+pub mod inspect;
 pub mod journal;
 pub mod readers;
 pub mod streams;

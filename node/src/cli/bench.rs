@@ -1,0 +1,288 @@
+//! `muster bench`: streams chunks from providers to readers over real sockets, and reports throughput and latency.
+//!
+//! Each stream has one chunk in flight, so the load slows down with the node and cannot pile up. `MUSTER_URL` is
+//! ignored: only an explicit `--url` puts load on an existing node.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, value_parser};
+use futures_util::future::join_all;
+use http::Method;
+use muster_actors::ports::environment::Environment;
+use muster_platform::system_clock;
+use muster_protocol::agents::account::Secret;
+use muster_protocol::limits::rate_limiter::Rate;
+use muster_protocol::wire::topic::event::STREAM_CHUNK;
+use rustls::RootCertStore;
+use serde_json::{Value, json};
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+
+use super::output::Format::Text;
+use super::output::{self, Column, text};
+use super::{RunError, Server, asked_to_stop, print};
+use crate::client::phoenix::Channel;
+use crate::client::rest::Client;
+use crate::config::Config;
+
+/// Chunks per second and stream on an existing node: half of the default limit.
+const REMOTE_RATE: u32 = 100;
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+const COLUMNS: &[Column] = &[
+    ("CHUNKS", "/measure", Text),
+    ("COUNT", "/count", Text),
+    ("PER SECOND", "/per_second", Text),
+    ("P50 MS", "/p50_ms", Text),
+    ("P99 MS", "/p99_ms", Text),
+    ("MAX MS", "/max_ms", Text),
+];
+
+#[derive(Args)]
+pub(super) struct BenchArguments {
+    /// Concurrent streams, each with a provider's socket and a reader's.
+    #[arg(long, default_value_t = 16, value_parser = value_parser!(u32).range(1..=200))]
+    streams: u32,
+    /// Stop after this many seconds.
+    #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(1..=300))]
+    seconds: u64,
+    /// Stop after this many chunks in total.
+    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    chunks: u32,
+    /// Bytes per chunk.
+    #[arg(long, default_value_t = 64, value_parser = value_parser!(u32).range(1..=1_024))]
+    bytes: u32,
+    /// Chunks per second and stream. Default: 100 with --url, otherwise as fast as they are acknowledged.
+    #[arg(long, value_parser = value_parser!(u32).range(1..=1_000))]
+    rate: Option<u32>,
+    /// Measure this node instead of a temporary one. A user, inactive agents and finished tasks remain on it.
+    #[arg(long)]
+    url: Option<String>,
+    /// The operator's token, for --url.
+    #[arg(long, env = "MUSTER_ADMIN_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// PEM file with the certificates to trust, for --url.
+    #[arg(long)]
+    ca: Option<PathBuf>,
+    /// Print a JSON array.
+    #[arg(long)]
+    json: bool,
+}
+
+struct Bench {
+    arguments: BenchArguments,
+    environment: Environment,
+    /// Names this run's folder, user and agents.
+    name: String,
+    stop: CancellationToken,
+}
+
+struct Stream {
+    task: String,
+    provider: Channel,
+    reader: Channel,
+}
+
+/// The PUT requests that retire what a run has created, oldest first.
+type Cleanup = Vec<(Client, String, Value)>;
+
+pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
+    let environment = system_clock::environment();
+    let name = format!("muster-bench-{:016x}", u64::from_le_bytes(environment.random()));
+    let bench = Bench { arguments, environment, name, stop: CancellationToken::new() };
+    let stop = bench.stop.clone();
+    tokio::spawn(async move {
+        asked_to_stop().await;
+        stop.cancel();
+    });
+    let BenchArguments { url, token, ca, json, .. } = &bench.arguments;
+    let rows = if let Some(url) = url {
+        let server = Server { url: url.clone(), token: token.clone(), ca: ca.clone() };
+        Box::pin(bench.on_node(&server.client()?)).await?
+    } else {
+        let folder = std::env::temp_dir().join(&bench.name);
+        output::note(&format!(
+            "Measuring a temporary node in {}; TMPDIR selects the disk.",
+            folder.display()
+        ));
+        let rows = Box::pin(bench.on_temporary_node(&folder)).await;
+        if folder.exists() {
+            std::fs::remove_dir_all(&folder)?;
+        }
+        rows?
+    };
+    print(&if *json {
+        output::json_array(rows)
+    } else {
+        output::table(COLUMNS, &rows, bench.environment.now())
+    });
+    Ok(())
+}
+
+async fn post(client: &Client, path: &str, body: Value) -> Result<Value, RunError> {
+    Ok(client.send(Method::POST, &format!("/api/v1{path}"), Some(&body)).await?)
+}
+
+impl Bench {
+    async fn on_temporary_node(&self, folder: &Path) -> Result<Vec<Value>, RunError> {
+        let mut config = Config::default();
+        config.http.listen = "127.0.0.1:0".into();
+        config.store.data_dir = folder.to_owned();
+        let unlimited = Rate::per_second(1_000_000, 1_000_000);
+        config.limits.chunks_per_stream = unlimited;
+        config.limits.chunks_per_agent = unlimited;
+        config.limits.messages_per_socket = unlimited;
+        let token = Secret::generate_operator(self.environment.random()).reveal().to_owned();
+        let node = Box::pin(crate::run::start(config, Some(token.clone()))).await?;
+        let rows = Box::pin(self.on_node(&Client::new(&node.url, Some(token), RootCertStore::empty()))).await;
+        node.drain().await;
+        rows
+    }
+
+    async fn on_node(&self, operator: &Client) -> Result<Vec<Value>, RunError> {
+        let user = post(operator, "/admin/users", json!({ "name": self.name })).await?;
+        let tokens = format!("/admin/users/{}/tokens", text(&user["id"]));
+        let issued = post(operator, &tokens, json!({})).await?;
+        let owner = operator.with_token(&text(&issued["token"]));
+        let mut cleanup = Cleanup::new();
+        let rows = match Box::pin(self.open_streams(operator, &owner, &mut cleanup)).await {
+            Ok(streams) => self.measure(streams).await,
+            Err(error) => Err(error),
+        };
+        let cleaned = async {
+            for (client, path, body) in cleanup.iter().rev() {
+                client.send(Method::PUT, path, Some(body)).await?;
+            }
+            let token = format!("/api/v1{tokens}/{}?derived=true", text(&issued["credential"]["id"]));
+            operator.send(Method::DELETE, &token, None).await
+        };
+        if let Err(error) = cleaned.await {
+            output::note(&format!(
+                "Cleanup failed ({error}); `muster agents {}` lists what is left.",
+                self.name
+            ));
+        }
+        rows
+    }
+
+    /// Registers an agent and returns its id and a client with its key.
+    async fn register(
+        &self,
+        operator: &Client,
+        owner: &Client,
+        number: u32,
+        cleanup: &mut Cleanup,
+    ) -> Result<(String, Client), RunError> {
+        let name = format!("{}-{number}", self.name);
+        let agent = json!({
+            "name": name,
+            "did": format!("did:bench:{name}"),
+            "capabilities": [self.name],
+            "pricing_model": "fixed",
+            "base_price": "0",
+        });
+        let registered = post(owner, "/agents", json!({ "agent": agent })).await?;
+        let id = text(&registered["agent"]["id"]);
+        cleanup.push((
+            operator.clone(),
+            format!("/api/v1/admin/agents/{id}/status"),
+            json!({ "status": "inactive" }),
+        ));
+        Ok((id, owner.with_token(&text(&registered["api_key"]))))
+    }
+
+    async fn open_streams(
+        &self,
+        operator: &Client,
+        owner: &Client,
+        cleanup: &mut Cleanup,
+    ) -> Result<Vec<Stream>, RunError> {
+        let (_, client) = self.register(operator, owner, 0, cleanup).await?;
+        let mut streams = Vec::new();
+        for number in (1..=self.arguments.streams).take_while(|_| !self.stop.is_cancelled()) {
+            let (id, agent) = self.register(operator, owner, number, cleanup).await?;
+            let request = json!({ "provider_agent_id": id, "capability": self.name, "input": {} });
+            let task = text(&post(&client, "/tasks", request).await?["id"]);
+            cleanup.push((
+                agent.clone(),
+                format!("/api/v1/tasks/{task}/complete"),
+                json!({ "output": "done" }),
+            ));
+            let provider =
+                Channel::join_as(&agent, "/socket/agent", &format!("agent:{id}"), json!({})).await?;
+            // Reads with the provider's key, because joins are rate-limited per agent.
+            let reader =
+                Channel::join_as(&agent, "/socket/agent", &format!("task_stream:{task}"), json!({})).await?;
+            streams.push(Stream { task, provider, reader });
+        }
+        Ok(streams)
+    }
+
+    async fn measure(&self, streams: Vec<Stream>) -> Result<Vec<Value>, RunError> {
+        let started_us = self.environment.monotonic_us();
+        let end_us = started_us + self.arguments.seconds * 1_000_000;
+        let share = |index: u32| (self.arguments.chunks + index) / self.arguments.streams;
+        let runs =
+            streams.into_iter().zip(0..).map(|(stream, index)| self.drive(stream, share(index), end_us));
+        let samples = join_all(runs)
+            .await
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|error| format!("{error}\nLower --rate or --streams, and read the node's log."))?;
+        let elapsed_us = self.environment.monotonic_us() - started_us;
+        let (acknowledged, delivered) = samples.into_iter().flatten().unzip();
+        Ok(vec![
+            summary("acknowledged", acknowledged, elapsed_us),
+            summary("delivered", delivered, elapsed_us),
+        ])
+    }
+
+    /// Returns each chunk's microseconds until its acknowledgement and until its delivery.
+    async fn drive(&self, stream: Stream, chunks: u32, end_us: u64) -> Result<Vec<(u64, u64)>, RunError> {
+        let Stream { task, provider, mut reader } = stream;
+        let chunk = json!({ "task_id": task, "content": "x".repeat(self.arguments.bytes as usize) });
+        let rate = self.arguments.rate.or(self.arguments.url.is_some().then_some(REMOTE_RATE));
+        let mut pace = rate.map(|rate| tokio::time::interval(Duration::from_secs(1) / rate));
+        let mut samples = Vec::new();
+        for seq in 1..=chunks {
+            if let Some(pace) = &mut pace {
+                pace.set_missed_tick_behavior(MissedTickBehavior::Skip);
+                pace.tick().await;
+            }
+            let sent_us = self.environment.monotonic_us();
+            if sent_us >= end_us || self.stop.is_cancelled() {
+                break;
+            }
+            let elapsed_us = || self.environment.monotonic_us() - sent_us;
+            let acknowledged =
+                async { provider.push("task.stream_chunk", chunk.clone()).await.map(|_| elapsed_us()) };
+            let delivered = async {
+                match tokio::time::timeout(DELIVERY_TIMEOUT, reader.wait_for(STREAM_CHUNK)).await {
+                    Ok(Ok(read)) if read["seq"] == seq && read["content"] == chunk["content"] => {
+                        Ok(elapsed_us())
+                    }
+                    _ => Err(RunError::from(format!("chunk {seq} of task {task} did not reach its reader"))),
+                }
+            };
+            samples.push(tokio::try_join!(acknowledged, delivered)?);
+        }
+        Ok(samples)
+    }
+}
+
+fn summary(measure: &str, mut samples_us: Vec<u64>, elapsed_us: u64) -> Value {
+    samples_us.sort_unstable();
+    let count = samples_us.len();
+    let percentile_ms = |percent: usize| {
+        samples_us.get((count * percent).div_ceil(100).saturating_sub(1)).map(|us| *us as f64 / 1_000.0)
+    };
+    json!({
+        "measure": measure,
+        "count": count,
+        "per_second": count as u64 * 1_000_000 / elapsed_us.max(1),
+        "p50_ms": percentile_ms(50),
+        "p99_ms": percentile_ms(99),
+        "max_ms": percentile_ms(100),
+    })
+}

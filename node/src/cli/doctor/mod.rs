@@ -1,0 +1,162 @@
+//! `muster doctor`: checks this machine and a configuration. It changes nothing, and contacts only the configured
+//! database and the address given with `--url`.
+
+mod balancer;
+mod certificates;
+mod store;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use muster_platform::system_clock;
+use rustix::process::{Resource, getrlimit};
+use serde_json::json;
+
+use super::{RunError, Serve, Server, output, print};
+use crate::config::{self, Config};
+
+/// Clock differences below this are within the error of one measurement.
+const SKEW_WARN_MS: i64 = 2_000;
+/// Stream tickets and default leases last this long.
+const SKEW_FAIL_MS: i64 = 60_000;
+/// The start of 2026. An earlier time predates this program, so the clock was never set.
+const EARLIEST_MS: i64 = 1_767_225_600_000;
+/// Descriptors for the store, listeners, cluster links and webhooks.
+const SPARE_DESCRIPTORS: u64 = 256;
+
+#[derive(Args)]
+pub(super) struct DoctorArguments {
+    #[command(flatten)]
+    settings: Serve,
+    /// Also probe the address that clients use: a balancer or a node.
+    #[arg(long, env = "MUSTER_URL")]
+    url: Option<String>,
+    /// PEM file with the certificates to trust, for --url.
+    #[arg(long)]
+    ca: Option<PathBuf>,
+    /// Print a JSON array.
+    #[arg(long)]
+    json: bool,
+}
+
+struct Finding {
+    check: &'static str,
+    status: &'static str,
+    detail: String,
+    advice: Option<String>,
+}
+
+#[derive(Default)]
+struct Report(Vec<Finding>);
+
+impl Report {
+    fn add(
+        &mut self,
+        check: &'static str,
+        status: &'static str,
+        detail: impl ToString,
+        advice: Option<&str>,
+    ) {
+        self.0.push(Finding { check, status, detail: detail.to_string(), advice: advice.map(str::to_owned) });
+    }
+
+    fn ok(&mut self, check: &'static str, detail: impl ToString) {
+        self.add(check, "ok", detail, None);
+    }
+
+    fn skip(&mut self, check: &'static str, detail: &str) {
+        self.add(check, "skip", detail, None);
+    }
+
+    fn warn(&mut self, check: &'static str, detail: impl ToString, advice: &str) {
+        self.add(check, "warn", detail, Some(advice));
+    }
+
+    fn fail(&mut self, check: &'static str, detail: impl ToString, advice: &str) {
+        self.add(check, "fail", detail, Some(advice));
+    }
+
+    fn compare_clock(&mut self, other: &str, ahead_ms: i64) {
+        let direction = if ahead_ms < 0 { "behind" } else { "ahead of" };
+        let detail = format!("{} ms {direction} {other}", ahead_ms.abs());
+        let advice = "Run a time service (NTP) on both machines.";
+        match ahead_ms.abs() {
+            ..SKEW_WARN_MS => self.ok("clock", detail),
+            SKEW_WARN_MS..SKEW_FAIL_MS => self.warn("clock", detail, advice),
+            _ => self.fail("clock", detail, advice),
+        }
+    }
+
+    fn print(&self, as_json: bool) {
+        if as_json {
+            let rows = self.0.iter().map(|Finding { check, status, detail, advice }| {
+                json!({ "check": check, "status": status, "detail": detail, "advice": advice })
+            });
+            return print(&output::json_array(rows.collect()));
+        }
+        for Finding { check, status, detail, advice } in &self.0 {
+            print(&output::printable(&format!("{status:<6}{check:<15}{detail}")));
+            if let Some(advice) = advice {
+                print(&format!("{:21}{advice}", ""));
+            }
+        }
+    }
+}
+
+pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
+    let mut report = Report::default();
+    let advice = "Correct the setting in the file, a MUSTER_ variable or a flag.";
+    match arguments.settings.load() {
+        Ok(config) => {
+            match crate::run::check(&config) {
+                Ok(()) => report.ok("configuration", format!("valid; listens on {}", config.http.listen)),
+                Err(error) => report.fail("configuration", error, advice),
+            }
+            descriptors(&config, &mut report);
+            Box::pin(store::check(&config, &mut report)).await;
+            certificates::check(&config, &mut report);
+            balancer::check_settings(&config, &mut report);
+        }
+        Err(error) => report.fail("configuration", error, advice),
+    }
+    match arguments.url.as_deref().and_then(config::given) {
+        Some(url) => {
+            let client = Server { url, token: None, ca: arguments.ca }.at_once()?;
+            Box::pin(balancer::probe(&client, &mut report)).await;
+        }
+        None => report.skip("balancer", "pass --url to probe the address that clients use"),
+    }
+    clock(&mut report);
+    report.print(arguments.json);
+    match report.0.iter().filter(|finding| finding.status == "fail").count() {
+        0 => Ok(()),
+        failed => {
+            Err(format!("{failed} of {} checks failed; follow the advice given for each", report.0.len())
+                .into())
+        }
+    }
+}
+
+fn descriptors(config: &Config, report: &mut Report) {
+    // A node raises its soft limit to the hard one.
+    let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    let connections = config.limits.connections_max as u64;
+    let needed = connections + SPARE_DESCRIPTORS;
+    let detail = format!("{limit} open files allowed, for {connections} connections");
+    if limit >= needed {
+        return report.ok("descriptors", detail);
+    }
+    let advice = format!(
+        "Raise the hard limit to {needed} (ulimit -Hn, LimitNOFILE=), or lower limits.connections_max."
+    );
+    report.warn("descriptors", detail, &advice);
+}
+
+fn clock(report: &mut Report) {
+    let now = system_clock::own_time();
+    if now.unix_ms() < EARLIEST_MS {
+        report.fail("clock", format!("{now} is in the past"), "Set the clock, and run a time service (NTP).");
+    } else if report.0.iter().all(|finding| finding.check != "clock") {
+        report.skip("clock", &format!("{now}; comparing it needs PostgreSQL or --url"));
+    }
+}

@@ -1,0 +1,225 @@
+//! `muster agents`, `tasks`, `connections`, `messages` and `keys`: the admin lists as tables or JSON arrays.
+
+use clap::{Args, Subcommand};
+use muster_platform::system_clock;
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::time::Timestamp;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use super::output::Format::{Age, Text, With};
+use super::output::{self, Column};
+use super::{RunError, Server, print};
+use crate::client::rest::{Client, ClientError};
+
+const PAGE_ROWS: usize = 100;
+
+#[derive(Subcommand)]
+pub(super) enum ListCommand {
+    /// List agents: who is online, with which capabilities and load.
+    Agents {
+        /// Search by name, DID or id.
+        search: Option<String>,
+        /// online, offline, active, inactive, draft, suspended or banned.
+        #[arg(long)]
+        status: Option<String>,
+        /// Only agents with this capability.
+        #[arg(long)]
+        capability: Option<String>,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// List tasks.
+    Tasks {
+        /// open, waiting, stuck, dead_letter, pending, in_progress, completed, failed or cancelled.
+        #[arg(long)]
+        status: Option<String>,
+        /// Only tasks that need this capability.
+        #[arg(long)]
+        capability: Option<String>,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// List open connections.
+    Connections {
+        /// Search by address, topic, node, peer or id.
+        search: Option<String>,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// List messages and dead letters.
+    Messages {
+        /// waiting, dead_letter, or a status that the list shows.
+        #[arg(long)]
+        status: Option<String>,
+        #[command(flatten)]
+        options: AgentOptions,
+    },
+    /// List keys and tokens, without their secrets.
+    Keys(AgentOptions),
+}
+
+#[derive(Args)]
+pub(super) struct Options {
+    /// Rows to show, newest first.
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Show every row.
+    #[arg(long, conflicts_with = "limit")]
+    all: bool,
+    /// Print a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+#[derive(Args)]
+pub(super) struct AgentOptions {
+    /// Only those of this agent.
+    #[arg(long, value_name = "ID", value_parser = agent_id)]
+    agent: Option<AgentId>,
+    #[command(flatten)]
+    options: Options,
+}
+
+pub(super) fn agent_id(text: &str) -> Result<AgentId, &'static str> {
+    text.trim().parse().map_err(|_| "give an id from `muster agents`")
+}
+
+const AGENTS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("NAME", "/name", Text),
+    ("STATUS", "/status", Text),
+    ("ONLINE", "/online", Text),
+    ("FOR", "/online_since", Age),
+    ("OPEN", "/open_tasks", Text),
+    ("DONE", "/tasks_completed", Text),
+    ("FAILED", "/tasks_failed", Text),
+    ("CAPABILITIES", "/capabilities", Text),
+];
+
+pub(super) const TASKS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("STATUS", "", With(task_status)),
+    ("CAPABILITY", "/capability", Text),
+    ("CLIENT", "/client", With(agent_name)),
+    ("PROVIDER", "/provider", With(agent_name)),
+    ("AGE", "/created_at", Age),
+];
+
+const CONNECTIONS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("NAME", "/name", Text),
+    ("NODE", "/node", Text),
+    ("PROTOCOL", "/protocol", Text),
+    ("ADDRESS", "/address", Text),
+    ("QUEUED BYTES", "/queued_bytes", Text),
+    ("AGE", "/connected_at", Age),
+    ("TOPICS", "/topics", Text),
+];
+
+const MESSAGES: &[Column] = &[
+    ("ID", "/id", Text),
+    ("FROM", "/from", With(agent_name)),
+    ("TO", "/to", With(agent_name)),
+    ("KIND", "/kind", Text),
+    ("STATUS", "/status", Text),
+    ("RETRIES", "/retries", Text),
+    ("AGE", "/created_at", Age),
+    ("REASON", "/reason", Text),
+];
+
+const KEYS: &[Column] = &[
+    ("ID", "/id", Text),
+    ("HOLDER", "/holder", Text),
+    ("KIND", "/kind", Text),
+    ("LABEL", "/label", Text),
+    ("SCOPES", "/scopes", Text),
+    ("AGE", "/created_at", Age),
+    ("EXPIRES", "/expires_at", Text),
+    ("REVOKED", "/revoked_at", Text),
+];
+
+/// The server withholds the names of other users' private agents.
+fn agent_name(agent: &Value) -> String {
+    output::text(&agent[if agent["name"].is_null() { "id" } else { "name" }])
+}
+
+fn task_status(task: &Value) -> String {
+    let flag = ["stuck", "waiting"].into_iter().find(|flag| task[*flag] == true);
+    flag.map_or_else(|| output::text(&task["status"]), str::to_owned)
+}
+
+pub(super) struct Listing {
+    pub rows: Vec<Value>,
+    pub has_more: bool,
+    /// The server's time, so that ages do not depend on this machine's clock.
+    pub now: Timestamp,
+}
+
+/// Follows the cursors of an admin list. `filters` is empty or has the form `&name=value`.
+pub(super) async fn fetch(
+    client: &Client,
+    name: &str,
+    filters: &str,
+    limit: usize,
+) -> Result<Listing, ClientError> {
+    let (mut rows, mut cursor) = (Vec::new(), String::new());
+    loop {
+        let wanted = PAGE_ROWS.min(limit - rows.len());
+        let mut answer =
+            client.envelope(&format!("/api/v1/admin/{name}?limit={wanted}{filters}{cursor}")).await?;
+        if let Value::Array(page) = answer["data"].take() {
+            rows.extend(page);
+        }
+        cursor = parameter("cursor", answer["meta"]["pagination"]["cursor"].as_str());
+        if cursor.is_empty() || rows.len() >= limit {
+            let has_more = !cursor.is_empty() || rows.len() > limit;
+            rows.truncate(limit);
+            let now = output::timestamp(&answer["meta"]["timestamp"]).unwrap_or_else(system_clock::own_time);
+            return Ok(Listing { rows, has_more, now });
+        }
+    }
+}
+
+fn parameter(name: &str, value: Option<&str>) -> String {
+    let value = value.map(str::trim).filter(|value| !value.is_empty());
+    value.map(|value| format!("&{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC))).unwrap_or_default()
+}
+
+pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
+    let (name, columns, [search, status, capability], AgentOptions { agent, options }) = match command {
+        ListCommand::Agents { search, status, capability, options } => {
+            ("agents", AGENTS, [search, status, capability], AgentOptions { agent: None, options })
+        }
+        ListCommand::Tasks { status, capability, options } => {
+            ("tasks", TASKS, [None, status, capability], options)
+        }
+        ListCommand::Connections { search, options } => {
+            ("connections", CONNECTIONS, [search, None, None], options)
+        }
+        ListCommand::Messages { status, options } => ("messages", MESSAGES, [None, status, None], options),
+        ListCommand::Keys(options) => ("keys", KEYS, [None, None, None], options),
+    };
+    let filters = [
+        ("q", search),
+        ("status", status.map(|status| status.trim().to_lowercase().replace(['-', ' '], "_"))),
+        ("capability", capability),
+        ("agent_id", agent.map(|agent| agent.to_string())),
+    ];
+    let filters: String = filters.iter().map(|(name, value)| parameter(name, value.as_deref())).collect();
+    let limit = if options.all { usize::MAX } else { options.limit as usize };
+    let Listing { rows, has_more, now } = fetch(&options.server.client()?, name, &filters, limit).await?;
+    if options.json {
+        print(&output::json_array(rows));
+    } else if rows.is_empty() {
+        output::note(&format!("No {name}{}.", if filters.is_empty() { "" } else { " match" }));
+    } else {
+        print(&output::table(columns, &rows, now));
+    }
+    if has_more {
+        output::note(&format!("These are the newest {limit}; --limit N or --all shows more."));
+    }
+    Ok(())
+}

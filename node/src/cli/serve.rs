@@ -1,0 +1,74 @@
+//! `muster serve`: starts a node, says how to reach it, and drains it on a signal.
+
+use std::io::IsTerminal;
+
+use muster_store::sqlite::folder::STORE;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::{RunError, asked_to_stop, operator_token, print};
+use crate::config::{self, Config, LogConfig, LogFormat};
+use crate::logging;
+use crate::run::{self, Node};
+
+pub(super) async fn run(config: Config) -> Result<(), RunError> {
+    let has_banner = std::io::stdout().is_terminal() && config.log.format != LogFormat::Json;
+    // In a terminal the banner replaces the log lines that would repeat it.
+    let banner_only = has_banner && std::io::stderr().is_terminal();
+    let data_dir = config.store.data_dir.clone();
+    let is_new_store = config.store.is_embedded() && !data_dir.join(STORE).exists();
+    let mut log = config.log.clone();
+    if (banner_only || is_new_store) && log.level == LogConfig::default().level {
+        // A new store would log a line for every schema version.
+        log.level.push_str(",muster_store::migrations=warn");
+    }
+    logging::start(&log)?;
+    let connections_max = config.limits.connections_max;
+    let low_limit = raise_descriptors().filter(|limit| *limit < connections_max as u64);
+    let node = Box::pin(run::start(config, config::operator_token())).await?;
+    let new_token = node.new_operator_token.as_ref().map(|token| operator_token::hand_over(token, &data_dir));
+    let token = operator_token::location(&data_dir);
+    if !banner_only {
+        if let Some(open_files_max) = low_limit {
+            tracing::warn!(
+                open_files_max,
+                connections_max,
+                "the open-file limit is below the connection limit"
+            );
+        }
+        tracing::info!(address = %node.address, console = %node.console_url(), sign_in = %token, "serving");
+    }
+    print(&if has_banner {
+        banner(&node, low_limit, &new_token.unwrap_or(token))
+    } else {
+        new_token.unwrap_or_default()
+    });
+    tokio::select! {
+        () = node.failed() => Err("the node's actors cannot be kept running".into()),
+        () = asked_to_stop() => {
+            tokio::select! {
+                () = node.drain() => Ok(()),
+                () = asked_to_stop() => Err("second stop signal: exiting immediately".into()),
+            }
+        }
+    }
+}
+
+fn banner(node: &Node, low_limit: Option<u64>, token: &str) -> String {
+    let limit = low_limit.map(|limit| format!(" (limited to {limit} open files: see `muster doctor`)"));
+    format!(
+        "Muster {} is serving at {}{}\nConsole: {}\nSign in with the {token}",
+        env!("CARGO_PKG_VERSION"),
+        node.url,
+        limit.unwrap_or_default(),
+        node.console_url(),
+    )
+}
+
+/// Raises the open-file limit to the hard limit and returns it; `None` is unlimited.
+fn raise_descriptors() -> Option<u64> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    if setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_err() {
+        tracing::warn!("cannot raise the open-file limit");
+    }
+    getrlimit(Resource::Nofile).current
+}

@@ -1,0 +1,69 @@
+//! `muster task`: watches, cancels, retries or reassigns one task.
+
+use clap::{Args, Subcommand};
+use http::Method;
+use muster_protocol::base::ids::{AgentId, TaskId};
+use serde_json::json;
+
+use super::{RunError, Server, lists, output, print, watch};
+
+#[derive(Subcommand)]
+pub(super) enum TaskCommand {
+    /// Print a task's output as it arrives, resuming after a lost connection. Fails if the task does.
+    Watch {
+        #[command(flatten)]
+        target: Target,
+        /// Start after this chunk.
+        #[arg(long, value_name = "SEQ", default_value_t = 0)]
+        after: u64,
+    },
+    /// Cancel an open task.
+    Cancel(Target),
+    /// Submit a dead letter again, as a new task.
+    Retry(Target),
+    /// Give a pending task to another agent.
+    Reassign {
+        #[command(flatten)]
+        target: Target,
+        /// Id of the new provider.
+        #[arg(value_parser = lists::agent_id)]
+        agent: AgentId,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct Target {
+    /// Id of the task.
+    #[arg(value_parser = task_id)]
+    id: TaskId,
+    /// Print a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+fn task_id(text: &str) -> Result<TaskId, &'static str> {
+    text.trim().parse().map_err(|_| "give an id from `muster tasks`")
+}
+
+pub(super) async fn run(command: TaskCommand) -> Result<(), RunError> {
+    let (target, action, done, body) = match command {
+        TaskCommand::Watch { target, after } => {
+            return watch::run(&target.server.client()?, target.id, after, target.json).await;
+        }
+        TaskCommand::Cancel(target) => (target, "cancel", "Cancelled", json!({})),
+        TaskCommand::Retry(target) => (target, "retry", "Retried as", json!({})),
+        TaskCommand::Reassign { target, agent } => {
+            (target, "reassign", "Reassigned", json!({ "provider_agent_id": agent }))
+        }
+    };
+    let path = format!("/api/v1/admin/tasks/{}/{action}", target.id);
+    let task = target.server.client()?.send(Method::POST, &path, Some(&body)).await?;
+    if target.json {
+        print(&output::json_array(vec![task]));
+    } else {
+        print(&format!("{done} task {}", output::text(&task["id"])));
+    }
+    Ok(())
+}

@@ -1,0 +1,119 @@
+//! `muster task watch`: follows a task's event stream across reconnects. Output goes to standard output and notices
+//! to standard error, so a redirect captures exactly what the provider wrote.
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::wire::topic::event::{STREAM_CHUNK, STREAM_DONE, STREAM_ERROR, STREAM_RESTART};
+use serde_json::json;
+
+use super::{RunError, asked_to_stop, output};
+use crate::client::events::Event;
+use crate::client::rest::Client;
+
+/// Consecutive reconnects before giving up. With the growing pause they take five minutes or more.
+const RECONNECTS_MAX: u32 = 70;
+const PAUSE_STEP: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+struct Printer {
+    json: bool,
+    is_terminal: bool,
+    /// Whether the JSON array has been opened.
+    is_open: bool,
+    /// Whether the terminal's cursor is in the middle of a line.
+    mid_line: bool,
+}
+
+pub(super) async fn run(client: &Client, task: TaskId, after: u64, json: bool) -> Result<(), RunError> {
+    let mut printer =
+        Printer { json, is_terminal: std::io::stdout().is_terminal(), is_open: false, mid_line: false };
+    let mut position = after.to_string();
+    let ended = tokio::select! {
+        ended = Box::pin(follow(client, task, &mut position, &mut printer)) => Some(ended),
+        () = asked_to_stop() => None,
+    };
+    printer.end_line();
+    if printer.is_open {
+        output::write("\n]\n");
+    }
+    ended.unwrap_or_else(|| Err(format!("stopped watching; continue with --after {position}").into()))
+}
+
+async fn follow(
+    client: &Client,
+    task: TaskId,
+    position: &mut String,
+    printer: &mut Printer,
+) -> Result<(), RunError> {
+    let path = format!("/api/v1/tasks/{task}/stream");
+    let mut failures = 0;
+    while failures < RECONNECTS_MAX {
+        match client.events(&path, position).await {
+            Ok(mut events) => {
+                while let Some(event) = events.next().await.filter(|event| event.name != "stream.interrupted")
+                {
+                    failures = 0;
+                    if !printer.show(&event) || event.name == STREAM_DONE {
+                        return Ok(());
+                    }
+                    if event.name == STREAM_ERROR {
+                        return Err(format!("the task did not complete: {}", event.data["error"]).into());
+                    }
+                    if let Some(id) = event.id {
+                        *position = id;
+                    }
+                }
+            }
+            // A failure of the first connection is more likely a wrong address than an outage.
+            Err(error) if failures > 0 && error.is_transient() => {}
+            Err(error) => return Err(error.into()),
+        }
+        if failures == 0 {
+            printer.note("Connection lost; reconnecting.");
+        }
+        failures += 1;
+        tokio::time::sleep(PAUSE_MAX.min(PAUSE_STEP * failures)).await;
+    }
+    Err(format!(
+        "the node is still unavailable; once `muster ready` succeeds, continue with --after {position}"
+    )
+    .into())
+}
+
+impl Printer {
+    /// Returns false if standard output is closed.
+    fn show(&mut self, Event { name, data, .. }: &Event) -> bool {
+        if self.json {
+            let separator = if std::mem::replace(&mut self.is_open, true) { "," } else { "[" };
+            let item = json!({ "event": name, "data": data });
+            return output::write(&output::printable(&format!("{separator}\n{item}")));
+        }
+        match name.as_str() {
+            STREAM_CHUNK => {
+                let content = output::text(data.get("content").unwrap_or(data));
+                self.mid_line = self.is_terminal && !content.ends_with('\n');
+                return output::write(&if self.is_terminal { output::printable(&content) } else { content });
+            }
+            "stream.joined" if data["truncated"] == true => self.note("Earlier output is no longer stored."),
+            STREAM_RESTART => self.note("A new attempt starts over; disregard the output above."),
+            "task.stalled" => self.note("The provider is offline. Wait, or use `muster task cancel`."),
+            "task.resumed" => self.note("The provider is back."),
+            STREAM_DONE => self.note(&format!("Completed: {}", data["result"])),
+            _ => {}
+        }
+        true
+    }
+
+    fn note(&mut self, text: &str) {
+        self.end_line();
+        output::note(text);
+    }
+
+    fn end_line(&mut self) {
+        if std::mem::take(&mut self.mid_line) {
+            output::write("\n");
+        }
+    }
+}
