@@ -20,8 +20,10 @@
 //! * [`services`]: all of the above as one value, for handlers
 //! * [`phoenix`]: Phoenix sockets and channels
 //! * [`realtime`]: the channels at `/v1`; [`hosted`]: stateful agents whose code runs in hosts
+//! * [`admin`]: lists and figures for the console
 //! * [`node`]: builds and starts everything
 
+pub mod admin;
 pub mod agents;
 pub mod cluster_usage;
 pub mod connections;

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use muster_actors::admin::Admin;
 use muster_actors::hosted::Hosted;
 use muster_actors::node::Actors;
 use muster_actors::realtime::Realtime;
@@ -27,6 +28,7 @@ pub struct App {
     pub core: Arc<Core>,
     pub realtime: Arc<Realtime>,
     pub hosted: Arc<Hosted>,
+    pub admin: Arc<Admin>,
     pub config: Config,
     /// The links to other nodes, if this is one of several.
     pub nodes: Option<Arc<Nodes>>,
@@ -81,6 +83,7 @@ impl App {
             handlers,
             realtime: actors.realtime.clone(),
             hosted: actors.hosted.clone(),
+            admin: actors.admin.clone(),
             ready: AtomicBool::new(false),
             core,
             config,

@@ -8,6 +8,7 @@
 //! * [`app`]: state shared by handlers
 //! * [`http`], [`jobs`]: transports and periodic work
 //! * [`rest`], [`hosted`], [`mcp`]: endpoints
+//! * [`console`]: pages for people
 //! * [`server`]: listener and router
 //! * [`run`], [`cli`]: startup, shutdown and commands
 
@@ -18,6 +19,7 @@ pub mod cli;
 pub mod client;
 pub mod clock_sync;
 pub mod config;
+pub mod console;
 pub mod contained;
 pub mod documents;
 pub mod hosted;

@@ -1,5 +1,7 @@
 //! The metrics of the front end and the store: name, unit, labels and help text, in one place.
 
+use std::sync::atomic::AtomicU64;
+
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -23,6 +25,7 @@ pub struct HttpMetrics {
     pub event_streams: Gauge,
     pub mcp_sessions: Gauge,
     pub longpoll_sessions: Gauge,
+    pub backlog: BacklogGauges,
 }
 
 impl HttpMetrics {
@@ -35,6 +38,7 @@ impl HttpMetrics {
             event_streams: Gauge::default(),
             mcp_sessions: Gauge::default(),
             longpoll_sessions: Gauge::default(),
+            backlog: BacklogGauges::register(registry),
         };
         registry.register("connections", "TCP connections open now", metrics.connections.clone());
         registry.register(
@@ -61,6 +65,49 @@ impl HttpMetrics {
             metrics.longpoll_sessions.clone(),
         );
         metrics
+    }
+}
+
+/// Counted in the store, so every node reports the whole cluster's values.
+#[derive(Default)]
+pub struct BacklogGauges {
+    pub tasks_open: Family<[(&'static str, &'static str); 1], Gauge>,
+    pub tasks_waiting: Gauge,
+    pub tasks_stuck: Gauge,
+    pub queue_age: Gauge<f64, AtomicU64>,
+    pub messages_waiting: Gauge,
+    pub webhooks_due: Gauge,
+    /// When they may be counted again, by the monotonic clock; locked while they are.
+    pub due_ms: tokio::sync::Mutex<u64>,
+}
+
+impl BacklogGauges {
+    fn register(registry: &mut Registry) -> Self {
+        let gauges = Self::default();
+        registry.register("tasks_open", "Open tasks in the cluster, by status", gauges.tasks_open.clone());
+        registry.register(
+            "tasks_waiting",
+            "Tasks in the cluster that wait in a queue",
+            gauges.tasks_waiting.clone(),
+        );
+        registry.register("tasks_stuck", "Tasks in the cluster that are stuck", gauges.tasks_stuck.clone());
+        registry.register_with_unit(
+            "queue_age",
+            "Wait of the oldest task in any queue",
+            Unit::Seconds,
+            gauges.queue_age.clone(),
+        );
+        registry.register(
+            "messages_waiting",
+            "Unacknowledged messages in the cluster",
+            gauges.messages_waiting.clone(),
+        );
+        registry.register(
+            "webhooks_due",
+            "Webhook deliveries in the cluster that are due",
+            gauges.webhooks_due.clone(),
+        );
+        gauges
     }
 }
 

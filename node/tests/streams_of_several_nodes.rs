@@ -317,6 +317,7 @@ impl Fleet {
             scopes: Scopes::ALL,
             expires_at: None,
             as_of: 0,
+            address: None,
         };
         (task, principal)
     }

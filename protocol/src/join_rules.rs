@@ -145,6 +145,7 @@ mod tests {
             scopes: Scopes::ALL,
             expires_at: None,
             as_of: 0,
+            address: None,
         }
     }
 

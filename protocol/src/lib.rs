@@ -19,9 +19,11 @@
 //! * [`webhooks`]: webhook events and delivery rules
 //! * [`join_rules`]: authorisation of connections and joins
 //! * [`realtime`]: the channels at `/v1`
+//! * [`admin`]: the console's lists and their filters
 //! * [`hosted`]: stateful agents and the hosts that run their code
 //! * [`cluster`]: the protocol between nodes
 
+pub mod admin;
 pub mod agents;
 pub mod base;
 pub mod cluster;

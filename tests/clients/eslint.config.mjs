@@ -28,6 +28,7 @@ export default [
     languageOptions: { parserOptions: { projectService: true, tsconfigRootDir: fileURLToPath(new URL("../../actors/typescript", import.meta.url)) } },
     rules: { "@typescript-eslint/no-unused-vars": ["error", { argsIgnorePattern: "^_" }] },
   }),
+  { files: ["node/src/console/assets/*.js"], languageOptions: { globals: globals.browser } },
   {
     // Agents have decorators, which ESLint's own parser does not know.
     files: ["tests/clients/hosted/*.mjs"],

@@ -9,6 +9,7 @@ import { UNKNOWN_ID } from "./lib/ids.mjs";
 import { signingAgent } from "./lib/money.mjs";
 import { accept, offer, signing } from "./lib/negotiations.mjs";
 import { Contract, fits, joinMisfit, misfit, operations } from "./lib/openapi.mjs";
+import { LISTS, endpointOf } from "./lib/admin.mjs";
 import { join, push } from "./lib/phoenix.mjs";
 import { Server, until } from "./lib/server.mjs";
 import { Signer, statements } from "./lib/signer.mjs";
@@ -247,7 +248,8 @@ describe("the OpenAPI document", () => {
     const lost = await v1("POST /messages", { ...as(agent), body: { to_agent_id: to.id, type: "note", payload: {} } });
     assert.equal((await join(socket.channel(`messages:${to.id}`, {}))).status, "ok");
     await until("it is given up", async () => (await v1("GET /messages/{id}/status", { ...as(agent), id: lost.id })).status === "failed");
-    await v1("GET /messages/dead-letters", as(agent));
+    await v1("POST /admin/messages/{id}/redeliver", { ...operator, id: lost.id });
+    await until("it is given up again", async () => (await v1("GET /messages/dead-letters", as(agent))).some(({ id }) => id === lost.id));
     await v1("POST /messages/{id}/redeliver", { ...as(agent), id: lost.id });
   });
 
@@ -345,6 +347,19 @@ describe("the OpenAPI document", () => {
       assert.equal(joinMisfit("agents.discovery", { presence }), undefined);
     }
     assert.match(joinMisfit("agents.discovery", { presence: "some" }), /presence/);
+  });
+
+  test("the console's lists and actions are as it says", async () => {
+    const [client, provider, other] = [await server.agent(), await server.agent(), await server.agent()];
+    const { id } = await server.task(client, provider);
+    await connections.agent(server, provider);
+    for (const list of [...LISTS, "overview", "nodes"]) await v1(`GET ${endpointOf(list)}`, operator);
+    await v1("GET /admin/search", { ...operator, query: { q: id } });
+    await v1("POST /admin/tasks/{id}/reassign", { ...operator, id, body: { provider_agent_id: other.id } });
+    await v1("POST /admin/tasks/{id}/cancel", { ...operator, id, body: {} });
+    await v1("POST /admin/tasks/{id}/retry", { ...operator, id });
+    const [connection] = await v1("GET /admin/connections", { ...operator, query: { agent_id: provider.id } });
+    await v1("DELETE /admin/connections/{id}", { ...operator, id: connection.id });
   });
 
   test("every operation was tried", () => {

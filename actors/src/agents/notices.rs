@@ -24,8 +24,7 @@ use crate::ports::store::StoreError;
 use crate::presence::online::Online;
 use crate::streams::Streams;
 
-/// Notices of other nodes that may wait for the store. One that does not fit is counted as missed: what it was about is
-/// read again.
+/// Notices of other nodes that may wait for the store. One that does not fit is dropped with an error in the log.
 const NOTICES_MAX: usize = 65_536;
 
 pub struct Notices {

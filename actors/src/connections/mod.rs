@@ -8,23 +8,35 @@
 //! The idle sweep visits every connection each second. Toward a million sockets on a node, expect it, file descriptors
 //! and the kernel's socket memory to be the first limits.
 
+mod listing;
 pub mod rejoins;
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use muster_protocol::agents::account::Principal;
-use muster_protocol::base::ids::{AgentId, CredentialId};
+use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::usage::PeerCounts;
 use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 
+pub use self::listing::{Description, Listed};
+use crate::ports::environment::Environment;
+
 /// Something that can be ended from outside.
 pub trait Connection: Send + Sync + 'static {
     fn end(&self, code: CloseCode, reason: &str);
+
+    /// Ends it at somebody's request; its credential stays valid.
+    fn disconnect(&self, reason: &str) {
+        self.end(CloseCode::Disconnected, reason);
+    }
+
+    fn describe(&self) -> Description;
 
     /// Ends it if it has been silent too long.
     fn end_if_idle(&self, _now_ms: u64) {}
@@ -35,8 +47,10 @@ pub trait Connection: Send + Sync + 'static {
     }
 }
 
-#[derive(Default)]
 pub struct Connections {
+    environment: Environment,
+    /// Sets the ids of this process's connections apart from those of other nodes.
+    tag: [u8; 4],
     table: Mutex<Table>,
     next: AtomicU64,
 }
@@ -117,6 +131,9 @@ impl Table {
 struct Entry {
     credential: CredentialId,
     agent: Option<AgentId>,
+    user: Option<UserId>,
+    address: Option<IpAddr>,
+    connected_at: Timestamp,
     expires_at: Option<Timestamp>,
     is_socket: bool,
     connection: Weak<dyn Connection>,
@@ -152,6 +169,11 @@ impl Drop for Place {
 }
 
 impl Connections {
+    #[must_use]
+    pub fn new(environment: Environment) -> Self {
+        Self { tag: environment.random(), environment, table: Mutex::default(), next: AtomicU64::new(0) }
+    }
+
     /// Ends so far: taken before a credential is checked, for [`Principal::as_of`].
     #[must_use]
     pub fn ends(&self) -> u64 {
@@ -182,6 +204,9 @@ impl Connections {
         let entry = Entry {
             credential: principal.credential,
             agent: principal.agent,
+            user: principal.user,
+            address: principal.address,
+            connected_at: self.environment.now(),
             expires_at: principal.expires_at,
             is_socket: connection.upgrade().is_some_and(|connection| connection.is_socket()),
             connection,
@@ -327,7 +352,7 @@ mod tests {
 
     #[test]
     fn places_are_never_more_than_may_be_and_none_is_lost() {
-        let connections = Arc::new(Connections::default());
+        let connections = Arc::new(Connections::new(Environment::frozen()));
         let credential = CredentialId::from_bytes([1; 16]);
         let node = NodeKey { name: "b".into(), incarnation: 1 };
         connections.note_elsewhere(&node, false, vec![(credential, 3)]);

@@ -1,5 +1,6 @@
 //! The socket of one client of an instance.
 
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use muster_protocol::wire::websocket::CloseCode;
 
 use super::Hosted;
 use super::seats::Seat;
-use crate::connections::{Connection, Place, Registered};
+use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outcome, Sink, SinkLimits, Transport};
 
@@ -35,6 +36,7 @@ pub struct Newcomer {
     /// What its address says.
     pub profile: Profile,
     pub headers: Headers,
+    pub address: IpAddr,
     /// Where the class demands one. The connection ends with it.
     pub credential: Option<(Principal, Place)>,
 }
@@ -42,7 +44,7 @@ pub struct Newcomer {
 impl Client {
     #[must_use]
     pub fn start(hosted: &Arc<Hosted>, newcomer: Newcomer, transport: Box<dyn Transport>) -> Arc<Self> {
-        let Newcomer { key, profile, headers, credential } = newcomer;
+        let Newcomer { key, profile, headers, address, credential } = newcomer;
         let client = Arc::new_cyclic(|myself| Self {
             seat: Seat::new(hosted.number(), key, profile, myself.clone()),
             sink: Arc::new(Sink::new(transport, SinkLimits::from(hosted.context.limits.as_ref()))),
@@ -62,6 +64,7 @@ impl Client {
             scopes: Scopes::of(&[]),
             expires_at: None,
             as_of: hosted.core.connections.ends(),
+            address: Some(address),
         });
         let connection: Arc<dyn Connection> = client.clone();
         let _once = client.registered.set(hosted.core.connections.register_in(
@@ -151,6 +154,14 @@ impl Drop for Client {
 }
 
 impl Connection for Client {
+    fn describe(&self) -> Description {
+        Description {
+            topics: vec![self.seat.key.to_string()],
+            queued_bytes: self.sink.queued_bytes(),
+            ..Description::of("hosted")
+        }
+    }
+
     fn end(&self, code: CloseCode, reason: &str) {
         self.note_goodbye(code.number(), reason, false);
         self.sink.close(code, reason);

@@ -11,7 +11,7 @@ use muster_protocol::wire::websocket::{CloseCode, encoder};
 
 use super::Hosted;
 use super::host::Host;
-use crate::connections::{Connection, Place, Registered};
+use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Sink, SinkLimits, Transport};
 use crate::ports::store::{ClassOwner, StoreError};
@@ -193,6 +193,10 @@ impl Drop for Line {
 }
 
 impl Connection for Line {
+    fn describe(&self) -> Description {
+        Description { queued_bytes: self.sink.queued_bytes(), ..Description::of("host") }
+    }
+
     fn end(&self, code: CloseCode, reason: &str) {
         match self.host.get() {
             Some(host) if code == CloseCode::Restart => {

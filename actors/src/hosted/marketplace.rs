@@ -115,6 +115,7 @@ impl StandIn {
             scopes: Scopes::ALL,
             expires_at: None,
             as_of: hosted.core.connections.ends(),
+            address: None,
         };
         let stand_in = Arc::new(Self {
             hosted: hosted.clone(),

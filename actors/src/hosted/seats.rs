@@ -50,7 +50,7 @@ impl Table {
 
 pub(super) struct Seat {
     number: u64,
-    key: Key,
+    pub key: Key,
     client: Weak<Client>,
     /// Held while the owner is told, which keeps the order.
     route: Mutex<Route>,

@@ -10,6 +10,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use self::dispatch::Dispatcher;
 use self::parts::Parts;
+use crate::admin::Admin;
 use crate::hosted::Hosted;
 use crate::realtime::Realtime;
 use crate::runtime::supervisor::{self, Supervisor};
@@ -20,6 +21,7 @@ pub struct Actors {
     pub core: Arc<Core>,
     pub realtime: Arc<Realtime>,
     pub hosted: Arc<Hosted>,
+    pub admin: Arc<Admin>,
     supervisor: ActorRef<supervisor::Request>,
 }
 
@@ -27,6 +29,7 @@ impl Actors {
     /// # Errors
     /// An actor does not start.
     pub async fn start(parts: Parts) -> Result<Arc<Self>, ActorProcessingErr> {
+        let session_key = parts.server_key.derive("console sessions");
         let core = Arc::new(services::build(parts));
         let (realtime, hosted) = (Realtime::new(&core), Hosted::new(&core));
         let arguments =
@@ -49,10 +52,12 @@ impl Actors {
         for child in children {
             supervisor::start(&supervisor, child).await?;
         }
-        let actors = Arc::new(Self { core, realtime, hosted, supervisor });
+        let admin = Admin::new(&core, &realtime, session_key);
+        let actors = Arc::new(Self { core, realtime, hosted, admin, supervisor });
         actors.join_cluster();
         actors.realtime.join_nodes().await;
         actors.core.tasks.queues.join_nodes().await;
+        actors.admin.join_nodes().await;
         Ok(actors)
     }
 

@@ -46,7 +46,7 @@ pub(super) fn build(parts: Parts) -> Core {
     let Context { cluster, environment, limits, metrics, .. } = &*context;
     let presence = Presence::new(environment.clone(), metrics.clone(), cluster.clone(), limits);
     let online = Online::new(presence.clone(), environment.clone(), metrics.clone());
-    let connections = Arc::new(Connections::default());
+    let connections = Arc::new(Connections::new(environment.clone()));
     let analytics = Analytics::new(&context, reports.figures);
     let maintenance = Maintenance::new(&context, parts.streams.retention_ms);
     let streams = Streams::new(&context, parts.streams, analytics.clone());

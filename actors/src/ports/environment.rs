@@ -79,6 +79,32 @@ impl Environment {
 }
 
 #[cfg(test)]
+impl Environment {
+    /// Time stands still, and every random byte is zero.
+    pub(crate) fn frozen() -> Self {
+        struct Frozen;
+
+        impl Clock for Frozen {
+            fn now(&self) -> Timestamp {
+                Timestamp::from_unix_ms(0)
+            }
+
+            fn monotonic_us(&self) -> u64 {
+                0
+            }
+        }
+
+        impl Entropy for Frozen {
+            fn fill(&self, buffer: &mut [u8]) {
+                buffer.fill(0);
+            }
+        }
+
+        Self::new(Arc::new(Frozen), Arc::new(Frozen))
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use muster_protocol::base::ids::TaskId;
 

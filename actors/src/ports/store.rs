@@ -2,6 +2,7 @@
 //! compares and sets, and refuses what no longer fits. Time is an argument. Every backend passes the same conformance
 //! suite.
 
+mod admin;
 mod app_history;
 mod apps;
 pub mod figures;
@@ -40,6 +41,7 @@ use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::task::{Ending, Note, Task, TaskStatus, TimelineEntry};
 use smol_str::SmolStr;
 
+pub use self::admin::{AdminQuery, AdminStore};
 pub use self::app_history::{AppHistoryStore, ChannelSpan};
 pub use self::apps::{AppStore, AppUsage};
 pub use self::figures::FigureStore;
@@ -426,7 +428,7 @@ pub trait Store:
     + TaskChannelStore
     + StreamTicketStore
     + IdempotencyStore
-    + MessageStore
+    + AdminStore
     + HandoffStore
     + NegotiationStore
     + TeamStore

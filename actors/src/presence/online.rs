@@ -188,6 +188,14 @@ impl Online {
         self.is_here(agent) || self.presence.elsewhere().contains(agent)
     }
 
+    /// When the agent's oldest connection opened. Other nodes tell this only of published agents.
+    #[must_use]
+    pub fn since(&self, agent: AgentId) -> Option<Timestamp> {
+        let here =
+            self.agents.read().get(&agent).and_then(|entry| Some(entry.connections.first()?.online_at));
+        here.into_iter().chain(self.presence.elsewhere().since(agent)).min()
+    }
+
     /// Whether an agent that is not online may be back in a moment: it went so many milliseconds ago at most, or this
     /// node has just begun, and cannot know.
     #[must_use]

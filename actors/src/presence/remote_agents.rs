@@ -7,6 +7,7 @@ use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::discovery::{Availability, Found, Query};
 use muster_protocol::agents::presence::{Meta, TrackId};
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::presence::Change;
 use muster_protocol::wire::topic::{DISCOVERY, UNPUBLISHED};
 use parking_lot::{Mutex, RwLock};
@@ -39,6 +40,7 @@ struct Names {
     name: SmolStr,
     did: SmolStr,
     status: Availability,
+    online_at: Option<Timestamp>,
 }
 
 impl Elsewhere {
@@ -70,6 +72,15 @@ impl Elsewhere {
         }
     }
 
+    pub fn since(&self, agent: AgentId) -> Option<Timestamp> {
+        self.agents
+            .read()
+            .get(&agent)?
+            .iter()
+            .filter_map(|connection| connection.names.as_ref()?.online_at)
+            .min()
+    }
+
     /// Whether an agent is online there.
     pub fn contains(&self, agent: AgentId) -> bool {
         self.agents.read().contains_key(&agent)
@@ -91,7 +102,7 @@ impl Elsewhere {
                 && meta.facts.reserved.as_ref().is_none_or(|reserved| reserved.admits(viewer))
                 && !except(*agent)
             {
-                let Names { name, did, status } = names;
+                let Names { name, did, status, .. } = names;
                 found.push(Found::connected(*agent, name, did, *status, &meta.facts));
             }
         }

@@ -1,11 +1,12 @@
 //! One connection of a peer.
 
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
-use muster_protocol::base::ids::{AppId, CredentialId};
+use muster_protocol::base::ids::{AppId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::Limits;
 use muster_protocol::limits::rate_limiter::{Rate, TokenBucket};
@@ -25,7 +26,7 @@ use super::bridge::Bridge;
 use super::subscribing::{Channels, Due};
 use super::usage::Meter;
 use super::{DIRECT, Destination, FRAME, PeerMessage, Realtime, peer_topic};
-use crate::connections::{Connection, Place, Registered};
+use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Sink, SinkLimits, Transport};
 use crate::pubsub::{Listener, Subscription};
@@ -64,6 +65,9 @@ pub struct PeerParts {
     pub grant: Grant,
     /// How many ends of credentials were known when its key was checked.
     pub as_of: u64,
+    /// The owner of its app.
+    pub owner: UserId,
+    pub address: IpAddr,
     /// Frames it may send.
     pub rate: Rate,
     /// What was kept for it among the connections of its app.
@@ -97,7 +101,7 @@ impl Listener for Away {
 impl Peer {
     /// A new connection, which is greeted once all nodes know of it.
     pub async fn start(parts: PeerParts, metadata: Option<Json>) -> Arc<Self> {
-        let PeerParts { realtime, grant, as_of, rate, place, principal, transport } = parts;
+        let PeerParts { realtime, grant, as_of, owner, address, rate, place, principal, transport } = parts;
         let now_ms = realtime.context.environment.monotonic_ms();
         // 0 is nobody.
         let id = u64::from_be_bytes(realtime.context.environment.random()).max(1);
@@ -121,7 +125,7 @@ impl Peer {
         });
         // What others send it waits behind the greeting.
         let greeted = Due::new(&peer);
-        peer.register(as_of).await;
+        peer.register(as_of, owner, address).await;
         let Grant { peer: name, expires_at, .. } = &peer.grant;
         let welcome =
             frame::welcome(name, *expires_at, peer.realtime.context.environment.now(), metadata.as_ref());
@@ -134,7 +138,7 @@ impl Peer {
         peer
     }
 
-    async fn register(self: &Arc<Self>, as_of: u64) {
+    async fn register(self: &Arc<Self>, as_of: u64, owner: UserId, address: IpAddr) {
         let realtime = &self.realtime;
         self.realtime.context.metrics.sockets.inc();
         let topic = peer_topic(self.app(), &self.grant.peer);
@@ -152,7 +156,8 @@ impl Peer {
             credential: CredentialId::from_bytes(*self.grant.key.id.as_bytes()),
             kind: CredentialKind::Session,
             agent: None,
-            user: None,
+            user: Some(owner),
+            address: Some(address),
             scopes: Scopes::ALL,
             expires_at: None,
             as_of,
@@ -404,6 +409,22 @@ impl Drop for Peer {
 }
 
 impl Connection for Peer {
+    fn describe(&self) -> Description {
+        let topics = self.channels.lock().names();
+        Description {
+            protocol: "v1",
+            app: Some(self.app()),
+            peer: Some(self.grant.peer.to_string()),
+            topics,
+            queued_bytes: self.sink.queued_bytes(),
+        }
+    }
+
+    /// Not through `end`, which would tell the client that its token is invalid.
+    fn disconnect(&self, reason: &str) {
+        self.close(CloseCode::Disconnected, reason);
+    }
+
     fn end(&self, code: CloseCode, reason: &str) {
         match code {
             CloseCode::Restart => {

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use muster_protocol::admin::live::ChannelRow;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::frame::Said;
@@ -340,5 +341,18 @@ impl Drop for Room {
         if let Some(realtime) = self.realtime.upgrade() {
             realtime.forget(&self.topic);
         }
+    }
+}
+
+impl Realtime {
+    /// The channels that have subscribers on this node.
+    pub(crate) fn channels_here(&self, wanted: impl Fn(AppId) -> bool) -> Vec<ChannelRow> {
+        // Upgraded outside the lock, because dropping a room takes it.
+        let rooms: Vec<Weak<Room>> = self.rooms.lock().values().cloned().collect();
+        let rows = rooms.iter().filter_map(Weak::upgrade).filter(|room| wanted(room.app)).map(|room| {
+            let subscribers = room.inner.lock().members.len();
+            ChannelRow { app_id: room.app, name: room.channel.to_string(), subscribers }
+        });
+        rows.filter(|row| row.subscribers > 0).collect()
     }
 }

@@ -5,7 +5,8 @@
 //! update. Concurrent subscriptions share one.
 //!
 //! The member list follows once a pong shows that the answer was read, because a client that receives both together
-//! loses the list. Channel messages and direct messages to the peer wait until then.
+//! loses the list. Channel messages and direct messages to the peer wait until then. A silent node prolongs that by up
+//! to two seconds; a newcomer for whom over 1 MiB arrives meanwhile is closed as too slow, and reconnects.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -151,6 +152,10 @@ impl Channels {
             }
         }
         wanted
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        self.list.iter().map(|subscribed| subscribed.name.to_string()).collect()
     }
 
     /// As whom it holds messages of groups.

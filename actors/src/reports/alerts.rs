@@ -66,6 +66,12 @@ impl Alerts {
         Self { context: context.clone(), analytics, presence, online, settings, told: Mutex::default() }
     }
 
+    /// The alerts that this node has raised and not cleared.
+    #[must_use]
+    pub fn active(&self) -> Vec<(alerts::Condition, Severity)> {
+        self.told.lock().book.all()
+    }
+
     /// How often it is to be looked, in milliseconds.
     #[must_use]
     pub fn every_ms(&self) -> u64 {

@@ -119,9 +119,9 @@ impl Authenticator {
         let credential = checked.credential.clone();
         let connecting = match credential.owner {
             Owner::Agent(id) => {
-                check_choice(choice, id).map(|()| principal(&credential, Some(id), checked.as_of))
+                check_choice(choice, id).map(|()| principal(&credential, Some(id), checked.as_of, Some(from)))
             }
-            Owner::User(_) => self.as_agent(checked, choice).await.map(|caller| caller.principal),
+            Owner::User(_) => self.as_agent(checked, choice, from).await.map(|caller| caller.principal),
         };
         connecting.inspect_err(|_| self.tell(from, Some(credential.id), "not the agent it names"))
     }
@@ -138,17 +138,22 @@ impl Authenticator {
         from: IpAddr,
     ) -> Result<Caller, Refusal> {
         let checked = self.identify(secret, from, true).await?;
-        self.as_agent(checked, choice).await
+        self.as_agent(checked, choice, from).await
     }
 
     /// Who a credential's holder is, acting as the agent they choose.
-    async fn as_agent(&self, checked: Checked, choice: Option<&str>) -> Result<Caller, Refusal> {
+    async fn as_agent(
+        &self,
+        checked: Checked,
+        choice: Option<&str>,
+        from: IpAddr,
+    ) -> Result<Caller, Refusal> {
         let Checked { credential, agent, as_of, .. } = checked;
         match credential.owner {
             Owner::Agent(id) => {
                 check_choice(choice, id)?;
                 let agent = agent.filter(|agent| agent.status.may_connect()).ok_or(ErrorCode::Forbidden)?;
-                let principal = principal(&credential, Some(id), as_of);
+                let principal = principal(&credential, Some(id), as_of, Some(from));
                 Ok(Caller { principal, agent: Some(agent), maker: credential.maker() })
             }
             Owner::User(user) => {
@@ -162,7 +167,7 @@ impl Authenticator {
                     }
                 };
                 let chosen = agent.as_ref().map(|agent| agent.id);
-                let principal = principal(&credential, chosen, as_of);
+                let principal = principal(&credential, chosen, as_of, Some(from));
                 Ok(Caller { principal, agent, maker: credential.maker() })
             }
         }
@@ -300,7 +305,7 @@ impl Authenticator {
         let has_agent = agent.is_some() && *changes == self.core.online.changes();
         self.now_ms().saturating_sub(*at_ms) < RECENT_MS
             && credential.is_live(self.core.environment.now())
-            && !self.core.connections.has_ended(&principal(credential, owner, *as_of))
+            && !self.core.connections.has_ended(&principal(credential, owner, *as_of, None))
             && (owner.is_none() || has_agent || *may_act && !wants_agent)
     }
 
@@ -372,7 +377,12 @@ impl Default for Terms {
     }
 }
 
-fn principal(credential: &Credential, agent: Option<AgentId>, as_of: u64) -> Principal {
+fn principal(
+    credential: &Credential,
+    agent: Option<AgentId>,
+    as_of: u64,
+    address: Option<IpAddr>,
+) -> Principal {
     let user = match credential.owner {
         Owner::User(user) => Some(user),
         Owner::Agent(_) => None,
@@ -385,6 +395,7 @@ fn principal(credential: &Credential, agent: Option<AgentId>, as_of: u64) -> Pri
         scopes: credential.scopes,
         expires_at: credential.expires_at,
         as_of,
+        address,
     }
 }
 

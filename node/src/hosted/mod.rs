@@ -139,7 +139,7 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
         protocol: true,
         ..Profile::default()
     };
-    Ok(Newcomer { key, profile, headers: forwarding::headers(app, &head.headers), credential })
+    Ok(Newcomer { key, profile, headers: forwarding::headers(app, &head.headers), address: from, credential })
 }
 
 async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Key) -> Response<Body> {

@@ -142,6 +142,12 @@ impl Answer {
         self
     }
 
+    /// The envelope's `data`, for callers within the node.
+    #[must_use]
+    pub fn data(&self) -> serde_json::Value {
+        self.content.as_ref().ok().and_then(|content| content.data.parse().ok()).unwrap_or_default()
+    }
+
     fn with(status: StatusCode, data: &impl Serialize) -> Handled {
         Ok(Self { status, content: Ok(Content::new(Json::of(data))), ignored: Vec::new() })
     }

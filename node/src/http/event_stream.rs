@@ -12,7 +12,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::header::{ACCEPT, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
-use muster_actors::connections::{Connection, Registered};
+use muster_actors::connections::{Connection, Description, Registered};
 use muster_actors::streams::{Reading, Tail, told_of_absence};
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -89,6 +89,7 @@ fn whole_events(text: &[u8], bytes: usize) -> usize {
 const LINGER_MS: u64 = 2_000;
 
 struct Ended {
+    task: TaskId,
     app: Arc<App>,
     token: CancellationToken,
     cut: Arc<ConnectionAbort>,
@@ -97,6 +98,10 @@ struct Ended {
 }
 
 impl Connection for Ended {
+    fn describe(&self) -> Description {
+        Description { topics: vec![format!("task_stream:{}", self.task)], ..Description::of("events") }
+    }
+
     fn end(&self, _code: CloseCode, _reason: &str) {
         self.token.cancel();
     }
@@ -134,6 +139,7 @@ pub async fn open(
     }
     let tail = app.core.streams.tail(task).await?;
     let ended = Arc::new(Ended {
+        task,
         app: app.clone(),
         token: app.closing.child_token(),
         cut: origin.cut.clone(),

@@ -184,8 +184,8 @@ pub(crate) fn check_opening<B>(
 }
 
 /// Completes the upgrade. `begin` creates the protocol handler once the transport exists.
-pub(crate) fn open_for<S: SocketHandler, F>(
-    request: &mut Request<Incoming>,
+pub(crate) fn open_for<S: SocketHandler, F, B>(
+    request: &mut Request<B>,
     peer: Peer,
     begin: impl FnOnce(Box<WayOut>) -> F + Send + 'static,
 ) -> Response<Body>

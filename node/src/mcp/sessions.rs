@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Request;
 use http::request::Parts;
-use muster_actors::connections::{Connection, Registered};
+use muster_actors::connections::{Connection, Description, Registered};
 use muster_actors::presence::online::OnlineGuard;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -52,6 +52,10 @@ pub(super) struct Session {
 }
 
 impl Connection for Session {
+    fn describe(&self) -> Description {
+        Description::of("mcp")
+    }
+
     fn end(&self, _code: CloseCode, _reason: &str) {
         self.ended.store(true, Ordering::Release);
         drop(self.appearance.lock().take());
@@ -301,6 +305,10 @@ pub(super) struct StreamEnd {
 struct Ender(CancellationToken);
 
 impl Connection for Ender {
+    fn describe(&self) -> Description {
+        Description::of("mcp")
+    }
+
     fn end(&self, _code: CloseCode, _reason: &str) {
         self.0.cancel();
     }

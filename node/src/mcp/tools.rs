@@ -227,7 +227,7 @@ impl AgentTools {
     async fn emit_chunk(&self, caller: &Caller, arguments: &str) -> Outcome {
         let chunk: ChunkRequest = read(arguments)?;
         let task = chunk.task()?;
-        let seq = emit(&self.app, caller, task, (chunk, None)).await?;
+        let seq = emit(&self.app, caller, task, chunk, None).await?;
         Ok(Json::of(&json!({ "seq": seq })))
     }
 

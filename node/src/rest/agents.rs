@@ -192,7 +192,7 @@ async fn claim_one(app: &App, user: UserId, claim: &Claim, origin: &Origin) -> R
 }
 
 /// Finds an agent by id or DID, without a visibility check.
-pub(super) async fn by_name(app: &App, name: &str) -> Result<Agent, Refused> {
+pub async fn by_name(app: &App, name: &str) -> Result<Agent, Refused> {
     let found = match name.parse() {
         Ok(id) => app.core.agents.get(id).await,
         Err(_) => app.core.agents.by_did(name).await,

@@ -13,6 +13,7 @@ pub mod agents;
 pub mod analytics;
 pub mod apps;
 pub mod auth;
+pub mod backlog_metrics;
 pub mod blocks;
 pub mod description;
 pub mod discovery;
@@ -57,7 +58,12 @@ fn accounts() -> OpenApiRouter<Arc<App>> {
     OpenApiRouter::new()
         .merge(area(
             "admin",
-            OpenApiRouter::new()
+            admin::lists::router()
+                .routes(routes!(admin::actions::cancel_task))
+                .routes(routes!(admin::actions::retry_task))
+                .routes(routes!(admin::actions::reassign_task))
+                .routes(routes!(admin::actions::redeliver_message))
+                .routes(routes!(admin::actions::disconnect))
                 .routes(routes!(admin::create_user, admin::list_users))
                 .routes(routes!(admin::create_token, admin::list_tokens))
                 .routes(routes!(admin::revoke_token))

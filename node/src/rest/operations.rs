@@ -1,6 +1,6 @@
 //! Health, metrics, and the documents.
 
-use std::sync::{LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
@@ -14,6 +14,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{Params, State};
 use super::views::Envelope;
+use crate::app::App;
 use crate::documents;
 use crate::http::answer::{Answer, Handled, Refused};
 
@@ -103,12 +104,13 @@ pub async fn metrics(app: State) -> Response {
     if app.config.http.metrics_listen.is_some() {
         return Refused::from(ErrorCode::RouteNotFound).into_response();
     }
-    metrics_text(&app.registry)
+    metrics_text(&app).await
 }
 
-pub fn metrics_text(registry: &prometheus_client::registry::Registry) -> Response {
+pub async fn metrics_text(app: &Arc<App>) -> Response {
+    super::backlog_metrics::refresh(app).await;
     let mut text = String::new();
-    if prometheus_client::encoding::text::encode(&mut text, registry).is_err() {
+    if prometheus_client::encoding::text::encode(&mut text, &app.registry).is_err() {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     }
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use http::Method;
 use http::request::Parts;
-use muster_protocol::agents::account::{CredentialKind, Principal, Scope, Scopes};
+use muster_protocol::agents::account::{CredentialKind, OPERATOR_CREDENTIAL, Principal, Scope, Scopes};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
+use muster_protocol::base::ids::{AgentId, UserId};
 use percent_encoding::percent_decode_str;
 
 use super::agents::by_name;
@@ -19,14 +19,11 @@ use crate::auth::{Caller, chosen};
 use crate::http::answer::Refused;
 use crate::http::credentials::presented_secret;
 
-/// Stands for the operator's token, which is no credential in the store.
-const TOKEN: CredentialId = CredentialId::from_bytes([0; 16]);
-
 impl Caller {
     /// Whether it is the operator, reading.
     #[must_use]
     pub fn is_operator(&self) -> bool {
-        self.principal.credential == TOKEN
+        self.principal.credential == OPERATOR_CREDENTIAL
     }
 }
 
@@ -58,15 +55,16 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         return Err(refused(ErrorCode::Forbidden, "name whose: X-Agent-ID header, or X-User-ID"));
     }
     let principal = Principal {
-        credential: TOKEN,
+        credential: OPERATOR_CREDENTIAL,
         kind: if user.is_some() { CredentialKind::UserToken } else { CredentialKind::AgentKey },
         agent: agent.as_ref().map(|agent| agent.id),
         user,
         scopes: Scopes::of(&[Scope::Connect, Scope::Read]),
         expires_at: None,
         as_of: app.core.connections.ends(),
+        address: Some(from),
     };
-    Ok(Some(Caller { principal, agent, maker: TOKEN }))
+    Ok(Some(Caller { principal, agent, maker: OPERATOR_CREDENTIAL }))
 }
 
 fn refused(code: ErrorCode, message: &'static str) -> Refused {
@@ -96,23 +94,25 @@ async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
             let name = percent_decode_str(agent).decode_utf8_lossy();
             return by_name(app, &name).await.map(Some);
         }
-        ["tasks", id, ..] => app.core.tasks.get(read(id)?).await.map(|task| task.client),
-        ["hirings", id, ..] => app.core.tasks.hiring(read(id)?).await.map(|hiring| hiring.client),
-        ["messages", id, ..] => app.core.messages.get(read(id)?).await.map(|message| message.from),
+        ["tasks", id, ..] => app.core.tasks.get(path_id(id)?).await.map(|task| task.client),
+        ["hirings", id, ..] => app.core.tasks.hiring(path_id(id)?).await.map(|hiring| hiring.client),
+        ["messages", id, ..] => app.core.messages.get(path_id(id)?).await.map(|message| message.from),
         ["negotiations", id] => {
-            app.core.negotiations.stored(read(id)?).await.map(|negotiation| negotiation.client.agent)
+            app.core.negotiations.stored(path_id(id)?).await.map(|negotiation| negotiation.client.agent)
         }
         ["agreements", id] => {
-            app.core.negotiations.agreement(read(id)?).await.map(|agreement| agreement.client)
+            app.core.negotiations.agreement(path_id(id)?).await.map(|agreement| agreement.client)
         }
-        ["payment-channels", id] => app.core.payments.stored(read(id)?).await.map(|channel| channel.agent_a),
-        ["teams", id, ..] => app.core.teams.stored(read(id)?).await.map(|team| team.owner),
+        ["payment-channels", id] => {
+            app.core.payments.stored(path_id(id)?).await.map(|channel| channel.agent_a)
+        }
+        ["teams", id, ..] => app.core.teams.stored(path_id(id)?).await.map(|team| team.owner),
         ["ledger", ..] => {
             let query = parts.uri.query().unwrap_or_default();
             let Some(agent) = query.split('&').find_map(|pair| pair.strip_prefix("agent_id=")) else {
                 return Ok(None);
             };
-            Ok(read::<AgentId>(agent)?)
+            Ok(path_id::<AgentId>(agent)?)
         }
         _ => return Ok(None),
     };
@@ -120,6 +120,6 @@ async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
 }
 
 /// An id in the path. A malformed id is `not_found`.
-fn read<T: std::str::FromStr>(text: &str) -> Result<T, Refused> {
+pub fn path_id<T: std::str::FromStr>(text: &str) -> Result<T, Refused> {
     text.parse().map_err(|_| Refused(ErrorCode::NotFound.into()))
 }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use axum::Extension;
-use muster_actors::connections::Connection;
+use muster_actors::connections::{Connection, Description};
 use muster_protocol::agents::account::Owner;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::ErrorCode;
@@ -32,6 +32,10 @@ use crate::http::peer::HungUp;
 struct Wait(CancellationToken);
 
 impl Connection for Wait {
+    fn describe(&self) -> Description {
+        Description::of("claim")
+    }
+
     fn end(&self, _code: CloseCode, _reason: &str) {
         self.0.cancel();
     }

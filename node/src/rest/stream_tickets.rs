@@ -1,6 +1,7 @@
 //! Tickets for event streams. A browser's `EventSource` cannot set headers, so it passes a ticket in the URL. Because
 //! URLs end up in logs, a ticket opens only one task's stream and must be first used within a minute.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
@@ -20,6 +21,7 @@ use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::credentials::{own_secret, presented_secret};
 use crate::http::event_stream::comes_back;
+use crate::http::peer::Origin;
 
 /// How long a ticket waits for its first use, in milliseconds.
 const UNUSED_MS: i64 = 60_000;
@@ -99,7 +101,8 @@ impl FromRequestParts<Arc<App>> for Reader {
             return Ok(Self(caller(parts, app, scope_of(parts)).await?.principal));
         };
         let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
-        let principal = by_ticket(app, &shown, task, comes_back(&parts.uri, &parts.headers)).await?;
+        let from = Origin::from_request_parts(parts, app).await?.address;
+        let principal = by_ticket(app, &shown, task, comes_back(&parts.uri, &parts.headers), from).await?;
         let now_ms = app.core.environment.monotonic_ms();
         app.core.usage.requests.take(principal.credential, now_ms).map_err(Refusal::rate_limited)?;
         Ok(Self(principal))
@@ -107,7 +110,13 @@ impl FromRequestParts<Arc<App>> for Reader {
 }
 
 /// The maker of a ticket, as whom its bearer reads.
-async fn by_ticket(app: &App, shown: &str, task: TaskId, comes_back: bool) -> Result<Principal, Refused> {
+async fn by_ticket(
+    app: &App,
+    shown: &str,
+    task: TaskId,
+    comes_back: bool,
+    from: IpAddr,
+) -> Result<Principal, Refused> {
     let ticket = Secret::presented(shown.trim()).ok_or_else(no_ticket)?;
     // Before anything is read: what ends from here on ends what is opened now, too.
     let as_of = app.core.connections.ends();
@@ -134,6 +143,7 @@ async fn by_ticket(app: &App, shown: &str, task: TaskId, comes_back: bool) -> Re
         }
     };
     Ok(Principal {
+        address: Some(from),
         credential: credential.id,
         kind: credential.kind,
         agent,

@@ -181,7 +181,7 @@ pub async fn read(
     }
 }
 
-async fn read_for(
+pub async fn read_for(
     app: &std::sync::Arc<App>,
     principal: &Principal,
     origin: &Origin,

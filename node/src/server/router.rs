@@ -1,4 +1,4 @@
-//! Routes each request to a WebSocket or long-poll mount, MCP or REST, and adds what all responses share: request id,
+//! Routes each request to a WebSocket or long-poll mount, MCP, REST or the console, and adds what all responses share: request id,
 //! envelope, CORS headers and metrics.
 
 use std::sync::{Arc, OnceLock};
@@ -22,7 +22,7 @@ use crate::app::App;
 use crate::contained::contained;
 use crate::http::answer::{Answer, request_id};
 use crate::http::cors::{allow_origin, is_preflight, preflight};
-use crate::http::handshake::CredentialRejected;
+use crate::http::handshake::{CredentialRejected, refused};
 use crate::http::peer::{HungUp, Origin, Peer};
 use crate::http::unread::{IgnoredFields, Sent};
 use crate::http::{event_stream, incoming, longpoll, upgrade};
@@ -30,7 +30,7 @@ use crate::mcp::Mcp;
 use crate::metric_definitions::RequestLabels;
 use crate::rest::realtime;
 use crate::rest::realtime::answer::{OwnForm, in_its_form};
-use crate::{hosted, rest};
+use crate::{console, hosted, rest};
 
 pub struct Front {
     pub app: Arc<App>,
@@ -41,7 +41,9 @@ pub struct Front {
 impl Front {
     #[must_use]
     pub fn new(app: Arc<App>) -> Arc<Self> {
-        let router = rest::router(app.clone()).layer(axum::middleware::from_fn(keep_route));
+        let router = rest::router(app.clone())
+            .merge(console::router(app.clone()))
+            .layer(axum::middleware::from_fn(keep_route));
         Arc::new(Self { router, mcp: Mcp::new(app.clone()), app })
     }
 
@@ -88,6 +90,10 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
     let (mut response, route) = match (Mount::of_websocket_path(path), Mount::of_longpoll_path(path)) {
         _ if path == realtime::PATH => {
             (Box::pin(realtime::connect(app.clone(), request, peer)).await, "realtime".to_owned())
+        }
+        _ if path == console::live::PATH => {
+            let opened = Box::pin(console::live::connect(app.clone(), request, peer)).await;
+            (opened.unwrap_or_else(|refusal| refused(&refusal)), "console".to_owned())
         }
         _ if path == hosted::hosts::PATH => {
             (Box::pin(hosted::hosts::connect(app.clone(), request, peer)).await, "host".to_owned())

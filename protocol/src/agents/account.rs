@@ -298,6 +298,9 @@ pub(crate) fn base62(mut number: [u8; 32]) -> String {
     digits.iter().map(|digit| char::from(*digit)).collect()
 }
 
+/// Stands for the operator's token, which is no credential in the store.
+pub const OPERATOR_CREDENTIAL: CredentialId = CredentialId::from_bytes([0; 16]);
+
 /// The authenticated caller of a connection or request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
@@ -313,6 +316,8 @@ pub struct Principal {
     pub expires_at: Option<Timestamp>,
     /// Number of credential and agent revocations seen at authentication. Later ones are not reflected.
     pub as_of: u64,
+    /// Where the caller connects from; none for callers within the node.
+    pub address: Option<std::net::IpAddr>,
 }
 
 impl Principal {

@@ -132,6 +132,10 @@ record_id!(
     PaymentChannelId
 );
 record_id!(
+    /// An open connection to any node.
+    ConnectionId
+);
+record_id!(
     /// A webhook.
     WebhookId
 );

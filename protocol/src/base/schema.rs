@@ -6,8 +6,8 @@ use utoipa::{PartialSchema, ToSchema};
 
 use super::amount::Amount;
 use super::ids::{
-    AgentId, AgreementId, AppId, CredentialId, DeliveryId, EntryId, HiringId, InterventionId, LedgerEntryId,
-    MessageId, NegotiationId, PaymentChannelId, TaskId, TeamId, UserId, VoteId, WebhookId,
+    AgentId, AgreementId, AppId, ConnectionId, CredentialId, DeliveryId, EntryId, HiringId, InterventionId,
+    LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, TaskId, TeamId, UserId, VoteId, WebhookId,
 };
 use super::json::{Json, LossyString};
 use super::time::Timestamp;
@@ -43,6 +43,7 @@ text_schema! {
     AppId: Some(KnownFormat::Uuid), "The id of an app of the realtime channels.";
     MessageId: Some(KnownFormat::Uuid), "A message's id.";
     WebhookId: Some(KnownFormat::Uuid), "A webhook's id.";
+    ConnectionId: Some(KnownFormat::Uuid), "A connection's id.";
     DeliveryId: Some(KnownFormat::Uuid), "The id of an event on its way to a webhook.";
     PaymentChannelId: Some(KnownFormat::Uuid), "A payment channel's id.";
     InterventionId: Some(KnownFormat::Uuid), "A question to a person.";

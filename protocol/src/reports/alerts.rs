@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::analytics::Figures;
 use crate::base::ids::AgentId;
+use crate::base::text_forms::text_forms;
 
 /// How bad it is, least first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -21,6 +22,8 @@ pub enum Severity {
     /// The system itself does not work.
     Critical,
 }
+
+text_forms!(Severity { Info = "info", Warning = "warning", Error = "error", Critical = "critical" });
 
 /// Thresholds of the rules, under `[alerts]`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -157,6 +160,11 @@ pub struct ActiveAlerts {
 }
 
 impl ActiveAlerts {
+    #[must_use]
+    pub fn all(&self) -> Vec<(Condition, Severity)> {
+        self.told.iter().map(|(condition, severity)| (*condition, *severity)).collect()
+    }
+
     /// How bad a condition was said to be, if it is not over.
     #[must_use]
     pub fn told(&self, condition: Condition) -> Option<Severity> {

@@ -70,6 +70,13 @@ impl PublicKey {
 pub struct ServerKey(SigningKey);
 
 impl ServerKey {
+    /// A secret for another purpose, the same on all nodes, that reveals nothing of this key.
+    #[must_use]
+    pub fn derive(&self, purpose: &'static str) -> [u8; 32] {
+        use sha2::{Digest, Sha256};
+        Sha256::new().chain_update(purpose).chain_update(self.0.as_bytes()).finalize().into()
+    }
+
     /// From 32 random bytes.
     #[must_use]
     pub fn from_seed(seed: [u8; 32]) -> Self {

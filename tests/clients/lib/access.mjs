@@ -3,6 +3,7 @@
 import { createHash, randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { createServer } from "node:http";
+import { LISTS, endpointOf } from "./admin.mjs";
 import { UNKNOWN_ID } from "./ids.mjs";
 import { credit, Pair, signingAgent } from "./money.mjs";
 import { accept, offer } from "./negotiations.mjs";
@@ -190,6 +191,18 @@ const listing = (name) => async (cast) => ({ lists: (await cast[name]()).id, que
  * `lists`: an id that is in the answer for whoever it concerns, and in nobody else's.
  */
 export const REQUESTS = {
+  // Whose rows they list is tested in admin.test.mjs.
+  ...Object.fromEntries([...LISTS, "overview", "nodes"].map((list) => [`GET ${endpointOf(list)}`, nothing])),
+  "GET /admin/search": (cast) => ({ query: { q: cast.client.id }, lists: cast.client.id }),
+  "POST /admin/tasks/{id}/cancel": onTask({}),
+  "POST /admin/tasks/{id}/retry": (cast) => REQUESTS["POST /tasks/{id}/retry"](cast),
+  "POST /admin/tasks/{id}/reassign": (cast) => REQUESTS["POST /tasks/{id}/reassign"](cast),
+  "POST /admin/messages/{id}/redeliver": made("message"),
+  "DELETE /admin/connections/{id}": async (cast) => {
+    const agent = await cast.server.agent({ owner: cast.user });
+    await cast.connections.agent(cast.server, agent);
+    return { in: (await cast.ok(`GET /admin/connections?agent_id=${agent.id}`, cast.user))[0] };
+  },
   "GET /admin/agent-classes/{class}": async (cast) => {
     await cast.ok("PUT /admin/agent-classes/reserved", cast.operator, { owner_id: cast.provider.id });
     return { in: { class: "reserved" } };

@@ -32,7 +32,7 @@ use self::actor::Awake;
 use self::join::{JoinActor, JoinMessage};
 use self::join_cost::{AskedFor, JoinCost};
 use self::throttle::Turn;
-use crate::connections::{Connection, Place, Registered};
+use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::outlet::{JoinOwner, JoinRefs, reply_frame};
 use crate::egress::{Class, Outlet, OutletId, Sink, SinkLimits, Transport};
@@ -388,6 +388,11 @@ impl Drop for Socket {
 }
 
 impl Connection for Socket {
+    fn describe(&self) -> Description {
+        let topics = self.session.lock().iter().map(|join| join.topic.to_string()).collect();
+        Description { topics, queued_bytes: self.sink.queued_bytes(), ..Description::of("phoenix") }
+    }
+
     fn end(&self, code: CloseCode, reason: &str) {
         self.close(code, reason);
     }

@@ -5,28 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use prometheus_client::registry::Registry as MetricRegistry;
 
 use super::*;
-use crate::ports::environment::{Clock, Entropy};
 use crate::ports::store::StoreError;
 use crate::runtime::supervisor;
 use crate::runtime::supervisor::Supervisor;
-
-struct Still;
-
-impl Clock for Still {
-    fn now(&self) -> Timestamp {
-        Timestamp::from_unix_ms(0)
-    }
-
-    fn monotonic_us(&self) -> u64 {
-        0
-    }
-}
-
-impl Entropy for Still {
-    fn fill(&self, buffer: &mut [u8]) {
-        buffer.fill(0);
-    }
-}
 
 /// What two nodes share: a counter under each number, with how often it changed.
 #[derive(Default)]
@@ -102,7 +83,7 @@ impl Rules for Counting {
 }
 
 async fn node(shared: &Arc<Shared>, live_max: usize) -> Arc<Sessions<Counting>> {
-    let environment = Environment::new(Arc::new(Still), Arc::new(Still));
+    let environment = Environment::frozen();
     let metrics = Arc::new(Metrics::register(&mut MetricRegistry::default()));
     let sessions = Sessions::new(Counting(shared.clone()), live_max, environment.clone(), metrics.clone());
     let (supervisor, _) =

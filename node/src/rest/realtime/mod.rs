@@ -21,7 +21,7 @@ use muster_actors::realtime::keys::KnownKey;
 use muster_actors::realtime::{Peer, PeerParts, RATE};
 use muster_protocol::agents::account::{CredentialKind, Principal, Scope, Scopes, without_wrapping};
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::ids::CredentialId;
+use muster_protocol::base::ids::{CredentialId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::rate_limiter::Rate;
@@ -44,6 +44,7 @@ const INVALID: &str = "the key or token is none, or has ended";
 
 /// An admitted peer.
 struct Entry {
+    owner: UserId,
     grant: Grant,
     as_of: u64,
     rate: Rate,
@@ -91,10 +92,13 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: peer::
     };
     let (core, realtime) = (app.core.clone(), app.realtime.clone());
     match entry {
-        Ok(Entry { grant, as_of, rate, place, metadata, principal }) => {
+        Ok(Entry { grant, as_of, owner, rate, place, metadata, principal }) => {
             open_for(&mut request, peer, async move |transport| {
-                Peer::start(PeerParts { realtime, grant, as_of, rate, place, principal, transport }, metadata)
-                    .await
+                Peer::start(
+                    PeerParts { realtime, grant, as_of, owner, address, rate, place, principal, transport },
+                    metadata,
+                )
+                .await
             })
         }
         Err((code, reason)) => open_for(&mut request, peer, async move |transport| {
@@ -157,6 +161,7 @@ fn as_owner(known: &KnownKey, grant: &Grant) -> Principal {
         scopes: Scopes::of(&[Scope::Connect, Scope::Read]),
         expires_at: grant.expires_at.map(|end| Timestamp::from_unix_ms(end.saturating_mul(1_000))),
         as_of: known.as_of,
+        address: None,
     }
 }
 
@@ -182,5 +187,5 @@ fn settle(
     let place = place
         .ok_or(NoEntry::Closed(CloseCode::TooManyConnections, "the app has as many connections as it may"))?;
     let rate = of.limits.rate(RATE, app.config.limits.messages_per_socket);
-    Ok(Entry { grant, as_of, rate, place, metadata, principal })
+    Ok(Entry { grant, as_of, owner: of.owner, rate, place, metadata, principal })
 }

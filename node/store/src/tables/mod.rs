@@ -3,6 +3,7 @@
 //! A new column needs a step in [`crate::migrations`] and a change to its subject's module here.
 
 pub(crate) mod accounts;
+pub(crate) mod admin;
 pub(crate) mod agents;
 pub(crate) mod app_history;
 pub(crate) mod apps;

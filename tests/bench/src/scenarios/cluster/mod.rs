@@ -14,10 +14,8 @@ pub mod relay;
 pub mod streams;
 
 use std::fmt::Write as _;
-use std::time::Duration;
 
 use super::{Measured, measure};
-use crate::fleet::Latencies;
 use crate::node::{Agent, cpu_of};
 use crate::nodes::{NAMES, Nodes};
 use crate::scenarios::Sample;

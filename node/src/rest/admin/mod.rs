@@ -1,4 +1,9 @@
-//! Operator endpoints: users, tokens, agent status, cluster status and drills.
+//! Operator endpoints: users, tokens, agent status, cluster status and drills. The submodules serve the console, and take
+//! users' tokens too.
+
+pub mod actions;
+pub mod administrator;
+pub mod lists;
 
 use muster_cluster::links::status::Status;
 use muster_protocol::agents::account::{CredentialKind, Owner, Scope, Scopes, User, check_name};
@@ -142,11 +147,14 @@ pub async fn set_agent_status(
 /// Shows the nodes of the cluster and the links to them, as this node sees them.
 #[utoipa::path(get, path = "/api/v1/admin/cluster", responses((status = 200, body = Envelope<Status>), Refusals))]
 pub async fn show_cluster(app: State, _: Operator) -> Handled {
-    let status = match &app.nodes {
+    Answer::ok(&cluster_status(&app))
+}
+
+pub fn cluster_status(app: &crate::app::App) -> Status {
+    match &app.nodes {
         Some(nodes) => nodes.status(),
         None => Status::alone(&app.config.cluster.name, app.core.cluster.me(), app.core.is_draining()),
-    };
-    Answer::ok(&status)
+    }
 }
 
 /// Confirms the crash.

@@ -1,0 +1,164 @@
+//! Lists and figures for the console and the admin endpoints, from the store and from the memory of all nodes.
+//!
+//! Wherever a `user` is optional, none means the operator, who sees everything.
+
+mod node_state;
+mod survey;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use muster_protocol::admin::live::{LiveRow, Part};
+use muster_protocol::admin::stored::StoredRow;
+use muster_protocol::admin::{AgentRef, Backlog, Filter, List, LiveList, Overview, StoredList};
+use muster_protocol::base::ids::{AgentId, ConnectionId, UserId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use tokio::sync::{Mutex, MutexGuard};
+
+use self::survey::{Request, Surveys};
+use crate::ports::store::{AdminQuery, Page, PageRequest, StoreResult};
+use crate::realtime::Realtime;
+use crate::services::Core;
+
+pub struct Admin {
+    core: Arc<Core>,
+    realtime: Arc<Realtime>,
+    surveys: Surveys,
+    operator_turn: Mutex<()>,
+    user_turn: Mutex<()>,
+    started_at: Timestamp,
+    /// Seals the console's cookies; the same on all nodes.
+    pub session_key: [u8; 32],
+}
+
+impl Admin {
+    pub(crate) fn new(core: &Arc<Core>, realtime: &Arc<Realtime>, session_key: [u8; 32]) -> Arc<Self> {
+        Arc::new(Self {
+            core: core.clone(),
+            realtime: realtime.clone(),
+            surveys: Surveys::default(),
+            operator_turn: Mutex::default(),
+            user_turn: Mutex::default(),
+            started_at: core.environment.now(),
+            session_key,
+        })
+    }
+
+    pub async fn list(&self, list: List, filter: Filter, page: PageRequest) -> StoreResult<Page<Json>> {
+        match list {
+            List::Stored(list) => self.stored(list, filter, page).await,
+            List::Live(list) => self.live(list, filter, page).await,
+        }
+    }
+
+    pub async fn backlog(&self, user: Option<UserId>) -> StoreResult<Backlog> {
+        let _turn = self.turn(user).await;
+        self.core.store.backlog(user, self.stuck_before(), self.core.environment.now()).await
+    }
+
+    pub async fn overview(&self, user: Option<UserId>) -> StoreResult<Overview> {
+        let Core { context, online, agents, .. } = &*self.core;
+        let (agents, agents_online) = match user {
+            None => (context.store.count_agents().await?, online.ids().len()),
+            Some(user) => {
+                let _turn = self.turn(Some(user)).await;
+                let owned = context.store.owned_ids(user).await?.into_iter().map(AgentId::from_bytes);
+                let total = agents.owned_by(user, PageRequest { limit: 1, after: None }).await?.total;
+                (total, owned.filter(|agent| online.contains(*agent)).count())
+            }
+        };
+        let count =
+            Request::List { list: LiveList::Connections, filter: Filter::all(user), below: None, count: 0 };
+        let connections = self.survey(count).await?.total;
+        Ok(Overview {
+            agents,
+            agents_online: agents_online as u64,
+            connections,
+            backlog: self.backlog(user).await?,
+        })
+    }
+
+    /// Closes a connection on whichever node it is; false if the user has none with this id.
+    pub async fn disconnect(&self, id: ConnectionId, user: Option<UserId>) -> StoreResult<bool> {
+        Ok(self.survey(Request::Disconnect { id, user }).await?.total > 0)
+    }
+
+    /// A search can scan a whole table, so only two queries run at once: one of the operator's and one of a user's.
+    async fn turn(&self, user: Option<UserId>) -> MutexGuard<'_, ()> {
+        if user.is_some() { &self.user_turn } else { &self.operator_turn }.lock().await
+    }
+
+    fn stuck_before(&self) -> Timestamp {
+        let absent_ms = i64::try_from(self.core.limits.provider_absent_ms).unwrap_or(i64::MAX);
+        self.core.environment.now().plus_ms(-absent_ms)
+    }
+
+    async fn stored(&self, list: StoredList, filter: Filter, page: PageRequest) -> StoreResult<Page<Json>> {
+        let _turn = self.turn(filter.user).await;
+        let online = match filter.status.as_deref() {
+            Some("online" | "offline") => self.core.online.ids().into_iter().collect(),
+            _ => Vec::new(),
+        };
+        let user = filter.user;
+        let query = AdminQuery { filter, page, stuck_before: self.stuck_before(), online };
+        let Page { mut items, total, next } = self.core.store.admin_list(list, query).await?;
+        let ids = items.iter_mut().flat_map(StoredRow::agents).map(|agent| agent.id).collect();
+        let names = self.names(ids, user).await?;
+        let complete = |mut row: StoredRow| {
+            row.agents().into_iter().for_each(|agent| self.fill_in(agent, &names));
+            if let StoredRow::Agent(agent) = &mut row {
+                agent.online = self.core.online.contains(agent.id);
+                agent.online_since = self.core.online.since(agent.id);
+            }
+            Json::of(&row)
+        };
+        Ok(Page { items: items.into_iter().map(complete).collect(), total, next })
+    }
+
+    async fn live(&self, list: LiveList, filter: Filter, page: PageRequest) -> StoreResult<Page<Json>> {
+        let user = filter.user;
+        // One row more shows whether there is another page.
+        let request = Request::List { list, filter, below: page.after, count: page.limit + 1 };
+        let Part { total, mut rows } = self.survey(request).await?;
+        let has_more = rows.len() > page.limit;
+        rows.truncate(page.limit);
+        let next = rows.last().filter(|_| has_more).map(|(key, _)| *key);
+        let ids = rows.iter().filter_map(|(_, row)| match row {
+            LiveRow::Connection(connection) => connection.agent_id,
+            LiveRow::Alert(alert) => alert.agent.as_ref().map(|agent| agent.id),
+            _ => None,
+        });
+        let names = self.names(ids.collect(), user).await?;
+        let items = rows.into_iter().map(|(_, row)| match row {
+            LiveRow::Connection(mut connection) => {
+                connection.name = connection.name.or_else(|| names.get(&connection.agent_id?)?.name.clone());
+                Json::of(&connection)
+            }
+            LiveRow::Alert(mut alert) => {
+                alert.agent.iter_mut().for_each(|agent| self.fill_in(agent, &names));
+                Json::of(&alert)
+            }
+            LiveRow::Channel(channel) => Json::of(&channel),
+            LiveRow::Node(node) => Json::of(&node),
+        });
+        Ok(Page { items: items.collect(), total, next })
+    }
+
+    async fn names(
+        &self,
+        ids: Vec<AgentId>,
+        user: Option<UserId>,
+    ) -> StoreResult<HashMap<AgentId, AgentRef>> {
+        if ids.is_empty() {
+            return Ok(HashMap::new());
+        }
+        Ok(self.core.store.agent_names(ids, user).await?.into_iter().map(|agent| (agent.id, agent)).collect())
+    }
+
+    fn fill_in(&self, agent: &mut AgentRef, names: &HashMap<AgentId, AgentRef>) {
+        if let Some(named) = names.get(&agent.id) {
+            *agent = AgentRef { online: Some(self.core.online.contains(agent.id)), ..named.clone() };
+        }
+    }
+}

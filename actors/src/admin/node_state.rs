@@ -1,0 +1,160 @@
+//! This node's answer to a survey: its connections, channels, alerts and load.
+
+use std::collections::HashSet;
+
+use muster_protocol::admin::live::{AlertRow, ConnectionRow, Key, LiveRow, NodeRow, Part, highest, key_of};
+use muster_protocol::admin::{Filter, LiveList};
+use muster_protocol::base::ids::{AgentId, UserId};
+
+use super::Admin;
+use super::survey::Request;
+use crate::connections::{Description, Listed};
+use crate::ports::store::StoreResult;
+
+/// Keeps a page of connections small enough for one message between nodes.
+const TOPICS_SHOWN: usize = 10;
+
+/// The ids of a user and their agents and apps; none for the operator.
+struct Visible(Option<HashSet<[u8; 16]>>);
+
+impl Visible {
+    fn includes(&self, id: Option<&[u8; 16]>) -> bool {
+        self.0.as_ref().is_none_or(|owned| id.is_some_and(|id| owned.contains(id)))
+    }
+
+    fn includes_either(&self, agent: Option<AgentId>, user: Option<UserId>) -> bool {
+        self.includes(agent.as_ref().map(AgentId::as_bytes))
+            || self.includes(user.as_ref().map(UserId::as_bytes))
+    }
+}
+
+impl Admin {
+    pub(super) async fn answer(&self, request: &Request) -> StoreResult<Part> {
+        match request {
+            Request::List { list, filter, below, count } => {
+                let visible = self.visible(filter.user).await?;
+                let rows = match list {
+                    LiveList::Connections => return Ok(self.connections(filter, &visible, *below, *count)),
+                    LiveList::Channels => self.channels(filter, &visible),
+                    LiveList::Alerts => self.alerts(filter, &visible),
+                    LiveList::Nodes => Vec::from_iter(self.node(filter)),
+                };
+                Ok(Part { total: rows.len() as u64, rows: highest(rows, *below, *count) })
+            }
+            Request::Disconnect { id, user } => {
+                let visible = self.visible(*user).await?;
+                let all = self.core.connections.list(|agent, user| visible.includes_either(agent, user));
+                let found =
+                    all.iter().find(|listed| listed.id == *id).and_then(|listed| listed.connection.upgrade());
+                let closed =
+                    found.map(|connection| connection.disconnect("disconnected by an administrator"));
+                Ok(Part { total: closed.is_some().into(), rows: Vec::new() })
+            }
+        }
+    }
+
+    async fn visible(&self, user: Option<UserId>) -> StoreResult<Visible> {
+        let Some(user) = user else { return Ok(Visible(None)) };
+        let _turn = self.turn(Some(user)).await;
+        let owned = self.core.store.owned_ids(user).await?;
+        Ok(Visible(Some(owned.into_iter().chain([*user.as_bytes()]).collect())))
+    }
+
+    fn connections(&self, filter: &Filter, visible: &Visible, below: Option<Key>, count: usize) -> Part {
+        let mut all = self.core.connections.list(|agent, user| {
+            visible.includes_either(agent, user) && (filter.agent.is_none() || filter.agent == agent)
+        });
+        // Describing a connection takes its locks, so without a search only one page is described.
+        if filter.text.is_some() {
+            all.retain(|listed| self.describe(listed).is_some_and(|row| matches(filter, &row)));
+        }
+        let total = all.len() as u64;
+        let keyed = all.into_iter().map(|listed| (*listed.id.as_bytes(), listed)).collect();
+        // With some to spare: a page that is short because a connection just closed would look like the last.
+        let rows = highest(keyed, below, 2 * count).into_iter().filter_map(|(key, listed)| {
+            let mut row = self.describe(&listed)?;
+            row.topics.truncate(TOPICS_SHOWN);
+            Some((key, LiveRow::Connection(row)))
+        });
+        Part { total, rows: rows.take(count).collect() }
+    }
+
+    fn describe(&self, listed: &Listed) -> Option<ConnectionRow> {
+        let Description { protocol, app, peer, topics, queued_bytes } =
+            listed.connection.upgrade()?.describe();
+        Some(ConnectionRow {
+            id: listed.id,
+            node: self.core.cluster.me().name.to_string(),
+            protocol: protocol.into(),
+            agent_id: listed.agent,
+            user_id: listed.user,
+            app_id: app,
+            name: peer,
+            address: listed.address.map(|address| address.to_string()),
+            topic_count: topics.len(),
+            topics,
+            queued_bytes,
+            connected_at: listed.connected_at,
+        })
+    }
+
+    fn channels(&self, filter: &Filter, visible: &Visible) -> Vec<(Key, LiveRow)> {
+        let id = filter.id();
+        let channels = self
+            .realtime
+            .channels_here(|app| visible.includes(Some(app.as_bytes())))
+            .into_iter()
+            .filter(|row| id == Some(*row.app_id.as_bytes()) || filter.matches([row.name.as_str()]));
+        channels.map(|row| (key_of(&format!("{} {}", row.app_id, row.name)), LiveRow::Channel(row))).collect()
+    }
+
+    fn alerts(&self, filter: &Filter, visible: &Visible) -> Vec<(Key, LiveRow)> {
+        let alerts = self.core.alerts.active().into_iter().filter(|((agent, kind), _)| {
+            visible.includes_either(*agent, None)
+                && (filter.agent.is_none() || filter.agent == *agent)
+                && filter.matches([kind.as_str()])
+        });
+        let rows = alerts.map(|((agent, kind), severity)| {
+            let row = AlertRow {
+                r#type: kind.as_str().into(),
+                severity: severity.as_str().into(),
+                message: kind.message().into(),
+                agent: agent.map(Into::into),
+            };
+            (key_of(&format!("{agent:?} {}", row.r#type)), LiveRow::Alert(row))
+        });
+        rows.collect()
+    }
+
+    fn node(&self, filter: &Filter) -> Option<(Key, LiveRow)> {
+        let (core, name) = (&self.core, self.core.cluster.me().name.as_str());
+        (filter.user.is_none() && filter.matches([name])).then(|| {
+            let row = NodeRow {
+                name: name.into(),
+                version: env!("CARGO_PKG_VERSION").into(),
+                started_at: self.started_at,
+                connections: core.connections.len(),
+                agents_online: core.metrics.agents_online.get(),
+                streams_owned: if core.cluster.is_alone() {
+                    core.streams.live()
+                } else {
+                    core.streams.held()
+                },
+                instances_awake: core.metrics.instances_awake.get(),
+            };
+            (key_of(name), LiveRow::Node(row))
+        })
+    }
+}
+
+fn matches(filter: &Filter, row: &ConnectionRow) -> bool {
+    let ids = [
+        Some(*row.id.as_bytes()),
+        row.agent_id.map(|id| *id.as_bytes()),
+        row.user_id.map(|id| *id.as_bytes()),
+        row.app_id.map(|id| *id.as_bytes()),
+    ];
+    let texts =
+        [&row.node, &row.protocol].into_iter().chain(&row.name).chain(&row.address).chain(&row.topics);
+    filter.id().is_some_and(|id| ids.contains(&Some(id))) || filter.matches(texts.map(String::as_str))
+}

@@ -1,0 +1,127 @@
+//! Puts a request to every node and merges the replies. Both travel as ordinary publications, so a node of an older
+//! version is simply not asked. A node that does not reply in time is left out.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use muster_protocol::admin::live::{Key, Part};
+use muster_protocol::admin::{Filter, LiveList};
+use muster_protocol::base::ids::{ConnectionId, UserId};
+use muster_protocol::base::json::Json;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use tokio::sync::mpsc;
+
+use super::Admin;
+use crate::ports::store::StoreResult;
+use crate::pubsub::{Listener, Subscription};
+
+const ALL_NODES: &str = "admin-nodes";
+const REQUEST: &str = "request";
+const REPLY: &str = "reply";
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Request {
+    List {
+        list: LiveList,
+        filter: Filter,
+        below: Option<Key>,
+        count: usize,
+    },
+    /// The reply's `total` counts the closed connections.
+    Disconnect {
+        id: ConnectionId,
+        user: Option<UserId>,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+struct Question {
+    number: u64,
+    reply_to: String,
+    request: Request,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Reply {
+    number: u64,
+    node: SmolStr,
+    part: Part,
+}
+
+#[derive(Default)]
+pub(super) struct Surveys {
+    open: Mutex<HashMap<u64, mpsc::Sender<Reply>>>,
+    subscriptions: OnceLock<[Subscription; 2]>,
+}
+
+struct TopicListener(Weak<Admin>);
+
+impl Listener for TopicListener {
+    fn hear(&self, event: &str, payload: &Json) {
+        let Some(admin) = self.0.upgrade() else { return };
+        if event == REQUEST
+            && let Ok(Question { number, reply_to, request }) = payload.parse()
+        {
+            tokio::spawn(async move {
+                match admin.answer(&request).await {
+                    Ok(part) => {
+                        let reply = Reply { number, node: admin.core.cluster.me().name.clone(), part };
+                        admin.core.pubsub.publish_elsewhere(&reply_to, REPLY, &Json::of(&reply));
+                    }
+                    Err(error) => tracing::warn!(%error, "cannot answer another node's console"),
+                }
+            });
+        } else if event == REPLY
+            && let Ok(reply) = payload.parse::<Reply>()
+            && let Some(replies) = admin.surveys.open.lock().get(&reply.number)
+        {
+            let _too_late = replies.try_send(reply);
+        }
+    }
+}
+
+impl Admin {
+    pub(crate) async fn join_nodes(self: &Arc<Self>) {
+        if self.core.cluster.is_alone() {
+            return;
+        }
+        let (pubsub, listener) = (&self.core.pubsub, Arc::new(TopicListener(Arc::downgrade(self))));
+        let requests = pubsub.listen(ALL_NODES, 1, listener.clone()).await;
+        let _once =
+            self.surveys.subscriptions.set([requests, pubsub.listen(self.reply_topic(), 1, listener).await]);
+    }
+
+    fn reply_topic(&self) -> String {
+        format!("admin-node:{}", self.core.cluster.me().name)
+    }
+
+    pub(super) async fn survey(&self, request: Request) -> StoreResult<Part> {
+        let mut parts = vec![self.answer(&request).await?];
+        let members = self.core.cluster.members().borrow().clone();
+        let number = u64::from_be_bytes(self.core.environment.random());
+        let (sender, mut replies) = mpsc::channel(members.nodes.len().max(1));
+        {
+            let mut open = self.surveys.open.lock();
+            open.retain(|_, replies| !replies.is_closed());
+            open.insert(number, sender);
+        }
+        let question = Json::of(&Question { number, reply_to: self.reply_topic(), request });
+        let mut awaited = self.core.pubsub.wanted_by(ALL_NODES);
+        awaited.retain(|node| members.nodes.iter().any(|member| member.key == *node && !member.suspect));
+        self.core.pubsub.publish_elsewhere(ALL_NODES, REQUEST, &question);
+        let collect = async {
+            while !awaited.is_empty()
+                && let Some(reply) = replies.recv().await
+            {
+                awaited.retain(|node| node.name != reply.node);
+                parts.push(reply.part);
+            }
+        };
+        let _late = tokio::time::timeout(REPLY_TIMEOUT, collect).await;
+        Ok(Part::merge(parts))
+    }
+}

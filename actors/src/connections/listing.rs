@@ -1,0 +1,69 @@
+//! Lists a node's connections for the console.
+
+use std::net::IpAddr;
+use std::sync::Weak;
+
+use muster_protocol::agents::account::OPERATOR_CREDENTIAL;
+use muster_protocol::base::ids::{AgentId, AppId, ConnectionId, UserId};
+use muster_protocol::base::time::Timestamp;
+
+use super::{Connection, Connections};
+
+/// What only a connection's protocol knows of it.
+#[derive(Default)]
+pub struct Description {
+    pub protocol: &'static str,
+    pub app: Option<AppId>,
+    pub peer: Option<String>,
+    pub topics: Vec<String>,
+    pub queued_bytes: usize,
+}
+
+impl Description {
+    #[must_use]
+    pub fn of(protocol: &'static str) -> Self {
+        Self { protocol, ..Self::default() }
+    }
+}
+
+pub struct Listed {
+    pub id: ConnectionId,
+    pub agent: Option<AgentId>,
+    pub user: Option<UserId>,
+    pub address: Option<IpAddr>,
+    pub connected_at: Timestamp,
+    pub connection: Weak<dyn Connection>,
+}
+
+impl Connections {
+    /// The connections of the wanted agents and users, in no order.
+    pub fn list(&self, wanted: impl Fn(Option<AgentId>, Option<UserId>) -> bool) -> Vec<Listed> {
+        let table = self.table.lock();
+        let listed = table.entries.iter().filter_map(|(number, entry)| {
+            // The operator reads in an agent's name, which does not make the connection its owner's.
+            let (agent, user) = if entry.credential == OPERATOR_CREDENTIAL {
+                (None, None)
+            } else {
+                (entry.agent, entry.user)
+            };
+            wanted(agent, user).then(|| Listed {
+                id: self.id(*number, entry.connected_at),
+                agent,
+                user,
+                address: entry.address,
+                connected_at: entry.connected_at,
+                connection: entry.connection.clone(),
+            })
+        });
+        listed.collect()
+    }
+
+    /// Begins with the time, so that ids sort by age across nodes.
+    fn id(&self, number: u64, connected_at: Timestamp) -> ConnectionId {
+        let mut id = [0; 16];
+        id[..6].copy_from_slice(&connected_at.unix_ms().to_be_bytes()[2..]);
+        id[6..10].copy_from_slice(&self.tag);
+        id[10..].copy_from_slice(&number.to_be_bytes()[2..]);
+        ConnectionId::from_bytes(id)
+    }
+}

@@ -1,0 +1,35 @@
+//! The store's part of the console's lists and figures.
+
+use async_trait::async_trait;
+use muster_protocol::admin::stored::StoredRow;
+use muster_protocol::admin::{AgentRef, Backlog, Filter, StoredList};
+use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::time::Timestamp;
+
+use super::{Page, PageRequest, StoreResult};
+
+pub struct AdminQuery {
+    pub filter: Filter,
+    pub page: PageRequest,
+    /// A task that has been pending since before this is stuck.
+    pub stuck_before: Timestamp,
+    /// The connected agents, if the filter's status is `online` or `offline`.
+    pub online: Vec<AgentId>,
+}
+
+/// Where a `user` is optional, none means the operator, who sees everything.
+#[async_trait]
+pub trait AdminStore: Send + Sync + 'static {
+    /// Leaves out the names of the agents that rows refer to, and who is online.
+    async fn admin_list(&self, list: StoredList, query: AdminQuery) -> StoreResult<Page<StoredRow>>;
+    async fn backlog(
+        &self,
+        user: Option<UserId>,
+        stuck_before: Timestamp,
+        now: Timestamp,
+    ) -> StoreResult<Backlog>;
+    /// The names of those of the agents that are the user's or public.
+    async fn agent_names(&self, agents: Vec<AgentId>, user: Option<UserId>) -> StoreResult<Vec<AgentRef>>;
+    /// The ids of a user's agents and apps.
+    async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>>;
+}

@@ -1,0 +1,133 @@
+//! Handles the console's forms. Every change passes through [`submit`], and so through its origin check.
+
+use axum::response::{IntoResponse, Redirect, Response};
+use bytes::Bytes;
+use http::StatusCode;
+use http::header::SET_COOKIE;
+use http::request::Parts;
+use muster_protocol::agents::account::{Scope, Secret};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::wire::phoenix::params::Params;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::session::{self, Session};
+use super::{refused, respond};
+use crate::http::answer::Refused;
+use crate::http::peer::Origin;
+use crate::rest::admin::actions;
+use crate::rest::admin::administrator::Administrator;
+use crate::rest::agents::by_name;
+use crate::rest::apps;
+use crate::rest::extract::{Body, Id, Key, Pair, State, read_body};
+use crate::rest::operator::path_id;
+use crate::rest::tasks::{Role, in_role};
+
+struct Form(Params);
+
+impl Form {
+    fn field(&self, name: &str) -> Option<&str> {
+        self.0.text(name).map(str::trim).filter(|text| !text.is_empty())
+    }
+
+    /// The page to return to, which is always one of the console.
+    fn back(&self) -> &str {
+        let is_own = |back: &&str| {
+            let path = back.split('?').next().unwrap_or_default();
+            path.starts_with("/console/")
+                && path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-".contains(&byte))
+                && back.bytes().all(|byte| byte.is_ascii_graphic())
+        };
+        self.field("back").filter(is_own).unwrap_or("/console")
+    }
+}
+
+pub async fn submit(app: State, origin: Origin, head: Parts, body: Bytes) -> Response {
+    if let Err(refusal) = session::check_origin(&head.headers, &head.uri) {
+        return refused(&app, None, &refusal, "/console");
+    }
+    let Ok(form) = Params::parse(&String::from_utf8_lossy(&body)).map(Form) else {
+        return refused(&app, None, &ErrorCode::MalformedRequest.into(), "/console");
+    };
+    let path: Vec<&str> = head.uri.path().split('/').skip(2).collect();
+    let session = match path[..] {
+        ["sign-out"] => {
+            return ([(SET_COOKIE, session::removal())], Redirect::to("/console")).into_response();
+        }
+        ["sign-in"] => form.field("token").and_then(Secret::presented).map(|token| Session::new(&app, token)),
+        _ => Session::of(&app, &head.headers),
+    };
+    let Some(session) = session else {
+        return refused(&app, None, &ErrorCode::Unauthenticated.into(), form.back());
+    };
+    let who = match session.authenticate(&app, origin.address, Scope::Read).await {
+        Ok(who) => who,
+        Err(refusal) => return refused(&app, None, &refusal, form.back()),
+    };
+    let done = if path == ["sign-in"] {
+        let cookie = session.cookie(&app, &head.headers).ok_or(ErrorCode::Internal.into());
+        cookie.map(|cookie| ([(SET_COOKIE, cookie)], Redirect::to(form.back())).into_response())
+    } else {
+        Box::pin(change(app.clone(), who.clone(), &path, &form)).await
+    };
+    done.unwrap_or_else(|Refused(refusal)| refused(&app, Some(&who), &refusal, form.back()))
+}
+
+async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> Result<Response, Refused> {
+    let caller = who.caller().clone();
+    caller.principal.require(Scope::Write)?;
+    match *path {
+        ["tasks", id, "cancel"] => {
+            actions::cancel_task(
+                app,
+                who,
+                Id(path_id(id)?),
+                body(&json!({ "reason": "cancelled in the console" }))?,
+            )
+            .await?;
+        }
+        ["tasks", id, "retry"] => {
+            let task = actions::retry_task(app, who, Key(None), Id(path_id(id)?)).await?.data();
+            return Ok(Redirect::to(&format!("/console/tasks/{}", task["id"].as_str().unwrap_or(id)))
+                .into_response());
+        }
+        ["tasks", id, "reassign"] => {
+            // First, so that the answer tells nobody else whether a DID exists.
+            let client = who.standing_in_for(app.core.tasks.get(path_id(id)?).await?.client);
+            let task = in_role(&app, &client, path_id(id)?, Role::Client).await?;
+            let provider = by_name(&app, form.field("provider").unwrap_or_default()).await?.id;
+            actions::reassign_task(app, who, Id(task.id), body(&json!({ "provider_agent_id": provider }))?)
+                .await?;
+        }
+        ["messages", id, "redeliver"] => {
+            actions::redeliver_message(app, who, Id(path_id(id)?)).await?;
+        }
+        ["connections", id, "disconnect"] => {
+            actions::disconnect(app, who, Id(path_id(id)?)).await?;
+        }
+        ["apps"] => {
+            apps::create(app, caller, body(&json!({ "name": form.field("name") }))?).await?;
+        }
+        ["apps", id, "keys"] => {
+            let patterns = form
+                .field("patterns")
+                .map(|text| text.split([',', ' ']).filter(|part| !part.is_empty()).collect::<Vec<_>>());
+            let request = json!({ "type": form.field("type"), "label": form.field("label"), "channel_patterns": patterns });
+            let key = apps::create_key(app.clone(), caller, Id(path_id(id)?), body(&request)?).await?.data();
+            who.audit("create app key", &id);
+            let page = json!({ "view": "new-key", "title": "New key", "key": key, "back": form.back() });
+            return Ok(respond(&app, StatusCode::CREATED, Some(&who), page));
+        }
+        ["apps", id, "keys", key, "revoke"] => {
+            apps::revoke_key(app, caller, Pair(path_id(id)?, key.to_owned())).await?;
+            who.audit("revoke app key", &id);
+        }
+        _ => return Err(ErrorCode::RouteNotFound.into()),
+    }
+    Ok(Redirect::to(form.back()).into_response())
+}
+
+/// Reads fields as the endpoint reads its body, with the same errors.
+fn body<T: DeserializeOwned>(fields: &Value) -> Result<Body<T>, Refusal> {
+    read_body(fields.to_string().as_bytes(), usize::MAX).map(Body)
+}

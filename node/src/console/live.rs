@@ -1,0 +1,170 @@
+//! The socket that keeps a page current: the node renders the page's live part again, and sends it if it has changed.
+//!
+//! Rendering on a timer, rather than on events, makes the cost independent of the fleet's traffic and adds nothing to
+//! the paths of chunks and messages. The pause grows with the time that a rendering takes.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use axum::body::Body;
+use http::{Request, Response, Uri};
+use muster_actors::connections::{Connection, Description, Place};
+use muster_actors::egress::liveness::PeerLiveness;
+use muster_actors::egress::{Class, Sink, SinkLimits};
+use muster_protocol::agents::account::Scope;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::CredentialId;
+use muster_protocol::wire::phoenix::params::Params;
+use muster_protocol::wire::websocket::decoder::DecoderLimits;
+use muster_protocol::wire::websocket::{CloseCode, encoder};
+use tokio_util::sync::CancellationToken;
+
+use super::session::{self, Session};
+use super::{pages, templates};
+use crate::addresses::client_address;
+use crate::app::App;
+use crate::contained::contained;
+use crate::http::peer::Peer;
+use crate::http::upgrade::{not_an_upgrade, open_for};
+use crate::http::websocket::handler::SocketHandler;
+use crate::rest::admin::administrator::Administrator;
+
+pub const PATH: &str = "/console/live";
+/// Per token and node. Hidden tabs close their socket.
+const PAGES_MAX: usize = 32;
+/// Keeps an open page at 0.4% of a core.
+const PAUSE_PER_COST: u64 = 250;
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+struct LivePage {
+    app: Arc<App>,
+    who: Administrator,
+    page: Uri,
+    sink: Arc<Sink>,
+    life: Arc<PeerLiveness>,
+    closed: CancellationToken,
+    _place: Place,
+}
+
+pub async fn connect<B>(
+    app: Arc<App>,
+    mut request: Request<B>,
+    peer: Peer,
+) -> Result<Response<Body>, Refusal> {
+    session::check_origin(request.headers(), request.uri())?;
+    let from = client_address(peer.address, request.headers(), &app.trusted_proxies);
+    let session = Session::of(&app, request.headers()).ok_or(ErrorCode::Unauthenticated)?;
+    let who = session.authenticate(&app, from, Scope::Read).await?;
+    let params = Params::parse(request.uri().query().unwrap_or_default()).ok();
+    let page = params.and_then(|params| params.text("page")?.parse().ok());
+    let page = page.filter(|_| not_an_upgrade(&request).is_none()).ok_or(ErrorCode::MalformedRequest)?;
+    if app.core.is_draining() {
+        return Err(ErrorCode::Draining.into());
+    }
+    let principal = session.limit(who.caller().principal.clone());
+    // Counted under an id of their own, apart from the token's other sockets.
+    let pages_of_token = CredentialId::from_bytes(principal.credential.as_bytes().map(|byte| !byte));
+    let place = app.core.connections.place(pages_of_token, PAGES_MAX).ok_or(ErrorCode::LimitReached)?;
+    Ok(open_for(&mut request, peer, async move |transport| {
+        let live = Arc::new(LivePage {
+            sink: Arc::new(Sink::new(transport, SinkLimits::from(&app.config.limits))),
+            life: Arc::new(PeerLiveness::new(app.core.environment.monotonic_ms())),
+            closed: CancellationToken::new(),
+            _place: place,
+            app,
+            who,
+            page,
+        });
+        let weak: Weak<LivePage> = Arc::downgrade(&live);
+        let (registered, running) = (live.app.core.connections.register(&principal, weak), live.clone());
+        tokio::spawn(async move {
+            let _registered = registered;
+            if let Err(refusal) = contained(Box::pin(running.keep_current())).await.flatten() {
+                running.sink.close(CloseCode::Disconnected, refusal.code.rest_code());
+            }
+        });
+        live
+    }))
+}
+
+impl LivePage {
+    /// A rendering is never cancelled: its query would run on, after giving up its turn to the next.
+    async fn keep_current(&self) -> Result<(), Refusal> {
+        let (clock, mut shown, mut pause) = (&self.app.core.environment, String::new(), PAUSE_MIN);
+        while !self.closed.is_cancelled() {
+            let started_us = clock.monotonic_us();
+            let page = pages::load(&self.app, &self.who, &self.page).await.map_err(|refused| refused.0)?;
+            let html = templates::render("live.html", Some(&self.who), page)?;
+            if html != shown {
+                self.sink.write(Class::Snapshot, &[encoder::text(html.as_bytes())]);
+                shown = html;
+            }
+            // It grows only gradually, because a slow rendering may merely have waited for a node that has just died.
+            let wanted = Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_PER_COST);
+            pause = wanted.min(pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+            self.closed.run_until_cancelled(tokio::time::sleep(pause)).await;
+            self.sink.drained().await;
+        }
+        Ok(())
+    }
+}
+
+impl Connection for LivePage {
+    fn describe(&self) -> Description {
+        Description { queued_bytes: self.sink.queued_bytes(), ..Description::of("console") }
+    }
+
+    fn end(&self, code: CloseCode, reason: &str) {
+        self.sink.close(code, reason);
+    }
+
+    fn end_if_idle(&self, now_ms: u64) {
+        if self.life.is_idle(&self.sink, now_ms, self.app.config.limits.socket_idle_timeout_ms) {
+            self.sink.close(CloseCode::ProtocolError, "idle timeout");
+        }
+    }
+
+    fn is_socket(&self) -> bool {
+        true
+    }
+}
+
+impl SocketHandler for LivePage {
+    fn sink(&self) -> &Arc<Sink> {
+        &self.sink
+    }
+
+    fn life(&self) -> &Arc<PeerLiveness> {
+        &self.life
+    }
+
+    fn limits(&self) -> DecoderLimits {
+        DecoderLimits { message_bytes_max: 1_024, fragments_max: 1 }
+    }
+
+    fn may_read(&self) -> bool {
+        true
+    }
+
+    fn heard(&self) {
+        self.life.heard(self.app.core.environment.monotonic_ms());
+    }
+
+    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+        self.take_binary(text.as_bytes())
+    }
+
+    fn take_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
+        Err("this socket only sends")
+    }
+
+    fn close(&self, code: CloseCode, reason: &str) {
+        self.sink.close(code, reason);
+    }
+
+    fn finish(&self) {
+        self.closed.cancel();
+        self.sink.kill();
+    }
+}

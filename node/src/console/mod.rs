@@ -1,0 +1,134 @@
+//! The console at `/console`: pages rendered on the node, and kept current over a WebSocket ([`live`]).
+//!
+//! Pages show what the admin endpoints return and forms call those endpoints' handlers, so both have the same access
+//! rules. Links and forms work without the script.
+
+mod forms;
+pub mod live;
+mod pages;
+mod session;
+mod templates;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::response::{Html, IntoResponse, Response};
+use axum::routing::get;
+use http::StatusCode;
+use http::header::{self, HeaderValue};
+use http::request::Parts;
+use muster_protocol::agents::account::{Scope, Scopes};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use serde_json::{Value, json};
+
+use self::session::Session;
+use crate::app::App;
+use crate::http::answer::Refused;
+use crate::http::peer::Origin;
+use crate::rest::admin::administrator::Administrator;
+use crate::rest::extract::{Id, Params, State};
+use crate::rest::realtime::answer::OwnForm;
+use crate::rest::streams::{self, ReadParams};
+use crate::rest::tasks;
+
+const SCRIPT: &str = include_str!("assets/console.js");
+const TRY_SCRIPT: &str = include_str!("assets/try.js");
+const STYLE: &str = include_str!("assets/console.css");
+
+pub fn router(app: Arc<App>) -> Router {
+    let asset = |kind: &'static str, text: &'static str| {
+        get(async move || ([(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-cache")], text))
+    };
+    Router::new()
+        .route("/console/console.js", asset("text/javascript; charset=utf-8", SCRIPT))
+        .route("/console/try.js", asset("text/javascript; charset=utf-8", TRY_SCRIPT))
+        .route("/console/console.css", asset("text/css; charset=utf-8", STYLE))
+        .route("/console/tasks/{id}/stream", get(stream))
+        .route("/console", get(page))
+        .route("/console/{*page}", get(page).post(forms::submit))
+        .with_state(app)
+}
+
+async fn page(app: State, origin: Origin, head: Parts) -> Response {
+    let address = head.uri.path_and_query().map_or("/console", |address| address.as_str());
+    let Some(session) = Session::of(&app, &head.headers) else {
+        let status = if address == "/console" { StatusCode::OK } else { StatusCode::UNAUTHORIZED };
+        return respond(
+            &app,
+            status,
+            None,
+            json!({ "view": "sign-in", "title": "Sign in", "back": address }),
+        );
+    };
+    let who = match session.authenticate(&app, origin.address, Scope::Read).await {
+        Ok(who) => who,
+        Err(refusal) => return refused(&app, None, &refusal, address),
+    };
+    match pages::load(&app, &who, &head.uri).await {
+        Ok(page) => respond(&app, StatusCode::OK, Some(&who), page),
+        Err(Refused(refusal)) if refusal.field.is_some() => {
+            refused(&app, Some(&who), &refusal, head.uri.path())
+        }
+        Err(Refused(refusal)) => refused(&app, Some(&who), &refusal, "/console"),
+    }
+}
+
+/// A task's output as server-sent events.
+async fn stream(
+    app: State,
+    origin: Origin,
+    head: Parts,
+    Id(id): Id<TaskId>,
+    Params(params): Params<ReadParams>,
+) -> Result<Response, Refused> {
+    let session = Session::of(&app, &head.headers).ok_or(ErrorCode::Unauthenticated)?;
+    let who = session.authenticate(&app, origin.address, Scope::Read).await?;
+    let caller = who.standing_in_for(app.core.tasks.get(id).await?.client);
+    let (task, roles) = tasks::visible(&app, &caller, id).await?;
+    let mut principal = session.limit(caller.principal);
+    // `read` alone can fetch the same chunks as JSON.
+    principal.scopes = Scopes::of(&[Scope::Read, Scope::Connect]);
+    // The owner of a provider reads as that agent.
+    if !roles.contains(&tasks::Role::Client) {
+        principal.agent = Some(task.provider);
+    }
+    streams::read_for(&app, &principal, &origin, &head.headers, id, &params).await
+}
+
+/// Says what went wrong, above the sign-in form if nobody is signed in.
+fn refused(app: &App, who: Option<&Administrator>, refusal: &Refusal, back: &str) -> Response {
+    let status =
+        StatusCode::from_u16(refusal.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let (view, title) = if who.is_some() { ("problem", "That did not work") } else { ("sign-in", "Sign in") };
+    let message = match refusal.code {
+        ErrorCode::Unauthenticated => "The token is unknown, revoked or expired, or the session has ended.",
+        code => refusal.message.as_deref().unwrap_or(code.meaning()),
+    };
+    let problem = json!({ "code": refusal.code.rest_code(), "message": message });
+    respond(app, status, who, json!({ "view": view, "title": title, "problem": problem, "back": back }))
+}
+
+fn respond(app: &App, status: StatusCode, who: Option<&Administrator>, mut page: Value) -> Response {
+    // Not `'self'`: hosted agents can serve scripts from this origin.
+    let nonce = crate::http::answer::request_id(app);
+    let policy = format!(
+        "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src data:; connect-src 'self'; \
+         form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
+    );
+    page["nonce"] = nonce.into();
+    let (Ok(html), Ok(policy)) = (templates::render("layout.html", who, page), HeaderValue::try_from(policy))
+    else {
+        return Refused::from(ErrorCode::Internal).into_response();
+    };
+    let headers = [
+        (header::CONTENT_SECURITY_POLICY, policy),
+        (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
+        (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+        // With `no-referrer`, browsers would send forms with `Origin: null`.
+        (header::REFERRER_POLICY, HeaderValue::from_static("same-origin")),
+    ];
+    let mut response = (status, headers, Html(html)).into_response();
+    response.extensions_mut().insert(OwnForm);
+    response
+}

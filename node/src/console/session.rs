@@ -1,0 +1,101 @@
+//! The console's cookie, and the origin check that goes with it.
+//!
+//! The cookie is the token and an expiry, encrypted under a key that all nodes share. It thus works behind any load
+//! balancer, ends when the token is revoked, and is of no use against the API.
+
+use std::net::IpAddr;
+
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::header::{COOKIE, HOST, ORIGIN};
+use http::{HeaderMap, Uri};
+use muster_protocol::agents::account::{Principal, Scope, Secret};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::time::Timestamp;
+
+use crate::app::App;
+use crate::http::upgrade::header;
+use crate::rest::admin::administrator::Administrator;
+
+/// Hosted agents can neither read nor set cookies whose name begins with `muster_`.
+const NAME: &str = "muster_console";
+const LIFETIME_S: i64 = 12 * 3_600;
+
+pub struct Session {
+    token: Secret,
+    expires_at: Timestamp,
+}
+
+impl Session {
+    pub fn new(app: &App, token: Secret) -> Self {
+        Self { token, expires_at: app.core.environment.now().plus_ms(LIFETIME_S * 1_000) }
+    }
+
+    pub fn of(app: &App, headers: &HeaderMap) -> Option<Self> {
+        // As bytes, because another application's cookie on this host need not be ASCII.
+        let cookies =
+            headers.get_all(COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        let mut values = cookies
+            .filter_map(|cookie| cookie.trim_ascii().strip_prefix(NAME.as_bytes())?.strip_prefix(b"="));
+        let mut sealed = URL_SAFE_NO_PAD.decode(values.next()?).ok()?;
+        let (nonce, content) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
+        let content =
+            key(app)?.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), content).ok()?;
+        let (expiry, token) = content.split_first_chunk()?;
+        let expires_at = Timestamp::from_unix_ms(i64::from_be_bytes(*expiry));
+        let token = Secret::presented(std::str::from_utf8(token).ok()?)?;
+        (app.core.environment.now() < expires_at).then_some(Self { token, expires_at })
+    }
+
+    /// The `Set-Cookie` value for a sign-in request with these headers.
+    pub fn cookie(&self, app: &App, headers: &HeaderMap) -> Option<String> {
+        let nonce: [u8; NONCE_LEN] = app.core.environment.random();
+        let mut content = [&self.expires_at.unix_ms().to_be_bytes(), self.token.reveal().as_bytes()].concat();
+        key(app)?
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut content)
+            .ok()?;
+        let value = URL_SAFE_NO_PAD.encode([&nonce[..], &content].concat());
+        // The origin shows HTTPS even where TLS ends at a load balancer.
+        let secure = if header(headers, &ORIGIN)?.starts_with("https:") { "; Secure" } else { "" };
+        Some(format!("{NAME}={value}; Path=/console; Max-Age={LIFETIME_S}; HttpOnly; SameSite=Lax{secure}"))
+    }
+
+    pub async fn authenticate(
+        &self,
+        app: &App,
+        from: IpAddr,
+        scope: Scope,
+    ) -> Result<Administrator, Refusal> {
+        Administrator::authenticate(app, Some(&self.token), from, scope).await
+    }
+
+    /// Makes a connection end with this session at the latest.
+    pub fn limit(&self, principal: Principal) -> Principal {
+        let expires_at = principal.expires_at.into_iter().chain([self.expires_at]).min();
+        Principal { expires_at, ..principal }
+    }
+}
+
+pub fn removal() -> String {
+    format!("{NAME}=; Path=/console; Max-Age=0")
+}
+
+fn key(app: &App) -> Option<LessSafeKey> {
+    UnboundKey::new(&AES_256_GCM, &app.admin.session_key).ok().map(LessSafeKey::new)
+}
+
+/// Admits only the console's own pages, whatever `http.origins` allows. Pages of hosted agents share its host, but are
+/// sandboxed and so have the origin `null`.
+pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
+    let host = header(headers, &HOST).or_else(|| uri.authority().map(http::uri::Authority::as_str));
+    let origin = header(headers, &ORIGIN).and_then(|origin| origin.split_once("://"));
+    // Browsers that send this also tell HTTP from HTTPS on the same host.
+    let is_foreign = headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin");
+    if !is_foreign && origin.zip(host).is_some_and(|((_, origin), host)| origin.eq_ignore_ascii_case(host)) {
+        return Ok(());
+    }
+    let message =
+        "the request's Origin is not the console's; behind a proxy, pass the Host header on unchanged";
+    Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() })
+}

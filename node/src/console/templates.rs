@@ -1,0 +1,48 @@
+//! Renders pages. The templates are part of the binary, and escape every value.
+
+use std::sync::LazyLock;
+
+use minijinja::{Environment, UndefinedBehavior};
+use muster_protocol::agents::account::Scope;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use serde_json::Value;
+
+use crate::rest::admin::administrator::Administrator;
+
+static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = LazyLock::new(|| {
+    let mut templates = Environment::new();
+    // A misspelt field is an error rather than an empty cell.
+    templates.set_undefined_behavior(UndefinedBehavior::SemiStrict);
+    templates.add_template("layout.html", include_str!("templates/layout.html"))?;
+    templates.add_template("forms.html", include_str!("templates/forms.html"))?;
+    templates.add_template("try.html", include_str!("templates/try.html"))?;
+    templates.add_template("live.html", include_str!("templates/live.html"))?;
+    templates.add_template("table.html", include_str!("templates/table.html"))?;
+    templates.add_template("parts.html", include_str!("templates/parts.html"))?;
+    Ok(templates)
+});
+
+pub fn render(template: &str, who: Option<&Administrator>, mut page: Value) -> Result<String, Refusal> {
+    page["role"] = who.map(|who| if who.user().is_some() { "user" } else { "operator" }).into();
+    page["may_change"] = who.is_some_and(|who| who.caller().principal.scopes.allows(Scope::Write)).into();
+    let failed = |error: &minijinja::Error| {
+        tracing::error!(%error, cause = ?std::error::Error::source(error), "cannot render a page of the console");
+        Refusal::new(ErrorCode::Internal)
+    };
+    let template = TEMPLATES.as_ref().map_err(failed)?.get_template(template);
+    template.and_then(|template| template.render(convert(page))).map_err(|error| failed(&error))
+}
+
+/// Not through serde, where numbers of arbitrary precision would arrive as maps.
+fn convert(value: Value) -> minijinja::Value {
+    match value {
+        Value::Null => ().into(),
+        Value::Bool(value) => value.into(),
+        Value::Number(number) => number.as_i64().map_or_else(|| number.as_f64().into(), Into::into),
+        Value::String(text) => text.into(),
+        Value::Array(items) => items.into_iter().map(convert).collect(),
+        Value::Object(fields) => {
+            minijinja::Value::from_pairs(fields.into_iter().map(|(name, value)| (name, convert(value))))
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Changes that the operator makes to anybody's work, and a user to their own.
+
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::ids::{ConnectionId, MessageId, TaskId};
+use muster_protocol::messages::message::StatusView;
+use muster_protocol::tasks::outcome::Withdrawal;
+use muster_protocol::tasks::task::{Ending, TaskView};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::administrator::Administrator;
+use crate::http::answer::{Answer, Handled};
+use crate::rest::extract::{Body, Id, Key, State};
+use crate::rest::tasks::{NewTask, Reassignment, Role, in_role};
+use crate::rest::views::{Envelope, Refusals};
+use crate::rest::{messages, queues, tasks};
+
+/// Cancels a task and refunds its escrow, as the operator or the owner of its client.
+#[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/cancel", request_body = Withdrawal,
+    params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+pub async fn cancel_task(
+    app: State,
+    who: Administrator,
+    Id(id): Id<TaskId>,
+    Body(body): Body<Withdrawal>,
+) -> Handled {
+    let caller = who.standing_in_for(app.core.tasks.get(id).await?.client);
+    in_role(&app, &caller, id, Role::Client).await?;
+    // The timeline names no agent, because none cancelled it.
+    let task = app.core.tasks.finish(id, Ending::cancelled(body.reason().as_deref()), None, None).await?;
+    who.audit("cancel task", &id);
+    Answer::ok(&task.client_view())
+}
+
+/// Retries a failed or cancelled task as a new one, which its client pays for.
+#[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/retry",
+    params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
+pub async fn retry_task(app: State, who: Administrator, key: Key, Id(id): Id<TaskId>) -> Handled {
+    let caller = who.standing_in_for(app.core.tasks.get(id).await?.client);
+    queues::retry(app, caller, key, Id(id)).await.inspect(|_| who.audit("retry task", &id))
+}
+
+/// Gives a pending task to another provider, in its client's name.
+#[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/reassign", request_body = Reassignment,
+    params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
+pub async fn reassign_task(
+    app: State,
+    who: Administrator,
+    Id(id): Id<TaskId>,
+    body: Body<Reassignment>,
+) -> Handled {
+    let caller = who.standing_in_for(app.core.tasks.get(id).await?.client);
+    tasks::reassign(app, caller, Id(id), body).await.inspect(|_| who.audit("reassign task", &id))
+}
+
+/// Queues a dead letter again.
+#[utoipa::path(post, path = "/api/v1/admin/messages/{id}/redeliver",
+    params(("id" = MessageId, Path, description = "The message.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<StatusView<'static>>), Refusals))]
+pub async fn redeliver_message(app: State, who: Administrator, Id(id): Id<MessageId>) -> Handled {
+    let caller = who.standing_in_for(app.core.messages.get(id).await?.from);
+    messages::redeliver(app, caller, Id(id)).await.inspect(|_| who.audit("redeliver message", &id))
+}
+
+/// Confirms that a connection was closed.
+#[derive(Serialize, ToSchema)]
+pub struct Disconnected {
+    /// Always true.
+    disconnected: bool,
+}
+
+/// Closes a connection on any node. Its client may reconnect; revoke its key to keep it out.
+#[utoipa::path(delete, path = "/api/v1/admin/connections/{id}",
+    params(("id" = ConnectionId, Path, description = "The connection.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<Disconnected>), Refusals))]
+pub async fn disconnect(app: State, who: Administrator, Id(id): Id<ConnectionId>) -> Handled {
+    if !app.admin.disconnect(id, who.user()).await? {
+        return Err(ErrorCode::NotFound.into());
+    }
+    who.audit("disconnect", &id);
+    Answer::ok(&Disconnected { disconnected: true })
+}

@@ -1,0 +1,91 @@
+//! Who may use the console and its endpoints: the operator for everything, a user for what is theirs.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use http::request::Parts;
+use muster_protocol::agents::account::{
+    CredentialKind, OPERATOR_CREDENTIAL, Principal, Scope, Scopes, Secret,
+};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, UserId};
+
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::Refused;
+use crate::http::credentials::presented_secret;
+use crate::http::peer::Origin;
+use crate::rest::extract::scope_of;
+
+#[derive(Clone)]
+pub struct Administrator(Caller);
+
+impl Administrator {
+    /// # Errors
+    /// The secret is not valid, is an agent's, lacks the scope, or is over its rate limit.
+    pub async fn authenticate(
+        app: &App,
+        secret: Option<&Secret>,
+        from: IpAddr,
+        scope: Scope,
+    ) -> Result<Self, Refusal> {
+        if app.auth.is_operator(secret, from) {
+            let principal = Principal {
+                credential: OPERATOR_CREDENTIAL,
+                kind: CredentialKind::UserToken,
+                agent: None,
+                user: None,
+                scopes: Scopes::ALL,
+                expires_at: None,
+                as_of: app.core.connections.ends(),
+                address: Some(from),
+            };
+            return Ok(Self(Caller { principal, agent: None, maker: OPERATOR_CREDENTIAL }));
+        }
+        let caller = app.auth.caller(secret, None, from).await?;
+        if caller.principal.user.is_none() {
+            let message = "this is an agent's credential; use the operator's token or a user's token";
+            return Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() });
+        }
+        caller.principal.require(scope)?;
+        let now_ms = app.core.environment.monotonic_ms();
+        app.core.usage.requests.take(caller.principal.credential, now_ms).map_err(Refusal::rate_limited)?;
+        Ok(Self(caller))
+    }
+
+    /// None for the operator.
+    #[must_use]
+    pub const fn user(&self) -> Option<UserId> {
+        self.0.principal.user
+    }
+
+    #[must_use]
+    pub const fn caller(&self) -> &Caller {
+        &self.0
+    }
+
+    /// The operator gets the rights of this agent. A user keeps their own, so the usual checks apply to both.
+    #[must_use]
+    pub fn standing_in_for(&self, agent: AgentId) -> Caller {
+        let mut caller = self.0.clone();
+        caller.principal.agent = self.user().is_none().then_some(agent);
+        caller
+    }
+
+    /// Logs a change, since its record may not show who made it.
+    pub fn audit(&self, action: &'static str, id: &dyn std::fmt::Display) {
+        let by = self.user().map_or_else(|| "operator".to_owned(), |user| user.to_string());
+        let address = self.0.principal.address.map(|address| address.to_string());
+        tracing::info!(action, %id, by, address, "administrative change");
+    }
+}
+
+impl FromRequestParts<Arc<App>> for Administrator {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        let from = Origin::from_request_parts(parts, app).await?.address;
+        Ok(Self::authenticate(app, presented_secret(&parts.headers).as_ref(), from, scope_of(parts)).await?)
+    }
+}

@@ -1,0 +1,202 @@
+//! The console's lists as endpoints. All have the same parameters; each describes those that apply to it.
+
+use std::sync::Arc;
+
+use muster_actors::ports::store::{Page, PageRequest};
+use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
+use muster_protocol::admin::stored::{
+    AgentRow, AppKeyRow, AppRow, BalanceRow, KeyRow, MessageRow, NegotiationRow, PaymentChannelRow, QueueRow,
+    TaskRow, TransactionRow, WebhookRow,
+};
+use muster_protocol::admin::{self, Filter, Listing, Overview, Typed};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::json::Json;
+use serde::{Deserialize, Serialize};
+use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
+use utoipa::openapi::{ObjectBuilder, Required, Type};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::administrator::Administrator;
+use crate::app::App;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::rest::extract::{PageParams, Params, State};
+use crate::rest::views::{Envelope, Refusals};
+
+const MATCHES_PER_LIST: usize = 10;
+
+#[derive(Clone, Default, Deserialize, Serialize)]
+pub struct ListQuery {
+    pub q: Option<String>,
+    pub status: Option<String>,
+    pub agent_id: Option<String>,
+    pub capability: Option<String>,
+    pub limit: Option<usize>,
+    pub cursor: Option<String>,
+}
+
+impl ListQuery {
+    pub async fn run(
+        &self,
+        app: &App,
+        who: &Administrator,
+        listing: &Listing,
+    ) -> Result<Page<Json>, Refused> {
+        if listing.list == admin::NODES.list && who.user().is_some() {
+            let message = "only the operator's token shows the nodes";
+            return Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() }.into());
+        }
+        let typed = Typed {
+            q: self.q.as_deref(),
+            status: self.status.as_deref(),
+            agent_id: self.agent_id.as_deref(),
+            capability: self.capability.as_deref(),
+        };
+        let filter = Filter::read(listing, who.user(), typed)?;
+        let page = PageParams { limit: self.limit, cursor: self.cursor.clone() }.request(app)?;
+        Ok(app.admin.list(listing.list, filter, page).await?)
+    }
+}
+
+fn parameters(listing: &Listing) -> Vec<Parameter> {
+    let text = |name: &str, description: &str, values: Option<Vec<&str>>| {
+        let parameter =
+            ParameterBuilder::new().name(name).parameter_in(ParameterIn::Query).required(Required::False);
+        let schema = ObjectBuilder::new().schema_type(Type::String).enum_values(values);
+        parameter.description(Some(description)).schema(Some(schema)).build()
+    };
+    let filters = [
+        Some(text("q", &format!("{}.", listing.searches), None)),
+        (!listing.statuses.is_empty())
+            .then(|| text("status", "Only those in this state.", Some(listing.statuses.to_vec()))),
+        listing.by_agent.then(|| text("agent_id", "Only those of this agent.", None)),
+        listing.by_capability.then(|| text("capability", "Only those with this capability.", None)),
+    ];
+    filters.into_iter().flatten().chain(PageParams::into_params(|| None)).collect()
+}
+
+macro_rules! endpoints {
+    ($($(#[doc = $doc:tt])+ $name:ident: $path:tt, $listing:ident, $row:ident;)+) => {
+        $(mod $name {
+            use super::*;
+
+            struct Filters;
+
+            impl IntoParams for Filters {
+                fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
+                    parameters(&admin::$listing)
+                }
+            }
+
+            $(#[doc = $doc])+
+            #[utoipa::path(get, path = $path, params(Filters), security(("operator" = []), ("bearer" = [])),
+                responses((status = 200, body = Envelope<Vec<$row>>), Refusals))]
+            pub async fn $name(app: State, who: Administrator, Params(query): Params<ListQuery>) -> Handled {
+                Answer::page(&query.run(&app, &who, &admin::$listing).await?, Json::clone)
+            }
+        })+
+
+        pub fn router() -> OpenApiRouter<Arc<App>> {
+            OpenApiRouter::new().routes(routes!(overview)).routes(routes!(search))$(.routes(routes!($name::$name)))+
+        }
+    };
+}
+
+endpoints! {
+    /// Lists agents with their presence and load, newest first. A user's token lists their own.
+    agents: "/api/v1/admin/agents", AGENTS, AgentRow;
+    /// Lists tasks, newest first. A user's token lists those of their agents.
+    tasks: "/api/v1/admin/tasks", TASKS, TaskRow;
+    /// Counts queued tasks by capability. A user's token counts those of their agents.
+    queues: "/api/v1/admin/queues", QUEUES, QueueRow;
+    /// Lists the connections of all nodes, newest first. A user's token lists those of their tokens, agents and apps.
+    connections: "/api/v1/admin/connections", CONNECTIONS, ConnectionRow;
+    /// Lists messages, newest first. A user's token lists those of their agents.
+    messages: "/api/v1/admin/messages", MESSAGES, MessageRow;
+    /// Lists negotiations, newest first. A user's token lists those of their agents.
+    negotiations: "/api/v1/admin/negotiations", NEGOTIATIONS, NegotiationRow;
+    /// Lists balances. A user's token lists their own and their agents'.
+    balances: "/api/v1/admin/ledger/balances", BALANCES, BalanceRow;
+    /// Lists ledger entries, newest first. A user's token lists their own and their agents'.
+    transactions: "/api/v1/admin/ledger/transactions", TRANSACTIONS, TransactionRow;
+    /// Lists payment channels in any state. A user's token lists those of their agents.
+    payment_channels: "/api/v1/admin/ledger/payment-channels", PAYMENT_CHANNELS, PaymentChannelRow;
+    /// Lists webhooks with their last attempts. A user's token lists their own and their agents'.
+    webhooks: "/api/v1/admin/webhooks", WEBHOOKS, WebhookRow;
+    /// Lists active alerts. A user's token lists those of their agents.
+    alerts: "/api/v1/admin/alerts", ALERTS, AlertRow;
+    /// Lists keys and tokens, without secrets. A user's token lists their own and their agents'.
+    keys: "/api/v1/admin/keys", KEYS, KeyRow;
+    /// Lists apps, newest first. A user's token lists their own.
+    apps: "/api/v1/admin/apps", APPS, AppRow;
+    /// Lists the keys of apps, without secrets. A user's token lists those of their apps.
+    app_keys: "/api/v1/admin/app-keys", APP_KEYS, AppKeyRow;
+    /// Lists the channels at `/v1` that have subscribers; `total_count` may count one once per node. A user's token lists those of their apps.
+    channels: "/api/v1/admin/channels", CHANNELS, ChannelRow;
+    /// Lists the nodes that answer, with what they hold and own. For the operator only.
+    nodes: "/api/v1/admin/nodes", NODES, NodeRow;
+}
+
+/// Counts agents, connections and open work. A user's token counts their own.
+#[utoipa::path(get, path = "/api/v1/admin/overview", security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<Overview>), Refusals))]
+pub async fn overview(app: State, who: Administrator) -> Handled {
+    Answer::ok(&app.admin.overview(who.user()).await?)
+}
+
+/// What to search for.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct SearchQuery {
+    /// An id, or part of an agent's name or DID, a channel, a topic or an address.
+    q: String,
+}
+
+/// The matches in one list.
+#[derive(Serialize, ToSchema)]
+pub struct Matches {
+    /// The last segment of the list's path.
+    list: &'static str,
+    total_count: u64,
+    /// The first ten, as that list gives them.
+    items: Vec<Json>,
+}
+
+/// Searches all lists for an id, or agents, connections and channels for a text. A user's token searches their own.
+#[utoipa::path(get, path = "/api/v1/admin/search", params(SearchQuery), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<Vec<Matches>>), Refusals))]
+pub async fn search(app: State, who: Administrator, Params(query): Params<SearchQuery>) -> Handled {
+    let found = find(&app, &who, &query.q).await?.into_iter();
+    let matches = found.map(|(listing, page)| Matches {
+        list: listing.name,
+        total_count: page.total,
+        items: page.items,
+    });
+    Answer::ok(&matches.collect::<Vec<_>>())
+}
+
+/// The lists that have a match, with their first rows.
+pub async fn find(
+    app: &App,
+    who: &Administrator,
+    text: &str,
+) -> Result<Vec<(&'static Listing, Page<Json>)>, Refused> {
+    let filter = Filter::read(&admin::AGENTS, who.user(), Typed { q: Some(text), ..Typed::default() })?;
+    let listings: &[&Listing] = match (filter.id(), &filter.text) {
+        (Some(_), _) => &admin::LISTINGS,
+        (None, Some(_)) => &[&admin::AGENTS, &admin::CONNECTIONS, &admin::CHANNELS],
+        (None, None) => &[],
+    };
+    let mut found = Vec::new();
+    for listing in listings {
+        let page = app
+            .admin
+            .list(listing.list, filter.clone(), PageRequest { limit: MATCHES_PER_LIST, after: None })
+            .await?;
+        if !page.items.is_empty() {
+            found.push((*listing, page));
+        }
+    }
+    Ok(found)
+}

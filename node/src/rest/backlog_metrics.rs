@@ -1,0 +1,39 @@
+//! Gauges that are counted in the store. They are refreshed by scrapes, so a node that nobody scrapes pays nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::app::App;
+
+/// A scrape gets the previous values rather than wait longer for a slow store.
+const WAIT_MAX: Duration = Duration::from_millis(250);
+/// Scrapes need no credential, so counting takes at most this fraction of the time.
+const PAUSE_PER_COST: u64 = 100;
+
+pub async fn refresh(app: &Arc<App>) {
+    let app = app.clone();
+    let counting = tokio::spawn(async move {
+        let (gauges, started_ms) = (&app.metrics.backlog, app.core.environment.monotonic_ms());
+        let Some(mut due_ms) = gauges.due_ms.try_lock().ok().filter(|due_ms| **due_ms <= started_ms) else {
+            return;
+        };
+        match app.admin.backlog(None).await {
+            Ok(backlog) => {
+                for (status, count) in
+                    [("pending", backlog.tasks_pending), ("in_progress", backlog.tasks_in_progress)]
+                {
+                    gauges.tasks_open.get_or_create(&[("status", status)]).set(count.cast_signed());
+                }
+                gauges.tasks_waiting.set(backlog.tasks_waiting.cast_signed());
+                gauges.tasks_stuck.set(backlog.tasks_stuck.cast_signed());
+                gauges.queue_age.set(Duration::from_millis(backlog.queue_age_ms).as_secs_f64());
+                gauges.messages_waiting.set(backlog.messages_waiting.cast_signed());
+                gauges.webhooks_due.set(backlog.webhooks_due.cast_signed());
+            }
+            Err(error) => tracing::debug!(%error, "cannot count the backlog"),
+        }
+        let ended_ms = app.core.environment.monotonic_ms();
+        *due_ms = ended_ms + ((ended_ms - started_ms) * PAUSE_PER_COST).clamp(100, 60_000);
+    });
+    let _slow = tokio::time::timeout(WAIT_MAX, counting).await;
+}

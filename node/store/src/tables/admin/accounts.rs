@@ -1,0 +1,132 @@
+//! Lists of agents, apps and their keys.
+
+use muster_actors::ports::store::AdminQuery;
+use muster_protocol::admin::AgentRef;
+use muster_protocol::admin::stored::{AgentRow, AppKeyRow, AppRow, KeyRow, StoredRow};
+use muster_protocol::agents::account::{CredentialKind, Scopes};
+use muster_protocol::agents::agent::AgentStatus;
+use muster_protocol::agents::capability::folded;
+use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::realtime::app::{App, AppKey};
+use muster_protocol::tasks::queues::NOBODY;
+
+use super::Rows;
+use super::select::{Order, Select};
+use crate::sql::{Dialect, Failure, Row, Sql, Value};
+
+pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let (filter, mut select) = (&query.filter, Select::from("agents a"));
+    select.with("a.id <> ?", Some(NOBODY));
+    select.with("a.owner = ?", filter.user);
+    select.with("a.id = ?", filter.agent);
+    let by_id = "a.id IN (SELECT ?::uuid UNION ALL SELECT id FROM agents WHERE owner = ?
+        UNION ALL SELECT agent FROM team_members WHERE team = ?)";
+    select.search(filter, by_id, &["a.name", "a.did"]);
+    let capable = "EXISTS (SELECT 1 FROM agent_capabilities c WHERE c.folded = ? AND c.agent = a.id)";
+    select.with(capable, filter.capability.as_deref().map(folded));
+    let online = || Some(Value::ids(query.online.iter().copied()));
+    match (filter.status.as_deref(), sql.dialect()) {
+        (Some("online"), Dialect::Sqlite) => select.with("a.id = ANY(?)", online()),
+        (Some("offline"), Dialect::Sqlite) => select.with("a.id <> ALL(?)", online()),
+        // As a subquery the ids are hashed; an array may be searched once for every row.
+        (Some("online"), Dialect::Postgres) => select.with("a.id IN (SELECT unnest(?::uuid[]))", online()),
+        (Some("offline"), Dialect::Postgres) => {
+            select.with("NOT EXISTS (SELECT 1 FROM unnest(?::uuid[]) AS o (id) WHERE o.id = a.id)", online())
+        }
+        _ => select.with("a.status = ?", filter.status.clone()),
+    }
+    let columns = "a.id, a.name, a.did, a.owner, a.status, a.capabilities, a.last_seen_at,
+        (SELECT count(*) FROM tasks t WHERE t.provider = a.id AND t.status IN ('pending', 'in_progress')),
+        a.tasks_completed, a.tasks_failed";
+    let read = |row: &mut Row<'_>| {
+        Ok(StoredRow::Agent(AgentRow {
+            id: row.take()?,
+            name: row.take()?,
+            did: row.take()?,
+            owner: row.take()?,
+            status: row.named(AgentStatus::parse)?,
+            capabilities: row.document()?,
+            last_seen_at: row.take()?,
+            open_tasks: row.take()?,
+            tasks_completed: row.take()?,
+            tasks_failed: row.take()?,
+            online: false,
+            online_since: None,
+        }))
+    };
+    select.page(sql, Order::Id("a.id"), &query.page, columns, read).await
+}
+
+pub async fn agent_names(
+    sql: &Sql<'_>,
+    agents: &[AgentId],
+    user: Option<UserId>,
+) -> Result<Vec<AgentRef>, Failure> {
+    let names = "SELECT id, name, owner FROM agents WHERE id = ANY(?1)
+        AND (?2::uuid IS NULL OR owner = ?2 OR visible_to = 'everybody' AND status = 'active')";
+    let read = |row: &mut Row<'_>| {
+        Ok(AgentRef {
+            id: row.take()?,
+            name: row.take()?,
+            own: user.is_none() || user == row.take()?,
+            online: None,
+        })
+    };
+    sql.many(names, &[Value::ids(agents.iter().copied()), user.into()], read).await
+}
+
+pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let mut select = Select::from("credentials c");
+    select.and("c.kind <> 'session'");
+    select.belonging(&query.filter, &["c.user_id"], &["c.agent"]);
+    select.search(&query.filter, "c.id = ? OR c.user_id = ?", &["c.label"]);
+    let columns = "c.id, c.kind, c.label, c.agent, c.user_id,
+        (SELECT name FROM agents WHERE id = c.agent UNION ALL SELECT name FROM users WHERE id = c.user_id),
+        c.scopes, c.created_at, c.expires_at, c.revoked_at";
+    let read = |row: &mut Row<'_>| {
+        Ok(StoredRow::Key(KeyRow {
+            id: row.take()?,
+            kind: row.named(CredentialKind::parse)?,
+            label: row.take()?,
+            agent_id: row.take()?,
+            user_id: row.take()?,
+            holder: row.take()?,
+            scopes: Scopes::from_bits(row.take()?).list(),
+            created_at: row.take()?,
+            expires_at: row.take()?,
+            revoked_at: row.take()?,
+        }))
+    };
+    select.page(sql, Order::Id("c.id"), &query.page, columns, read).await
+}
+
+pub async fn apps(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let mut select = Select::from("apps");
+    select.with("owner = ?", query.filter.user);
+    select.search(&query.filter, "id = ? OR owner = ?", &[]);
+    let read = |row: &mut Row<'_>| {
+        let App { id, name, owner, created_at, .. } = row.document()?;
+        Ok(StoredRow::App(AppRow { id, name, owner, created_at }))
+    };
+    select.page(sql, Order::Id("id"), &query.page, "body", read).await
+}
+
+pub async fn app_keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let mut select = Select::from("app_keys k JOIN apps a ON a.id = k.app");
+    select.with("a.owner = ?", query.filter.user);
+    select.search(&query.filter, "k.id = ? OR k.app = ?", &[]);
+    let read = |row: &mut Row<'_>| {
+        let (key, app): (AppKey, App) = (row.document()?, row.document()?);
+        Ok(StoredRow::AppKey(AppKeyRow {
+            id: key.name(),
+            app_id: app.id,
+            app_name: app.name,
+            channel_patterns: key.channel_patterns.written().to_vec(),
+            label: key.label,
+            actions: key.actions.list(),
+            created_at: key.created_at,
+            revoked_at: row.take()?,
+        }))
+    };
+    select.page(sql, Order::Id("k.id"), &query.page, "k.body, a.body, k.revoked_at", read).await
+}

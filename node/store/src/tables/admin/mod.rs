@@ -1,0 +1,62 @@
+//! The console's lists and figures. They add no index, because every index slows the writes of all agents. Open work
+//! is found through the partial indexes that exist; a search in text or in ended records may scan its table.
+
+mod accounts;
+mod money;
+mod select;
+mod work;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{AdminQuery, AdminStore, Page, StoreResult};
+use muster_protocol::admin::stored::StoredRow;
+use muster_protocol::admin::{AgentRef, Backlog, StoredList};
+use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::time::Timestamp;
+
+use crate::SqlStore;
+use crate::sql::{Failure, Sql, values};
+
+type Rows = Result<Page<StoredRow>, Failure>;
+
+async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery) -> Rows {
+    match list {
+        StoredList::Agents => accounts::agents(sql, query).await,
+        StoredList::Keys => accounts::keys(sql, query).await,
+        StoredList::Apps => accounts::apps(sql, query).await,
+        StoredList::AppKeys => accounts::app_keys(sql, query).await,
+        StoredList::Tasks => work::tasks(sql, query).await,
+        StoredList::Queues => work::queues(sql, query).await,
+        StoredList::Messages => work::messages(sql, query).await,
+        StoredList::Webhooks => work::webhooks(sql, query).await,
+        StoredList::Negotiations => money::negotiations(sql, query).await,
+        StoredList::Balances => money::balances(sql, query).await,
+        StoredList::Transactions => money::transactions(sql, query).await,
+        StoredList::PaymentChannels => money::payment_channels(sql, query).await,
+    }
+}
+
+#[async_trait]
+impl AdminStore for SqlStore {
+    async fn admin_list(&self, list: StoredList, query: AdminQuery) -> StoreResult<Page<StoredRow>> {
+        self.read(async move |sql| rows(sql, list, &query).await).await
+    }
+
+    async fn backlog(
+        &self,
+        user: Option<UserId>,
+        stuck_before: Timestamp,
+        now: Timestamp,
+    ) -> StoreResult<Backlog> {
+        self.read(async move |sql| work::backlog(sql, user, stuck_before, now).await).await
+    }
+
+    async fn agent_names(&self, agents: Vec<AgentId>, user: Option<UserId>) -> StoreResult<Vec<AgentRef>> {
+        self.read(async move |sql| accounts::agent_names(sql, &agents, user).await).await
+    }
+
+    async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>> {
+        const OWNED: &str =
+            "SELECT id FROM agents WHERE owner = ?1 UNION ALL SELECT id FROM apps WHERE owner = ?1";
+        self.read(async move |sql| sql.many(OWNED, &values![user], |row| row.take()).await).await
+    }
+}

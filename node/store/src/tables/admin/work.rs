@@ -1,0 +1,218 @@
+//! Lists and counts of tasks, queues, messages and webhook deliveries.
+
+use muster_actors::ports::store::{AdminQuery, Page};
+use muster_protocol::admin::stored::{AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow};
+use muster_protocol::admin::{Backlog, Filter};
+use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::messages::message::MessageStatus;
+use muster_protocol::tasks::queues::NOBODY;
+use muster_protocol::tasks::task::TaskStatus;
+
+use super::Rows;
+use super::select::{Order, Select};
+use crate::sql::pages::{page_rows, place_after, place_bytes};
+use crate::sql::{Failure, Row, Sql, values};
+
+const OPEN: &str = "t.status IN ('pending', 'in_progress')";
+const WAITING: &str = "w.turn IS NOT NULL";
+/// Of an open task. `?` is the time before which it must have become available.
+const STUCK: &str = "s.task IS NOT NULL
+    OR t.status = 'pending' AND greatest(t.updated_at, coalesce(w.available_at, 0)) < ?";
+const WEBHOOK_STATUS: &str = "CASE WHEN h.disabled_at IS NOT NULL THEN 'disabled'
+    WHEN h.failing_since IS NOT NULL THEN 'failing' ELSE 'active' END";
+
+fn select_tasks(filter: &Filter, only_open: bool) -> Select {
+    let index = if only_open && filter.agent.is_none() { " INDEXED BY tasks_open" } else { "" };
+    let mut select = Select::from(&format!(
+        "tasks t{index} LEFT JOIN work w ON w.id = t.id LEFT JOIN stalls s ON s.task = t.id AND s.provider = t.provider"
+    ));
+    if only_open {
+        select.and(OPEN);
+    }
+    select.belonging(filter, &[], &["t.client", "t.provider"]);
+    select
+}
+
+pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let (filter, status) = (&query.filter, query.filter.status.as_deref());
+    let only_open = matches!(status, Some("open" | "waiting" | "stuck" | "pending" | "in_progress"));
+    let mut select = select_tasks(filter, only_open);
+    select.search(filter, "t.id IN (SELECT ?::uuid UNION ALL SELECT id FROM tasks WHERE hiring = ?)", &[]);
+    if let Some(capability) = &filter.capability {
+        select.with_any_case("lower(t.capability) = ?", capability);
+    }
+    match status {
+        Some("open") => {}
+        Some("waiting") => select.and(WAITING),
+        Some("stuck") => select.with(STUCK, Some(query.stuck_before)),
+        Some("dead_letter") => select.and("t.id IN (SELECT task FROM dead_letters)"),
+        _ => select.with("t.status = ?", filter.status.clone()),
+    }
+    let stuck = select.bind(STUCK, query.stuck_before);
+    let columns = format!(
+        "t.id, t.status, t.capability, t.client, t.provider, {WAITING}, {OPEN} AND ({stuck}), t.created_at, t.updated_at"
+    );
+    let read = |row: &mut Row<'_>| {
+        Ok(StoredRow::Task(TaskRow {
+            id: row.take()?,
+            status: row.named(TaskStatus::parse)?,
+            capability: row.take()?,
+            client: row.take::<AgentId>()?.into(),
+            provider: Some(row.take::<AgentId>()?).filter(|id| *id != NOBODY).map(Into::into),
+            waiting: row.take()?,
+            stuck: row.take()?,
+            created_at: row.take()?,
+            updated_at: row.take()?,
+        }))
+    };
+    select.page(sql, Order::Id("t.id"), &query.page, &columns, read).await
+}
+
+/// In alphabetical order. A capability does not fit into a cursor, which therefore holds an offset.
+pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let mut select = select_tasks(&query.filter, true);
+    select.and("w.id IS NOT NULL");
+    select.search(&query.filter, "t.id = ?", &["t.capability"]);
+    let skipped = query.page.after.map_or(0, |_| place_after(&query.page));
+    let (limit, offset) = (select.bind("?", page_rows(&query.page)), select.bind("?", skipped));
+    let list = format!(
+        "SELECT count(*) OVER (), min(t.capability), count(w.turn), count(*) FILTER (WHERE w.phase = 'delayed'),
+            count(*) FILTER (WHERE w.phase = 'claimed'), min(w.available_at) FILTER (WHERE {WAITING})
+        FROM {} GROUP BY lower(t.capability) ORDER BY lower(t.capability) LIMIT {limit} OFFSET {offset}",
+        select.rows
+    );
+    let read = |row: &mut Row<'_>| {
+        let total: u64 = row.take()?;
+        let queue = QueueRow {
+            capability: row.take()?,
+            waiting: row.take()?,
+            delayed: row.take()?,
+            running: row.take()?,
+            oldest_at: row.take()?,
+        };
+        Ok((total, StoredRow::Queue(queue)))
+    };
+    let (rows, limit) = (sql.many(&list, &select.values, read).await?, query.page.limit);
+    Ok(Page {
+        total: rows.first().map_or(0, |(total, _)| *total),
+        next: (rows.len() > limit).then(|| place_bytes(skipped.unsigned_abs() + limit as u64)),
+        items: rows.into_iter().take(limit).map(|(_, row)| row).collect(),
+    })
+}
+
+fn select_messages(filter: &Filter, status: Option<&str>) -> Select {
+    let (table, condition) = match status {
+        Some("waiting" | "queued") => ("messages m INDEXED BY messages_open", "m.open = true"),
+        Some("dead_letter" | "failed") => {
+            ("messages m INDEXED BY messages_lost_by_sender", "m.lost = 'failed'")
+        }
+        _ => ("messages m", "true"),
+    };
+    let mut select = Select::from(table);
+    select.and(condition);
+    select.with("m.status = ?", status.and_then(MessageStatus::parse).map(MessageStatus::as_str));
+    select.belonging(filter, &[], &["m.from_agent", "m.to_agent"]);
+    select
+}
+
+pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let mut select = select_messages(&query.filter, query.filter.status.as_deref());
+    select.search(&query.filter, "m.id = ?", &["m.kind"]);
+    let columns = "m.id, m.from_agent, m.to_agent, m.kind, m.status, m.retries, m.reason, m.inserted_at";
+    let read = |row: &mut Row<'_>| {
+        Ok(StoredRow::Message(MessageRow {
+            id: row.take()?,
+            from: row.take::<AgentId>()?.into(),
+            to: row.take::<AgentId>()?.into(),
+            kind: row.take()?,
+            status: row.named(MessageStatus::parse)?,
+            retries: row.take()?,
+            reason: row.take()?,
+            created_at: row.take()?,
+        }))
+    };
+    select.page(sql, Order::Seq("m.seq"), &query.page, columns, read).await
+}
+
+pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let mut select = Select::from("webhooks h");
+    select.belonging(&query.filter, &["h.user_id"], &["h.agent"]);
+    select.search(
+        &query.filter,
+        "h.id = ? OR h.id IN (SELECT webhook FROM deliveries WHERE id = ?)",
+        &["h.url"],
+    );
+    select.with(&format!("{WEBHOOK_STATUS} = ?"), query.filter.status.clone());
+    let columns = format!(
+        "h.id, h.agent, h.user_id, h.url, {WEBHOOK_STATUS}, (SELECT count(*) FROM deliveries WHERE webhook = h.id)"
+    );
+    let read = |row: &mut Row<'_>| {
+        Ok(StoredRow::Webhook(WebhookRow {
+            id: row.take()?,
+            agent: row.take::<Option<AgentId>>()?.map(Into::into),
+            user_id: row.take()?,
+            url: row.take()?,
+            status: row.take()?,
+            waiting: row.take()?,
+            attempts: Vec::new(),
+        }))
+    };
+    let mut page = select.page(sql, Order::Id("h.id"), &query.page, &columns, read).await?;
+    let attempts = "SELECT event, at, status, error, duration_ms, outcome FROM delivery_attempts
+        WHERE webhook = ?1 ORDER BY number DESC LIMIT 5";
+    let read = |row: &mut Row<'_>| {
+        Ok(AttemptRow {
+            event: row.take()?,
+            at: row.take()?,
+            status: row.take()?,
+            error: row.take()?,
+            duration_ms: row.take()?,
+            outcome: row.take()?,
+        })
+    };
+    for row in &mut page.items {
+        if let StoredRow::Webhook(webhook) = row {
+            webhook.attempts = sql.many(attempts, &values![webhook.id], read).await?;
+        }
+    }
+    Ok(page)
+}
+
+pub async fn backlog(
+    sql: &Sql<'_>,
+    user: Option<UserId>,
+    stuck_before: Timestamp,
+    now: Timestamp,
+) -> Result<Backlog, Failure> {
+    let filter = Filter::all(user);
+    let mut due = Select::from("webhooks h JOIN deliveries d ON d.webhook = h.id");
+    due.belonging(&filter, &["h.user_id"], &["h.agent"]);
+    due.with("h.disabled_at IS NULL AND d.due_at <= ?", Some(now));
+    let webhooks_due = due.count(sql).await?;
+    let messages_waiting = select_messages(&filter, Some("waiting")).count(sql).await?;
+    let dead_letters = select_messages(&filter, Some("dead_letter")).count(sql).await?;
+
+    let mut tasks = select_tasks(&filter, true);
+    let stuck = tasks.bind(STUCK, stuck_before);
+    let counts = format!(
+        "SELECT count(*) FILTER (WHERE t.status = 'pending'), count(*) FILTER (WHERE t.status = 'in_progress'),
+            count(w.turn), count(*) FILTER (WHERE {stuck}), min(w.available_at) FILTER (WHERE {WAITING}) FROM {}",
+        tasks.rows
+    );
+    let read = |row: &mut Row<'_>| {
+        Ok(Backlog {
+            tasks_pending: row.take()?,
+            tasks_in_progress: row.take()?,
+            tasks_waiting: row.take()?,
+            tasks_stuck: row.take()?,
+            queue_age_ms: row
+                .take::<Option<Timestamp>>()?
+                .map_or(0, |oldest| now.ms_since(oldest).max(0).unsigned_abs()),
+            messages_waiting,
+            dead_letters,
+            webhooks_due,
+        })
+    };
+    sql.one(&counts, &tasks.values, read).await
+}

@@ -1,0 +1,148 @@
+//! Rows of the lists that each node keeps a part of, and how the parts are paged and merged.
+//!
+//! Every row has a 16-byte key that means the same on all nodes. Each node sends its highest keys below the cursor, so
+//! the highest of their union are the page.
+
+use std::cmp::Reverse;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use utoipa::ToSchema;
+
+use super::AgentRef;
+use crate::base::ids::{AgentId, AppId, ConnectionId, UserId};
+use crate::base::time::Timestamp;
+
+pub type Key = [u8; 16];
+
+/// The key of a row that has no id.
+#[must_use]
+pub fn key_of(identity: &str) -> Key {
+    let hash = Sha256::digest(identity);
+    std::array::from_fn(|at| hash[at])
+}
+
+/// The `count` highest keys below the cursor, highest first.
+#[must_use]
+pub fn highest<T>(mut rows: Vec<(Key, T)>, below: Option<Key>, count: usize) -> Vec<(Key, T)> {
+    rows.retain(|(key, _)| below.is_none_or(|below| *key < below));
+    if rows.len() > count {
+        rows.select_nth_unstable_by_key(count, |(key, _)| Reverse(*key));
+        rows.truncate(count);
+    }
+    rows.sort_unstable_by_key(|(key, _)| Reverse(*key));
+    rows
+}
+
+/// One node's part of a page.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Part {
+    /// Matching rows, on all pages.
+    pub total: u64,
+    pub rows: Vec<(Key, LiveRow)>,
+}
+
+impl Part {
+    /// Rows with equal keys become one. Beyond this page, `total` still counts them once per node.
+    #[must_use]
+    pub fn merge(parts: Vec<Self>) -> Self {
+        let mut total: u64 = parts.iter().map(|part| part.total).sum();
+        let mut rows = highest(parts.into_iter().flat_map(|part| part.rows).collect(), None, usize::MAX);
+        rows.dedup_by(|(key, row), (kept_key, kept)| {
+            if key != kept_key {
+                return false;
+            }
+            if let (LiveRow::Channel(row), LiveRow::Channel(kept)) = (row, kept) {
+                kept.subscribers += row.subscribers;
+            }
+            total = total.saturating_sub(1);
+            true
+        });
+        Self { total, rows }
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum LiveRow {
+    Connection(ConnectionRow),
+    Channel(ChannelRow),
+    Alert(AlertRow),
+    Node(NodeRow),
+}
+
+/// A socket, event stream, MCP session or waiting claim.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ConnectionRow {
+    pub id: ConnectionId,
+    pub node: String,
+    /// `phoenix`, `v1`, `hosted`, `host`, `events`, `mcp`, `claim` or `console`.
+    pub protocol: String,
+    pub agent_id: Option<AgentId>,
+    /// The user whose token or app it uses.
+    pub user_id: Option<UserId>,
+    pub app_id: Option<AppId>,
+    /// The agent's name, or the peer id at `/v1`.
+    pub name: Option<String>,
+    /// The client's IP address.
+    pub address: Option<String>,
+    /// At most ten.
+    pub topics: Vec<String>,
+    pub topic_count: usize,
+    /// Output that waits for the client to read.
+    pub queued_bytes: usize,
+    pub connected_at: Timestamp,
+}
+
+/// A channel at `/v1` that has subscribers.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ChannelRow {
+    pub app_id: AppId,
+    pub name: String,
+    pub subscribers: usize,
+}
+
+/// An alert that has not cleared.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AlertRow {
+    pub r#type: String,
+    pub severity: String,
+    pub message: String,
+    pub agent: Option<AgentRef>,
+}
+
+/// What a node holds and owns.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct NodeRow {
+    pub name: String,
+    pub version: String,
+    pub started_at: Timestamp,
+    pub connections: usize,
+    pub agents_online: i64,
+    pub streams_owned: usize,
+    /// Hosted agents that it owns and runs.
+    pub instances_awake: i64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paging_over_several_nodes_gives_each_row_once_with_all_its_subscribers() {
+        let channel = ChannelRow { app_id: AppId::from_bytes([1; 16]), name: String::new(), subscribers: 1 };
+        let (mut below, mut seen) = (None, Vec::new());
+        for _ in 0..4 {
+            let part = |keys: &[u8]| {
+                let rows = keys.iter().map(|key| ([*key; 16], LiveRow::Channel(channel.clone()))).collect();
+                Part { total: keys.len() as u64, rows: highest(rows, below, 2) }
+            };
+            let merged = Part::merge(vec![part(&[1, 5, 3, 4]), part(&[3, 2]), part(&[5, 3])]);
+            for (key, row) in merged.rows.into_iter().take(2) {
+                let LiveRow::Channel(row) = row else { unreachable!() };
+                seen.push((key[0], row.subscribers));
+                below = Some(key);
+            }
+        }
+        assert_eq!(seen, [(5, 2), (4, 1), (3, 3), (2, 1), (1, 1)]);
+    }
+}

@@ -1,0 +1,303 @@
+//! The lists of the console and the admin endpoints: which there are, how they are filtered, and their rows.
+
+pub mod live;
+pub mod stored;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use uuid::Uuid;
+
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, UserId};
+use crate::realtime::app::named;
+
+const TEXT_BYTES_MAX: usize = 512;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum List {
+    Stored(StoredList),
+    Live(LiveList),
+}
+
+/// A list that is read from the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoredList {
+    Agents,
+    Tasks,
+    Queues,
+    Messages,
+    Negotiations,
+    Balances,
+    Transactions,
+    PaymentChannels,
+    Webhooks,
+    Keys,
+    Apps,
+    AppKeys,
+}
+
+/// A list that is collected from the memory of all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LiveList {
+    Connections,
+    Channels,
+    Alerts,
+    Nodes,
+}
+
+/// A list with its name and the filters that apply to it.
+#[derive(Debug, Serialize)]
+pub struct Listing {
+    #[serde(skip)]
+    pub list: List,
+    pub name: &'static str,
+    pub title: &'static str,
+    /// What `q` is compared with.
+    pub searches: &'static str,
+    pub statuses: &'static [&'static str],
+    pub by_agent: bool,
+    pub by_capability: bool,
+}
+
+impl Listing {
+    const fn new(list: List, name: &'static str, title: &'static str, searches: &'static str) -> Self {
+        Self { list, name, title, searches, statuses: &[], by_agent: true, by_capability: false }
+    }
+
+    const fn statuses(self, statuses: &'static [&'static str]) -> Self {
+        Self { statuses, ..self }
+    }
+
+    const fn by_capability(self) -> Self {
+        Self { by_capability: true, ..self }
+    }
+
+    const fn without_agents(self) -> Self {
+        Self { by_agent: false, ..self }
+    }
+}
+
+pub const AGENTS: Listing =
+    Listing::new(List::Stored(StoredList::Agents), "agents", "Agents", "Name, DID or id")
+        .statuses(&["online", "offline", "active", "inactive", "draft", "suspended", "banned"])
+        .by_capability();
+pub const TASKS: Listing =
+    Listing::new(List::Stored(StoredList::Tasks), "tasks", "Tasks", "Task or hiring id")
+        .statuses(&[
+            "open",
+            "waiting",
+            "stuck",
+            "dead_letter",
+            "pending",
+            "in_progress",
+            "completed",
+            "failed",
+            "cancelled",
+        ])
+        .by_capability();
+pub const QUEUES: Listing = Listing::new(List::Stored(StoredList::Queues), "queues", "Queues", "Capability");
+pub const MESSAGES: Listing =
+    Listing::new(List::Stored(StoredList::Messages), "messages", "Messages", "Type or id").statuses(&[
+        "waiting",
+        "dead_letter",
+        "queued",
+        "delivered",
+        "acknowledged",
+        "rejected",
+        "failed",
+        "expired",
+    ]);
+pub const NEGOTIATIONS: Listing = Listing::new(
+    List::Stored(StoredList::Negotiations),
+    "negotiations",
+    "Negotiations",
+    "Negotiation or agreement id",
+)
+.statuses(&["open", "accepted", "rejected", "expired"]);
+pub const BALANCES: Listing =
+    Listing::new(List::Stored(StoredList::Balances), "balances", "Balances", "Agent or user id");
+pub const TRANSACTIONS: Listing =
+    Listing::new(List::Stored(StoredList::Transactions), "transactions", "Transactions", "Reference or id");
+pub const PAYMENT_CHANNELS: Listing =
+    Listing::new(List::Stored(StoredList::PaymentChannels), "payment-channels", "Payment channels", "Id")
+        .statuses(&["pending", "open", "disputed", "closed", "expired", "cancelled"]);
+pub const WEBHOOKS: Listing =
+    Listing::new(List::Stored(StoredList::Webhooks), "webhooks", "Webhooks", "URL or id")
+        .statuses(&["active", "failing", "disabled"]);
+pub const KEYS: Listing =
+    Listing::new(List::Stored(StoredList::Keys), "keys", "Keys and tokens", "Label or id");
+pub const APPS: Listing =
+    Listing::new(List::Stored(StoredList::Apps), "apps", "Apps", "App or user id").without_agents();
+pub const APP_KEYS: Listing =
+    Listing::new(List::Stored(StoredList::AppKeys), "app-keys", "App keys", "Key or app id").without_agents();
+pub const CONNECTIONS: Listing = Listing::new(
+    List::Live(LiveList::Connections),
+    "connections",
+    "Connections",
+    "Address, topic, node, peer or id",
+);
+pub const CHANNELS: Listing =
+    Listing::new(List::Live(LiveList::Channels), "channels", "Channels", "Name or app id").without_agents();
+pub const ALERTS: Listing = Listing::new(List::Live(LiveList::Alerts), "alerts", "Alerts", "Type");
+pub const NODES: Listing =
+    Listing::new(List::Live(LiveList::Nodes), "nodes", "Nodes", "Name").without_agents();
+
+pub const LISTINGS: [&Listing; 16] = [
+    &AGENTS,
+    &TASKS,
+    &QUEUES,
+    &CONNECTIONS,
+    &MESSAGES,
+    &NEGOTIATIONS,
+    &BALANCES,
+    &TRANSACTIONS,
+    &PAYMENT_CHANNELS,
+    &WEBHOOKS,
+    &ALERTS,
+    &KEYS,
+    &APPS,
+    &APP_KEYS,
+    &CHANNELS,
+    &NODES,
+];
+
+/// Filters as somebody typed them. Blank ones do not apply.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Typed<'a> {
+    pub q: Option<&'a str>,
+    pub status: Option<&'a str>,
+    pub agent_id: Option<&'a str>,
+    pub capability: Option<&'a str>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Filter {
+    /// Restricts the list to what belongs to this user. None for the operator.
+    pub user: Option<UserId>,
+    pub text: Option<String>,
+    /// One of the listing's `statuses`.
+    pub status: Option<String>,
+    pub agent: Option<AgentId>,
+    pub capability: Option<String>,
+}
+
+impl Filter {
+    /// Everything that a user, or the operator, may see.
+    #[must_use]
+    pub fn all(user: Option<UserId>) -> Self {
+        Self { user, ..Self::default() }
+    }
+
+    /// # Errors
+    /// A filter does not apply to this list, or its value does not fit.
+    pub fn read(listing: &Listing, user: Option<UserId>, typed: Typed<'_>) -> Result<Self, Refusal> {
+        let invalid =
+            |field: &'static str, message: String| Refusal::field(ErrorCode::InvalidPayload, field, message);
+        let given = |field, text: Option<&str>, applies: bool| match text.map(str::trim) {
+            None | Some("") => Ok(None),
+            Some(_) if !applies => Err(invalid(field, "this list has no such filter".into())),
+            Some(text) if text.len() > TEXT_BYTES_MAX || text.contains('\0') => {
+                Err(invalid(field, format!("at most {TEXT_BYTES_MAX} bytes, without U+0000")))
+            }
+            Some(text) => Ok(Some(text.to_owned())),
+        };
+        let status = given("status", typed.status, !listing.statuses.is_empty())?;
+        let status = status.map(|status| status.to_lowercase().replace([' ', '-'], "_"));
+        if status.as_deref().is_some_and(|status| !listing.statuses.contains(&status)) {
+            return Err(invalid("status", format!("one of {}", listing.statuses.join(", "))));
+        }
+        let agent = given("agent_id", typed.agent_id, listing.by_agent)?.map(|id| id.parse());
+        Ok(Self {
+            user,
+            text: given("q", typed.q, true)?,
+            status,
+            agent: agent.transpose().map_err(|_| invalid("agent_id", "an agent's id, a UUID".into()))?,
+            capability: given("capability", typed.capability, listing.by_capability)?,
+        })
+    }
+
+    /// The search text as an id, if it is one.
+    #[must_use]
+    pub fn id(&self) -> Option<[u8; 16]> {
+        let text = self.text.as_deref()?;
+        Uuid::try_parse(text).map(Uuid::into_bytes).ok().or_else(|| named(text).map(|key| *key.as_bytes()))
+    }
+
+    /// Whether one of these contains the search text, in any letter case.
+    pub fn matches<'a>(&self, fields: impl IntoIterator<Item = &'a str>) -> bool {
+        let Some(text) = self.text.as_deref().map(str::to_lowercase) else { return true };
+        fields.into_iter().any(|field| field.to_lowercase().contains(&text))
+    }
+}
+
+/// An agent that a row refers to.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AgentRef {
+    pub id: AgentId,
+    /// Null if the agent is neither the caller's nor public.
+    pub name: Option<String>,
+    /// Null if `name` is.
+    pub online: Option<bool>,
+    /// Whether the caller is its owner or the operator.
+    pub own: bool,
+}
+
+impl From<AgentId> for AgentRef {
+    fn from(id: AgentId) -> Self {
+        Self { id, name: None, online: None, own: false }
+    }
+}
+
+/// Work that is not done yet, in the whole cluster.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub struct Backlog {
+    pub tasks_pending: u64,
+    pub tasks_in_progress: u64,
+    /// Pending tasks that wait in a queue for a worker.
+    pub tasks_waiting: u64,
+    /// Open tasks that have been pending, or without their provider, for `limits.provider_absent_ms`.
+    pub tasks_stuck: u64,
+    /// How long the oldest waiting task has waited.
+    pub queue_age_ms: u64,
+    /// Messages that are not acknowledged yet.
+    pub messages_waiting: u64,
+    /// Messages that ran out of retries.
+    pub dead_letters: u64,
+    /// Webhook deliveries whose next attempt is due.
+    pub webhooks_due: u64,
+}
+
+/// The system at a glance.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Overview {
+    pub agents: u64,
+    pub agents_online: u64,
+    pub connections: u64,
+    #[serde(flatten)]
+    pub backlog: Backlog,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_are_read_as_people_type_them() {
+        let q = Some(" 0A0A0A0A-0A0A-0A0A-0A0A-0A0A0A0A0A0A\n");
+        let typed = Typed { q, status: Some(" In Progress"), agent_id: Some(""), capability: None };
+        let filter = Filter::read(&TASKS, None, typed).unwrap();
+        assert_eq!(
+            (filter.id(), filter.status.as_deref(), filter.agent),
+            (Some([10; 16]), Some("in_progress"), None)
+        );
+    }
+
+    #[test]
+    fn a_filter_that_cannot_apply_is_refused_by_name() {
+        let field = |listing, typed| Filter::read(listing, None, typed).unwrap_err().field.unwrap();
+        assert_eq!(field(&TASKS, Typed { status: Some("online"), ..Typed::default() }), "status");
+        assert_eq!(field(&KEYS, Typed { capability: Some("code"), ..Typed::default() }), "capability");
+        assert_eq!(field(&KEYS, Typed { agent_id: Some("coder"), ..Typed::default() }), "agent_id");
+        assert_eq!(field(&KEYS, Typed { q: Some("a\0"), ..Typed::default() }), "q");
+    }
+}

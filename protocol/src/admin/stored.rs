@@ -1,0 +1,242 @@
+//! Rows of the lists that are read from the store. They hold no secrets, and no inputs or payloads, which can be large.
+
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::AgentRef;
+use crate::agents::account::{CredentialKind, Scope};
+use crate::agents::agent::AgentStatus;
+use crate::base::amount::Amount;
+use crate::base::ids::{
+    AgentId, AgreementId, AppId, CredentialId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId,
+    TaskId, UserId, WebhookId,
+};
+use crate::base::time::Timestamp;
+use crate::messages::message::MessageStatus;
+use crate::money::negotiation::Status;
+use crate::money::payment_channel::ChannelStatus;
+use crate::realtime::app::Action;
+use crate::tasks::task::TaskStatus;
+
+#[derive(Clone, Debug, Serialize)]
+#[serde(untagged)]
+pub enum StoredRow {
+    Agent(AgentRow),
+    Task(TaskRow),
+    Queue(QueueRow),
+    Message(MessageRow),
+    Negotiation(NegotiationRow),
+    Balance(BalanceRow),
+    Transaction(TransactionRow),
+    PaymentChannel(PaymentChannelRow),
+    Webhook(WebhookRow),
+    Key(KeyRow),
+    App(AppRow),
+    AppKey(AppKeyRow),
+}
+
+impl StoredRow {
+    /// The agents whose names are to be filled in.
+    pub fn agents(&mut self) -> Vec<&mut AgentRef> {
+        match self {
+            Self::Task(task) => task.provider.iter_mut().chain([&mut task.client]).collect(),
+            Self::Message(message) => vec![&mut message.from, &mut message.to],
+            Self::Negotiation(negotiation) => vec![&mut negotiation.client, &mut negotiation.provider],
+            Self::PaymentChannel(channel) => vec![&mut channel.agent_a, &mut channel.agent_b],
+            Self::Webhook(webhook) => webhook.agent.iter_mut().collect(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// An agent and its load.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct AgentRow {
+    pub id: AgentId,
+    pub name: String,
+    pub did: String,
+    pub owner: Option<UserId>,
+    pub status: AgentStatus,
+    pub capabilities: Vec<String>,
+    pub online: bool,
+    /// When its oldest connection opened, if known.
+    pub online_since: Option<Timestamp>,
+    pub last_seen_at: Option<Timestamp>,
+    /// Pending and running tasks that it provides.
+    pub open_tasks: u64,
+    pub tasks_completed: u64,
+    pub tasks_failed: u64,
+}
+
+/// A task without its input and output.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct TaskRow {
+    pub id: TaskId,
+    pub status: TaskStatus,
+    pub capability: String,
+    pub client: AgentRef,
+    /// Null until a worker takes it.
+    pub provider: Option<AgentRef>,
+    /// Whether it waits in a queue for a worker.
+    pub waiting: bool,
+    /// Whether it has been pending, or without its provider, for `limits.provider_absent_ms`.
+    pub stuck: bool,
+    pub created_at: Timestamp,
+    pub updated_at: Timestamp,
+}
+
+/// The queued tasks of one capability.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct QueueRow {
+    pub capability: String,
+    pub waiting: u64,
+    /// Tasks that are scheduled for later, or wait for a retry.
+    pub delayed: u64,
+    pub running: u64,
+    /// Since when the oldest task waits.
+    pub oldest_at: Option<Timestamp>,
+}
+
+/// A message without its payload.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct MessageRow {
+    pub id: MessageId,
+    pub from: AgentRef,
+    pub to: AgentRef,
+    /// The message's `type`.
+    pub kind: String,
+    pub status: MessageStatus,
+    pub retries: u32,
+    pub reason: Option<String>,
+    pub created_at: Timestamp,
+}
+
+/// A negotiation and its latest offer.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct NegotiationRow {
+    pub id: NegotiationId,
+    pub client: AgentRef,
+    pub provider: AgentRef,
+    pub status: Status,
+    pub offers: usize,
+    pub last_offer: Option<Amount>,
+    pub agreement_id: Option<AgreementId>,
+    pub updated_at: Timestamp,
+}
+
+/// The money of an agent, a user or the platform.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct BalanceRow {
+    pub account: AccountRef,
+    pub available: Amount,
+    /// In escrow and payment channels.
+    pub held: Amount,
+}
+
+/// A ledger account.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct AccountRef {
+    /// `agent`, `user`, `escrow`, `channel`, `fees` or `external`.
+    pub kind: String,
+    /// Of the agent, user, task or payment channel.
+    pub id: String,
+    pub name: Option<String>,
+}
+
+/// A ledger entry.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct TransactionRow {
+    pub id: LedgerEntryId,
+    pub kind: String,
+    pub reference: Option<String>,
+    pub at: Timestamp,
+    /// A user sees only those on their own and their agents' accounts.
+    pub postings: Vec<PostingRow>,
+}
+
+/// A change of one account.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct PostingRow {
+    pub account: AccountRef,
+    /// A signed decimal amount.
+    pub delta: String,
+}
+
+/// A payment channel.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct PaymentChannelRow {
+    pub id: PaymentChannelId,
+    pub status: ChannelStatus,
+    pub agent_a: AgentRef,
+    pub agent_b: AgentRef,
+    pub balance_a: Amount,
+    pub balance_b: Amount,
+    pub nonce: u64,
+}
+
+/// A webhook and how its deliveries go.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct WebhookRow {
+    pub id: WebhookId,
+    pub agent: Option<AgentRef>,
+    pub user_id: Option<UserId>,
+    pub url: String,
+    /// `active`, `failing` or `disabled`.
+    pub status: String,
+    /// Deliveries that have not succeeded yet.
+    pub waiting: u64,
+    /// The last five, newest first.
+    pub attempts: Vec<AttemptRow>,
+}
+
+/// One call of a webhook.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct AttemptRow {
+    pub event: String,
+    pub at: Timestamp,
+    /// The receiver's HTTP status.
+    pub status: Option<u16>,
+    pub error: Option<String>,
+    pub duration_ms: u64,
+    /// `delivered`, `retry` or `dead`.
+    pub outcome: String,
+}
+
+/// An agent's key or a user's token.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct KeyRow {
+    pub id: CredentialId,
+    pub kind: CredentialKind,
+    pub label: Option<String>,
+    pub agent_id: Option<AgentId>,
+    pub user_id: Option<UserId>,
+    /// The name of the agent or user.
+    pub holder: String,
+    pub scopes: Vec<Scope>,
+    pub created_at: Timestamp,
+    pub expires_at: Option<Timestamp>,
+    pub revoked_at: Option<Timestamp>,
+}
+
+/// An app of the channels at `/v1`.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct AppRow {
+    pub id: AppId,
+    pub name: String,
+    pub owner: UserId,
+    pub created_at: Timestamp,
+}
+
+/// A key of an app.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct AppKeyRow {
+    /// `sk_id_…` or `pk_live_…`.
+    pub id: String,
+    pub app_id: AppId,
+    pub app_name: String,
+    pub label: Option<String>,
+    pub channel_patterns: Vec<String>,
+    pub actions: Vec<Action>,
+    pub created_at: Timestamp,
+    pub revoked_at: Option<Timestamp>,
+}
