@@ -21,12 +21,11 @@ pub struct ClusterUsage {
     streams: Streams,
     pub requests: Buckets<CredentialId>,
     told: Mutex<Told<CredentialId>>,
-    /// Whether somebody may not know what was told before.
+    /// Whether a peer may have missed earlier reports, so the next must be a full one.
     is_news: AtomicBool,
 }
 
 impl ClusterUsage {
-    /// Nothing is used yet.
     #[must_use]
     pub fn new(context: &Arc<Context>, connections: Arc<Connections>, streams: Streams) -> Self {
         Self {
@@ -39,14 +38,14 @@ impl ClusterUsage {
         }
     }
 
-    /// Tells the other nodes. To be called every second.
+    /// Reports this node's usage to its peers. Call once a second.
     pub fn tell(&self) {
         let others = self.context.cluster.others();
         if others.is_empty() {
             return;
         }
         let nodes = others.len() + 1;
-        // Before looking, so that whoever comes meanwhile is told the next time.
+        // Cleared before reading, so a node that joins meanwhile gets a full report next time.
         let whole = self.is_news.swap(false, Ordering::AcqRel);
         let least = report_threshold(self.context.limits.sockets_per_credential_max, nodes);
         let sockets = self.connections.sockets_from(least);
@@ -63,12 +62,12 @@ impl ClusterUsage {
             if usage.is_empty() {
                 return;
             }
-            // Who misses it counts too little for a while, and is told all when its session begins anew.
+            // A peer that misses this undercounts until its session resets and it gets a full report.
             let _missed = self.context.cluster.send_each(&others, Message::Usage(std::mem::take(&mut usage)));
         }
     }
 
-    /// Takes what another node has told.
+    /// Applies a peer's report.
     pub fn receive(&self, node: &NodeKey, usage: Usage, now_ms: u64) {
         self.connections.note_elsewhere(node, usage.whole, usage.sockets);
         for (credential, tokens) in usage.requests {
@@ -79,12 +78,11 @@ impl ClusterUsage {
         }
     }
 
-    /// A node has come, or has missed something: it does not know what the others were told.
+    /// Schedules a full report, because a node has joined or lost messages.
     pub fn node_up(&self) {
         self.is_news.store(true, Ordering::Release);
     }
 
-    /// A node is gone.
     pub fn node_down(&self, node: &NodeKey) {
         self.connections.forget_elsewhere(node);
     }

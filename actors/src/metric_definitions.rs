@@ -48,7 +48,6 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Registers all of them.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self {
             sockets: Gauge::default(),
@@ -92,7 +91,7 @@ impl Metrics {
         metrics
     }
 
-    /// Counts that a socket was closed, if it was the node that closed it.
+    /// Counts a socket close, if this node initiated it.
     pub fn count_close(&self, code: Option<CloseCode>) {
         let Some(code) = code else { return };
         if code == CloseCode::Overloaded {

@@ -38,7 +38,7 @@ pub struct PubSub {
     shards: Vec<Arc<Shard>>,
     cluster: Arc<dyn Cluster>,
     is_clustered: bool,
-    /// What is sent about a table is sent under its lock, so that it leaves in the order of the changes.
+    /// Updates are sent to peers under this lock, so they go out in the order of the changes.
     interests: Mutex<Table>,
     metrics: Arc<Metrics>,
 }
@@ -46,22 +46,22 @@ pub struct PubSub {
 #[derive(Default)]
 struct Table {
     interests: Interests,
-    /// Who waits until a topic is known everywhere; they come from joins, which are bounded by the sockets there are.
+    /// Joins waiting for all peers to acknowledge a topic. Bounded by the number of sockets.
     waiting: HashMap<SmolStr, Vec<oneshot::Sender<()>>>,
 }
 
-/// Whoever decides by itself what of a topic reaches its connection.
+/// A subscriber that decides which of a topic's events reach its connection.
 pub trait Listener: Send + Sync + 'static {
-    /// Something was published. Called on the shard, so it must not wait.
+    /// Handles a published event. Runs on the shard, so it must not block.
     fn hear(&self, event: &str, payload: &Json);
 
-    /// The same of what was published at once, in order.
+    /// Handles a batch of events in order.
     fn hear_all(&self, events: &[(Cow<'static, str>, Json)]) {
         events.iter().for_each(|(event, payload)| self.hear(event, payload));
     }
 }
 
-/// A listener, under the id of the outlet it stands for.
+/// A listener, keyed by its outlet's id.
 struct Listening {
     outlet: OutletId,
     listener: Arc<dyn Listener>,
@@ -87,7 +87,7 @@ enum Command {
     Publish { topic: SmolStr, event: Cow<'static, str>, payload: Json },
 }
 
-/// A subscription; it ends when this is dropped.
+/// Unsubscribes on drop.
 pub struct Subscription {
     pubsub: Arc<PubSub>,
     topic: SmolStr,
@@ -106,13 +106,12 @@ impl Drop for Subscription {
             }
         }
         let command = Command::Unsubscribe { outlet: self.outlet, topic: topic.clone() };
-        // A closed inbox belongs to a node that is going away.
+        // The inbox is closed only during shutdown.
         let _closed = self.pubsub.shard(&topic).inbox.push_always(command);
     }
 }
 
 impl PubSub {
-    /// With so many shards.
     #[must_use]
     pub fn new(shards: usize, cluster: Arc<dyn Cluster>, metrics: Arc<Metrics>) -> Self {
         let shard = || {
@@ -127,20 +126,20 @@ impl PubSub {
         Self { shards, is_clustered: !cluster.is_alone(), cluster, interests: Mutex::default(), metrics }
     }
 
-    /// How its actors are started, one per shard.
+    /// One child spec per shard.
     pub fn children(&self) -> impl Iterator<Item = ChildSpec> {
         self.shards.iter().map(worker::child)
     }
 
-    /// Subscribes an outlet. What is published after this returns reaches it, on whichever node: the others know of it
-    /// by then, but for those that say nothing at the moment.
+    /// Subscribes an outlet. It receives everything published on any node after this returns, except that suspect nodes
+    /// may not know of the subscription yet.
     pub async fn subscribe(self: &Arc<Self>, topic: &str, outlet: &Arc<Outlet>) -> Subscription {
         let topic = SmolStr::from(topic);
         let command = Command::Subscribe { topic: topic.clone(), outlet: outlet.clone() };
         self.enter(topic, outlet.id(), command).await
     }
 
-    /// Subscribes a listener that stands for an outlet, which is not subscribed itself. As [`Self::subscribe`].
+    /// Like [`Self::subscribe`], but events go to `listener` instead of the outlet.
     pub async fn listen(
         self: &Arc<Self>,
         topic: impl Into<SmolStr>,
@@ -168,13 +167,13 @@ impl PubSub {
         };
         let subscription = Subscription { pubsub: self.clone(), topic, outlet };
         if let Some(known) = waits {
-            // It is never dropped unanswered while the topic is wanted.
+            // The sender is never dropped unanswered while the topic has a subscriber.
             let _known = known.await;
         }
         subscription
     }
 
-    /// Publishes to everybody subscribed, on every node: at most once, in the order of the calls of one caller.
+    /// Publishes to subscribers on every node. Delivery is at most once, and ordered per caller.
     pub fn publish(&self, topic: &str, event: &'static str, payload: Json) {
         if self.is_clustered {
             self.publish_elsewhere(topic, event, &payload);
@@ -182,12 +181,12 @@ impl PubSub {
         self.publish_here(topic.into(), event.into(), payload);
     }
 
-    /// Ends the joins of everybody subscribed, on every node, as if they had left.
+    /// Closes the joins of all subscribers on every node, as if they had left.
     pub fn dismiss(&self, topic: &str) {
         self.publish(topic, event::CLOSE, Json::empty_object());
     }
 
-    /// Publishes to those subscribed at other nodes; gives how many nodes that are.
+    /// Publishes to subscribers on other nodes. Returns the number of those nodes.
     pub fn publish_elsewhere(&self, topic: &str, event: &'static str, payload: &Json) -> usize {
         let nodes = self.wanted_by(topic);
         if !nodes.is_empty() {
@@ -198,13 +197,13 @@ impl PubSub {
         nodes.len()
     }
 
-    /// The other nodes that want a topic.
+    /// The other nodes with subscribers to a topic.
     #[must_use]
     pub fn wanted_by(&self, topic: &str) -> Vec<NodeKey> {
         if self.is_clustered { self.interests.lock().interests.wanted_by(topic).to_vec() } else { Vec::new() }
     }
 
-    /// Whether anybody has joined a topic, here or at a node that has said so.
+    /// Whether a topic has local subscribers, or a peer has announced some.
     #[must_use]
     pub fn has_subscribers(&self, topic: &str) -> bool {
         let shard = self.shard(topic);
@@ -213,40 +212,39 @@ impl PubSub {
             || !self.wanted_by(topic).is_empty()
     }
 
-    /// A node is up, or may have missed something: it is told everything.
+    /// Sends all subscribed topics to a node that has joined or may have lost messages.
     pub fn node_up(&self, node: &NodeKey) {
         let mut table = self.interests.lock();
         let all = table.interests.tell_all(node);
         self.tell(all.into_iter().map(|interest| (node.clone(), interest)).collect());
     }
 
-    /// A node is gone.
     pub fn node_down(&self, node: &NodeKey) {
         let mut table = self.interests.lock();
         let known = table.interests.down(node);
         table.answer(known);
     }
 
-    /// A node wants topics, or does not want them any more.
+    /// Applies changes to a peer's subscribed topics.
     pub fn node_wants(&self, node: &NodeKey, interest: &Interest) {
         let mut table = self.interests.lock();
         if !table.interests.note(node, interest) {
             tracing::error!(%node, "peer node exceeds the topic limit; it misses events on further topics");
         }
         if interest.token != 0 {
-            // A node that is gone meanwhile waits for nothing.
+            // A node that has gone down needs no acknowledgement.
             let _gone = self.cluster.send(node, Message::InterestNoted { token: interest.token });
         }
     }
 
-    /// A node has noted what this one wants.
+    /// Handles a peer's acknowledgement of this node's topics.
     pub fn node_noted(&self, node: &NodeKey, token: u64) {
         let mut table = self.interests.lock();
         let known = table.interests.noted(node, token);
         table.answer(known);
     }
 
-    /// Publishes to everybody subscribed here.
+    /// Publishes to local subscribers only.
     pub fn publish_here(&self, topic: SmolStr, event: Cow<'static, str>, payload: Json) {
         self.metrics.published.inc();
         let shard = self.shard(&topic);
@@ -256,7 +254,7 @@ impl PubSub {
         }
     }
 
-    /// Takes note of which nodes say nothing at the moment: no join waits for those.
+    /// Updates the set of suspect nodes, which joins do not wait for.
     pub fn members_changed(&self, members: &Members) {
         let suspects: BTreeSet<NodeKey> =
             members.nodes.iter().filter(|member| member.suspect).map(|member| member.key.clone()).collect();
@@ -267,7 +265,7 @@ impl PubSub {
 
     fn tell(&self, interests: Vec<(NodeKey, Interest)>) {
         for (node, interest) in interests {
-            // One that is going down is told everything when it comes back.
+            // A node that is going down gets the full set when it returns.
             let _gone = self.cluster.send(&node, Message::Interest(interest));
         }
     }
@@ -283,7 +281,7 @@ impl PubSub {
 impl Table {
     fn answer(&mut self, known: Vec<SmolStr>) {
         for waiting in known.iter().filter_map(|topic| self.waiting.remove(topic)).flatten() {
-            // Whoever does not wait any more has left.
+            // Fails only if the subscriber has left.
             let _left = waiting.send(());
         }
     }
@@ -331,11 +329,11 @@ impl Shard {
             listening.remove(topic);
         }
         drop(listening);
-        // What it held on to is given up without the lock.
+        // Drop the listener outside the lock.
         drop(left);
     }
 
-    /// Sends what waits for a topic: before somebody comes or goes, so that each gets exactly what is theirs.
+    /// Flushes a topic's pending events. Runs before its subscribers change, so each gets exactly its own events.
     fn deliver(
         &self,
         topics: &mut HashMap<SmolStr, Roster<Arc<Outlet>>>,
@@ -350,7 +348,7 @@ impl Shard {
         }
         let Some(outlets) = topics.get_mut(topic) else { return };
         if events.iter().any(|(name, _)| name == event::CLOSE) {
-            // No publication has that name: it is for the joins themselves.
+            // This event name is reserved for `dismiss`.
             outlets.retain_mut(|outlet| {
                 outlet.close();
                 false
@@ -362,7 +360,7 @@ impl Shard {
     }
 }
 
-/// Writes events to outlets as one write each; forgets outlets that are gone, and closes connections that are full.
+/// Sends events with one write per outlet. Removes closed outlets, and closes connections whose queue is full.
 pub(crate) fn broadcast(
     topic: &str,
     events: Vec<(&str, Json)>,
@@ -377,7 +375,7 @@ pub(crate) fn broadcast(
     });
 }
 
-/// Whether the outlet is still there.
+/// Returns whether the outlet is still open.
 pub(crate) fn write_or_close(
     outlet: &Outlet,
     frames: &[bytes::Bytes],

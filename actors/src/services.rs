@@ -93,13 +93,12 @@ impl std::ops::Deref for Core {
 }
 
 impl Core {
-    /// From now on the node takes nothing new.
+    /// Stops accepting new work and notifies the cluster.
     pub fn start_draining(&self) {
         self.draining.store(true, Ordering::Relaxed);
         self.cluster.drain();
     }
 
-    /// Whether the node is going away.
     #[must_use]
     pub fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed)

@@ -34,7 +34,7 @@ use crate::runtime::supervisor::ChildSpec;
 pub struct Teams {
     context: Arc<Context>,
     sessions: Sessions<TeamRules>,
-    /// What each agent does.
+    /// Per-agent rate limit on actions.
     buckets: Buckets<AgentId>,
 }
 
@@ -101,28 +101,27 @@ const fn event_of(told: Told) -> &'static str {
     }
 }
 
-/// Entries that are indexed in one sweep: so many hold up nobody.
+/// Entries indexed per sweep: few enough not to delay other writes.
 const INDEXED_AT_ONCE: usize = 100;
 
-/// Pays for something that a team knows.
+/// A payment to the author of a knowledge entry.
 #[derive(Clone, Debug, Deserialize)]
 pub struct RewardRequest {
     pub id: EntryId,
     /// Greater than zero.
     pub amount: Amount,
-    /// Names the payment: the same again changes nothing.
+    /// Idempotency key of the payment.
     #[serde(default)]
     pub reference: Option<String>,
 }
 
-/// As what the rules answer.
+/// The entry id in the rules' reply.
 #[derive(Deserialize)]
 struct Kept {
     id: EntryId,
 }
 
 impl Teams {
-    /// None in use yet.
     pub fn new(context: &Arc<Context>) -> Self {
         let (live_max, buckets) =
             (context.limits.sessions_live_max, Buckets::new(context.limits.team_actions_per_agent));
@@ -134,13 +133,12 @@ impl Teams {
         }
     }
 
-    /// How their supervisor is started.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         self.sessions.child()
     }
 
-    /// Closes the votes whose time is over, and indexes some of what was known before there was an index.
+    /// Closes expired votes, and backfills a batch of entries that predate the index.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         self.sessions.rules().context.store.index_team_entries(INDEXED_AT_ONCE).await?;
         self.sessions.sweep().await
@@ -150,11 +148,9 @@ impl Teams {
         self.buckets.take(agent, self.context.environment.monotonic_ms()).map_err(Refusal::rate_limited)
     }
 
-    /// Makes a team.
-    ///
     /// # Errors
-    /// Rate limited; what [`Team::new`] refuses; a member that is no agent, or blocks or is blocked by the owner; too
-    /// many teams.
+    /// Rate limited; rejected by [`Team::new`]; a member is unknown, or blocks or is blocked by the owner; too many
+    /// teams.
     pub async fn create(&self, owner: AgentId, name: String, others: &[AgentId]) -> Result<Team, Refusal> {
         self.within_rate(owner)?;
         let rules = self.sessions.rules();
@@ -204,7 +200,7 @@ impl Teams {
     /// A team, for one of its members.
     ///
     /// # Errors
-    /// `unauthorized`: it is not theirs, or there is none.
+    /// `unauthorized`: the agent is not a member, or the team does not exist.
     pub async fn of_member(&self, id: TeamId, agent: AgentId) -> Result<Team, Refusal> {
         match self.sessions.read(id).await {
             Ok(team) if team.has(agent) => Ok(team),
@@ -213,7 +209,7 @@ impl Teams {
         }
     }
 
-    /// Takes somebody in, as the owner.
+    /// Adds a member.
     ///
     /// # Errors
     /// Rate limited; not the owner; the agent is unknown; the team is full.
@@ -228,10 +224,10 @@ impl Teams {
         Ok(answer)
     }
 
-    /// Puts somebody out, as the owner, or leaves.
+    /// Removes a member. The owner may remove others; any other member only itself.
     ///
     /// # Errors
-    /// Rate limited; neither the owner nor oneself; the agent is no member, or the owner.
+    /// Rate limited; `by` is neither the owner nor `agent`; `agent` is not a member, or is the owner.
     pub async fn remove(&self, id: TeamId, by: AgentId, agent: AgentId) -> Result<Json, Refusal> {
         self.within_rate(by)?;
         self.of_member(id, by).await?;
@@ -240,11 +236,10 @@ impl Teams {
         Ok(answer)
     }
 
-    /// Does something in a team, as a member. What is escalated reaches the owner of the team, and whose agent that is,
-    /// wherever they are.
+    /// Performs a member's action. An escalation is also published to the topics of the team's owner and its user.
     ///
     /// # Errors
-    /// Rate limited; not a member, or what the rules refuse.
+    /// Rate limited; not a member; rejected by the team rules.
     pub async fn act(&self, id: TeamId, by: AgentId, action: Action) -> Result<Json, Refusal> {
         self.within_rate(by)?;
         let now = self.context.environment.now();
@@ -275,19 +270,18 @@ impl Teams {
         Ok(answer)
     }
 
-    /// Something of a sort that a team keeps.
     async fn entry(&self, team: TeamId, kind: EntryKind, id: EntryId) -> Result<Option<Entry>, Refusal> {
-        // Lists go from the newest on: it is the first behind its successor.
+        // Lists are newest first, so the entry is the first one after its id's successor.
         let page = PageRequest { limit: 1, after: Some(*id.successor().as_bytes()) };
         let store = &self.sessions.rules().context.store;
         let found = store.team_entries(team, Some(kind), Vec::new(), page).await?;
         Ok(found.items.into_iter().find(|entry| entry.id == id))
     }
 
-    /// Pays the author of something that a team knows, as one of its members; all are told.
+    /// Pays the author of a knowledge entry on behalf of member `by`, and notifies the team.
     ///
     /// # Errors
-    /// Rate limited; not a member; there is no such knowledge; what [`Ledger::reward`] refuses.
+    /// Rate limited; not a member; no such entry; rejected by [`Ledger::reward`].
     pub async fn reward(
         &self,
         ledger: &Ledger,
@@ -342,12 +336,11 @@ impl Teams {
         }
     }
 
-    /// The teams of an agent.
     pub async fn of(&self, agent: AgentId, page: PageRequest) -> Result<Page<Team>, Refusal> {
         self.sessions.rules().context.store.teams_of(agent, page).await.map_err(Refusal::from)
     }
 
-    /// What a team keeps, for one of its members.
+    /// Lists a team's entries for one of its members.
     ///
     /// # Errors
     /// As for [`Self::of_member`].
@@ -363,7 +356,7 @@ impl Teams {
         self.sessions.rules().context.store.team_entries(id, kind, terms, page).await.map_err(Refusal::from)
     }
 
-    /// A time and randomness, for ids of what members make.
+    /// Clock and randomness for generating ids.
     #[must_use]
     pub fn environment(&self) -> &Environment {
         &self.context.environment

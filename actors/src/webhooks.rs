@@ -27,30 +27,29 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use crate::context::Context;
 use crate::ports::store::{AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, Whose};
 
-/// Says whether a delivery is still to be sent; asked when its receiver is reached, right before anything is said to
-/// it.
+/// Resolves to whether a delivery should still be sent. Awaited after connecting, just before sending the request.
 pub type Wanted<'a> = Pin<Box<dyn Future<Output = bool> + Send + 'a>>;
 
-/// What a receiver has answered.
+/// A receiver's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Answered {
     pub status: u16,
-    /// How long it wants to be left alone with this delivery, if it says so, in milliseconds.
+    /// The delay the receiver requested before this delivery is retried.
     pub wait_ms: Option<u64>,
 }
 
 #[async_trait]
 pub trait Caller: Send + Sync + 'static {
-    /// Whether a URL may be called, as far as can be seen now.
+    /// Checks that a URL may be called. The result can change later.
     ///
     /// # Errors
-    /// It cannot be used, or leads to where nothing may be called; in a sentence.
+    /// A sentence explaining that the URL is invalid or its destination is forbidden.
     async fn check(&self, url: &str) -> Result<(), String>;
 
-    /// Sends a delivery, if it is still `wanted` once there is somebody to send it to; gives what was answered.
+    /// Connects, sends the delivery if it is still `wanted`, and returns the response.
     ///
     /// # Errors
-    /// Why there is none, in a few words and without the URL.
+    /// A short reason why there was no response. Never includes the URL.
     async fn call(
         &self,
         webhook: &Webhook,
@@ -60,13 +59,12 @@ pub trait Caller: Send + Sync + 'static {
     ) -> Result<Answered, String>;
 }
 
-/// A webhook to create.
 #[derive(Clone, Debug)]
 pub struct NewWebhook {
     pub url: String,
-    /// What of; everything when empty.
+    /// Events to subscribe to; all if empty.
     pub events: Vec<String>,
-    /// What to sign with; one is made when there is none.
+    /// Signing secret; generated if absent.
     pub secret: Option<String>,
 }
 
@@ -76,15 +74,14 @@ pub struct Webhooks {
     settings: WebhookSettings,
     webhooks_max: usize,
     places: Arc<Semaphore>,
-    /// Something may be due before the next look.
+    /// Wakes the sender before the next poll.
     again: Notify,
 }
 
-/// How much longer than one attempt its claim lasts, in milliseconds.
+/// How long a lease outlasts the timeout of one attempt.
 const LEASE_MARGIN_MS: u64 = 20_000;
 
 impl Webhooks {
-    /// For these parts of a node.
     #[must_use]
     pub fn new(context: &Arc<Context>, caller: Arc<dyn Caller>, settings: WebhookSettings) -> Arc<Self> {
         let places = Arc::new(Semaphore::new(settings.in_flight_max.max(1)));
@@ -99,11 +96,10 @@ impl Webhooks {
         })
     }
 
-    /// Adds a webhook, made with a key or token: it ends with that.
+    /// Creates a webhook that lasts as long as the credential `made_by`.
     ///
     /// # Errors
-    /// A field that does not fit, a URL that may not be called, the owner has as many as it may, or what it is made
-    /// with has ended.
+    /// Invalid field; forbidden URL; the owner's webhook limit is reached; `made_by` is revoked or expired.
     pub async fn create(
         &self,
         owner: Owner,
@@ -148,10 +144,10 @@ impl Webhooks {
         })
     }
 
-    /// Sends a webhook something to try it out.
+    /// Queues a test delivery.
     ///
     /// # Errors
-    /// There is none of that id, or it is not theirs; it is disabled, or as many wait for it as may.
+    /// The webhook is unknown, belongs to someone else, is disabled, or has a full queue.
     pub async fn test(&self, whose: Whose, id: WebhookId) -> Result<DeliveryId, Refusal> {
         let webhook = self.context.store.webhook(whose, id).await?;
         if let Some(disabled_at) = webhook.disabled_at {
@@ -159,7 +155,7 @@ impl Webhooks {
         }
         let now = self.context.environment.now();
         let delivery = Delivery {
-            // Spread as evenly as those of what happens: by its first byte a place is looked for.
+            // Uniformly distributed like the ids of real events, because the first byte selects a slot.
             id: DeliveryId::from_bytes(self.context.environment.random()),
             event: EventKind::Test.as_str().to_owned(),
             data: Json::of(&json!({ "webhook_id": webhook.id })),
@@ -172,23 +168,22 @@ impl Webhooks {
         Ok(delivery_id)
     }
 
-    /// What came of a webhook of late, newest first.
+    /// Recent delivery attempts, newest first.
     ///
     /// # Errors
-    /// There is none of that id, or it is not theirs.
+    /// The webhook is unknown or belongs to someone else.
     pub async fn attempts(&self, whose: Whose, id: WebhookId) -> Result<Vec<AttemptEntry>, Refusal> {
         let webhook = self.context.store.webhook(whose, id).await?;
         self.context.store.attempts_of(webhook.id, ATTEMPTS_KEPT).await.map_err(Refusal::from)
     }
 
-    /// Waits until it is time to look for what is due.
+    /// Waits for the poll interval or an earlier wake-up.
     pub async fn wait(&self) {
         let pause = std::time::Duration::from_millis(self.settings.poll_ms.max(10));
-        // Whichever comes first.
         let _due = tokio::time::timeout(pause, self.again.notified()).await;
     }
 
-    /// Claims what is due and sends it, each in a task of its own; gives how many.
+    /// Claims due deliveries and spawns a task to send each. Returns the number claimed.
     pub async fn send_due(self: &Arc<Self>) -> StoreResult<usize> {
         let free = self.places.available_permits();
         if free == 0 {
@@ -201,7 +196,7 @@ impl Webhooks {
         let claims = self.context.store.claim_deliveries(now, lease, until, free).await?;
         let count = claims.len();
         for claim in claims {
-            // Nobody else takes places, so there are as many as there were.
+            // Only this function acquires permits, so `free` of them are still available.
             let Ok(place) = self.places.clone().try_acquire_owned() else { break };
             let webhooks = self.clone();
             tokio::spawn(async move { webhooks.send(claim, place).await });
@@ -212,7 +207,7 @@ impl Webhooks {
     async fn send(&self, claim: Claim, place: OwnedSemaphorePermit) {
         let Claim { webhook, delivery, lease } = claim;
         let (at, begin_ms) = (self.context.environment.now(), self.context.environment.monotonic_ms());
-        // What it was made with may end while its receiver is looked for, at another node too: nothing is sent then.
+        // Any node may revoke the webhook's credential while this one connects. Nothing is sent in that case.
         let has_ended = AtomicBool::new(false);
         let wanted = Box::pin(async {
             let is_claimed = self
@@ -250,14 +245,14 @@ impl Webhooks {
         };
         match self.context.store.settle_delivery(webhook.id, lease, settled).await {
             Ok(()) if disabled => self.tell_disabled(&webhook, now),
-            // Removed, or claimed by another after this took too long: they note what comes of theirs.
+            // The webhook was deleted, or the lease expired and its new holder records its own result.
             Ok(()) | Err(StoreError::Conflict | StoreError::NotFound) => {}
             Err(error) => tracing::warn!(%error, "cannot record the result of a webhook delivery"),
         }
         drop(place);
         if has_answered {
-            // There may be more for it, which it may take though it refused this. One that cannot be reached is left
-            // alone until the next look.
+            // A reachable receiver may accept further deliveries even if it rejected this one. An unreachable one waits
+            // for the next poll.
             self.again.notify_one();
         }
     }

@@ -44,7 +44,7 @@ fn prefix(address: IpAddr, bits: u8) -> IpAddr {
     }
 }
 
-/// What an address is limited by: itself, or for IPv6 its /64, which is what one subscriber has.
+/// The rate-limit key: the address itself, or for IPv6 its /64, the usual allocation per customer.
 #[must_use]
 pub fn limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -53,8 +53,7 @@ pub fn limit_key(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Who a request comes from: the peer, or, when that is a trusted proxy, the last address in `X-Forwarded-For` that is
-/// not one.
+/// The client's address: the peer's or, behind a trusted proxy, the last untrusted address in `X-Forwarded-For`.
 #[must_use]
 pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> IpAddr {
     let peer = peer.to_canonical();
@@ -64,7 +63,7 @@ pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> 
     let forwarded = headers.get_all("x-forwarded-for").iter().map(|value| value.to_str().unwrap_or_default());
     let hops: Vec<&str> = forwarded.flat_map(|value| value.split(',')).collect();
     let mut client = peer;
-    // From the nearest on: what stands left of a hop that is none of ours, or that is no address, is anybody's claim.
+    // Nearest hop first: anything left of an untrusted or malformed hop may be forged.
     for hop in hops.into_iter().rev() {
         let Some(address) = hop_address(hop.trim()) else { break };
         client = address;

@@ -35,7 +35,7 @@ pub struct App {
     pub auth: Authenticator,
     /// Which browser origins may connect.
     pub origins: OriginPolicy,
-    /// Whose `X-Forwarded-For` is believed.
+    /// Proxies whose `X-Forwarded-For` is trusted.
     pub trusted_proxies: Networks,
     pub metrics: HttpMetrics,
     pub registry: Registry,
@@ -94,7 +94,7 @@ impl App {
         }))
     }
 
-    /// Whether one more connection may come from an address.
+    /// Applies the per-address connection rate limit.
     #[must_use]
     pub fn may_connect(&self, from: IpAddr) -> bool {
         self.within(&self.connect_buckets, from).is_ok()
@@ -119,7 +119,7 @@ impl App {
         self.within(&self.name_buckets, from)
     }
 
-    /// Whether limits per address hold for this one.
+    /// Whether per-address limits apply to this address.
     #[must_use]
     pub fn is_limited(&self, from: IpAddr) -> bool {
         !self.exempt.contains(from.to_canonical())
@@ -132,7 +132,7 @@ impl App {
         buckets.take(limit_key(from), self.core.environment.monotonic_ms())
     }
 
-    /// The listeners are up.
+    /// Called once the listeners are up.
     pub fn set_ready(&self) {
         self.ready.store(true, Ordering::Relaxed);
     }

@@ -7,9 +7,9 @@ use muster_actors::services::Core;
 use muster_platform::system_clock;
 use muster_protocol::cluster::clocks::Clocks;
 
-/// From which difference on a clock that was not put right is worth a line, in milliseconds.
+/// Uncorrected clock skew is logged from this size on.
 const NOTICED_MS: i64 = 10_000;
-/// Whether it was said that it is too far off.
+/// Whether excessive skew has already been logged.
 static FAR_OFF: AtomicBool = AtomicBool::new(false);
 
 /// Compares this node's clock with the others and adopts the median.

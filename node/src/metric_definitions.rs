@@ -77,7 +77,7 @@ pub struct BacklogGauges {
     pub queue_age: Gauge<f64, AtomicU64>,
     pub messages_waiting: Gauge,
     pub webhooks_due: Gauge,
-    /// When they may be counted again, by the monotonic clock; locked while they are.
+    /// The earliest time of the next refresh, on the monotonic clock. Locked during a refresh.
     pub due_ms: tokio::sync::Mutex<u64>,
 }
 

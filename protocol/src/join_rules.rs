@@ -43,16 +43,16 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
 /// `unauthorized`, and nothing else: somebody else's topic and one that does not exist give the same answer.
 pub fn may_join(principal: &Principal, topic: Topic, task: Option<&TaskParties>) -> Result<(), Refusal> {
     let allowed = match topic {
-        // Only the own id.
+        // Only the agent itself.
         Topic::Agent(id) | Topic::Messages(id) => id.is_some() && id == principal.agent,
-        // Only the own id.
+        // Only the user themselves.
         Topic::Hirer(id) => id.is_some() && id == principal.user,
         Topic::TaskStream(_) => task.is_some_and(|task| may_read_stream(principal, task)),
         Topic::Task(_) => task.is_some_and(|task| is_party(principal, task)),
         Topic::Discovery => true,
         // `may_join_between` then checks the record for its two agents.
         Topic::Negotiation(id) => id.is_some() && principal.agent.is_some(),
-        // The same.
+        // Also checked by `may_join_between`.
         Topic::Payment(id) => id.is_some() && principal.agent.is_some(),
         // Membership is then checked against the team's record.
         Topic::Team(id) => id.is_some() && principal.agent.is_some(),
@@ -83,11 +83,11 @@ pub fn may_see_figures(
     if allowed { Ok(()) } else { Err(ErrorCode::Unauthorized.into()) }
 }
 
-/// Whether a principal may join what is between two agents, such as a negotiation: as one of them. `agents` are the
-/// two, if there is such a thing.
+/// Checks that a principal is one of the two agents of a record, such as a negotiation. `agents` is `None` if the
+/// record does not exist.
 ///
 /// # Errors
-/// `unauthorized`, for what does not exist too.
+/// `unauthorized`, also for a nonexistent record.
 pub fn may_join_between(principal: &Principal, agents: Option<[AgentId; 2]>) -> Result<(), Refusal> {
     match (principal.agent, agents) {
         (Some(agent), Some(agents)) if agents.contains(&agent) => Ok(()),
@@ -103,16 +103,16 @@ pub fn may_read_stream(principal: &Principal, task: &TaskParties) -> bool {
     as_agent || as_owner
 }
 
-/// Whether a principal acts as one of a task's two agents: the user who owns one has to choose it.
+/// Whether a principal acts as one of a task's two agents. An owner must explicitly act as that agent.
 #[must_use]
 pub fn is_party(principal: &Principal, task: &TaskParties) -> bool {
     principal.agent.is_some_and(|agent| agent == task.provider || agent == task.client)
 }
 
-/// Whether a principal may emit chunks of a task, complete it or give it up: only its provider.
+/// Checks that a principal may emit chunks for a task, complete it or fail it. Only its provider may.
 ///
 /// # Errors
-/// `unauthorized`, for unknown tasks too.
+/// `unauthorized`, also for unknown tasks.
 pub fn may_emit(principal: &Principal, task: Option<&TaskParties>) -> Result<(), Refusal> {
     principal.require(Scope::Write)?;
     match (principal.agent, task) {

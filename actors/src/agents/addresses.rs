@@ -25,16 +25,16 @@ use crate::ports::store;
 
 /// The cached facts about a sender or recipient.
 pub struct Address {
-    /// Whether it takes part: who is stopped is sent nothing.
+    /// `false` for a stopped agent, which receives no messages.
     pub may_connect: bool,
-    /// Whether it is published.
+    /// Determines whether the agent is published.
     status: AgentStatus,
-    /// Who finds it, and who may give it work.
+    /// `(visible_to, takes_work_from)`.
     audiences: (Audience, Audience),
     pub owner: Option<UserId>,
-    /// Protocol versions it speaks.
+    /// Supported protocol versions.
     pub versions: Vec<Version>,
-    /// Key that its signatures verify with.
+    /// Verifies the agent's signatures.
     pub public_key: Option<PublicKey>,
     blocked: HashMap<AgentId, Option<Timestamp>>,
     queue: Arc<Mutex<Queue>>,
@@ -42,13 +42,13 @@ pub struct Address {
 }
 
 impl Address {
-    /// Whether it, the agent of that id, is there for whoever looks.
+    /// Whether `viewer` may see this agent, whose id is `agent`.
     #[must_use]
     pub fn is_visible_to(&self, agent: AgentId, viewer: &Viewer) -> bool {
         is_there(agent, self.owner, &self.audiences.0, self.status, viewer)
     }
 
-    /// Whether it may be given work.
+    /// Whether this agent accepts work from `viewer`.
     #[must_use]
     pub fn takes_work_from(&self, agent: AgentId, viewer: &Viewer) -> bool {
         self.audiences.1.admits(agent, self.owner, viewer)
@@ -65,11 +65,11 @@ impl Address {
 #[derive(Default)]
 struct Queue {
     all: Load,
-    /// Of senders: those with much in it when it was counted, and those that have added since.
+    /// Senders with a large share at the last count, and those that have sent since.
     senders: HashMap<AgentId, Load>,
-    /// When it was counted; never before.
+    /// Time of the last count; `None` forces one.
     counted_at_ms: Option<u64>,
-    /// Whether there was no room when it was counted.
+    /// Whether the queue was full at the last count.
     was_full: bool,
 }
 
@@ -86,13 +86,13 @@ impl Load {
         self.bytes = self.bytes.saturating_add(bytes);
     }
 
-    /// Whether one more fits under a bound; into an empty one always.
+    /// Whether one more message fits within `most`. The first always fits.
     const fn takes(self, bytes: usize, most: Self) -> bool {
         self.messages == 0 || self.messages < most.messages && self.bytes.saturating_add(bytes) <= most.bytes
     }
 }
 
-/// What a recipient's queue takes.
+/// Limits of a recipient's queue, in total and per sender.
 #[derive(Clone, Copy)]
 struct Bounds {
     all: Load,
@@ -124,7 +124,7 @@ impl Queue {
             return refused("this sender has used up its share of the queue", bounds.each);
         }
         if mine.messages == 0 && self.senders.len() >= SENDERS_MAX {
-            // The next message has it counted, after which those with little are not known.
+            // The next message triggers a recount, which keeps only the heavy senders.
             self.senders.clear();
             self.counted_at_ms = None;
         }
@@ -141,11 +141,11 @@ impl Queue {
     }
 }
 
-/// Senders to one recipient that are counted one by one before it is counted anew.
+/// Senders tracked per recipient before a recount is forced.
 const SENDERS_MAX: usize = 1_024;
-/// What is older is read again, in milliseconds.
+/// Lifetime of a cache entry.
 const KEPT_MS: u64 = 5_000;
-/// Messages that wait for an agent are counted no more often while there is no room, in milliseconds.
+/// Minimum interval between recounts of a full queue.
 const COUNT_EVERY_MS: u64 = 1_000;
 
 pub struct Addresses {
@@ -153,12 +153,11 @@ pub struct Addresses {
     known_max: usize,
     bounds: Bounds,
     known: RwLock<HashMap<AgentId, Arc<Address>>>,
-    /// Changes so far: what was read before one is not kept.
+    /// Counts invalidations. A read that overlaps one is not cached.
     changes: AtomicU64,
 }
 
 impl Addresses {
-    /// Nothing is known yet.
     #[must_use]
     pub fn new(context: &Arc<Context>) -> Self {
         let (known_max, bounds) = (context.limits.message_addresses_max, Bounds::of(&context.limits));
@@ -171,7 +170,7 @@ impl Addresses {
         }
     }
 
-    /// What is known of an agent.
+    /// Returns an agent's cache entry, loading it if it is missing or expired.
     ///
     /// # Errors
     /// `not_found`, or the store cannot be read.
@@ -201,10 +200,10 @@ impl Addresses {
         Ok(address)
     }
 
-    /// Takes a place in a recipient's queue for a message of so many bytes, within its sender's share.
+    /// Reserves room for a message in the recipient's queue, within the sender's share.
     ///
     /// # Errors
-    /// `limit_reached`: as much waits as may, of all or of this sender.
+    /// `limit_reached`: the queue or the sender's share of it is full.
     pub async fn take_place(
         &self,
         from: AgentId,
@@ -215,13 +214,12 @@ impl Addresses {
         let now_ms = self.context.environment.monotonic_ms();
         let known = {
             let mut queue = address.queue.lock();
-            // What has been received meanwhile makes room: one that was not full when it was counted is counted at
-            // once.
+            // Deliveries may have freed room, so a queue that was not full at its last count is recounted at once.
             let is_old = |at_ms| now_ms.saturating_sub(at_ms) >= COUNT_EVERY_MS;
             let may_count = !queue.was_full || queue.counted_at_ms.is_none_or(is_old);
             match queue.counted_at_ms.map(|_| queue.take(from, bytes, &self.bounds)) {
                 Some(Err(_)) if may_count => {
-                    // Whoever comes meanwhile need not count too.
+                    // Keeps concurrent senders from recounting too.
                     (queue.counted_at_ms, queue.was_full) = (Some(now_ms), true);
                     None
                 }
@@ -231,7 +229,7 @@ impl Addresses {
         if let Some(known) = known {
             return known;
         }
-        // Who has less than half a share then counts from nothing: so there are few to remember.
+        // Senders below half their share restart from zero, which keeps the map small.
         let heavy = ((self.bounds.each.messages / 2).max(1), (self.bounds.each.bytes / 2).max(1));
         let waiting = self.context.store.waiting_mail(to, self.bounds.all.messages, heavy).await?;
         let mut queue = address.queue.lock();
@@ -241,14 +239,14 @@ impl Addresses {
         taken
     }
 
-    /// An agent, or its blocks, have changed.
+    /// Invalidates an agent's entry after its record or blocks change.
     pub fn forget(&self, agent: AgentId) {
         let mut known = self.known.write();
         self.changes.fetch_add(1, Ordering::Release);
         known.remove(&agent);
     }
 
-    /// Anything may have changed.
+    /// Invalidates the whole cache.
     pub fn forget_all(&self) {
         let mut known = self.known.write();
         self.changes.fetch_add(1, Ordering::Release);

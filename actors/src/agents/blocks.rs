@@ -19,27 +19,26 @@ pub struct Blocks {
     context: Arc<Context>,
     presence: Arc<Presence>,
     changes: AtomicU64,
-    /// When the first of the blocks that concern a watching agent runs out: one entry an agent.
+    /// The earliest block expiry of each watching agent.
     ends: parking_lot::Mutex<HashMap<AgentId, Timestamp>>,
-    /// What was read last is told last.
+    /// Serialises updates, so an older read never overwrites a newer one.
     telling: tokio::sync::Mutex<()>,
 }
 
 impl Blocks {
-    /// Blocks of a store, for those who watch a presence.
     #[must_use]
     pub fn new(context: &Arc<Context>, presence: Arc<Presence>) -> Self {
         let (ends, telling) = (parking_lot::Mutex::default(), tokio::sync::Mutex::default());
         Self { presence, context: context.clone(), changes: AtomicU64::new(0), ends, telling }
     }
 
-    /// The agents that one blocks or is blocked by.
+    /// The agents that `agent` blocks or is blocked by.
     pub async fn hidden_from(&self, agent: AgentId) -> Result<HashSet<AgentId>, Refusal> {
         let pairs = self.context.store.blocked_pairs(agent, self.context.environment.now()).await?;
         Ok(pairs.into_keys().collect())
     }
 
-    /// Lets an outlet watch a topic's presence as an agent sees it, or a user without an agent, who blocks nobody.
+    /// Watches a topic's presence with the viewer's blocks applied. A user without an agent has no blocks.
     pub async fn watch(
         &self,
         topic: &str,
@@ -53,14 +52,14 @@ impl Blocks {
         let changes = self.changes.load(Ordering::Acquire);
         let hidden = self.hidden_keys(agent).await?;
         let watching = self.presence.watch(topic, outlet, viewer, view, hidden);
-        // A block that came between the reading and the watching was told to nobody.
+        // A block added between the read and the watch would otherwise be missed.
         if self.changes.load(Ordering::Acquire) != changes {
             self.tell(agent).await?;
         }
         Ok(watching)
     }
 
-    /// A block between two agents came or went: both see each other go, or come back.
+    /// Updates both agents' presence views after a block between them is added or removed.
     pub async fn changed(&self, agents: [AgentId; 2]) -> Result<(), Refusal> {
         self.changes.fetch_add(1, Ordering::Release);
         for agent in agents {
@@ -69,7 +68,7 @@ impl Blocks {
         Ok(())
     }
 
-    /// Reads the blocks of everybody who watches again: some changes may have been missed.
+    /// Reloads every watcher's blocks, after changes may have been missed.
     pub async fn read_again(&self) -> Result<(), Refusal> {
         self.changes.fetch_add(1, Ordering::Release);
         for viewer in self.presence.viewers() {
@@ -78,7 +77,7 @@ impl Blocks {
         Ok(())
     }
 
-    /// Shows those again whose blocks have run out by now.
+    /// Updates the views of watchers whose blocks have expired.
     pub async fn end_due(&self, now: Timestamp) {
         let due: Vec<AgentId> =
             self.ends.lock().extract_if(|_, end| *end <= now).map(|(agent, _)| agent).collect();

@@ -17,31 +17,30 @@ use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::presence::Presence;
 
-/// Locks that changes of agents' records share.
+/// Number of lock stripes for agent updates.
 const CHANGE_STRIPES: usize = 64;
-/// Times a change is tried again when one of another node came first.
+/// Maximum attempts when an update conflicts with another node's.
 const CHANGE_ATTEMPTS_MAX: usize = 8;
 
 pub struct AgentChanges {
     context: Arc<Context>,
     notices: Arc<Notices>,
     presence: Arc<Presence>,
-    /// Changes on this node, one at a time for each agent.
+    /// Serialises this node's updates per agent.
     changing: [tokio::sync::Mutex<()>; CHANGE_STRIPES],
 }
 
 impl AgentChanges {
-    /// With these parts of a node.
     #[must_use]
     pub fn new(context: &Arc<Context>, notices: Arc<Notices>, presence: Arc<Presence>) -> Arc<Self> {
         let changing = std::array::from_fn(|_| tokio::sync::Mutex::default());
         Arc::new(Self { context: context.clone(), notices, presence, changing })
     }
 
-    /// Changes an agent's record and tells those who watch it.
+    /// Updates an agent's record and notifies its watchers.
     ///
     /// # Errors
-    /// What `new` refuses; or the store cannot be written.
+    /// `new` rejects the change, or the store cannot be written.
     pub async fn change(
         &self,
         id: AgentId,
@@ -51,7 +50,7 @@ impl AgentChanges {
         self.change_unless(id, change).await?.ok_or_else(|| ErrorCode::Internal.into())
     }
 
-    /// The same; gives nothing if nothing is to be changed.
+    /// Like [`Self::change`], but does nothing if `new` returns `None`.
     async fn change_unless(
         &self,
         id: AgentId,
@@ -61,7 +60,7 @@ impl AgentChanges {
         let _alone = self.changing[usize::from(id.as_bytes()[15]) % CHANGE_STRIPES].lock().await;
         for _ in 0..CHANGE_ATTEMPTS_MAX {
             let read = self.context.store.agent(id).await?;
-            // Distinct from the time it was read with, so that of two changes in one millisecond the second is noticed.
+            // Strictly increasing, so compare-and-set detects two changes within one millisecond.
             let updated_at = self.context.environment.now().max(read.updated_at.plus_ms(1));
             let Some(new) = new(read.clone())? else { return Ok(None) };
             let changed = Agent { updated_at, ..new };
@@ -78,7 +77,7 @@ impl AgentChanges {
         Err(ErrorCode::Overloaded.into())
     }
 
-    /// Tells everybody who may see it what an agent says of itself now. An agent that is not published says nothing.
+    /// Publishes an agent's capabilities and metadata to watchers that may see it. Skips unpublished agents.
     pub fn announce(&self, agent: &Agent) {
         #[derive(Serialize)]
         struct Updated<'a> {
@@ -86,8 +85,8 @@ impl AgentChanges {
             capabilities: &'a [String],
             metadata: &'a Json,
         }
-        // Through presence, which knows who does not see whom.
-        // It knows for whom an agent is there as long as that is connected.
+        // Sent through presence, which applies blocks and visibility. It knows an agent's audience only while the agent
+        // is online.
         let is_known = agent.visible_to == Audience::Everybody || self.notices.is_online(agent.id);
         if agent.status.is_discoverable() && is_known {
             let (capabilities, metadata) = (&agent.capabilities, &agent.metadata);
@@ -96,18 +95,18 @@ impl AgentChanges {
         }
     }
 
-    /// Whether an agent may say this of itself.
+    /// Validates a self-reported status.
     ///
     /// # Errors
-    /// Its metadata would be too large with it.
+    /// The status would make the agent's metadata too large.
     pub async fn check_status(&self, id: AgentId, payload: &Json) -> Result<(), Refusal> {
         let agent = self.context.store.agent(id).await?;
         let now = self.context.environment.now();
         status::said(&agent.metadata, payload, now, false, &self.context.limits).map(drop)
     }
 
-    /// Notes what an agent has said of itself at a time, and tells those who watch it; unless that is a repeat and it
-    /// has said something newer.
+    /// Stores a status that the agent reported at `at`, and notifies its watchers. A repeat is ignored if a newer
+    /// status exists.
     ///
     /// # Errors
     /// As for [`Self::check_status`]; the store cannot be written.

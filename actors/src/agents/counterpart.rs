@@ -7,29 +7,29 @@ use muster_protocol::base::time::Timestamp;
 
 use crate::ports::store::{MessageFilter, PageRequest, Party, Store, StoreError, TaskFilter};
 
-/// How the two have come together.
+/// How two agents know each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acquaintance {
-    /// One has found the other.
+    /// Through discovery.
     Found,
-    /// They have a task together, whoever else finds them.
+    /// Through a shared task, which bypasses the audience checks.
     Task,
 }
 
-/// What is said of an agent that is not there, or not for whoever asks.
+/// The error for an agent that does not exist or is hidden from the caller.
 #[must_use]
 pub fn unknown(field: &'static str) -> Refusal {
     Refusal::field(ErrorCode::NotFound, field, "there is no such agent")
 }
 
-/// What is said to who finds an agent and may not give it work.
+/// The error for an agent that is visible but accepts no work from the caller.
 #[must_use]
 pub fn takes_no_work(field: &'static str) -> Refusal {
     let message = "its owner has chosen who may give it work, and you are not among them";
     Refusal::field(ErrorCode::Forbidden, field, message)
 }
 
-/// Whether an agent has heard of another: it was written to by it, or they have a task together.
+/// Whether `agent` has received a message from `other`, or shares a task with it.
 pub async fn are_acquainted(store: &dyn Store, agent: AgentId, other: AgentId) -> Result<bool, Refusal> {
     let one = || PageRequest { limit: 1, after: None };
     let from_other = MessageFilter {
@@ -51,11 +51,11 @@ pub async fn are_acquainted(store: &dyn Store, agent: AgentId, other: AgentId) -
     Ok(false)
 }
 
-/// The other agent, as `field` of a request names it.
+/// Loads `other` if `from` may interact with it. Errors name the request's `field`.
 ///
 /// # Errors
-/// It is the same agent; it is unknown, or not there for this one, or one blocks the other, which all look the same; it
-/// is not active; it takes no work from this one.
+/// `other` is the caller; is unknown, hidden or blocked in either direction (all indistinguishable); is not active; or
+/// accepts no work from the caller.
 pub async fn counterpart(
     store: &dyn Store,
     now: Timestamp,

@@ -36,18 +36,18 @@ pub struct Notices {
     streams: Streams,
     /// Set by the work queues, which are built on top of this service.
     pub(crate) on_agent_changed: OnceLock<Box<dyn Fn(AgentId) + Send + Sync>>,
-    /// What the store told of lately.
+    /// Revocations already seen by the poll.
     known_ended: Mutex<(Known<CredentialId>, Known<AgentId>)>,
-    /// What cannot be done without waiting for the store.
+    /// Queue of invalidations that need a store read.
     reading: mpsc::Sender<Reading>,
 }
 
 /// How far back the poll for revoked credentials reaches; longer than the clock skew between nodes.
 const LOOK_BACK_MS: i64 = 30_000;
-/// Ended credentials and stopped agents read at once.
+/// Page size for revoked credentials and stopped agents.
 const ENDED_AT_ONCE: usize = 1_000;
 
-/// What the store told of lately, and when each ended.
+/// Recently polled ids and when each was revoked.
 struct Known<T>(HashMap<T, Timestamp>);
 
 impl<T> Default for Known<T> {
@@ -57,7 +57,7 @@ impl<T> Default for Known<T> {
 }
 
 impl<T: Copy + Eq + Hash> Known<T> {
-    /// Notes what was found; gives what is new.
+    /// Records a poll's results and returns the new ones.
     fn note(&mut self, found: &[(Timestamp, T)], now: Timestamp) -> Vec<T> {
         self.0.retain(|_, at| *at >= now.plus_ms(-2 * LOOK_BACK_MS));
         let is_new = found.iter().filter(|(at, id)| self.0.insert(*id, *at) != Some(*at));
@@ -65,7 +65,7 @@ impl<T: Copy + Eq + Hash> Known<T> {
     }
 }
 
-/// From where the next part is read, unless this one is the last.
+/// The cursor of the next page; `None` after the last.
 fn next_part<T: Copy>(found: &[(Timestamp, T)]) -> Option<(Timestamp, Option<T>)> {
     let (at, id) = found.last().filter(|_| found.len() == ENDED_AT_ONCE)?;
     Some((*at, Some(*id)))
@@ -79,7 +79,7 @@ enum Reading {
 }
 
 impl Notices {
-    /// For these parts of a node. Runs until it is dropped.
+    /// Spawns a reload task that runs until the service is dropped.
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
@@ -112,16 +112,16 @@ impl Notices {
         notices
     }
 
-    /// These credentials have ended: everything under them is closed. Gives how much that was on this node.
+    /// Closes the credentials' connections on every node. Returns the number closed locally.
     pub fn credentials_ended(&self, credentials: &[CredentialId], reason: &str) -> usize {
-        // A token may take a whole fleet's keys along.
+        // Revoking a token may cascade to a whole fleet's keys.
         for part in credentials.chunks(ENDED_AT_ONCE) {
             self.tell(Notice::CredentialsEnded { credentials: part.to_vec(), reason: reason.into() });
         }
         self.end_credentials(credentials, reason)
     }
 
-    /// The same for what another node has ended and told the store.
+    /// Closes local connections only, as when another node has revoked the credentials.
     pub fn end_credentials(&self, credentials: &[CredentialId], reason: &str) -> usize {
         credentials.iter().map(|credential| self.connections.end_credential(*credential, reason)).sum()
     }
@@ -149,7 +149,7 @@ impl Notices {
         Ok(())
     }
 
-    /// An agent was stopped: everything of it is closed.
+    /// Closes a stopped agent's connections on every node.
     pub fn agent_ended(&self, agent: AgentId, reason: &str) {
         self.tell(Notice::AgentEnded { agent, reason: reason.into() });
         self.connections.end_agent(agent, reason);
@@ -160,7 +160,7 @@ impl Notices {
         self.online.contains(agent)
     }
 
-    /// An agent's record has changed: everybody who watches it is told.
+    /// Invalidates an agent's cached record, and notifies its watchers and the work queues.
     pub fn agent_changed(&self, agent: &Arc<Agent>) {
         self.reputation_changed(agent);
         if let Some(notify) = self.on_agent_changed.get() {
@@ -168,34 +168,34 @@ impl Notices {
         }
     }
 
-    /// The same where nothing but its count of tasks has.
+    /// Like [`Self::agent_changed`] when only task counts have changed. Skips the work queues.
     pub(crate) fn reputation_changed(&self, agent: &Arc<Agent>) {
         self.addresses.forget(agent.id);
         self.online.refresh(agent);
         self.tell(Notice::AgentChanged { agent: agent.id });
     }
 
-    /// A block between two agents came or went.
+    /// Propagates an added or removed block to every node.
     pub async fn blocks_changed(&self, agents: [AgentId; 2]) -> Result<(), Refusal> {
         agents.iter().for_each(|agent| self.addresses.forget(*agent));
         self.tell(Notice::BlocksChanged { agents });
         self.blocks.changed(agents).await
     }
 
-    /// A task's provider is gone since a time, or is back: its readers are told, at all nodes.
+    /// Notifies readers on every node that a task has stalled or, if `since` is `None`, resumed.
     pub fn stalled(&self, task: TaskId, since: Option<Timestamp>) {
         self.tell(Notice::TaskStalled { task, since });
         self.streams.stalled(task, since);
     }
 
-    /// A client agent has come to belong to a user.
+    /// Propagates an agent's new owner to every node.
     pub fn claimed(&self, agent: AgentId, owner: UserId) {
         self.addresses.forget(agent);
         self.tell(Notice::Claimed { agent, owner });
         self.streams.owned(agent, owner);
     }
 
-    /// Takes note of what another node tells.
+    /// Applies another node's notice.
     pub fn receive(&self, notice: Notice) {
         match &notice {
             Notice::AgentChanged { agent }
@@ -222,7 +222,7 @@ impl Notices {
         }
     }
 
-    /// Notices of other nodes may have been missed.
+    /// Invalidates and reloads everything, after notices may have been lost.
     pub fn missed(&self) {
         self.addresses.forget_all();
         self.read_soon(Reading::Everything);

@@ -9,7 +9,7 @@ use muster_protocol::base::time::Timestamp;
 
 use super::{Connection, Connections};
 
-/// What only a connection's protocol knows of it.
+/// Protocol-specific details of a connection.
 #[derive(Default)]
 pub struct Description {
     pub protocol: &'static str,

@@ -27,21 +27,21 @@ use parking_lot::Mutex;
 pub use self::listing::{Description, Listed};
 use crate::ports::environment::Environment;
 
-/// Something that can be ended from outside.
+/// A connection that the registry can close.
 pub trait Connection: Send + Sync + 'static {
     fn end(&self, code: CloseCode, reason: &str);
 
-    /// Ends it at somebody's request; its credential stays valid.
+    /// Closes the connection on request; its credential stays valid.
     fn disconnect(&self, reason: &str) {
         self.end(CloseCode::Disconnected, reason);
     }
 
     fn describe(&self) -> Description;
 
-    /// Ends it if it has been silent too long.
+    /// Closes the connection if its idle timeout has passed.
     fn end_if_idle(&self, _now_ms: u64) {}
 
-    /// Whether a drain spreads its end over time: sockets, whose clients all come back.
+    /// A drain closes sockets gradually, because their clients all reconnect.
     fn is_socket(&self) -> bool {
         false
     }
@@ -61,15 +61,15 @@ struct Table {
     by_credential: HashMap<CredentialId, Counts>,
     /// Sockets at other nodes.
     elsewhere: PeerCounts<CredentialId>,
-    /// Of these the other nodes are told however few there are.
+    /// Credentials whose socket counts are reported to peers even below the threshold.
     exact: HashSet<CredentialId>,
-    /// Credentials and agents that were ended so far.
+    /// Total credential revocations and agent stops so far.
     ends: u64,
-    /// The last of them, newest at the back.
+    /// The most recent of them, newest at the back.
     ended: VecDeque<Ended>,
 }
 
-/// What a credential has open.
+/// A credential's open connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub sockets: usize,
@@ -116,7 +116,7 @@ impl Table {
         self.ended.push_back(ended);
     }
 
-    /// Whether what this principal stands on has ended since it was checked.
+    /// Whether the principal's credential or agent may have been revoked since authentication.
     fn has_ended(&self, principal: &Principal) -> bool {
         let since = usize::try_from(self.ends - principal.as_of).unwrap_or(usize::MAX);
         let mut unseen = self.ended.iter().rev().take(since);
@@ -174,25 +174,25 @@ impl Connections {
         Self { tag: environment.random(), environment, table: Mutex::default(), next: AtomicU64::new(0) }
     }
 
-    /// Ends so far: taken before a credential is checked, for [`Principal::as_of`].
+    /// The revocation counter. Read it before authenticating, for [`Principal::as_of`].
     #[must_use]
     pub fn ends(&self) -> u64 {
         self.table.lock().ends
     }
 
-    /// Whether what this principal stands on has ended since it was checked, or so much else that nobody knows.
+    /// Whether the credential or agent was revoked since authentication, or the history is too short to tell.
     #[must_use]
     pub fn has_ended(&self, principal: &Principal) -> bool {
         self.table.lock().has_ended(principal)
     }
 
-    /// Adds a connection. It is ended at once if its credential or its agent was ended since it was checked.
+    /// Adds a connection, and closes it at once if its credential or agent was revoked since authentication.
     #[must_use]
     pub fn register(self: &Arc<Self>, principal: &Principal, connection: Weak<dyn Connection>) -> Registered {
         self.register_in(None, principal, connection)
     }
 
-    /// The same in a place that was kept for it.
+    /// Like [`Self::register`], using a reserved slot.
     #[must_use]
     pub fn register_in(
         self: &Arc<Self>,
@@ -211,7 +211,7 @@ impl Connections {
             is_socket: connection.upgrade().is_some_and(|connection| connection.is_socket()),
             connection,
         };
-        // One that does not fit is given up before the table is locked.
+        // Drop a mismatched slot first: its `Drop` locks the table.
         let place = place.filter(|place| place.credential == entry.credential && entry.is_socket);
         let mut table = self.table.lock();
         let ended = table.has_ended(principal).then(|| entry.connection.upgrade()).flatten();
@@ -227,19 +227,19 @@ impl Connections {
         Registered { connections: self.clone(), id }
     }
 
-    /// Ends everything under a credential; gives how much that was.
+    /// Closes all connections of a credential. Returns their number.
     pub fn end_credential(&self, credential: CredentialId, reason: &str) -> usize {
         self.table.lock().note(Ended::Credential(credential));
         self.end_where(CloseCode::Disconnected, reason, |entry| entry.credential == credential)
     }
 
-    /// Ends everything of an agent.
+    /// Closes all connections of an agent. Returns their number.
     pub fn end_agent(&self, agent: AgentId, reason: &str) -> usize {
         self.table.lock().note(Ended::Agent(agent));
         self.end_where(CloseCode::Disconnected, reason, |entry| entry.agent == Some(agent))
     }
 
-    /// Ends what has been silent too long, and what stands on a credential that has run out.
+    /// Closes idle connections and those with an expired credential.
     pub fn sweep(&self, now: Timestamp, now_ms: u64) {
         self.end_where(CloseCode::Disconnected, "credential expired", |entry| {
             entry.expires_at.is_some_and(|end| end <= now)
@@ -249,7 +249,7 @@ impl Connections {
         }
     }
 
-    /// Ends everything that is not a socket, and gives the sockets, to be ended one by one.
+    /// Closes everything but sockets, and returns the sockets to be closed gradually.
     #[must_use]
     pub fn drain(&self, reason: &str) -> Vec<Arc<dyn Connection>> {
         let (sockets, others): (Vec<_>, Vec<_>) =
@@ -260,7 +260,7 @@ impl Connections {
         sockets
     }
 
-    /// Keeps a place for a socket of a credential, unless it has as many as it may, here and at other nodes.
+    /// Reserves a socket slot, unless the credential has `sockets_max` across the cluster.
     #[must_use]
     pub fn place(self: &Arc<Self>, credential: CredentialId, sockets_max: usize) -> Option<Place> {
         let mut table = self.table.lock();
@@ -273,7 +273,7 @@ impl Connections {
         Some(Place { connections: self.clone(), credential, is_taken: false })
     }
 
-    /// The same where there may be few: all nodes know of each other's within a second.
+    /// Like [`Self::place`], for small limits: the count reaches all nodes within a second, however low it is.
     #[must_use]
     pub fn place_among_all(self: &Arc<Self>, credential: CredentialId, sockets_max: usize) -> Option<Place> {
         let place = self.place(credential, sockets_max)?;
@@ -281,7 +281,7 @@ impl Connections {
         Some(place)
     }
 
-    /// Sockets of a credential on all nodes, as far as they are told.
+    /// A credential's local sockets plus those reported by peers.
     #[must_use]
     pub fn count_everywhere(&self, credential: CredentialId) -> usize {
         let table = self.table.lock();
@@ -289,7 +289,7 @@ impl Connections {
         here + table.elsewhere.sum(&credential)
     }
 
-    /// Credentials with at least so many sockets here, and how many.
+    /// Local socket counts to report: those of at least `least`, and those tracked exactly.
     #[must_use]
     pub fn sockets_from(&self, least: usize) -> Vec<(CredentialId, u32)> {
         let table = self.table.lock();
@@ -300,17 +300,17 @@ impl Connections {
             .collect()
     }
 
-    /// Notes what another node has told of its sockets.
+    /// Records a peer's socket counts.
     pub fn note_elsewhere(&self, node: &NodeKey, whole: bool, sockets: Vec<(CredentialId, u32)>) {
         self.table.lock().elsewhere.note(node, whole, sockets);
     }
 
-    /// Another node is gone, and its sockets with it.
+    /// Discards the counts of a node that is down.
     pub fn forget_elsewhere(&self, node: &NodeKey) {
         self.table.lock().elsewhere.forget(node);
     }
 
-    /// Connections of a credential.
+    /// A credential's connections on this node.
     #[must_use]
     pub fn count(&self, credential: CredentialId) -> Counts {
         self.table.lock().by_credential.get(&credential).copied().unwrap_or_default()
@@ -321,7 +321,6 @@ impl Connections {
         self.table.lock().entries.len()
     }
 
-    /// Whether nothing is connected.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

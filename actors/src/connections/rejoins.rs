@@ -6,16 +6,16 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use muster_protocol::base::ids::AgentId;
 use parking_lot::Mutex;
 
-/// Topics by the hash of their names, as [`Topic::name`] has them: however an id is written, it is the same topic.
+/// Hashes of canonical topic names ([`Topic::name`]), so all spellings of an id match.
 pub(crate) type Topics = HashSet<u64>;
 
-/// Topics of one connection that may be free, each once; the joins of further ones are paid for.
+/// Topics a connection may join free of the rate limit, once each. Further joins count against it.
 pub(crate) const FREE_TOPICS_MAX: usize = 1_000;
 
-/// How long it is known what an agent had, in milliseconds.
+/// How long an agent's topics are cached.
 pub(crate) const KEPT_MS: u64 = 300_000;
 
-/// Agents of which it is known; with more, those are forgotten that went first.
+/// Maximum cached agents. Those that disconnected earliest are evicted first.
 pub(crate) const AGENTS_MAX: usize = 65_536;
 
 /// What agents had joined on the main socket when their connections ended.
@@ -41,7 +41,7 @@ pub(crate) fn hash(topic: &str) -> u64 {
 }
 
 impl RejoinCache {
-    /// A connection of an agent has ended with these topics.
+    /// Records the topics of a closed connection.
     pub(crate) fn note<'a>(&self, agent: AgentId, topics: impl Iterator<Item = &'a str>, now_ms: u64) {
         let topics: Topics = topics.map(hash).collect();
         if topics.is_empty() {

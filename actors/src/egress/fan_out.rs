@@ -8,19 +8,19 @@ use muster_protocol::wire::websocket::encoder::{FrameBuilder, push_header};
 
 use super::outlet::Outlet;
 
-/// Events of one topic that go out together, encoded when first needed in each form.
+/// A batch of one topic's events, encoded lazily and cached per wire form.
 pub struct Burst<'a> {
     topic: &'a str,
     events: Vec<(&'a str, Json)>,
     forms: Vec<(Form, Bytes)>,
 }
 
-/// What decides the bytes of a message.
+/// The properties of an outlet that affect the encoded bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Form {
     version: Version,
     join_ref: Ref,
-    /// What the client calls the topic, where that is another spelling.
+    /// The client's spelling of the topic, if not canonical.
     written: Option<Box<str>>,
 }
 
@@ -30,24 +30,23 @@ impl Form {
     }
 }
 
-/// Forms remembered per burst. Clients of one library number their joins alike, so there are few; one that has its
-/// own is encoded by itself.
+/// Encodings cached per burst. Clients of one library number their joins alike, so few are needed. Further forms are
+/// encoded on each use.
 const FORMS_MAX: usize = 16;
 
 impl<'a> Burst<'a> {
-    /// Of events on a topic, in order.
     #[must_use]
     pub fn new(topic: &'a str, events: Vec<(&'a str, Json)>) -> Self {
         Self { topic, events, forms: Vec::new() }
     }
 
-    /// As a broadcast: the same for every join of a version.
+    /// Encodes the events as broadcasts, which carry no `join_ref`.
     pub fn broadcast(&mut self, outlet: &Outlet) -> Bytes {
         self.encoded(Form::new(outlet, Ref::NULL))
     }
 
-    /// As pushes that carry the join's own reference, so that a client that has joined anew takes none of an earlier
-    /// join.
+    /// Encodes the events as pushes with the outlet's `join_ref`, so a client that has rejoined ignores those meant for
+    /// an earlier join.
     pub fn pushes(&mut self, outlet: &Outlet) -> Bytes {
         let join_ref = match outlet.version() {
             Version::V1 => Ref::NULL,
@@ -88,10 +87,10 @@ impl<'a> Burst<'a> {
     }
 }
 
-/// One push whose large payload is shared with others: what differs is written around it.
+/// Encodes a push as prefix, payload and suffix, so a large payload is shared between outlets without copying.
 #[must_use]
 pub fn around_shared_payload(outlet: &Outlet, event: &str, payload: &Json) -> [Bytes; 3] {
-    // The same encoder as for every other push, around a stand-in that is then cut out.
+    // Reuse the normal encoder with a dummy payload, then cut that out.
     let mut text = Vec::with_capacity(128);
     encode::push(&mut text, outlet.version(), outlet.push_ref(), outlet.name(), event, b"{}");
     let tail_bytes = match outlet.version() {

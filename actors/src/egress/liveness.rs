@@ -15,17 +15,17 @@ type Call = Box<dyn FnOnce() + Send>;
 const WAITING_MAX: usize = 1_024;
 /// Divides the idle timeout to give the silence after which a connection is pinged.
 const ASKED_IN: u64 = 3;
-/// Pings that wait for their answer: some clients close a connection that brings them many at once. Later questions
-/// share one.
+/// Maximum unanswered pings: some clients disconnect if they receive many at once. Further read confirmations share one
+/// later ping.
 const PINGS_MAX: usize = 8;
 
 /// A peer's last activity and pending read confirmations.
 pub struct PeerLiveness {
     heard_at_ms: Arc<AtomicU64>,
-    /// When it was asked last whether it is there.
+    /// When the last keepalive ping was sent.
     asked_at_ms: AtomicU64,
     questions: Mutex<Questions>,
-    /// Whether `listeners` has any: messages come often, and those are few.
+    /// Whether `listeners` is non-empty. Avoids locking on every message, as listeners are rare.
     is_awaited: AtomicBool,
     listeners: Mutex<Vec<Call>>,
 }
@@ -34,12 +34,12 @@ pub struct PeerLiveness {
 struct Questions {
     asked: u64,
     waiting: VecDeque<(u64, Call)>,
-    /// Those that went with a ping, which is not answered yet.
+    /// Numbers of the unanswered pings.
     pings: VecDeque<u64>,
 }
 
 impl Questions {
-    /// Sends a ping for all that were asked since the last one, unless too many are on their way.
+    /// Sends one ping covering all confirmations requested so far, unless too many pings are in flight.
     fn ping(&mut self, sink: &Sink) {
         if self.pings.len() < PINGS_MAX {
             self.pings.push_back(self.asked);
@@ -49,7 +49,6 @@ impl Questions {
 }
 
 impl PeerLiveness {
-    /// It was heard of now.
     #[must_use]
     pub fn new(now_ms: u64) -> Self {
         Self {
@@ -61,8 +60,8 @@ impl PeerLiveness {
         }
     }
 
-    /// Whether it has been silent for so long. Before that it is asked whether it is there: for peers whose protocol
-    /// has no heartbeat of its own.
+    /// Whether the peer has been silent for `timeout_ms`. Sends keepalive pings before then, for protocols without
+    /// their own heartbeat.
     pub fn is_idle(&self, sink: &Sink, now_ms: u64, timeout_ms: u64) -> bool {
         let silent_ms = now_ms.saturating_sub(self.heard_at_ms.load(Ordering::Relaxed));
         let asked_ms = now_ms.saturating_sub(self.asked_at_ms.load(Ordering::Relaxed));
@@ -73,13 +72,13 @@ impl PeerLiveness {
         silent_ms >= timeout_ms
     }
 
-    /// Notes that bytes came from it.
+    /// Records that bytes were received.
     pub fn heard(&self, now_ms: u64) {
         self.heard_at_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Calls this once the peer has read what was written to it until now: it is sent a ping, which every client
-    /// answers by itself when it comes to it. What it sends meanwhile says nothing of that.
+    /// Runs `call` once the peer has read everything written so far. This is confirmed by a ping, which clients answer
+    /// automatically on reaching it; other traffic from the peer is no proof.
     pub fn when_read(&self, sink: &Sink, call: Call) {
         let mut questions = self.questions.lock();
         questions.asked += 1;
@@ -88,11 +87,11 @@ impl PeerLiveness {
             questions.waiting.pop_front();
         }
         questions.waiting.push_back((number, call));
-        // Under the lock: their numbers are in the order in which they are read.
+        // Sent under the lock, so the peer reads pings in numeric order.
         questions.ping(sink);
     }
 
-    /// The peer has answered a ping, and with it those before.
+    /// Handles a pong, which also confirms all earlier pings.
     pub fn answered(&self, sink: &Sink, payload: &[u8]) {
         let Ok(number) = payload.try_into().map(u64::from_be_bytes) else { return };
         let calls: Vec<_> = {
@@ -113,8 +112,8 @@ impl PeerLiveness {
         calls.into_iter().for_each(|(_, call)| call());
     }
 
-    /// Calls this once it has read what was written to it until now, and has sent a message after that: a process that
-    /// was killed as it read has done nothing with it.
+    /// Runs `call` once the peer has read everything written so far and then sent a message. Reading alone is not
+    /// enough: the process may be killed before it acts on the data.
     pub fn when_acted(self: &Arc<Self>, sink: &Sink, call: Call) {
         let life = Arc::downgrade(self);
         let listen = move || {
@@ -128,7 +127,7 @@ impl PeerLiveness {
         self.when_read(sink, Box::new(listen));
     }
 
-    /// It has sent a message.
+    /// Records that the peer sent a message.
     pub fn acted(&self) {
         if self.is_awaited.load(Ordering::Acquire) {
             let calls = {
@@ -140,7 +139,7 @@ impl PeerLiveness {
         }
     }
 
-    /// When it was heard of last, in milliseconds of the node's clock.
+    /// Time of the peer's last activity, by the node's clock.
     #[must_use]
     pub fn heard_at_ms(&self) -> &Arc<AtomicU64> {
         &self.heard_at_ms

@@ -20,19 +20,19 @@ use tokio::sync::oneshot;
 
 use super::sink::{Class, Outcome, Sink};
 
-/// Names an outlet within the process.
+/// Unique within the process.
 pub type OutletId = u64;
 
 const PENDING: u8 = 0;
 const OPEN: u8 = 1;
 const CLOSED: u8 = 2;
 
-/// Frames held for a join that is not answered yet; they are shared, so this bounds slots rather than text.
+/// Maximum frames held until the join reply. Frames are shared, so this bounds their count rather than their bytes.
 const HELD_FRAMES_MAX: usize = 4_096;
 
-/// Whoever keeps the books of a connection's joins.
+/// Tracks a connection's joins.
 pub trait JoinOwner: Send + Sync + 'static {
-    /// A join has ended by a fault, and its client has been told.
+    /// The server has failed or closed a join, and has notified the client.
     fn join_failed(&self, outlet: OutletId);
 }
 
@@ -43,30 +43,30 @@ pub struct Outlet {
     sink: Arc<Sink>,
     version: Version,
     topic: SmolStr,
-    /// What the client calls the topic, where that is another spelling: it takes nothing under any other.
+    /// The client's spelling of the topic, if not canonical. The client ignores any other spelling.
     written: Option<Box<str>>,
-    /// Of the join, as the client gave it.
+    /// As sent by the client.
     join_ref: Ref,
-    /// Carried by what is pushed: the join's own, or its `ref` when it had none.
+    /// The `join_ref` of pushes: the join's own, or its `ref` if it had none.
     push_ref: Ref,
     /// The join this one replaced: its `phx_close` follows this one's reply.
     replaces: Option<Ref>,
     state: AtomicU8,
-    /// Whether everything was told that will ever be.
+    /// Whether the final event has been sent.
     is_over: AtomicBool,
     held: Mutex<Held>,
 }
 
-/// What waits for the answer to the join.
+/// Held until the join reply is sent.
 #[derive(Default)]
 struct Held {
     frames: Vec<Bytes>,
-    /// The join that replaces this one.
+    /// Wakes the join that replaces this one.
     answered: Option<oneshot::Sender<()>>,
 }
 
 impl Held {
-    /// The join is answered: gives the frames that follow, and lets the next join begin.
+    /// Returns the held frames and lets the replacing join begin.
     fn release(&mut self) -> Vec<Bytes> {
         if let Some(answered) = self.answered.take() {
             let _nobody_waits = answered.send(());
@@ -83,7 +83,7 @@ pub struct JoinRefs<'a> {
 }
 
 impl Outlet {
-    /// For a join that is not answered yet.
+    /// Creates an outlet that holds frames until the join is answered.
     #[must_use]
     pub fn new(
         id: OutletId,
@@ -111,7 +111,7 @@ impl Outlet {
         }
     }
 
-    /// The same, for a topic that its client has written as `written`.
+    /// Sets the client's spelling of the topic.
     #[must_use]
     pub fn written(self, written: &str) -> Self {
         let written = (*written != *self.topic).then(|| written.into());
@@ -123,31 +123,30 @@ impl Outlet {
         self.id
     }
 
-    /// The connection it belongs to.
     #[must_use]
     pub fn sink(&self) -> &Arc<Sink> {
         &self.sink
     }
 
-    /// Which messages the connection speaks.
+    /// The connection's wire format.
     #[must_use]
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// The topic of the join, by its one name.
+    /// The canonical topic name.
     #[must_use]
     pub fn topic(&self) -> &SmolStr {
         &self.topic
     }
 
-    /// The topic as the client writes it: in everything that it is sent.
+    /// The client's spelling of the topic, used in every frame sent to it.
     #[must_use]
     pub fn name(&self) -> &str {
         self.written.as_deref().unwrap_or(&self.topic)
     }
 
-    /// The same, only where it is another than that of the topic.
+    /// The client's spelling, only if it is not canonical.
     pub(super) fn other_name(&self) -> Option<&str> {
         self.written.as_deref()
     }
@@ -170,7 +169,7 @@ impl Outlet {
         self.state.load(Ordering::Acquire) == PENDING
     }
 
-    /// Resolves once the join is answered; `None` if it is.
+    /// Resolves once the join is answered; `None` if it already is.
     pub(crate) fn when_answered(&self) -> Option<oneshot::Receiver<()>> {
         let mut held = self.held.lock();
         if !self.is_pending() {
@@ -181,7 +180,7 @@ impl Outlet {
         Some(receiver)
     }
 
-    /// Answers the join with ok and opens; what was held follows.
+    /// Sends the ok reply followed by the held frames, and opens the outlet.
     pub fn open(&self, reference: &Ref, response: &Json) -> Outcome {
         self.sink.write_with(Class::Control, || {
             if self.state.compare_exchange(PENDING, OPEN, Ordering::AcqRel, Ordering::Acquire).is_err() {
@@ -214,28 +213,27 @@ impl Outlet {
         parts
     }
 
-    /// Answers a push. Replies get out after the end of the join too: they name the message they answer.
+    /// Replies to a push. Works after the join has ended too, since a reply identifies its request.
     pub fn reply(&self, reference: &Ref, status: Status, response: &Json) -> Outcome {
         self.sink.write(Class::Control, &[self.reply_frame(reference, status, response)])
     }
 
-    /// The same, together with what else the connection is to be told soon.
+    /// Like [`Self::reply`], but batched with the connection's other pending writes.
     pub fn reply_soon(&self, reference: &Ref, status: Status, response: &Json) -> Outcome {
         self.sink.write_soon(Class::Control, &[self.reply_frame(reference, status, response)])
     }
 
-    /// The reply to a push as a frame.
     #[must_use]
     pub fn reply_frame(&self, reference: &Ref, status: Status, response: &Json) -> Bytes {
         reply_frame(self.version, (&self.push_ref, reference), Some(self.name()), status, response)
     }
 
-    /// Notes that everything was told: the join makes room for others when there are too many.
+    /// Records that the final event was sent, so the join may be evicted at the join limit.
     pub fn note_over(&self) {
         self.is_over.store(true, Ordering::Relaxed);
     }
 
-    /// Whether everything was told that will ever be.
+    /// Whether the final event has been sent.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.is_over.load(Ordering::Relaxed)
@@ -248,10 +246,10 @@ impl Outlet {
         self.write(class, &[frame.finish(Opcode::Text)])
     }
 
-    /// Pushes an event, once there is room; whether the join is still there.
+    /// Pushes an event, waiting for queue capacity. Returns whether the join is still open.
     ///
     /// # Errors
-    /// `reader_stalled`: the peer has taken nothing for so long.
+    /// `reader_stalled`: the peer read nothing for `stall_timeout`.
     pub async fn push_in_turn(
         &self,
         event: &str,
@@ -270,7 +268,7 @@ impl Outlet {
     /// Waits until there may be room for a stream again.
     ///
     /// # Errors
-    /// `reader_stalled`: the peer has taken nothing for so long.
+    /// `reader_stalled`: the peer read nothing for `stall_timeout`.
     pub async fn until_drained(&self, stall_timeout: Duration) -> Result<(), ErrorCode> {
         let taken_before = self.sink.taken_bytes();
         let waited = tokio::time::timeout(stall_timeout, self.sink.drained()).await;
@@ -280,13 +278,13 @@ impl Outlet {
         Ok(())
     }
 
-    /// Writes ready frames of this join.
+    /// Writes encoded frames, or holds them while the join is pending.
     pub fn write(&self, class: Class, frames: &[Bytes]) -> Outcome {
         let mut held = None;
         let outcome = self.sink.write_if(class, frames, || {
             let state = self.state.load(Ordering::Acquire);
             if state == PENDING {
-                // Under the sink's lock, so the reply cannot pass between the question and this.
+                // Runs under the sink's lock, so the join reply cannot be sent between the check and the hold.
                 held = Some(self.hold(frames));
             }
             state == OPEN
@@ -303,7 +301,7 @@ impl Outlet {
         Outcome::Taken
     }
 
-    /// Ends the join at the client's wish: reply, then `phx_close`. Whether it did: not if it had ended.
+    /// Handles the client's leave: sends the reply, then `phx_close`. Returns `false` if the join had already ended.
     pub fn leave(&self, reference: &Ref) -> bool {
         self.end(|| {
             vec![
@@ -313,7 +311,7 @@ impl Outlet {
         })
     }
 
-    /// Ends the join by a fault: the client joins again.
+    /// Ends the join with `phx_error`, so the client rejoins.
     pub fn fail(&self, reason: &str) {
         let payload = Json::of(&serde_json::json!({ "reason": reason }));
         self.end(|| vec![end_frame(self.version, self.end_ref(), self.name(), event::ERROR, &payload)]);
@@ -322,7 +320,7 @@ impl Outlet {
         }
     }
 
-    /// Ends the join in order, by the server's wish: the client does not join again.
+    /// Ends the join with `phx_close`, so the client does not rejoin.
     pub fn close(&self) {
         let payload = Json::empty_object();
         self.end(|| vec![end_frame(self.version, self.end_ref(), self.name(), event::CLOSE, &payload)]);
@@ -331,7 +329,7 @@ impl Outlet {
         }
     }
 
-    /// Ends a join that was never answered, by a fault: the answer says so, and the client joins again.
+    /// Fails a pending join with an error reply, so the client rejoins.
     pub fn fail_join(&self, reference: &Ref, reason: &str) {
         self.refuse(reference, &Json::of(&serde_json::json!({ "reason": reason })));
         if let Some(owner) = self.owner.upgrade() {
@@ -339,12 +337,12 @@ impl Outlet {
         }
     }
 
-    /// Ends the join without a word: its connection ended, or another join replaced it.
+    /// Ends the join without sending anything: its connection closed, or another join replaced it.
     pub fn silence(&self) {
         self.end(Vec::new);
     }
 
-    /// What the end of the join carries: on V1 the join's own `join_ref`, if it gave one.
+    /// The reference in the join's final frame. On V1 this is the client's `join_ref`, if any.
     fn end_ref(&self) -> &Ref {
         if self.version == Version::V1 { &self.join_ref } else { &self.push_ref }
     }
@@ -363,7 +361,6 @@ impl Outlet {
     }
 }
 
-/// A reply as a frame.
 #[must_use]
 pub fn reply_frame(
     version: Version,

@@ -19,11 +19,11 @@ impl OfOutlet for Arc<Outlet> {
 /// Up to this size lookup is linear; a larger roster has an index.
 const UNINDEXED_MAX: usize = 16;
 
-/// Members in no order, one per outlet. Adding, finding and removing one takes the same time however many there are.
+/// An unordered set with one member per outlet. Insert, lookup and removal are O(1).
 #[derive(Debug)]
 pub struct Roster<T> {
     members: Vec<T>,
-    /// Where each is; none while there are few, as in most of very many rosters.
+    /// Index into `members`. Omitted for small rosters, which are the vast majority.
     places: Option<Box<Places>>,
 }
 
@@ -41,7 +41,7 @@ impl<T: OfOutlet> Roster<T> {
             places.insert(member.outlet_id(), self.members.len());
         }
         if self.members.is_empty() {
-            // Most stay alone.
+            // Most rosters only ever have one member.
             self.members.reserve_exact(1);
         }
         self.members.push(member);
@@ -51,7 +51,6 @@ impl<T: OfOutlet> Roster<T> {
         }
     }
 
-    /// Takes a member out.
     pub fn remove(&mut self, outlet: OutletId) -> Option<T> {
         let at = self.place(outlet)?;
         Some(self.remove_at(at))
@@ -66,12 +65,10 @@ impl<T: OfOutlet> Roster<T> {
         self.members.iter()
     }
 
-    /// All members, to be changed.
     pub fn iter_mut(&mut self) -> std::slice::IterMut<'_, T> {
         self.members.iter_mut()
     }
 
-    /// Keeps those for whom `keeps` says so.
     pub fn retain_mut(&mut self, mut keeps: impl FnMut(&mut T) -> bool) {
         let mut at = 0;
         while let Some(member) = self.members.get_mut(at) {
@@ -83,7 +80,7 @@ impl<T: OfOutlet> Roster<T> {
         }
     }
 
-    /// Takes all members out.
+    /// Removes and returns all members.
     pub fn take(&mut self) -> Vec<T> {
         self.places = None;
         std::mem::take(&mut self.members)
@@ -94,7 +91,6 @@ impl<T: OfOutlet> Roster<T> {
         self.members.len()
     }
 
-    /// Whether there is none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
@@ -119,7 +115,7 @@ impl<T: OfOutlet> Roster<T> {
             }
         }
         if self.members.is_empty() {
-            // What nobody is in holds no memory.
+            // Free the allocation.
             *self = Self::default();
         }
         removed

@@ -14,7 +14,7 @@ use muster_protocol::wire::websocket::{CloseCode, encoder};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// What a connection can do for the sink: take bytes now, or say that it cannot.
+/// Non-blocking writes to a connection.
 pub trait Transport: Send + Sync + 'static {
     /// Writes what is possible without waiting.
     ///
@@ -22,32 +22,32 @@ pub trait Transport: Send + Sync + 'static {
     /// `WouldBlock` when nothing can be written now; anything else means that the connection is dead.
     fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize>;
 
-    /// Whether it holds bytes that it took and could not pass on, as TLS does; the connection's loop brings them out.
+    /// Whether accepted bytes are still buffered, as with TLS. The connection's loop flushes them.
     fn holds_back(&self) -> bool {
         false
     }
 }
 
-/// Which bound a write is held to.
+/// Selects the queue limit that applies to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// Chunks of a stream, which has a log to fall back to: refused early.
+    /// Stream chunks. Rejected early, since the reader can catch up from the log.
     Stream,
-    /// Broadcasts, which have none.
+    /// Broadcasts, which cannot be replayed.
     Broadcast,
-    /// A whole state, shared by all who get it: one at a time, of any size. What follows it is bounded as if it were
-    /// not there, so that a peer that takes it steadily is not too slow for what comes meanwhile.
+    /// A full state, shared by its recipients: one at a time, of any size. It does not count against the limit for
+    /// later writes, so a peer that reads it steadily is not treated as too slow.
     Snapshot,
-    /// Replies and closes: allowed above the bound, by a reserve.
+    /// Replies and closes, which may exceed the limit by a reserve.
     Control,
 }
 
-/// What became of a write.
+/// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The kernel has it, or it waits in the queue.
+    /// Written to the kernel or queued.
     Taken,
-    /// The queue is full; nothing of it was taken.
+    /// The queue is full; nothing was written.
     Full,
     /// The connection is closing or closed.
     Gone,
@@ -72,14 +72,14 @@ impl From<&Limits> for SinkLimits {
 }
 
 impl SinkLimits {
-    /// With so many more bytes for replies and closes.
+    /// Adds `bytes` to the reserve for replies and closes.
     #[must_use]
     pub const fn with_reserve(self, bytes: usize) -> Self {
         Self { control_max: self.control_max + bytes, ..self }
     }
 }
 
-/// What to do once there is room again.
+/// Called when the queue has room again.
 pub type Drained = Box<dyn FnOnce() + Send>;
 
 /// The write side of one connection.
@@ -87,7 +87,7 @@ pub struct Sink {
     inner: Mutex<Inner>,
     transport: Box<dyn Transport>,
     limits: SinkLimits,
-    /// Bytes the kernel has taken so far: how a stalled reader is told from a slow one.
+    /// Total bytes accepted by the kernel. Distinguishes a stalled reader from a slow one.
     taken: AtomicU64,
 }
 
@@ -97,26 +97,26 @@ struct Inner {
     queued_bytes: usize,
     /// Bytes ever put into the queue.
     enqueued_bytes: u64,
-    /// What that was behind the last snapshot.
+    /// The value of `enqueued_bytes` at the end of the last snapshot.
     snapshot_end: u64,
     state: State,
     waker: Option<Waker>,
     drained: Vec<Drained>,
-    /// Whether the connection's loop is at work and writes what there is when it is done.
+    /// Whether the connection's loop is busy and will flush when done.
     corked: bool,
-    /// Whether what waits was put there to be joined by more.
+    /// Whether the queued data was deferred for batching.
     unhurried: bool,
     /// Why we closed, if we did.
     close_code: Option<CloseCode>,
 }
 
 impl Inner {
-    /// Whether nothing is to leave before what is written now.
+    /// Whether a write may bypass the queue.
     fn may_write_now(&self) -> bool {
         self.queue.is_empty() && !self.corked
     }
 
-    /// Bytes in the queue, without a snapshot and what is before it.
+    /// Bytes queued after the last snapshot.
     fn backlog(&self) -> usize {
         let behind_snapshot = self.enqueued_bytes - self.snapshot_end;
         usize::try_from(behind_snapshot).map_or(self.queued_bytes, |behind| behind.min(self.queued_bytes))
@@ -132,7 +132,7 @@ enum State {
     Dead,
 }
 
-/// Parts handed to the kernel at once.
+/// Maximum slices per vectored write.
 const PARTS_MAX: usize = 64;
 
 impl Sink {
@@ -141,12 +141,12 @@ impl Sink {
         Self { inner: Mutex::default(), transport, limits, taken: AtomicU64::new(0) }
     }
 
-    /// Writes `parts`, which belong together, or none of them.
+    /// Writes all of `parts` or none.
     pub fn write(&self, class: Class, parts: &[Bytes]) -> Outcome {
         self.write_if(class, parts, || true)
     }
 
-    /// The same, unless `still_wanted` says no; it is asked under the lock, so its answer holds for the write.
+    /// Like [`Self::write`], but only if `still_wanted`, which runs under the same lock as the write.
     pub fn write_if(&self, class: Class, parts: &[Bytes], still_wanted: impl FnOnce() -> bool) -> Outcome {
         let mut inner = self.inner.lock();
         if inner.state != State::Open || !still_wanted() {
@@ -155,7 +155,7 @@ impl Sink {
         self.write_locked(&mut inner, class, parts)
     }
 
-    /// Runs `change` and then writes the parts it gives, under one lock: what others write comes before or after both.
+    /// Runs `change` and writes the parts it returns under one lock, so no other write comes between them.
     pub fn write_with(&self, class: Class, change: impl FnOnce() -> Vec<Bytes>) -> Outcome {
         let mut inner = self.inner.lock();
         let parts = change();
@@ -165,8 +165,8 @@ impl Sink {
         self.write_locked(&mut inner, class, &parts)
     }
 
-    /// Writes `parts` soon: the connection's loop does it, after whatever else is ready to run now. What many tasks
-    /// have for one connection, such as the acknowledgements of one producer's streams, leaves as one write.
+    /// Queues `parts` for the connection's loop to write after other ready tasks have run. This batches output from
+    /// many tasks, such as the acknowledgements of one producer's streams, into one write.
     pub fn write_soon(&self, class: Class, parts: &[Bytes]) -> Outcome {
         let mut inner = self.inner.lock();
         if inner.state != State::Open {
@@ -180,12 +180,12 @@ impl Sink {
         Outcome::Taken
     }
 
-    /// From here on what is written waits for [`Self::uncork`]. Called by the connection's loop, around its own work.
+    /// Queues all writes until [`Self::uncork`]. Called by the connection's loop around its own work.
     pub fn cork(&self) {
         self.inner.lock().corked = true;
     }
 
-    /// Ends [`Self::cork`]; whether something waits.
+    /// Ends [`Self::cork`]. Returns whether a flush is needed.
     pub fn uncork(&self) -> bool {
         let mut inner = self.inner.lock();
         inner.corked = false;
@@ -208,11 +208,11 @@ impl Sink {
         Outcome::Taken
     }
 
-    /// Holds a write to its bound.
+    /// Checks a write against the queue limit of its class.
     fn admit(&self, inner: &mut Inner, class: Class) -> Result<(), Outcome> {
         let (waiting, queue_max) = match class {
             Class::Stream => (inner.queued_bytes, self.limits.stream_max),
-            // As long as `when_drained` would wait: whoever is told to wait by it has room afterwards.
+            // Same threshold as `when_drained`, so a writer that waits for it is then admitted.
             Class::Snapshot if inner.backlog() < inner.queued_bytes && !self.has_room(inner) => {
                 return Err(Outcome::Full);
             }
@@ -221,7 +221,7 @@ impl Sink {
         };
         if waiting > queue_max {
             if class == Class::Control {
-                // Not even replies get out: the peer asks and asks and does not read.
+                // The peer keeps sending requests without reading the replies.
                 self.close_locked(inner, CloseCode::Overloaded, "replies are not read");
             }
             return Err(Outcome::Full);
@@ -229,7 +229,7 @@ impl Sink {
         Ok(())
     }
 
-    /// Writes to the kernel past the empty queue; gives the bytes it took.
+    /// Writes directly to the transport; the queue must be empty. Returns the bytes written.
     fn write_now(&self, inner: &mut Inner, parts: &[Bytes]) -> usize {
         if parts.len() > PARTS_MAX {
             return 0;
@@ -248,7 +248,7 @@ impl Sink {
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
             Err(_) => {
-                // The loop finds out by itself when it reads; it only has to wake.
+                // The loop sees the error on its next read; it only needs waking.
                 inner.state = State::Dead;
                 0
             }
@@ -311,13 +311,13 @@ impl Sink {
         self.close_with(inner, encoder::close(code, reason));
     }
 
-    /// The code we closed with, if it was us who did.
+    /// The close code, if the server initiated the close.
     #[must_use]
     pub fn close_code(&self) -> Option<CloseCode> {
         self.inner.lock().close_code
     }
 
-    /// The same with a code that somebody else has chosen.
+    /// Like [`Self::close`], with an arbitrary numeric code.
     pub fn close_as(&self, number: u16, reason: &str) {
         self.close_with(&mut self.inner.lock(), encoder::close_as(number, reason));
     }
@@ -340,7 +340,7 @@ impl Sink {
         wake(inner);
     }
 
-    /// Ends without a close frame. Nothing is written any more, and what waits is dropped.
+    /// Closes without a close frame, dropping queued data and rejecting further writes.
     pub fn kill(&self) {
         let mut inner = self.inner.lock();
         inner.state = State::Dead;
@@ -395,11 +395,11 @@ impl Sink {
     pub async fn drained(&self) {
         let (sender, drained) = oneshot::channel();
         self.when_drained(Box::new(move || sender.send(()).unwrap_or_default()));
-        // A connection that is gone drops it.
+        // A dead connection drops the sender.
         let _gone = drained.await;
     }
 
-    /// Registers the connection's loop to be woken when there is something to do, and says what there is already.
+    /// Registers the waker of the connection's loop, and returns any work already pending.
     pub fn poll_work(&self, context: &Context<'_>) -> Work {
         let mut inner = self.inner.lock();
         if !inner.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
@@ -422,21 +422,21 @@ impl Sink {
     }
 }
 
-/// What a connection's loop has to write.
+/// Whether and when the connection's loop should flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     Nothing,
-    /// Something, once what else is ready to run has run: it may have more.
+    /// After other ready tasks have run, since they may add more.
     Soon,
     Now,
 }
 
-/// How far a flush came.
+/// The result of a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flushed {
     /// The queue is empty.
     Empty,
-    /// The kernel takes no more now.
+    /// The socket would block.
     Blocked,
     /// The queue is empty and the close frame has gone out.
     Closed,

@@ -21,7 +21,7 @@ use crate::ports::store::ClassOwner;
 #[derive(Default)]
 pub(super) struct CallOrder(Option<oneshot::Receiver<()>>);
 
-/// A place in that order; the next call goes on when it is dropped.
+/// A position in that order; dropping it lets the next call proceed.
 pub(super) struct Turn {
     before: Option<oneshot::Receiver<()>>,
     _next: oneshot::Sender<()>,
@@ -42,7 +42,7 @@ impl Turn {
     }
 }
 
-/// The answer to a request, in one piece.
+/// Encodes a complete HTTP response as JSON.
 fn response(head: &Head, body: &[u8]) -> Json {
     let body = Body::of(body);
     let (field, content) =

@@ -18,7 +18,7 @@ use crate::tasks::queues::{Caller, Heard, Reach};
 
 const AGAIN_IN: Duration = Duration::from_millis(250);
 
-/// Claims until the stand-in ends, and keeps the claims that are with the code by then until they end.
+/// Claims tasks until the stand-in ends, then keeps running claims until they finish.
 pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
     let (hosted, key) = (&stand_in.hosted, &stand_in.key);
     let (door, mut hearing) = hosted.core.tasks.queues.open(stand_in.agent);
@@ -56,7 +56,7 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
 }
 
 impl StandIn {
-    /// What the hosts that take new work say; at most half of what the instance may have under way.
+    /// The lowest `task_slots` among hosts accepting work, capped at half the instance's in-flight event limit.
     fn slots(&self) -> usize {
         let hosted = &self.hosted;
         let offers =

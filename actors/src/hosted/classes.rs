@@ -10,24 +10,24 @@ use smol_str::SmolStr;
 use super::Hosted;
 use crate::ports::store::{AgentClass, StoreError, StoreResult};
 
-/// How long a class is taken to be what it was.
+/// Cache lifetime.
 const FRESH_MS: u64 = 1_000;
 
-/// With the time at which each was last asked for in the store.
+/// Cached classes, each with the time of its last store lookup.
 #[derive(Default)]
 pub(super) struct Classes(Mutex<HashMap<SmolStr, (AgentClass, u64)>>);
 
 impl Hosted {
-    /// A class, if anybody has ever hosted or reserved it. While the store is unavailable it is what it was.
+    /// Returns a class if it was ever hosted or reserved. Serves a stale entry while the store is unavailable.
     ///
     /// # Errors
-    /// The store is unavailable, and the class is not remembered.
+    /// The store is unavailable and the class is not cached.
     pub async fn class(&self, name: &str) -> StoreResult<Option<AgentClass>> {
         let now_ms = self.context.environment.monotonic_ms();
         let known = match self.classes.0.lock().get_mut(name) {
             Some((class, at_ms)) if now_ms < *at_ms + FRESH_MS => return Ok(Some(class.clone())),
             Some((class, at_ms)) => {
-                // One asks, and the others go on meanwhile.
+                // One caller refreshes; the others use the stale entry meanwhile.
                 *at_ms = now_ms;
                 Some(class.clone())
             }
@@ -39,12 +39,12 @@ impl Hosted {
         }
     }
 
-    /// A class is so from now on.
+    /// Updates the cache.
     pub fn note_class(&self, class: AgentClass) {
         self.classes.0.lock().insert(class.name.clone(), (class, self.context.environment.monotonic_ms()));
     }
 
-    /// Whether a visit would make an instance that is not there yet.
+    /// Whether connecting to or calling `key` would create a new instance.
     pub async fn is_new(&self, key: &Key) -> bool {
         let is_here = self.seats.has_any(key) || self.slots.read().contains_key(key);
         !is_here && self.context.store.has_instance(key.clone()).await == Ok(false)

@@ -26,18 +26,18 @@ pub struct Client {
     seat: Arc<Seat>,
     sink: Arc<Sink>,
     life: Arc<PeerLiveness>,
-    /// The words with which it ended, whoever said them first.
+    /// Close code and reason, from whichever side closed first.
     goodbye: OnceLock<Closed>,
     registered: OnceLock<Registered>,
 }
 
 pub struct Newcomer {
     pub key: Key,
-    /// What its address says.
+    /// Parsed from the request URL.
     pub profile: Profile,
     pub headers: Headers,
     pub address: IpAddr,
-    /// Where the class demands one. The connection ends with it.
+    /// Set if the class requires a credential. The connection closes when the credential ends.
     pub credential: Option<(Principal, Place)>,
 }
 
@@ -55,7 +55,7 @@ impl Client {
         });
         hosted.context.metrics.sockets.inc();
         let (principal, place) = credential.unzip();
-        // Those without a credential are swept and drained like all others.
+        // Register anonymous clients too, so that idle sweeps and draining cover them.
         let principal = principal.unwrap_or_else(|| Principal {
             credential: CredentialId::from_bytes([0; 16]),
             kind: CredentialKind::Session,
@@ -81,24 +81,22 @@ impl Client {
         &self.sink
     }
 
-    /// When it was heard of.
     #[must_use]
     pub const fn life(&self) -> &Arc<PeerLiveness> {
         &self.life
     }
 
-    /// Bounds of the node.
     #[must_use]
     pub fn limits(&self) -> &Limits {
         &self.hosted.context.limits
     }
 
-    /// Notes that bytes came from it.
+    /// Records inbound activity for the idle timeout.
     pub fn heard(&self) {
         self.life.heard(self.hosted.context.environment.monotonic_ms());
     }
 
-    /// Whether more should be read.
+    /// Backpressure: `false` while the instance or the client is not keeping up.
     #[must_use]
     pub fn may_read(&self) -> bool {
         self.hosted.may_read(&self.seat)
@@ -118,7 +116,7 @@ impl Client {
         }
     }
 
-    /// It has closed the connection.
+    /// Records the client's close frame.
     pub fn on_peer_close(&self, code: Option<u16>, reason: &str) {
         self.note_goodbye(code.unwrap_or(NO_STATUS), reason, false);
     }
@@ -127,19 +125,19 @@ impl Client {
         let _first = self.goodbye.set(Closed { code, reason: reason.into(), clean: !is_error, is_error });
     }
 
-    /// Closes a connection that has broken the rules.
+    /// Closes the connection after a protocol violation.
     pub fn close(&self, code: CloseCode, reason: &str) {
         self.note_goodbye(code.number(), reason, true);
         self.sink.close(code, reason);
     }
 
-    /// Closes the connection as the instance wants it.
+    /// Closes the connection with the instance's code and reason.
     pub(super) fn close_as(&self, code: u16, reason: &str) {
         self.note_goodbye(code, reason, false);
         self.sink.close_as(code, reason);
     }
 
-    /// The connection is over.
+    /// Cleans up after the connection has closed, and notifies the instance.
     pub fn finish(&self) {
         self.hosted.context.metrics.count_close(self.sink.close_code());
         self.sink.kill();
@@ -170,7 +168,7 @@ impl Connection for Client {
     fn end_if_idle(&self, now_ms: u64) {
         let timeout_ms = self.hosted.context.limits.socket_idle_timeout_ms;
         if !self.hosted.may_read(&self.seat) {
-            // Who is not read is not silent. It is pinged all the same: a write finds out that it has gone.
+            // A client paused by backpressure is not idle. It is still pinged, since a write detects a dead peer.
             self.life.heard(now_ms.saturating_sub(timeout_ms / 2));
         }
         if self.life.is_idle(&self.sink, now_ms, timeout_ms) {

@@ -20,18 +20,18 @@ use tokio::sync::oneshot;
 
 use super::Hosted;
 
-/// How long nodes are waited for that do not answer, or see another owner.
+/// How long to wait for nodes that do not reply or disagree about the owner.
 const BEHIND_MS: u64 = 3_000;
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// How long a lost node may stay away and still learn which of its clients were given up.
+/// How long a lost node's expelled clients are remembered, to notify it if it returns.
 const EXPELLED_KEPT_MS: u64 = 3_600_000;
 
 #[derive(Default)]
 pub(super) struct Handovers {
     unsettled_until_ms: AtomicU64,
     asked: Mutex<HashMap<u64, oneshot::Sender<Handover>>>,
-    /// By lost node: since when, and which clients.
+    /// Per lost node: the time of the first expulsion, and the expelled clients.
     expelled: Mutex<HashMap<NodeKey, (u64, Vec<u64>)>>,
 }
 
@@ -44,7 +44,7 @@ impl Handovers {
 }
 
 impl Hosted {
-    /// The nodes that are up have changed.
+    /// Handles a change in cluster membership.
     pub fn members_changed(self: &Arc<Self>) {
         let now_ms = self.context.environment.monotonic_ms();
         self.handovers
@@ -55,7 +55,7 @@ impl Hosted {
         self.changed.notify_one();
     }
 
-    /// A node is up, or it and this one have missed something of each other.
+    /// Resyncs with a node that has come up, or with which messages were lost.
     pub fn node_up(self: &Arc<Self>, node: &NodeKey) {
         self.introduce_hosts(node);
         self.give_all(|| Input::Doubt);
@@ -66,7 +66,7 @@ impl Hosted {
             .for_each(|client| self.expel(node.clone(), client));
     }
 
-    /// What was said to a node and by it may be lost, or the node is.
+    /// Handles the loss of a node, or possibly of messages to and from it.
     pub fn node_lost(self: &Arc<Self>, node: &NodeKey) {
         self.hosts_lose(node);
         self.give_all(|| Input::NodeLost(node.clone()));
@@ -74,7 +74,7 @@ impl Hosted {
         self.owner_lost(node);
     }
 
-    /// Whether this node, which is going away, still has something to hand to another, or a timer that would run twice.
+    /// Whether this draining node still has instances or clients to hand over, or a timer that would run twice.
     #[must_use]
     pub fn is_handing_over(&self) -> bool {
         let keeps_any = self.slots.read().keys().any(|key| !self.owns(key));
@@ -93,7 +93,7 @@ impl Hosted {
         }
     }
 
-    /// Waits until the others have let go of an instance; whether this node may have it then.
+    /// Waits until other nodes have released an instance. Returns whether this node may claim it.
     pub(super) async fn may_claim(self: &Arc<Self>, key: &Key) -> bool {
         let now_ms = || self.context.environment.monotonic_ms();
         let latest_ms = self.handovers.unsettled_until_ms.load(Ordering::Relaxed);
@@ -113,7 +113,7 @@ impl Hosted {
             }
             tokio::time::sleep(ASK_AGAIN).await;
         }
-        // Alone among nodes that are only not heard, it would take from them what they have.
+        // An isolated node would steal instances from nodes that are alive but unreachable.
         let is_isolated = self.context.cluster.members().borrow().isolated;
         !is_isolated && self.owns(key)
     }

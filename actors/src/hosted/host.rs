@@ -21,21 +21,21 @@ use super::calls::CallOrder;
 use super::host_connection::{Identity, Line};
 use crate::egress::Class as Importance;
 
-/// How long a host has to come back after its connection was cut.
+/// Grace period for a disconnected host to reconnect.
 const BACK_WITHIN: Duration = Duration::from_secs(2);
 /// Interval of acknowledgements to the host, which double as heartbeats.
 const TELL_EVERY_MS: u64 = 1_500;
-/// A host that says nothing for so long is gone, or stands still.
+/// A host silent for this long is considered dead or hung.
 const SILENT_MS: u64 = 8_000;
 /// A host that sends but reads nothing for this long is broken; its backlog would grow without bound.
 const STALLED_MS: u64 = 30_000;
-/// Bytes of a host that its instances have not taken in, after which it is not read.
+/// Reading from a host pauses while its instances have this many bytes unprocessed.
 const UNHEARD_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Bytes that wait for a host, after which it gets no new start: each may bring a database of 10 MiB.
+/// A host with this backlog gets no new instances: each may bring a database of 10 MiB.
 const CROWDED_BYTES: usize = 64 * 1024 * 1024;
-/// The same after which its session ends. Events have stopped long before: this is a host that asks and does not read.
+/// A backlog beyond this ends the session. Events pause much earlier, so the host is asking without reading.
 const WAITING_BYTES_MAX: usize = 2 * CROWDED_BYTES;
-/// Of the events of a host, the part that one instance may have however many others have: those may be waiting for it.
+/// Each instance may always use 1/n of the host's event limit, since the others may be waiting for it.
 const RESERVE_PART: usize = 100;
 
 pub(super) struct Host {
@@ -44,7 +44,7 @@ pub(super) struct Host {
     classes: Vec<Class>,
     slots: usize,
     hosted: Arc<Hosted>,
-    /// Held while owners are told, which keeps the order when one connection follows another.
+    /// Held while sending to owners, which preserves order across reconnects.
     state: Mutex<State>,
 }
 
@@ -54,15 +54,15 @@ struct State {
     line: Option<Arc<Line>>,
     lines: u64,
     told_at_ms: u64,
-    /// What it had acknowledged when it was last seen to take frames, and when that was.
+    /// The acknowledged frame count when the host last made progress, and the time of that.
     progress: (u64, u64),
     starts: BTreeMap<u64, Start>,
-    /// Starts that were told to send no more events.
+    /// Instances whose events are paused by backpressure.
     paused: BTreeSet<u64>,
-    /// The sums of those of `starts`.
+    /// This and `unheard_bytes` are totals over `starts`.
     events: usize,
     unheard_bytes: usize,
-    /// Of code outside any instance, not answered yet.
+    /// Pending calls from code outside any instance.
     calls: usize,
     call_order: CallOrder,
     /// The code to close with once it has no instances.
@@ -134,7 +134,7 @@ impl Host {
         state.is_lost || !state.is_congested && state.unheard_bytes < UNHEARD_BYTES_MAX
     }
 
-    /// Gives a start a slot, if there is one.
+    /// Reserves a slot for an instance start. Returns `false` if none is available.
     pub fn take_in(&self, number: u64, owner: &NodeKey, key: &Key) -> bool {
         let mut state = self.state.lock();
         let has_room = state.is_open() && state.starts.len() < self.slots;
@@ -185,7 +185,7 @@ impl Host {
         self.go_on(guard);
     }
 
-    /// Instances of a node that is lost end here.
+    /// Stops the instances owned by a lost node.
     pub fn stop_those_of(self: &Arc<Self>, node: &NodeKey) {
         let mut state = self.state.lock();
         let theirs = state.starts.iter().filter(|(_, start)| start.owner == *node);
@@ -196,7 +196,7 @@ impl Host {
         self.go_on(state);
     }
 
-    /// Whether a start may send more events.
+    /// Whether an instance may send the host more events.
     fn takes_from(&self, state: &State, number: u64) -> bool {
         let most = self.hosted.context.limits.hosted_events_per_host_max;
         let has_few =
@@ -218,7 +218,7 @@ impl Host {
         }
     }
 
-    /// Does what a change allows: lets instances send again, writes what the connection takes, ends a drain.
+    /// Runs after each state change: resumes paused instances, writes pending frames and completes a drain.
     fn go_on(self: &Arc<Self>, mut guard: MutexGuard<'_, State>) {
         let state = &mut *guard;
         if state.link.unacked_bytes() > WAITING_BYTES_MAX && !state.is_lost {
@@ -237,7 +237,7 @@ impl Host {
             && sink.is_drained()
             && let Some(frame) = state.link.next_frame()
         {
-            // What many instances have for one host leaves as one write.
+            // Coalesces the frames of many instances into one write.
             sink.write_soon(Importance::Control, &[encoder::text(frame.as_bytes())]);
         }
         if !state.link.has_more() {
@@ -255,7 +255,7 @@ impl Host {
         }
     }
 
-    /// It has connected, at first or again with so many frames got; `false` if the session cannot go on.
+    /// Attaches a connection; `resumes` is the host's received frame count. Returns `false` if it cannot resume.
     pub fn attach(self: &Arc<Self>, line: &Arc<Line>, resumes: Option<u64>) -> bool {
         let mut state = self.state.lock();
         if state.is_lost || resumes.is_some_and(|got| !state.link.acknowledged(got)) {
@@ -281,7 +281,7 @@ impl Host {
         true
     }
 
-    /// It says something. What comes over a former connection was not counted, and comes again.
+    /// Handles a frame from the host. Frames on a replaced connection are not counted, so the host resends them.
     pub fn hear(self: &Arc<Self>, line: &Line, frame: FromHost, text: &str) -> Result<(), &'static str> {
         let mut state = self.state.lock();
         if !state.is_on(line) {
@@ -326,7 +326,7 @@ impl Host {
         }
         let owner = start.owner.clone();
         if !self.tell_owner(state, number, HostNews::Said(text.to_owned())) {
-            // It may only have been too large for the link: nothing may count that follows a gap.
+            // The frame may just have been too large for the link, but nothing after a gap may be applied.
             self.tell_owner(state, number, HostNews::Lost);
         } else if self.hosted.is_congested(&owner) {
             state.is_congested = true;
@@ -335,7 +335,7 @@ impl Host {
         }
     }
 
-    /// Answers code outside any instance.
+    /// Handles a request from code outside any instance.
     fn answer(self: &Arc<Self>, state: &mut State, question: u64, asked: Asked) {
         let most = self.hosted.context.limits.hosted_calls_max;
         let problem = match asked {
@@ -361,7 +361,7 @@ impl Host {
         state.link.send(ToHost::answer(question, &Err(problem)).text());
     }
 
-    /// Its instances go on elsewhere, each at a quiet moment; then it is closed with this code.
+    /// Moves each instance to another host when it is idle, then closes the connection with `code`.
     pub fn drain(self: &Arc<Self>, code: u16) {
         self.state.lock().drains_with = Some(code);
         self.hosted.announce_hosts();
@@ -369,7 +369,7 @@ impl Host {
         self.go_on(self.state.lock());
     }
 
-    /// A connection of it has ended. It may come back.
+    /// Handles a disconnect. The host has `BACK_WITHIN` to resume.
     pub fn cut(self: &Arc<Self>, line: &Line) {
         let mut state = self.state.lock();
         if !state.is_on(line) {
@@ -379,7 +379,7 @@ impl Host {
         if state.drains_with.is_some() && state.starts.is_empty() {
             return self.lose_locked(state);
         }
-        // What comes meanwhile waits with the instances: given to a host that may be dead, it would count as
+        // Pause the instances so that new events queue there. Sent to a host that may be dead, they would count as
         // interrupted.
         state.paused = state.starts.keys().copied().collect();
         for number in &state.paused {
@@ -397,7 +397,7 @@ impl Host {
         });
     }
 
-    /// The session is over: its instances are started elsewhere.
+    /// Ends the session; its instances restart elsewhere.
     pub fn lose(&self) {
         self.lose_locked(self.state.lock());
     }
@@ -409,7 +409,7 @@ impl Host {
         self.tell_owners(&HostNews::Lost);
     }
 
-    /// Shows it that the server is there, and cuts it off if it is not.
+    /// Sends a heartbeat, and drops the host if it is silent or stalled.
     pub fn tick(self: &Arc<Self>, now_ms: u64) {
         let is_read = self.may_read();
         let mut state = self.state.lock();
@@ -431,7 +431,7 @@ impl Host {
         }
     }
 
-    /// The operator may have given one to somebody else, at any node.
+    /// Closes the connection if the operator has reassigned one of its classes, on any node.
     async fn check_classes(self: Arc<Self>, line: Arc<Line>) {
         for Class { class: name, .. } in &self.classes {
             if let Ok(Some(class)) = self.hosted.class(name).await

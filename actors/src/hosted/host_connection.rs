@@ -25,7 +25,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Whose classes it may have; those that are nobody's become the first's.
+    /// The owners whose classes it may host. An unowned class goes to the first.
     pub(super) fn owners(&self) -> Vec<ClassOwner> {
         self.user.map(|user| *user.as_bytes()).into_iter().chain([*self.agent.as_bytes()]).collect()
     }
@@ -42,7 +42,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// A new connection, in a place that was kept for it.
+    /// Registers a new connection in its reserved `place`.
     #[must_use]
     pub fn start(
         hosted: &Arc<Hosted>,
@@ -50,7 +50,7 @@ impl Line {
         place: Place,
         transport: Box<dyn Transport>,
     ) -> Arc<Self> {
-        // Acknowledgements get out behind a frame of the largest size.
+        // Leave room for acknowledgements behind a frame of maximum size.
         let bounds = SinkLimits::from(hosted.context.limits.as_ref()).with_reserve(2 * FRAME_BYTES_MAX);
         let line = Arc::new(Self {
             sink: Arc::new(Sink::new(transport, bounds)),
@@ -77,7 +77,6 @@ impl Line {
         &self.sink
     }
 
-    /// When it was heard of.
     #[must_use]
     pub const fn life(&self) -> &Arc<PeerLiveness> {
         &self.life
@@ -87,18 +86,18 @@ impl Line {
         now_ms.saturating_sub(self.life.heard_at_ms().load(Ordering::Relaxed))
     }
 
-    /// Notes that bytes came from it.
+    /// Records inbound activity for the idle timeout.
     pub fn heard(&self) {
         self.life.heard(self.hosted.context.environment.monotonic_ms());
     }
 
-    /// Whether more should be read.
+    /// Backpressure: `false` while the host's instances or their owners are not keeping up.
     #[must_use]
     pub fn may_read(&self) -> bool {
         self.host.get().is_none_or(|host| host.may_read())
     }
 
-    /// Writes a frame that is not counted.
+    /// Writes a frame outside the session's acknowledged sequence.
     pub(super) fn write(&self, frame: &ToHost<'_>) {
         self.sink.write(Class::Control, &[encoder::text(frame.text().as_bytes())]);
     }
@@ -107,7 +106,7 @@ impl Line {
         let _once = self.host.set(host.clone());
     }
 
-    /// Acts on a frame.
+    /// Handles one incoming frame.
     pub fn receive(self: &Arc<Self>, text: &str) {
         let done = frame::read(text).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
         if let Err(problem) = done {
@@ -122,7 +121,7 @@ impl Line {
                 let line = self.clone();
                 tokio::spawn(async move {
                     line.begin(hello).await;
-                    // It may have ended before it belonged to anybody.
+                    // The connection may have closed before it was attached to the session.
                     if let Some(host) = line.host.get().filter(|_| line.sink.is_closed()) {
                         host.cut(&line);
                     }
@@ -168,7 +167,7 @@ impl Line {
         host.attach(self, None);
     }
 
-    /// Ends the connection and its session: to resume would bring the same frames again.
+    /// Ends the connection and its session, since resuming would resend the same frames.
     pub fn close(&self, code: CloseCode, reason: &str) {
         self.sink.close(code, reason);
         if let Some(host) = self.host.get() {
@@ -176,7 +175,7 @@ impl Line {
         }
     }
 
-    /// The connection is over.
+    /// Cleans up after the connection has closed. The session may still be resumed.
     pub fn finish(&self) {
         self.hosted.context.metrics.count_close(self.sink.close_code());
         self.sink.kill();
@@ -202,7 +201,7 @@ impl Connection for Line {
             Some(host) if code == CloseCode::Restart => {
                 let (hosted, host) = (self.hosted.clone(), host.clone());
                 tokio::spawn(async move {
-                    // With no other node to go to, it stays to hear of the clients that are being closed.
+                    // With no other node to move to, keep the host until it has seen its clients' close events.
                     if hosted.context.cluster.others().is_empty() {
                         hosted.seats.emptied().await;
                     }

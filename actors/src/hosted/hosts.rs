@@ -19,7 +19,7 @@ use crate::ports::store::AgentClass;
 #[derive(Default)]
 pub(super) struct Hosts {
     here: RwLock<HashMap<SmolStr, Arc<Host>>>,
-    /// What the other nodes were told last; held while they are told, which keeps the order.
+    /// The last announcement to other nodes. Held while sending, which preserves order.
     announced: Mutex<Announced>,
     market: Mutex<Market>,
 }
@@ -27,13 +27,13 @@ pub(super) struct Hosts {
 #[derive(Default)]
 struct Announced {
     offers: Vec<Offer>,
-    /// Whether starts were placed since, which their owners have counted for themselves.
+    /// Whether instances were placed since then, so that their owners hold estimated counts.
     is_outdated: bool,
 }
 
 #[derive(Default)]
 struct Market {
-    /// Of all nodes, this one too.
+    /// The hosts of all nodes, including this one.
     offers: Vec<(NodeKey, Offer)>,
     /// Instances here that wait for a host, by class.
     waiting: HashMap<SmolStr, HashSet<SmolStr>>,
@@ -60,7 +60,7 @@ impl Hosts {
 }
 
 impl Hosted {
-    /// How many hosts have a class, at all nodes.
+    /// How many hosts serve a class, on all nodes.
     #[must_use]
     pub fn count_hosts(&self, class: &str) -> usize {
         let market = self.hosts.market.lock();
@@ -71,8 +71,8 @@ impl Hosted {
             .count()
     }
 
-    /// Whom a class lets in: what the strictest of its hosts says, for any may get a start; without one, what the last
-    /// has said.
+    /// A class's access rule: the strictest among its hosts, since any of them may run the instance. Without hosts, the
+    /// last one declared.
     #[must_use]
     pub fn access(&self, class: &AgentClass) -> Access {
         let market = self.hosts.market.lock();
@@ -87,7 +87,7 @@ impl Hosted {
             .unwrap_or(class.access)
     }
 
-    /// The less filled of two random hosts that have the class. Without any, the instance is told when there is one.
+    /// Picks the less loaded of two random hosts of the class. If none has room, the instance is woken when one does.
     pub(super) fn find_host(&self, key: &Key) -> Option<Box<Placement>> {
         let Market { offers, waiting } = &mut *self.hosts.market.lock();
         let class_of = |offer: &Offer| offer.classes.iter().find(|class| class.class == key.class).cloned();
@@ -104,7 +104,7 @@ impl Hosted {
             waiting.entry(key.class.clone()).or_default().insert(key.name.clone());
             return None;
         };
-        // Its node says how full it is only now and then.
+        // Count it locally: the host's node reports its load only periodically.
         offer.awake += 1;
         let (node, session) = (node.clone(), offer.session.clone());
         Some(Box::new(Placement { node, session, start: self.number(), class: class_of(offer)? }))
@@ -173,13 +173,13 @@ impl Hosted {
         let is_taken = host.is_some_and(|host| host.take_in(start, owner, &key));
         self.hosts.announced.lock().is_outdated = true;
         if !is_taken {
-            // First what is so, or the same host would be asked again.
+            // Announce the real load first, or the owner would pick the same host again.
             self.announce_hosts();
             self.send(owner, Relayed::Start(key, start, HostNews::Lost));
         }
     }
 
-    /// A node is lost: with the hosts that it had, and the instances that it had at hosts here.
+    /// Forgets a lost node's hosts, and stops its instances on local hosts.
     pub(super) fn hosts_lose(self: &Arc<Self>, node: &NodeKey) {
         self.hear_offers(node, Vec::new());
         self.hosts.all_here().iter().for_each(|host| host.stop_those_of(node));

@@ -14,9 +14,9 @@ use smol_str::{SmolStr, format_smolstr};
 use super::Hosted;
 use crate::ports::store::{NewTimer, StoreError, StoreResult};
 
-/// Pause before a write is tried again that the store did not take.
+/// Retry delay after a failed store write.
 const STORE_AGAIN: Duration = Duration::from_millis(250);
-/// Timers that are read for one answer.
+/// Page size when listing timers.
 const TIMERS_PER_ANSWER: usize = 200;
 
 pub(super) fn store_is_away(error: StoreError) -> Problem {
@@ -24,7 +24,7 @@ pub(super) fn store_is_away(error: StoreError) -> Problem {
     Problem { why: "the store is away".into(), retry: true }
 }
 
-/// Writes until the store has it; `false` if it is fenced off.
+/// Retries a write until it succeeds. Returns `false` if it is fenced.
 pub(super) async fn retry_until_stored<F: Future<Output = StoreResult<()>>>(write: impl Fn() -> F) -> bool {
     let mut is_told = false;
     loop {

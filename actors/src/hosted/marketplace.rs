@@ -26,16 +26,16 @@ use tokio_util::sync::CancellationToken;
 use super::{Hosted, claiming, task_runner};
 use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
 
-/// Notices that wait for the code; further ones wait in the connection, under its rules for who is slow.
+/// Notices queued for the agent's code. Further ones stay in the connection, whose slow-consumer rules apply.
 const WAITING_MAX: usize = 1_000;
 const AGAIN_IN: Duration = Duration::from_secs(1);
-/// The reference of joins; pushes have the next.
+/// The Phoenix ref of joins; pushes use `JOIN + 1`.
 const JOIN: u64 = 1;
 
 #[derive(Default)]
 pub(super) struct Marketplace {
     stand_ins: Mutex<HashMap<AgentId, Arc<StandIn>>>,
-    /// Tasks that are with the code. They outlast their stand-in, which ends with the last host.
+    /// Tasks being run by hosted code. They outlive their stand-in, which ends with the last host.
     pub running: Mutex<HashMap<TaskId, Key>>,
 }
 
@@ -45,7 +45,7 @@ impl Marketplace {
     }
 }
 
-/// What stands in for one agent.
+/// Acts for one hosted agent on its topics.
 pub(super) struct StandIn {
     pub hosted: Arc<Hosted>,
     pub agent: AgentId,
@@ -65,19 +65,19 @@ pub(super) struct StandIn {
 #[derive(Default)]
 struct Notices {
     waiting: VecDeque<Notice>,
-    /// Those that wait or are with the code: they are pushed again meanwhile.
+    /// Messages queued or being handled, so that redeliveries meanwhile are ignored.
     messages: HashSet<MessageId>,
 }
 
 enum Notice {
     Event(SmolStr, Json),
     Message(MessageId, Json),
-    /// All before this has reached the code.
+    /// Callback to run once all earlier notices have reached the code.
     Read(WhenRead),
 }
 
 impl Hosted {
-    /// Begins and ends standing in, as hosts and owners are now.
+    /// Starts and stops stand-ins to match the current hosts and instance owners.
     pub(super) fn sync_stand_ins(self: &Arc<Self>) {
         let mut wanted: HashMap<AgentId, (Key, CredentialId)> = HashMap::new();
         for offer in self.hosts.offers() {
@@ -106,7 +106,7 @@ impl Hosted {
 
 impl StandIn {
     fn start(hosted: &Arc<Hosted>, agent: AgentId, credential: CredentialId, key: Key) -> Arc<Self> {
-        // The host's own connection ends with its credential, and this with the host.
+        // No expiry needed: the host's connection ends with its credential, and the stand-in with the host.
         let principal = Principal {
             credential,
             kind: CredentialKind::AgentKey,
@@ -135,7 +135,7 @@ impl StandIn {
     }
 
     async fn run(self: Arc<Self>) {
-        // However it ends, another is begun in its place.
+        // Marks the stand-in as ended on every path, so that `sync_stand_ins` replaces it.
         let _ends = self.ended.clone().drop_guard();
         let Some(own) = self.join(Mount::Agent, &agent_topic(self.agent)) else { return };
         let Some(messages) = self.join(Mount::Main, &messages_topic(self.agent)) else { return };
@@ -166,7 +166,7 @@ impl StandIn {
             .then_some(socket)
     }
 
-    /// One after the other, as messages of one sender are promised in their order.
+    /// Delivers notices one at a time, because each sender's messages must stay in order.
     async fn tell_notices(&self, messages: &InnerSocket) {
         loop {
             let next = self.notices.lock().waiting.pop_front();
@@ -188,7 +188,7 @@ impl StandIn {
         }
     }
 
-    /// Whether the code has taken it without a throw.
+    /// Delivers a notice, with retries. Returns whether the code handled it without throwing.
     async fn tell(&self, event: SmolStr, payload: Json) -> bool {
         for _ in 0..task_runner::TRIES_MAX {
             let notice = Event::Notice(event.clone(), payload.clone());
@@ -222,7 +222,7 @@ impl Listener for StandIn {
         let payload = Json::from_raw(heard.payload);
         match &*heard.event {
             phoenix::REPLY if heard.reference != Some(JOIN) => {}
-            // What was given before the join was answered is told by no event.
+            // Tasks assigned before the join's reply produce no event.
             phoenix::REPLY if payload.parse::<Reply>().is_ok_and(|reply| reply.is_ok()) => {
                 self.given.notify_one()
             }

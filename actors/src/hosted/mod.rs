@@ -53,11 +53,11 @@ use crate::egress::Sink;
 use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
 use crate::services::Core;
 
-/// Bits of numbers that JavaScript reads exactly.
+/// Integer bits that JavaScript represents exactly.
 const NUMBER_BITS: u32 = 53;
-/// Claims and reads at once: when a host or node comes, all instances may want one, and others need the store too.
+/// Concurrent claims and state reads. When a host or node joins, all instances could otherwise flood the store.
 const LOADS_MAX: usize = 64;
-/// When a node to which too much waits is looked at again.
+/// Poll interval while the link to a node is congested.
 const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
 const MIND_EVERY: Duration = Duration::from_millis(500);
 
@@ -75,12 +75,11 @@ pub struct Hosted {
     handovers: handover::Handovers,
     timers: timers::Timers,
     marketplace: marketplace::Marketplace,
-    /// Hosts or nodes have come or gone.
+    /// Signalled when hosts or nodes join or leave.
     changed: Notify,
 }
 
 impl Hosted {
-    /// Without instances or hosts.
     #[must_use]
     pub fn new(core: &Arc<Core>) -> Arc<Self> {
         let context = &core.context;
@@ -101,7 +100,7 @@ impl Hosted {
         })
     }
 
-    /// How the supervisor of instances is started.
+    /// The child spec of the instance supervisor.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         self.awake.child()
@@ -118,7 +117,7 @@ impl Hosted {
         self.sync_stand_ins();
     }
 
-    /// A number for a client, a question or a start: nobody has the same.
+    /// A random non-zero id for a client, a request or an instance start.
     fn number(&self) -> u64 {
         (u64::from_be_bytes(self.context.environment.random()) >> (u64::BITS - NUMBER_BITS)).max(1)
     }
@@ -133,7 +132,7 @@ impl Hosted {
         self.owner(key) == *self.context.cluster.me()
     }
 
-    /// Tells a node, which may be this one; `false` if it cannot be told.
+    /// Sends to a node, which may be this one. Returns `false` if the message cannot be sent.
     fn send(self: &Arc<Self>, node: &NodeKey, relayed: Relayed) -> bool {
         if node != self.context.cluster.me() {
             return self.context.cluster.send(node, Message::Hosted(Box::new(relayed)));
@@ -142,7 +141,7 @@ impl Hosted {
         true
     }
 
-    /// A node says something.
+    /// Dispatches a message from a node.
     pub fn hear(self: &Arc<Self>, node: &NodeKey, relayed: Relayed) {
         match relayed {
             Relayed::Visit(key, visit @ (Visit::Join(..) | Visit::Ask(..))) => {
@@ -162,8 +161,7 @@ impl Hosted {
         }
     }
 
-    /// Whether nothing more should be sent to a node just now. A link that overflows is reset, at the cost of all who
-    /// use it.
+    /// Whether sending to a node should pause. A link that overflows is reset, which affects all its users.
     fn is_congested(&self, node: &NodeKey) -> bool {
         node != self.context.cluster.me()
             && self.context.cluster.backlog(node) > self.context.limits.cluster_outbox_bytes_max / 4
@@ -175,7 +173,7 @@ impl Hosted {
         }
     }
 
-    /// Lets a connection read on once a node takes more.
+    /// Resumes reading from a connection once the link to `node` is no longer congested.
     fn wake_when_clear(
         self: &Arc<Self>,
         node: NodeKey,

@@ -14,11 +14,11 @@ use super::Hosted;
 use super::calls::Turn;
 use super::seats::REROUTE_PAUSE;
 
-/// Bytes of one answer that wait for its reader; libraries stop long before.
+/// Bytes of one response buffered for its reader. Host libraries pause well below this.
 const AHEAD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Bytes after which the host is told that they are taken.
+/// Consumed bytes between flow-control acknowledgements to the host.
 const TAKEN_EVERY_BYTES: usize = 256 * 1024;
-/// Owners that are tried for one question.
+/// Attempts per request while the instance keeps moving between owners.
 const MOVES_MAX: u32 = 100;
 
 #[derive(Default)]
@@ -78,7 +78,7 @@ pub struct Answering {
 }
 
 impl Answering {
-    /// The next part. Nothing follows one that is the last.
+    /// Returns the next part. Must not be called after the last.
     pub async fn next(&mut self) -> Part {
         if let Some(first) = self.first.take() {
             return first;
@@ -100,7 +100,7 @@ impl Answering {
         part
     }
 
-    /// Waits for the end of an answer whose content is of no use.
+    /// Waits for the response to end, discarding its content.
     pub(super) async fn ended(mut self) -> Result<(), Failure> {
         loop {
             match self.next().await {
@@ -126,7 +126,7 @@ impl Drop for Answering {
 }
 
 impl Hosted {
-    /// Asks an instance, wherever it is or moves to, and waits until the answer begins.
+    /// Sends a request to an instance, following it if it moves, and waits for the first part of the response.
     pub async fn ask(self: &Arc<Self>, key: &Key, inquiry: Inquiry) -> Answering {
         self.ask_in_turn(key, inquiry, None).await
     }

@@ -18,8 +18,8 @@ use parking_lot::{Mutex, RwLock};
 use super::Hosted;
 use super::client::Client;
 
-/// Pause before the next owner is tried: nodes learn of a change a moment apart, and would send a client to and fro
-/// meanwhile.
+/// Delay before trying the next owner. Nodes learn of a change at slightly different times, and would bounce a client
+/// between them meanwhile.
 pub(super) const REROUTE_PAUSE: Duration = Duration::from_millis(100);
 const CLOSES_HEARD_WITHIN: Duration = Duration::from_secs(3);
 
@@ -29,7 +29,7 @@ pub(super) struct Seats(RwLock<Table>);
 #[derive(Default)]
 struct Table {
     by_number: HashMap<u64, Arc<Seat>>,
-    /// Numbers behind the hash of their instance's key, which is smaller than the key.
+    /// `(hash of the instance key, seat number)`; the hash takes less memory than the key.
     by_key: BTreeSet<(u64, u64)>,
 }
 
@@ -52,13 +52,13 @@ pub(super) struct Seat {
     number: u64,
     pub key: Key,
     client: Weak<Client>,
-    /// Held while the owner is told, which keeps the order.
+    /// Held while sending to the owner, which preserves order.
     route: Mutex<Route>,
 }
 
 struct Route {
     edge: Edge,
-    /// None between two owners.
+    /// `None` while rerouting.
     owner: Option<NodeKey>,
     is_congested: bool,
 }
@@ -107,7 +107,7 @@ impl Seats {
         self.all().iter().all(|seat| seat.route.lock().owner.is_some())
     }
 
-    /// Waits until all sockets are closed, and a while for the code to have heard of that: some may have no host.
+    /// Waits until all sockets are closed, then for the code to be notified, with a timeout as some may have no host.
     pub async fn emptied(&self) {
         let mut waited = Duration::ZERO;
         while !self.0.read().by_number.is_empty() && waited < CLOSES_HEARD_WITHIN {
@@ -125,7 +125,7 @@ impl Seats {
         table.by_key.remove(&(hash, seat.number));
     }
 
-    /// Writes to clients what their owner sends; a former one is not heard.
+    /// Writes an owner's message to clients. Messages from a former owner are dropped.
     pub fn write(&self, from: &NodeKey, to: &[u64], body: &Body) {
         let frame = frame(body);
         for seat in to.iter().filter_map(|number| self.get(*number)) {
@@ -151,7 +151,7 @@ impl Hosted {
     pub(super) fn pass_on(self: &Arc<Self>, seat: &Arc<Seat>, event: Event) {
         let route = &mut *seat.route.lock();
         let (Some(visit), Some(owner)) = (route.edge.push(event), &route.owner) else { return };
-        // If it is not taken, word comes that the node is lost.
+        // A failed send is followed by a node-lost notification.
         self.send(owner, Relayed::Visit(seat.key.clone(), visit));
         if self.is_congested(owner)
             && let Some(client) = seat.client.upgrade()
@@ -169,7 +169,7 @@ impl Hosted {
         !route.is_congested && route.edge.may_read(&self.context.limits)
     }
 
-    /// Introduces a client that has no owner to the one there is now.
+    /// Attaches an unrouted client to the current owner, retrying until it succeeds.
     fn route(self: &Arc<Self>, seat: &Arc<Seat>) {
         if !self.try_route(seat) {
             self.route_soon(seat.clone());
@@ -201,7 +201,7 @@ impl Hosted {
         });
     }
 
-    /// Whether all clients of an instance here have joined this node; those without an owner do so now.
+    /// Whether all local clients of an instance are attached to `node`. Routes unattached ones first.
     pub(super) fn have_joined(self: &Arc<Self>, key: &Key, node: &NodeKey) -> bool {
         let seats: Vec<_> = self.seats.0.read().of(key).cloned().collect();
         seats.iter().all(|seat| self.try_route(seat) && seat.route.lock().owner.as_ref() == Some(node))
@@ -211,7 +211,7 @@ impl Hosted {
         let Some(seat) = self.seats.get(number) else { return };
         let mut route = seat.route.lock();
         match told {
-            // Also from a former owner, whose code takes the client for gone.
+            // Accepted from a former owner too, whose code considers the client gone.
             ToEdge::Close(..) => {}
             _ if route.owner.as_ref() != Some(from) => return,
             ToEdge::Gone => self.seats.remove(&seat),

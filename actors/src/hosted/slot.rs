@@ -19,16 +19,16 @@ use crate::runtime::inbox::{Inbox, Refused, Wake};
 
 pub(super) struct Slot {
     key: Key,
-    /// Bounded by those who fill it: edges and hosts' nodes read on only as the instance takes things in.
+    /// Bounded by backpressure: edges and hosts' nodes read only as fast as the instance consumes.
     inbox: Inbox<Input>,
     has_actor: AtomicBool,
-    /// As the instance was told last.
+    /// The ownership last reported to the instance.
     is_owned: AtomicBool,
     /// Locked by the actor alone.
     kept: Mutex<Kept>,
 }
 
-/// The instance; without one, what it is made from again.
+/// The instance, or the dormant state from which it is revived.
 struct Kept {
     instance: Option<Box<Instance>>,
     dormant: Dormant,
@@ -52,14 +52,14 @@ impl Slot {
 }
 
 impl Hosted {
-    /// Gives an instance something, if it is here.
+    /// Passes an input to an instance if it exists on this node.
     pub(super) fn give(self: &Arc<Self>, key: &Key, input: Input) {
         if let Some(slot) = self.slots.read().get(key) {
             self.push(slot, input);
         }
     }
 
-    /// The same for what brings it here.
+    /// Like `give`, but creates the instance if necessary.
     pub(super) fn open(self: &Arc<Self>, key: &Key, input: Input) {
         let mut slots = self.slots.write();
         let slot = slots.entry(key.clone()).or_insert_with(|| {
@@ -101,8 +101,7 @@ impl Hosted {
     }
 
     fn push(self: &Arc<Self>, slot: &Arc<Slot>, input: Input) {
-        // An inbox is closed under the lock by which its slot is found: only what nobody waits for any more meets a
-        // closed one.
+        // An inbox is closed under the `slots` lock, so only inputs that nobody waits for can find it closed.
         if let Err(Refused::Closed(_) | Refused::Full(_)) = slot.inbox.push_always(input) {
             return;
         }
@@ -132,7 +131,7 @@ struct Awake {
 }
 
 impl Drop for Awake {
-    /// An actor that ends in the middle of something sends everybody away; all begins anew with the next client.
+    /// If the actor stops abnormally, disconnects all clients; the next client restarts the instance.
     fn drop(&mut self) {
         if let Some((_, alarm)) = &self.alarm {
             alarm.abort();
@@ -143,7 +142,7 @@ impl Drop for Awake {
         self.hosted.slots.write().remove(&self.slot.key);
         let (hosted, slot) = (self.hosted.clone(), self.slot.clone());
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        // In a task of its own: a second panic while this one unwinds would end the node.
+        // Spawned because a second panic during unwinding would abort the node.
         runtime.spawn(async move {
             let mut instance = slot.instance(&hosted);
             let mut effects = instance.fail();
@@ -172,7 +171,7 @@ impl Awake {
         }
     }
 
-    /// Does it, or begins to; gives what the instance has to know before anything else.
+    /// Performs or starts an effect. Returns an input that the instance must handle before any other.
     fn perform(&mut self, effect: Effect) -> Option<Input> {
         let (hosted, key) = (&self.hosted, &self.slot.key);
         match effect {
@@ -202,7 +201,7 @@ impl Awake {
     fn send(&self, node: &NodeKey, relayed: Relayed) {
         let start = if let Relayed::Host(_, start, _) = relayed { Some(start) } else { None };
         if let (false, Some(start)) = (self.hosted.send(node, relayed), start) {
-            // That its node is lost may have been told before this start was placed there.
+            // The node's loss may have been reported before the instance was placed there.
             self.hosted.push(&self.slot, Input::Host(start, HostNews::Lost));
         }
     }
@@ -223,7 +222,7 @@ impl Awake {
         }
     }
 
-    /// Ends the actor of an instance that sleeps.
+    /// Stops the actor if the instance is asleep.
     fn rest(&mut self, myself: &ActorRef<Wake>) {
         let slot = &self.slot;
         if !slot.instance(&self.hosted).is_asleep() {
@@ -239,7 +238,7 @@ impl Awake {
         slot.shrink();
         slot.inbox.detach();
         slot.has_actor.store(false, Ordering::SeqCst);
-        // Something may have come that still saw this actor.
+        // An input may have arrived while `has_actor` was still set.
         if !slot.inbox.is_empty() && !slot.has_actor.swap(true, Ordering::SeqCst) {
             return slot.inbox.attach(myself.clone());
         }
@@ -255,7 +254,7 @@ impl Actor for InstanceActor {
 
     async fn pre_start(&self, myself: ActorRef<Wake>, awake: Awake) -> Result<Awake, ActorProcessingErr> {
         awake.slot.inbox.attach(myself.clone());
-        // The actor before this one may have taken what this one was started for.
+        // The previous actor may have consumed the input that this one was started for.
         myself.send_message(Wake::Work)?;
         Ok(awake)
     }
@@ -274,7 +273,7 @@ impl Actor for InstanceActor {
             awake.alarm = None;
             inputs.push(Input::Time);
         }
-        // Boxed, or every idle actor would hold the room for it.
+        // Boxed, or every idle actor would reserve memory for this future.
         Box::pin(async {
             for input in inputs {
                 awake.take(input).await;

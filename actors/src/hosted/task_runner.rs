@@ -20,20 +20,20 @@ use crate::streams::ack::Ack;
 
 /// Attempts at work whose host is lost while running it. Bounded because the work may be what kills the host.
 pub(super) const TRIES_MAX: u32 = 3;
-/// How often the store is read although no event has come.
+/// Poll interval when no event arrives.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 const AGAIN_IN: Duration = Duration::from_millis(250);
-/// Open tasks that are remembered from one reading: the oldest.
+/// Open tasks kept from one scan, oldest first.
 const BACKLOG_MAX: usize = 10_000;
 const TASKS_PER_READ: usize = 100;
-/// Chunks of one task that the store does not have yet.
+/// Unacknowledged chunks per task.
 const CHUNKS_IN_FLIGHT_MAX: usize = 64;
 /// Characters of a thrown message that a task's error keeps.
 const MESSAGE_CHARS_MAX: usize = 500;
 
 type Acknowledgement = oneshot::Receiver<Result<u64, Refusal>>;
 
-/// Gives the code the agent's open tasks, oldest first, for as long as it is polled.
+/// Runs the agent's open tasks, oldest first, until the future is dropped.
 pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
     let (hosted, key) = (&stand_in.hosted, &stand_in.key);
     let running = &hosted.marketplace.running;
@@ -103,7 +103,7 @@ impl StandIn {
         Ok(open)
     }
 
-    /// The task, unless it is over or somebody else's.
+    /// Loads the task, unless it has ended or been reassigned.
     async fn own_task(&self, id: TaskId) -> Option<Task> {
         loop {
             match self.hosted.context.store.task(id).await {
@@ -122,7 +122,7 @@ impl StandIn {
         while let Some(task) = self.own_task(id).await {
             let until_withdrawn = async {
                 loop {
-                    // One that has ended hears no events.
+                    // An ended stand-in receives no events, so it polls more often.
                     let pause = if self.ended.is_cancelled() { 4 * AGAIN_IN } else { LOOK_EVERY };
                     let _quiet = tokio::time::timeout(pause, withdrawn.changed()).await;
                     if self.own_task(id).await.is_none() {
@@ -150,7 +150,7 @@ impl StandIn {
         }
     }
 
-    /// How the code has ended the task, or why it has not; an error if the stream does not take a chunk.
+    /// Runs a task once and returns its ending or a retryable failure. The outer error is a rejected chunk.
     pub(super) async fn try_once(
         &self,
         task: &Task,
@@ -158,7 +158,7 @@ impl StandIn {
         attempt: Option<u32>,
     ) -> Result<Result<Ending, Failure>, Refusal> {
         let inquiry = Inquiry { event: Event::Task(Json::of(&task.view())), props: None, again };
-        // Here alone: where the instance has moved to, another stands in.
+        // Local only: if the instance has moved, its new owner has its own stand-in.
         let mut answering = self.hosted.ask_at(self.hosted.context.cluster.me().clone(), &self.key, inquiry);
         let (mut in_flight, mut output) = (VecDeque::new(), Json::null());
         let ended = loop {
@@ -181,7 +181,7 @@ impl StandIn {
         Ok(ended)
     }
 
-    /// Emits a chunk as soon as the rates allow; gives its acknowledgement if that is still to come.
+    /// Emits a chunk as soon as the rate limits allow. Returns its acknowledgement if still pending.
     async fn emit(
         &self,
         task: TaskId,
@@ -214,7 +214,7 @@ impl StandIn {
                 return;
             }
             if !refusal.code.retryable() {
-                // An output that is too large, above all: left open, the task would be done again and again.
+                // Usually an oversized output. Fail the task, or it would be rerun forever.
                 ending = refused(&refusal);
             }
             tokio::time::sleep(AGAIN_IN).await;

@@ -24,10 +24,10 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const TAKEN_MS: i64 = 10_000;
 /// Interval of lease renewals.
 const KEEP_EVERY_MS: u64 = 3_000;
-/// Timers of one owner that this node runs at once, about: those that hang hold up nobody else's.
+/// Approximate limit on running timers per owner on this node, so that hung ones do not block other owners.
 const RUNNING_MAX: usize = 1_000;
 const TAKEN_AT_ONCE: usize = 100;
-/// Pause before one is tried again whose agent could not be reached.
+/// Retry delay for a timer whose agent was unreachable.
 const UNREACHED_MS: i64 = 1_000;
 
 /// Timers that this node runs.
@@ -44,14 +44,14 @@ impl Timers {
         !self.running.lock().is_empty()
     }
 
-    /// Something may be due.
+    /// Triggers an early poll.
     pub fn look(&self) {
         self.look.notify_one();
     }
 }
 
 impl Hosted {
-    /// The place of a new timer among those of its time: the later, the higher.
+    /// An increasing number that orders timers with the same due time.
     pub(super) fn next_timer_number(&self) -> u64 {
         let now = self.context.environment.now().unix_ms_unsigned() * 1_000;
         let next = |last: u64| Some(now.max(last + 1));
@@ -65,7 +65,7 @@ impl Hosted {
         let _late = tokio::time::timeout(LOOK_EVERY, self.timers.look.notified()).await;
     }
 
-    /// Keeps the timers that run here, and begins those that are due unless the node is going away.
+    /// Renews the leases of running timers, and starts due ones unless the node is draining.
     pub async fn run_timers(self: &Arc<Self>, is_draining: bool) -> StoreResult<()> {
         let now = self.context.environment.now();
         let until = now.plus_ms(TAKEN_MS);
@@ -87,7 +87,7 @@ impl Hosted {
         }
         for due in taken {
             let name = (due.key.clone(), due.number);
-            // One that is the same runs still: its time ran out while the store was away.
+            // Still running here: its lease expired while the store was unavailable.
             if self.timers.running.lock().insert(name.clone(), due.clone()).as_ref() == Some(&due) {
                 continue;
             }
@@ -98,14 +98,14 @@ impl Hosted {
                 if running.get(&name) == Some(&due) {
                     running.remove(&name);
                 }
-                // The next of its instance may be due.
+                // The instance's next timer may be due.
                 hosted.timers.look();
             });
         }
         Ok(())
     }
 
-    /// Those that have a host, and whose owners may run more timers here.
+    /// Classes that have a host and whose owners are below `RUNNING_MAX` on this node.
     async fn classes_with_room(&self) -> StoreResult<Vec<SmolStr>> {
         let offers = self.hosts.offers().into_iter().filter(|offer| offer.is_open);
         let mut classes: BTreeSet<_> =
@@ -155,7 +155,7 @@ impl Hosted {
                 }
                 Err(Failure::Moved | Failure::NotRun | Failure::NoStart) => {
                     let later = self.context.environment.now().plus_ms(UNREACHED_MS);
-                    // If the store is unavailable, it is free again by itself.
+                    // If this fails, the lease expires by itself.
                     let _kept = self.context.store.keep_timers(vec![due.clone()], later).await;
                     return;
                 }

@@ -33,19 +33,19 @@ pub(super) struct Accepting {
     pub handoffs: Arc<Handoffs>,
 }
 
-/// Told once of a message, whatever becomes of it: these are no pushes.
+/// One-off notifications of a new message. They do not count as deliveries.
 struct Notices {
-    /// For those who hear the recipient's messages and may not take them.
+    /// For read-only subscribers to the recipient's messages.
     listeners: Option<Notice>,
-    /// On the recipient's own topic, where it has joined that.
+    /// For the recipient's agent topic, if it has subscribers.
     topic: Option<(AgentId, Json)>,
 }
 
-/// A message to accept, and what comes with it when it hands a task over.
+/// A message to accept, with its task and handoff if it is a `task_handoff`.
 pub(super) type Item = (NewMessage, Option<Box<(Task, Handoff)>>);
 
 impl Accepting {
-    /// A receipt that says whether its version is going away.
+    /// Adds a deprecation notice if the receipt's protocol version has one.
     fn receipt(&self, receipt: Receipt) -> Receipt {
         let version: Option<Version> = receipt.protocol_version.parse().ok();
         let deprecation =
@@ -72,7 +72,7 @@ impl Accepting {
         }
     }
 
-    /// The same for one with a task: both or neither.
+    /// Accepts a handoff message and creates its task atomically.
     async fn hand_over(&self, new: NewMessage, task: Task, handoff: Handoff) -> Result<Receipt, Refusal> {
         let (receipt, notices) = (receipt_of(&new), self.notices(&new.message));
         let accepted = self.context.store.create_handoff(new, task.clone(), handoff).await?;
@@ -83,7 +83,6 @@ impl Accepting {
         self.accepted(vec![receipt], vec![accepted]).pop().unwrap_or_else(|| Err(ErrorCode::Internal.into()))
     }
 
-    /// What a recipient hears beside its pushes.
     fn notices(&self, message: &Message) -> Notices {
         let hears = self.telling.context.pubsub.has_subscribers(&agent_topic(message.to));
         Notices {
@@ -92,7 +91,7 @@ impl Accepting {
         }
     }
 
-    /// Tells of what is new.
+    /// Publishes the notices of messages that are not duplicates.
     fn tell(&self, notices: Vec<Notices>, accepted: &[Accepted]) {
         let new = notices.into_iter().zip(accepted).filter(|(_, accepted)| **accepted == Accepted::New);
         for (Notices { listeners, topic }, _) in new {
@@ -105,7 +104,7 @@ impl Accepting {
         }
     }
 
-    /// Recipients have news of what was accepted; what their senders are told.
+    /// Counts new messages, wakes their recipients' mailboxes and returns the senders' receipts.
     fn accepted(&self, receipts: Vec<Receipt>, accepted: Vec<Accepted>) -> Vec<Result<Receipt, Refusal>> {
         let is_new = |(_, accepted): &(&Receipt, &Accepted)| **accepted == Accepted::New;
         let of_new = || receipts.iter().zip(&accepted).filter(is_new).map(|(receipt, _)| receipt);
@@ -151,7 +150,7 @@ impl Work for Accepting {
                 plain.push(new);
                 continue;
             };
-            // What came before it is before it, and its want of money is nobody else's.
+            // Flush earlier messages to keep the order. The handoff commits alone, as it may fail for lack of funds.
             answers.extend(self.accept(std::mem::take(&mut plain)).await);
             let (task, handoff) = *with;
             answers.push(self.hand_over(new, task, handoff).await);

@@ -15,15 +15,13 @@ use crate::egress::Outlet;
 /// An operation on a whole batch.
 #[async_trait]
 pub(super) trait Work: Send + Sync + 'static {
-    /// What is asked for.
     type Item: Send + 'static;
-    /// What comes of it.
     type Answer: Send + 'static;
 
-    /// Bytes of one, about.
+    /// An item's approximate size in bytes.
     fn weight(item: &Self::Item) -> usize;
 
-    /// Does it; gives an answer for each, in order.
+    /// Processes a batch and returns one result per item, in order.
     async fn work(&self, items: Vec<Self::Item>) -> Vec<Result<Self::Answer, Refusal>>;
 }
 
@@ -37,14 +35,14 @@ enum To<A> {
 pub struct Waiter<A>(To<A>);
 
 impl<A> Waiter<A> {
-    /// A request, which waits for what the receiver gets.
+    /// A waiter that sends its result to the returned receiver.
     #[must_use]
     pub fn request() -> (Self, oneshot::Receiver<Result<A, Refusal>>) {
         let (sender, receiver) = oneshot::channel();
         (Self(To::Request(sender)), receiver)
     }
 
-    /// A push over a channel.
+    /// A waiter that replies to a channel push.
     #[must_use]
     pub fn push(outlet: Arc<Outlet>, reference: Ref, response: fn(&A) -> Json) -> Self {
         Self(To::Push { outlet, reference, response })
@@ -56,14 +54,14 @@ impl<A> Waiter<A> {
 
     fn give(&mut self, answer: Result<A, Refusal>) {
         match std::mem::replace(&mut self.0, To::Nobody) {
-            // Whoever gave up finds out by asking again.
+            // A caller that gave up learns the result by retrying.
             To::Request(sender) => drop(sender.send(answer)),
             To::Push { outlet, reference, response } => {
                 let (status, response) = match &answer {
                     Ok(answer) => (Status::Ok, response(answer)),
                     Err(refusal) => (Status::Error, refusal.response()),
                 };
-                // What one transaction answers leaves as few writes.
+                // Coalesces one transaction's replies into few writes.
                 outlet.reply_soon(&reference, status, &response);
             }
             To::Nobody => {}
@@ -77,7 +75,7 @@ impl<A> Drop for Waiter<A> {
     }
 }
 
-/// Bytes of one transaction, about; one item may be more.
+/// Approximate bytes per transaction; a single item may exceed it.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The handle for submitting items to a batch.
@@ -86,7 +84,7 @@ pub(super) struct Batcher<W: Work> {
 }
 
 impl<W: Work> Batcher<W> {
-    /// So many may wait, so many go together. Runs until it is dropped.
+    /// `places` is the queue's capacity and `together` the maximum batch size. Runs until dropped.
     pub fn start(work: W, places: usize, together: usize) -> Self {
         let (waiting, mut items) = mpsc::channel(places.max(1));
         let work = Arc::new(work);
@@ -94,7 +92,7 @@ impl<W: Work> Batcher<W> {
             while let Some((item, waiter)) = items.recv().await {
                 let (asked, waiters) = gather::<W>(item, waiter, &mut items, together);
                 let work = work.clone();
-                // Whatever fails in it, those that come later are served.
+                // Spawned so that a panic fails only this batch.
                 let answers = tokio::spawn(async move { work.work(asked).await }).await;
                 let mut answers = answers.unwrap_or_default().into_iter();
                 for waiter in waiters {
@@ -105,9 +103,9 @@ impl<W: Work> Batcher<W> {
         Self { waiting }
     }
 
-    /// Asks; waits for a place alone.
+    /// Enqueues an item. Waits only for queue capacity.
     pub async fn ask(&self, item: W::Item, waiter: Waiter<W::Answer>) {
-        // One that could not be sent is dropped here, and answers that.
+        // If the send fails, dropping the waiter replies with an error.
         drop(self.waiting.send((item, waiter)).await);
     }
 }

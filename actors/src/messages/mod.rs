@@ -39,7 +39,7 @@ use crate::tasks::handoffs::Handoffs;
 
 pub struct Messages {
     context: Arc<Context>,
-    /// What is known of senders and recipients.
+    /// Cache of sender and recipient records.
     addresses: Arc<Addresses>,
     telling: StatusNotifier,
     versions: Table,
@@ -50,7 +50,7 @@ pub struct Messages {
     changes: Arc<AgentChanges>,
 }
 
-/// Tells senders and recipients.
+/// Reports status changes to senders and to recipients' mailboxes.
 #[derive(Clone)]
 pub(crate) struct StatusNotifier {
     pub context: Arc<Context>,
@@ -58,23 +58,23 @@ pub(crate) struct StatusNotifier {
 }
 
 impl StatusNotifier {
-    /// Tells the sender where its message is.
+    /// Publishes a message's status to its sender.
     pub fn sender(&self, outcome: &Outcome) {
         let topic = messages_topic(outcome.from);
-        // Whoever is told has joined, here or at a node that has said so.
+        // Skip it unless the sender has joined on some node.
         if self.mailboxes.is_joined(outcome.from) || !self.context.pubsub.wanted_by(&topic).is_empty() {
             self.context.pubsub.publish(&topic, event::MESSAGE_STATUS, status_of(outcome));
         }
     }
 
-    /// These are settled: nobody pushes them any more, and their senders hear of it if it is new.
+    /// Stops delivery of settled messages, and notifies the senders of those newly settled.
     fn settled<'a>(&self, outcomes: impl Iterator<Item = &'a Outcome> + Clone) {
         self.mailboxes.settled(outcomes.clone().map(|outcome| (outcome.to, outcome.id)));
         outcomes.filter(|outcome| outcome.is_new).for_each(|outcome| self.sender(outcome));
     }
 }
 
-/// Where a message is, as it is told.
+/// The payload of a message status event or reply.
 #[must_use]
 pub fn status_of(outcome: &Outcome) -> Json {
     Json::of(&Settled {
@@ -108,11 +108,11 @@ impl Work for Settling {
                 return wanted.iter().map(|_| Err(refusal.clone())).collect();
             }
         };
-        // Before anybody is answered: what is answered is never pushed again.
+        // Before replying, so that a message is never pushed after its settlement is confirmed.
         self.telling.settled(settled.iter().flatten());
         let answer = |(wanted, settled): (MessageStatus, Result<Outcome, StoreError>)| {
             let outcome = settled?;
-            // To say the same again changes nothing.
+            // Repeating the same verdict succeeds.
             if outcome.status == wanted { Ok(outcome) } else { Err(not_active(outcome.status)) }
         };
         wanted.into_iter().zip(settled).map(answer).collect()
@@ -123,11 +123,11 @@ fn not_active(status: MessageStatus) -> Refusal {
     Refusal::wrong_status(ErrorCode::MessageNotActive, status.as_str())
 }
 
-/// Messages that are ended, or forgotten, in one transaction.
+/// Messages expired or purged per transaction.
 const SWEPT_AT_ONCE: usize = 1_000;
 
 impl Messages {
-    /// With the store and the ports of the mailboxes. Its tasks run until it is dropped.
+    /// Spawns the batching tasks, which run until this is dropped.
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
@@ -161,8 +161,8 @@ impl Messages {
         }
     }
 
-    /// Sends a message; whoever waits is answered when it is durable. `key` is that of the request, by which it is
-    /// known if it has none itself.
+    /// Sends a message and answers `waiter` once it is durable. `key` is the request's idempotency key, used if the
+    /// message has no `dedup_key`.
     pub async fn send(
         &self,
         principal: &Principal,
@@ -184,19 +184,19 @@ impl Messages {
         }
     }
 
-    /// Sends what an agent says of itself; it is known to all when that is answered.
+    /// Sends a status update and applies it to the agent before returning.
     async fn send_status(&self, new: NewMessage) -> Result<Receipt, Refusal> {
         let (from, payload) = (new.message.from, new.message.payload.clone().unwrap_or_else(Json::null));
         self.changes.check_status(from, &payload).await?;
         let (waiter, answer) = Waiter::request();
         self.accepting.ask((new, None), waiter).await;
         let receipt = answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?;
-        // As of when the message was sent first: a repeat does not bring back what is old.
+        // Uses the original send time, so that a duplicate cannot restore an old status.
         self.changes.set_status(from, &payload, receipt.inserted_at, receipt.deduplicated).await?;
         Ok(receipt)
     }
 
-    /// Checks who sends what to whom. Reads nothing but what is not known yet.
+    /// Authorises, validates and builds a message, using cached records where possible.
     async fn prepare(
         &self,
         principal: &Principal,
@@ -234,7 +234,7 @@ impl Messages {
         let once = self.once(&request, from, guarantee, key)?;
         let bytes = request.payload.as_bytes().len();
         if let Err(refusal) = self.addresses.take_place(from, to, &recipient, bytes).await {
-            // A repeat takes no place: its sender is told of the first.
+            // A duplicate needs no queue space: its sender gets the original receipt.
             let Some((key, _)) = &once else { return Err(refusal) };
             if !self.context.store.is_known(from, key.clone(), now).await? {
                 return Err(refusal);
@@ -262,8 +262,8 @@ impl Messages {
         Ok(NewMessage { message, once })
     }
 
-    /// Whether the recipient is there for the sender, and takes this from it. Whoever was written to can answer, and
-    /// the parties of a task can speak, whoever else finds them; new work is another matter.
+    /// Checks that the recipient is visible to the sender and accepts this message. Replies and messages between a
+    /// task's parties are allowed regardless of audience; handoffs are not.
     async fn check_audience(
         &self,
         sender: &Address,
@@ -286,7 +286,7 @@ impl Messages {
         }
     }
 
-    /// What is known of an agent.
+    /// An agent's cached messaging record.
     ///
     /// # Errors
     /// `not_found`, or the store cannot be read.
@@ -294,7 +294,7 @@ impl Messages {
         self.addresses.of(agent).await
     }
 
-    /// By what a repeat is known: the message's own key, else that of the request.
+    /// Key and fingerprint for deduplicating an exactly-once message. Its own key overrides the request's.
     fn once(
         &self,
         request: &MessageRequest,
@@ -310,13 +310,13 @@ impl Messages {
         Ok(Some((key.to_owned(), request.fingerprint(from))))
     }
 
-    /// Notes what a recipient says of a message; whoever waits is answered when it is durable.
+    /// Stores a recipient's verdict on a message and answers `waiter` once it is durable.
     pub async fn settle(&self, to: AgentId, id: MessageId, verdict: Verdict, waiter: Waiter<Outcome>) {
         let now = self.context.environment.now();
         self.settling.ask(Settle { id, to, verdict, now }, waiter).await;
     }
 
-    /// A message, if it is any business of the caller's, and whether they are its sender and its recipient.
+    /// Returns a message that the caller may see, with `(is_sender, is_recipient)`.
     ///
     /// # Errors
     /// `not_found`: there is no such message for this caller.
@@ -326,7 +326,7 @@ impl Messages {
         id: MessageId,
     ) -> Result<(Message, (bool, bool)), Refusal> {
         let message = self.context.store.message(id).await?;
-        // Who acts as one of their agents sees what that one has.
+        // A user acting as one of their agents sees only that agent's messages.
         let acting = Principal { user: principal.acting_user(), ..principal.clone() };
         let sent = self.is_own(&acting, message.from).await?;
         let received = self.is_own(&acting, message.to).await?;
@@ -337,7 +337,7 @@ impl Messages {
         }
     }
 
-    /// Whether a caller speaks for an agent.
+    /// Whether the caller is the agent or its owner.
     pub async fn is_own(&self, principal: &Principal, agent: AgentId) -> Result<bool, Refusal> {
         if principal.agent == Some(agent) || principal.user.is_none() {
             return Ok(principal.agent == Some(agent));
@@ -357,12 +357,12 @@ impl Messages {
         Ok(Page { items, ..page })
     }
 
-    /// Queues a dead letter again, for either of its parties, if it could be sent now. Of several at once one does, and
-    /// all are answered how it is then.
+    /// Requeues a dead letter at either party's request, if it could be sent now. Concurrent calls requeue it once, and
+    /// all return its resulting state.
     ///
     /// # Errors
-    /// It is none of the caller's; it is no dead letter, or not kept any longer; its sender may not send to its
-    /// recipient any more, or as much waits for that as may.
+    /// The message is not the caller's, is not a dead letter, or has expired; its sender may no longer send to the
+    /// recipient; the recipient's queue is full.
     pub async fn redeliver(&self, principal: &Principal, id: MessageId) -> Result<Message, Refusal> {
         principal.require(Scope::Write)?;
         let (message, _) = self.visible(principal, id).await?;
@@ -380,7 +380,7 @@ impl Messages {
                 Ok(queued)
             }
             Err(StoreError::Conflict) => {
-                // It was a dead letter just now: somebody else has done it, or it has ended.
+                // Another caller requeued it, or it has ended meanwhile.
                 let after = self.context.store.message(id).await?.as_of(now);
                 let is_again = matches!(after.status, MessageStatus::Queued | MessageStatus::Delivered);
                 if is_again { Ok(after) } else { Err(not_active(after.status)) }
@@ -389,7 +389,7 @@ impl Messages {
         }
     }
 
-    /// Ends and forgets what is not kept any longer; gives how many messages that were.
+    /// Expires and purges old messages. Returns both counts, in that order.
     pub async fn sweep(&self) -> Result<(usize, usize), Refusal> {
         let now = self.context.environment.now();
         let kept_ms = i64::try_from(self.context.limits.message_ids_kept_ms).unwrap_or(i64::MAX);
@@ -417,10 +417,10 @@ impl Messages {
     }
 }
 
-/// Whether two agents are on terms on which one sends to the other.
+/// Checks that the sender is not blocked and that both agents may connect.
 fn may_send(sender: &Address, from: AgentId, recipient: &Address, now: Timestamp) -> Result<(), Refusal> {
     if recipient.is_blocked(from, now) {
-        // Who is blocked is not told of it.
+        // Do not reveal the block to the sender.
         return Err(unknown("to_agent_id"));
     }
     if !(sender.may_connect && recipient.may_connect) {
@@ -433,7 +433,7 @@ fn speaks_for(principal: &Principal, agent: AgentId, address: &Address) -> bool 
     principal.agent == Some(agent) || principal.user.is_some() && principal.user == address.owner
 }
 
-/// Under 2.0.0 a message is signed; one that is signed under another version must be signed as well as there.
+/// Version 2.0.0 requires a signature. Under earlier versions it is optional, but verified if present.
 fn check_signature(
     request: &MessageRequest,
     from: AgentId,

@@ -22,23 +22,23 @@ pub struct Ledger {
     pub settings: LedgerSettings,
 }
 
-/// A movement of money that somebody asks for.
+/// A requested movement of money.
 #[derive(Clone, Debug)]
 pub struct Order {
     /// Greater than zero.
     pub amount: Amount,
-    /// What whoever asks calls it: the same again is the same movement.
+    /// The caller's idempotency key.
     pub reference: Option<String>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Posted {
     pub entry: Entry,
-    /// Whether it was there already.
+    /// Whether an earlier request already posted it.
     pub is_duplicate: bool,
 }
 
-/// Which way money goes between an account and the world outside.
+/// Whether money enters or leaves the ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     Credit,
@@ -46,11 +46,11 @@ pub enum Direction {
 }
 
 impl Ledger {
-    /// The operator puts money into an account, or takes it out.
+    /// Credits or debits an account for the operator.
     ///
     /// # Errors
-    /// `invalid_amount` for nothing, `insufficient_balance`, `already_exists` when the reference is that of another
-    /// movement, `limit_reached` when more would be in an account than can be counted.
+    /// `invalid_amount` for zero, `insufficient_balance`, `already_exists` if a different movement has the reference,
+    /// `limit_reached` if the balance would overflow.
     pub async fn adjust(
         &self,
         account: Account,
@@ -85,10 +85,10 @@ impl Ledger {
         self.post(ledger::transfer(user, from, to, order.amount, &name, order.reference, now)).await
     }
 
-    /// An agent pays another for something that their team knows.
+    /// Pays another agent for an entry in their team's knowledge.
     ///
     /// # Errors
-    /// As for [`Self::adjust`]; `invalid_payload` when it would pay itself.
+    /// As for [`Self::adjust`]; `invalid_payload` if the agent would pay itself.
     pub async fn reward(
         &self,
         knowledge: EntryId,
@@ -104,12 +104,11 @@ impl Ledger {
             .await
     }
 
-    /// What an agent or a user has.
     pub async fn balance(&self, account: Account) -> Result<Balance, Refusal> {
         self.context.store.balance(account).await.map_err(Refusal::from)
     }
 
-    /// Names a movement: by its reference if it has one.
+    /// Validates an order and returns its unique name, derived from its reference if it has one.
     fn name(&self, order: &Order) -> Result<String, Refusal> {
         if order.amount == Amount::ZERO {
             return Err(Refusal::field(ErrorCode::InvalidAmount, "amount", "must be above zero"));

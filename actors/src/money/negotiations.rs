@@ -29,26 +29,26 @@ use crate::ports::store::{NegotiationFilter, Page, PageRequest, StoreError, Stor
 use crate::runtime::session::{Decision, Rules, Sessions};
 use crate::runtime::supervisor::ChildSpec;
 
-/// The topic within `negotiation:<id>` on which one side is told what the other need not hear.
+/// One side's private subtopic of `negotiation:<id>`.
 #[must_use]
 pub fn side_topic(id: NegotiationId, side: Side) -> String {
     part(&negotiation_topic(id), side.as_str())
 }
 
-/// The topic within `agents:discovery` on which one agent is told what nobody else need hear.
+/// One agent's private subtopic of `agents:discovery`.
 #[must_use]
 pub fn discovery_topic(agent: AgentId) -> String {
     part(DISCOVERY, &agent.to_string())
 }
 
 pub struct Outcome {
-    /// What the negotiation is now.
+    /// The state after the command.
     pub negotiation: Negotiation,
-    /// What it has just ended in, as it is stored.
+    /// The stored agreement document, if the command concluded one.
     pub agreement: Option<Json>,
 }
 
-/// The rules, with what they need.
+/// Loads, updates and publishes negotiations.
 pub struct NegotiationRules {
     context: Arc<Context>,
     settings: Settings,
@@ -92,7 +92,7 @@ impl Rules for NegotiationRules {
         let (name, payload) = match &change.happened {
             Happened::Offered => {
                 let Some(offer) = after.offers.last() else { return };
-                // Not echoed: whoever made it has the answer.
+                // Not echoed to the author, who gets the reply.
                 if let Some(author) = after.side_of(offer.agent_id) {
                     let topic = side_topic(after.id, author.other());
                     self.context.pubsub.publish(&topic, event::OFFER, Json::of(offer));
@@ -106,7 +106,7 @@ impl Rules for NegotiationRules {
                 let payload =
                     json!({ "session_id": after.id, "reason": after.reason, "agent_id": after.ended_by });
                 let payload = Json::of(&payload);
-                // The other side hears it under the name by which it was pushed, too.
+                // The other side also gets it under the event name that was pushed.
                 if let Some(author) = after.ended_by.and_then(|agent| after.side_of(agent)) {
                     self.context.pubsub.publish(
                         &side_topic(after.id, author.other()),
@@ -135,7 +135,7 @@ impl Rules for NegotiationRules {
     }
 }
 
-/// That an agreement was made: what is broadcast, and what its accepter is answered.
+/// The payload announcing an agreement, used for the broadcast and for the reply to the accepting side.
 #[must_use]
 pub fn completed(negotiation: &Negotiation, agreement: &Json) -> Json {
     #[derive(Serialize)]
@@ -149,7 +149,7 @@ pub fn completed(negotiation: &Negotiation, agreement: &Json) -> Json {
     struct Agreed {
         amount: Json,
     }
-    // The agreement is passed on as it was signed, never read and written anew.
+    // The agreement is passed on exactly as signed, never re-serialised.
     let amount = agreement.parse::<Agreed>().ok().map(|agreed| agreed.amount);
     let (session_id, agreement_id) = (negotiation.id, negotiation.agreement);
     Json::of(&Completed { session_id, agreement_id, amount, agreement })
@@ -171,7 +171,6 @@ pub struct Negotiations {
 }
 
 impl Negotiations {
-    /// None live yet.
     #[must_use]
     pub fn new(context: &Arc<Context>, settings: Settings, server: ServerKey) -> Self {
         let rules = NegotiationRules { context: context.clone(), settings, server };
@@ -184,7 +183,7 @@ impl Negotiations {
         Self { sessions, context: context.clone() }
     }
 
-    /// How the supervisor of their actors is started.
+    /// The child spec of the negotiation supervisor.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         self.sessions.child()
@@ -196,23 +195,21 @@ impl Negotiations {
         self.sessions.rules().server.public()
     }
 
-    /// A negotiation.
-    ///
     /// # Errors
     /// `not_found`, or the store cannot be read.
     pub async fn read(&self, id: NegotiationId) -> Result<Negotiation, Refusal> {
         self.sessions.read(id).await
     }
 
-    /// Does something in a negotiation.
+    /// Applies a command to a negotiation.
     ///
     /// # Errors
-    /// What the rules refuse; `not_found`; the node or its store cannot take it.
+    /// The rules reject it; `not_found`; the node is overloaded or the store fails.
     pub async fn ask(&self, id: NegotiationId, command: Command) -> Result<Outcome, Refusal> {
         self.sessions.ask(id, command).await
     }
 
-    /// What the next agreement may be called.
+    /// Generates an id for a new agreement.
     #[must_use]
     pub fn agreement_id(&self) -> AgreementId {
         AgreementId::new(self.context.environment.now(), self.context.environment.id_entropy())
@@ -223,11 +220,11 @@ impl Negotiations {
         self.sessions.sweep().await
     }
 
-    /// Begins a negotiation with another agent, which is told.
+    /// Opens a negotiation and notifies the other agent.
     ///
     /// # Errors
-    /// The other is unknown, not active, or one blocks the other; the task is none of theirs; the id is used; the agent
-    /// has as many open as it may; or what [`Opening::open`] refuses.
+    /// The other agent is unknown or inactive, or one blocks the other; the task is not theirs; the id is taken; the
+    /// caller has too many open negotiations; or [`Opening::open`] rejects the request.
     pub async fn open(&self, caller: &Agent, request: OpenRequest) -> Result<Negotiation, Refusal> {
         let chosen = request.chosen_id()?;
         let now = self.context.environment.now();
@@ -273,7 +270,7 @@ impl Negotiations {
         Ok(negotiation)
     }
 
-    /// Why an id cannot be used again: of what others have, no more is said than that it is not to be had.
+    /// The error for an id already in use. An outsider learns only that it must pick another.
     async fn taken(&self, id: NegotiationId, by: AgentId) -> Refusal {
         match self.context.store.negotiation(id).await {
             Ok(there) if there.side_of(by).is_some() => {
@@ -283,14 +280,14 @@ impl Negotiations {
         }
     }
 
-    /// On which side of a task the caller is, and who is on the other.
+    /// The caller's side of a task, and the agent on the other side.
     async fn sides_of(
         &self,
         task: TaskId,
         caller: &Agent,
         named: Option<AgentId>,
     ) -> Result<(Side, AgentId), Refusal> {
-        // Somebody else's task does not exist.
+        // Other agents' tasks are reported as not found.
         let unknown = || Refusal::field(ErrorCode::NotFound, "task_id", "there is no such task");
         let task = self.context.store.task(task).await.map_err(|error| match error {
             StoreError::NotFound => unknown(),

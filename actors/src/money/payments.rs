@@ -37,15 +37,14 @@ pub struct Payments {
     sessions: Sessions<PaymentRules>,
 }
 
-/// How a channel is read, changed and told.
+/// Loads, updates and publishes payment channels.
 pub struct PaymentRules {
     context: Arc<Context>,
     analytics: Arc<Analytics>,
     periods: Periods,
 }
 
-/// Under which capability figures have what was earned by payment channels: those move money for whatever the two agree
-/// on.
+/// The capability under which analytics records payment channel earnings, which belong to no particular task.
 pub(crate) const CAPABILITY: &str = "payment";
 
 #[async_trait]
@@ -80,7 +79,7 @@ impl Rules for PaymentRules {
         }
         let topic = payment_topic(after.id);
         for told in &step.told {
-            // Each side listens under its own name, so that what is for one reaches one, and in order.
+            // Each side has its own subtopic, so private and shared events reach it in order.
             for side in [Side::A, Side::B] {
                 if told.to == Audience::Both || told.to == Audience::Only(side) {
                     let of_side = part(&topic, &after.agent(side).to_string());
@@ -104,7 +103,6 @@ fn period(ms: u64) -> i64 {
 }
 
 impl Payments {
-    /// None in use yet.
     #[must_use]
     pub fn new(context: &Arc<Context>, analytics: Arc<Analytics>) -> Self {
         let periods = Periods { proposal_ms: period(context.limits.payment_proposal_ms) };
@@ -118,7 +116,7 @@ impl Payments {
         Self { sessions, context: context.clone() }
     }
 
-    /// How the supervisor of its actors is started.
+    /// The child spec of the payment channel supervisor.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         self.sessions.child()
@@ -128,12 +126,12 @@ impl Payments {
         &self.sessions.rules().context.store
     }
 
-    /// Opens a channel to another agent, and holds what the opener puts in.
+    /// Opens a channel to another agent and holds the opener's deposit.
     ///
     /// # Errors
-    /// What [`OpenRequest::open`] refuses; the other agent is unknown, not active, or blocks or is blocked by the
-    /// opener; `insufficient_balance`; `already_exists` when there is a channel of the chosen id; `limit_reached` when
-    /// it has opened as many as it may, and they are not over.
+    /// [`OpenRequest::open`] rejects the request; the other agent is unknown, inactive, or blocks or is blocked by the
+    /// opener; `insufficient_balance`; `already_exists` if the chosen id is taken; `limit_reached` if the opener has
+    /// too many unfinished channels.
     pub async fn open(
         &self,
         opener: &Agent,
@@ -141,7 +139,7 @@ impl Payments {
         key: Option<RequestHash>,
     ) -> Result<Channel, Refusal> {
         let now = self.context.environment.now();
-        // Under a key the id follows from it, so that the same request opens no second channel.
+        // Derive the id from the idempotency key, so that a retry opens no second channel.
         let id = match key {
             Some(key) => PaymentChannelId::of_request(key),
             None => PaymentChannelId::new(now, self.context.environment.id_entropy()),
@@ -159,14 +157,14 @@ impl Payments {
         .await?;
         let live_max = self.context.limits.payment_channels_per_agent_max;
         match self.store().create_payment_channel(channel.clone(), entry, live_max).await {
-            // Its first answer was lost.
+            // A retry of a request whose reply was lost.
             Err(StoreError::AlreadyExists) if key.is_some() && request.channel_id.is_none() => {
                 let made = self.of_party(id, opener.id).await?;
-                // A key is free again after its time; then this is another request.
+                // Once the key has expired, this counts as a new request.
                 let is_over = now.ms_since(made.created_at) >= KEPT_MS;
                 if is_over { Box::pin(self.open(opener, request, None)).await } else { Ok(made) }
             }
-            // Of what others have, no more is said than that the id is not to be had.
+            // An outsider learns only that it must pick another id.
             Err(StoreError::AlreadyExists) if self.of_party(channel.id, opener.id).await.is_err() => {
                 let message = "cannot be used: pick a new UUID";
                 Err(Refusal::field(ErrorCode::InvalidPayload, "channel_id", message))
@@ -193,10 +191,10 @@ impl Payments {
         }
     }
 
-    /// A party does something.
+    /// Applies a party's action to a channel.
     ///
     /// # Errors
-    /// What the rules refuse; a reason or evidence that is too large.
+    /// The rules reject it, or its reason or evidence is too large.
     pub async fn act(&self, id: PaymentChannelId, agent: AgentId, action: Action) -> Result<Json, Refusal> {
         match &action {
             Action::Reject(rejection) => {
@@ -228,7 +226,7 @@ impl Payments {
         self.sessions.ask(id, Command::Resolve(resolution)).await
     }
 
-    /// Has proposals lapse and unaccepted channels expire.
+    /// Expires overdue proposals and unaccepted channels.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         self.sessions.sweep().await
     }

@@ -40,7 +40,7 @@ impl Receiver for Dispatcher {
 }
 
 impl Actors {
-    /// Another node says something.
+    /// Routes a peer's message.
     fn hear(&self, node: NodeKey, message: Message) {
         match message {
             Message::Interest(interest) => self.core.pubsub.node_wants(&node, &interest),
@@ -70,7 +70,7 @@ impl Actors {
         }
     }
 
-    /// Another node has come up, or it and this one may have missed something of each other.
+    /// Resynchronises with a node that has joined, or after messages to or from it may have been lost.
     fn resync_node(&self, node: &NodeKey) {
         self.core.pubsub.node_up(node);
         self.core.streams.node_changed(node);

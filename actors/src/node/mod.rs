@@ -16,7 +16,7 @@ use crate::realtime::Realtime;
 use crate::runtime::supervisor::{self, Supervisor};
 use crate::services::Core;
 
-/// The shared services and the protocols built on them. The node hears its cluster as long as this lives.
+/// The shared services and the protocols built on them. Cluster events are handled until this is dropped.
 pub struct Actors {
     pub core: Arc<Core>,
     pub realtime: Arc<Realtime>,
@@ -26,8 +26,6 @@ pub struct Actors {
 }
 
 impl Actors {
-    /// # Errors
-    /// An actor does not start.
     pub async fn start(parts: Parts) -> Result<Arc<Self>, ActorProcessingErr> {
         let session_key = parts.server_key.derive("console sessions");
         let core = Arc::new(services::build(parts));
@@ -61,7 +59,7 @@ impl Actors {
         Ok(actors)
     }
 
-    /// Listens to the other nodes from now on.
+    /// Starts handling cluster events and membership changes.
     fn join_cluster(self: &Arc<Self>) {
         if self.core.cluster.is_alone() {
             return;
@@ -84,7 +82,7 @@ impl Actors {
         });
     }
 
-    /// Waits until the supervisor has given up, which a node does not survive.
+    /// Resolves when the root supervisor stops, which is fatal to the node.
     pub async fn failed(&self) {
         // Without a timeout there is no error.
         let _never = self.supervisor.wait(None).await;

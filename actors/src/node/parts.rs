@@ -17,12 +17,10 @@ use crate::reports::global_stats::Load;
 use crate::settings::{FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings};
 use crate::webhooks::Caller;
 
-/// What a node is started with.
 pub struct Parts {
     pub environment: Environment,
     pub limits: Limits,
     pub streams: StreamSettings,
-    /// Settings of the ledger.
     pub ledger: LedgerSettings,
     pub tasks: TaskSettings,
     pub queue: QueueSettings,
@@ -31,25 +29,24 @@ pub struct Parts {
     pub metrics: Metrics,
     /// Figures, alerts and webhooks.
     pub reports: ReportParts,
-    /// Shards of topics: as many as there are processors.
+    /// Number of pub/sub shards: one per processor.
     pub shards: usize,
     /// Versions of the agents' protocol.
     pub versions: protocol_version::Table,
     pub negotiation: negotiation::Settings,
-    /// With which the server signs what it attests.
+    /// Signs the server's attestations.
     pub server_key: ServerKey,
     /// Whether crash drills are allowed.
     pub drills: bool,
 }
 
-/// What figures, alerts and webhooks need.
+/// Dependencies of figures, alerts and webhooks.
 pub struct ReportParts {
-    /// Where figures are kept.
     pub figures: Arc<dyn FigureStore>,
     pub alerts: AlertSettings,
-    /// How much of the machine is in use.
+    /// Machine utilisation.
     pub load: Load,
-    /// Who sees figures of all agents together.
+    /// Who may see the global figures.
     pub figures_for: FigureSettings,
     pub webhooks: WebhookSettings,
     pub caller: Arc<dyn Caller>,

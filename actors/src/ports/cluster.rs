@@ -10,30 +10,28 @@ use muster_protocol::cluster::polls::ForwardedPoll;
 use muster_protocol::cluster::{Member, Members, Message};
 use tokio::sync::watch;
 
-/// Something that came from the cluster.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A node is up. What was known of another incarnation of it is gone by then ([`Event::Down`]).
+    /// A node is up. [`Event::Down`] for any previous incarnation is delivered first.
     Up(NodeKey),
-    /// A node is gone: by its own word, by silence, or because it has started again.
+    /// A node has left, timed out or restarted.
     Down(NodeKey),
-    /// Messages to and from this node that were under way may be lost. It is still up.
+    /// In-flight messages to and from this node may be lost. It is still up.
     Reset(NodeKey),
     Message(NodeKey, Box<Message>),
 }
 
-/// Takes what concerns clients that poll, whom the front end serves.
+/// Handles long-poll traffic between nodes. Implemented by the front end.
 pub trait Polls: Send + Sync + 'static {
-    /// A node says something about a request, or passes one on.
+    /// Handles a forwarded request, or a peer's message about one.
     fn hear(&self, node: NodeKey, passed: ForwardedPoll);
 
-    /// What was asked of a node and by it may be lost.
+    /// Requests forwarded to or from `node` may have been lost.
     fn missed(&self, node: &NodeKey);
 }
 
-/// Takes what comes from the cluster.
 pub trait Receiver: Send + Sync + 'static {
-    /// Notes it, without waiting.
+    /// Must not block.
     fn receive(&self, event: Event);
 }
 
@@ -45,19 +43,18 @@ pub trait Cluster: Send + Sync + 'static {
         false
     }
 
-    /// The nodes that are up, and every change of that. A node is among them before its [`Event::Up`] and until its
-    /// [`Event::Down`].
+    /// Watches the live nodes. A node is listed from before its [`Event::Up`] until its [`Event::Down`].
     fn members(&self) -> watch::Receiver<Arc<Members>>;
 
-    /// Sends to a node; `false` when it is not up, or when so much waits for it that the session is reset instead.
+    /// Returns `false` if the node is down, or if its backlog is full, which resets the session.
     fn send(&self, to: &NodeKey, message: Message) -> bool;
 
-    /// Sends one message to several nodes; gives how many of them did not take it.
+    /// Sends one message to several nodes. Returns the number of failed sends.
     fn send_each(&self, to: &[NodeKey], message: Message) -> usize {
         to.iter().filter(|node| !self.send(node, message.clone())).count()
     }
 
-    /// Bytes that wait for a node, or are under way to it.
+    /// Bytes queued or in flight to a node.
     fn backlog(&self, _to: &NodeKey) -> usize {
         0
     }
@@ -69,10 +66,10 @@ pub trait Cluster: Send + Sync + 'static {
         members.nodes.iter().map(|member| &member.key).filter(|key| *key != self.me()).cloned().collect()
     }
 
-    /// Begins: from now on events go to `receiver`. Called once.
+    /// Starts delivering events to `receiver`. Called once.
     fn start(&self, receiver: Arc<dyn Receiver>);
 
-    /// Lets the others know that this node is going away: it takes over nothing any more.
+    /// Announces that this node is shutting down and takes no new ownership.
     fn drain(&self);
 }
 
@@ -82,7 +79,6 @@ pub struct Alone {
 }
 
 impl Alone {
-    /// A cluster of this node.
     #[must_use]
     pub fn new(me: NodeKey) -> Self {
         let nodes = vec![Member { key: me.clone(), draining: false, suspect: false, central: true }];

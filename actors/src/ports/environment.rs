@@ -10,17 +10,16 @@ pub trait Clock: Send + Sync + 'static {
     /// Wall-clock time, for records and for what clients see.
     fn now(&self) -> Timestamp;
 
-    /// Microseconds that never go back, for intervals.
+    /// Monotonic time, for measuring intervals.
     fn monotonic_us(&self) -> u64;
 }
 
-/// Draws random bytes.
 pub trait Entropy: Send + Sync + 'static {
-    /// Fills the buffer with bytes nobody can guess.
+    /// Fills the buffer with cryptographically secure random bytes.
     fn fill(&self, buffer: &mut [u8]);
 }
 
-/// Time and randomness together, as they are passed around.
+/// A clock and a source of randomness.
 #[derive(Clone)]
 pub struct Environment {
     pub clock: Arc<dyn Clock>,
@@ -28,11 +27,10 @@ pub struct Environment {
     ids_made: Arc<AtomicU32>,
 }
 
-/// Of the bits that follow an id's time, those that count (RFC 9562 §6.2, method 1); 48 random ones are left.
+/// Width of the counter after an id's timestamp (RFC 9562 §6.2, method 1). Leaves 48 random bits.
 const COUNTER_BITS: u32 = 26;
 
 impl Environment {
-    /// From a clock and a source of randomness.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>) -> Self {
         Self { clock, entropy, ids_made: Arc::default() }
@@ -43,25 +41,23 @@ impl Environment {
         self.clock.now()
     }
 
-    /// Monotonic milliseconds.
     #[must_use]
     pub fn monotonic_ms(&self) -> u64 {
         self.clock.monotonic_us() / 1_000
     }
 
-    /// Monotonic microseconds.
     #[must_use]
     pub fn monotonic_us(&self) -> u64 {
         self.clock.monotonic_us()
     }
 
-    /// What follows the time in an id: a count, then randomness. Ids that are made here within one millisecond sort in
-    /// the order in which they were made (but where the count begins again, every 2^26 ids).
+    /// The part of an id after its timestamp: a counter, then random bits. Ids generated here within one millisecond
+    /// sort in creation order, except when the counter wraps, every 2^26 ids.
     #[must_use]
     pub fn id_entropy(&self) -> IdEntropy {
         let mut bytes: IdEntropy = self.random();
         let nth = self.ids_made.fetch_add(1, Ordering::Relaxed) % (1 << COUNTER_BITS);
-        // Of the first two bytes an id takes the low 12 bits, of the third the low 6.
+        // An id uses the low 12 bits of the first two bytes and the low 6 bits of the third.
         let [_, _, low_bits @ ..] = (nth & 0x3FFF).to_be_bytes();
         let [_, _, high_bits @ ..] = (nth >> 14).to_be_bytes();
         bytes[..2].copy_from_slice(&high_bits);
@@ -69,7 +65,6 @@ impl Environment {
         bytes
     }
 
-    /// Random bytes.
     #[must_use]
     pub fn random<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];

@@ -63,28 +63,26 @@ pub use self::teams::TeamStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookStore, Whose};
 pub use self::work::{LaneCount, Round, RoundResult, Taker, WorkGroup, WorkStore};
 
-/// Why a transaction did not happen. Nothing was changed.
+/// Why a transaction failed. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// What it speaks of is not there.
     #[error("not found")]
     NotFound,
-    /// There is one of that name already.
     #[error("already exists")]
     AlreadyExists,
-    /// The owner has as many of these as it may.
+    /// The owner's quota for this kind of record is used up.
     #[error("limit reached")]
     LimitReached,
-    /// The task is in another state than the caller believed.
+    /// The task is not in the expected state. Carries the actual one.
     #[error("the task is {}", .0.as_str())]
     WrongStatus(TaskStatus),
     /// The record changed since it was read.
     #[error("changed since it was read")]
     Conflict,
-    /// An account has only so much, which is less than is to be taken from it.
+    /// A debit exceeds the account's balance. Carries the available amount.
     #[error("insufficient balance")]
     InsufficientBalance(Amount),
-    /// Another owner has claimed the stream since: this one's epoch or seq is old.
+    /// Another owner has claimed the stream: the caller's epoch or seq is stale.
     #[error("fenced off by a newer owner")]
     Fenced,
     /// The store cannot be reached or written now.
@@ -92,7 +90,6 @@ pub enum StoreError {
     Unavailable(String),
 }
 
-/// What it means to a client.
 impl From<StoreError> for Refusal {
     fn from(error: StoreError) -> Self {
         match error {
@@ -116,63 +113,56 @@ pub type StoreResult<T> = Result<T, StoreError>;
 /// Cap on the reported total of a list.
 pub const COUNTED_MAX: u64 = 10_000;
 
-/// A part of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T> {
     /// Newest first.
     pub items: Vec<T>,
-    /// Of the whole list; of some lists no more than [`COUNTED_MAX`].
+    /// Size of the whole list. Some lists cap it at [`COUNTED_MAX`].
     pub total: u64,
-    /// Where the next part begins, if there is one.
+    /// Cursor of the next page, if any.
     pub next: Option<[u8; 16]>,
 }
 
-/// Which part of a list.
 #[derive(Clone, Copy, Debug)]
 pub struct PageRequest {
-    /// Items at most.
     pub limit: usize,
-    /// What [`Page::next`] said.
+    /// The previous page's [`Page::next`].
     pub after: Option<[u8; 16]>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TaskFilter {
-    /// Of which this agent is client or provider.
+    /// Matches the client or the provider.
     pub agent: Option<AgentId>,
-    /// Of which this user's agent is the client, or of which the agent of this user is the provider.
+    /// Matches the owner of the client or of the provider.
     pub user: Option<UserId>,
     pub status: Option<TaskStatus>,
-    /// Of which this agent is the provider.
     pub provider: Option<AgentId>,
-    /// Of which this agent is the client.
     pub client: Option<AgentId>,
-    /// Of which this agent is one side as well.
+    /// A further agent that must be the client or the provider.
     pub with: Option<AgentId>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HiringFilter {
-    /// Which this user ordered, or in which an agent of this user is hired.
+    /// Matches the user who ordered the hiring or owns the hired agent.
     pub user: Option<UserId>,
-    /// In which this agent is the client or is hired.
+    /// Matches the client or the hired agent.
     pub agent: Option<AgentId>,
     pub status: Option<HiringStatus>,
-    /// Without so many of the newest.
+    /// Offset from the newest hiring.
     pub skip: u32,
 }
 
-/// Where a stream stands.
+/// A stream's stored state and latest chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamHead {
-    /// What its owner writes under: given by the last claim; 0 when it was never claimed, or nothing is written any
-    /// more.
+    /// The fencing token of the latest claim; 0 if the stream was never claimed or has ended.
     pub epoch: u64,
-    /// The task it belongs to.
     pub task: Task,
-    /// Seq of its newest chunk; 0 when it never had one.
+    /// Seq of the newest chunk; 0 if none was ever appended.
     pub last_seq: u64,
-    /// Its newest chunks, oldest first, as many as were asked for.
+    /// The newest chunks, oldest first, up to the requested limits.
     pub newest: Vec<Chunk>,
     /// First seq the store still has; `last_seq + 1` when it has none.
     pub first_seq: u64,
@@ -182,13 +172,13 @@ pub struct StreamHead {
 #[derive(Clone, Debug)]
 pub struct Append {
     pub task: TaskId,
-    /// Given to the writer when it claimed the stream; whoever holds an older one than the last is fenced off.
+    /// From the writer's claim. A stale epoch is fenced off.
     pub epoch: u64,
-    /// Without a gap, from one past the stored last seq.
+    /// Contiguous, starting right after the last stored seq.
     pub chunks: Vec<Chunk>,
-    /// Whether this begins the task: it moves from pending to in progress.
+    /// Whether this moves the task from pending to in progress.
     pub begins_task: bool,
-    /// Whether somebody waits until they are durable; else they may wait some milliseconds for company.
+    /// Whether a caller awaits the commit. If not, it may be delayed a few milliseconds for batching.
     pub is_awaited: bool,
     pub now: Timestamp,
 }
@@ -204,29 +194,28 @@ impl Append {
 /// Called once with the outcome of an [`Append`], when it is durable or has failed.
 pub type AppendDone = Box<dyn FnOnce(StoreResult<()>) + Send>;
 
-/// How a task ends.
+/// A request to end a task.
 #[derive(Clone, Debug)]
 pub struct Finish {
     pub task: TaskId,
-    /// Given to the caller when it claimed the task's stream.
+    /// From the caller's claim on the task's stream.
     pub epoch: u64,
     pub ending: Ending,
     /// The agent that ended it, if one did.
     pub by: Option<AgentId>,
-    /// Last seq the caller has given out: every chunk must be stored before the end is.
+    /// The last seq the caller assigned. Every chunk must be stored before the task ends.
     pub last_seq: u64,
     pub now: Timestamp,
 }
 
-/// Who gets a task instead.
+/// A request to change a task's provider.
 #[derive(Clone, Debug)]
 pub struct Reassign {
     pub task: TaskId,
-    /// Given to the caller when it claimed the task's stream.
+    /// From the caller's claim on the task's stream.
     pub epoch: u64,
-    /// Who does it from now on.
+    /// The new provider.
     pub provider: AgentId,
-    /// Who has decided that.
     pub by: AgentId,
     pub now: Timestamp,
 }
@@ -234,41 +223,40 @@ pub struct Reassign {
 /// Users, credentials and agents.
 #[async_trait]
 pub trait AccountStore: Send + Sync + 'static {
-    /// Keeps the hash of the operator's token, unless one is kept already; gives the one that is.
+    /// Stores the hash of the operator's token unless one exists. Returns the stored hash.
     async fn operator_hash(&self, first: SecretHash) -> StoreResult<SecretHash>;
 
     async fn create_user(&self, user: User) -> StoreResult<()>;
     async fn user(&self, id: UserId) -> StoreResult<User>;
     async fn users(&self, page: PageRequest) -> StoreResult<Page<User>>;
 
-    /// Adds a credential. An owner has `live_max` live keys and tokens at most, and as many sessions: a further key is
-    /// refused, a further session takes the place of the oldest, which is revoked and given back. Not found: its parent
-    /// or its maker is not live any more.
+    /// Adds a credential. An owner may have `live_max` live keys and tokens, plus `live_max` sessions. At the limit a
+    /// key is rejected, while a session revokes the oldest one, whose id is returned. `NotFound`: the parent or issuing
+    /// credential is no longer live.
     async fn create_credential(
         &self,
         credential: Credential,
         hash: SecretHash,
         live_max: usize,
     ) -> StoreResult<Vec<CredentialId>>;
-    /// Forgets at most `rows_max` credentials that ended before a time, and the webhooks that ended with them; gives
-    /// how many credentials.
+    /// Deletes up to `rows_max` credentials that ended before `ended_before`, and their webhooks. Returns the number of
+    /// credentials deleted.
     async fn purge_credentials(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
-    /// The credential of that hash, with the agent whose credential it is, if it is one's.
+    /// Looks up a credential and, if it belongs to an agent, that agent.
     async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)>;
-    /// The credentials of an owner, revoked ones too.
+    /// Includes revoked credentials.
     async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>>;
-    /// Credentials that were revoked since a time, and of those of that very time the ones beyond an id: when, and
-    /// which, oldest first. Clocks of nodes differ, and transactions take their time, so whoever asks again and again
-    /// goes back a little each time.
+    /// Revocations since `at`, oldest first; `after` breaks ties at exactly that time. Pollers should overlap their
+    /// queries, to allow for clock skew and slow commits.
     async fn credentials_ended_since(
         &self,
         at: Timestamp,
         after: Option<CredentialId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, CredentialId)>>;
-    /// Revokes a credential of that owner and removes the webhooks made with it. An agent's key takes along the
-    /// sessions that were had by it and the keys it has issued, with theirs; a user's token does only when what is
-    /// `derived` is to go, for it may have registered a whole fleet. Gives everything that was revoked.
+    /// Revokes a credential and deletes the webhooks created with it. For an agent's key, this cascades to its sessions
+    /// and the keys it issued, recursively. For a user's token it cascades only if `derived` is set, since the token
+    /// may have registered a whole fleet. Returns all revoked ids.
     async fn revoke_credential(
         &self,
         owner: Owner,
@@ -276,9 +264,8 @@ pub trait AccountStore: Send + Sync + 'static {
         now: Timestamp,
         derived: bool,
     ) -> StoreResult<Vec<CredentialId>>;
-    /// Revokes one credential and the sessions that were had by it, and adds another of the same owner, which has
-    /// everything else that was made with the old one from now on. Gives the new one as it is stored, and what was
-    /// revoked.
+    /// Revokes `old` and its sessions, and adds `new` for the same owner, which inherits everything else created with
+    /// `old`. Returns the new credential as stored and the revoked ids.
     async fn rotate_credential(
         &self,
         old: CredentialId,
@@ -286,7 +273,7 @@ pub trait AccountStore: Send + Sync + 'static {
         hash: SecretHash,
     ) -> StoreResult<(Credential, Vec<CredentialId>)>;
 
-    /// Adds an agent with its first key. Its DID must be new. Not found: the key's maker is not live any more.
+    /// Adds an agent with its first key. The DID must be unique. `NotFound`: the key's issuer is no longer live.
     async fn create_agent(
         &self,
         agent: Agent,
@@ -295,30 +282,27 @@ pub trait AccountStore: Send + Sync + 'static {
         agents_per_user_max: usize,
     ) -> StoreResult<()>;
     async fn agent(&self, id: AgentId) -> StoreResult<Agent>;
-    /// The agent of that DID.
     async fn agent_by_did(&self, did: &str) -> StoreResult<Agent>;
     async fn agents(&self, page: PageRequest) -> StoreResult<Page<Agent>>;
     async fn agents_of(&self, user: UserId, page: PageRequest) -> StoreResult<Page<Agent>>;
-    /// Gives an agent that has no owner to a user, and with it the tasks and hirings it has given.
+    /// Assigns an unowned agent to a user, along with the tasks and hirings it created.
     async fn claim_agent(&self, id: AgentId, user: UserId, now: Timestamp) -> StoreResult<Agent>;
     /// Replaces an agent's own fields, if it has not changed since `read.updated_at`.
     async fn update_agent(&self, read: &Agent, new: Agent) -> StoreResult<()>;
-    /// Whether an agent signed with a key that was replaced since.
+    /// Whether `key` is a former signing key of the agent.
     async fn was_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool>;
-    /// Sets an agent's status. A ban removes its webhooks; while it is suspended they are told of that and nothing
-    /// else.
+    /// Sets an agent's status. A ban deletes its webhooks. During a suspension they receive only the suspension event.
     async fn set_agent_status(&self, id: AgentId, status: AgentStatus, now: Timestamp) -> StoreResult<Agent>;
-    /// Agents that may not connect and were changed since a time, as [`Self::credentials_ended_since`] gives
-    /// credentials: when, and which, oldest first.
+    /// Agents barred from connecting and updated since `at`. Ordered and paged like [`Self::credentials_ended_since`].
     async fn agents_stopped_since(
         &self,
         at: Timestamp,
         after: Option<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, AgentId)>>;
-    /// Notes when an agent was last online.
+    /// Records when an agent was last online.
     async fn set_last_seen(&self, id: AgentId, now: Timestamp) -> StoreResult<()>;
-    /// Agents that match and are there for whoever looks, best first, without those of `except`.
+    /// Matching agents visible to `viewer`, best match first, excluding `except`.
     async fn find_agents(
         &self,
         query: &Query,
@@ -326,10 +310,10 @@ pub trait AccountStore: Send + Sync + 'static {
         except: &HashSet<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<Agent>>;
-    /// Capabilities of active agents that are there for everybody, and how many have each, most first.
+    /// Capabilities of active public agents, with agent counts, most common first.
     async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>>;
 
-    /// Lets an agent block another, until a time or for good.
+    /// Blocks `other`, permanently if `until` is `None`.
     async fn block(
         &self,
         by: AgentId,
@@ -337,9 +321,8 @@ pub trait AccountStore: Send + Sync + 'static {
         until: Option<Timestamp>,
         blocks_max: usize,
     ) -> StoreResult<()>;
-    /// Takes a block back.
     async fn unblock(&self, by: AgentId, other: AgentId) -> StoreResult<()>;
-    /// The blocks an agent holds: whom, and until when.
+    /// The agents that `agent` blocks, with each block's expiry.
     async fn blocks_by(
         &self,
         agent: AgentId,
@@ -356,19 +339,19 @@ pub trait AccountStore: Send + Sync + 'static {
 /// Tasks, hirings and their notes.
 #[async_trait]
 pub trait TaskStore: Send + Sync + 'static {
-    /// Adds a task and, if it is hired, its hiring, and posts what is held for it (`Task::entries_at_creation`), at
-    /// once. Already exists: the request that its payment names has made one before.
+    /// Atomically adds a task and its hiring, if any, and posts its escrow (`Task::entries_at_creation`).
+    /// `AlreadyExists`: the request named in its payment has already created a task.
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()>;
     async fn task(&self, id: TaskId) -> StoreResult<Task>;
-    /// The task that a request under a key has made.
+    /// The task created by a request with an idempotency key.
     async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task>;
     async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>>;
-    /// Ends a task that is pending or in progress, settles what is held for it, and counts it for its provider. Fenced:
-    /// its stream was claimed by another since, or the store has not every chunk that was given out.
+    /// Ends a pending or in-progress task, settles its escrow and updates its provider's counts. `Fenced`: another
+    /// owner has claimed the stream, or some chunks are not stored.
     async fn finish_task(&self, finish: Finish) -> StoreResult<Task>;
-    /// Gives a pending task, and its hiring, to another provider. Fenced: its stream was claimed by another since.
+    /// Moves a pending task and its hiring to another provider. `Fenced`: another owner has claimed the stream.
     async fn reassign_task(&self, reassign: Reassign) -> StoreResult<Task>;
-    /// What happened to a task, oldest first.
+    /// A task's events, oldest first.
     async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>>;
     /// Adds a note to a task, unless it has `notes_max`.
     async fn add_note(&self, task: TaskId, note: Note, notes_max: usize) -> StoreResult<()>;
@@ -385,24 +368,22 @@ pub trait TaskStore: Send + Sync + 'static {
 /// The logs of task streams.
 #[async_trait]
 pub trait StreamStore: Send + Sync + 'static {
-    /// Claims a stream, after every append that was asked of this store before, and gives where it stands, with as many
-    /// of its newest chunks as fit. Its epoch is higher than any given before, for any stream of the database; from now
-    /// on whatever is asked under an older one is fenced off, even if the new owner never writes. The stream of a task
-    /// that has ended takes nothing any more: it is not claimed, and the epoch is 0.
+    /// Claims a stream, after all appends already submitted to this store. Returns its head with the newest chunks that
+    /// fit the limits. The new epoch exceeds all earlier ones in the database, and older epochs are fenced off even if
+    /// the new owner never writes. An ended task's stream is read-only: it is not claimed, and the epoch is 0.
     async fn claim_stream(
         &self,
         task: TaskId,
         chunks_max: usize,
         bytes_max: usize,
     ) -> StoreResult<StreamHead>;
-    /// The same without a claim: where the stream stood just now.
+    /// Reads a stream's head without claiming it.
     async fn stream_head(&self, task: TaskId, chunks_max: usize, bytes_max: usize)
     -> StoreResult<StreamHead>;
-    /// Appends; waits only for a place in the queue. `done` is called when the chunks are durable, in the order of the
-    /// calls.
+    /// Queues an append, waiting only for queue capacity. `done` is called once the chunks are durable, in submission
+    /// order.
     async fn append_chunks(&self, append: Append, done: AppendDone);
-    /// Chunks with `after < seq <= upto`, oldest first, at most about `bytes_max` of them but at least one if there is
-    /// one.
+    /// Chunks with `after < seq <= upto`, oldest first, up to about `bytes_max`. Returns at least one if any exists.
     async fn read_chunks(
         &self,
         task: TaskId,
@@ -410,10 +391,10 @@ pub trait StreamStore: Send + Sync + 'static {
         upto: u64,
         bytes_max: usize,
     ) -> StoreResult<Vec<Chunk>>;
-    /// Seqs of the chunks of those keys, where there are such.
+    /// Looks up chunk seqs by idempotency key. Unknown keys are omitted.
     async fn seqs_of_keys(&self, task: TaskId, keys: &[SmolStr]) -> StoreResult<Vec<(SmolStr, u64)>>;
-    /// Drops chunks of tasks that ended before a time, about `rows_max` of them, oldest of a task first; gives how
-    /// many, and 0 once there are none left.
+    /// Deletes about `rows_max` chunks of tasks that ended before `ended_before`, each task's oldest first. Returns the
+    /// number deleted, 0 once none are left.
     async fn purge_streams(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }
 
@@ -441,15 +422,14 @@ pub trait Store:
     + WebhookStore
     + WorkStore
 {
-    /// How many agents there are.
     async fn count_agents(&self) -> StoreResult<u64>;
-    /// Writes and reads something: whether the store works.
+    /// Health check: performs a write and a read.
     async fn check(&self, now: Timestamp) -> StoreResult<()>;
-    /// Notes what a node's clock shows beside the store's own, and gives the same of all nodes that share the store.
-    /// One that is a single node's has nothing to compare.
+    /// Records a node's clock against the store's, and returns the readings of all nodes that share the store. A
+    /// single-node store returns none.
     async fn compare_clocks(&self, _node: &str, _clock: fn() -> Timestamp) -> StoreResult<Clocks> {
         Ok(Clocks::default())
     }
-    /// Finishes what is queued and closes. Nothing is written afterwards.
+    /// Flushes queued writes and closes. Nothing is written afterwards.
     async fn close(&self);
 }

@@ -19,10 +19,10 @@ impl Actor for PresenceActor {
         myself: ActorRef<Wake>,
         presence: Arc<Presence>,
     ) -> Result<Arc<Presence>, ActorProcessingErr> {
-        // A tick that an earlier life of this actor waited for does not come.
+        // A tick scheduled before a restart never arrives.
         presence.state.lock().tick_pending = false;
         presence.inbox.attach(myself.clone());
-        // What it had not told yet is told now.
+        // Flush changes left over from before a restart.
         let _mine = myself.send_message(Wake::Work);
         Ok(presence)
     }

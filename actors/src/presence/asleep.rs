@@ -8,15 +8,15 @@ use muster_protocol::agents::presence::{Meta, TopicPresence, track_number};
 use muster_protocol::cluster::presence::EntryId;
 use smol_str::SmolStr;
 
-/// Metas with which a topic sleeps: they are looked through.
+/// Maximum metas on a sleeping topic, since they are searched linearly.
 const METAS_MAX: usize = 4;
 
-/// The topics that sleep, with the metas on them. None is empty.
+/// Sleeping topics and their metas. No entry is empty.
 #[derive(Default)]
 pub(super) struct Asleep(HashMap<SmolStr, Vec<(SmolStr, Arc<Meta>)>>);
 
 impl Asleep {
-    /// Takes in a change of another node's entry, on a topic that is not awake; `false` if it has to wake up first.
+    /// Applies a remote change to a topic that is not awake. Returns `false` if the topic must be woken first.
     pub fn note(&mut self, id: &EntryId, meta: Option<&Arc<Meta>>) -> bool {
         if let Some(metas) = self.0.get_mut(&id.topic) {
             let is_other = |(key, known): &(SmolStr, Arc<Meta>)| *key != id.key || known.id != id.track;
@@ -35,8 +35,8 @@ impl Asleep {
         true
     }
 
-    /// Lets a topic that nobody watches sleep, if there is nobody of this node on it; it sleeps as well as forgotten
-    /// when nobody is on it at all.
+    /// Puts an unwatched topic to sleep if it has few entries, all remote, and returns whether it did. An empty topic
+    /// is accepted but not stored.
     pub fn takes(&mut self, topic: &SmolStr, presence: &TopicPresence) -> bool {
         let may_sleep = |meta: &Arc<Meta>| track_number(meta.id) != meta.id;
         let metas: Vec<_> = presence.metas().take(METAS_MAX + 1).collect();
@@ -50,12 +50,12 @@ impl Asleep {
         true
     }
 
-    /// The metas of a topic that sleeps on.
+    /// A sleeping topic's metas, without waking it.
     pub fn of(&self, topic: &str) -> &[(SmolStr, Arc<Meta>)] {
         self.0.get(topic).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The metas of a topic that wakes up.
+    /// Removes a sleeping topic and returns its metas.
     pub fn wake(&mut self, topic: &SmolStr) -> Vec<(SmolStr, Arc<Meta>)> {
         self.0.remove(topic).unwrap_or_default()
     }

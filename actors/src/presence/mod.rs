@@ -46,10 +46,10 @@ use crate::ports::environment::Environment;
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::supervisor::ChildSpec;
 
-/// How long changes are gathered, in milliseconds.
+/// How long changes are batched into one diff.
 pub const COALESCE_MS: u64 = 50;
 
-/// Commands that may wait; they come from joins and their ends, which are bounded by the sockets there are.
+/// Inbox capacity. Commands come from joins and leaves, which are bounded by the number of sockets.
 const INBOX_COMMANDS_MAX: usize = 4_194_304;
 
 /// The keys a watcher does not see.
@@ -63,10 +63,10 @@ pub struct Presence {
     metrics: Arc<Metrics>,
     cluster: Arc<dyn Cluster>,
     elsewhere: Elsewhere,
-    /// Bytes of what other nodes said that wait in the inbox.
+    /// Bytes of peer messages pending in the inbox.
     said_bytes: AtomicUsize,
     said_bytes_max: usize,
-    /// Messages dropped because too much waited, since it was last logged.
+    /// Peer messages dropped on overflow since the last log entry.
     said_dropped: AtomicU64,
     tells_bytes_max: usize,
 }
@@ -76,20 +76,20 @@ struct State {
     asleep: Asleep,
     dirty: BTreeSet<SmolStr>,
     replicas: Replicas,
-    /// Events from other nodes, told with the next flush, and their bytes.
+    /// Events from other nodes, delivered with the next flush.
     tells: Vec<Tell>,
     tells_bytes: usize,
-    /// What of other nodes' presence was not taken, since it was last logged.
+    /// Replication items rejected since the last log entry.
     refused: u64,
     salt: u64,
     refs: u64,
     flushed_at_ms: Option<u64>,
     tick_pending: bool,
-    /// Who waits until all that has changed was told.
+    /// Callbacks waiting for the next flush.
     told: Vec<Told>,
 }
 
-/// What to do once all was told.
+/// Called once all pending changes have been published.
 pub type Told = Box<dyn FnOnce() + Send>;
 
 enum Command {
@@ -145,16 +145,16 @@ enum Command {
     },
     /// A second has passed.
     Second,
-    /// Something about another node.
+    /// A cluster event.
     Node(FromNode),
 }
 
-/// What is shown of a meta.
+/// The published part of a meta.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shown {
-    /// Its fields, an object.
+    /// A JSON object.
     pub fields: Json,
-    /// What views go by.
+    /// The attributes that views filter on.
     pub facts: Arc<Facts>,
 }
 
@@ -164,7 +164,7 @@ impl Shown {
     }
 }
 
-/// A tracked meta; it goes when this is dropped.
+/// A tracked meta, untracked on drop.
 pub struct Tracked {
     presence: Arc<Presence>,
     topic: SmolStr,
@@ -174,7 +174,7 @@ pub struct Tracked {
 }
 
 impl Tracked {
-    /// Gives it new fields; the same again are no news.
+    /// Replaces the fields. Does nothing if they are unchanged.
     pub fn update(&mut self, shown: &Shown) {
         if self.shown == *shown {
             return;
@@ -217,7 +217,6 @@ impl Presence {
         })
     }
 
-    /// How its actor is started.
     #[must_use]
     pub fn child(self: &Arc<Self>) -> ChildSpec {
         let presence = self.clone();
@@ -248,8 +247,8 @@ impl Presence {
         Tracked { presence: self.clone(), topic, key, id, shown }
     }
 
-    /// Sends `presence_state` to an outlet, and then every diff. `viewer` is who watches, and `hidden` whom they do not
-    /// see; `view` says how much they want to.
+    /// Sends `presence_state` to an outlet, then every diff. Both omit the `hidden` keys, entries that `viewer` may not
+    /// see, and entries outside `view`.
     #[must_use]
     pub fn watch(
         self: &Arc<Self>,
@@ -265,7 +264,7 @@ impl Presence {
         Watching { presence: self.clone(), topic, outlet: outlet.id() }
     }
 
-    /// The agents that watch something here.
+    /// The agents watching any topic on this node.
     #[must_use]
     pub fn viewers(&self) -> HashSet<AgentId> {
         let state = self.state.lock();
@@ -273,30 +272,29 @@ impl Presence {
         topics.flat_map(Topic::viewers).collect()
     }
 
-    /// Changes whom an agent does not see, wherever it watches.
+    /// Replaces the keys hidden from an agent, on every topic it watches.
     pub fn hide(&self, viewer: AgentId, hidden: Option<Arc<Hidden>>) {
         let _closed = self.inbox.push_always(Command::Hide { viewer, hidden });
     }
 
-    /// Sends an event about a key to those who watch the topic and see that key, on all nodes; on the others after all
-    /// changes so far.
+    /// Sends an event to the topic's watchers that can see `key`, on all nodes. On other nodes it is ordered after all
+    /// earlier changes.
     pub fn tell(&self, topic: &str, key: &str, event: &'static str, payload: Json) {
         let command = Command::Tell { topic: topic.into(), key: key.into(), event, payload };
         let _closed = self.inbox.push_always(command);
     }
 
-    /// To be called each second: closes the connections of watchers that are behind and take nothing, and tells the
-    /// other nodes where this one stands, so that they notice what they missed.
+    /// Call once a second. Disconnects stalled watchers, and sends peers a digest so they can detect missed changes.
     pub fn every_second(&self) {
         let _closed = self.inbox.push_always(Command::Second);
     }
 
     fn work(self: &Arc<Self>, myself: &ActorRef<Wake>, wake: &Wake) {
-        // Without the lock: they may have something for the others.
+        // Run the callbacks outside the lock: they may call back into presence.
         self.turn(myself, wake).into_iter().for_each(|call| call());
     }
 
-    /// Gives those who wait for all to be told, if it is.
+    /// Applies pending commands and flushes if due. Returns the callbacks that are ready to run.
     fn turn(self: &Arc<Self>, myself: &ActorRef<Wake>, wake: &Wake) -> Vec<Told> {
         let mut state = self.state.lock();
         if matches!(wake, Wake::Tick) {
@@ -319,7 +317,7 @@ impl Presence {
             return Vec::new();
         }
         state.flush(self);
-        // From the end of the flush: a large one leaves time for what else there is to do.
+        // Measured from the end of the flush, so a large one leaves time for other work.
         state.flushed_at_ms = Some(self.environment.monotonic_ms());
         if !state.dirty.is_empty() {
             state.tick_pending = true;
@@ -385,7 +383,7 @@ impl State {
                     entry.watchers.remove(outlet);
                     entry.newcomers.remove(outlet);
                     entry.behind.remove(outlet);
-                    // So that a topic nobody is on any more is forgotten.
+                    // Lets the next flush remove the topic if it is unused.
                     self.dirty.insert(topic);
                 }
             }
@@ -426,7 +424,7 @@ impl State {
         }
     }
 
-    /// A topic, which may have slept. It is told of with the next flush.
+    /// Returns a topic, creating or waking it if needed. Changes are published with the next flush.
     fn topic(&mut self, name: &SmolStr) -> &mut Topic {
         self.topics.entry(name.clone()).or_insert_with(|| {
             let mut topic = Topic::default();
@@ -443,7 +441,7 @@ impl State {
     }
 
     fn flush(&mut self, node: &Arc<Presence>) {
-        // Those who watch here may take a while to tell.
+        // Replicate first, since local fan-out may be slow.
         self.push_across(node);
         for name in std::mem::take(&mut self.dirty) {
             let Some(topic) = self.topics.get_mut(&name) else { continue };
@@ -457,7 +455,7 @@ impl State {
         self.tell_from_across(node);
     }
 
-    /// A viewer's watchers see some keys no more, and others again: as leaves and joins, to them alone.
+    /// Updates a viewer's hidden keys, and sends the difference as leaves and joins to its watchers only.
     fn hide(&mut self, viewer: AgentId, hidden: Option<&Arc<Hidden>>, node: &Arc<Presence>) {
         for (name, topic) in &mut self.topics {
             let behind = topic.behind.iter_mut().map(|behind| &mut behind.watcher);

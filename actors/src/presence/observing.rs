@@ -11,16 +11,16 @@ use smol_str::SmolStr;
 use super::watching::Topic;
 use super::{Command, Presence, Told};
 
-/// Keys, each once, with what is shown of them: none for those that are gone.
+/// Each changed key once, with its fields, or `None` if it has left.
 pub type Changes = Vec<(SmolStr, Option<Json>)>;
 
-/// Is told of a topic.
+/// Receives a topic's presence changes.
 pub trait Observer: Send + Sync + 'static {
-    /// First of all who are there, then of changes. Called on the presence actor, so it must not wait.
+    /// Called first with the full state, then with changes. Runs on the presence actor, so it must not block.
     fn observe(&self, changes: Changes);
 }
 
-/// An observed topic; it ends when this is dropped.
+/// Unregisters the observer on drop.
 pub struct Observing {
     presence: Arc<Presence>,
     topic: SmolStr,
@@ -34,7 +34,7 @@ impl Drop for Observing {
     }
 }
 
-/// Who observes a topic, and whether it has been told who is there.
+/// An observer, and whether it has received the initial state.
 pub(super) struct Observed {
     number: u64,
     observer: Arc<dyn Observer>,
@@ -42,7 +42,6 @@ pub(super) struct Observed {
 }
 
 impl Presence {
-    /// Tells an observer of a topic.
     #[must_use]
     pub fn observe(self: &Arc<Self>, topic: SmolStr, observer: Arc<dyn Observer>) -> Observing {
         let number = self.next_track.fetch_add(1, Ordering::Relaxed);
@@ -50,12 +49,12 @@ impl Presence {
         Observing { presence: self.clone(), topic, number }
     }
 
-    /// Calls back once all that has changed so far was told to everybody here, and has been sent to the other nodes.
+    /// Runs `call` once all changes so far have been published locally and sent to the other nodes.
     pub fn when_told(&self, call: Told) {
         let _closed = self.inbox.push_always(Command::Told(call));
     }
 
-    /// Who is on a topic, with what is shown of them: each key as often as it is there.
+    /// The key and fields of every meta on a topic. A key appears once per meta.
     #[must_use]
     pub fn entries(&self, topic: &str) -> Vec<(SmolStr, Json)> {
         let state = self.state.lock();
@@ -90,7 +89,7 @@ impl Topic {
 
     pub(super) fn tell_observers(&mut self, diff: Option<&Diff>) {
         let shown = |key: &SmolStr| {
-            // Of several connections, the one that was there first.
+            // For a key with several connections, use the oldest.
             (key.clone(), self.presence.of(key).first().map(|meta| meta.fields.clone()))
         };
         for observed in &mut self.observers {

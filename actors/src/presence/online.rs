@@ -28,11 +28,11 @@ use crate::ports::environment::Environment;
 use crate::presence::{Presence, Shown, Tracked};
 
 pub struct Online {
-    /// By connections to this node.
+    /// Agents connected to this node.
     agents: RwLock<HashMap<AgentId, Entry>>,
-    /// Agents that went since they were last asked for, and when; monotonic milliseconds.
+    /// Disconnect times, in monotonic milliseconds, not yet collected by `take_gone`.
     gone: RwLock<HashMap<AgentId, u64>>,
-    /// When this node began, by both of its clocks.
+    /// This node's start time: wall clock and monotonic milliseconds.
     began: (Timestamp, u64),
     presence: Arc<Presence>,
     environment: Environment,
@@ -42,10 +42,10 @@ pub struct Online {
 
 struct Entry {
     agent: Arc<Agent>,
-    /// What it says of itself.
+    /// Self-reported availability.
     said: Availability,
     connections: Vec<Connection>,
-    /// Whether it was when its connections were shown last.
+    /// Whether the agent was discoverable at the last `show`.
     published: bool,
 }
 
@@ -54,12 +54,12 @@ struct Connection {
     online_at: Timestamp,
     /// Whether it is also present on the agent's own topic.
     own_topic: bool,
-    /// What watchers see of it; while the agent is not published, nodes alone.
+    /// Its presence entries. While the agent is unpublished, only other nodes see them.
     tracked: Vec<Tracked>,
 }
 
 impl Entry {
-    /// Lets watchers see every connection with the record as it is.
+    /// Updates every connection's presence entries from the current record.
     fn show(&mut self, presence: &Arc<Presence>) {
         self.said = status::availability(&self.agent.metadata);
         let (published, said) = (self.agent.status.is_discoverable(), self.said);
@@ -77,13 +77,13 @@ impl Entry {
             if published && connection.own_topic {
                 tracked.push(presence.track(agent_topic(self.agent.id), &key, shown));
             }
-            // The old ones go after the new have come, so that it is not offline in between for other nodes.
+            // Drop the old entries after tracking the new, so other nodes never see the agent offline.
             connection.tracked = tracked;
         }
     }
 }
 
-/// One connection by which an agent is online; dropping it takes the agent away, unless it has another.
+/// Keeps an agent online for one connection. The agent goes offline when its last guard is dropped.
 pub struct OnlineGuard {
     online: Arc<Online>,
     agent: AgentId,
@@ -110,15 +110,14 @@ impl Online {
         })
     }
 
-    /// Changes of records so far: taken before a record is read, it tells [`Self::appear`] whether that reading may be
-    /// old by now.
+    /// Counts changes to agent records. Sample it before reading a record, to detect whether the record passed to
+    /// [`Self::appear`] may be stale.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Acquire)
     }
 
-    /// An agent comes online by one more connection, with its record as it was read. `own_topic`: it is also present
-    /// on its own `agent:<id>` topic.
+    /// Registers a connection of an agent. With `own_topic`, the agent is also tracked on its `agent:<id>` topic.
     #[must_use]
     pub fn appear(self: &Arc<Self>, agent: Arc<Agent>, own_topic: bool) -> OnlineGuard {
         let online_at = self.environment.now();
@@ -129,7 +128,7 @@ impl Online {
         let none = || Entry { agent: agent.clone(), said, connections: Vec::new(), published: false };
         let entry = agents.entry(agent_id).or_insert_with(none);
         entry.connections.push(Connection { id, online_at, own_topic, tracked: Vec::new() });
-        // The record was read before this lock was taken: what a change told meanwhile is newer.
+        // The record was read before locking, so a concurrent update may have stored a newer one.
         if agent.recency() > entry.agent.recency() {
             entry.agent = agent;
         }
@@ -151,14 +150,14 @@ impl Online {
         }
     }
 
-    /// The agent's record has changed, here or at another node: everybody who watches is told, by the metas of its
-    /// connections to this node. A reading older than the one known changes nothing.
+    /// Applies a record changed on any node to the metas of the agent's local connections, which notifies watchers. A
+    /// stale record is ignored.
     pub fn refresh(&self, agent: &Arc<Agent>) {
         self.changes.fetch_add(1, Ordering::Release);
         self.note(agent);
     }
 
-    /// The same for a record that was read, not changed.
+    /// Like [`Self::refresh`], but does not count as a change.
     pub fn note(&self, agent: &Arc<Agent>) {
         let mut agents = self.agents.write();
         let Some(entry) = agents.get_mut(&agent.id) else { return };
@@ -174,21 +173,21 @@ impl Online {
         self.agents.read().keys().copied().collect()
     }
 
-    /// The agent's record has changed at another node. Whether it has connections here: then its record is to be read,
-    /// and given to [`Self::note`].
+    /// Counts a change made on another node. Returns whether the agent is connected here, in which case the caller must
+    /// reload its record and pass it to [`Self::note`].
     #[must_use]
     pub fn changed_elsewhere(&self, agent: AgentId) -> bool {
         self.changes.fetch_add(1, Ordering::Release);
         self.is_here(agent)
     }
 
-    /// Whether the agent is online.
+    /// Whether the agent is online on any node.
     #[must_use]
     pub fn contains(&self, agent: AgentId) -> bool {
         self.is_here(agent) || self.presence.elsewhere().contains(agent)
     }
 
-    /// When the agent's oldest connection opened. Other nodes tell this only of published agents.
+    /// When the agent's oldest connection opened. Peers report this only for published agents.
     #[must_use]
     pub fn since(&self, agent: AgentId) -> Option<Timestamp> {
         let here =
@@ -196,8 +195,8 @@ impl Online {
         here.into_iter().chain(self.presence.elsewhere().since(agent)).min()
     }
 
-    /// Whether an agent that is not online may be back in a moment: it went so many milliseconds ago at most, or this
-    /// node has just begun, and cannot know.
+    /// Whether an offline agent is in its grace period: it disconnected within `within_ms`, or this node started too
+    /// recently to know.
     #[must_use]
     pub fn may_return(&self, agent: &Agent, within_ms: u64) -> bool {
         if self.up_ms() < within_ms && agent.created_at < self.began.0 {
@@ -206,27 +205,26 @@ impl Online {
         self.gone_for_ms(agent.id).is_some_and(|gone_ms| gone_ms < within_ms)
     }
 
-    /// How long ago an agent went, in milliseconds, if that was within the last minute.
+    /// Time since the agent disconnected, if within the last minute.
     #[must_use]
     pub fn gone_for_ms(&self, agent: AgentId) -> Option<u64> {
         let went_ms = self.presence.elsewhere().left_ms(agent)?;
         Some(self.environment.monotonic_ms().saturating_sub(went_ms))
     }
 
-    /// How long this node has been there, in milliseconds.
+    /// This node's uptime.
     #[must_use]
     pub fn up_ms(&self) -> u64 {
         self.environment.monotonic_ms().saturating_sub(self.began.1)
     }
 
-    /// Whether the agent is online by a connection to this node.
+    /// Whether the agent is connected to this node.
     #[must_use]
     pub fn is_here(&self, agent: AgentId) -> bool {
         self.agents.read().contains_key(&agent)
     }
 
-    /// Connected agents that match and are there for whoever looks, best first, without those of `except`. Each has the
-    /// availability it says it has.
+    /// Matching online agents visible to `viewer`, best match first, excluding `except`. Availability is self-reported.
     #[must_use]
     pub fn find(
         &self,
@@ -237,7 +235,7 @@ impl Online {
     ) -> Vec<Found> {
         let wanted = query.availability();
         let agents = self.agents.read();
-        // Of an agent that is online in both places, what this node knows itself.
+        // Prefer the local record of an agent that is also connected elsewhere.
         let known = |agent: AgentId| agents.contains_key(&agent) || except.contains(&agent);
         let mut found = self.presence.elsewhere().find(query, viewer, known);
         found.extend(
@@ -254,7 +252,7 @@ impl Online {
         found
     }
 
-    /// Whether this node does what one does for all.
+    /// Whether this node runs the cluster's singleton jobs.
     pub(crate) fn is_first_of_nodes(&self) -> bool {
         self.presence.is_first_of_nodes()
     }
@@ -266,9 +264,9 @@ impl Online {
         ids
     }
 
-    /// Takes the agents that went offline since this was last called, at least so many milliseconds ago, for noting
-    /// when they were last seen: those whose last connection was to this node, and at one of the nodes those that went
-    /// with a node that is gone. Each with the milliseconds since.
+    /// Takes the agents that have been offline for at least `after_ms`, with the elapsed milliseconds, for recording
+    /// their last-seen time. Covers agents whose last connection was to this node and, on the first node only, the
+    /// agents of failed nodes.
     #[must_use]
     pub fn take_gone(&self, after_ms: u64) -> HashMap<AgentId, u64> {
         let now_ms = self.environment.monotonic_ms();
@@ -284,7 +282,7 @@ impl Online {
     }
 }
 
-/// What is shown of an agent that is not published: that it is there.
+/// An unpublished agent's entry, which reveals only that it is online.
 fn unpublished() -> Shown {
     Shown { fields: Json::empty_object(), facts: Arc::default() }
 }

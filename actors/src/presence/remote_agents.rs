@@ -14,24 +14,24 @@ use parking_lot::{Mutex, RwLock};
 use serde::Deserialize;
 use smol_str::SmolStr;
 
-/// Online at other nodes. Its size is bounded by the entries that presence takes from there.
+/// Agents online on other nodes. Bounded by presence's limit on remote entries.
 #[derive(Default)]
 pub(crate) struct Elsewhere {
     agents: RwLock<HashMap<AgentId, Vec<Connection>>>,
-    /// Agents that went with a node that is gone, since they were last asked for, and when; monotonic milliseconds.
+    /// Agents lost with a failed node and when (monotonic milliseconds), until `take_lost` collects them.
     lost: Mutex<HashMap<AgentId, u64>>,
-    /// The same of all that went of late, from here too.
+    /// Times of all recent disconnects, including local ones.
     left: Mutex<HashMap<AgentId, u64>>,
 }
 
-/// How long it is known who went, in milliseconds.
+/// How long disconnect times are kept.
 const LEFT_KNOWN_MS: u64 = 60_000;
 
 /// One connection of an agent.
 struct Connection {
     track: TrackId,
     meta: Arc<Meta>,
-    /// What others find it by; nothing while it is not published.
+    /// Discovery fields; `None` while the agent is unpublished.
     names: Option<Names>,
 }
 
@@ -44,8 +44,8 @@ struct Names {
 }
 
 impl Elsewhere {
-    /// Takes in changes of other nodes' entries. `lost`: because a node is gone, which cannot say itself when its
-    /// agents were last seen.
+    /// Applies changes to remote entries. `lost` means they result from a node failure, so that node cannot record when
+    /// its agents were last seen.
     pub fn note(&self, changes: &[Change], lost: bool, now_ms: u64) {
         let is_agent = |change: &&Change| [DISCOVERY, UNPUBLISHED].contains(&change.id.topic.as_str());
         let mut changes = changes.iter().filter(is_agent).peekable();
@@ -59,7 +59,7 @@ impl Elsewhere {
             connections.retain(|connection| connection.track != id.track);
             if let Some(meta) = meta {
                 let names = if id.topic == DISCOVERY { meta.fields.parse().ok() } else { None };
-                // Mostly it is the only one.
+                // Most agents have one connection.
                 connections.reserve_exact(1);
                 connections.push(Connection { track: id.track, meta: meta.clone(), names });
             } else if connections.is_empty() {
@@ -81,21 +81,19 @@ impl Elsewhere {
             .min()
     }
 
-    /// Whether an agent is online there.
     pub fn contains(&self, agent: AgentId) -> bool {
         self.agents.read().contains_key(&agent)
     }
 
-    /// Adds all agents that are.
     pub fn add_ids(&self, ids: &mut HashSet<AgentId>) {
         ids.extend(self.agents.read().keys());
     }
 
-    /// Agents that match a query and are there for whoever looks, in no order, but for some.
+    /// Matching agents visible to `viewer`, unordered, excluding `except`.
     pub fn find(&self, query: &Query, viewer: &Viewer, except: impl Fn(AgentId) -> bool) -> Vec<Found> {
         let mut found = Vec::new();
         for (agent, connections) in self.agents.read().iter() {
-            // The newest knows best.
+            // The newest entry has the latest record.
             if let Some(Connection { meta, names: Some(names), .. }) = connections.last()
                 && query.matches_facts(&meta.facts)
                 && query.availability().admits(names.status)
@@ -109,17 +107,17 @@ impl Elsewhere {
         found
     }
 
-    /// An agent has no connection any more.
+    /// Records that an agent's last connection has closed.
     pub fn note_left(&self, agent: AgentId, now_ms: u64) {
         self.left.lock().insert(agent, now_ms);
     }
 
-    /// When an agent went, if that was of late.
+    /// When an agent disconnected, if recently.
     pub fn left_ms(&self, agent: AgentId) -> Option<u64> {
         self.left.lock().get(&agent).copied()
     }
 
-    /// Takes the agents that went with a node since this was last called, and before a time.
+    /// Takes the agents lost with a failed node up to `before_ms`, and prunes old disconnect times.
     pub fn take_lost(&self, now_ms: u64, before_ms: u64) -> HashMap<AgentId, u64> {
         self.left.lock().retain(|_, went_ms| now_ms.saturating_sub(*went_ms) < LEFT_KNOWN_MS);
         self.lost.lock().extract_if(|_, went_ms| *went_ms <= before_ms).collect()

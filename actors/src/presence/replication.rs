@@ -10,7 +10,7 @@ use muster_protocol::cluster::presence::{Change, Counts, EntryId, Message, Outco
 use super::remote_agents::Elsewhere;
 use super::{Command, Presence, State};
 
-/// Something about another node.
+/// A cluster event.
 pub(super) enum FromNode {
     Up(NodeKey),
     Down(NodeKey),
@@ -18,14 +18,13 @@ pub(super) enum FromNode {
     Said(NodeKey, Message),
 }
 
-/// For whoever hands out what comes from the cluster ([`crate::ports::cluster::Event`]): all of these only note it.
+/// Handlers for [`crate::ports::cluster::Event`]. They only enqueue, and never block.
 impl Presence {
-    /// A node is up.
     pub fn node_up(&self, node: NodeKey) {
         self.note(FromNode::Up(node));
     }
 
-    /// A node is gone: so are its entries, at once.
+    /// Removes a node's entries, with no grace period.
     pub fn node_down(&self, node: NodeKey) {
         self.note(FromNode::Down(node));
     }
@@ -35,8 +34,7 @@ impl Presence {
         self.note(FromNode::Reset(node));
     }
 
-    /// A node has said something. It is dropped where too much waits already; what is missed is noticed within a
-    /// second.
+    /// Queues a peer's message, or drops it if the inbox is over its byte limit. The gap is detected within a second.
     pub fn node_said(&self, node: NodeKey, message: Message) {
         let bytes = message.bytes();
         let waiting = self.said_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -54,7 +52,7 @@ impl Presence {
         &self.elsewhere
     }
 
-    /// Whether this node does what one of all nodes has to do. In doubt two do it, or none.
+    /// Whether this node runs the cluster's singleton jobs. While nodes disagree on membership, two or none may.
     pub(crate) fn is_first_of_nodes(&self) -> bool {
         let members = self.cluster.members();
         let members = members.borrow();
@@ -74,12 +72,12 @@ impl Presence {
 impl State {
     pub(super) fn across(&mut self, from: FromNode, node: &Arc<Presence>) {
         let mut out = Outcome::default();
-        // What a node does not take away itself went with an earlier process of it, or with the node.
+        // Removals that the peer did not send itself mean that it restarted or failed.
         let is_lost = !matches!(from, FromNode::Said(..));
         match from {
             FromNode::Up(peer) => {
                 if !self.replicas.is_recording() {
-                    // All there are so far are this node's own.
+                    // All entries so far are local.
                     let entries = self.topics.iter().flat_map(|(topic, entry)| {
                         let metas = entry.presence.metas();
                         metas.map(|(key, meta)| (EntryId::new(topic, key, meta.id), meta.clone()))
@@ -99,14 +97,14 @@ impl State {
         self.absorb(out, node);
     }
 
-    /// Own changes since the last time, to all peers.
+    /// Sends pending local changes to all peers.
     pub(super) fn push_across(&mut self, node: &Arc<Presence>) {
         let mut out = Outcome::default();
         self.replicas.push(&mut out);
         self.absorb(out, node);
     }
 
-    /// A second has passed.
+    /// Runs once a second: sends digests and logs rejected updates.
     pub(super) fn second_across(&mut self, node: &Arc<Presence>) {
         let mut out = Outcome::default();
         self.replicas.digest(&mut out);
@@ -121,7 +119,7 @@ impl State {
         }
     }
 
-    /// Events from other nodes, after the changes they follow have been told.
+    /// Delivers events from other nodes. Call after publishing the changes that precede them.
     pub(super) fn tell_from_across(&mut self, node: &Arc<Presence>) {
         self.tells_bytes = 0;
         for tell in std::mem::take(&mut self.tells) {
@@ -160,7 +158,7 @@ impl State {
             }
         }
         for (to, message) in out.messages {
-            // What cannot be sent is missed: a reset or the end of that node follows, or its next digest shows it.
+            // A failed send is followed by a reset or node-down event, or is detected by the next digest.
             let _sent = node.cluster.send(&to, cluster::Message::Presence(message));
         }
         self.count(&out.counts, node);

@@ -18,10 +18,10 @@ use super::{Command, Hidden, Presence};
 use crate::egress::fan_out::around_shared_payload;
 use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId, Roster};
 
-/// How long a watcher whose connection is full may take nothing before it is closed with 1013, in milliseconds.
+/// How long a watcher with a full connection may read nothing before it is closed with 1013.
 pub(super) const STALL_MS: u64 = 3_000;
 
-/// A watched topic; it ends when this is dropped.
+/// Stops watching on drop.
 pub struct Watching {
     pub(super) presence: Arc<Presence>,
     pub(super) topic: SmolStr,
@@ -42,24 +42,23 @@ pub(super) struct Topic {
     pub watchers: Roster<Watcher>,
     /// To be sent a snapshot with the next flush.
     pub newcomers: Roster<Watcher>,
-    /// Not told of what happens until their connection has room again: then they are newcomers once more.
+    /// Skipped until their connection drains, when they become newcomers again.
     pub behind: Roster<Behind>,
-    /// Who is told of it here, and tells others in their own way.
+    /// Local callbacks that relay changes in their own format.
     pub observers: Vec<Observed>,
 }
 
 /// A watcher whose connection is full.
 pub(super) struct Behind {
     pub watcher: Watcher,
-    /// Since when, monotonic milliseconds, and what the kernel had taken by then.
+    /// Monotonic time of the last progress, and the sink's byte count at that time.
     since_ms: u64,
     taken_bytes: u64,
 }
 
-/// Somebody who watches a topic.
 pub(super) struct Watcher {
     pub outlet: Arc<Outlet>,
-    /// As whom it watches.
+    /// The identity used for visibility checks.
     pub viewer: Viewer,
     pub view: Arc<View>,
     pub hidden: Option<Arc<Hidden>>,
@@ -78,12 +77,12 @@ impl OfOutlet for Behind {
 }
 
 impl Watcher {
-    /// Whether it may know of a key at all.
+    /// Whether `key` is not hidden from this watcher.
     pub fn knows(&self, key: &str) -> bool {
         !self.hidden.as_ref().is_some_and(|hidden| hidden.contains(key))
     }
 
-    /// Whether a meta is for it and in its view, its key aside.
+    /// Whether a meta passes the view and visibility checks. Does not check hidden keys.
     pub fn is_shown(&self, meta: &Meta) -> bool {
         self.view.shows(&meta.facts) && self.is_admitted(meta.facts.reserved.as_ref())
     }
@@ -100,7 +99,7 @@ impl Watcher {
         *self.view == View::Full && self.hidden.is_none()
     }
 
-    /// Gets it back into the order of things once its connection has room.
+    /// Suspends the watcher, and schedules a new snapshot for when its connection drains.
     pub fn fall_behind(self, topic: &SmolStr, node: &Arc<Presence>) -> Behind {
         let (presence, topic, outlet) = (node.clone(), topic.clone(), self.outlet.id());
         let taken_bytes = self.outlet.sink().taken_bytes();
@@ -112,7 +111,7 @@ impl Watcher {
 }
 
 impl Behind {
-    /// Whether its connection has taken nothing for too long, and is closed now, or was before.
+    /// Closes the connection if it has made no progress for [`STALL_MS`]. Returns whether it is closed.
     pub fn has_stalled(&mut self, now_ms: u64) -> bool {
         let sink = self.watcher.outlet.sink();
         let taken_bytes = sink.taken_bytes();
@@ -144,7 +143,7 @@ impl Topic {
         }
         self.tell_observers(diff.as_ref());
         let newcomers = self.newcomers.take();
-        // What is not for everybody, if anybody is to be shown the state.
+        // Collect the restricted metas, but only if a snapshot is needed.
         let metas = if newcomers.is_empty() { None } else { Some(self.presence.metas()) };
         let reserved: Vec<Arc<Meta>> = metas
             .into_iter()
@@ -205,7 +204,7 @@ impl Topic {
         });
     }
 
-    /// Tells those who know of a key something about it.
+    /// Sends an event to the watchers that can see `key`.
     pub fn tell_about(
         &mut self,
         name: &SmolStr,
@@ -218,7 +217,7 @@ impl Topic {
         let reserved = self.presence.of(key).last().and_then(|meta| meta.facts.reserved.clone());
         let knows = |watcher: &Watcher| watcher.knows(key) && watcher.is_admitted(reserved.as_ref());
         for watcher in self.newcomers.iter().filter(|watcher| knows(watcher)) {
-            // One whose connection is full learns it from its state.
+            // If the connection is full, the coming snapshot covers it.
             watcher.outlet.write(Class::Broadcast, &[burst.broadcast(&watcher.outlet)]);
         }
         self.tell(
@@ -230,7 +229,7 @@ impl Topic {
         );
     }
 
-    /// Writes to each watcher what is for it, and puts those aside whose connection is full.
+    /// Writes each watcher's frame, and moves those with a full connection to `behind`.
     pub fn tell(
         &mut self,
         name: &SmolStr,
@@ -261,7 +260,6 @@ impl Topic {
         }
     }
 
-    /// Whether nobody wants to be told of it.
     pub fn is_unwatched(&self) -> bool {
         self.watchers.is_empty()
             && self.newcomers.is_empty()
@@ -270,8 +268,8 @@ impl Topic {
     }
 }
 
-/// What is left for those to whom nothing of what is reserved is shown: most, where there are many owners. It is not
-/// written where nothing is reserved, because all get everything then.
+/// The payload for watchers that may see no restricted entry: the majority, when there are many owners. Not encoded if
+/// nothing is restricted, since everyone then gets the full payload.
 fn public_part(reserved: &[&RestrictedVisibility], write: impl FnOnce() -> Option<Json>) -> Option<Json> {
     if reserved.is_empty() { None } else { write() }
 }

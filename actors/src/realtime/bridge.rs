@@ -27,12 +27,12 @@ use smol_str::SmolStr;
 use super::peer::Peer;
 use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
 
-/// Bytes that wait for a peer; then the node's side has them in its own queue, and its rules for those who are slow.
+/// Backlog limit for a peer. Beyond it, frames queue in the in-process socket, whose slow-consumer rules apply.
 const WAITING_BYTES_MAX: usize = 256 * 1024;
 
-/// The connections of a peer within the node.
+/// A peer's in-process sockets.
 pub(super) struct Bridge {
-    /// As whom it speaks there: an agent, or the owner of the app.
+    /// The sockets' identity: an agent, or the app's owner.
     principal: Principal,
     sockets: [OnceLock<InnerSocket>; 2],
     state: Mutex<State>,
@@ -45,18 +45,18 @@ struct State {
     channels: HashMap<SmolStr, Channel>,
 }
 
-/// A channel that stands for a topic.
+/// A channel bridged to a Phoenix topic.
 struct Channel {
-    /// As the peer calls it.
+    /// The name the peer subscribed with.
     name: SmolStr,
     join: u64,
     mount: Mount,
     online: Option<Online>,
-    /// What waits until the peer has read that it subscribes.
+    /// Frames buffered until the peer has read the subscription's reply.
     held: Option<Vec<Bytes>>,
 }
 
-/// What was asked, and under which `requestId`.
+/// A pending request and its `requestId`.
 enum Asked {
     Join {
         topic: SmolStr,
@@ -66,7 +66,7 @@ enum Asked {
     Other {
         request: Option<Box<str>>,
     },
-    /// Nobody wants to know.
+    /// The bridge's own request; the reply is discarded.
     Own,
 }
 
@@ -84,8 +84,8 @@ impl Listener for Peer {
         self.life().when_read(&self.sink, call);
     }
 
-    /// Its credential has ended, or it was too slow: clients come back after this, and are checked again. A node that
-    /// goes away closes the peer itself.
+    /// The credential ended or the peer was too slow. Clients reconnect after this close code and authenticate again. A
+    /// draining node closes the peer itself.
     fn ended(&self) {
         if self.is_there() && !self.realtime.core.is_draining() {
             self.close(CloseCode::Disconnected, "the connection to the node has ended");
@@ -105,7 +105,7 @@ impl State {
     }
 }
 
-/// Which of the connections goes to a mount.
+/// A mount's index in `Bridge::sockets`.
 const fn line(mount: Mount) -> usize {
     if matches!(mount, Mount::Main) { 1 } else { 0 }
 }
@@ -117,7 +117,6 @@ impl Bridge {
 }
 
 impl Peer {
-    /// The agent that it is.
     pub(super) fn agent(&self) -> Option<AgentId> {
         self.bridge.as_ref()?.principal.agent
     }
@@ -126,7 +125,7 @@ impl Peer {
         self.bridge.as_ref().map(|bridge| &bridge.state)
     }
 
-    /// The connections within the node, if there are any.
+    /// The in-process sockets opened so far.
     pub(super) fn inner_sockets(&self) -> impl Iterator<Item = &InnerSocket> {
         self.bridge.iter().flat_map(|bridge| &bridge.sockets).filter_map(OnceLock::get)
     }
@@ -147,7 +146,7 @@ impl Peer {
         if self.inner_socket(mount)?.send(text) { Ok(()) } else { Err(Problem::MalformedMessage) }
     }
 
-    /// Shows an agent as online, and brings it what is for it.
+    /// Joins the agent's topics, which marks it online and delivers its events and messages.
     pub(super) fn begin_as_agent(&self, agent: AgentId) {
         for (mount, topic) in [(Mount::Agent, agent_topic(agent)), (Mount::Main, messages_topic(agent))] {
             let begun = self.join_topic(mount, topic, None, &Json::empty_object(), |_| Asked::Own);
@@ -175,11 +174,11 @@ impl Peer {
             state.channels.insert(topic.clone(), channel);
             reference
         };
-        // Without the lock: the answer may come at once.
+        // Outside the lock: the reply may arrive synchronously.
         self.ask_node(mount, &bridge::message(reference, reference, &topic, phoenix::JOIN, payload))
     }
 
-    /// Subscribes to a channel that stands for a topic; the answer follows.
+    /// Subscribes to a bridged channel; replies asynchronously.
     pub(super) fn subscribe_topic(
         &self,
         mount: Mount,
@@ -201,17 +200,17 @@ impl Peer {
         self.join_topic(mount, topic, Some(name), &payload, |topic| Asked::Join { topic, request, is_back })
     }
 
-    /// Leaves a channel that stands for a topic.
+    /// Leaves a bridged channel.
     pub(super) fn leave_topic(&self, topic: &str) {
         let Some(state) = self.bridge_state() else { return };
         let Some(channel) = state.lock().channels.remove(topic) else { return };
         let reference = state.lock().next(Asked::Own);
         let text = bridge::message(channel.join, reference, topic, phoenix::LEAVE, &Json::empty_object());
-        // It is gone here, whatever is answered.
+        // The channel is already removed, so the result does not matter.
         let _left = self.ask_node(channel.mount, &text);
     }
 
-    /// Adds a chunk to the stream of a task that the agent works on; the answer follows.
+    /// Appends a chunk to the stream of one of the agent's tasks; replies asynchronously.
     pub(super) fn emit_chunk(
         &self,
         topic: &str,
@@ -224,7 +223,7 @@ impl Peer {
         self.push(Mount::Agent, &agent_topic(agent), event::TASK_STREAM_CHUNK, &chunk, request)
     }
 
-    /// Writes to an agent that is not connected at `/v1`; the answer follows.
+    /// Sends a message to an agent that is not connected at `/v1`; replies asynchronously.
     pub(super) fn write_to_agent(
         &self,
         to: AgentId,
@@ -252,8 +251,7 @@ impl Peer {
         self.ask_node(mount, &bridge::message(join, reference, topic, event, payload))
     }
 
-    /// The node says something. Called under the lock of the connection within the node, to which nothing may be said
-    /// here.
+    /// Handles a frame from an in-process socket. Runs under that socket's lock, so it must not send to the socket.
     fn hear_node(&self, heard: &Heard<'_>) {
         let Some(state) = self.bridge_state() else { return };
         let mut state = state.lock();
@@ -264,7 +262,7 @@ impl Peer {
             }
             return;
         }
-        // What is left of an earlier join is not for this one.
+        // Ignore frames left over from an earlier join.
         let is_current = |channel: &&mut Channel| heard.join.is_none_or(|join| join == channel.join);
         let Some(channel) = state.channels.get_mut(&*heard.topic).filter(is_current) else { return };
         let own = &self.grant.peer;
@@ -273,7 +271,7 @@ impl Peer {
                 state.channels.remove(&*heard.topic);
                 return;
             }
-            // Whoever comes back subscribes again, behind what it has.
+            // The client reconnects and resubscribes from its last seq.
             phoenix::ERROR => return self.close(CloseCode::Disconnected, "a channel has failed"),
             phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF if channel.name.is_empty() => return,
             phoenix::PRESENCE_STATE => {
@@ -331,7 +329,7 @@ impl Peer {
         }
         let Some(peer) = self.myself.upgrade() else { return };
         tokio::spawn(async move {
-            // As for every channel: who is there follows once the answer has been read.
+            // As on any channel, the member list follows once the reply has been read.
             peer.until_read().await;
             peer.release(&topic);
         });
@@ -339,7 +337,7 @@ impl Peer {
 
     fn release(&self, topic: &str) {
         let Some(state) = self.bridge_state() else { return };
-        // Under the lock, so that nothing passes what has waited.
+        // Under the lock, so that nothing overtakes the buffered frames.
         let mut state = state.lock();
         let Some(channel) = state.channels.get_mut(topic) else { return };
         if channel.mount != Mount::Main {
@@ -349,13 +347,13 @@ impl Peer {
         channel.held.take().into_iter().flatten().for_each(|frame| self.broadcast(&frame));
     }
 
-    /// Says that a message has come once the peer has read it.
+    /// Acknowledges a message once the peer has read it.
     fn acknowledge_letter(&self, topic: SmolStr, id: String) {
         let Some(peer) = self.myself.upgrade() else { return };
         tokio::spawn(async move {
             peer.until_read().await;
             let payload = Json::of(&json!({ "message_id": id }));
-            // One that is not acknowledged comes again.
+            // An unacknowledged message is redelivered.
             let _later = peer.push(Mount::Main, &topic, event::ACKNOWLEDGE, &payload, None);
         });
     }

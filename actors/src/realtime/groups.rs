@@ -13,18 +13,18 @@ use smol_str::SmolStr;
 use super::Realtime;
 use super::node_requests::{GIVE, answers_to};
 
-/// How often a message is passed on from members that have gone.
+/// Maximum times a message is rerouted because its member has left.
 const TRIES_MAX: u8 = 3;
-/// Groups of which it is known whose turn it is.
+/// Maximum round-robin counters; all are reset when it is reached.
 const TURNS_MAX: usize = 65_536;
 
-/// Whose turn it is, by group.
+/// Round-robin counter per group.
 pub(super) type Turns = HashMap<SmolStr, usize>;
 
 /// A member of a group, as all nodes know it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Place {
-    /// Names it in its channel.
+    /// Member id, unique within the channel.
     pub id: u64,
     pub by: u64,
     pub node: SmolStr,
@@ -32,7 +32,7 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// As which it is present.
+    /// The member's presence key.
     pub fn key(&self) -> SmolStr {
         let Self { id, by, node, group } = self;
         smol_str::format_smolstr!("{id:016x}{by:016x}{node}/{group}")
@@ -55,7 +55,7 @@ pub(super) struct Given {
     message: Json,
 }
 
-/// The topic on which the members of a channel's groups are.
+/// The presence topic that tracks a channel's group members.
 pub(super) fn groups_topic(topic: &str) -> SmolStr {
     smol_str::format_smolstr!("groups:{topic}")
 }
@@ -65,7 +65,7 @@ impl Realtime {
         self.presence.entries(&groups_topic(topic)).into_iter().filter_map(|(key, _)| Place::read(&key))
     }
 
-    /// Gives a message to one member of each group, but not to the connection that published it.
+    /// Delivers a message to one member of each group, excluding the publishing connection.
     pub(super) fn share(&self, topic: &SmolStr, message: &Json) {
         let by = Said::read(message).map_or(0, |said| said.by);
         let mut groups: BTreeMap<SmolStr, Vec<Place>> = BTreeMap::new();
@@ -78,7 +78,7 @@ impl Realtime {
         }
     }
 
-    /// Gives a message to one of these, by turns.
+    /// Delivers a message to one of `members`, round-robin.
     fn give(&self, mut given: Given, members: &[Place]) {
         let turn = {
             let mut turns = self.turns.lock();
@@ -109,7 +109,7 @@ impl Realtime {
         room.is_some_and(|room| room.give(given.to, &given.message))
     }
 
-    /// Another node has a message for a member here.
+    /// Delivers a message routed here by another node, or reroutes it if the member cannot take it.
     pub(super) fn given(&self, given: Given) {
         if self.give_here(&given) {
             return;

@@ -23,13 +23,13 @@ use crate::runtime::supervisor::ChildSpec;
 use crate::runtime::worker;
 use crate::runtime::worker::Worker;
 
-/// Messages of one transaction.
+/// Messages per transaction.
 const BATCH_MAX: usize = 256;
 /// Bytes of messages that may wait for the store.
 const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Channels of an app whose messages are kept.
+/// Channels with history per app.
 const CHANNELS_MAX: usize = 100_000;
-/// Messages that are read from the store at once, and their bytes.
+/// Messages and bytes per store read.
 const PAGE_MESSAGES_MAX: usize = 1_000;
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
@@ -39,7 +39,6 @@ type Answered = Box<dyn FnOnce(Result<Stored, Problem>) + Send>;
 pub struct Answer(Option<Answered>);
 
 impl Answer {
-    /// Told by this call.
     pub fn new(call: impl FnOnce(Result<Stored, Problem>) + Send + 'static) -> Self {
         Self(Some(Box::new(call)))
     }
@@ -53,7 +52,7 @@ impl Answer {
 
 impl Drop for Answer {
     fn drop(&mut self) {
-        // Not answered: the writer has crashed, or the node is going away. Whether it was stored is not known.
+        // The writer crashed or the node is shutting down. The message may or may not have been stored.
         if let Some(call) = self.0.take() {
             call(Err(Problem::InternalError));
         }
@@ -67,7 +66,7 @@ struct Item {
     answer: Answer,
 }
 
-/// What waits for the store; it outlives its actor.
+/// The write queue, which survives restarts of its actor.
 pub(super) struct History {
     inbox: Inbox<Item>,
     waiting_bytes: AtomicUsize,
@@ -75,7 +74,7 @@ pub(super) struct History {
 
 impl Default for History {
     fn default() -> Self {
-        // What waits is bounded by its bytes.
+        // Bounded by `WAITING_BYTES_MAX` instead.
         Self { inbox: Inbox::new(usize::MAX), waiting_bytes: AtomicUsize::new(0) }
     }
 }
@@ -90,16 +89,16 @@ pub struct Destination<'a> {
 }
 
 impl Realtime {
-    /// How the actor is started that brings messages to the store.
+    /// The child spec of the history writer.
     #[must_use]
     pub fn child(self: &Arc<Self>) -> ChildSpec {
         worker::child(self)
     }
 
-    /// Publishes to a channel that keeps its messages: everybody is told once it is stored, and under one key once.
+    /// Stores a message in a channel's history, then publishes it. `key` is an idempotency key.
     ///
     /// # Errors
-    /// Too much waits for the store. Nothing is answered then.
+    /// The write queue or the group backlog is full; `answer` is not called.
     pub fn keep(
         &self,
         Destination { app, channel, retention, features }: Destination<'_>,
@@ -129,7 +128,7 @@ impl Realtime {
         };
         let (channel, has_groups) = (channel.into(), features.groups);
         let item = Item { publication, channel, has_groups, answer: Answer::new(answer) };
-        // It is never closed.
+        // The inbox is never closed.
         let _open = self.history.inbox.push_always(item);
         Ok(())
     }
@@ -167,7 +166,7 @@ impl Realtime {
         answer.give(stored.ok_or(Problem::HistoryFull));
     }
 
-    /// Messages of a channel behind one and up to another, or a part of them, in order, as they were published.
+    /// Reads one page of the messages with `after < seq <= up_to`, in order and in their published form.
     pub(super) async fn read_back(
         &self,
         channel: ChannelId,

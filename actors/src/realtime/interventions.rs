@@ -23,25 +23,24 @@ use super::{FRAME, Realtime, peer_topic};
 use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::Listener;
 
-/// Open questions of an app.
+/// Open questions per app.
 const OPEN_MAX: usize = 10_000;
-/// Open questions that are read at once for a connection that comes.
+/// Page size when sending open questions to a new connection.
 const PAGE: usize = 20;
-/// Questions that are ended at once.
+/// Questions expired per sweep.
 const DUE_MAX: usize = 1_000;
-/// What those hear who wait for an answer.
+/// Event that wakes callers waiting for an answer.
 const SETTLED: &str = "settled";
 
-/// The topic of a question.
 fn question_topic(id: InterventionId) -> SmolStr {
     smol_str::format_smolstr!("v1-question:{id}")
 }
 
-/// Whether an app has open questions, as far as is known: then whoever connects looks for their own.
+/// Tracks whether an app may have open questions. New connections query the store only if so.
 pub(super) struct Questions {
-    /// How often somebody has asked, or may have.
+    /// Incremented whenever a question was, or may have been, asked.
     asked: AtomicU64,
-    /// Up to which of these there were none.
+    /// The highest value of `asked` at which the store had no open questions.
     none_until: AtomicU64,
 }
 
@@ -52,18 +51,18 @@ impl Default for Questions {
 }
 
 impl Questions {
-    /// There is one more, or there may be.
+    /// Records that there may be a new question.
     pub fn note(&self) {
         self.asked.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Up to which it is to be looked; none: there are none.
+    /// Returns the current counter if the store must be checked, or `None` if no question is open.
     fn unknown(&self) -> Option<u64> {
         let asked = self.asked.load(Ordering::Acquire);
         (self.none_until.load(Ordering::Acquire) < asked).then_some(asked)
     }
 
-    /// Whoever has looked since then has found none.
+    /// Records that a query begun at counter value `asked` found no open questions.
     fn none_until(&self, asked: u64) {
         self.none_until.fetch_max(asked, Ordering::AcqRel);
     }
@@ -90,7 +89,7 @@ fn problem(error: StoreError) -> Problem {
 }
 
 impl Realtime {
-    /// Asks a person; gives the question, which may be one that was asked before under the same key.
+    /// Asks a person and returns the question, or the earlier one with the same idempotency key.
     pub async fn ask_person(
         &self,
         app: AppId,
@@ -103,8 +102,7 @@ impl Realtime {
             question.ask(from, InterventionId::new(now, self.context.environment.id_entropy()), now)?;
         let stored = self.context.store.ask(app, asked.clone(), key, OPEN_MAX).await.map_err(problem)?;
         if stored.id == asked.id {
-            // First all nodes know that there is something to look for, so that nobody connects in between and misses
-            // it.
+            // Notify all nodes first, so that a peer connecting in between does not miss the question.
             self.note_questions(app);
             self.ask(NodeRequest::Asked(app)).await;
             self.tell_peer(app, &stored.to, &stored.frame());
@@ -116,15 +114,13 @@ impl Realtime {
         self.meters.of(app).questions.note();
     }
 
-    /// A question as it stands.
-    ///
     /// # Errors
-    /// There is none, or the store is unavailable.
+    /// The question does not exist, or the store is unavailable.
     pub async fn question(&self, app: AppId, id: InterventionId) -> Result<Intervention, Problem> {
         self.context.store.intervention(app, id).await.map_err(problem)
     }
 
-    /// Open questions of an app behind one, oldest first; to a peer, or to anybody.
+    /// Lists an app's open questions after `after`, oldest first, optionally only those addressed to `peer`.
     pub async fn questions(
         &self,
         app: AppId,
@@ -157,10 +153,10 @@ impl Realtime {
         }
     }
 
-    /// Takes a question back; gives it as it stands then, which may be answered.
+    /// Cancels a question and returns its resulting state; it may already have been answered.
     ///
     /// # Errors
-    /// There is none, or the store is unavailable.
+    /// The question does not exist, or the store is unavailable.
     pub async fn cancel_question(&self, app: AppId, id: InterventionId) -> Result<Intervention, Problem> {
         let asked = self.question(app, id).await?;
         let cancelled = asked.cancel(self.context.environment.now());
@@ -170,7 +166,7 @@ impl Realtime {
         self.question(app, id).await
     }
 
-    /// Stores how a question was settled, and tells both sides; `false` if somebody else was quicker.
+    /// Stores a question's outcome and notifies both sides. Returns `false` if it was already settled.
     async fn conclude(&self, app: AppId, settled: &Intervention) -> Result<bool, Problem> {
         match self.context.store.settle_intervention(app, settled.clone()).await {
             Ok(()) => {}
@@ -186,10 +182,10 @@ impl Realtime {
         Ok(true)
     }
 
-    /// Waits until a question is settled, as long as that; gives it as it stands then.
+    /// Waits up to `longest` for a question to be settled, and returns it either way.
     ///
     /// # Errors
-    /// There is none, or the store is unavailable.
+    /// The question does not exist, or the store is unavailable.
     pub async fn wait_for_answer(
         &self,
         app: AppId,
@@ -210,11 +206,11 @@ impl Realtime {
         self.question(app, id).await
     }
 
-    /// Settles the questions whose time is over. To be called every second.
+    /// Settles expired questions. Call every second.
     pub async fn end_questions(&self) -> StoreResult<()> {
         let now = self.context.environment.now();
         for (app, asked) in self.context.store.due_interventions(now, DUE_MAX).await? {
-            // Another node may have been quicker. What fails is tried again.
+            // Another node may have settled it first. Failures are retried by the next sweep.
             let _settled = self.conclude(app, &asked.end(now)).await;
         }
         Ok(())
@@ -230,7 +226,7 @@ impl Realtime {
 }
 
 impl Peer {
-    /// Tells a connection that comes of the open questions to its peer.
+    /// Sends a new connection the open questions addressed to its peer.
     pub(super) fn hear_questions(self: &Arc<Self>) {
         let Some(asked) = self.meter.questions.unknown() else { return };
         let peer = self.clone();
@@ -250,7 +246,7 @@ impl Peer {
                 let Some(last) = open.last() else { return };
                 after = Some(last.id);
                 for asked in &open {
-                    // At the pace of the connection: they may be many.
+                    // There may be many, so respect backpressure.
                     if !write_patiently(&peer.sink, encoder::text(asked.frame().as_bytes())).await {
                         return;
                     }
@@ -274,7 +270,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Shows a question to one of its sides.
+    /// Replies with a question if this peer is its sender or recipient.
     pub(super) fn look_at_question(self: &Arc<Self>, id: InterventionId, request: Option<&str>) {
         self.reply_async(request, async move |peer| {
             let asked = peer.realtime.question(peer.app(), id).await?;
@@ -291,7 +287,7 @@ impl Peer {
         });
     }
 
-    /// Does something for which the store is waited, and answers: first with a frame, if there is one.
+    /// Spawns `work`, which waits for the store, then sends its frame, if any, followed by the reply.
     fn reply_async<F, W>(self: &Arc<Self>, request: Option<&str>, work: W)
     where
         F: Future<Output = Result<(Option<Json>, Option<InterventionId>), Problem>> + Send,

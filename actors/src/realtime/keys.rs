@@ -11,9 +11,9 @@ use crate::connections::Connections;
 use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
 
-/// How long a key is remembered, in milliseconds. When one is revoked, what is connected by it is closed all the same.
+/// Cache lifetime. Revoking a key closes its connections regardless of the cache.
 const RECENT_MS: u64 = 1_000;
-/// Keys that are remembered; then they are forgotten, and read again.
+/// Cache capacity. When it is reached, cached misses are evicted first, then everything.
 const REMEMBERED_MAX: usize = 4_096;
 
 /// A key with its app.
@@ -21,7 +21,7 @@ const REMEMBERED_MAX: usize = 4_096;
 pub struct KnownKey {
     pub key: Arc<AppKey>,
     pub app: Arc<App>,
-    /// How many ends of credentials were known when it was read.
+    /// The value of `Connections::ends` before the key was read.
     pub as_of: u64,
 }
 
@@ -36,7 +36,7 @@ impl Keys {
         Self { connections, context: context.clone(), known: Mutex::default() }
     }
 
-    /// A key that is live.
+    /// Returns the key unless it is unknown or revoked.
     pub async fn find(&self, id: AppKeyId) -> StoreResult<Option<KnownKey>> {
         let now_ms = self.context.environment.monotonic_ms();
         if let Some((at_ms, known)) = self.known.lock().get(&id)
@@ -44,7 +44,7 @@ impl Keys {
         {
             return Ok(known.clone());
         }
-        // Before it is read: what ends from here on ends what is opened now, too.
+        // Taken before the read, so that a concurrent revocation also closes the connection being opened.
         let as_of = self.connections.ends();
         let found = match self.context.store.app_key(id).await {
             Ok((key, app)) if key.revoked_at.is_none() => {
@@ -55,7 +55,7 @@ impl Keys {
         };
         let mut known = self.known.lock();
         if known.len() >= REMEMBERED_MAX {
-            // First what is no key: somebody may make them up.
+            // Evict cached misses first: a client can invent any number of ids.
             known.retain(|_, (_, found)| found.is_some());
         }
         if known.len() >= REMEMBERED_MAX {
@@ -65,12 +65,12 @@ impl Keys {
         Ok(found)
     }
 
-    /// Reads an app again when one of its keys is next shown.
+    /// Evicts all keys of an app.
     pub(super) fn forget_app(&self, app: AppId) {
         self.known.lock().retain(|_, (_, known)| known.as_ref().is_none_or(|known| known.app.id != app));
     }
 
-    /// Reads a key again when it is next shown.
+    /// Evicts a key.
     pub fn forget(&self, id: AppKeyId) {
         self.known.lock().remove(&id);
     }

@@ -12,10 +12,10 @@ use super::peer::Peer;
 use super::replay::Replay;
 use crate::egress::{Class, OfOutlet, Outcome, OutletId, Sink};
 
-/// Bytes of messages that wait until a subscriber has had what comes before them.
+/// Bytes of live messages buffered while a subscriber catches up.
 pub(super) const WAITING_BYTES_MAX: usize = 1024 * 1024;
 
-/// A connection that subscribes.
+/// A subscribed connection.
 pub(super) struct Member {
     pub id: u64,
     pub peer: SmolStr,
@@ -26,36 +26,36 @@ pub(super) struct Member {
     more: Option<Box<More>>,
 }
 
-/// Bytes of messages that have waited and are written at once.
+/// Largest backlog written in one go; a larger one is paged from the store if possible.
 const AT_ONCE_BYTES_MAX: usize = 64 * 1024;
 
-/// What only some subscribers have.
+/// Fields that few subscribers need.
 struct More {
-    /// The connection, where it is in the channel more than once.
+    /// The connection id, which differs from the member id if it subscribes under an alias or in a group.
     by: u64,
-    /// How it calls the channel.
+    /// The subscriber's alias for the channel.
     label: Option<SmolStr>,
-    /// Whether it gets only what its group is given.
+    /// Whether it receives only its share of a group's messages.
     shares: bool,
     rest: Option<Rest>,
 }
 
-/// What a subscriber is to have before it gets everything as it comes.
+/// What a subscriber must receive before it goes live.
 struct Rest {
     replay: Replay,
-    /// What was published meanwhile.
+    /// Messages published during the replay.
     waiting: Vec<Bytes>,
-    /// The last message of that, if the store has all of it.
+    /// The last seq in `waiting`, if all of those messages are stored.
     waiting_to: Option<u64>,
-    /// Whether it is being read.
+    /// Whether a task is reading the replay from the store.
     is_coming: bool,
 }
 
 pub(super) enum State {
-    /// It does not know yet who is there: messages wait for that.
+    /// The member list has not been sent yet; messages are buffered until it is.
     New(Vec<Bytes>),
     Live,
-    /// Its connection was full: it is told later of those who came or went.
+    /// The sink was full; presence changes of these peers are sent once it drains.
     Behind(BTreeSet<SmolStr>),
 }
 
@@ -66,20 +66,19 @@ impl OfOutlet for Member {
 }
 
 impl Member {
-    /// A connection that comes in.
     pub fn new(peer: &Peer, with_metadata: bool, sees_others: bool) -> Self {
         let (id, name, sink) = (peer.id, peer.grant.peer.clone(), peer.sink.clone());
         Self { id, peer: name, sink, with_metadata, sees_others, state: State::New(Vec::new()), more: None }
     }
 
-    /// The same under another id, which calls the channel so; it may share the messages with others.
+    /// Sets a separate member id and a channel alias. `shares` makes it a group member.
     pub fn also(mut self, id: u64, label: SmolStr, shares: bool) -> Self {
         let by = std::mem::replace(&mut self.id, id);
         self.more = Some(Box::new(More { by, label: Some(label), shares, rest: None }));
         self
     }
 
-    /// Lets it have what is kept before what comes from now on. Whoever shares, and whoever is at it, goes on as it is.
+    /// Schedules a replay ahead of live messages. Does nothing for group members or during another replay.
     pub fn replay(&mut self, replay: Replay) {
         let by = self.id;
         let more =
@@ -94,14 +93,14 @@ impl Member {
         self.more.as_mut()?.rest.as_mut()
     }
 
-    /// Begins to read what it is to have from the store; none: it is being read, or nobody waits for it.
+    /// Claims the replay for the calling task. Returns `None` if there is none or it is already claimed.
     pub fn begin_reading(&mut self) -> Option<()> {
         let rest = self.rest()?;
         (!std::mem::replace(&mut rest.is_coming, true)).then_some(())
     }
 
-    /// What it is still to have from the store. That is what has waited, too, if it is much: the connection takes it in
-    /// parts.
+    /// The range still to be read from the store. A large buffered backlog is folded into it, so that it is sent in
+    /// pages.
     pub fn missing(&mut self) -> Option<Replay> {
         let rest = self.rest()?;
         let is_much = || rest.waiting.iter().map(Bytes::len).sum::<usize>() > AT_ONCE_BYTES_MAX;
@@ -114,14 +113,14 @@ impl Member {
         Some(rest.replay).filter(|replay| replay.behind < replay.up_to)
     }
 
-    /// It has had everything from the store up to a message.
+    /// Advances the replay to `seq`.
     pub fn has_had(&mut self, seq: u64) {
         if let Some(rest) = self.rest() {
             rest.replay.behind = seq;
         }
     }
 
-    /// Gives it what has waited; from now on it gets everything as it comes.
+    /// Flushes buffered messages and switches to live delivery.
     pub fn go_live(&mut self) {
         let Some(rest) = self.more.as_mut().and_then(|more| more.rest.take()) else { return };
         if self.label().is_none() {
@@ -138,18 +137,18 @@ impl Member {
         self.more.as_ref().map_or(self.id, |more| more.by)
     }
 
-    /// Whether it gets only what its group is given.
+    /// Whether it receives only its share of a group's messages.
     pub fn shares(&self) -> bool {
         self.more.as_ref().is_some_and(|more| more.shares)
     }
 
-    /// How it calls the channel, if that is not its name.
+    /// The subscriber's alias for the channel, if any.
     pub fn label(&self) -> Option<&SmolStr> {
         self.more.as_ref()?.label.as_ref()
     }
 
-    /// Takes messages. Where the store has them, too, they are behind a message and up to another: a connection that is
-    /// full has them later.
+    /// Writes or buffers messages. `kept` is their seq range if they are stored, which lets a full connection catch up
+    /// later instead of being closed.
     pub fn take(&mut self, frames: Bytes, kept: Option<Replay>) -> Outcome {
         let fits = |waiting: &[Bytes]| {
             waiting.iter().map(Bytes::len).sum::<usize>() + frames.len() <= WAITING_BYTES_MAX

@@ -57,11 +57,11 @@ use crate::presence::Presence;
 use crate::services::Core;
 use crate::tasks::queues::Queues;
 
-/// What was published on a channel.
+/// Event for a message published on a channel.
 const MESSAGE: &str = "message";
-/// What was sent to a peer.
+/// Event for a direct message to a peer.
 const DIRECT: &str = "direct";
-/// A whole frame for a peer.
+/// Event carrying a complete frame for a peer.
 const FRAME: &str = "frame";
 
 /// How long before its token expires a connection is closed, in milliseconds: clients count on it.
@@ -76,25 +76,22 @@ pub struct Realtime {
     pub keys: Keys,
     meters: Meters,
     rooms: Mutex<HashMap<SmolStr, Weak<Room>>>,
-    /// Connections here that subscribe to patterns.
+    /// Number of local connections with pattern subscriptions.
     patterns: AtomicUsize,
     peers: Mutex<HashMap<SmolStr, Vec<Arc<Peer>>>>,
-    /// Connections that end with their tokens, by when.
+    /// Connections with expiring tokens, keyed by expiry (Unix ms) and connection id.
     ends: Mutex<BTreeMap<(i64, u64), Weak<Peer>>>,
     asking: Asking,
     history: History,
-    /// Whether it is being looked for messages that were missed.
+    /// Whether a check for missed messages is scheduled.
     is_looking: AtomicBool,
-    /// Whose turn it is in groups.
     turns: Mutex<Turns>,
     myself: Weak<Self>,
 }
 
-/// Bytes of a channel's name that stand in its topic; of longer ones their hash does, for other nodes take no longer
-/// names.
+/// Longest channel name used verbatim in a topic. Longer names are hashed, because other nodes reject long topics.
 const NAME_BYTES_MAX: usize = 128;
 
-/// The topic of a channel.
 fn channel_topic(app: AppId, channel: &str) -> SmolStr {
     if channel.len() <= NAME_BYTES_MAX {
         return smol_str::format_smolstr!("v1:{app}/{channel}");
@@ -104,28 +101,26 @@ fn channel_topic(app: AppId, channel: &str) -> SmolStr {
     smol_str::format_smolstr!("v1-long:{app}/{hash}")
 }
 
-/// The topic of a peer.
 fn peer_topic(app: AppId, peer: &str) -> SmolStr {
     smol_str::format_smolstr!("v1-peer:{app}/{peer}")
 }
 
-/// The topic of those who listen to patterns of channels.
+/// The topic for an app's pattern subscribers.
 fn patterns_topic(app: AppId) -> SmolStr {
     smol_str::format_smolstr!("v1-patterns:{app}")
 }
 
 #[derive(Clone, Copy)]
 pub struct PeerMessage<'a> {
-    /// The connection, or 0.
+    /// The sending connection's id, or 0 if there is none.
     pub by: u64,
     pub from: &'a str,
-    /// What it says of itself.
+    /// The sender's metadata.
     pub metadata: Option<&'a Json>,
     pub data: &'a Json,
 }
 
 impl Realtime {
-    /// For these parts of a node.
     #[must_use]
     pub fn new(core: &Arc<Core>) -> Arc<Self> {
         let context = &core.context;
@@ -149,7 +144,7 @@ impl Realtime {
         })
     }
 
-    /// The room of a channel, which lasts as long as somebody is in it.
+    /// Returns or creates a channel's room, which lives as long as it has members.
     fn room(&self, app: AppId, channel: &SmolStr) -> Arc<Room> {
         let topic = channel_topic(app, channel);
         let mut rooms = self.rooms.lock();
@@ -161,21 +156,20 @@ impl Realtime {
         room
     }
 
-    /// Forgets a room that is empty.
+    /// Removes a dropped room from the map.
     fn forget(&self, topic: &SmolStr) {
         let mut rooms = self.rooms.lock();
-        // There may be another one by now.
+        // A new room may have replaced it.
         if rooms.get(topic).is_some_and(|room| room.strong_count() == 0) {
             rooms.remove(topic);
         }
     }
 
-    /// Publishes to a channel that keeps nothing, on all nodes: at most once, in the order of the calls of one caller.
-    /// Gives whether that is all. Otherwise it is being queued for groups, and what `later` makes is told when that is
-    /// stored.
+    /// Publishes to a channel without history, on all nodes: at most once, in order per caller. Returns `true` if done,
+    /// or `false` if copies are being queued for groups; the callback built by `later` then runs once they are stored.
     ///
     /// # Errors
-    /// Too much waits for the app's groups; nothing was published.
+    /// The app's group backlog is full; nothing was published.
     pub fn publish<F: FnOnce(Result<(), Problem>) + Send + 'static>(
         &self,
         app: AppId,
@@ -199,7 +193,7 @@ impl Realtime {
         Ok(false)
     }
 
-    /// Tells the subscribers of a channel of a message, which names the channel or not.
+    /// Fans a message out to pattern subscribers (with the channel name), groups and channel subscribers.
     fn spread(&self, app: AppId, channel: &str, has_groups: bool, message: impl Fn(Option<&str>) -> Json) {
         let patterns = patterns_topic(app);
         if self.patterns.load(Ordering::Acquire) > 0 || !self.context.pubsub.wanted_by(&patterns).is_empty() {
@@ -212,10 +206,10 @@ impl Realtime {
         self.context.pubsub.publish(&topic, MESSAGE, message);
     }
 
-    /// Who is in a channel, on all nodes, each peer once.
+    /// The distinct peers in a channel, on all nodes.
     #[must_use]
     pub fn peers_in(&self, app: AppId, channel: &str) -> BTreeMap<SmolStr, Json> {
-        // Of several connections of one peer, the one that was there first.
+        // Reversed so that a peer's oldest connection wins.
         self.presence.entries(&channel_topic(app, channel)).into_iter().rev().collect()
     }
 
@@ -225,8 +219,8 @@ impl Realtime {
         self.presence.count(&channel_topic(app, channel))
     }
 
-    /// Sends to every connection of a peer, on all nodes, with the `requestId` under which it is asked; whether there
-    /// is any.
+    /// Sends to every connection of a peer, on all nodes, with the sender's `requestId`. Returns whether the peer is
+    /// connected.
     pub fn send(&self, app: AppId, to: &str, outgoing: PeerMessage<'_>, request: Option<&str>) -> bool {
         let PeerMessage { by, from, metadata, data } = outgoing;
         let topic = peer_topic(app, to);
@@ -249,7 +243,7 @@ impl Realtime {
         peers.get(topic).into_iter().flatten().filter(|peer| peer.is_there()).cloned().collect()
     }
 
-    /// Closes every connection of a peer at this node; gives how many there were.
+    /// Closes a peer's connections on this node and returns their number.
     fn remove_here(&self, topic: &str) -> usize {
         let here = self.peers_here(topic);
         here.iter().for_each(|peer| peer.remove());

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::Realtime;
 use crate::pubsub::{Listener, Subscription};
 
-/// The topic of questions to all nodes.
+/// The topic for requests to all nodes.
 const NODES: &str = "v1-nodes";
 const ASK: &str = "ask";
 const ANSWER: &str = "answer";
@@ -27,7 +27,7 @@ pub(super) const GIVE: &str = "give";
 /// How long a node may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
-/// The topic of answers to one.
+/// The topic for replies to one node.
 pub(super) fn answers_to(node: &str) -> SmolStr {
     smol_str::format_smolstr!("v1-node:{node}")
 }
@@ -41,15 +41,15 @@ struct Question {
 
 #[derive(Clone, Deserialize, Serialize)]
 pub(super) enum NodeRequest {
-    /// Whether what was said of presence before has been told.
+    /// Reply once all earlier presence updates have been delivered.
     Told,
-    /// To close the connections of a peer, by its topic: how many there were.
+    /// Close the connections of the peer with this topic; reply with their number.
     Remove(SmolStr),
-    /// How many connections an app has, and to write down what it has sent.
+    /// Flush the app's usage; reply with its connection count.
     Count(AppId),
-    /// To read an app again.
+    /// Reload the app.
     Changed(AppId),
-    /// To note that an app has questions to people.
+    /// Record that the app has open interventions.
     Asked(AppId),
 }
 
@@ -59,12 +59,12 @@ struct Answer {
     value: usize,
 }
 
-/// Questions that wait for answers.
+/// Requests awaiting replies.
 #[derive(Default)]
 pub(super) struct Asking {
     numbers: AtomicU64,
     open: Mutex<HashMap<u64, Open>>,
-    /// Who waits until everybody has been told; they are answered together.
+    /// Callers waiting for presence to be delivered; they share one round trip.
     unsettled: Mutex<Unsettled>,
     heard: OnceLock<[Subscription; 2]>,
 }
@@ -108,7 +108,7 @@ impl Listener for TopicListener {
 }
 
 impl Realtime {
-    /// Hears the other nodes from now on.
+    /// Subscribes to requests and replies from other nodes.
     pub async fn join_nodes(self: &Arc<Self>) {
         if self.context.cluster.is_alone() {
             return;
@@ -122,12 +122,12 @@ impl Realtime {
         let _once = self.asking.heard.set(heard);
     }
 
-    /// Asks the other nodes; gives the sum of their answers.
+    /// Sends a request to the other nodes and returns the sum of their replies.
     pub(super) async fn ask(&self, what: NodeRequest) -> usize {
         let number = self.asking.numbers.fetch_add(1, Ordering::Relaxed);
         let (done, answered) = oneshot::channel();
         {
-            // Under the lock: no answer comes before it is known how many there will be.
+            // Under the lock, so that no reply is handled before the expected count is recorded.
             let mut open = self.asking.open.lock();
             let question =
                 Json::of(&Question { number, from: self.context.cluster.me().name.as_str().into(), what });
@@ -154,7 +154,7 @@ impl Realtime {
         if question.missing == 0
             && let Some(question) = open.remove(&answer.number)
         {
-            // Whoever asked may have given up.
+            // The caller may have timed out.
             let _gone = question.done.send(question.sum);
         }
     }
@@ -182,7 +182,7 @@ impl Realtime {
             NodeRequest::Count(app) => {
                 let Some(realtime) = self.myself.upgrade() else { return };
                 tokio::spawn(async move {
-                    // Whoever asks reads in the store what has been sent.
+                    // The requesting node reads the usage from the store.
                     if let Err(error) = realtime.write_usage(app, 0).await {
                         tracing::warn!(%error, "cannot store an app's message usage");
                     }
@@ -192,7 +192,7 @@ impl Realtime {
         }
     }
 
-    /// Waits until everybody has been told who is present, here and at the other nodes.
+    /// Waits until earlier presence updates have been delivered on all nodes.
     pub(super) async fn settled(self: &Arc<Self>) {
         let (sender, settled) = oneshot::channel();
         {
@@ -202,11 +202,11 @@ impl Realtime {
                 tokio::spawn(self.clone().settle());
             }
         }
-        // It is always answered.
+        // `settle` always replies.
         let _settled = settled.await;
     }
 
-    /// Asks on behalf of all who wait, as long as somebody does.
+    /// Runs one round trip per batch of waiters until none are left.
     async fn settle(self: Arc<Self>) {
         loop {
             let waiting = {
@@ -221,12 +221,12 @@ impl Realtime {
             self.presence.when_told(Box::new(move || sender.send(()).unwrap_or_default()));
             let _told = told.await;
             self.ask(NodeRequest::Told).await;
-            // Who does not wait any more has gone.
+            // A waiter may have been dropped.
             waiting.into_iter().for_each(|waiting| waiting.send(()).unwrap_or_default());
         }
     }
 
-    /// Closes every connection of a peer, on all nodes; gives how many there were.
+    /// Closes a peer's connections on all nodes and returns their number.
     pub async fn remove(&self, app: AppId, peer: &str) -> usize {
         let topic = super::peer_topic(app, peer);
         self.remove_here(&topic) + self.ask(NodeRequest::Remove(topic)).await

@@ -13,7 +13,7 @@ use super::peer::Peer;
 use super::{Realtime, patterns_topic};
 use crate::pubsub::{Listener, Subscription};
 
-/// The patterns of a connection, as long as it has any.
+/// The subscription shared by all patterns of a connection.
 pub(super) struct Listening {
     realtime: Weak<Realtime>,
     _subscription: Subscription,
@@ -34,7 +34,7 @@ pub(super) struct Wanted {
     pub with_metadata: bool,
 }
 
-/// Hears everything of an app.
+/// Receives all of an app's publications and forwards those that match the peer's patterns.
 struct Chooser(Weak<Peer>);
 
 impl Listener for Chooser {
@@ -56,7 +56,7 @@ impl Listener for Chooser {
 }
 
 impl Realtime {
-    /// Tells a connection of everything that is published on the channels of its app, on all nodes.
+    /// Subscribes a connection to all publications of its app, on all nodes.
     pub(super) async fn listen(&self, peer: &Arc<Peer>) -> Listening {
         self.patterns.fetch_add(1, Ordering::Release);
         let chooser = Arc::new(Chooser(Arc::downgrade(peer)));

@@ -31,14 +31,14 @@ use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Sink, SinkLimits, Transport};
 use crate::pubsub::{Listener, Subscription};
 
-/// Frames of one connection, where its app says nothing else.
+/// Frame rate limit per connection, unless the app overrides it.
 pub const RATE: Rate = Rate::per_second(100, 200);
-/// What clients are told to wait before they come back from a node that goes away, in milliseconds.
+/// Reconnect delay suggested to clients when the node shuts down.
 const RETRY_AFTER_MS: u64 = 1_000;
 
 pub struct Peer {
     pub(super) realtime: Arc<Realtime>,
-    /// Names it among all connections there are.
+    /// Connection id, unique across the cluster.
     pub(super) id: u64,
     pub(super) grant: Grant,
     pub(super) sink: Arc<Sink>,
@@ -47,15 +47,15 @@ pub struct Peer {
     rate: Rate,
     bucket: Mutex<TokenBucket>,
     pub(super) meter: Arc<Meter>,
-    /// How it is shown in every channel.
+    /// The peer's presence entry, the same in every channel.
     pub(super) entry: Json,
     is_over: AtomicBool,
     registered: OnceLock<Registered>,
-    /// Among the connections of its app.
+    /// Counts towards the app's connection limit.
     _place: Place,
-    /// By which other nodes know of it.
+    /// Subscription to the peer's topic, through which other nodes reach it.
     heard_of: Mutex<Option<Subscription>>,
-    /// If its app is bound to agents.
+    /// Set if the app is bound to agents.
     pub(super) bridge: Option<Box<Bridge>>,
     pub(super) myself: Weak<Self>,
 }
@@ -63,18 +63,17 @@ pub struct Peer {
 pub struct PeerParts {
     pub realtime: Arc<Realtime>,
     pub grant: Grant,
-    /// How many ends of credentials were known when its key was checked.
+    /// The value of `Connections::ends` when the key was checked.
     pub as_of: u64,
     /// The owner of its app.
     pub owner: UserId,
     pub address: IpAddr,
-    /// Frames it may send.
+    /// Rate limit for incoming frames.
     pub rate: Rate,
-    /// What was kept for it among the connections of its app.
+    /// The slot reserved under the app's connection limit.
     pub place: Place,
-    /// As whom it speaks beyond its app, if that is bound to agents.
+    /// The peer's identity outside its app, if the app is bound to agents.
     pub principal: Option<Principal>,
-    /// Its way to the kernel.
     pub transport: Box<dyn Transport>,
 }
 
@@ -99,11 +98,11 @@ impl Listener for Away {
 }
 
 impl Peer {
-    /// A new connection, which is greeted once all nodes know of it.
+    /// Registers a new connection and sends the welcome frame once all nodes know of it.
     pub async fn start(parts: PeerParts, metadata: Option<Json>) -> Arc<Self> {
         let PeerParts { realtime, grant, as_of, owner, address, rate, place, principal, transport } = parts;
         let now_ms = realtime.context.environment.monotonic_ms();
-        // 0 is nobody.
+        // 0 means no connection.
         let id = u64::from_be_bytes(realtime.context.environment.random()).max(1);
         let peer = Arc::new_cyclic(|myself| Self {
             id,
@@ -123,7 +122,7 @@ impl Peer {
             realtime,
             grant,
         });
-        // What others send it waits behind the greeting.
+        // Hold direct messages until the welcome frame is written.
         let greeted = Due::new(&peer);
         peer.register(as_of, owner, address).await;
         let Grant { peer: name, expires_at, .. } = &peer.grant;
@@ -151,7 +150,7 @@ impl Peer {
         if let Some(end) = self.grant.expires_at {
             realtime.ends.lock().insert((end * 1_000, self.id), Arc::downgrade(self));
         }
-        // By its key, which may be revoked.
+        // Registered under its key, so that revoking the key closes it.
         let principal = Principal {
             credential: CredentialId::from_bytes(*self.grant.key.id.as_bytes()),
             kind: CredentialKind::Session,
@@ -171,7 +170,6 @@ impl Peer {
         }
     }
 
-    /// The app it is of.
     #[must_use]
     pub fn app(&self) -> AppId {
         self.grant.key.app
@@ -182,31 +180,29 @@ impl Peer {
         &self.sink
     }
 
-    /// When it was heard of.
     #[must_use]
     pub fn life(&self) -> &Arc<PeerLiveness> {
         &self.life
     }
 
-    /// Bounds of the node.
     #[must_use]
     pub fn limits(&self) -> &Limits {
         &self.realtime.context.limits
     }
 
-    /// Notes that bytes came from it.
+    /// Records inbound activity for the idle timeout.
     pub fn heard(&self) {
         self.life.heard(self.realtime.context.environment.monotonic_ms());
         self.inner_sockets().for_each(|socket| socket.heard());
     }
 
-    /// Whether more should be read.
+    /// Backpressure: `false` while the outbound backlog exceeds its limit.
     #[must_use]
     pub fn may_read(&self) -> bool {
         self.sink.backlog() <= self.realtime.context.limits.outbound_queue_bytes_max
     }
 
-    /// Acts on one frame.
+    /// Handles one incoming frame.
     pub fn receive(self: &Arc<Self>, text: &str) {
         if self.is_over.load(Ordering::Relaxed) {
             return;
@@ -264,7 +260,7 @@ impl Peer {
         PeerMessage { by: self.id, from: &self.grant.peer, metadata: self.grant.metadata.as_ref(), data }
     }
 
-    /// Publishes, and answers; where messages are kept, once this one is.
+    /// Publishes and replies. On a channel with history, the reply waits until the message is stored.
     fn publish(
         &self,
         channel: &str,
@@ -323,7 +319,7 @@ impl Peer {
         if self.realtime.send(self.app(), to, self.outgoing(data), request) {
             self.acknowledge(request);
         } else {
-            // An agent that is elsewhere, or away.
+            // The recipient may be an agent that is offline or uses another protocol.
             let agent = agent_of(to).filter(|_| self.meter.is_bound()).ok_or(Problem::PeerNotFound)?;
             self.write_to_agent(agent, data, request)?;
         }
@@ -331,7 +327,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Says that something was done, if that was asked for.
+    /// Sends an ack if the request had a `requestId`.
     pub(super) fn acknowledge(&self, request: Option<&str>) {
         if let Some(request) = request {
             self.write(&frame::ack(request));
@@ -342,14 +338,14 @@ impl Peer {
         self.sink.write(Class::Control, &[encoder::text(text)]);
     }
 
-    /// The same with what else there is for the connection.
+    /// Like `write`, but batched with the connection's other output.
     fn write_soon(&self, text: &[u8]) {
         self.sink.write_soon(Class::Control, &[encoder::text(text)]);
     }
 
-    /// Writes what somebody sends to it: behind the frames that say who that is.
+    /// Writes a direct message, after any pending member list that introduces its sender.
     pub(super) fn tell(&self, frame: &Bytes) {
-        // Under the lock, so that nothing passes what waits.
+        // Under the lock, so that nothing overtakes held frames.
         let mut channels = self.channels.lock();
         channels.hold(frame).iter().for_each(|frame| self.broadcast(frame));
     }
@@ -359,22 +355,22 @@ impl Peer {
         self.sink.close(code, reason);
     }
 
-    /// Its token is about to expire.
+    /// Closes the connection because its token is about to expire.
     pub(super) fn expire(&self) {
         self.close(CloseCode::TokenExpired, "the token expires");
     }
 
-    /// Whether it is still there: one that is being closed is not.
+    /// `false` once the connection is closing.
     pub(super) fn is_there(&self) -> bool {
         !self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Its app wants it gone.
+    /// Closes the connection at the app's request.
     pub(super) fn remove(&self) {
         self.close(CloseCode::Removed, "disconnected by the app");
     }
 
-    /// The connection is over.
+    /// Cleans up after the connection has closed.
     pub fn finish(&self) {
         self.realtime.context.metrics.count_close(self.sink.close_code());
         self.is_over.store(true, Ordering::Relaxed);
@@ -397,7 +393,7 @@ impl Peer {
             socket.finish();
         }
         let (channels, heard_of) = (self.channels.lock().end(), self.heard_of.lock().take());
-        // What they held on to is given up without the locks.
+        // Dropped outside the locks.
         drop((channels, heard_of));
     }
 }
@@ -431,8 +427,8 @@ impl Connection for Peer {
                 self.write(&frame::going_away(RETRY_AFTER_MS));
                 self.close(CloseCode::Disconnected, "the node is going away");
             }
-            // Ended as it came, or so many others have that nobody knows: clients come back after this, and are checked
-            // again.
+            // The credential ended during registration, or too many others did to tell. Clients reconnect after this
+            // code and authenticate again.
             CloseCode::Disconnected if self.registered.get().is_none() => self.close(code, reason),
             CloseCode::Disconnected => self.close(CloseCode::InvalidToken, reason),
             other => self.close(other, reason),

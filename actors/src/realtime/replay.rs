@@ -20,50 +20,49 @@ use super::room::{Inner, Room};
 use crate::egress::{Class, Outcome, Sink};
 use crate::ports::store::{ChannelSpan, StoreResult};
 
-/// How long a message may be on its way from another node before it is read from the store.
+/// How long to wait for a message in flight from another node before reading it from the store.
 const ON_ITS_WAY: Duration = Duration::from_millis(50);
-/// How long to wait for a store that is unavailable.
+/// Retry delay while the store is unavailable.
 const AGAIN_IN: Duration = Duration::from_secs(1);
 
-/// What a subscriber wants of what is kept, and how far it has got.
+/// The range of history still to be sent to a subscriber.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Replay {
-    /// The last message it has, or does not want.
+    /// The last seq already sent or skipped.
     pub behind: u64,
-    /// The last one it is to have from the store; then come those that have waited.
+    /// The last seq to read from the store; buffered messages follow it.
     pub up_to: u64,
 }
 
-/// What a subscriber is told of where a channel stands.
+/// The channel position reported in a subscription's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Standing {
-    /// After which message those come that are published from now on.
+    /// Live messages start after this seq.
     pub seq: u64,
-    /// Whether all are there that it asked for.
+    /// Whether all requested messages are still available.
     pub recovered: Option<bool>,
 }
 
-/// From where on a subscriber gets what is kept of a channel that stands at a message, and whether that is all it asked
-/// for.
+/// Returns the seq after which replay starts on a channel at `position`, and whether the whole requested range is
+/// available.
 fn begin(from: Option<Start>, position: u64, span: ChannelSpan) -> (u64, Option<bool>) {
     let oldest = span.begins_behind();
     match from {
         None => (position, None),
         Some(Start::Last(count)) => (position.saturating_sub(count).max(oldest).min(position), None),
-        // Of another channel, or of one that was forgotten meanwhile.
+        // The seq is from another channel, or from one that has since been deleted.
         Some(Start::Since(seq)) if seq > position => (position, Some(false)),
         Some(Start::Since(seq)) => (seq.max(oldest).min(position), Some(seq >= oldest)),
     }
 }
 
 impl Room {
-    /// What there is of the channel.
+    /// The range of the channel's stored messages.
     async fn span(&self, realtime: &Realtime, retention: Retention) -> StoreResult<ChannelSpan> {
         realtime.span(channel_id(self.app, &self.channel), retention).await
     }
 
-    /// Begins to keep order, if nobody has yet; gives what there is of the channel. The node has heard of all of it by
-    /// then.
+    /// Starts ordered delivery if necessary, catches this node up with the store, and returns the stored range.
     pub async fn stand(&self, realtime: &Realtime, retention: Retention) -> StoreResult<ChannelSpan> {
         self.inner.lock().order.get_or_insert_default();
         let span = self.span(realtime, retention).await?;
@@ -75,13 +74,13 @@ impl Room {
                 self.hand_out(realtime, members, &next);
             }
         }
-        // Whoever comes from another node may have heard of more than this one.
+        // A subscriber coming from another node may be ahead of this one.
         self.read_up_to(realtime, span.last).await?;
         Ok(span)
     }
 
-    /// Lets a subscriber in, if it is still wanted; where messages are kept, behind those. It gets what is published
-    /// from now on, behind the frame that says who is there.
+    /// Adds a subscriber (`None` if it has unsubscribed meanwhile). It receives the member list, then any requested
+    /// history, then everything published from now on.
     pub fn enter(
         &self,
         member: Option<Member>,
@@ -102,7 +101,7 @@ impl Room {
         Some(Standing { seq: position, recovered })
     }
 
-    /// Lets a subscriber have again what is kept.
+    /// Schedules a replay for an existing subscriber.
     pub async fn rewind(
         &self,
         realtime: &Realtime,
@@ -121,7 +120,7 @@ impl Room {
         Ok(Some(Standing { seq: position, recovered }))
     }
 
-    /// Reads from the store what this node has not heard, up to a message.
+    /// Reads and delivers the messages this node missed, through seq `up_to`.
     async fn read_up_to(&self, realtime: &Realtime, up_to: u64) -> StoreResult<()> {
         loop {
             let position = match &self.inner.lock().order {
@@ -133,21 +132,21 @@ impl Room {
             let mut inner = self.inner.lock();
             let Inner { members, order, .. } = &mut *inner;
             let Some(order) = order else { return Ok(()) };
-            // What is between them is not kept any longer.
+            // Seqs missing from the store have expired and are skipped.
             let (mut next, now_ms) = (Vec::new(), realtime.context.environment.now().unix_ms());
             if read.is_empty() {
                 next.extend(order.skip_to(up_to, now_ms));
             }
             for (seq, message) in read {
                 next.extend(order.skip_to(seq - 1, now_ms));
-                // It was published before now, whenever that was.
+                // Timestamp 0: all that matters is that it was published in the past.
                 next.extend(order.hear(seq, 0, message, now_ms));
             }
             self.hand_out(realtime, members, &next);
         }
     }
 
-    /// Reads from the store what is missing, unless it comes by itself.
+    /// Fills gaps from the store if the messages do not arrive within `ON_ITS_WAY`.
     pub(super) fn look_for_missing(&self, realtime: &Arc<Realtime>) {
         let (Some(room), realtime) = (self.myself.upgrade(), realtime.clone()) else { return };
         tokio::spawn(async move {
@@ -168,7 +167,7 @@ impl Room {
         });
     }
 
-    /// Writes to a subscriber what it wants of what is kept, and then what has waited.
+    /// Sends a subscriber its requested history, then the messages buffered meanwhile.
     pub(super) fn replay(&self, id: u64) {
         let (Some(room), Some(realtime)) = (self.myself.upgrade(), self.realtime.upgrade()) else { return };
         tokio::spawn(async move {
@@ -211,7 +210,7 @@ impl Room {
     }
 }
 
-/// Writes frames once the connection has room for them; whether it is still there.
+/// Writes frames, waiting while the sink is full. Returns `false` if the connection has closed.
 pub(super) async fn write_patiently(sink: &Sink, frames: Bytes) -> bool {
     while !frames.is_empty() {
         match sink.write(Class::Stream, std::slice::from_ref(&frames)) {
@@ -224,8 +223,7 @@ pub(super) async fn write_patiently(sink: &Sink, frames: Bytes) -> bool {
 }
 
 impl Realtime {
-    /// This node and another may have missed something of each other: rooms look in the store for what they have not
-    /// heard.
+    /// Called when publications between nodes may have been lost: rooms with history catch up from the store.
     pub fn missed(self: &Arc<Self>) {
         self.meters.forget_questions();
         if self.is_looking.swap(true, Ordering::AcqRel) {
@@ -265,8 +263,8 @@ impl Realtime {
         });
     }
 
-    /// Messages of a channel as its subscribers get them, with their numbers: from there on, so many at most. And the
-    /// number of the last there is.
+    /// Returns up to `most` messages starting at `from`, each with its seq and in the form subscribers receive, and the
+    /// channel's last seq.
     pub async fn history(
         &self,
         app: AppId,

@@ -37,9 +37,9 @@ pub(super) struct Room {
 pub(super) struct Inner {
     peers: room::Room,
     pub members: Roster<Member>,
-    /// Of messages that are kept.
+    /// Reorder buffer, on channels with history.
     pub order: Option<Box<InOrder<Json>>>,
-    /// Whether some are missing, and looked for.
+    /// Whether a task is filling a gap from the store.
     pub is_looking: bool,
 }
 
@@ -67,7 +67,7 @@ impl Observer for TopicListener {
 }
 
 impl Room {
-    /// Empty, and deaf until it is opened.
+    /// The room receives nothing until `open` is called.
     pub fn new(topic: SmolStr, app: AppId, channel: SmolStr, realtime: Weak<Realtime>) -> Arc<Self> {
         Arc::new_cyclic(|myself| Self {
             topic,
@@ -84,7 +84,7 @@ impl Room {
         &self.topic
     }
 
-    /// Hears from now on what is published and who is there, on all nodes.
+    /// Subscribes to the channel's publications and presence on all nodes. Idempotent.
     pub async fn open(&self, realtime: &Arc<Realtime>) {
         let hear = async || {
             let ears = Arc::new(TopicListener(self.myself.clone()));
@@ -95,7 +95,7 @@ impl Room {
         self.heard.get_or_init(hear).await;
     }
 
-    /// Whether a subscriber wants the senders' metadata.
+    /// Sets whether a subscriber receives the senders' metadata.
     pub fn change(&self, id: u64, with_metadata: bool) {
         if let Some(member) = self.inner.lock().members.get_mut(id) {
             member.with_metadata = with_metadata;
@@ -133,7 +133,7 @@ impl Room {
         self.hand_out(&realtime, members, &next);
     }
 
-    /// Gives messages, which are next, to everybody who is in.
+    /// Delivers messages that are already in order to the members.
     pub(super) fn hand_out(&self, realtime: &Realtime, members: &mut Roster<Member>, messages: &[Json]) {
         let said: Vec<Said<'_>> = messages.iter().filter_map(Said::read).collect();
         self.give_all(realtime, members, &said);
@@ -151,7 +151,7 @@ impl Room {
             if member.shares() {
                 return true;
             }
-            // Nobody gets what they have said themselves.
+            // Publishers do not receive their own messages.
             let by = member.by();
             let own = said.iter().filter(|said| said.by == by).count();
             let frames = if own == 0 && member.label().is_none() {
@@ -171,7 +171,7 @@ impl Room {
         });
     }
 
-    /// Gives a message to one who shares them with others; whether it has taken it.
+    /// Offers a message to a group member. Returns whether it was accepted.
     pub fn give(&self, id: u64, message: &Json) -> bool {
         let Some(said) = Said::read(message) else { return false };
         let mut inner = self.inner.lock();
@@ -179,7 +179,7 @@ impl Room {
         let frames = self.messages_to(member, &[said]);
         match &mut member.state {
             State::New(waiting) => {
-                // Another member takes it where too many wait.
+                // If the buffer is full, another member gets the message.
                 let fits = waiting.iter().map(Bytes::len).sum::<usize>() <= WAITING_BYTES_MAX;
                 if fits {
                     waiting.push(frames);
@@ -190,12 +190,12 @@ impl Room {
         }
     }
 
-    /// Frames of what was said to a subscriber, but by itself.
+    /// Encodes messages for a subscriber, omitting its own.
     pub(super) fn messages_to(&self, member: &Member, said: &[Said<'_>]) -> Bytes {
         self.messages(said, member.with_metadata, member.by(), member.label().unwrap_or(&self.channel))
     }
 
-    /// Frames of what was said, but by one.
+    /// Encodes messages as frames, omitting those from connection `but_by` (0 omits none).
     fn messages(&self, said: &[Said<'_>], with_metadata: bool, but_by: u64, channel: &str) -> Bytes {
         let (mut out, mut text) = (Vec::new(), Vec::new());
         for said in said.iter().filter(|said| but_by == 0 || said.by != but_by) {
@@ -207,7 +207,7 @@ impl Room {
         out.into()
     }
 
-    /// Tells who has come and gone.
+    /// Sends presence changes to the members.
     fn tell(&self, changes: Vec<(SmolStr, Option<Json>)>) {
         let mut full = Vec::new();
         {
@@ -225,7 +225,7 @@ impl Room {
             members.retain_mut(|member| {
                 match &mut member.state {
                     _ if !member.sees_others => return true,
-                    // What it will be told holds this.
+                    // Its pending member list will include this change.
                     State::New(_) => return true,
                     State::Behind(changed) => {
                         changed.extend(names());
@@ -253,7 +253,7 @@ impl Room {
         full.into_iter().for_each(|(id, sink)| self.when_drained(&sink, id, Self::catch_up));
     }
 
-    /// Goes on with a subscriber once its connection has room. Not to be called under the lock.
+    /// Calls `then` once the subscriber's sink has drained. Must not be called under the room's lock.
     fn when_drained(&self, sink: &Sink, id: u64, then: fn(&Self, u64)) {
         let room = self.myself.clone();
         let go_on = move || {
@@ -264,7 +264,7 @@ impl Room {
         sink.when_drained(Box::new(go_on));
     }
 
-    /// Tells a subscriber who is there now of those who came or went while its connection was full.
+    /// Sends the current state of the peers that joined or left while the subscriber's sink was full.
     fn catch_up(&self, id: u64) {
         let mut full = None;
         {
@@ -291,7 +291,7 @@ impl Room {
         }
     }
 
-    /// Tells a subscriber who is there, then what it wants of what is kept, and what was published meanwhile.
+    /// Sends a subscriber the member list, then its requested history, then the messages buffered meanwhile.
     pub fn tell_all(&self, id: u64) {
         let (mut full, mut has_missing) = (None, false);
         {

@@ -19,11 +19,11 @@ use super::subscribing::Asked;
 use crate::egress::{Class, Outcome};
 use crate::tasks::queues::{Caller, Heard, Reach, WorkerHandle};
 
-/// How often a member without messages shows that its group is in use.
+/// How often an idle member marks its group as in use.
 const STILL_HERE: Duration = Duration::from_secs(60);
 const LOOK_FOR_ROOM: Duration = Duration::from_secs(1);
 
-/// A member's place at the queue of its group.
+/// A member's registration as a worker on its group's queue.
 pub(super) struct Slots {
     door: WorkerHandle,
     lane: Lane,
@@ -40,12 +40,12 @@ impl Slots {
 }
 
 impl Peer {
-    /// Stands for the peer in claims, so that it can answer over its next connection.
+    /// The peer's worker id in claims. It is stable, so the peer can acknowledge after reconnecting.
     fn as_worker(&self) -> AgentId {
         AgentId::from_bytes(id_of(&[self.app().as_bytes(), self.grant.peer.as_bytes()]))
     }
 
-    /// Its place at a group's queue, if it asks for one; without slots yet.
+    /// Registers with the group's queue if the subscription asks for slots. Starts with zero slots.
     pub(super) async fn open_slots(self: &Arc<Self>, asked: &Asked) -> Result<Option<Slots>, Problem> {
         let Some(group) = asked.wishes.group.clone().filter(|_| asked.wishes.slots.is_some()) else {
             return Ok(None);
@@ -80,7 +80,7 @@ impl Peer {
         self.realtime.context.metrics.delivered.inc();
     }
 
-    /// The member says something about a message that it was given.
+    /// Applies a member's action, such as an ack or a renewal, to a delivered message.
     pub(super) fn settle(
         self: &Arc<Self>,
         Delivery { id, attempt }: Delivery,
@@ -99,7 +99,7 @@ impl Peer {
         let (peer, request) = (self.clone(), request.map(Box::<str>::from));
         queues.submit_now(id, event, move |answer| match answer {
             Ok((job, _)) => {
-                // It has renewed what its last connection held.
+                // The renewed claim belonged to a previous connection; move it to this one.
                 if let Some((caller, _)) =
                     callers.iter().find(|(_, lane)| *lane == job.lane && job.work.held().is_some())
                 {

@@ -37,24 +37,24 @@ use crate::egress::{Class, Outcome};
 use crate::presence::{Shown, Tracked};
 use crate::tasks::queues::Caller;
 
-/// Channels of a connection.
+/// Subscriptions per connection.
 pub const CHANNELS_MAX: usize = 100;
-/// How long a client may take to answer that it has read something; one that never does gets on without it.
+/// How long to wait for a client's read confirmation before continuing without it.
 const READ_WITHIN: Duration = Duration::from_millis(500);
-/// Bytes of messages to a peer that wait until it knows whom they are from.
+/// Bytes of direct messages held back until the peer has the member list.
 const HELD_BYTES_MAX: usize = 256 * 1024;
 
-/// Nothing in particular is known of peers.
+/// Peers have no presence facts.
 static NO_FACTS: LazyLock<Arc<Facts>> = LazyLock::new(Arc::default);
 
-/// The channels of a connection, and what waits for them.
+/// A connection's subscriptions and held direct messages.
 #[derive(Default)]
 pub(super) struct Channels {
     list: Vec<Subscribed>,
     turns: u64,
-    /// For patterns: from the first one on until the connection ends.
+    /// Lives from the first pattern subscription until the connection ends.
     listening: Option<Arc<OnceCell<Listening>>>,
-    /// Channels of which the peer does not know yet who is there.
+    /// Number of live `Due` guards: member lists, or the welcome frame, not yet sent.
     due: usize,
     held: Vec<Bytes>,
     held_bytes: usize,
@@ -63,28 +63,28 @@ pub(super) struct Channels {
 
 struct Subscribed {
     name: SmolStr,
-    /// Which of the subscriptions to it this is.
+    /// Generation number that tells repeated subscriptions to one name apart.
     turn: u64,
     kept: Kept,
 }
 
 enum Kept {
-    /// It is being entered.
+    /// The subscription is in progress.
     Nothing,
     Room(InRoom),
     Pattern(Wanted),
 }
 
-/// A place in a room; it is given up when this is dropped.
+/// Room membership; dropping it leaves the room.
 struct InRoom {
     room: Arc<Room>,
     id: u64,
     _tracked: Tracked,
-    /// The group that it is in, and its place among the members.
+    /// The group's name and the membership in it.
     shares: Option<Box<(String, Share)>>,
 }
 
-/// How a member gets its part.
+/// How a group member receives its share of messages.
 enum Share {
     ByTurns { _tracked: Tracked },
     BySlots(Slots),
@@ -106,17 +106,16 @@ impl Drop for InRoom {
     }
 }
 
-/// What a subscription begins with.
 enum Begun {
     New(u64),
-    /// It was there before, under this id.
+    /// Already subscribed, with this member id.
     Again(Arc<Room>, u64),
 }
 
-/// A channel as a connection wants it.
+/// A parsed subscription request.
 #[derive(Clone)]
 pub(super) struct Asked {
-    /// As the connection calls it.
+    /// The name as the client sent it, including any options.
     pub name: SmolStr,
     pub channel: SmolStr,
     pub with_metadata: bool,
@@ -125,8 +124,7 @@ pub(super) struct Asked {
 }
 
 impl Channels {
-    /// Lets a message to the peer wait with others if it is from somebody the peer may not know yet; gives what is to
-    /// be written now.
+    /// Holds a direct message while the peer may not know its sender yet. Returns the frames to write now.
     pub fn hold(&mut self, frame: &Bytes) -> Vec<Bytes> {
         self.held_bytes += frame.len();
         self.held.push(frame.clone());
@@ -138,8 +136,8 @@ impl Channels {
         std::mem::take(&mut self.held)
     }
 
-    /// Whether the peer gets what is published on a channel for a pattern, and then whether with metadata. Who is in
-    /// the channel gets it there.
+    /// Returns `Some(with_metadata)` if a pattern matches the channel, unless the peer already receives its messages
+    /// through a direct subscription.
     pub fn wants(&self, channel: &str) -> Option<bool> {
         let mut wanted = None;
         for subscribed in &self.list {
@@ -158,7 +156,7 @@ impl Channels {
         self.list.iter().map(|subscribed| subscribed.name.to_string()).collect()
     }
 
-    /// As whom it holds messages of groups.
+    /// The worker identities under which this connection holds group messages.
     pub fn callers(&self) -> Vec<(Caller, Lane)> {
         self.list.iter().filter_map(Subscribed::slots).map(Slots::caller).collect()
     }
@@ -175,7 +173,7 @@ impl Channels {
         self.list.iter_mut().find(|subscribed| subscribed.name == name)
     }
 
-    /// Gives what the subscription begins with, and what it gives up: another group is another place.
+    /// Starts a subscription. Also returns the membership it replaces, for example when the group changes.
     fn begin(&mut self, name: &SmolStr, wishes: &SubscribeOptions) -> Result<(Begun, Kept), Problem> {
         self.turns += 1;
         let turn = self.turns;
@@ -197,14 +195,14 @@ impl Channels {
             return Err(Problem::ChannelLimitExceeded);
         }
         if self.list.is_empty() {
-            // Most have one.
+            // Most connections have one subscription.
             self.list.reserve_exact(1);
         }
         self.list.push(Subscribed { name: name.clone(), turn, kept: Kept::Nothing });
         Ok((Begun::New(turn), Kept::Nothing))
     }
 
-    /// What is still wanted of a subscription that was begun.
+    /// Returns a pending subscription unless it was cancelled or superseded.
     fn wanted(&mut self, name: &str, turn: u64) -> Option<&mut Subscribed> {
         let is_over = self.is_over;
         self.find(name).filter(|subscribed| subscribed.turn == turn && !is_over)
@@ -232,14 +230,14 @@ impl Drop for Due {
         let mut channels = self.0.channels.lock();
         channels.due -= 1;
         if channels.due == 0 {
-            // Under the lock, so that nothing passes them.
+            // Under the lock, so that nothing overtakes them.
             channels.release().iter().for_each(|frame| self.0.broadcast(frame));
         }
     }
 }
 
 impl Peer {
-    /// Subscribes to a channel, or to a pattern; the answer follows.
+    /// Subscribes to a channel or pattern; replies asynchronously.
     pub(super) fn subscribe(
         self: &Arc<Self>,
         name: SmolStr,
@@ -260,7 +258,7 @@ impl Peer {
         let (begun, _left) = self.channels.lock().begin(&asked.name, &asked.wishes)?;
         let request: Option<Box<str>> = request.map(Into::into);
         let peer = self.clone();
-        // In a task of its own: other nodes are waited for, and the store.
+        // Spawned because it waits for other nodes and the store.
         tokio::spawn(async move {
             let request = request.as_deref();
             match (begun, pattern) {
@@ -274,8 +272,8 @@ impl Peer {
         Ok(())
     }
 
-    /// The topic that a channel stands for, in an app that is bound to agents. Whoever is no agent has it by a token
-    /// that names it: no pattern opens what is the owner's.
+    /// The Phoenix topic that a channel maps to in an agent-bound app. A peer that is not an agent needs a token naming
+    /// the exact channel: a pattern never grants access to the owner's topics.
     pub(super) fn topic_of(&self, channel: &str) -> Result<Option<(Mount, String)>, Problem> {
         if !self.meter.is_bound() {
             return Ok(None);
@@ -287,7 +285,7 @@ impl Peer {
         }
     }
 
-    /// What is wanted of a channel, as far as it has that.
+    /// Parses the subscription options and checks them against the channel's features.
     fn asked(&self, name: SmolStr, with_metadata: bool, wishes: SubscribeOptions) -> Result<Asked, Problem> {
         let features = |channel: &str| self.meter.features(channel);
         let mut asked =
@@ -300,7 +298,7 @@ impl Peer {
         }
         match (&asked.wishes.group, asked.wishes.from) {
             (Some(_), _) if !asked.features.groups => Err(Problem::NotEnabled),
-            // What it missed has gone to others.
+            // Groups have no replay: missed messages went to other members.
             (Some(_), Some(_)) => Err(Problem::InvalidRequest),
             _ => Ok(asked),
         }
@@ -363,7 +361,7 @@ impl Peer {
         self.channels.lock().set_slots(asked);
     }
 
-    /// Shows it to all nodes as a member of a group.
+    /// Tracks the connection in presence as a group member.
     fn share(&self, room: &Room, id: u64, group: &str) -> Tracked {
         let realtime = &self.realtime;
         let node = realtime.context.cluster.me().name.as_str().into();
@@ -410,7 +408,7 @@ impl Peer {
     /// Waits until the client has read what was written to it.
     pub(super) async fn until_read(&self) {
         let (sender, read) = oneshot::channel();
-        // One that has stopped waiting needs no answer.
+        // The receiver may have timed out.
         self.life.when_read(&self.sink, Box::new(move || sender.send(()).unwrap_or_default()));
         let _late = tokio::time::timeout(READ_WITHIN, read).await;
     }
@@ -423,12 +421,12 @@ impl Peer {
         let mut channels = self.channels.lock();
         let place = channels.list.iter().position(|subscribed| subscribed.name == name);
         let left = place.map(|place| channels.list.swap_remove(place));
-        // What it held on to is given up without the lock.
+        // Drop the subscription outside the lock.
         drop(channels);
         drop(left);
     }
 
-    /// Writes what many get.
+    /// Writes a broadcast frame; closes the connection if its queue is full.
     pub(super) fn broadcast(&self, frame: &Bytes) {
         match self.sink.write(Class::Broadcast, std::slice::from_ref(frame)) {
             Outcome::Taken => {

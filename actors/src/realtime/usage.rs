@@ -20,32 +20,31 @@ use super::peer::Peer;
 use crate::connections::Place;
 use crate::ports::store::{AppUsage, StoreResult};
 
-/// What a channel has beyond the protocol.
+/// Optional features enabled by a channel's namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Features {
-    /// What is kept of it.
     pub history: Option<Retention>,
-    /// Whether its subscribers may share the messages among them.
+    /// Whether subscribers may form groups.
     pub groups: bool,
 }
 
-/// The namespaces of an app, and how often it had been changed when they were read.
+/// An app's revision and its namespaces at that revision.
 #[derive(Default)]
 struct Namespaces(u64, Vec<Namespace>);
 
-/// What an app has sent, and what it has.
+/// An app's usage counters and cached settings.
 pub(super) struct Meter {
-    /// That the store has not been told of.
+    /// Messages not yet recorded in the store.
     unwritten: AtomicU64,
-    /// In this month, on all nodes, as far as the store knows.
+    /// This month's messages on all nodes, as last read from the store.
     written: AtomicU64,
     messages_max: AtomicU64,
-    /// The most connections the store knows of.
+    /// Peak connection count recorded in the store.
     connections_most: AtomicU64,
-    /// When the month began that both are of.
+    /// Start of the month (Unix ms) that `written` and `connections_most` refer to.
     month: AtomicI64,
     namespaces: RwLock<Namespaces>,
-    /// Whether people of the app are asked anything.
+    /// Whether the app may have open interventions.
     pub questions: Questions,
     is_bound: AtomicBool,
 }
@@ -66,12 +65,11 @@ impl Meter {
         self.unwritten.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether agents are peers of the app.
+    /// Whether the app is bound to agents.
     pub fn is_bound(&self) -> bool {
         self.is_bound.load(Ordering::Acquire)
     }
 
-    /// What one of its channels has.
     pub fn features(&self, channel: &str) -> Features {
         let namespaces = self.namespaces.read();
         let found = namespace::of(&namespaces.1, channel);
@@ -79,7 +77,7 @@ impl Meter {
             .map_or_else(Features::default, |found| Features { history: found.history, groups: found.groups })
     }
 
-    /// Begins anew with each month.
+    /// Resets the monthly counters when the month changes.
     fn turn(&self, month: Timestamp) {
         if self.month.swap(month.unix_ms(), Ordering::Relaxed) != month.unix_ms() {
             self.written.store(0, Ordering::Relaxed);
@@ -87,7 +85,7 @@ impl Meter {
         }
     }
 
-    /// Whether the app may send more.
+    /// Fails if the app has used up its monthly message quota.
     pub fn check(&self) -> Result<(), Problem> {
         let sent = self.unwritten.load(Ordering::Relaxed) + self.written.load(Ordering::Relaxed);
         let is_over = sent >= self.messages_max.load(Ordering::Relaxed);
@@ -95,12 +93,12 @@ impl Meter {
     }
 }
 
-/// Those of all apps that have done something here.
+/// The meters of all apps active on this node.
 #[derive(Default)]
 pub(super) struct Meters(Mutex<HashMap<AppId, Arc<Meter>>>);
 
 impl Meters {
-    /// Whoever connects next looks again for questions to people.
+    /// Makes each app's next connection check the store for open interventions.
     pub fn forget_questions(&self) {
         self.0.lock().values().for_each(|meter| meter.questions.note());
     }
@@ -110,13 +108,13 @@ impl Meters {
     }
 }
 
-/// Under which an app's connections are counted, on all nodes.
+/// The id under which an app's connections are counted on all nodes.
 fn counted_as(app: AppId) -> CredentialId {
     CredentialId::from_bytes(*app.as_bytes())
 }
 
 impl Realtime {
-    /// Keeps a place for a connection of an app, unless it has as many as it may.
+    /// Reserves a connection slot, or returns `None` if the app is at its limit.
     #[must_use]
     pub fn place(&self, app: &App, otherwise_max: usize) -> Option<Place> {
         self.note_limits(app);
@@ -124,7 +122,7 @@ impl Realtime {
         self.connections.place_among_all(counted_as(app.id), most)
     }
 
-    /// Counts a message of an app, if it may send more this month.
+    /// Counts a message against the app's monthly quota.
     ///
     /// # Errors
     /// `over_message_quota`
@@ -148,14 +146,14 @@ impl Realtime {
         }
     }
 
-    /// What a channel of an app has. Nobody of the app need be connected here.
+    /// A channel's features. Works even if the app has no connection on this node.
     #[must_use]
     pub fn features(&self, app: &App, channel: &str) -> Features {
         self.note_limits(app);
         self.meters.of(app.id).features(channel)
     }
 
-    /// Tells all nodes that an app was changed: what its channels have counts for connections that there are, too.
+    /// Reloads an app on all nodes, so that its new channel features also apply to existing connections.
     pub async fn changed(&self, app: AppId) {
         self.read_again(app).await;
         self.ask(NodeRequest::Changed(app)).await;
@@ -172,7 +170,7 @@ impl Realtime {
         }
     }
 
-    /// Closes the connections whose peer id is an agent's and that are not, or not any more, that agent's.
+    /// Closes connections that use an agent's peer id without being that agent, or whose agent was unbound.
     async fn end_others(&self, app: &App) {
         let agents = match self.context.store.app_agents(app.id).await {
             Ok(agents) => agents,
@@ -192,25 +190,25 @@ impl Realtime {
         self.connections.count(counted_as(app)).sockets
     }
 
-    /// The same on all nodes, as they have told last.
+    /// The app's connection count on all nodes, as last reported.
     fn connections_everywhere(&self, app: AppId) -> usize {
         self.connections.count_everywhere(counted_as(app))
     }
 
-    /// What an app uses, and how many connections it has now, on all nodes.
+    /// Returns an app's usage and its current connection count on all nodes.
     pub async fn usage(&self, app: AppId) -> StoreResult<(AppUsage, usize)> {
         let now = self.connections_here(app) + self.ask(NodeRequest::Count(app)).await;
         Ok((self.write_usage(app, now).await?, now))
     }
 
-    /// Tells the store what apps have used. To be called every second, and at the end.
+    /// Writes app usage to the store. Call every second and at shutdown.
     ///
     /// # Errors
-    /// The store is unavailable; it is told later.
+    /// The store is unavailable; the next call retries.
     pub async fn flush(&self) -> StoreResult<()> {
         let apps: Vec<AppId> = {
             let mut meters = self.meters.0.lock();
-            // Those that nobody counts with any more are read again.
+            // Evict unused meters; they are reloaded on demand.
             meters.retain(|app, meter| {
                 Arc::strong_count(meter) > 1
                     || meter.unwritten.load(Ordering::Relaxed) > 0

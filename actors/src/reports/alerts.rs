@@ -37,21 +37,21 @@ pub struct Alerts {
 #[derive(Default)]
 struct Told {
     book: ActiveAlerts,
-    /// Dropped entries when it was looked last.
+    /// The dropped-entry count at the last check.
     dropped: u64,
-    /// Agents that went offline and were not looked at yet; as many as there may be conditions.
+    /// Agents that went offline and are not checked yet; bounded by `conditions_max`.
     gone: BTreeSet<AgentId>,
-    /// Where the last round ended: with those that were told to be offline, with figures, with open tasks.
+    /// Cursors of the three scans: agents with an offline alert, with recent figures, and with open tasks.
     left_after: Option<AgentId>,
     window_after: Option<AgentId>,
     open_after: Option<AgentId>,
 }
 
-/// Agents whose figures are looked at in one round; the next one goes on behind them.
+/// Agents whose figures are checked per round; the next round continues after them.
 const AGENTS_MAX: usize = 10_000;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
-/// What follows from figures, which all nodes see alike.
+/// Alerts derived from figures, which are the same on all nodes.
 const FROM_FIGURES: &[Kind] = &[Kind::FailureRate, Kind::Stalled, Kind::DeadLetters];
 
 impl Alerts {
@@ -72,16 +72,16 @@ impl Alerts {
         self.told.lock().book.all()
     }
 
-    /// How often it is to be looked, in milliseconds.
+    /// The evaluation interval.
     #[must_use]
     pub fn every_ms(&self) -> u64 {
         self.settings.every_ms.max(100)
     }
 
-    /// Looks at everything once.
+    /// Runs one round of checks.
     ///
     /// # Errors
-    /// A store cannot be read; the rest is looked at the next time.
+    /// A store cannot be read; the remaining checks run next time.
     pub async fn look(&self) -> StoreResult<()> {
         let dropped = self.analytics.dropped();
         let before = std::mem::replace(&mut self.told.lock().dropped, dropped);
@@ -106,7 +106,7 @@ impl Alerts {
         }
     }
 
-    /// Looks at agents in the order of their ids, at so many in a round, until all were looked at; and then again.
+    /// Checks the next page of agents in id order, starting over after the last.
     async fn look_at_figures(&self) -> StoreResult<()> {
         let (now, figures) = (self.context.environment.now(), self.analytics.store());
         let since = |minutes: i64| Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
@@ -115,7 +115,7 @@ impl Alerts {
             figures.figures_by_agent(Interval::Minute, since(WINDOW_MINUTES), after, AGENTS_MAX).await?;
         let upto = window.last().filter(|_| window.len() >= AGENTS_MAX).map(|(agent, _)| *agent);
         let window: HashMap<AgentId, Figures> = window.into_iter().collect();
-        // Of those that are not in this part nothing is known.
+        // Leave the alerts of agents outside this page unchanged.
         let told = |kind| {
             self.told
                 .lock()
@@ -139,7 +139,7 @@ impl Alerts {
         self.look_at_open().await
     }
 
-    /// The same with those that have tasks open.
+    /// Checks the next page of agents with open tasks for stalls.
     async fn look_at_open(&self) -> StoreResult<()> {
         let (now, figures) = (self.context.environment.now(), self.analytics.store());
         let after = self.told.lock().open_after;
@@ -148,7 +148,7 @@ impl Alerts {
         let upto = days.last().filter(|_| days.len() >= AGENTS_MAX).map(|(agent, _)| *agent);
         let minutes = i64::try_from(self.settings.stalled_minutes).unwrap_or(WINDOW_MINUTES);
         let since = Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
-        // Whoever has some of a minute has some of its day, so these are all of the same part.
+        // An agent with minute figures also has day figures, so this covers the same page.
         let recent = figures.figures_by_agent(Interval::Minute, since, after, AGENTS_MAX).await?;
         let recent: HashMap<AgentId, Figures> = recent.into_iter().collect();
         let is_open = |(_, days): &(AgentId, Figures)| {
@@ -163,18 +163,18 @@ impl Alerts {
         for agent in alerts::next_part(&candidates, &mut ended, self.settings.agents_per_round) {
             let recent = recent.get(&agent).copied().unwrap_or_default();
             let open = self.count(agent, TaskStatus::Pending).await? + self.in_progress(agent).await?;
-            // Those it was given just now it could not have completed.
+            // Exclude tasks too recent to have been completed.
             let open = open.saturating_sub(recent.tasks_created);
             let before = self.told.lock().book.told((Some(agent), Kind::Stalled)).is_some();
             let severity = alerts::stalled(open, recent.tasks_completed, &self.settings, before);
             self.note(Some(agent), Kind::Stalled, severity).await;
         }
-        // The rest of this part first, then the next part, and from the beginning when there is none.
+        // Continue within this page, then with the next, then start over.
         self.told.lock().open_after = ended.or(upto);
         Ok(())
     }
 
-    /// Agents went offline.
+    /// Queues agents that went offline, to check them for tasks in progress.
     pub async fn on_agents_offline(&self, agents: &HashSet<AgentId>) -> StoreResult<()> {
         {
             let mut told = self.told.lock();
@@ -184,7 +184,7 @@ impl Alerts {
         self.look_at_gone().await
     }
 
-    /// Looks at some of those that went offline; the others' turn comes.
+    /// Checks one batch of the agents that went offline; the rest wait for later rounds.
     async fn look_at_gone(&self) -> StoreResult<()> {
         let part = {
             let mut told = self.told.lock();

@@ -24,9 +24,9 @@ use crate::ports::store::{FigureStore, PageRequest, StoreError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Whose {
     Agent(AgentId),
-    /// Those of all agents of a user, together.
+    /// The total over a user's agents.
     User(UserId),
-    /// Those of all, together.
+    /// The total over all agents.
     Everybody,
 }
 
@@ -39,24 +39,23 @@ pub struct Analytics {
     /// Entries that may wait for the store.
     entries_max: usize,
     agents_per_user_max: usize,
-    /// One flush at a time, so that who waits for one finds what was counted before it.
+    /// Serialises flushes, so that all earlier counts are stored when one returns.
     flushing: tokio::sync::Mutex<()>,
 }
 
-/// A time series, as it is answered.
+/// The response to a time series query.
 #[derive(Debug, Serialize)]
 pub struct Series {
-    /// Name of the metric.
     pub metric: &'static str,
-    /// At which interval: coarser than asked for, if there would be too many points.
+    /// Coarser than requested if there would be too many points.
     pub interval: Interval,
     /// Points, oldest first.
     pub points: Vec<Point>,
 }
 
-/// Agents of a user that are read at once.
+/// Page size when listing a user's agents.
 const AGENTS_AT_ONCE: usize = 1_000;
-/// Rows that are dropped in one write.
+/// Rows deleted per purge.
 const PURGE_ROWS_MAX: usize = 10_000;
 
 impl Analytics {
@@ -73,24 +72,23 @@ impl Analytics {
         })
     }
 
-    /// Where they are kept.
     #[must_use]
     pub fn store(&self) -> &Arc<dyn FigureStore> {
         &self.figures
     }
 
-    /// Counts something that has happened. Never waits.
+    /// Counts an event in memory. Never waits.
     pub fn record(&self, event: Event<'_>) {
         self.record_all(std::iter::once(event));
     }
 
-    /// Counts what has happened together. Never waits.
+    /// Counts several events under one lock. Never waits.
     pub fn record_all<'a>(&self, events: impl Iterator<Item = Event<'a>>) {
         let minute = Interval::Minute.floor(self.context.environment.now());
         let mut pending = self.pending.lock();
         for event in events {
             let (agent, capability, figures, global) = event.counts();
-            // A task that nobody has counts for everybody alone.
+            // An unassigned task counts only towards the global total.
             if global && agent != everybody() {
                 self.add(&mut pending, (everybody(), capability.clone(), minute), &figures);
             }
@@ -106,7 +104,7 @@ impl Analytics {
         pending.entry(key).or_default().add(figures);
     }
 
-    /// Gives the store what was counted. What it does not take is kept for the next time.
+    /// Writes pending counts to the store. On failure they are kept for the next flush.
     pub async fn flush(&self) -> Result<(), StoreError> {
         let _alone = self.flushing.lock().await;
         let taken = std::mem::take(&mut *self.pending.lock());
@@ -129,7 +127,7 @@ impl Analytics {
         done
     }
 
-    /// Drops what is not kept any longer.
+    /// Deletes a batch of expired figures.
     pub async fn purge(&self) -> Result<usize, StoreError> {
         self.figures.purge_figures(self.context.environment.now(), PURGE_ROWS_MAX).await
     }
@@ -159,7 +157,7 @@ impl Analytics {
         }
     }
 
-    /// Figures with what this node has counted up to now; of other nodes up to about a second ago.
+    /// Reads figures that are current for this node and about a second behind for the others.
     async fn rows(
         &self,
         whose: Whose,
@@ -200,7 +198,7 @@ impl Analytics {
         Ok(Series { metric: metric.name(), interval, points })
     }
 
-    /// What was earned.
+    /// Earnings in a period, in total and by capability.
     pub async fn revenue(&self, whose: Whose, period: Period) -> Result<RevenueView, Refusal> {
         let from = period.from(period.interval(), self.context.environment.now());
         let query = self.query(whose, period.interval(), from).await?;

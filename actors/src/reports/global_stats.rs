@@ -19,15 +19,15 @@ use crate::context::Context;
 use crate::egress::{Class, Outlet, OutletId};
 use crate::ports::store::figures::Query;
 
-/// How often those who have joined are told, in milliseconds.
+/// Interval of pushes to subscribers.
 pub const REFRESH_MS: u64 = 10_000;
-/// How long an answer serves further joins, in milliseconds.
+/// How long new joins are served cached stats.
 const FRESH_MS: u64 = 1_000;
 
-/// How much of the machine is in use just now: 1 when all of it is.
+/// Returns the machine's current load; 1 means fully used.
 pub type Load = Arc<dyn Fn() -> f64 + Send + Sync>;
 
-/// Who is told, and what was told last.
+/// The subscribers and the cached stats.
 pub struct GlobalStats {
     context: Arc<Context>,
     analytics: Arc<Analytics>,
@@ -36,7 +36,7 @@ pub struct GlobalStats {
     latest: tokio::sync::Mutex<Option<(u64, Json)>>,
 }
 
-/// Being told; dropping it ends that.
+/// A subscription; dropping it unsubscribes.
 pub struct WatchingStats {
     watchers: Arc<Mutex<HashMap<OutletId, Arc<Outlet>>>>,
     outlet: OutletId,
@@ -49,7 +49,6 @@ impl Drop for WatchingStats {
 }
 
 impl GlobalStats {
-    /// Nobody is told yet.
     #[must_use]
     pub fn new(context: &Arc<Context>, analytics: Arc<Analytics>, load: Load) -> Self {
         Self {
@@ -61,14 +60,14 @@ impl GlobalStats {
         }
     }
 
-    /// Tells an outlet from the next refresh on.
+    /// Subscribes an outlet, starting with the next refresh.
     #[must_use]
     pub fn watch(&self, outlet: &Arc<Outlet>) -> WatchingStats {
         self.watchers.lock().insert(outlet.id(), outlet.clone());
         WatchingStats { watchers: self.watchers.clone(), outlet: outlet.id() }
     }
 
-    /// What there is now, or was a second ago.
+    /// The current stats, cached for up to a second.
     pub async fn now(&self) -> Result<Json, Refusal> {
         let mut latest = self.latest.lock().await;
         let now_ms = self.context.environment.monotonic_ms();
@@ -90,7 +89,7 @@ impl GlobalStats {
         Ok(stats)
     }
 
-    /// Tells the other nodes this one's load; gives the mean of all.
+    /// Stores this node's load and returns the mean over all nodes.
     async fn share(&self) -> Result<f64, Refusal> {
         let name = self.context.cluster.me().name.to_string();
         let own = (self.load)();
@@ -100,16 +99,16 @@ impl GlobalStats {
         Ok((mean * 1_000.0).round() / 1_000.0)
     }
 
-    /// Tells everybody who has joined here; to be called every [`REFRESH_MS`].
+    /// Pushes the stats to local subscribers. Call every [`REFRESH_MS`].
     pub async fn refresh(&self) -> Result<(), Refusal> {
         if self.watchers.lock().is_empty() {
-            // The others may have some.
+            // Subscribers on other nodes still need this node's load.
             return if self.context.cluster.is_alone() { Ok(()) } else { self.share().await.map(drop) };
         }
         let stats = self.now().await?;
         let outlets: Vec<Arc<Outlet>> = self.watchers.lock().values().cloned().collect();
         for outlet in outlets {
-            // Whoever has no room for it gets the next one.
+            // A full connection skips this update.
             let _full = outlet.push(Class::Broadcast, event::GLOBAL_STATS, &stats);
         }
         Ok(())

@@ -4,21 +4,20 @@
 use parking_lot::Mutex;
 use ractor::{ActorRef, Message};
 
-/// What an actor behind an inbox is told.
+/// The mailbox message of an actor that uses an inbox.
 #[derive(Debug)]
 pub enum Wake {
-    /// The inbox has something.
+    /// The inbox has pending items.
     Work,
-    /// Some time has passed.
+    /// A timer has fired.
     Tick,
 }
 
 impl Message for Wake {}
 
-/// Why an item was not taken; it comes back.
+/// Why a push failed. Carries the rejected item.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refused<T> {
-    /// As many wait as may.
     Full(T),
     /// The actor has ended.
     Closed(T),
@@ -33,13 +32,12 @@ pub struct Inbox<T> {
 struct Inner<T> {
     items: Vec<T>,
     actor: Option<ActorRef<Wake>>,
-    /// Whether the actor has been woken for what waits.
+    /// Whether a wake-up was already sent for the pending items.
     woken: bool,
     closed: bool,
 }
 
 impl<T> Inbox<T> {
-    /// For so many items at most.
     #[must_use]
     pub fn new(items_max: usize) -> Self {
         Self {
@@ -48,7 +46,7 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Names the actor to wake: when it starts, and again when it is restarted.
+    /// Sets the actor to wake. Call on every start and restart.
     pub fn attach(&self, actor: ActorRef<Wake>) {
         let mut inner = self.inner.lock();
         inner.woken = false;
@@ -56,17 +54,16 @@ impl<T> Inbox<T> {
         inner.wake();
     }
 
-    /// Lets go of an actor that ends, and with it of its mailbox.
+    /// Drops the reference to a stopping actor, which frees its mailbox.
     pub fn detach(&self) {
         self.inner.lock().actor = None;
     }
 
-    /// Adds an item.
     pub fn push(&self, item: T) -> Result<(), Refused<T>> {
         self.push_within(item, self.items_max, true)
     }
 
-    /// Adds an item that must not be refused for want of room: those that make room, and those bounded elsewhere.
+    /// Pushes regardless of capacity. For items that free resources or are bounded elsewhere.
     ///
     /// # Errors
     /// Only [`Refused::Closed`].
@@ -74,7 +71,7 @@ impl<T> Inbox<T> {
         self.push_within(item, usize::MAX, true)
     }
 
-    /// The same for what the actor need not know before it wakes for something else.
+    /// Like [`Self::push_always`], but does not wake the actor.
     ///
     /// # Errors
     /// Only [`Refused::Closed`].
@@ -97,7 +94,7 @@ impl<T> Inbox<T> {
         Ok(())
     }
 
-    /// Wakes the actor for what waits, unless it has been.
+    /// Wakes the actor if items are pending and no wake-up is outstanding.
     pub fn wake(&self) {
         self.inner.lock().wake();
     }
@@ -112,7 +109,7 @@ impl<T> Inbox<T> {
         self.len() == 0
     }
 
-    /// Takes everything that waits.
+    /// Takes all pending items.
     #[must_use]
     pub fn take(&self) -> Vec<T> {
         let mut inner = self.inner.lock();
@@ -120,14 +117,14 @@ impl<T> Inbox<T> {
         std::mem::take(&mut inner.items)
     }
 
-    /// Closes, unless something waits; whether it is closed now.
+    /// Returns whether the inbox is now closed.
     pub fn close_if_empty(&self) -> bool {
         let mut inner = self.inner.lock();
         inner.closed |= inner.items.is_empty();
         inner.closed
     }
 
-    /// Closes and gives back what waits.
+    /// Closes the inbox and returns the pending items.
     pub fn close(&self) -> Vec<T> {
         let mut inner = self.inner.lock();
         inner.closed = true;
@@ -136,13 +133,12 @@ impl<T> Inbox<T> {
 }
 
 impl<T> Inner<T> {
-    /// Wakes the actor for what waits, unless it has been.
     fn wake(&mut self) {
         if !self.woken
             && !self.items.is_empty()
             && let Some(actor) = &self.actor
         {
-            // An actor that is gone is restarted or its inbox closed: in both cases nobody waits for this wake-up.
+            // A stopped actor is restarted or has its inbox closed, so losing this wake-up is harmless.
             let _gone = actor.send_message(Wake::Work);
             self.woken = true;
         }

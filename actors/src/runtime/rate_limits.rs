@@ -16,11 +16,11 @@ pub struct Buckets<K> {
 
 struct Table<K> {
     buckets: HashMap<K, Bucket>,
-    /// Size at which full buckets are looked for.
+    /// Table size that triggers eviction of full buckets.
     sweep_at: usize,
 }
 
-/// A bucket, and what was taken from it since other nodes were told.
+/// A bucket, and the tokens taken since the last report to other nodes.
 struct Bucket {
     tokens: TokenBucket,
     untold: u32,
@@ -36,7 +36,6 @@ impl Bucket {
 const SWEEP_MIN: usize = 1_024;
 
 impl<K: Eq + Hash> Table<K> {
-    /// The bucket of a key.
     fn bucket(&mut self, key: K, rate: Rate, now_ms: u64) -> &mut Bucket {
         if self.buckets.len() >= self.sweep_at {
             self.buckets.retain(|_, bucket| !bucket.tokens.is_full(rate, now_ms));
@@ -52,10 +51,10 @@ impl<K: Eq + Hash> Buckets<K> {
         Self { rate, table: Mutex::new(Table { buckets: HashMap::new(), sweep_at: SWEEP_MIN }) }
     }
 
-    /// Takes a token of a key.
+    /// Takes one token.
     ///
     /// # Errors
-    /// There is none; after so many milliseconds there will be.
+    /// The bucket is empty. Carries the milliseconds until the next token.
     pub fn take(&self, key: K, now_ms: u64) -> Result<(), u64> {
         let mut table = self.table.lock();
         let bucket = table.bucket(key, self.rate, now_ms);
@@ -64,24 +63,24 @@ impl<K: Eq + Hash> Buckets<K> {
         Ok(())
     }
 
-    /// After how many milliseconds a key has a token; 0 when it does.
+    /// Milliseconds until a token is available; 0 if one is now.
     pub fn wait_ms(&self, key: K, now_ms: u64) -> u64 {
         self.table.lock().bucket(key, self.rate, now_ms).tokens.wait_ms(self.rate, 1, now_ms)
     }
 
-    /// Gives back a token that a key had taken.
+    /// Refunds one token.
     pub fn give_back(&self, key: &K) {
         if let Some(bucket) = self.table.lock().buckets.get_mut(key) {
             bucket.tokens.give_back(self.rate, 1);
         }
     }
 
-    /// Takes tokens that were used at another node.
+    /// Deducts tokens used on another node.
     pub fn charge(&self, key: K, tokens: u32, now_ms: u64) {
         self.table.lock().bucket(key, self.rate, now_ms).tokens.charge(self.rate, tokens, now_ms);
     }
 
-    /// What was taken of keys since it was told last, of those where it is much for one node of so many; `most` keys.
+    /// Takes the unreported usage of up to `most` keys that reach the report threshold for a cluster of `nodes`.
     #[must_use]
     pub fn untold(&self, nodes: usize, most: usize) -> Vec<(K, u32)>
     where
@@ -103,7 +102,7 @@ impl<K: Eq + Hash> Buckets<K> {
             .map_or(self.rate.burst, |bucket| bucket.tokens.remaining(self.rate, now_ms))
     }
 
-    /// Tokens a full bucket has.
+    /// Bucket capacity.
     #[must_use]
     pub fn burst(&self) -> u32 {
         self.rate.burst
@@ -115,7 +114,6 @@ impl<K: Eq + Hash> Buckets<K> {
         self.table.lock().buckets.len()
     }
 
-    /// Whether nothing is limited now.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -27,17 +27,16 @@ use crate::metric_definitions::Metrics;
 use crate::ports::environment::Environment;
 use crate::ports::store::StoreResult;
 
-/// What one sort of record is, and how it changes.
+/// Defines a kind of record and its state transitions.
 #[async_trait]
 pub trait Rules: Send + Sync + 'static {
     type Id: Copy + Eq + Hash + Debug + Send + Sync + 'static;
-    /// All there is to know of it, with the version by which the store tells whether it has changed.
+    /// The full state, including the version used for compare-and-set.
     type Record: Clone + Send + Sync + 'static;
-    /// What somebody wants to do.
     type Command: Send + Sync + 'static;
-    /// What is to be stored, and told.
+    /// The effect of a command, to be stored and then published.
     type Change: Send + Sync + 'static;
-    /// What whoever asked is told.
+    /// The reply to the caller.
     type Answer: Send + 'static;
 
     /// For logs and metrics.
@@ -45,29 +44,29 @@ pub trait Rules: Send + Sync + 'static {
 
     async fn load(&self, id: Self::Id) -> StoreResult<Self::Record>;
 
-    /// What a command does to a record. Pure: it has no effect but what it gives.
+    /// Computes a command's effect and reply. Must be pure.
     fn decide(&self, record: &Self::Record, command: &Self::Command, now: Timestamp) -> Decision<Self>;
 
-    /// Stores a change, if the record is still as it was; gives what it is now.
+    /// Stores a change if the record still matches `before`. Returns the updated record.
     ///
     /// # Errors
     /// [`crate::ports::store::StoreError::Conflict`]: it has changed since it was read.
     async fn save(&self, before: &Self::Record, change: &Self::Change) -> StoreResult<Self::Record>;
 
-    /// Tells the parties what has happened.
+    /// Notifies the parties of a committed change.
     fn tell(&self, after: &Self::Record, change: &Self::Change);
 
-    /// Records of which something is due, by the time, oldest first.
+    /// Records with a deadline that has passed, oldest first.
     async fn due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<Self::Id>>;
 
-    /// What is done to a record of which something is due.
+    /// The command to run on each record returned by [`Self::due`].
     fn when_due(&self) -> Self::Command;
 }
 
 pub struct Decision<R: Rules + ?Sized> {
-    /// What changes, if anything does: also where the command is refused.
+    /// The change to store, if any. A rejected command may also have one.
     pub change: Option<R::Change>,
-    /// What whoever asked is told, once the change is stored.
+    /// Sent to the caller once the change is stored.
     pub answer: Result<R::Answer, Refusal>,
 }
 
@@ -77,7 +76,7 @@ impl<R: Rules + ?Sized> Decision<R> {
         Self { change: None, answer: Ok(answer) }
     }
 
-    /// Nothing changes, and it is refused.
+    /// Rejects the command without changing the record.
     pub fn refused(refusal: impl Into<Refusal>) -> Self {
         Self { change: None, answer: Err(refusal.into()) }
     }
@@ -88,24 +87,24 @@ impl<R: Rules + ?Sized> Decision<R> {
     }
 }
 
-/// Commands that wait for one record.
+/// Maximum pending commands per record.
 const INBOX_COMMANDS_MAX: usize = 256;
-/// Records of which something is due that are looked at in one sweep.
+/// Maximum due records per sweep.
 const DUE_AT_ONCE: usize = 1_000;
 
-/// Of those, how many at a time.
+/// Maximum records that a sweep processes concurrently.
 const SWEPT_AT_ONCE: usize = 64;
 
-/// A command, and who waits for its answer.
+/// A command and its reply channel.
 struct Asked<R: Rules> {
     command: R::Command,
     reply: oneshot::Sender<Result<R::Answer, Refusal>>,
 }
 
-/// Commands that wait for one record.
+/// One record's inbox.
 type Waiting<R> = Arc<Inbox<Asked<R>>>;
 
-/// The records of one sort that are being used here.
+/// The records of one kind that have an actor on this node.
 struct Registry<R: Rules> {
     rules: R,
     live: Mutex<HashMap<R::Id, Waiting<R>>>,
@@ -114,17 +113,17 @@ struct Registry<R: Rules> {
     environment: Environment,
 }
 
-/// The records of one sort.
+/// Routes commands to the actors of one kind of record.
 pub struct Sessions<R: Rules>(Arc<Registry<R>>);
 
 impl<R: Rules> Sessions<R> {
-    /// For so many at once on this node.
+    /// `live_max` limits the concurrent actors on this node.
     pub fn new(rules: R, live_max: usize, environment: Environment, metrics: Arc<Metrics>) -> Self {
         let dynamic_supervisor = DynamicSupervisor::new(R::NAME, R::NAME, metrics);
         Self(Arc::new(Registry { rules, live: Mutex::default(), live_max, dynamic_supervisor, environment }))
     }
 
-    /// How the supervisor of these actors is started.
+    /// The child spec of these actors' supervisor.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         self.0.dynamic_supervisor.child()
@@ -135,7 +134,7 @@ impl<R: Rules> Sessions<R> {
         &self.0.rules
     }
 
-    /// A record as it is stored.
+    /// Reads a record from the store, bypassing its actor.
     ///
     /// # Errors
     /// `not_found`, or the store cannot be read.
@@ -143,11 +142,11 @@ impl<R: Rules> Sessions<R> {
         self.0.rules.load(id).await.map_err(Refusal::from)
     }
 
-    /// Does something to a record.
+    /// Runs a command on a record, starting its actor if needed.
     ///
     /// # Errors
-    /// What the rules refuse; `not_found`; `overloaded` when too much waits for it, or too many are in use; the store
-    /// cannot be reached.
+    /// Rejected by the rules; `not_found`; `overloaded` if the inbox is full or too many actors are live; the store is
+    /// unavailable.
     pub async fn ask(&self, id: R::Id, command: R::Command) -> Result<R::Answer, Refusal> {
         let (reply, answer) = oneshot::channel();
         let mut asked = Asked { command, reply };
@@ -160,18 +159,18 @@ impl<R: Rules> Sessions<R> {
             match pushed {
                 Ok(()) => break,
                 Err(Refused::Full(_)) => return Err(ErrorCode::Overloaded.into()),
-                // It has just ended; it is not among the live ones any more.
+                // The actor has just stopped: retry with a new one.
                 Err(Refused::Closed(back)) => asked = back,
             }
         }
         answer.await.unwrap_or_else(|_crashed| Err(ErrorCode::Internal.into()))
     }
 
-    /// Does what is due.
+    /// Processes records whose deadlines have passed.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         let now = self.0.environment.now();
         let due = self.0.rules.due(now, DUE_AT_ONCE).await?;
-        // Some at a time, so that they share transactions.
+        // Run concurrently, so that they share transactions.
         let mut asking = tokio::task::JoinSet::new();
         for id in due {
             if asking.len() >= SWEPT_AT_ONCE {
@@ -202,7 +201,7 @@ impl<R: Rules> Sessions<R> {
     }
 
     async fn start(&self, id: R::Id, inbox: &Waiting<R>) -> Result<(), Refusal> {
-        // From here on the place among the live ones is given up whatever happens, a caller that is gone included.
+        // The guard removes the registry entry on every path, including cancellation of the caller.
         let life = RegistryGuard { registry: self.0.clone(), id, inbox: inbox.clone() };
         let supervisor = self.0.dynamic_supervisor.supervisor().ok_or(ErrorCode::Draining)?;
         Actor::spawn_linked(None, SessionActor::new(), life, supervisor)

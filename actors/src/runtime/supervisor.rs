@@ -1,6 +1,6 @@
 //! The root supervisor of a node restarts crashed children. One that crashes too often stops the supervisor and the
-//! node, so that the process manager notices and restarts it. Below it, a [`DynamicSupervisor`] contains the crashes of its own
-//! children.
+//! node, so that the process manager notices and restarts it. Below it, a [`DynamicSupervisor`] contains the crashes of
+//! its own children.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -15,11 +15,11 @@ use crate::ports::environment::Environment;
 
 pub(crate) type Spawned = Pin<Box<dyn Future<Output = Result<ActorCell, SpawnErr>> + Send>>;
 
-/// How one child is started, at first and after a crash. The state it works on lives outside of it and survives.
+/// How to start or restart a child. Its state lives outside the actor and survives a crash.
 pub struct ChildSpec {
     /// For logs and metrics.
     pub name: &'static str,
-    /// Starts it, linked to the supervisor given.
+    /// Spawns the child, linked to the given supervisor.
     pub start: Box<dyn Fn(ActorCell) -> Spawned + Send + Sync>,
 }
 
@@ -28,9 +28,8 @@ const CRASHES_MAX: usize = 10;
 /// See [`CRASHES_MAX`].
 const CRASH_WINDOW_MS: u64 = 60_000;
 
-/// What the supervisor is told.
 pub enum Request {
-    /// Start this child, and keep it running. Answers when it runs.
+    /// Starts and supervises a child. Replies once it is running.
     Start(ChildSpec, tokio::sync::oneshot::Sender<Result<ActorCell, SpawnErr>>),
 }
 
@@ -135,22 +134,21 @@ pub async fn start(supervisor: &ActorRef<Request>, spec: ChildSpec) -> Result<Ac
 pub struct DynamicSupervisor(Arc<DynamicSupervisorState>);
 
 struct DynamicSupervisorState {
-    /// Of the supervisor, in logs.
+    /// The supervisor's name in logs.
     name: &'static str,
-    /// Of a child, in logs and metrics.
+    /// The children's name in logs and metrics.
     kind: &'static str,
     cell: RwLock<Option<ActorCell>>,
     metrics: Arc<Metrics>,
 }
 
 impl DynamicSupervisor {
-    /// Without its supervisor yet. `kind` is what a child is called.
+    /// Does not start the actor; see [`Self::child`]. `kind` labels the children in logs and metrics.
     #[must_use]
     pub fn new(name: &'static str, kind: &'static str, metrics: Arc<Metrics>) -> Self {
         Self(Arc::new(DynamicSupervisorState { name, kind, cell: RwLock::default(), metrics }))
     }
 
-    /// How its supervisor is started.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         let brooding = self.0.clone();
@@ -164,7 +162,7 @@ impl DynamicSupervisor {
         ChildSpec { name: self.0.name, start: Box::new(start) }
     }
 
-    /// To whom a child is linked; none before the supervisor has started.
+    /// The actor to link children to; `None` until it has started.
     #[must_use]
     pub fn supervisor(&self) -> Option<ActorCell> {
         self.0.cell.read().clone()

@@ -8,19 +8,19 @@ use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use super::inbox::Wake;
 use super::supervisor::{ChildSpec, Spawned};
 
-/// What has an inbox to be worked off.
+/// State with an inbox that an actor drains.
 pub(crate) trait Worker: Send + Sync + 'static {
     /// For logs and metrics.
     const NAME: &'static str;
 
-    /// Names the actor to its inbox, see [`crate::runtime::inbox::Inbox::attach`].
+    /// Attaches the actor to the inbox; see [`crate::runtime::inbox::Inbox::attach`].
     fn attach(&self, actor: ActorRef<Wake>);
 
     /// Processes all pending items.
     fn drain_inbox(&self) -> impl Future<Output = ()> + Send;
 }
 
-/// How the actor is started that does the work.
+/// The child spec of the actor that runs `worker`.
 pub(crate) fn child<W: Worker>(worker: &Arc<W>) -> ChildSpec {
     let worker = worker.clone();
     let start = move |supervisor| -> Spawned {

@@ -26,7 +26,7 @@ enum To {
         outlet: Arc<Outlet>,
         reference: Ref,
     },
-    /// To another node, which has passed on a chunk.
+    /// To the node that forwarded the chunk.
     Peer {
         peer: Peer,
         number: u64,
@@ -34,7 +34,7 @@ enum To {
     Nobody,
 }
 
-/// A node that follows a stream, and by which attempt.
+/// A follower node and the number of its follow attempt.
 #[derive(Clone)]
 pub(super) struct Peer {
     pub cluster: Arc<dyn Cluster>,
@@ -62,7 +62,7 @@ pub struct Ack {
 }
 
 impl Ack {
-    /// To a request; the receiver gets the seq or a refusal.
+    /// For a REST or MCP request. The receiver yields the seq or the rejection.
     #[must_use]
     pub fn request(received_at_ms: u64) -> (Self, oneshot::Receiver<Result<u64, Refusal>>) {
         let (sender, receiver) = oneshot::channel();
@@ -74,7 +74,7 @@ impl Ack {
         Self { to: To::Push { outlet, reference }, received_at_ms }
     }
 
-    /// To a node that has passed on a chunk as a request of this number.
+    /// For a chunk that a peer forwarded as request `number`.
     pub(super) fn peer(peer: Peer, number: u64, received_at_ms: u64) -> Self {
         Self { to: To::Peer { peer, number }, received_at_ms }
     }
@@ -84,8 +84,8 @@ impl Ack {
         matches!(self.to, To::Peer { .. })
     }
 
-    /// This node does not own the stream any more: another node sends its chunk again to whoever does, by itself;
-    /// everybody else is refused.
+    /// Rejects the chunk because this node lost ownership. A peer gets no reply, since it resends to the new owner on
+    /// its own.
     pub(super) fn not_owner(mut self, refusal: &Refusal) {
         if self.is_of_peer() {
             self.to = To::Nobody;
@@ -93,12 +93,11 @@ impl Ack {
         self.refuse(refusal);
     }
 
-    /// The chunk has this seq and is safe.
+    /// Acknowledges the chunk with its seq.
     pub fn ok(self, seq: u64) {
         AckBatch::default().ok(self, seq);
     }
 
-    /// The chunk was refused.
     pub fn refuse(mut self, refusal: &Refusal) {
         self.answer(Err(refusal.clone()));
     }
@@ -106,7 +105,7 @@ impl Ack {
     fn answer(&mut self, result: Result<u64, Refusal>) {
         match std::mem::replace(&mut self.to, To::Nobody) {
             To::Request(sender) => {
-                // A request that was given up has nobody to tell; its retry finds the chunk by its key.
+                // The request may have been cancelled; a retry finds the chunk by its idempotency key.
                 let _given_up = sender.send(result);
             }
             To::Push { outlet, reference } => {
@@ -121,7 +120,7 @@ impl Ack {
                     Ok(seq) => Answer::Seq(seq),
                     Err(refusal) => Answer::Refused(WireRefusal::from(&refusal)),
                 };
-                // A node that is gone sends it again, if it lives.
+                // An unreachable peer resends the chunk if it is still alive.
                 let _gone = peer.tell(StreamPeerMessage::Answers(vec![(number, answer)]));
             }
             To::Nobody => {}
@@ -139,7 +138,7 @@ fn seq_response(seq: u64) -> Json {
     Json::from_trusted_bytes(format!("{{\"seq\":{seq}}}").into())
 }
 
-/// Acknowledgements that become due together: those to one connection are one write, those to one node one message.
+/// Batches acknowledgements into one write per connection or one message per node. Flushes on drop.
 #[derive(Default)]
 pub struct AckBatch {
     sink: Option<Arc<Sink>>,
@@ -148,7 +147,7 @@ pub struct AckBatch {
     answers: Vec<(u64, Answer)>,
 }
 
-/// Frames written, and answers told, at once.
+/// Maximum acknowledgements per write or peer message.
 const FRAMES_MAX: usize = 64;
 
 impl AckBatch {

@@ -43,11 +43,11 @@ use crate::egress::Roster;
 use crate::ports::store::{StoreError, StreamHead};
 use crate::runtime::inbox::Wake;
 
-/// What this node is to the stream.
+/// This node's role for the stream.
 enum Role {
-    /// It gives out the seqs and writes to the store.
+    /// Assigns seqs and writes to the store.
     Owner(owning::Owning),
-    /// Another does, or it is not known yet who.
+    /// Another node is the owner, or the owner is not known yet.
     Follower(following::Following),
 }
 
@@ -58,27 +58,27 @@ pub(super) struct State {
     handle: Arc<Handle>,
     registry: Arc<Registry>,
     role: Role,
-    /// What its owner writes under: another that claims it fences that one off.
+    /// The owner's fencing token, invalidated by a later claim.
     epoch: u64,
-    /// Commands that wait until this stream knows where it stands, and whether it may by now.
+    /// Commands deferred until ownership is settled. `run_held_again` triggers their retry.
     held: Vec<Command>,
     run_held_again: bool,
     /// A node that took the stream over, and when.
     favoured: Option<(NodeKey, u64)>,
-    /// When it is to wake by itself.
+    /// When the next timeout check is due.
     wake_due_ms: Option<u64>,
     log: StreamLog,
-    /// Readers may have chunks up to this seq.
+    /// The highest seq visible to readers.
     shown_seq: u64,
     /// First seq the store has; older ones are gone.
     stored_from: u64,
     task: Task,
-    /// Whether its record has changed and could not be read.
+    /// Whether the task has changed and reloading it failed.
     is_outdated: bool,
-    /// The attempt that has said with an empty piece that it resumes.
+    /// The attempt that signalled resumption with an empty chunk.
     resuming: u32,
     ending: Option<Ending>,
-    /// Since when the task's provider is gone, if readers were told.
+    /// When the provider went offline, if readers were notified.
     stalled_since: Option<Timestamp>,
     readers: Roster<Reader>,
     acks: Vec<(u64, Ack)>,
@@ -92,7 +92,7 @@ pub(super) struct State {
     gathering: Gathering,
 }
 
-/// How often a stream looks after stalled readers and its own idleness, in milliseconds.
+/// Interval between checks for stalled readers and an idle stream.
 const TICK_MS: u64 = 5_000;
 
 pub(super) struct Arguments {
@@ -167,7 +167,7 @@ impl Actor for StreamActor {
         match wake {
             Wake::Work => state.work(&myself).await,
             Wake::Tick => {
-                // What was told quietly.
+                // Process commands queued without a wake-up.
                 state.work(&myself).await;
                 state.tick(&myself);
             }
@@ -185,7 +185,7 @@ impl Actor for StreamActor {
     }
 }
 
-/// What an owner sent in several messages, as if it were one: then it leaves for this node's readers as one write, too.
+/// Merges consecutive chunk messages from the owner, so each local reader gets them in one write.
 fn joined(commands: impl Iterator<Item = Command>) -> Vec<Command> {
     let mut joined: Vec<Command> = Vec::new();
     for command in commands {
@@ -212,7 +212,7 @@ impl State {
         if commands.is_empty() {
             return;
         }
-        // That nodes come and go is no use of the stream.
+        // Membership changes do not count as activity.
         if commands
             .iter()
             .any(|command| !matches!(command, Command::Examine | Command::Gone(_) | Command::Stalled(_)))
@@ -228,7 +228,7 @@ impl State {
             }
             commands = std::mem::take(&mut self.held);
         }
-        // Last: keys that were looked up in memory above stay there for as long as this batch needs them.
+        // Trim last, so idempotency keys found in memory above stay there for the whole batch.
         self.trim();
         self.note_waiting(myself);
     }
@@ -240,18 +240,18 @@ impl State {
         }
         let known = self.seqs_known_to_store(&commands).await;
         for command in commands {
-            // What has waited for an owner goes first, or chunks would change places.
+            // Deferred commands go first, to preserve chunk order.
             if self.run_held_again && !self.held.is_empty() {
                 self.held.push(command);
                 continue;
             }
-            // Another node may have come to own the stream by one of those before.
+            // An earlier command in this batch may have changed the owner.
             let Some(command) = self.hold(myself, command) else { continue };
             match (command, &self.role) {
                 (Command::Emit { by, chunk, ack }, Role::Owner(_)) => self.emit(by, chunk, ack, &known),
                 (Command::Emit { by, chunk, ack }, Role::Follower(_)) => self.forward_chunk(by, chunk, ack),
                 (other, _) => {
-                    // What was emitted before goes out before.
+                    // Flush earlier chunks first, to preserve order.
                     self.send_out().await;
                     self.handle_command(myself, other).await;
                 }
@@ -273,7 +273,7 @@ impl State {
             Command::Drained(id) => self.advance(id),
             Command::Fetched(id, fetched) => self.fetched(id, fetched),
             Command::Read { after, bytes_max, reply } => {
-                // Whoever has an acknowledgement finds its chunk.
+                // An acknowledged chunk must be readable.
                 self.show();
                 self.read(after, bytes_max, reply);
             }
@@ -305,8 +305,8 @@ impl State {
         }
     }
 
-    /// The store did not take a write: what is in memory is not to be trusted any more. Producers are told to try
-    /// again, readers to join again, and the stream is opened anew from its log.
+    /// Stops the actor after a failed write, since its memory may no longer match the store. Producers retry, readers
+    /// rejoin, and the stream is reopened from the store.
     fn give_up(&mut self, myself: &ActorRef<Wake>, error: &StoreError) {
         tracing::error!(%error, task = %self.task.id, "stream cannot be written; closing it");
         let refusal = Refusal::new(ErrorCode::StoreUnavailable);
@@ -382,7 +382,7 @@ impl State {
         }
     }
 
-    /// Ends this actor if nobody needs the stream here: whoever does later opens it again. Whether it has.
+    /// Stops the actor if the stream is unused on this node, and returns whether it did. The next use reopens it.
     fn end_if_unused(&mut self, myself: &ActorRef<Wake>) -> bool {
         let unused = self.readers.iter().all(|reader| reader.told_end)
             && self.handle.tail.receiver_count() == 0

@@ -15,7 +15,6 @@ use super::reader::Joining;
 use crate::egress::OutletId;
 use crate::ports::store::{StoreError, StreamHead};
 
-/// What a stream is asked.
 pub(super) enum Command {
     Emit {
         by: AgentId,
@@ -31,25 +30,25 @@ pub(super) enum Command {
     Detach(OutletId),
     /// A reader's connection has room again.
     Drained(OutletId),
-    /// The store has read for a reader.
+    /// The result of a store read for a reader.
     Fetched(OutletId, Result<Vec<Chunk>, StoreError>),
     Read {
         after: Option<u64>,
         bytes_max: usize,
         reply: oneshot::Sender<Result<Reading, Refusal>>,
     },
-    /// The store has everything up to a seq that was given to it under an epoch, or could not take it.
+    /// The result of appending chunks through `upto` under `epoch`.
     Stored {
         upto: u64,
         epoch: u64,
         result: Result<(), StoreError>,
     },
-    /// End the task: `by` an agent, in the name of its `provider` if that is whose right it is.
+    /// End the task. If `provider` is set, it must still be the task's provider.
     Finish {
         ending: Ending,
         by: Option<AgentId>,
         provider: Option<AgentId>,
-        /// Whether it may have been done already.
+        /// Whether this is a retry that may already have been applied.
         again: bool,
         reply: oneshot::Sender<Result<Task, Refusal>>,
     },
@@ -57,41 +56,41 @@ pub(super) enum Command {
     Reassign {
         provider: AgentId,
         by: AgentId,
-        /// Whether it may have been done already.
+        /// Whether this is a retry that may already have been applied.
         again: bool,
         reply: oneshot::Sender<Result<Task, Refusal>>,
     },
     /// Crash, for a drill.
     Panic,
-    /// Another node says something about the stream.
+    /// A message from another node.
     Peer {
         node: NodeKey,
         follow: u64,
         what: StreamPeerMessage,
     },
-    /// Other nodes are up now.
+    /// Cluster membership has changed.
     Examine,
-    /// A node came or went, or what was said to it and by it may be lost.
+    /// A node has joined or left, or messages to or from it may have been lost.
     Gone(NodeKey),
-    /// This node has claimed the stream, or could not.
+    /// The result of this node's claim.
     Claimed {
         follow: u64,
         result: Result<StreamHead, StoreError>,
     },
-    /// The newest epoch of the stream, by the store.
+    /// The stream's current epoch, read from the store.
     Verified(u64),
-    /// The task's provider is gone since a time, or is back.
+    /// When the provider went offline, or `None` if it has returned.
     Stalled(Option<Timestamp>),
-    /// The task's record may have changed in its queue.
+    /// The work queue may have changed the task's record.
     Changed,
-    /// The task's record, by the store.
+    /// The task's record, read from the store.
     TaskRead(Result<Task, StoreError>),
-    /// The store has the task, which has ended, and its last chunks.
+    /// An ended task's record and last chunks, read from the store.
     EndRead(Box<StreamHead>),
 }
 
 impl Command {
-    /// Answers whoever waits for it.
+    /// Sends `refusal` to the command's caller, if it has one.
     pub fn refuse(self, refusal: &Refusal) {
         match self {
             Self::Emit { ack, .. } => ack.refuse(refusal),
@@ -112,15 +111,15 @@ impl Command {
 pub struct Reading {
     /// Chunks after the cursor, with their seqs.
     pub chunks: Vec<(u64, Json)>,
-    /// Seq of the newest chunk there is; 0 when there is none.
+    /// Seq of the newest available chunk; 0 if there is none.
     pub seq: u64,
-    /// The last seq that was given out, whether or not its chunk is still kept.
+    /// The last seq visible to readers, even if its chunk has been purged.
     pub last_seq: u64,
-    /// First seq that this reading can reach; 0 when there is none.
+    /// The first seq available to this read; 0 if there is none.
     pub first_seq: u64,
-    /// Whether chunks before `first_seq` are missing that were asked for.
+    /// Whether requested chunks before `first_seq` are missing.
     pub truncated: bool,
     pub status: &'static str,
-    /// How the task ended, once these chunks are the last.
+    /// How the task ended. Set only if no chunks follow these.
     pub ending: Option<Ending>,
 }

@@ -30,7 +30,7 @@ impl Streams {
         self.emit_at(principal, None, task, chunk, key, ack).await;
     }
 
-    /// The same over a connection that may be a taker of work.
+    /// Like [`Self::emit`]. `door` identifies the connection if it is a queue worker.
     pub(crate) async fn emit_at(
         &self,
         principal: &Principal,
@@ -50,7 +50,7 @@ impl Streams {
                 Err(Refused::Full(Command::Emit { ack, .. })) => {
                     return self.refuse_chunk(ack, &ErrorCode::Overloaded.into());
                 }
-                // The stream was forgotten in between: it is opened again.
+                // The stream was unloaded meanwhile: reopen it.
                 Err(Refused::Closed(Command::Emit { chunk, ack, .. })) => {
                     self.registry.forget(&handle);
                     handle = match self.open(task).await {
@@ -70,7 +70,7 @@ impl Streams {
         ack.refuse(refusal);
     }
 
-    /// After how many milliseconds an agent may send a chunk to a stream; 0 when it may now.
+    /// Milliseconds until the agent's and the stream's rate limits admit a chunk; 0 if they do now.
     #[must_use]
     pub fn chunk_wait_ms(&self, agent: Option<AgentId>, task: TaskId, now_ms: u64) -> u64 {
         let of_agent = agent.map_or(0, |agent| self.registry.agent_buckets.wait_ms(agent, now_ms));
@@ -80,7 +80,7 @@ impl Streams {
         of_agent.max(of_stream)
     }
 
-    /// Rate, right and form of a chunk, in this order: what costs least to refuse comes first.
+    /// Checks the agent's rate, permission and validity, in that order: cheapest first.
     async fn admit(
         &self,
         principal: &Principal,
@@ -118,7 +118,7 @@ impl Streams {
         Ok((handle, chunk, principal.acting_agent()?))
     }
 
-    /// Renews the claim under which a chunk is sent; gives its attempt.
+    /// Renews the claim that a chunk is sent under. Returns its attempt number.
     async fn renew(
         &self,
         principal: &Principal,

@@ -42,7 +42,7 @@ use crate::runtime::rate_limits::Buckets;
 use crate::runtime::supervisor::ChildSpec;
 use crate::settings::StreamSettings;
 
-/// Commands that may wait in front of one stream; a further chunk answers `overloaded`.
+/// Inbox capacity per stream. Further chunks are rejected with `overloaded`.
 const INBOX_COMMANDS_MAX: usize = 8_192;
 
 /// Concurrent store reads that verify stream ownership.
@@ -56,34 +56,34 @@ pub struct Streams {
 
 type Slot = OnceCell<Arc<Handle>>;
 
-/// How a stream is reached.
+/// A stream's inbox, and the state shared with its actor.
 struct Handle {
     task: TaskId,
     parties: RwLock<TaskParties>,
     inbox: Inbox<Command>,
-    /// Whether an acknowledgement waits for what the store was given before.
+    /// Whether a commit must wake the actor.
     awaits_store: AtomicBool,
     bucket: Mutex<TokenBucket>,
     tail: watch::Sender<Tail>,
-    /// Whether this node has claimed the stream from others, and holds it.
+    /// Whether this node owns the stream through a claim in a cluster.
     is_held: AtomicBool,
     /// The actor, for crash supervision.
     actor: RwLock<Option<ActorCell>>,
 }
 
-/// Where a stream ends now, for readers that come back for more by themselves.
+/// The current end of a stream, for readers that pull.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tail {
-    /// Seq of the newest chunk that readers may have.
+    /// The highest seq visible to readers.
     pub seq: u64,
-    /// Whether it is the last.
+    /// Whether the task has ended.
     pub ended: bool,
-    /// Since when the task's provider is gone, if readers were told.
+    /// When the provider went offline, if readers were notified.
     pub stalled_since: Option<Timestamp>,
 }
 
 impl Handle {
-    /// Has the stream told once the reader's connection has room.
+    /// Notifies the actor once the reader's connection has room.
     fn wake_when_drained(self: &Arc<Self>, outlet: &Arc<Outlet>) {
         let (handle, id) = (self.clone(), outlet.id());
         outlet.sink().when_drained(Box::new(move || {
@@ -93,7 +93,6 @@ impl Handle {
 }
 
 impl Streams {
-    /// None live yet.
     #[must_use]
     pub fn new(context: &Arc<Context>, settings: StreamSettings, analytics: Arc<Analytics>) -> Self {
         Self {
@@ -116,13 +115,13 @@ impl Streams {
         }
     }
 
-    /// The rates of agents' chunks.
+    /// Per-agent rate limit on chunks.
     #[must_use]
     pub fn agent_buckets(&self) -> &Buckets<AgentId> {
         &self.registry.agent_buckets
     }
 
-    /// How its supervisor is started.
+    /// The child spec of the streams' supervisor.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         let registry = self.registry.clone();
@@ -143,7 +142,7 @@ impl Streams {
         if let Some(handle) = self.live_handle(task) {
             return Ok(Some(*handle.parties.read()));
         }
-        // One reading, whether there is such a task or not: a stranger learns nothing from how long it takes.
+        // One read whether or not the task exists, so timing reveals nothing to an unauthorised caller.
         match self.registry.context.store.task(task).await {
             Ok(task) => Ok(Some(task.parties())),
             Err(StoreError::NotFound) => Ok(None),
@@ -155,7 +154,7 @@ impl Streams {
         self.registry.live.lock().get(&task).and_then(|slot| slot.get().cloned())
     }
 
-    /// Answers a join, sends it what the stream has after `after`, and then everything as it comes.
+    /// Answers a join, replays the chunks after `after`, and then delivers new ones live.
     ///
     /// # Errors
     /// The stream cannot be opened; the join was not answered.
@@ -178,7 +177,7 @@ impl Streams {
         Ok(Attachment { handle, outlet: outlet.id() })
     }
 
-    /// Reads what comes after `after` (a plain read: what a plain join would get), without staying.
+    /// Reads the chunks after `after` without subscribing. `None` starts where a join without a cursor would.
     ///
     /// # Errors
     /// There is no such task, or the store cannot be read.
@@ -186,8 +185,8 @@ impl Streams {
         self.ask(task, |reply| Command::Read { after, bytes_max, reply }).await
     }
 
-    /// Whether the task has ended, and its last chunk has this seq. The store says so: this node may not have heard yet
-    /// what a reader was told by another.
+    /// Whether the task has ended with `last_seq` as its final chunk. Asks the store, since this node may lag behind
+    /// the one that served the reader.
     ///
     /// # Errors
     /// There is no such task, or the store cannot be read.
@@ -196,7 +195,7 @@ impl Streams {
         Ok(head.task.status.is_final() && head.last_seq == last_seq)
     }
 
-    /// Follows the end of a stream: changes when there is more to read.
+    /// Watches the stream's tail, which changes when there is more to read.
     ///
     /// # Errors
     /// There is no such task, or the store cannot be read.
@@ -204,10 +203,10 @@ impl Streams {
         Ok(self.open(task).await?.tail.subscribe())
     }
 
-    /// Ends a task, after its last chunk: `by` an agent, in the name of its `provider` if that is whose right it is.
+    /// Ends a task after its last chunk. If `provider` is set, it must still be the task's provider.
     ///
     /// # Errors
-    /// It has ended already, has another provider by now, or the store cannot be written.
+    /// The task has already ended or been reassigned, or the store cannot be written.
     pub async fn finish(
         &self,
         task: TaskId,
@@ -219,7 +218,7 @@ impl Streams {
             .await
     }
 
-    /// A client agent has come to belong to a user, who from now on reads the streams of its tasks.
+    /// Grants a client agent's new owner access to the live streams of its tasks.
     pub fn owned(&self, client: AgentId, owner: UserId) {
         self.registry.claims.fetch_add(1, Ordering::Release);
         for handle in self.registry.live.lock().values().filter_map(|slot| slot.get()) {
@@ -230,7 +229,7 @@ impl Streams {
         }
     }
 
-    /// The provider of a task is gone since a time, or is back: readers here are told.
+    /// Notifies local readers that a task has stalled or, if `since` is `None`, resumed.
     pub fn stalled(&self, task: TaskId, since: Option<Timestamp>) {
         if let Some(handle) = self.live_handle(task) {
             let _stream_gone = handle.inbox.push_always(Command::Stalled(since));
@@ -253,8 +252,7 @@ impl Streams {
         self.command(task, || Command::Panic).await.map(|_| ())
     }
 
-    /// Streams that this node has claimed from other nodes and still holds: a node that goes away waits for them to
-    /// move.
+    /// The number of streams this node owns in a cluster. A draining node waits for them to be handed over.
     #[must_use]
     pub fn held(&self) -> usize {
         let live = self.registry.live.lock();
@@ -276,7 +274,7 @@ impl Streams {
         loop {
             let handle = self.open(task).await?;
             match handle.inbox.push_always(command(reply)) {
-                // An answer that never comes: the stream crashed on the way.
+                // A dropped reply means that the stream crashed.
                 Ok(()) => return answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())),
                 Err(_) => {
                     self.registry.forget(&handle);
@@ -315,7 +313,7 @@ impl Streams {
         if let Ok(handle) = &opened
             && self.registry.claims.load(Ordering::Acquire) != claims
         {
-            // Its client may have come to belong to somebody while the stream was being opened.
+            // A user may have claimed the client agent while the stream was opening.
             let owner = self.registry.context.store.task(task).await?.client_owner;
             handle.parties.write().client_owner = owner;
         }
@@ -336,13 +334,13 @@ impl Streams {
             return registry.start(head, true).await;
         }
         let head = registry.context.store.stream_head(task, chunks_max, bytes_max).await?;
-        // Nothing happens any more to one that has ended: every node serves it from the store.
+        // An ended stream is immutable, so every node serves it from the store.
         let has_ended = head.task.status.is_final();
         registry.start(head, has_ended).await
     }
 }
 
-/// A join's place among a stream's readers; it is given up when this is dropped.
+/// A join's subscription to a stream. Detaches on drop.
 pub struct Attachment {
     handle: Arc<Handle>,
     outlet: u64,

@@ -9,13 +9,13 @@ use super::{INBOX_COMMANDS_MAX, Streams};
 use crate::runtime::inbox::Refused;
 
 impl Streams {
-    /// A node came or went, or what was said to it and by it may be lost.
+    /// Notifies all streams that a node has joined or left, or that messages to or from it may have been lost.
     pub fn node_changed(&self, node: &NodeKey) {
         self.registry.gone(node);
         self.tell_all(|| Command::Gone(node.clone()));
     }
 
-    /// Other nodes are up now.
+    /// Makes all streams re-evaluate their ownership.
     pub fn members_changed(&self) {
         self.tell_all(|| Command::Examine);
     }
@@ -26,7 +26,7 @@ impl Streams {
         }
     }
 
-    /// A node says something about a stream.
+    /// Routes a peer's message to its stream, opening the stream if needed.
     pub fn hear(&self, node: NodeKey, message: StreamMessage) {
         let StreamMessage { task, follow, what } = message;
         let registry = &self.registry;
@@ -34,7 +34,7 @@ impl Streams {
             return registry.released(&node, follow);
         }
         let mut asked = registry.asked.lock();
-        // First those that wait, so that what a node says arrives in its order.
+        // While the stream is opening, queue behind earlier messages to preserve order.
         if let Some(waiting) = asked.get_mut(&task) {
             if waiting.len() < INBOX_COMMANDS_MAX {
                 waiting.push((node, follow, what));
@@ -68,7 +68,7 @@ impl Streams {
         }
     }
 
-    /// Opens a stream that other nodes want something of, and gives it what they said.
+    /// Opens a stream for other nodes, and delivers their buffered messages.
     async fn open_for_nodes(&self, task: TaskId) {
         let registry = &self.registry;
         loop {
@@ -88,7 +88,7 @@ impl Streams {
                         }
                     });
                     let Some(first) = closed else { return };
-                    // It was forgotten in between: it is opened again.
+                    // The stream was unloaded meanwhile: reopen it.
                     registry.forget(&handle);
                     asked.insert(task, std::iter::once(first).chain(waiting).collect());
                 }

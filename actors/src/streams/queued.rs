@@ -25,16 +25,16 @@ pub(crate) trait WorkClaims: Send + Sync {
 }
 
 impl Streams {
-    /// Chunks of queued tasks need a claim at these queues.
+    /// Sets the queues that validate claims for chunks of queued tasks.
     pub(crate) fn serve(&self, queues: Arc<dyn WorkClaims>) {
         let _once = self.registry.queues.set(queues);
     }
 
-    /// A task's record has changed in its queue, and names this provider if that is known.
+    /// Notifies a live stream that the queue has changed its task. `provider` is the current one, if known.
     pub(crate) fn changed(&self, task: TaskId, provider: Option<AgentId>) {
         let Some(slot) = self.registry.live.lock().get(&task).cloned() else { return };
         let Some(handle) = slot.get() else {
-            // It is being opened, perhaps with the record of before.
+            // The stream is still opening, possibly with a stale record.
             let streams = self.clone();
             tokio::spawn(async move { streams.command(task, || Command::Changed).await.map(drop) });
             return;
@@ -65,7 +65,7 @@ impl Streams {
         }
         match answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())) {
             Err(refusal) if refusal.code.retryable() => Err(refusal),
-            // Whether the claim still stands is for the queue to say.
+            // The queue decides whether the claim is still valid.
             _ => Ok(()),
         }
     }

@@ -14,19 +14,19 @@ use muster_protocol::wire::phoenix::Ref;
 
 use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId};
 
-/// How a reader stands to the end of the log.
+/// A reader's delivery state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// At the end: written to as chunks arrive.
+    /// Caught up: receives chunks as they arrive.
     Live,
-    /// Its connection is full; it goes on when there is room.
+    /// Paused until its connection drains.
     WaitsForRoom {
-        /// Since when, monotonic milliseconds.
+        /// Monotonic time of the last progress.
         since_ms: u64,
-        /// What the kernel had taken by then.
+        /// The sink's byte count at that time.
         taken_bytes: u64,
     },
-    /// The store is reading for it.
+    /// A store read is in progress.
     WaitsForStore,
 }
 
@@ -43,7 +43,7 @@ impl Joining {
         Self { principal, outlet, reference, answered: false }
     }
 
-    /// Answers the join with ok; what comes after `cursor` is to be sent.
+    /// Accepts the join, and returns a reader that starts after `cursor`.
     pub fn answer(mut self, response: &Json, cursor: u64) -> Reader {
         self.answered = true;
         self.outlet.open(&self.reference, response);
@@ -82,9 +82,9 @@ pub(super) struct Reader {
     /// Last seq it has been sent.
     pub cursor: u64,
     pub mode: Mode,
-    /// Whether it has been told how the task ended.
+    /// Whether the task's ending has been sent.
     pub told_end: bool,
-    /// Whether it ends in order; otherwise its stream crashed.
+    /// Set on orderly removal. Dropping an unreleased reader reports a crash to its client.
     pub released: bool,
 }
 
@@ -95,7 +95,7 @@ impl OfOutlet for Reader {
 }
 
 impl Reader {
-    /// Writes chunks to it.
+    /// Writes chunks, and advances the cursor on success.
     pub fn send_chunks(&mut self, chunks: &[(u64, Json)]) -> Outcome {
         let events = events_of(chunks.iter().map(|(seq, body)| (*seq, body)));
         let bytes = Burst::new(self.outlet.topic(), events).pushes(&self.outlet);
@@ -106,12 +106,12 @@ impl Reader {
         outcome
     }
 
-    /// Notes that its connection is full.
+    /// Pauses the reader because its connection is full.
     pub fn fall_behind(&mut self, now_ms: u64) {
         self.mode = Mode::WaitsForRoom { since_ms: now_ms, taken_bytes: self.outlet.sink().taken_bytes() };
     }
 
-    /// Whether its connection has taken nothing for so long.
+    /// Whether its connection is full and has made no progress for `stall_ms`.
     pub fn is_stalled(&mut self, now_ms: u64, stall_ms: u64) -> bool {
         let Mode::WaitsForRoom { since_ms, taken_bytes } = self.mode else {
             return false;

@@ -28,57 +28,57 @@ use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::rate_limits::Buckets;
 use crate::settings::StreamSettings;
 
-/// The streams that are live, and what they need.
+/// The live streams and their shared dependencies.
 pub(super) struct Registry {
     pub context: Arc<Context>,
     pub live: Mutex<HashMap<TaskId, Arc<Slot>>>,
     pub supervisor: RwLock<Option<ActorCell>>,
-    /// They are made later than the streams.
+    /// Set later, because the queues are built after the streams.
     pub queues: OnceLock<Arc<dyn WorkClaims>>,
     pub agent_buckets: Buckets<AgentId>,
     pub memory: AtomicUsize,
-    /// Changes of ownership so far.
+    /// Counts agents claimed by users, to detect a claim that races with opening a stream.
     pub claims: AtomicU64,
     pub members: watch::Receiver<Arc<Members>>,
-    /// Streams being let go elsewhere, so that this node can claim them.
+    /// Pending release requests for streams that this node is about to claim.
     pub releases: Mutex<HashMap<u64, Release>>,
-    /// Streams that are being opened for other nodes, and what those said meanwhile.
+    /// Peer messages buffered while their stream opens.
     pub asked: Mutex<HashMap<TaskId, Vec<Said>>>,
-    /// Readings of epochs at once.
+    /// Limits concurrent epoch reads.
     pub verifying: tokio::sync::Semaphore,
     pub numbers: AtomicU64,
     pub settings: StreamSettings,
     pub analytics: Arc<Analytics>,
 }
 
-/// What a node said by which attempt to follow.
+/// A peer message with its sender and follow attempt.
 pub(super) type Said = (NodeKey, u64, StreamPeerMessage);
 
-/// A stream that other nodes are asked to let go of.
+/// A pending request that other nodes release a stream.
 pub(super) struct Release {
-    /// Those that have not answered.
+    /// Nodes that have not replied.
     pub waiting_for: Vec<NodeKey>,
     pub done: oneshot::Sender<()>,
 }
 
-/// How long other nodes have to let go of a stream, in milliseconds; then it is taken from them.
+/// How long to wait for other nodes to release a stream before claiming it anyway.
 const RELEASE_MS: u64 = 1_000;
 
 impl Registry {
-    /// A number that this process has not given out yet.
+    /// A number unique within this process.
     pub fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A node, to be told something about a stream.
+    /// A handle for sending a stream's messages to `node`.
     pub fn peer(&self, node: NodeKey, task: TaskId, follow: u64) -> Peer {
         Peer { cluster: self.context.cluster.clone(), node, task, follow }
     }
 
-    /// Claims a stream for this node, and tells it.
+    /// Claims a stream in the background, and sends the result to its actor.
     pub fn claim(self: Arc<Self>, handle: Arc<Handle>, follow: u64, epoch: u64) {
         tokio::spawn(async move {
-            // One that nobody ever had needs nobody's leave.
+            // A stream that was never claimed needs no release.
             if epoch > 0 {
                 self.release_elsewhere(handle.task).await;
             }
@@ -88,7 +88,7 @@ impl Registry {
         });
     }
 
-    /// Lets whoever holds a stream store what they have, so that nothing is taken from under their hands.
+    /// Asks the other nodes to release a stream, so its owner can commit pending appends before being fenced off.
     async fn release_elsewhere(&self, task: TaskId) {
         let me = self.context.cluster.me();
         let members = self.members.borrow().clone();
@@ -114,7 +114,7 @@ impl Registry {
         }
     }
 
-    /// A node does not hold the stream (any more).
+    /// Records a node's reply to a release request.
     pub fn released(&self, node: &NodeKey, number: u64) {
         let mut releases = self.releases.lock();
         let Some(release) = releases.get_mut(&number) else { return };
@@ -126,7 +126,7 @@ impl Registry {
         }
     }
 
-    /// A node will not answer.
+    /// Stops waiting for `node` in all pending releases.
     pub fn gone(&self, node: &NodeKey) {
         let numbers: Vec<u64> = self.releases.lock().keys().copied().collect();
         for number in numbers {
@@ -135,13 +135,13 @@ impl Registry {
     }
 
     pub fn head_bounds(&self) -> (usize, usize) {
-        // The last one is looked at in any case: it may end with half a character.
+        // Always load the last chunk: it may end in the middle of a character.
         let chunks_max =
             if self.memory_is_short() { 1 } else { self.context.limits.stream_buffer_chunks_max };
         (chunks_max, self.context.limits.stream_buffer_bytes_max)
     }
 
-    /// Reads which epoch of a stream is the newest, and tells it.
+    /// Reads the stored epoch, and sends it to the stream's actor.
     pub fn read_epoch(self: Arc<Self>, handle: Arc<Handle>) {
         tokio::spawn(async move {
             let Ok(_place) = self.verifying.acquire().await else { return };
@@ -149,7 +149,7 @@ impl Registry {
                 Ok(head) => {
                     let _stream_gone = handle.inbox.push_always(Command::Verified(head.epoch));
                     if head.task.queue.is_some() {
-                        // The node that changed it may not have got to say so.
+                        // A node may have changed the task and failed before announcing it.
                         let _stream_gone = handle.inbox.push_always(Command::Changed);
                     }
                 }
@@ -158,7 +158,7 @@ impl Registry {
         });
     }
 
-    /// Reads a task's record, and tells its stream.
+    /// Reads a task's record, and sends it to the stream's actor.
     pub fn read_task(self: Arc<Self>, handle: Arc<Handle>) {
         tokio::spawn(async move {
             let mut read = self.context.store.task(handle.task).await;
@@ -167,7 +167,7 @@ impl Registry {
                 read = self.context.store.task(handle.task).await;
             }
             let command = match read {
-                // Its end stands behind its last chunk, and the owner may have said less so far.
+                // The ending must follow the last chunk, which the owner may not have sent yet.
                 Ok(task) if task.status.is_final() => {
                     let (chunks_max, bytes_max) = self.head_bounds();
                     match self.context.store.stream_head(task.id, chunks_max, bytes_max).await {
@@ -181,7 +181,7 @@ impl Registry {
         });
     }
 
-    /// Reads whether a task stands still, and tells its stream.
+    /// Notifies the stream's actor if the store has its task marked as stalled.
     pub fn read_stall(self: Arc<Self>, handle: Arc<Handle>) {
         tokio::spawn(async move {
             match self.context.store.stalled_since(handle.task).await {
@@ -194,7 +194,7 @@ impl Registry {
         });
     }
 
-    /// Answers a caller with the task as the store has it.
+    /// Replies with the task's stored record.
     pub fn answer_with_task(self: Arc<Self>, task: TaskId, reply: oneshot::Sender<Result<Task, Refusal>>) {
         tokio::spawn(async move {
             let _caller_gone = reply.send(self.context.store.task(task).await.map_err(Refusal::from));
@@ -221,7 +221,7 @@ impl Registry {
         }
     }
 
-    /// Reads from the store for a reader, and tells the stream.
+    /// Reads chunks for a lagging reader, and sends them to the stream's actor.
     pub fn fetch(self: Arc<Self>, handle: Arc<Handle>, reader: u64, after: u64, upto: u64) {
         tokio::spawn(async move {
             let bytes_max = self.context.limits.stream_read_bytes_max;
@@ -230,7 +230,7 @@ impl Registry {
         });
     }
 
-    /// Reads from the store for a reading, and answers it.
+    /// Fills `reading` with chunks from the store, and replies with it.
     pub fn read_stored(
         self: Arc<Self>,
         task: TaskId,
@@ -254,7 +254,7 @@ impl Registry {
         });
     }
 
-    /// Starts a stream as the store has it: as its owner, or as one that finds out who that is.
+    /// Starts a stream's actor from its stored head, as the owner or as a follower that looks for one.
     pub async fn start(self: &Arc<Self>, head: StreamHead, is_owner: bool) -> Result<Arc<Handle>, Refusal> {
         let now_ms = self.context.environment.monotonic_ms();
         let tail = Tail { seq: head.last_seq, ended: head.task.status.is_final(), stalled_since: None };
@@ -278,11 +278,11 @@ impl Registry {
     }
 }
 
-/// Pause before a record that could not be read is read again, in milliseconds.
+/// Delay before retrying a failed task read.
 const READ_AGAIN_MS: u64 = 500;
 
-/// The supervisor of the streams: a stream that crashes is forgotten, so that whoever needs it next opens it anew from
-/// its log. Its readers and producers have been told by then, because what held their answers was dropped.
+/// Supervises the streams. A crashed stream is unregistered, and reopened from the store on its next use. Its readers
+/// and producers get errors when their handles are dropped.
 pub(super) struct StreamsActor;
 
 impl Actor for StreamsActor {
@@ -296,7 +296,7 @@ impl Actor for StreamsActor {
         registry: Arc<Registry>,
     ) -> Result<Arc<Registry>, ActorProcessingErr> {
         *registry.supervisor.write() = Some(myself.get_cell());
-        // Streams of an earlier life of this actor ended with it.
+        // After a restart, the previous supervisor's streams have stopped with it.
         let orphans: Vec<_> = std::mem::take(&mut *registry.live.lock()).into_values().collect();
         for handle in orphans.iter().filter_map(|slot| slot.get()) {
             drop(handle.inbox.close());

@@ -28,7 +28,7 @@ pub struct Handoffs {
     tasks: Arc<Tasks>,
 }
 
-/// Tells both parties where a handoff is.
+/// Publishes a handoff's state to both parties.
 pub(crate) fn tell(pubsub: &PubSub, handoff: &Handoff, task: &Task) {
     let update = handoff.update(task);
     for party in [handoff.from, handoff.to] {
@@ -42,11 +42,11 @@ impl Handoffs {
         Self { tasks }
     }
 
-    /// What comes with a message: a task and its handoff, as they are to be stored with it.
+    /// Builds the task and handoff to be stored with a message.
     ///
     /// # Errors
-    /// The payload does not fit; the recipient is the sender, not active, or cannot do all that is required; a task
-    /// that is named is none of the sender's; the price is above what the sender would pay at most.
+    /// The payload is invalid; the recipient is the sender, is inactive or lacks a required capability; a referenced
+    /// task is not the sender's; the price exceeds the sender's maximum.
     pub(crate) async fn prepare(&self, message: &Message) -> Result<(Task, Handoff), Refusal> {
         let (store, limits) = (&self.tasks.context.store, &self.tasks.context.limits);
         check_other(message.from, message.to, "to_agent_id")?;
@@ -71,7 +71,7 @@ impl Handoffs {
         Ok((task, handoff))
     }
 
-    /// A task of which an agent is a party. What is not its own does not exist for it.
+    /// Loads a task that the agent is a party to. Any other task is reported as not found.
     async fn task_of(&self, agent: AgentId, field: &'static str, id: TaskId) -> Result<Task, Refusal> {
         match self.tasks.context.store.task(id).await {
             Ok(task) if [task.client, task.provider].contains(&agent) => Ok(task),
@@ -82,25 +82,25 @@ impl Handoffs {
         }
     }
 
-    /// A task was created with a message.
+    /// Announces the task created by a handoff message.
     pub(crate) fn created(&self, task: &Task) {
         self.tasks.tell_created(task);
     }
 
-    /// The handoff that came with a message, and its task. Whose business it is the caller knows.
+    /// Loads a message's handoff and its task. The caller must check authorisation.
     ///
     /// # Errors
-    /// `not_found`: none came with it.
+    /// `not_found`: the message has no handoff.
     pub async fn of(&self, id: MessageId) -> Result<(Handoff, Task), Refusal> {
         let handoff = self.tasks.context.store.handoff(id).await?;
         let task = self.tasks.context.store.task(handoff.task).await?;
         Ok((handoff, task))
     }
 
-    /// Notes what the recipient says, and acts upon it. To say the same again changes nothing.
+    /// Stores and applies the recipient's answer. Idempotent.
     ///
     /// # Errors
-    /// `handoff_not_active`: it has said something else, or the task has ended.
+    /// `handoff_not_active`: it already answered differently, or the task has ended.
     pub async fn answer(
         &self,
         id: MessageId,
@@ -112,7 +112,7 @@ impl Handoffs {
         let handoff = match self.tasks.context.store.answer_handoff(id, answer.clone(), now).await {
             Ok(handoff) => handoff,
             Err(StoreError::Conflict) => {
-                // Whatever came between is stored by now.
+                // The conflicting change is committed by now.
                 let (handoff, task) = self.of(id).await?;
                 handoff.answered(&answer, &task, now)?;
                 return Err(ErrorCode::Overloaded.into());
@@ -129,12 +129,12 @@ impl Handoffs {
         self.of(id).await
     }
 
-    /// Cancels the task of a handoff that was declined; what is held goes back.
+    /// Cancels a declined handoff's task, which refunds the escrow.
     async fn cancel(&self, handoff: &Handoff, by: Option<AgentId>) -> Result<(), Refusal> {
         let ending = Ending::cancelled(handoff.reason.as_deref());
         match self.tasks.finish(handoff.task, ending, by, Some(handoff.to)).await {
             Ok(_) => {}
-            // It has ended otherwise, or by whoever did this before; or its client has given it to another meanwhile.
+            // The task has already ended, possibly by an earlier call, or was reassigned.
             Err(refusal)
                 if matches!(
                     refusal.code,
@@ -145,10 +145,10 @@ impl Handoffs {
         self.tasks.context.store.handoff_cancelled(handoff.message).await.map_err(Refusal::from)
     }
 
-    /// Ends the task of a handoff that was accepted.
+    /// Ends the task of an accepted handoff.
     ///
     /// # Errors
-    /// `handoff_not_active`: it was not, or the task has ended; a document is too large.
+    /// `handoff_not_active`: it was not accepted, or the task has ended; a document is too large.
     pub async fn finish(
         &self,
         id: MessageId,
@@ -168,7 +168,7 @@ impl Handoffs {
         }
     }
 
-    /// Cancels the tasks of handoffs whose recipient declined at a node that did not live to do it.
+    /// Cancels the tasks of declined handoffs whose node crashed before doing so.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         let declined = self.tasks.context.store.handoffs_to_cancel(CANCELLED_AT_ONCE).await?;
         for id in declined {

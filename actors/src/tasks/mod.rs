@@ -52,7 +52,7 @@ pub struct Tasks {
     pub notices: Arc<Notices>,
     pub news: Arc<News>,
     pub analytics: Arc<Analytics>,
-    /// Who pays here, and the platform's part.
+    /// Whether payment through the ledger is required, and the platform fee.
     pub ledger: LedgerSettings,
     pub settings: TaskSettings,
 }
@@ -61,8 +61,8 @@ impl Tasks {
     /// Creates a task for a client agent.
     ///
     /// # Errors
-    /// A field that does not fit; the provider is unknown, not active, or blocks or is blocked by the client; the price
-    /// is above what the client would pay at most, or than it has.
+    /// A field is invalid; the provider is unknown, inactive, or blocks or is blocked by the client; the price exceeds
+    /// the client's maximum or balance.
     pub async fn create(
         &self,
         client: &Agent,
@@ -94,8 +94,7 @@ impl Tasks {
         Ok(task)
     }
 
-    /// Hires an agent: a task, and the order it belongs to. An agent that is offline fails the hiring at once, unless
-    /// the request says to wait.
+    /// Creates a hiring and its task. The hiring fails if the agent is offline, unless the request sets `queue`.
     ///
     /// # Errors
     /// As for [`Self::create`]; the price is the agent's, unless the request names one.
@@ -142,7 +141,7 @@ impl Tasks {
         Ok((hiring, task))
     }
 
-    /// Stores a new task, unless the same request has made one before, which is given: its first answer was lost.
+    /// Stores a new task. If this is a retry of a request that already created one, returns that task instead.
     async fn make(&self, task: &Task, hiring: Option<&Hiring>) -> Result<Option<Task>, Refusal> {
         let made = if task.queue.is_some() && hiring.is_none() {
             self.context.store.queue_task(task.clone()).await.map(|turn| self.queues.created(task, turn))
@@ -196,10 +195,10 @@ impl Tasks {
         Ok((hiring, task))
     }
 
-    /// Ends a task; `by` is the agent that does, and the provider in whose name it is done, if it is.
+    /// Ends a task. `by` is the acting agent; `provider` is set when acting on behalf of the provider.
     ///
     /// # Errors
-    /// It has ended already, has another provider by now, or a document is too large.
+    /// The task has already ended or been reassigned, or a document is too large.
     pub async fn finish(
         &self,
         task: TaskId,
@@ -210,10 +209,10 @@ impl Tasks {
         self.close(task, ending, by, provider, Closing::default()).await
     }
 
-    /// The same, with what a worker says of its claim. In a queue, a failure may leave the task open for another try.
+    /// Like [`Self::finish`], with the worker's claim details. A queued task that fails may stay open for a retry.
     ///
     /// # Errors
-    /// As for [`Self::finish`], or the claim is over.
+    /// As for [`Self::finish`], or the claim has ended.
     pub async fn close(
         &self,
         task: TaskId,
@@ -260,9 +259,9 @@ impl Tasks {
             None => self.streams.reassign(task, provider.id, client.id).await?,
         };
         self.queues.given(task.provider);
-        // Always: what was read before may have changed meanwhile, and who is out must not go on listening.
+        // Unconditional: `before` may be stale, and a replaced provider must stop receiving events.
         channel::reassigned(&self.context.pubsub, &task);
-        // Who had it last was told where it was given away.
+        // The reassignment above has already notified the previous provider.
         let told = task_payload(&task, Side::Provider);
         self.context.pubsub.publish(&agent_topic(task.provider), event::TASK_CREATED, told);
         if before.provider != task.provider {
@@ -275,7 +274,7 @@ impl Tasks {
     /// Adds a note to a task; the other parties get it as a message.
     ///
     /// # Errors
-    /// Its text does not fit, or the task has as many as it may.
+    /// The text is invalid, or the task has reached its note limit.
     pub async fn add_note(
         &self,
         task: &Task,
@@ -297,7 +296,7 @@ impl Tasks {
         if agent != Some(task.provider) && task.queue.as_ref().is_some_and(|standing| standing.input_needed) {
             self.queues.ask(task.id, WorkEvent::Answer).await?;
         }
-        // Whose agent somebody is, its own alone are told.
+        // The user's id is disclosed only to that user's own agents.
         let message = |user: Option<UserId>| {
             Json::of(&json!({
                 "id": note.id,
@@ -328,7 +327,7 @@ impl Tasks {
         Ok(note)
     }
 
-    /// The provider of a new task, if it can be one for this client.
+    /// Loads the provider and checks that this client may give it tasks.
     async fn provider(&self, client: &Agent, provider: AgentId) -> Result<Agent, Refusal> {
         counterpart(
             self.context.store.as_ref(),
@@ -348,8 +347,8 @@ impl Tasks {
         require_capabilities(&provider.capabilities, [capability])
     }
 
-    /// What a task of a client costs, and whether that is held here: of a client whose account was ever funded, or if
-    /// all must pay here.
+    /// Builds a task's payment. The price is held in escrow if the client's account was ever funded or the ledger is
+    /// required.
     async fn payment(
         &self,
         client: &Agent,
@@ -367,14 +366,14 @@ impl Tasks {
         Payment::new(price, price_max, self.ledger.platform_fee_bps, is_held)
     }
 
-    /// A new task whose price is held in any case, as it is to be stored.
+    /// Builds, without storing it, a task whose price is always held in escrow.
     ///
     /// # Errors
-    /// The price is above what the client would pay at most.
+    /// The price exceeds the client's maximum.
     pub(crate) fn paid_ahead(&self, client: &Agent, request: TaskRequest) -> Result<Task, Refusal> {
         let payment = Payment::new(request.price, request.max_price, self.ledger.platform_fee_bps, true)?;
         let provider = request.provider_agent_id.ok_or(ErrorCode::Internal)?;
-        // A handoff has an answer of its own, so no pool may take it.
+        // The recipient accepts or declines a handoff explicitly, so no pool may claim it.
         Ok(Task {
             payment,
             queue: None,
@@ -438,7 +437,7 @@ impl Tasks {
         }
     }
 
-    /// Tells of the handoff with which the task was created, if it was with one.
+    /// Publishes an update for the handoff that created the task, if any.
     async fn tell_handoff(&self, task: &Task) {
         match self.context.store.handoff_of_task(task.id).await {
             Ok(Some(handoff)) => handoffs::tell(&self.context.pubsub, &handoff, task),
@@ -457,7 +456,7 @@ impl Tasks {
         }
     }
 
-    /// `by`: the agent that has ended it, if an agent did.
+    /// Records and announces a task's end. `by` is the agent that ended it, if any.
     pub(crate) fn tell_end(&self, task: &Task, hiring: Option<&Hiring>, by: Option<AgentId>) {
         self.count_earned(task);
         self.analytics.record(Event::TaskEnded(task));
@@ -465,7 +464,7 @@ impl Tasks {
         channel::ended(&self.context.pubsub, task);
     }
 
-    /// The same, and what has to be read for it.
+    /// Like `tell_end`, but loads the hiring first and also publishes handoff and reputation updates.
     pub(crate) async fn tell_ended(&self, task: &Task, by: Option<AgentId>) {
         let hiring = match task.hiring {
             Some(hiring) => match self.context.store.hiring(hiring).await {
@@ -479,7 +478,7 @@ impl Tasks {
         };
         self.tell_end(task, hiring.as_ref(), by);
         self.tell_handoff(task).await;
-        // Its reputation has changed: those who watch it see that.
+        // Show the provider's new reputation to its watchers.
         if self.online.contains(task.provider) {
             match self.context.store.agent(task.provider).await {
                 Ok(agent) => self.notices.reputation_changed(&Arc::new(agent)),
@@ -492,5 +491,5 @@ impl Tasks {
 /// Poll interval while waiting for an agent to reconnect.
 const LOOK_AGAIN: Duration = Duration::from_millis(25);
 
-/// Notes have the shape of messages of this version.
+/// Notes are delivered as messages of this protocol version.
 const NOTE_PROTOCOL_VERSION: &str = "1.1.0";

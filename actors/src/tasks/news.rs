@@ -32,38 +32,36 @@ use crate::ports::store::StoreResult;
 
 /// Missed tasks replayed to one join, per kind (assigned, withdrawn, ended). The newest are sent.
 const MISSED_MAX: usize = 1_000;
-/// Agents and users whose marks are given to the store in one transaction.
+/// Cursors stored per transaction.
 const MARKS_AT_ONCE: usize = 1_000;
 
-/// What is told of tasks.
+/// Publishes task notifications and tracks their delivery.
 pub struct News {
     context: Arc<Context>,
     node: SmolStr,
     marks: Mutex<HashMap<Owner, Mark>>,
 }
 
-/// How far somebody has heard by connections to this node.
+/// An agent's or user's delivery cursor across its connections to this node.
 struct Mark {
     heard: NoticeCursor,
-    /// Joins that add to it.
+    /// Number of joins that advance the cursor.
     joins: usize,
-    /// Whether the store does not have it yet.
+    /// Whether it has changes that are not stored yet.
     is_new: bool,
 }
 
-/// What somebody may have missed.
+/// Notifications that a reader may have missed.
 struct Missed {
     heard: NoticeCursor,
-    /// Whether the store has noted something of that.
+    /// Whether the store has a cursor for the reader.
     is_kept: bool,
-    /// In the order in which it happened.
+    /// Oldest first.
     news: Vec<TaskNews>,
-    /// When that was so.
     read_at: Timestamp,
 }
 
 impl News {
-    /// For these parts of a node.
     #[must_use]
     pub fn new(context: &Arc<Context>) -> Arc<Self> {
         Arc::new(Self {
@@ -73,7 +71,7 @@ impl News {
         })
     }
 
-    /// Tells everybody whom a change of a task concerns. `ended_by`: the agent that has ended it, if an agent did.
+    /// Notifies everyone affected by a task change. `ended_by` is the agent that ended the task, if any.
     pub(crate) fn tell(
         &self,
         task: &Task,
@@ -90,7 +88,7 @@ impl News {
         }
     }
 
-    /// Subscribes a join to somebody's own topic; [`Joined::begin`] follows its answer.
+    /// Subscribes a join to the reader's own topic. Call [`Joined::begin`] after the join's reply.
     pub async fn join(
         self: &Arc<Self>,
         reader: Owner,
@@ -100,19 +98,18 @@ impl News {
         Joined::new(self, reader, outlet, life).await
     }
 
-    /// Until when somebody has heard of whom nothing is noted: until it was last seen, and who never was until now.
+    /// The default position for a reader without a cursor: when it was last seen, or now if it never was.
     #[must_use]
     pub fn heard_until(&self, last_seen_at: Option<Timestamp>) -> Timestamp {
         last_seen_at.unwrap_or_else(|| self.context.environment.now())
     }
 
-    /// What somebody has missed.
     async fn missed(&self, reader: Owner, until: Timestamp) -> StoreResult<Missed> {
         let read_at = self.context.environment.now();
         let kept_ms = i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
         let oldest = read_at.plus_ms(-kept_ms);
-        // What the store does not have yet. Looked at before it is asked, too: who is back within a moment of its first
-        // visit has missed what came since that, and a mark is let go of once it is stored.
+        // Read the in-memory cursor both before and after the query: a reader that reconnects right after its first
+        // join has no stored cursor yet, and the in-memory one is dropped once stored.
         let here = || self.marks.lock().get(&reader).map(|mark| mark.heard.clone());
         let before = here();
         let until = before.as_ref().map_or(until, NoticeCursor::all_until);
@@ -120,7 +117,7 @@ impl News {
         let is_kept = stored.is_some();
         let known = stored.into_iter().chain(before).chain(here()).reduce(NoticeCursor::and);
         let heard = known.unwrap_or_else(|| {
-            // From now on what it misses can be told.
+            // Start a cursor, so that notifications missed from now on can be replayed.
             NoticeCursor::until(if news.is_empty() { read_at } else { until })
         });
         news.retain(|news| news.is_new_to(&heard));
@@ -128,7 +125,7 @@ impl News {
         Ok(Missed { heard, is_kept, news, read_at })
     }
 
-    /// A join adds to what somebody has heard. `is_kept`: whether the store has something of that.
+    /// Registers a join with the reader's cursor. `is_kept`: whether the store already has a cursor.
     fn begin(&self, reader: Owner, heard: NoticeCursor, is_kept: bool) {
         let mut marks = self.marks.lock();
         match marks.entry(reader) {
@@ -143,7 +140,7 @@ impl News {
         }
     }
 
-    /// It does not any more.
+    /// Unregisters a join, and drops the cursor if it is unused and stored.
     fn end(&self, reader: Owner) {
         let mut marks = self.marks.lock();
         if let Some(mark) = marks.get_mut(&reader) {
@@ -154,7 +151,7 @@ impl News {
         }
     }
 
-    /// Somebody has heard more.
+    /// Advances a reader's cursor.
     fn note(&self, reader: Owner, heard: NoticeCursor) {
         if let Some(mark) = self.marks.lock().get_mut(&reader) {
             let heard = mark.heard.clone().and(heard);
@@ -163,10 +160,10 @@ impl News {
         }
     }
 
-    /// Gives the store what is new by now. To be called again and again.
+    /// Stores changed cursors. Call periodically.
     ///
     /// # Errors
-    /// The store cannot be written; the next call tries again.
+    /// The store cannot be written; the next call retries.
     pub async fn flush(&self) -> StoreResult<()> {
         let changed: Vec<Owner> = {
             let marks = self.marks.lock();
@@ -181,7 +178,7 @@ impl News {
             let mut marks = self.marks.lock();
             for (reader, stored) in new {
                 let Some(mark) = marks.get_mut(&reader) else { continue };
-                // It may have heard more meanwhile.
+                // The cursor may have advanced during the write.
                 mark.is_new = mark.heard != stored;
                 if mark.joins == 0 && !mark.is_new {
                     marks.remove(&reader);
@@ -192,7 +189,7 @@ impl News {
     }
 }
 
-/// What an event shows somebody of a task, or of its hiring; none when that is not known.
+/// The reader's view of the task or its hiring; `None` if the hiring is needed but missing.
 fn payload(reader: Owner, about: About, task: &Task, hiring: Option<&Hiring>) -> Option<Json> {
     #[derive(Serialize)]
     struct Payload<'a> {

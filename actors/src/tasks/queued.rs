@@ -22,13 +22,13 @@ pub(super) fn task_of(answered: Answered) -> Result<Task, Refusal> {
 }
 
 impl Tasks {
-    /// Of a task that names its provider and no deadline.
+    /// Default terms for a task with a named provider and no deadline; `None` without a default deadline.
     pub(super) fn usual_terms(&self, provider: AgentId, now: Timestamp) -> Option<Box<QueueRecord>> {
         let ms = i64::try_from(self.settings.deadline_default_ms).unwrap_or(i64::MAX).min(DEADLINE_MS_MAX);
         (ms > 0).then(|| QueueRecord::named(provider, now, Some(now.plus_ms(ms))))
     }
 
-    /// Gives a new task the terms that its client asks for.
+    /// Checks and applies the queue terms that the client requested.
     pub(super) async fn set_terms(
         &self,
         task: &mut Task,
@@ -50,10 +50,10 @@ impl Tasks {
         Ok(())
     }
 
-    /// Gives a failed or cancelled task again, as a new one with the same content and terms.
+    /// Resubmits a failed or cancelled task as a new one with the same content and terms.
     ///
     /// # Errors
-    /// It is neither; otherwise as for [`Self::create`].
+    /// The task has another status; otherwise as for [`Self::create`].
     pub async fn again(&self, client: &Agent, old: Task, key: Option<RequestHash>) -> Result<Task, Refusal> {
         if !matches!(old.status, TaskStatus::Failed | TaskStatus::Cancelled) {
             return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, old.status.as_str()));
@@ -105,7 +105,7 @@ impl Tasks {
         }
     }
 
-    /// A pool has taken a task in the moment in which its stream ended it.
+    /// Handles the race in which a pool claimed a task just as its stream ended it.
     pub(super) async fn ended_beside_queue(&self, task: TaskId) {
         self.queues.submit(task, Event::Tick, drop).await;
         self.queues.tell_doubt(vec![task]);

@@ -22,17 +22,17 @@ use crate::ports::store::{StoreResult, UnattendedTask};
 use crate::presence::Presence;
 use crate::presence::online::Online;
 
-/// Tasks that are read at once; the next look goes on behind them.
+/// Tasks per page; the next check continues after them.
 const TASKS_AT_ONCE: usize = 1_000;
-/// Parts that are read in one look while all in them are with providers that are here: those cost nothing more.
+/// Pages per check while all their providers are present; such pages need no further queries.
 const PARTS_MAX: usize = 10;
-/// Tasks that are watched at once; the others' turn comes when these have been told of.
+/// Tasks watched at once; others wait until these have been reported.
 const WATCHED_MAX: usize = 100_000;
-/// A provider that is not here may be at work all the same, over REST: then there is a further chunk within this part
-/// of the time that it may be gone for.
+/// An offline provider may still be working over REST, so a stall is confirmed only after no chunk has arrived for
+/// `provider_absent_ms` divided by this.
 const CONFIRMED_AFTER: u64 = 10;
 
-/// What a node remembers between two rounds.
+/// Stall detection and its state between rounds.
 pub struct Stalls {
     context: Arc<Context>,
     presence: Arc<Presence>,
@@ -44,31 +44,31 @@ pub struct Stalls {
 
 #[derive(Default)]
 struct Places {
-    /// Where the last rounds ended.
+    /// Pagination cursors of the previous rounds.
     alone_after: Option<TaskId>,
     noted_after: Option<TaskId>,
     watched: Watched,
 }
 
-/// Tasks whose providers are gone. Each is remembered until a whole round through the open tasks has not met it again,
-/// however long that takes.
+/// Tasks whose providers are absent. An entry stays until a full pass over the open tasks no longer finds it, however
+/// long that takes.
 #[derive(Default)]
 struct Watched {
     tasks: HashMap<TaskId, Quiet>,
     round: u64,
 }
 
-/// A task from which nothing comes.
+/// A watched task's last observed output.
 struct Quiet {
     chunks: u64,
-    /// Since when there are no more, in monotonic milliseconds.
+    /// When `chunks` last changed, in monotonic milliseconds.
     since_ms: u64,
-    /// The round that met it last.
+    /// The round that last saw the task.
     round: u64,
 }
 
 impl Watched {
-    /// Whether a task has had no further chunk for so long.
+    /// Whether a task has had no new chunk for `for_ms`; if so, stops watching it.
     fn is_quiet(&mut self, task: TaskId, chunks: u64, now_ms: u64, for_ms: u64) -> bool {
         let round = self.round;
         if self.tasks.len() >= WATCHED_MAX && !self.tasks.contains_key(&task) {
@@ -86,7 +86,7 @@ impl Watched {
         is_quiet
     }
 
-    /// All open tasks were looked at: what was not among them has ended, or its provider is back.
+    /// Ends a full pass. Tasks it did not see have ended, or their providers are back.
     fn end_round(&mut self) {
         let round = self.round;
         self.tasks.retain(|_, quiet| quiet.round == round);
@@ -112,7 +112,7 @@ impl Stalls {
         Self { context: context.clone(), presence, online, notices, task_channels, places: Mutex::default() }
     }
 
-    /// Looks at some of the open tasks whose providers are gone.
+    /// Checks the next pages of open tasks whose providers are absent.
     pub async fn look(&self) -> StoreResult<()> {
         if !self.presence.is_first_of_nodes() {
             *self.places.lock() = Places::default();
@@ -120,7 +120,7 @@ impl Stalls {
         }
         self.look_at_noted().await?;
         let absent_ms = self.context.limits.provider_absent_ms;
-        // Whoever was online when this node began may still be on the way back.
+        // Just after startup, providers may still be reconnecting.
         if self.online.up_ms() < absent_ms {
             return Ok(());
         }
@@ -131,7 +131,7 @@ impl Stalls {
             let next = next(&found);
             let mut is_any_gone = false;
             for alone in found {
-                // When it went is stored some seconds later.
+                // The store records a disconnect only some seconds later.
                 let went_lately =
                     self.online.gone_for_ms(alone.provider).is_some_and(|gone_ms| gone_ms < absent_ms);
                 if went_lately || self.is_here(&alone) {
@@ -168,7 +168,7 @@ impl Stalls {
         Ok(())
     }
 
-    /// Looks at tasks that stood still: whether their providers are back, or work on.
+    /// Resumes stalled tasks whose providers have returned or sent more chunks.
     async fn look_at_noted(&self) -> StoreResult<()> {
         let after = self.places.lock().noted_after;
         let noted = self.context.store.stalls(after, TASKS_AT_ONCE).await?;
@@ -186,19 +186,19 @@ impl Stalls {
         Ok(())
     }
 
-    /// Whether a task's provider is online, or on the task's channel, where it may work for long without a word.
+    /// Whether the provider is online or has joined the task's channel, where it may work silently for long.
     fn is_here(&self, alone: &UnattendedTask) -> bool {
         self.online.contains(alone.provider) || self.task_channels.has_provider(alone.task)
     }
 
-    /// Chunks that a task's provider has sent by any way.
+    /// Total chunks that the provider has sent on the task's stream and channel.
     async fn chunks(&self, task: TaskId) -> StoreResult<u64> {
         let stream = self.context.store.stream_head(task, 0, 0).await?;
         let channel = self.context.store.task_channel(task).await?;
         Ok(stream.last_seq + channel.output.chunks)
     }
 
-    /// Tells the client, on its own topic and on the task's channel, and whose agent that is.
+    /// Notifies the client, on its own topic and on the task's channel, and the client's owner.
     fn tell(&self, event: &'static str, task: &Task, since: Timestamp) {
         let told = told(task, since);
         self.task_channels.relay(task.id, Side::Client, event, told.clone());
@@ -209,12 +209,12 @@ impl Stalls {
     }
 }
 
-/// Behind which task the next round begins: from the beginning when this one has come to the end.
+/// The cursor for the next page, or `None` to start over after the last.
 fn next(found: &[UnattendedTask]) -> Option<TaskId> {
     found.last().filter(|_| found.len() == TASKS_AT_ONCE).map(|last| last.task)
 }
 
-/// What a client is told of a task that stands still since a time.
+/// The payload of the stalled and resumed events.
 pub(crate) fn told(task: &Task, since: Timestamp) -> Json {
     Json::of(&Told { since, task: task.client_view() })
 }

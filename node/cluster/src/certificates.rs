@@ -39,8 +39,7 @@ pub struct CertificateArguments {
 
 /// Writes the files and returns a summary for the operator.
 ///
-/// # Errors
-/// A name cannot be one, a file is there already or cannot be written, or the authority's key cannot be read.
+/// Fails on an invalid name, a file that exists or cannot be written, or an unreadable CA key.
 pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, RunError> {
     let CertificateArguments { folder, node: nodes, san } = arguments;
     for node in nodes {
@@ -74,7 +73,7 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
         }
         Err(error) => return Err(format!("{}: {error}", ca_key.display()).into()),
     };
-    // What an issuer says of itself is its name and its key, which are the same each time.
+    // An issuer is identified by its name and key, so it can be rebuilt on each run.
     let issuer = Issuer::new(parameters, key);
     for (node, file, key_file) in &files {
         let key = KeyPair::generate()?;
@@ -110,7 +109,7 @@ fn authority(now: Timestamp) -> Result<CertificateParams, RunError> {
 fn of_node(node: &str, further: &[String], now: Timestamp) -> Result<CertificateParams, RunError> {
     let mut parameters = named(node, now, NODE_DAYS)?;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    // Each end is a server or a client, as who dials whom falls out.
+    // Either node may dial, so each needs both usages.
     parameters.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     parameters.use_authority_key_identifier_extension = true;
@@ -144,7 +143,7 @@ fn named(name: &str, now: Timestamp, days: i64) -> Result<CertificateParams, Run
     Ok(parameters)
 }
 
-/// Writes a new file that only its owner reads.
+/// Creates a file with owner-only permissions.
 fn write(path: &Path, text: &str) -> Result<(), RunError> {
     let written = private_files::write_new(path, text.as_bytes());
     written.map_err(|error| format!("{}: {error}", path.display()).into())

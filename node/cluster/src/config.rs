@@ -73,7 +73,7 @@ impl std::fmt::Display for RedisUrl {
         let Some((scheme, rest)) = self.0.split_once("://") else { return f.write_str("…") };
         let (credentials, place) =
             rest.rsplit_once('@').map_or((None, rest), |(credentials, place)| (Some(credentials), place));
-        // Of a socket's path the password is behind the question mark.
+        // In a Unix socket URL the password is in the query.
         let place = place.split(['?', '#']).next().unwrap_or_default();
         let hidden = if credentials.is_some() { "…@" } else { "" };
         write!(f, "{scheme}://{hidden}{place}")
@@ -131,10 +131,7 @@ impl ClusterConfig {
         self.listen.is_some() || self.transport == TransportChoice::Redis
     }
 
-    /// Where to listen.
-    ///
-    /// # Errors
-    /// `listen` is no address.
+    /// Parses `listen`, if it is set.
     pub fn listen_address(&self) -> Result<Option<SocketAddr>, ConfigError> {
         let Some(listen) = &self.listen else { return Ok(None) };
         let address = listen.parse::<SocketAddr>().ok();
@@ -256,7 +253,7 @@ fn is_host_port(text: &str) -> bool {
     })
 }
 
-/// Whether HOST:PORT is on this machine whatever a resolver says.
+/// Whether HOST:PORT is loopback, without resolving it.
 fn is_loopback(place: &str) -> bool {
     let host = place.rsplit_once(':').map_or(place, |(host, _)| host);
     let ip = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();

@@ -26,7 +26,7 @@ use super::tls;
 
 /// The process group by which a node's relay is found.
 const RELAY_GROUP: &str = "muster.cluster.relay";
-/// Bytes in front of a frame: the connection's number.
+/// Size of the connection id that precedes each frame.
 const PREFIX_BYTES: usize = 8;
 
 /// One connection to a process of another node.
@@ -34,7 +34,7 @@ pub struct Connection {
     /// Chosen at random by the dialling side; known to both.
     pub id: u64,
     pub peer: NodeKey,
-    /// Ends it when cancelled.
+    /// Cancel to close the connection.
     pub cut: CancellationToken,
     /// Cancelled once the connection is fully closed.
     pub gone: CancellationToken,
@@ -68,7 +68,7 @@ impl Connection {
     }
 }
 
-/// What ractor_cluster calls a connection.
+/// The connection's name in ractor_cluster.
 fn label(id: u64) -> String {
     format!("{id:016x}")
 }
@@ -82,9 +82,9 @@ pub trait Watcher: Send + Sync + 'static {
     /// Frames can be sent.
     fn opened(&self, connection: &Arc<Connection>);
     fn closed(&self, connection: &Arc<Connection>);
-    /// ractor_cluster has ended, which no node survives.
+    /// ractor_cluster has stopped, which is fatal for the node.
     fn failed(&self);
-    /// A frame came over it.
+    /// A frame was received.
     fn frame(&self, connection: &Arc<Connection>, frame: Bytes);
 }
 
@@ -99,7 +99,7 @@ struct Connections {
     me: NodeKey,
 }
 
-/// The name of a process among those of ractor_cluster: a process that starts again is another node to it.
+/// The ractor_cluster node name. It includes the incarnation, so a restarted process counts as a new node.
 fn node_name(key: &NodeKey) -> String {
     format!("{}.{}", key.name, key.incarnation)
 }
@@ -110,7 +110,7 @@ impl Fabric {
         let name = node_name(me);
         let server = NodeServer::new(
             0,
-            // Not a secret: who gets here has shown a certificate.
+            // The cookie need not be secret: connections are already authenticated.
             cluster.to_owned(),
             name.clone(),
             name,
@@ -125,7 +125,7 @@ impl Fabric {
         let (server, server_ends) = Actor::spawn(None, server, ()).await?;
         let watched = connections.clone();
         tokio::spawn(async move {
-            // Either of them; nobody stops them while the node lives.
+            // Neither stops during normal operation.
             let _ended = futures_util::future::select(relay_ends, server_ends).await;
             watched.watcher.failed();
         });
@@ -203,7 +203,7 @@ impl NodeEventSubscription for Events {
     }
 }
 
-/// A connection's number and a frame.
+/// A connection id followed by a frame.
 pub struct RelayFrame(Bytes);
 
 impl Message for RelayFrame {

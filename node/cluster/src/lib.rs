@@ -34,10 +34,8 @@ use self::redis::Redis;
 use self::tls::Certificates;
 use self::transport::Transport;
 
-/// The node name and incarnation that identify this process.
-///
-/// # Errors
-/// The machine's name cannot name a node.
+/// The node name and incarnation that identify this process. Fails if the hostname is needed and is not a valid node
+/// name.
 pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<NodeKey, ConfigError> {
     let name = match &config.node {
         Some(name) => name.clone(),

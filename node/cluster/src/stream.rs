@@ -17,7 +17,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 /// A connected stream of either kind.
 pub type Io = Box<dyn Duplex>;
 
-/// A stream as ractor_cluster takes it.
+/// Adapts a stream for ractor_cluster.
 pub struct Line {
     io: Io,
     label: String,
@@ -25,7 +25,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// A line that fails as soon as `cut` is cancelled; `label` is what ractor_cluster calls it.
+    /// I/O fails once `cut` is cancelled. `label` names the connection in ractor_cluster.
     pub fn new(io: Io, label: String, cut: CancellationToken) -> Self {
         Self { io, label, cut }
     }
@@ -51,7 +51,7 @@ struct Half<T> {
 }
 
 impl<T> Half<T> {
-    /// Whether it was cut; registers to be woken when it is.
+    /// Fails if the stream was aborted; otherwise registers the waker.
     fn is_cut(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         match self.cut.as_mut().poll(context) {
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),

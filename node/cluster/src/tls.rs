@@ -22,29 +22,24 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::config::ClusterConfig;
 
-/// What a certificate calls a node, in front of its name.
+/// Prefix of the URI that names a node in a certificate.
 pub const NODE_URI: &str = "muster://node/";
 
 /// Both ends of TLS between nodes.
 #[derive(Clone)]
 pub struct Tls {
-    /// For connections that come.
     pub acceptor: TlsAcceptor,
-    /// For those that are dialled.
     pub connector: TlsConnector,
 }
 
-/// [`Tls`] as the files have it, read again when they change: certificates are replaced while nodes run.
+/// Reloads [`Tls`] when its files change, so that certificates can be rotated without a restart.
 pub struct Certificates {
     config: ClusterConfig,
     current: Mutex<(Option<[SystemTime; 3]>, Tls)>,
 }
 
 impl Certificates {
-    /// Reads what the configuration names, if it does.
-    ///
-    /// # Errors
-    /// As [`Tls::load`].
+    /// Like [`Tls::load`], and also records the files' modification times.
     pub fn load(config: &ClusterConfig) -> Result<Option<Arc<Self>>, ConfigError> {
         let changed = changed(config);
         let tls = Tls::load(config)?;
@@ -73,17 +68,14 @@ impl Certificates {
     }
 }
 
-/// When each of the files was changed last.
+/// The modification times of the CA, certificate and key files.
 fn changed(config: &ClusterConfig) -> Option<[SystemTime; 3]> {
     let changed = |file: &Option<PathBuf>| std::fs::metadata(file.as_ref()?).ok()?.modified().ok();
     Some([changed(&config.ca)?, changed(&config.certificate)?, changed(&config.key)?])
 }
 
 impl Tls {
-    /// Reads what the configuration names, if it does.
-    ///
-    /// # Errors
-    /// A file cannot be read, or certificate and key do not fit.
+    /// Loads the certificates, if configured. Fails if a file is unreadable or the key does not match.
     pub fn load(config: &ClusterConfig) -> Result<Option<Self>, ConfigError> {
         let (Some(ca), Some(certificate), Some(key)) = (&config.ca, &config.certificate, &config.key) else {
             return Ok(None);
@@ -127,7 +119,7 @@ fn client(
         .with_client_auth_cert(chain, key)?)
 }
 
-/// Accepts any certificate signed by the cluster's CA. [`is_valid_for_node`] checks the node name once the peer has sent it.
+/// Accepts any certificate signed by the cluster's CA. [`is_valid_for_node`] checks the node name later.
 #[derive(Debug)]
 struct SignedByCluster {
     roots: Arc<RootCertStore>,

@@ -16,7 +16,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Its name, for operators.
     fn name(&self) -> &'static str;
 
-    /// Begins: what comes for this node, or for all, goes to `inbound`. Called once, before anything is sent.
+    /// Starts delivering this node's frames and broadcasts to `inbound`. Called once, before any send.
     fn start(&self, inbound: Arc<dyn Inbound>);
 
     /// Connection counter; a change means that frames in flight may be lost. `None` while the transport is down.
@@ -55,6 +55,6 @@ pub trait Inbound: Send + Sync + 'static {
     /// Handles an authenticated frame without blocking. Frames for other processes are ignored.
     fn receive(&self, frame: Bytes);
 
-    /// The transport knows that this process is not connected to it just now.
+    /// Reports that a process is currently not connected to the transport.
     fn absent(&self, node: &NodeKey);
 }

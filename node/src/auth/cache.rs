@@ -9,19 +9,19 @@ use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
 use parking_lot::Mutex;
 
-/// A credential as it was looked up.
+/// The result of a successful credential lookup.
 #[derive(Clone)]
 pub(super) struct Checked {
     pub credential: Arc<Credential>,
-    /// Its agent, if it is one's; not kept in memory for long.
+    /// The owning agent, if any. Cached only during a lockout.
     pub agent: Option<Arc<Agent>>,
-    /// Whether that agent, if there is one, was not stopped.
+    /// False if that agent is stopped.
     pub may_act: bool,
-    /// Ends of credentials and agents that were taken into account.
+    /// The counter of ended credentials and agents at lookup time.
     pub as_of: u64,
-    /// Changes of agents that were taken into account.
+    /// The counter of agent changes at lookup time.
     pub changes: u64,
-    /// When, in monotonic milliseconds.
+    /// Lookup time, on the monotonic clock.
     pub at_ms: u64,
 }
 
@@ -32,12 +32,12 @@ pub(super) struct End {
     pub kind: CredentialKind,
     /// `revoked` or `expired`.
     pub how: &'static str,
-    /// When it expired; none if it was revoked, which is for good.
+    /// Expiry time; `None` if it was revoked, which is permanent.
     expired_at: Option<Timestamp>,
 }
 
 impl End {
-    /// How a credential stands.
+    /// `None` if the credential is still valid.
     pub fn of(credential: &Credential, now: Timestamp) -> Option<Self> {
         let (how, expired_at) = match credential.revoked_at {
             Some(_) => ("revoked", None),
@@ -53,12 +53,11 @@ impl End {
     }
 }
 
-/// What is known of a secret.
+/// The cached state of a secret.
 #[derive(Clone)]
 pub(super) enum Known {
-    /// It was a live credential's.
     Live(Checked),
-    /// It was a credential's that has ended.
+    /// Revoked or expired.
     Ended(End),
 }
 
@@ -71,7 +70,7 @@ pub(super) struct Memory {
 
 /// The cache is cleared when it exceeds this.
 const KNOWN_MAX: usize = 65_536;
-/// The same bound for unknown secrets.
+/// Bound on cached unknown secrets.
 const STRANGERS_MAX: usize = 16_384;
 /// How long a secret is cached as unknown.
 const STRANGER_MS: u64 = 60_000;

@@ -34,13 +34,13 @@ pub(super) struct Lockout {
     waiting: Arc<Semaphore>,
 }
 
-/// Addresses remembered as locked out; with more, the oldest lockouts are forgotten first.
+/// Bound on tracked lockouts; the oldest are evicted first.
 const LOCKOUTS_MAX: usize = 65_536;
 /// Concurrent store lookups per locked-out address.
 const LOOK_UPS_MAX: usize = 4;
 /// Queued lookups per address: enough for a reconnecting fleet, and a quarter of a node's requests in flight.
 const WAITING_MAX: usize = 1_024;
-/// How long they wait: a slow store has answered many by then, and no client has given up.
+/// Timeout of a queued lookup: long enough for a slow store, and shorter than clients' own timeouts.
 const TURN_WITHIN: Duration = Duration::from_secs(5);
 /// Retry delay for a client that got no lookup slot. Short, because its secret may be valid.
 const TURN_RETRY_MS: u64 = 1_000;
@@ -56,7 +56,7 @@ impl Guesses {
     }
 
     pub fn lockout(&self, from: IpAddr, now_ms: u64) -> Option<Lockout> {
-        // Nearly always nobody is locked out.
+        // Fast path: there are usually no lockouts.
         let lockouts = self.lockouts.lock();
         if lockouts.is_empty() {
             return None;
@@ -87,7 +87,7 @@ impl Guesses {
 }
 
 impl Lockout {
-    /// What a guess is answered.
+    /// The error for a wrong secret during the lockout.
     pub fn refusal(&self, now_ms: u64) -> Refusal {
         let message = "too many wrong credentials came from this address; valid ones are still accepted";
         let wait_ms = self.until_ms.saturating_sub(now_ms).max(1);

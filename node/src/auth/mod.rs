@@ -32,7 +32,6 @@ use crate::addresses::{Networks, limit_key};
 /// The authenticated principal and the agent it acts as.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// Who, and by which credential.
     pub principal: Principal,
     /// The agent it acts as.
     pub agent: Option<Arc<Agent>>,
@@ -40,7 +39,6 @@ pub struct Caller {
     pub maker: CredentialId,
 }
 
-/// The operator's token, as a node knows it.
 #[derive(Clone, Copy, Debug)]
 pub struct OperatorToken {
     pub hash: SecretHash,
@@ -57,7 +55,7 @@ pub struct Authenticator {
     told: Buckets<(IpAddr, Option<CredentialId>, &'static str)>,
 }
 
-/// What became of looking up a secret.
+/// The result of looking up a secret.
 enum Found {
     Live(Checked),
     Ended(End),
@@ -90,14 +88,14 @@ impl Authenticator {
         Err(ErrorCode::Forbidden.into())
     }
 
-    /// The same, without counting a wrong one as a guess: for endpoints that others may call too.
+    /// Like [`Self::operator`], but a mismatch does not count as a guess: for endpoints that others may call too.
     #[must_use]
     pub fn is_operator(&self, secret: Option<&Secret>, from: IpAddr) -> bool {
         let is_theirs = secret.is_some_and(|secret| secret.hash() == self.operator.hash);
         is_theirs && !(self.operator.is_guessable && self.guesses.lockout(from, self.now_ms()).is_some())
     }
 
-    /// Whether a secret is the operator's own, whoever shows it: so that it is not passed on.
+    /// Recognises the operator's token regardless of lockouts, so that it is never forwarded.
     #[must_use]
     pub fn is_the_operators(&self, secret: &Secret) -> bool {
         secret.hash() == self.operator.hash
@@ -141,7 +139,7 @@ impl Authenticator {
         self.as_agent(checked, choice, from).await
     }
 
-    /// Who a credential's holder is, acting as the agent they choose.
+    /// Builds the caller for a checked credential and the chosen agent.
     async fn as_agent(
         &self,
         checked: Checked,
@@ -161,7 +159,7 @@ impl Authenticator {
                     None => None,
                     Some(choice) => {
                         let id = choice.parse().map_err(|_| not_theirs())?;
-                        // Somebody else's agent and one that does not exist give the same answer.
+                        // Another user's agent is indistinguishable from a missing one.
                         let agent = self.agent(id).await?.filter(|agent| agent.owner == Some(user));
                         Some(agent.ok_or_else(not_theirs)?)
                     }
@@ -208,7 +206,7 @@ impl Authenticator {
         }
     }
 
-    /// The live credential of a secret; with its agent's record, if that is wanted.
+    /// Resolves a secret to its live credential, optionally with the agent's record.
     async fn identify(
         &self,
         secret: Option<&Secret>,
@@ -228,7 +226,7 @@ impl Authenticator {
                 self.tell(from, None, "unknown, from an address that has guessed too often");
                 return Err(lockout.refusal(self.now_ms()));
             }
-            // It is in no store, and whoever has it need not guess.
+            // The operator's token is not in the store, but is no guess either.
             (Found::Nobodys, None) if self.is_operator(Some(secret), from) => {
                 self.tell(from, None, "the operator's token is not valid here");
             }
@@ -251,7 +249,7 @@ impl Authenticator {
             Some(lockout) if self.memory.recall(&hash).is_none() => {
                 let turn = lockout.turn().await;
                 let turn = turn.inspect_err(|_| self.tell(from, None, "too many lookups are queued"))?;
-                // Others may have waited with the same one.
+                // An earlier request in the queue may have cached the same secret.
                 if let Some(found) = remembered() {
                     return Ok(found);
                 }
@@ -260,7 +258,7 @@ impl Authenticator {
             _ => None,
         };
         let now_ms = self.now_ms();
-        // Before anything is read: what ends from here on ends what is opened now, too.
+        // Taken before the read, so that a concurrent revocation also closes the connection being opened.
         let (as_of, changes) = (self.core.connections.ends(), self.core.online.changes());
         let (credential, agent) = match self.core.accounts.caller_by_hash(hash).await {
             Ok(found) => found,
@@ -277,13 +275,13 @@ impl Authenticator {
         let may_act = agent.as_ref().is_none_or(|agent| agent.status.may_connect());
         let (credential, agent) = (Arc::new(credential), agent.map(Arc::new));
         let checked = Checked { credential, agent, may_act, as_of, changes, at_ms: now_ms };
-        // Records are large, and seldom needed from memory.
+        // Agent records are large, so they are cached only during a lockout.
         let kept = checked.agent.clone().filter(|_| lockout.is_some());
         self.memory.remember(&hash, Known::Live(Checked { agent: kept, ..checked.clone() }));
         Ok(Found::Live(checked))
     }
 
-    /// What is known of a secret without looking it up.
+    /// The cached result for a secret, if it is still usable.
     fn remembered(&self, hash: &SecretHash, is_locked_out: bool, wants_agent: bool) -> Option<Found> {
         match self.memory.recall(hash) {
             Some(Known::Ended(end)) => end.holds_at(self.core.environment.now()).then_some(Found::Ended(end)),
@@ -295,7 +293,7 @@ impl Authenticator {
         }
     }
 
-    /// Whether what is remembered of a credential is as good as looking it up.
+    /// Whether a cached check is fresh enough to skip the store.
     fn is_recent(&self, checked: &Checked, wants_agent: bool) -> bool {
         let Checked { credential, agent, may_act, as_of, changes, at_ms } = checked;
         let owner = match credential.owner {
@@ -358,11 +356,10 @@ impl Authenticator {
     }
 }
 
-/// What a new credential is limited to.
+/// The label, restrictions and origin of a new credential.
 #[derive(Clone, Debug)]
 pub struct Terms {
     pub label: Option<String>,
-    /// What it may be used for.
     pub scopes: Scopes,
     pub expires_at: Option<Timestamp>,
     /// The key it does not outlive.
@@ -415,7 +412,7 @@ pub fn chosen(choice: Option<&str>) -> Option<&str> {
     choice.map(str::trim).filter(|choice| !choice.is_empty())
 }
 
-/// An agent may name itself, and nobody else.
+/// An agent may select only itself.
 fn check_choice(choice: Option<&str>, id: AgentId) -> Result<(), Refusal> {
     match chosen(choice) {
         None => Ok(()),

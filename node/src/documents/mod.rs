@@ -54,7 +54,7 @@ pub fn asyncapi() -> String {
     }))
 }
 
-/// Adds a message of a channel, and the operation that sends or takes it.
+/// Adds a message to a channel, with its send or receive operation.
 fn describe(
     channel: &str,
     direction: &str,
@@ -62,7 +62,7 @@ fn describe(
     messages: &mut Map<String, Value>,
     operations: &mut Map<String, Value>,
 ) {
-    // A message may go both ways, with another payload each.
+    // A message may have a different payload in each direction.
     let key = format!("{direction}.{}", message["name"].as_str().unwrap_or_default());
     let operation = json!({
         "action": direction,

@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use crate::config::{Config, combine};
 
-/// Where the settings stand.
+/// The source files that define the settings.
 const SOURCES: &[&str] = &[
     include_str!("../config/mod.rs"),
     include_str!("../config/agents.rs"),
@@ -19,10 +19,10 @@ const SOURCES: &[&str] = &[
     include_str!("../../../protocol/src/webhooks/mod.rs"),
 ];
 
-/// Above it a bound is that of the machine, and says nothing.
+/// Larger bounds are machine limits, and not worth documenting.
 const BOUND_MAX: u64 = 1 << 53;
 
-/// A field of a struct as its source has it.
+/// A struct field parsed from source.
 struct Field {
     name: String,
     kind: String,
@@ -51,7 +51,7 @@ fn fields(structure: &str) -> Vec<Field> {
     found
 }
 
-/// What each setting means, by its whole name, in the order of the sections and of the settings in them.
+/// Each section with its settings and their descriptions, in source order.
 fn meanings() -> Vec<(Field, Vec<Field>)> {
     let with_settings = |section: Field| {
         let settings = fields(&section.kind);
@@ -60,7 +60,7 @@ fn meanings() -> Vec<(Field, Vec<Field>)> {
     fields("Config").into_iter().map(with_settings).collect()
 }
 
-/// What the check says of a value, if it refuses it.
+/// The bound that validation reports if it rejects the value.
 fn refused(name: &str, value: u64) -> Option<String> {
     let error = combine(None, &[], &[(name.to_owned(), value.to_string())]).err()?;
     let problem = error.0.strip_prefix(name)?.strip_prefix(": ")?;
@@ -74,7 +74,7 @@ fn bounds(name: &str, default: Option<&Value>) -> String {
         return String::new();
     }
     let least = refused(name, 0);
-    // The largest that each type of number takes, so that it is the check that refuses it.
+    // Try each integer type's maximum, so that validation rather than parsing rejects the value.
     let largest = [BOUND_MAX, u64::from(u32::MAX), u64::from(u16::MAX)];
     let most = largest.into_iter().find_map(|value| refused(name, value));
     let most = most.filter(|bound| least.as_ref() != Some(bound));

@@ -16,18 +16,18 @@ fn pairs(head: &Parts) -> impl Iterator<Item = &str> {
     head.uri.query().into_iter().flat_map(|query| query.split('&'))
 }
 
-/// A value of the query. The rest of it is the code's business, and may be anything.
+/// Reads one query parameter. The rest of the query belongs to hosted code and is not validated.
 pub fn parameter<'a>(head: &'a Parts, name: &str) -> Option<Cow<'a, str>> {
     let value = pairs(head).find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
-    // A form writes a blank as +.
+    // Form encoding writes a space as +.
     Some(percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned().into())
 }
 
-/// The credential that a client shows: pages cannot set headers on a WebSocket.
+/// The client's credential, from a header or the query: browsers cannot set headers on a WebSocket.
 pub fn secret(head: &Parts) -> Option<Secret> {
     let in_query =
         ["token", "api_key"].into_iter().filter_map(|name| Secret::presented(&parameter(head, name)?));
-    // The code may have tokens of its own in the other places.
+    // Prefer one in Muster's format: the others may be the hosted code's own tokens.
     presented_secret(&head.headers)
         .into_iter()
         .chain(in_query)
@@ -38,8 +38,8 @@ pub fn secret(head: &Parts) -> Option<Secret> {
 fn reveals(app: &App, text: &str) -> bool {
     let text = percent_decode_str(text).decode_utf8_lossy();
     let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-    // The operator may have chosen any text. A short one is not looked for: by what is left out, it could be guessed
-    // here uncounted.
+    // The operator's token can be any text. A short one is not filtered, because the filter would be an oracle for
+    // guesses that bypass the lockout.
     let mut values =
         [Some(&*text), text.split_once([' ', '=']).map(|(_, value)| value)].into_iter().flatten();
     words.any(|word| Secret::presented(word).is_some_and(|secret| secret.has_muster_format()))
@@ -49,14 +49,14 @@ fn reveals(app: &App, text: &str) -> bool {
         })
 }
 
-/// Whether a cookie, as it is sent or set, has a name that the server keeps for itself.
+/// Whether a `Cookie` or `Set-Cookie` entry has a name reserved for the server.
 pub fn is_own_cookie(cookie: &str) -> bool {
-    // Browsers send one without a name as its value alone.
+    // Browsers send a nameless cookie as its bare value.
     let cookie = cookie.trim_start_matches([' ', '\t', '=']).to_ascii_lowercase();
     cookie.trim_start_matches("__host-").trim_start_matches("__secure-").starts_with("muster_")
 }
 
-/// The whole address, as the client sees it.
+/// The absolute URL that the client requested.
 pub fn url(app: &App, head: &Parts) -> String {
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
     let is_secure = app.config.http.tls_certificate.is_some() || header("x-forwarded-proto") == Some("https");
@@ -71,7 +71,7 @@ pub fn url(app: &App, head: &Parts) -> String {
 pub fn headers(app: &App, headers: &HeaderMap) -> Headers {
     let mut forwarded = Headers::new();
     for (name, value) in headers {
-        // A character for each byte, as Fetch has it.
+        // One character per byte, as in the Fetch API.
         let mut value: String = value.as_bytes().iter().copied().map(char::from).collect();
         if name == COOKIE {
             let others = value

@@ -22,7 +22,6 @@ use crate::http::upgrade::{check_opening, open_for};
 
 pub const PATH: &str = "/socket/host";
 
-/// Answers a host that connects.
 pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: Peer) -> Response<Body> {
     let from = match check_opening(&app, &request, &peer) {
         Ok(from) => from,
@@ -54,7 +53,7 @@ async fn identify(app: &App, headers: &HeaderMap, from: IpAddr) -> Result<Identi
     let agent = agent.ok_or_else(|| {
         refusal(ErrorCode::Forbidden, "a host shows the key of an agent, with the scopes connect and write")
     })?;
-    // A proxy on this machine that is not named as trusted brings the whole world from loopback.
+    // A local proxy that is not configured as trusted makes remote clients appear to be on loopback.
     let is_local = from.is_loopback()
         && !["x-forwarded-for", "forwarded"].iter().any(|name| headers.contains_key(*name));
     if agent.owner.is_none() && !is_local && app.config.agents.hosts != WhoHosts::Everybody {

@@ -34,17 +34,17 @@ use crate::http::websocket::handler::RejectedSocket;
 
 const PREFIX: &str = "/agents/";
 
-/// Whether a path is one of clients.
+/// Whether this is a client path of a hosted agent.
 #[must_use]
 pub fn serves(path: &str) -> bool {
     path.starts_with(PREFIX)
 }
 
-/// The instance of which a path speaks. Names are decoded: clients compare the one they are told with the one they were
-/// given.
+/// Parses the instance key from a path. Names are percent-decoded, because clients compare the name that the server
+/// reports with the one they were configured with.
 fn key_of(path: &str) -> Option<Key> {
     let mut parts = path.strip_prefix(PREFIX)?.split('/');
-    // Clients do not escape a name's own %, so what is no UTF-8 once decoded was meant as it stands.
+    // Clients do not escape a literal %, so a name that does not decode to UTF-8 is used verbatim.
     let mut next = || parts.next().map(|part| percent_decode_str(part).decode_utf8().unwrap_or(part.into()));
     Some(Key { class: names::class(&next()?)?, name: names::instance(&next()?)? })
 }
@@ -66,7 +66,7 @@ pub async fn serve(app: Arc<App>, request: Request<Incoming>, peer: Peer) -> Res
     }
 }
 
-/// Why somebody does not get to an agent.
+/// Why a client is denied access to an agent.
 enum Denial {
     UnknownClass,
     NoCredential,
@@ -84,7 +84,7 @@ fn refused(app: &App, refusal: Refusal) -> Response<Body> {
     Answer::refused(refusal).render(&request_id(app), app.core.environment.now())
 }
 
-/// Lets somebody in; gives who they are, where the class wants to know.
+/// Authorizes a client. Returns its principal if the class requires authentication.
 async fn admit(app: &App, head: &Parts, key: &Key, from: IpAddr) -> Result<Option<Principal>, Denial> {
     let hosted = &app.hosted;
     let class = hosted.class(&key.class).await.map_err(Refusal::from)?.ok_or(Denial::UnknownClass)?;
@@ -148,8 +148,8 @@ async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Ke
         Err(response) => return *response,
     };
     let (head, body) = request.into_parts();
-    // A client whose handshake fails tries for ever, which is right for a session that has expired; a code from 4000 on
-    // stops it.
+    // Clients retry a failed handshake forever, which suits an expired session. A close code of 4000 or above stops the
+    // retries.
     let newcomer = match newcomer(app, &head, key, from).await {
         Ok(newcomer) => Ok(newcomer),
         Err(Denial::Refused(refusal)) => return refused(app, refusal),
@@ -166,7 +166,7 @@ async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Ke
             RejectedSocket::new(&app.core.limits, transport, code, why)
         }),
     };
-    // Browsers fail without an answer to what they offer.
+    // Browsers fail the handshake unless one of the offered subprotocols is selected.
     let offered = request.headers().get(SEC_WEBSOCKET_PROTOCOL).and_then(|offered| offered.to_str().ok());
     if let Some(first) =
         offered.and_then(|offered| HeaderValue::from_str(offered.split(',').next()?.trim()).ok())

@@ -23,10 +23,10 @@ use crate::http::incoming;
 use crate::http::peer::Peer;
 use crate::http::upgrade::text;
 
-/// Scripts in answers of hosted code run as of an origin of their own: they are not this server's.
+/// Runs scripts in hosted responses in an opaque origin, isolated from this server's.
 const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox allow-scripts allow-forms");
 const HEADERS_MAX: usize = 1_000;
-/// Headers that are about the connection, or that would hold for the whole origin.
+/// Headers that hosted code cannot set, because they affect the connection or the whole origin.
 const RESERVED_HEADERS: [&str; 11] = [
     "connection",
     "content-length",
@@ -105,14 +105,14 @@ fn streamed(head: Head, answering: Answering) -> Response<Body> {
     let parts = stream::try_unfold(answering, async |mut answering| match answering.next().await {
         Part::Body(body) => Ok(Some((Bytes::copy_from_slice(body.as_bytes()), answering))),
         Part::End => Ok(None),
-        // So that the reader sees that something is missing.
+        // Fail the body, so that the client can detect the truncation.
         _ => Err("the answer is cut off"),
     });
     let mut response = Response::new(Body::from_stream(parts));
     *response.status_mut() = StatusCode::from_u16(head.status).unwrap_or_default();
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, SANDBOX);
-    // nginx would keep the parts until it has many.
+    // nginx would otherwise buffer the stream.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     for (name, value) in head.headers.into_iter().take(HEADERS_MAX) {
         let Ok(name) = HeaderName::try_from(name) else { continue };
@@ -121,7 +121,7 @@ fn streamed(head: Head, answering: Answering) -> Response<Body> {
         {
             continue;
         }
-        // A byte for each character where that can be, as Fetch has it.
+        // One byte per character where possible, as in the Fetch API.
         let bytes: Result<Vec<u8>, _> = value.chars().map(u8::try_from).collect();
         if let Ok(value) = HeaderValue::try_from(bytes.unwrap_or_else(|_| value.into_bytes())) {
             headers.append(name, value);

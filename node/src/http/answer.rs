@@ -24,7 +24,7 @@ use crate::app::App;
 pub struct Answer {
     status: StatusCode,
     content: Result<Content, Refusal>,
-    /// Names that were sent and that nobody reads.
+    /// Request parameters and fields that the handler did not use.
     ignored: Vec<String>,
 }
 
@@ -33,7 +33,7 @@ struct Content {
     data: Json,
     pagination: Option<Pagination>,
     deprecation: Option<Deprecation>,
-    /// Fields that stand beside `data` as well.
+    /// Fields repeated at the top level, next to `data`.
     beside: BTreeMap<&'static str, Json>,
 }
 
@@ -56,7 +56,7 @@ pub struct Pagination {
 
 pub type Handled = Result<Answer, Refused>;
 
-/// A refusal on its way out of a handler.
+/// The error type of handlers.
 #[derive(Clone, Debug)]
 pub struct Refused(pub Refusal);
 
@@ -109,7 +109,7 @@ impl Answer {
         Self::with(StatusCode::ACCEPTED, data)
     }
 
-    /// 200 with a part of a list.
+    /// 200 with one page of a list.
     pub fn page<T, V: Serialize>(page: &Page<T>, view: impl Fn(&T) -> V) -> Handled {
         let items: Vec<V> = page.items.iter().map(view).collect();
         let pagination = Pagination {
@@ -220,7 +220,7 @@ impl Answer {
         let mut response = Response::new(Body::from(body.bytes()));
         *response.status_mut() = self.status;
         if let Err(refusal) = &self.content {
-            // For who cannot be answered with a refusal.
+            // For transports that must report the error in another form, such as event streams.
             response.extensions_mut().insert(refusal.clone());
         }
         if let Some(deprecation) = self.content.as_ref().ok().and_then(|content| content.deprecation) {
@@ -262,7 +262,7 @@ pub fn request_id(app: &App) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A cursor as clients see it.
+/// Encodes a cursor for clients.
 #[must_use]
 pub fn write_cursor(after: [u8; 16]) -> String {
     URL_SAFE_NO_PAD.encode(after)

@@ -11,14 +11,14 @@ use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, He
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use serde::de::IgnoredAny;
 
-/// How a body may be packed.
+/// Supported content encodings.
 const PACKINGS: &str = "gzip, deflate";
-/// Names of packings, read or not.
+/// Recognised content encodings, including unsupported ones.
 const KNOWN_PACKINGS: [&str; 7] = ["gzip", "x-gzip", "deflate", "br", "zstd", "compress", "x-compress"];
-/// Packings one upon another.
+/// Maximum number of stacked encodings.
 const LAYERS_MAX: usize = 2;
 
-/// Whether a body has to be unpacked.
+/// Whether a body needs decompressing.
 pub fn is_packed(headers: &HeaderMap, body: &[u8]) -> bool {
     packings(headers).last().is_some_and(|packing| !is_plain(packing, body, content_type(headers)))
 }
@@ -33,7 +33,7 @@ fn is_plain(packing: &str, body: &[u8], content_type: Option<&str>) -> bool {
     let text = in_utf8(body, content_type);
     let Ok(text) = std::str::from_utf8(&text) else { return false };
     if KNOWN_PACKINGS.iter().any(|known| packing.eq_ignore_ascii_case(known)) {
-        // Nothing else is told from what is packed by its first bytes in all of them.
+        // Only JSON can be reliably told apart from all of these encodings by its first bytes.
         let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
         text.trim_start().starts_with(['{', '[']) && matches!(values.next(), Some(Ok(_)))
     } else {
@@ -41,7 +41,7 @@ fn is_plain(packing: &str, body: &[u8], content_type: Option<&str>) -> bool {
     }
 }
 
-/// The names of its packings, in the order in which they were applied.
+/// The content encodings, in the order in which they were applied.
 fn packings(headers: &HeaderMap) -> Vec<&str> {
     let values = headers.get_all(CONTENT_ENCODING).iter();
     let names = values.flat_map(|value| value.to_str().unwrap_or("?").split(',').map(str::trim));
@@ -55,7 +55,7 @@ fn packings(headers: &HeaderMap) -> Vec<&str> {
 /// if the result exceeds `bytes_max`.
 pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Result<Bytes, Refusal> {
     if body.is_empty() {
-        // An empty body is not packed, whatever its headers say.
+        // An empty body is not compressed, whatever its headers say.
         headers.remove(CONTENT_ENCODING);
         return Ok(body);
     }
@@ -98,7 +98,7 @@ fn unpack(packing: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refus
         return read_within(MultiGzDecoder::new(body), packing, bytes_max);
     }
     if is("deflate") {
-        // By the standard with zlib's frame; some leave it out.
+        // The standard requires a zlib header, but some clients send raw deflate.
         let has_frame = matches!(body, [first, second, ..]
             if first & 0x0F == 8 && u16::from_be_bytes([*first, *second]) % 31 == 0);
         return if has_frame {
@@ -113,7 +113,7 @@ fn unpack(packing: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refus
     })))
 }
 
-/// Reads no more than one byte beyond what may be.
+/// Reads at most `bytes_max + 1` bytes, enough to detect an oversized body.
 fn read_within(unpacked: impl Read, packing: &str, bytes_max: usize) -> Result<Vec<u8>, Refusal> {
     let mut text = Vec::new();
     let read = unpacked.take(bytes_max as u64 + 1).read_to_end(&mut text);
@@ -128,12 +128,12 @@ fn read_within(unpacked: impl Read, packing: &str, bytes_max: usize) -> Result<V
     Ok(text)
 }
 
-/// The text in UTF-8, without a byte-order mark. What is in no encoding that anybody named stays as it is.
+/// Transcodes to UTF-8 and strips any byte-order mark. Text in an unknown encoding is left unchanged.
 fn in_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> {
     if let Some((encoding, mark)) = Encoding::for_bom(body) {
         return decoded(encoding, &body[mark..]);
     }
-    // JSON begins with an ASCII character, so one zero among two bytes tells UTF-16 without a mark.
+    // JSON starts with ASCII, so one zero in the first two bytes identifies UTF-16 without a BOM.
     match body {
         [0, first, ..] if *first != 0 => return decoded(UTF_16BE, body),
         [first, 0, ..] if *first != 0 => return decoded(UTF_16LE, body),
@@ -145,7 +145,7 @@ fn in_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> {
     charset(content_type).map_or(Cow::Borrowed(body), |encoding| decoded(encoding, body))
 }
 
-/// In UTF-8; as it is where it is not in that encoding.
+/// Transcodes to UTF-8. Text that is invalid in `encoding` is left unchanged.
 fn decoded<'a>(encoding: &'static Encoding, text: &'a [u8]) -> Cow<'a, [u8]> {
     if encoding == UTF_8 {
         return Cow::Borrowed(text);
@@ -157,7 +157,7 @@ fn decoded<'a>(encoding: &'static Encoding, text: &'a [u8]) -> Cow<'a, [u8]> {
     }
 }
 
-/// The `charset` of a content type, whatever case it is in.
+/// The `charset` parameter of a content type, matched case-insensitively.
 fn charset(content_type: Option<&str>) -> Option<&'static Encoding> {
     content_type?.split(';').skip(1).find_map(|parameter| {
         let (name, value) = parameter.split_once('=')?;
@@ -166,12 +166,12 @@ fn charset(content_type: Option<&str>) -> Option<&'static Encoding> {
     })
 }
 
-/// What a content type is, without its parameters, in lower case.
+/// The media type in lower case, without parameters.
 pub fn essence(content_type: Option<&str>) -> String {
     content_type.and_then(|value| value.split(';').next()).unwrap_or_default().trim().to_ascii_lowercase()
 }
 
-/// Whether it is JSON under a name that strict readers do not know, or under none.
+/// Whether the content type is missing or means JSON, including aliases that strict parsers reject.
 fn is_json_by_another_name(content_type: Option<&str>) -> bool {
     let essence = essence(content_type);
     matches!(&*essence, "" | "application/json" | "text/json" | "text/x-json" | "application/x-json")

@@ -11,12 +11,11 @@ use muster_protocol::wire::phoenix::handshake::OriginPolicy;
 
 use super::upgrade;
 
-/// Whether a browser asks what a page of another origin may ask.
 pub fn is_preflight<B>(request: &Request<B>) -> bool {
     request.method() == Method::OPTIONS && request.headers().contains_key("access-control-request-method")
 }
 
-/// Answers what browsers ask first: the methods there are, and every header that they want to send.
+/// Answers a preflight request, allowing `methods` and all requested headers.
 pub fn preflight(asked: &HeaderMap, status: StatusCode, methods: HeaderValue) -> Response<Body> {
     let mut response = upgrade::empty(status);
     let headers = response.headers_mut();
@@ -36,7 +35,7 @@ pub fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers
     let Some(origin) = origin else { return };
     match policy {
         OriginPolicy::Any => {
-            // Hosted code may have named one.
+            // Hosted code may have set its own.
             headers.entry(ACCESS_CONTROL_ALLOW_ORIGIN).or_insert(HeaderValue::from_static("*"));
         }
         OriginPolicy::Only(_) => {

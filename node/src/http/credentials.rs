@@ -3,21 +3,20 @@
 use http::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use muster_protocol::agents::account::{Secret, without_wrapping};
 
-/// The secret a request shows in its headers. One that is empty, as scripts send it when a variable is not set, is
-/// none.
+/// The secret in a request's headers. An empty value, as sent by scripts with an unset variable, counts as absent.
 #[must_use]
 pub fn presented_secret(headers: &HeaderMap) -> Option<Secret> {
     own_secret(headers).or_else(|| borrowed_secret(headers))
 }
 
-/// The secret in the headers that are this server's own.
+/// The secret in this server's own credential headers.
 pub fn own_secret(headers: &HeaderMap) -> Option<Secret> {
     secret_in(headers, |value| value.to_str().ok())
 }
 
 /// The secret in a shared header. Gateways put their own key in `apikey`, so this is only a fallback.
 pub fn borrowed_secret(headers: &HeaderMap) -> Option<Secret> {
-    // Read as UTF-8, for what was copied may bring blanks along that are not ASCII.
+    // Read as UTF-8, because a pasted key may include non-ASCII whitespace.
     let text = |value| std::str::from_utf8(HeaderValue::as_bytes(value)).ok();
     secret_in(headers, text)
         .or_else(|| headers.get_all("apikey").iter().filter_map(text).find_map(Secret::presented))
@@ -32,16 +31,16 @@ fn secret_in<'a>(
     alone.or_else(|| texts(AUTHORIZATION.as_str()).filter_map(bearer).find_map(Secret::presented))
 }
 
-/// What a header shows as bearer, without what copying leaves around it.
+/// The bearer token in a header value, stripped of copy-and-paste residue.
 fn bearer(value: &str) -> Option<&str> {
     let (scheme, shown) = value.trim().split_once(char::is_whitespace)?;
     let shown = without_wrapping(shown);
     Some(shown).filter(|shown| scheme.eq_ignore_ascii_case("bearer") && !shown.is_empty())
 }
 
-/// The first bearer that headers show, whatever it is.
+/// The first bearer token in the headers, in any format.
 pub fn shown_bearer(headers: &HeaderMap) -> Option<&str> {
-    // Read as UTF-8, for what was copied may bring blanks along that are not ASCII.
+    // Read as UTF-8, because a pasted key may include non-ASCII whitespace.
     let texts = headers.get_all(AUTHORIZATION).into_iter();
     texts.filter_map(|value| std::str::from_utf8(value.as_bytes()).ok()).find_map(bearer)
 }

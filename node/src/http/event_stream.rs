@@ -38,7 +38,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(15);
 const RETRY_MS: u64 = 3_000;
 /// Reconnect delay after a transient error, plus up to as much jitter.
 const BUSY_RETRY_MS: u64 = 1_000;
-/// Says why a stream ends before its task.
+/// The event that reports why a stream closes before its task ends.
 const INTERRUPTED: &str = "stream.interrupted";
 
 struct EventStream {
@@ -47,10 +47,10 @@ struct EventStream {
     task: TaskId,
     after: Option<u64>,
     tail: watch::Receiver<Tail>,
-    /// Since when the task's provider is gone, as far as the reader was told.
+    /// When the provider went offline, as last reported to the reader.
     stalled_since: Option<Timestamp>,
     state: State,
-    /// Read, but not handed on yet.
+    /// Read from the log, but not yet passed to the connection.
     unsent: Bytes,
     ended: Arc<Ended>,
     _registered: Registered,
@@ -58,19 +58,18 @@ struct EventStream {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// The first reading tells where the stream stands.
+    /// Before the first read, which reports the stream's position.
     Joining,
     Reading,
-    /// Everything has been told.
+    /// The last event has been produced.
     Done,
 }
 
-/// Bytes handed to the connection at a time: it comes back for more once it has sent about as much.
+/// Bytes passed to the connection at a time; it polls again after sending about that much.
 const PORTION_BYTES: usize = 16 * 1024;
 
-/// Bytes of the whole events at the beginning, about `bytes` of them and one event at least. Each portion becomes a
-/// chunk of HTTP/1.1, and Python's `sseclient` reads past the framing: what stands between two events it passes over,
-/// but not within one.
+/// The length of the leading complete events: about `bytes`, and at least one event. Each portion becomes an HTTP/1.1
+/// chunk, and Python's `sseclient` does not strip chunk framing: it tolerates it between events, but not within one.
 fn whole_events(text: &[u8], bytes: usize) -> usize {
     const END: &[u8] = b"\n\n";
     if text.len() <= bytes {
@@ -78,14 +77,14 @@ fn whole_events(text: &[u8], bytes: usize) -> usize {
     }
     let first = &text[..bytes];
     let last_end = first.windows(END.len()).rposition(|part| part == END).map(|at| at + END.len());
-    // An end may lie across the cut.
+    // A terminator may straddle the limit.
     let from = bytes.saturating_sub(1);
     let next_end =
         || text[from..].windows(END.len()).position(|part| part == END).map(|at| from + at + END.len());
     last_end.or_else(next_end).unwrap_or(text.len())
 }
 
-/// How long a stream that was ended waits for its peer to take what was handed on, in milliseconds.
+/// How long a cancelled stream waits for its peer to read pending output.
 const LINGER_MS: u64 = 2_000;
 
 struct Ended {
@@ -93,7 +92,7 @@ struct Ended {
     app: Arc<App>,
     token: CancellationToken,
     cut: Arc<ConnectionAbort>,
-    /// Since when a portion waits for the connection to take it, monotonic milliseconds; 0 when none does.
+    /// When the pending portion was passed to the connection, on the monotonic clock; 0 if none is pending.
     handed_at_ms: AtomicU64,
 }
 
@@ -118,10 +117,8 @@ impl Connection for Ended {
     }
 }
 
-/// Opens an event stream of a task after a seq.
-///
-/// # Errors
-/// The stream cannot be opened, or the credential has as many open as it may.
+/// Opens a task's event stream after a seq. Fails if the task's stream cannot be opened, or the credential is at its
+/// stream limit.
 pub async fn open(
     app: &Arc<App>,
     principal: &Principal,
@@ -166,12 +163,12 @@ pub async fn open(
     });
     let mut response = Response::new(Body::from_stream(parts));
     set_headers(response.headers_mut());
-    // The same readers see the end by the connection's.
+    // Clients that ignore chunk framing detect the end only when the connection closes.
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     Ok(response)
 }
 
-/// What all event streams say of themselves.
+/// Sets the headers common to all event streams.
 pub fn set_headers(headers: &mut HeaderMap) {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(event_stream::CONTENT_TYPE));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static(event_stream::CACHE_CONTROL));
@@ -179,7 +176,7 @@ pub fn set_headers(headers: &mut HeaderMap) {
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
 }
 
-/// Whether the client takes an event stream.
+/// Whether `Accept` lists `text/event-stream`.
 #[must_use]
 pub fn is_accepted(headers: &HeaderMap) -> bool {
     let names_it = |value: &HeaderValue| {
@@ -198,12 +195,12 @@ pub fn comes_back(uri: &Uri, headers: &HeaderMap) -> bool {
 
 /// A request for a task's event stream.
 pub struct Asked {
-    /// Whether its reader has a place already.
+    /// Whether the reader is resuming.
     comes_back: bool,
 }
 
 impl Asked {
-    /// Looks at a request; none when it is for something else.
+    /// `None` if the request is not for a task's event stream.
     #[must_use]
     pub fn by<B>(request: &Request<B>) -> Option<Self> {
         let path = request.uri().path().trim_end_matches('/');
@@ -231,7 +228,7 @@ impl Asked {
     }
 }
 
-/// The last lines of a stream that breaks off, for a reason that passes.
+/// The final lines of a stream interrupted by a transient error.
 fn interrupted(app: &App, refusal: &Refusal) -> Vec<u8> {
     let [more] = app.core.environment.random::<1>();
     let soon_ms = BUSY_RETRY_MS + BUSY_RETRY_MS * u64::from(more) / 256;
@@ -242,7 +239,7 @@ fn interrupted(app: &App, refusal: &Refusal) -> Vec<u8> {
 }
 
 impl EventStream {
-    /// The next bytes to hand on; `None` at the end.
+    /// The next portion for the connection; `None` at the end.
     async fn portion(&mut self) -> Option<Bytes> {
         self.ended.handed_at_ms.store(0, Ordering::Relaxed);
         if self.unsent.is_empty() {
@@ -254,17 +251,17 @@ impl EventStream {
         Some(portion)
     }
 
-    /// The next bytes there are; `None` at the end.
+    /// Waits for the next encoded events; `None` at the end.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             if self.state == State::Done || self.ended.token.is_cancelled() {
                 return None;
             }
-            // Noted before reading, so that what comes during the reading is not missed.
+            // Marked before the read, so that a concurrent append is not missed.
             self.tail.mark_unchanged();
             let bytes_max = self.app.config.limits.stream_read_bytes_max;
             let reading = self.app.core.streams.read(self.task, self.after, bytes_max).await;
-            // Asked after the reading: the task may have been given to another provider before it.
+            // Checked after the read, because the task may have been reassigned just before it.
             let parties = self.app.core.streams.parties(self.task).await.ok()?;
             if !parties.is_some_and(|parties| may_read_stream(&self.principal, &parties)) {
                 return None;
@@ -282,7 +279,7 @@ impl EventStream {
             tokio::select! {
                 () = self.ended.token.cancelled() => return None,
                 changed = self.tail.changed() => if changed.is_err() {
-                    // The stream was forgotten, or crashed: it is opened again.
+                    // The stream's actor was evicted or crashed, so reopen it.
                     self.tail = self.app.core.streams.tail(self.task).await.ok()?;
                 },
                 () = tokio::time::sleep(KEEP_ALIVE) => return Some(Bytes::from_static(b": keep-alive\n\n")),
@@ -300,7 +297,7 @@ impl EventStream {
                 "status": reading.status,
                 "truncated": reading.truncated,
             });
-            // From here on the reader has a place, even if its line drops before the first chunk.
+            // Fix a position now, so that the reader can resume even if it disconnects before the first chunk.
             let after = match reading.first_seq {
                 0 => self.after.unwrap_or(reading.last_seq),
                 first_seq => first_seq - 1,

@@ -36,7 +36,7 @@ pub(crate) fn version(app: &App, params: &Params, address: IpAddr) -> Result<Ver
     })
 }
 
-/// A refusal with what to do about it.
+/// An error whose message tells the client what to do.
 pub(crate) fn refusal(code: ErrorCode, message: &str) -> Refusal {
     Refusal { message: Some(message.into()), ..code.into() }
 }
@@ -50,8 +50,7 @@ const fn own_parameters(mount: Mount) -> &'static [&'static str] {
     }
 }
 
-/// Parameters that may hold one, without letter case and what joins their words (`apiKey`, `X-API-Key`), in the order
-/// in which they count.
+/// Fallback credential parameters, in order of precedence. Case and separators are ignored (`apiKey`, `X-API-Key`).
 const OTHER_PARAMETERS: [&str; 4] = ["apikey", "xapikey", "sessiontoken", "token"];
 
 /// The client's credential: a parameter, the transport's token or a header, in that order. Alias names are only a
@@ -77,7 +76,7 @@ pub(crate) fn shown_secret(
         .or_else(|| borrowed_secret(headers))
 }
 
-/// The same under the names that are this server's own: what stands there is meant as a credential.
+/// Like [`shown_secret`], but only under this server's own names, whose values are certain to be credentials.
 pub(crate) fn own_shown(
     mount: Mount,
     params: &Params,
@@ -147,8 +146,8 @@ pub(crate) fn refused(refusal: &Refusal) -> Response<Body> {
     response
 }
 
-/// Says as JSON why somebody is refused, with the code in the places where REST and channels have theirs. Its HTTP
-/// status is 200, as clients that poll need it; they look at `status`.
+/// A rejection as JSON, with the code where both REST and channel clients expect it. The HTTP status is 200, because
+/// long-poll clients require that and read `status` from the body.
 pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
     #[derive(Serialize)]
     struct Problem<'a> {

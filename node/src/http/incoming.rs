@@ -19,13 +19,13 @@ use crate::app::App;
 
 /// Largest body that is read before its request holds a permit.
 const SMALL_BODY_BYTES: u32 = 64 * 1024;
-/// Bytes of small bodies that one connection brings at once without a place: as many as the six connections on which a
-/// browser sends them over HTTP/1.1.
+/// Per-connection budget for small bodies read without a permit. It matches the six HTTP/1.1 connections that a browser
+/// would use.
 const CONNECTION_BYTES: usize = 6 * SMALL_BODY_BYTES as usize;
-/// How long what is still sent of a refused body is read and thrown away.
+/// How long the rest of a rejected body is read and discarded.
 const READ_ON: Duration = Duration::from_secs(5);
 
-/// What the small bodies of one connection may take together.
+/// A connection's byte budget for small bodies.
 #[derive(Clone)]
 pub struct SmallBodies(Arc<Semaphore>);
 
@@ -35,10 +35,8 @@ impl Default for SmallBodies {
     }
 }
 
-/// Reads the body, unpacked and in UTF-8.
-///
-/// # Errors
-/// It is too large, too slow or not what it says, or there is no place for it.
+/// Reads the body, decompressed and in UTF-8. Fails if it is too large, times out or does not match its declared
+/// encoding, or if no permit is available.
 pub async fn read(
     app: &App,
     head: &mut Parts,
@@ -46,7 +44,7 @@ pub async fn read(
     small_bodies: &SmallBodies,
 ) -> Result<Bytes, Refusal> {
     let body = read_as_sent(app, head, body, small_bodies).await?;
-    // Unpacked it may be a large one, whatever it was.
+    // Even a small body may be large once decompressed.
     let _unpacks = is_packed(&head.headers, &body).then(|| large_place(app)).transpose()?;
     plain(&mut head.headers, body, app.config.limits.http_body_bytes_max)
 }
@@ -55,10 +53,8 @@ fn large_place(app: &App) -> Result<SemaphorePermit<'_>, Refusal> {
     app.large_bodies.try_acquire().map_err(|_| Refusal::new(ErrorCode::Overloaded))
 }
 
-/// Reads the body byte for byte: for hosted code, which may check a signature over it.
-///
-/// # Errors
-/// It is too large or too slow, or there is no place for it.
+/// Reads the body unmodified, for hosted code, which may verify a signature over it. Fails if it is too large or times
+/// out, or if no permit is available.
 pub async fn read_as_sent(
     app: &App,
     head: &Parts,
@@ -67,7 +63,7 @@ pub async fn read_as_sent(
 ) -> Result<Bytes, Refusal> {
     let read = within_bounds(app, &mut body, small_bodies).await;
     if read.is_err() && head.version == Version::HTTP_2 && !body.is_end_stream() {
-        // A stream that is reset while its client still sends costs some clients the answer that says why.
+        // Some clients lose the error response if the stream is reset while they are still sending.
         tokio::spawn(tokio::time::timeout(READ_ON, async move {
             while let Some(Ok(_thrown_away)) = body.frame().await {}
         }));
@@ -81,13 +77,12 @@ async fn within_bounds(
     SmallBodies(connection): &SmallBodies,
 ) -> Result<Bytes, Refusal> {
     let limits = &app.config.limits;
-    // A length that is announced is refused before any of it comes.
+    // Reject an excessive declared length before reading anything.
     if body.size_hint().lower() > limits.http_body_bytes_max as u64 {
         return Err(ErrorCode::PayloadTooLarge.into());
     }
-    // A small body is read before the request takes its place, so that slow ones keep nobody out. Large ones have
-    // places of their own, which bounds the memory they take together, and so have small ones of a connection that
-    // brings many at once.
+    // Small bodies are read before the request takes its permit, so that slow senders cannot block others. Large
+    // bodies, and small ones over the connection's budget, need a separate permit, which bounds their total memory.
     let announced = body.size_hint().upper().and_then(|bytes| u32::try_from(bytes).ok());
     let small = announced.filter(|bytes| *bytes <= SMALL_BODY_BYTES);
     let among_small = small.and_then(|bytes| connection.try_acquire_many(bytes).ok());

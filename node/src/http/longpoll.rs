@@ -35,31 +35,31 @@ use crate::app::App;
 use crate::contained::contained;
 use crate::longpoll::{LongPolls, Opening, Session, forwarding};
 
-/// What every request says about itself.
+/// The parsed query and headers of a long-poll request.
 struct Asked {
     mount: Mount,
     params: Params,
     token: Option<Token>,
-    /// The credential it shows.
+    /// The presented credential.
     shown: Option<Secret>,
-    /// The same without what may be a value of the application's: clients show their credential to GETs alone.
+    /// Like `shown`, but without aliases that may hold application values: clients send credentials only on GETs.
     claimed: Option<Secret>,
 }
 
 impl Asked {
-    /// The session it names, unless it shows the credential of somebody else.
+    /// The session that the token names, unless the request presents a different credential.
     fn session(&self, app: &App) -> Option<Arc<Session>> {
         let shown: Option<SecretHash> = self.claimed.as_ref().map(Secret::hash);
         app.longpolls.find(self.token.as_ref()?, self.mount, shown)
     }
 
-    /// Has the node answer that has the session, if it is another one.
+    /// Forwards the request if another node has the session.
     async fn pass_on(&self, app: &App, request: Passing) -> Option<Answer> {
         let shown = self.claimed.as_ref().map(Secret::hash);
         forwarding::ask(&app.longpolls, self.token.as_ref()?, self.mount, shown, request).await
     }
 
-    /// Before the client of a session that is not found is told so.
+    /// Throttles "session gone" responses.
     async fn slow_down(&self, app: &App) {
         let Some(token) = &self.token else { return };
         let mut key = [0; 32];
@@ -87,7 +87,7 @@ async fn answer(app: &Arc<App>, request: Request<Incoming>, mount: Mount, peer: 
         return refused(&refusal);
     }
     if method == Method::OPTIONS {
-        // The types of a POST and the headers of a GET are none that browsers send unasked.
+        // The content types of POSTs and the headers of GETs both trigger a CORS preflight.
         let methods = HeaderValue::from_static("GET, POST, OPTIONS");
         return preflight(request.headers(), StatusCode::OK, methods);
     }
@@ -161,7 +161,7 @@ async fn open(app: &Arc<App>, asked: &Asked, address: IpAddr) -> Result<Arc<Sess
     Ok(app.longpolls.open(opening))
 }
 
-/// What is refused for a while has no body: a client that finds one looks for its `status`.
+/// Transient errors have no body, because a client that gets one acts on its `status`.
 fn refused(refusal: &Refusal) -> Response<Body> {
     match refusal.code {
         ErrorCode::RateLimited | ErrorCode::StoreUnavailable | ErrorCode::Overloaded => {
@@ -177,7 +177,7 @@ async fn post(app: &Arc<App>, request: Request<Incoming>, asked: &Asked) -> Resp
     let Some(session) = asked.session(app) else {
         return post_elsewhere(app, request, asked).await;
     };
-    // In a task of its own: a peer that hangs up does not stop it half way.
+    // Spawned, so that a disconnect does not cancel it halfway.
     let taken = app.handlers.spawn(take(app.clone(), session, request));
     match taken.await {
         Ok(Ok(status)) => outcome(status),
@@ -186,7 +186,7 @@ async fn post(app: &Arc<App>, request: Request<Incoming>, asked: &Asked) -> Resp
     }
 }
 
-/// The same for a session at another node.
+/// Handles a POST whose session may be on another node.
 async fn post_elsewhere(app: &App, request: Request<Incoming>, asked: &Asked) -> Response<Body> {
     if asked.token.as_ref().is_some_and(|token| token.node().is_some()) {
         let (mut head, body) = request.into_parts();
@@ -198,7 +198,7 @@ async fn post_elsewhere(app: &App, request: Request<Incoming>, asked: &Asked) ->
                     return json(Body::from(format!("{{\"status\":{status}}}")));
                 }
             }
-            // More than is passed on: its client begins a session anew, and sends it there.
+            // Too large to forward: the client starts a new session and resends it there.
             Err(StatusCode::PAYLOAD_TOO_LARGE) => {}
             Err(status) => return empty(status),
         }
@@ -207,7 +207,7 @@ async fn post_elsewhere(app: &App, request: Request<Incoming>, asked: &Asked) ->
     outcome(Status::Gone)
 }
 
-/// Reads the body within its bounds and hands it over.
+/// Reads the body within its limits and passes it to the session.
 async fn take(
     app: Arc<App>,
     session: Arc<Session>,
@@ -217,15 +217,15 @@ async fn take(
     let form = BodyForm::of(header(&head.headers, &CONTENT_TYPE));
     let limits = &app.config.limits;
     let bytes_max = limits.longpoll_body_bytes_max;
-    // A length that is announced is refused before any of it comes.
+    // Reject an excessive declared length before reading anything.
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(StatusCode::BAD_REQUEST);
     }
-    // One POST of a session after another, as clients do it: the others stay unread.
+    // One POST per session at a time, as clients send them; any others wait unread.
     let Some(_turn) = session.turn().await else {
         return Ok(Status::NotTaken);
     };
-    // The place is held until the messages have been taken, which may be a while.
+    // The memory reservation is held until the socket has accepted the messages, which may be slow.
     let (body, _place) =
         read_plain(&app, &mut head.headers, body, bytes_max).await.map_err(|status| match status {
             StatusCode::PAYLOAD_TOO_LARGE => StatusCode::BAD_REQUEST,
@@ -234,8 +234,8 @@ async fn take(
     Ok(session.post(form, &body).await)
 }
 
-/// Reads a body within its bounds of size and time, and makes it plain. With it comes its place, to be held as long as
-/// the body is.
+/// Reads and decodes a body within its size and time limits. Also returns its memory reservation, which must be held as
+/// long as the body.
 async fn read_plain<'a>(
     app: &'a App,
     headers: &mut HeaderMap,
@@ -248,7 +248,7 @@ async fn read_plain<'a>(
     let timeout = Duration::from_millis(app.config.limits.handshake_timeout_ms);
     let read = tokio::time::timeout(timeout, read_body(&app.longpolls, Limited::new(body, bytes_max))).await;
     let (body, mut place) = read.map_err(|_elapsed| StatusCode::REQUEST_TIMEOUT)??;
-    // What it will be once it is unpacked shows only then.
+    // The decompressed size is not known yet, so reserve the maximum.
     let unpacked_max = if is_packed(headers, &body) { bytes_max } else { body.len() };
     app.longpolls.grow(&mut place, unpacked_max).map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
     let body = plain(headers, body.into(), bytes_max).map_err(|refusal| match refusal.code {
@@ -258,7 +258,7 @@ async fn read_plain<'a>(
     Ok((body, place))
 }
 
-/// Reads a body, and takes a place for what has come of it: what is only announced costs nothing.
+/// Reads a body, reserving memory as bytes arrive rather than for the declared length.
 async fn read_body(
     longpolls: &LongPolls,
     mut body: Limited<Incoming>,
@@ -276,7 +276,7 @@ async fn read_body(
     Ok((read, place))
 }
 
-/// An answer that says its outcome and nothing else.
+/// A response with only a `status`.
 fn outcome(status: Status) -> Response<Body> {
     json(Body::from(bare_answer(status)))
 }

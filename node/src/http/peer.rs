@@ -14,24 +14,22 @@ use crate::app::App;
 /// A connection slot. An upgraded connection keeps it.
 pub type Place = Arc<OwnedSemaphorePermit>;
 
-/// What a request carries of its connection.
 #[derive(Clone)]
 pub struct Peer {
-    /// Address of the other end: perhaps a proxy's.
+    /// The remote address, which may be a proxy's.
     pub address: IpAddr,
     pub place: Place,
     /// Counts the connection as long as it is open.
     pub open: Arc<OpenConnection>,
-    /// Cuts the connection off, or in HTTP/2 the request.
+    /// Aborts the connection, or in HTTP/2 only the request.
     pub cut: Arc<ConnectionAbort>,
-    /// What its small bodies may take together.
     pub small_bodies: SmallBodies,
 }
 
 /// Counts a connection in the metrics until it is dropped.
 pub struct OpenConnection {
     app: Arc<App>,
-    /// Whose rate of connections it has taken from, until it is excused.
+    /// The address whose connection rate was charged; `None` after a refund.
     counted: Mutex<Option<IpAddr>>,
 }
 
@@ -61,10 +59,10 @@ pub struct Origin {
     pub address: std::net::IpAddr,
     /// The caller's rate limit and remaining requests, once known.
     pub allowance: Arc<OnceLock<(u32, u32)>>,
-    /// Cuts the connection off: for a peer that does not take its answer.
+    /// Aborts the connection if the peer stops reading the response.
     pub cut: Arc<ConnectionAbort>,
 }
 
-/// Cancelled once nobody waits for the answer of a request any more.
+/// Cancelled when the client stops waiting for the response.
 #[derive(Clone, Default)]
 pub struct HungUp(pub CancellationToken);

@@ -17,21 +17,21 @@ use tokio::time::Sleep;
 /// A connection's activity, updated by its reader and its requests.
 #[derive(Default)]
 pub struct ConnectionActivity {
-    /// Requests that came and have not been answered whole.
+    /// Requests in flight, until their response is fully sent.
     in_work: AtomicUsize,
     /// Whether there was a request.
     has_begun: AtomicBool,
-    /// Whether something came since the last request: a part of the next one's head.
+    /// Whether part of the next request's head has arrived.
     has_head: AtomicBool,
-    /// Whether a request had a body, of which something may be left.
+    /// Whether a request had a body, which may be partly unread.
     had_body: AtomicBool,
-    /// Changes with each of them.
+    /// Incremented when the activity changes.
     turn: AtomicU64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Waits for a head, or for the rest of it.
+    /// Waiting for a complete request head.
     Head,
     Busy,
     Idle,
@@ -44,7 +44,7 @@ impl ConnectionActivity {
         }
     }
 
-    /// A request is here; it is in work until what is returned is dropped.
+    /// Counts a request as in flight until the guard is dropped.
     pub fn begin(self: &Arc<Self>, has_body: bool) -> InFlightRequest {
         self.in_work.fetch_add(1, Ordering::Relaxed);
         self.has_begun.store(true, Ordering::Relaxed);
@@ -83,18 +83,18 @@ impl Drop for InFlightRequest {
 /// Which timeout expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeoutKind {
-    /// A head did not come, or not to its end.
+    /// No complete request head arrived in time.
     Head,
-    /// Nothing was asked any more.
+    /// No further request arrived.
     Idle,
 }
 
-/// Resolves when a timeout expires. It checks [`ConnectionActivity`] whenever the connection's task wakes, which all I/O causes.
+/// Resolves when a timeout expires. Checks [`ConnectionActivity`] whenever I/O wakes the connection's task.
 pub struct ReadTimeout {
     pace: Arc<ConnectionActivity>,
     head: Duration,
     idle: Duration,
-    /// Whether what is heard between two requests is a head; in HTTP/2 it may be anything.
+    /// Whether bytes between requests start a head; in HTTP/2 they may be any frame.
     has_plain_heads: bool,
     turn: Option<u64>,
     phase: Phase,
@@ -102,7 +102,7 @@ pub struct ReadTimeout {
 }
 
 impl ReadTimeout {
-    /// For a connection of HTTP/1.1, or else HTTP/2.
+    /// `has_plain_heads` is true for HTTP/1.1 and false for HTTP/2.
     #[must_use]
     pub fn new(pace: Arc<ConnectionActivity>, limits: &Limits, has_plain_heads: bool) -> Self {
         let head = Duration::from_millis(limits.handshake_timeout_ms);
@@ -125,7 +125,7 @@ impl Future for ReadTimeout {
                     }
                     phase => phase,
                 };
-                // A head that goes on is the same head.
+                // More bytes of the same head do not restart its timeout.
                 if self.turn.is_none() || phase != self.phase || phase != Phase::Head {
                     let patience = if phase == Phase::Head { self.head } else { self.idle };
                     self.sleep.set(tokio::time::sleep(patience));
@@ -136,7 +136,7 @@ impl Future for ReadTimeout {
             match self.phase {
                 Phase::Head => return Poll::Ready(TimeoutKind::Head),
                 Phase::Idle => return Poll::Ready(TimeoutKind::Idle),
-                // Its end may have come without waking this task.
+                // The request may have finished without waking this task.
                 Phase::Busy => self.turn = None,
             }
         }
@@ -146,7 +146,7 @@ impl Future for ReadTimeout {
 /// A response body that keeps its request counted as in flight.
 pub struct Held {
     pub body: Body,
-    /// Until it has been sent.
+    /// Held until the body is sent.
     pub in_work: InFlightRequest,
 }
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// Names that are listed, at most.
+/// Maximum number of names in `meta.ignored`.
 const LISTED_MAX: usize = 20;
 
 /// The parameters and fields of a request that its handler did not use.
@@ -22,16 +22,16 @@ pub struct IgnoredFields(Arc<Mutex<Noted>>);
 struct Noted {
     names: Vec<String>,
     query_is_read: bool,
-    /// Parameters that were sent under another name than the endpoint's, with that one first.
+    /// Parameters sent under an alias, as (canonical name, alias).
     sent_as: Vec<(String, String)>,
-    /// As what the body was read, where it was: by which name of several a field was sent.
+    /// Finds the alias under which a body field was sent. Set once the body is parsed.
     body: Option<SentName>,
 }
 
 type SentName = fn(&[u8], &str) -> Option<String>;
 
 impl IgnoredFields {
-    /// Notes that the query was read, what of it was not, and what has another name here.
+    /// Marks the query as parsed, and records its unused parameters and aliases.
     pub fn of_query(&self, names: Vec<String>, sent_as: Vec<(String, String)>) {
         let mut noted = self.0.lock();
         noted.query_is_read = true;
@@ -39,15 +39,15 @@ impl IgnoredFields {
         noted.names.extend(names);
     }
 
-    /// The same for the body.
+    /// Marks the body as parsed into `T`, and records its unused fields.
     pub fn of_body<T: DeserializeOwned>(&self, names: Vec<String>) {
         let mut noted = self.0.lock();
         noted.body = Some(sent_name::<T>);
-        // Whoever does the request once has read that.
+        // The idempotency layer has used the key field.
         noted.names.extend(names.into_iter().filter(|name| !is_key_field(name)));
     }
 
-    /// The name under which a field was sent, where that is another than the one it is refused by.
+    /// The alias under which the client sent `field`, if any.
     #[must_use]
     pub fn sent_as(&self, sent: &Sent, field: &str) -> Option<String> {
         let noted = self.0.lock();
@@ -59,8 +59,8 @@ impl IgnoredFields {
         read_as(&sent.body, field)
     }
 
-    /// All names of a request that was done; of one that was refused only what was noted, for the rest was not looked
-    /// at.
+    /// The ignored names. For a rejected request only those recorded by extractors, because the rest was never
+    /// examined.
     #[must_use]
     pub fn names(&self, sent: &Sent, is_done: bool) -> Vec<String> {
         let noted = self.0.lock();
@@ -76,7 +76,7 @@ impl IgnoredFields {
     }
 }
 
-/// Query and body as they came.
+/// The query and body as received.
 pub struct Sent {
     uri: Uri,
     body: Bytes,
@@ -103,7 +103,7 @@ fn body_names(body: &[u8]) -> impl Iterator<Item = String> {
     fields.0.into_keys().map(|name| shortened(&name))
 }
 
-/// Whether a field of a body is the request's key.
+/// Whether a body field is the idempotency key.
 pub fn is_key_field(name: &str) -> bool {
     is_spelling(name, KEY_FIELD)
 }

@@ -31,7 +31,7 @@ use super::write_timeout::WriteTimeoutStream;
 use crate::addresses::client_address;
 use crate::app::App;
 
-/// What a handshake has settled.
+/// The result of a successful handshake.
 struct Opening {
     mount: Mount,
     version: Version,
@@ -103,11 +103,11 @@ pub(crate) fn check_origin(app: &App, headers: &HeaderMap, address: IpAddr) -> R
 }
 
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
-    // A header that is no text matches no pattern.
+    // A non-text header matches no pattern.
     headers.get(name).map(|value| value.to_str().unwrap_or("null"))
 }
 
-/// What keeps a request from being an upgrade, in Phoenix's words as far as they help.
+/// Why a request is not a valid upgrade, using Phoenix's messages where they help.
 pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
     let shown = |name: &str| {
         let values: Vec<_> =
@@ -156,10 +156,10 @@ pub(crate) fn text(status: StatusCode, text: String) -> Response<Body> {
     response
 }
 
-/// Whether a connection may be opened now; the answer if not. One that comes directly was counted as it came.
+/// Checks whether a socket may be opened. Direct connections were already rate-limited on accept.
 ///
-/// # Errors
-/// The page may not, it is no request to open one, the address opens too many, or the node is going away.
+/// The error is the response for a disallowed origin, a request that is not an upgrade, an address over its connection
+/// rate, or a draining node.
 pub(crate) fn check_opening<B>(
     app: &App,
     request: &Request<B>,
@@ -195,7 +195,7 @@ where
     let Ok((response, upgraded)) = upgrade(request) else {
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
-    // What only the opening needs is let go of with it: a connection is small.
+    // Boxed, so that handshake state is freed and the long-lived future stays small.
     let opened = Box::pin(async move {
         let (io, early) = take_apart(upgraded).await?;
         let speaker = begin(Box::new(WayOut(io.clone()))).await;

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::read_timeout::ConnectionActivity;
 
-/// How long what is still sent is read and thrown away, before the connection is closed.
+/// How long incoming bytes are read and discarded before the connection closes.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// Aborts a connection. A stall is counted only once, whoever detects it.
@@ -34,7 +34,7 @@ impl ConnectionAbort {
         Self { token: CancellationToken::new(), stalled, is_counted: AtomicBool::new(false) }
     }
 
-    /// The peer took nothing for too long: counts it, once, and cuts it off.
+    /// Aborts the connection after a write timeout, and counts the stall once.
     pub fn stalled(&self) {
         if !self.is_counted.swap(true, Ordering::Relaxed) {
             self.stalled.inc();
@@ -42,7 +42,7 @@ impl ConnectionAbort {
         self.token.cancel();
     }
 
-    /// Cuts it off for another reason.
+    /// Aborts without counting a stall.
     pub fn now(&self) {
         self.token.cancel();
     }
@@ -63,9 +63,9 @@ pub struct WriteTimeoutStream<S> {
     patience: Duration,
     cut: Arc<ConnectionAbort>,
     pace: Arc<ConnectionActivity>,
-    /// Runs while a write waits.
+    /// The write timer; runs while a write is blocked.
     waits: Option<Pin<Box<Sleep>>>,
-    /// Runs from the end of what is written.
+    /// The linger timer; starts when the write side is shut down.
     lingers: Option<Pin<Box<Sleep>>>,
 }
 
@@ -80,7 +80,6 @@ impl<S> WriteTimeoutStream<S> {
         Self { stream, patience, cut, pace, waits: None, lingers: None }
     }
 
-    /// The stream, once it is used for something else.
     pub fn into_inner(self) -> S {
         self.stream
     }
@@ -118,7 +117,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
 }
 
 impl<S: AsyncRead + Unpin> WriteTimeoutStream<S> {
-    /// Throws away what comes, until the peer has closed its side or has had time enough.
+    /// Discards input until the peer closes its side or [`LINGER`] expires.
     fn poll_linger(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let lingers = self.lingers.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
         let mut bytes = [0; 4_096];

@@ -23,17 +23,17 @@ pub(super) struct Job<S> {
 }
 
 pub(super) enum Period<S> {
-    /// At start, then every so many milliseconds. Missed runs are not made up for.
+    /// At startup, then at this interval. Missed runs are skipped.
     EveryMs(u64),
-    /// With a pause of so many milliseconds before each run.
+    /// Sleeps this long before each run.
     PauseMs(u64),
-    /// Whenever this returns.
+    /// Each time this future resolves.
     After(Step<S, ()>),
-    /// One run that keeps its own time, and is cancelled at the end.
+    /// A single run that schedules its own work, and is cancelled at shutdown.
     Continuous,
 }
 
-/// A job that fails is tried again at its next period; this says what is logged.
+/// How a failure is logged. The job is retried at its next period.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OnFailure {
     Warn,

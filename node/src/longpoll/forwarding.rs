@@ -23,17 +23,17 @@ use tokio::task::AbortHandle;
 
 use super::LongPolls;
 
-/// Largest body that is passed on, in bytes: what a link carries for one client, others wait for.
+/// Largest forwarded body. A larger one would delay other traffic on the link.
 pub const BODY_BYTES_MAX: usize = 1_024 * 1_024;
-/// Unit in which bodies on their way are counted, in bytes.
+/// Bytes per permit for forwarded bodies.
 const UNIT_BYTES: usize = 1_024;
-/// Bytes of bodies that are on their way at a time.
+/// Bound on the total size of forwarded bodies in flight.
 const BODIES_BYTES_MAX: usize = 4 * BODY_BYTES_MAX;
 
-/// Requests that were passed on, in both directions.
+/// Forwarded requests in flight, in both directions.
 pub struct ForwardedRequests {
     numbers: AtomicU64,
-    /// Those of this node's clients, by their numbers.
+    /// Requests of this node's clients, by request number.
     asked: Mutex<HashMap<u64, (NodeKey, oneshot::Sender<Answer>)>>,
     /// Polls of other nodes' clients.
     answering: Mutex<HashMap<(NodeKey, u64), AbortHandle>>,
@@ -51,7 +51,7 @@ impl Default for ForwardedRequests {
     }
 }
 
-/// A request that waits for another node; when its client goes, that node is told.
+/// A request pending on another node, which is notified if the client disconnects.
 struct Waiting<'a> {
     polls: &'a LongPolls,
     node: &'a NodeKey,
@@ -69,7 +69,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// The node that has the session of a token, if it is another one that is up.
+/// The node that has a token's session, if it is remote and up.
 fn node_of(polls: &LongPolls, token: &Token) -> Option<NodeKey> {
     let name = token.node().filter(|name| **name != polls.core.cluster.me().name)?;
     let members = polls.core.cluster.members();
@@ -78,7 +78,7 @@ fn node_of(polls: &LongPolls, token: &Token) -> Option<NodeKey> {
     Some(member.key.clone())
 }
 
-/// Has the session's node answer a request. `None`: there is none that does.
+/// Forwards a request to the session's node. `None` if the node or session is gone, or on timeout.
 pub async fn ask(
     polls: &LongPolls,
     token: &Token,
@@ -112,7 +112,7 @@ pub async fn ask(
     {
         return None;
     }
-    // It answers within a window, or is known to be gone.
+    // Within one window the node either answers or is detected as down.
     let patience = Duration::from_millis(2 * polls.core.limits.longpoll_window_ms);
     let answer = tokio::time::timeout(patience, answer).await;
     drop(waiting);
@@ -122,7 +122,7 @@ pub async fn ask(
 /// Receives requests and replies from other nodes.
 struct ForwardingListener(Weak<LongPolls>);
 
-/// Listens to other nodes from now on.
+/// Registers the listener for forwarded requests and replies.
 pub fn listen(polls: &Arc<LongPolls>) {
     let _only_once = polls.core.polls.set(Arc::new(ForwardingListener(Arc::downgrade(polls))));
 }
@@ -155,7 +155,7 @@ impl Polls for ForwardingListener {
                         Message::Poll(ForwardedPoll { number, what: PollPeerMessage::Answer(answer) });
                     let _gone = serving.core.cluster.send(&node, answer);
                 });
-                // What a client brings is taken whole, even if it has gone.
+                // Only polls can be cancelled: a POST completes even if its client disconnects.
                 if is_poll {
                     answering.insert(key, task.abort_handle());
                 }
@@ -166,7 +166,7 @@ impl Polls for ForwardingListener {
     fn missed(&self, node: &NodeKey) {
         let Some(polls) = self.0.upgrade() else { return };
         let across = &polls.across;
-        // Whoever waits for it hears that by what is dropped.
+        // Dropping the reply senders wakes the waiting requests.
         across.asked.lock().retain(|_, (asked, _)| asked != node);
         across.answering.lock().retain(|(asking, _), answering| {
             let stays = asking != node;

@@ -40,11 +40,11 @@ use tokio_util::task::TaskTracker;
 use self::forwarding::ForwardedRequests;
 pub use self::post::Taken;
 
-/// Bodies up to this are held without a place.
+/// Bodies up to this size need no memory reservation.
 const SMALL_BODY_BYTES: usize = 4 * 1024;
-/// Unit in which places for larger bodies are counted, in bytes.
+/// Bytes per permit when reserving memory for a larger body.
 const BODY_UNIT_BYTES: usize = 1_024;
-/// How long a session that has ended keeps what waits for its client.
+/// How long an ended session keeps its undelivered output.
 const LINGER: Duration = Duration::from_secs(2);
 
 pub struct LongPolls {
@@ -57,14 +57,14 @@ pub struct LongPolls {
     bodies: Semaphore,
     body_units: usize,
     across: ForwardedRequests,
-    /// Clients whose sessions are not found, each by what it shows.
+    /// Rate limits for requests to unknown sessions, keyed by a hash that identifies the client.
     lost: Buckets<[u8; 32]>,
 }
 
 /// Rate of immediate "session gone" responses per client. Without it, a client whose requests keep reaching the wrong
 /// node would retry in a tight loop.
 const LOST: Rate = Rate { tokens: 1, period_ms: 1_000, burst: 5 };
-/// How long one answer waits for that at most, in milliseconds: clients give up on what takes longer than a window.
+/// Maximum delay of such a response: clients time out after one poll window.
 const SLOWED_MS_MAX: u64 = 5_000;
 
 impl LongPolls {
@@ -87,7 +87,7 @@ impl LongPolls {
         }
     }
 
-    /// A place for one more session, if there is one.
+    /// Reserves a session slot; `None` at the limit.
     #[must_use]
     pub fn place(&self) -> Option<OwnedSemaphorePermit> {
         self.places.clone().try_acquire_owned().ok()
@@ -109,7 +109,7 @@ impl LongPolls {
         Ok(())
     }
 
-    /// Waits before a client is told that its session is gone, if it was told often of late.
+    /// Delays a "session gone" response if the client has exceeded the `LOST` rate.
     pub async fn slow_down(&self, shown: [u8; 32], environment: &Environment) {
         let begun_ms = environment.monotonic_ms();
         while let Err(after_ms) = self.lost.take(shown, environment.monotonic_ms())
@@ -119,8 +119,7 @@ impl LongPolls {
         }
     }
 
-    /// The session of a token, unless the request shows that it is somebody else's: by its mount, or by a credential
-    /// that is not the session's.
+    /// Finds the session for a token. Returns `None` if the request's mount or credential differs from the session's.
     #[must_use]
     pub fn find(&self, token: &Token, mount: Mount, shown: Option<SecretHash>) -> Option<Arc<Session>> {
         let session = self.sessions.lock().get(&token.id()).cloned()?;
@@ -130,7 +129,7 @@ impl LongPolls {
         is_theirs.then_some(session)
     }
 
-    /// Begins a session, and looks after it until it ends.
+    /// Opens a session and spawns the task that runs it.
     #[must_use]
     pub fn open(self: &Arc<Self>, opening: Opening) -> Arc<Session> {
         let way_out = Arc::new(WayOut::default());
@@ -163,17 +162,17 @@ impl LongPolls {
     }
 }
 
-/// Too much is held already.
+/// The memory budget for request bodies is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Full;
 
-/// What a session is begun with.
+/// Parameters of a new session.
 pub struct Opening {
-    /// The socket, but for its transport.
+    /// Builds the socket's parts around a transport.
     pub parts: Box<dyn FnOnce(Box<dyn Transport>) -> SocketParts + Send>,
     /// Hash of the credential that opened it.
     pub opened_by: SecretHash,
-    /// Its place among the sessions.
+    /// Counts against the session limit.
     pub place: OwnedSemaphorePermit,
 }
 
@@ -183,16 +182,16 @@ pub struct Session {
     opened_by: SecretHash,
     socket: Arc<Socket>,
     way_out: Arc<WayOut>,
-    /// Whoever takes messages out holds it, so that only the newest GET does.
+    /// Locked while collecting messages, so that only the newest GET receives them.
     lifetime: Mutex<Lifetime>,
     window: Duration,
-    /// The last ping that went with an answer: the next GET says that it has arrived.
+    /// The last ping covered by a response. The next GET acknowledges it.
     ping: Mutex<Option<Vec<u8>>>,
-    /// One POST after another.
+    /// Serialises POSTs.
     posting: tokio::sync::Mutex<()>,
-    /// Something waits, has been taken, or has ended: whoever waits looks again.
+    /// Notified when output is queued or collected, or the session ends.
     changed: Notify,
-    /// Whether the socket is finished; what was written before may still wait.
+    /// Whether the socket is finished. Earlier output may still be queued.
     over: AtomicBool,
     counted: Gauge,
     _place: OwnedSemaphorePermit,
@@ -204,18 +203,18 @@ impl Drop for Session {
     }
 }
 
-/// Where a session's bytes go when a GET takes them.
+/// The buffer into which a GET flushes the session's output.
 #[derive(Default)]
 struct WayOut(Mutex<Gate>);
 
 #[derive(Default)]
 struct Gate {
     outbox: Outbox,
-    /// Bytes that may still come through: none, but while a GET takes them.
+    /// Bytes that may still be written; zero unless a GET is collecting.
     room: usize,
 }
 
-/// The same, for the sink.
+/// [`WayOut`] as the sink's transport.
 struct Exit(Arc<WayOut>);
 
 impl Transport for Exit {
@@ -236,11 +235,11 @@ impl Transport for Exit {
 enum Found {
     Messages(Answer),
     Nothing,
-    /// Another GET takes them now, or the session has ended.
+    /// A newer GET has taken over, or the session has ended.
     Never,
 }
 
-/// A GET that waits; given up when dropped.
+/// A pending GET; cancelled on drop.
 struct Waiting<'a> {
     session: &'a Session,
     poll: longpoll::Poll,
@@ -258,13 +257,13 @@ impl Session {
         self.socket.core.environment.monotonic_ms()
     }
 
-    /// What the first answer says: here is a session.
+    /// The body of the first response, which carries the session token.
     #[must_use]
     pub fn begin(&self) -> Vec<u8> {
         Answer::new(0).finish(Status::Gone, &self.token)
     }
 
-    /// Waits for messages, one window long at most; gives the body of the answer. `None`: the session has ended.
+    /// Waits up to one window for messages. Returns the response body, or `None` if the session has ended.
     pub async fn poll(&self) -> Option<Vec<u8>> {
         if self.socket.sink().is_closed() {
             self.end(true);
@@ -273,7 +272,7 @@ impl Session {
             }
         }
         let waiting = Waiting { session: self, poll: self.lifetime.lock().begin() };
-        // One that waits already is not the newest any more.
+        // Wake any earlier GET, which is now superseded.
         self.changed.notify_waiters();
         self.socket.heard();
         let ping = self.ping.lock().take();
@@ -300,7 +299,7 @@ impl Session {
         Some(Answer::new(0).finish(Status::NoMessages, &self.token))
     }
 
-    /// Takes the messages that wait, as many as one answer holds.
+    /// Collects as many queued messages as fit in one response.
     fn take(&self, poll: longpoll::Poll) -> Found {
         let lifetime = self.lifetime.lock();
         if !lifetime.is_newest(poll) {
@@ -309,14 +308,14 @@ impl Session {
         let mut answer = Answer::new(self.socket.core.limits.longpoll_answer_bytes_max);
         loop {
             let mut gate = self.way_out.0.lock();
-            // A message that is larger than an answer comes alone.
+            // A message larger than the response limit is sent alone.
             gate.room = answer.room().saturating_sub(gate.outbox.len()).max(gate.outbox.missing());
             drop(gate);
             let flushed = self.socket.sink().flush();
             let mut gate = self.way_out.0.lock();
             gate.room = 0;
             gate.outbox.fill(&mut answer);
-            // What came through may be the begin of a message, or none at all.
+            // The flush may have produced a partial message, or none.
             if !answer.is_empty() || !matches!(flushed, Ok(Flushed::Blocked)) {
                 break;
             }
@@ -329,14 +328,14 @@ impl Session {
             *self.ping.lock() = Some(ping);
         }
         if !answer.is_empty() {
-            // There is room again: a POST may have waited for it.
+            // Wake any POST blocked by backpressure.
             self.changed.notify_waiters();
             return Found::Messages(answer);
         }
         if self.socket.sink().is_closed() { Found::Never } else { Found::Nothing }
     }
 
-    /// Ends the socket. What waits for the client is kept, if wanted, for a last GET.
+    /// Ends the socket. With `keep_rest`, queued output is kept for a last GET.
     fn end(&self, keep_rest: bool) {
         let lifetime = self.lifetime.lock();
         if !self.over.swap(true, Ordering::AcqRel) {
@@ -353,14 +352,13 @@ impl Session {
     }
 }
 
-/// Wakes those who wait when there is something for them; ends the session when its socket closes or its client does
-/// not come back.
+/// Wakes pending requests when there is output. Ends the session when its socket closes or its client stops polling.
 async fn run_session(polls: Arc<LongPolls>, session: Arc<Session>) {
     let mut left_ms = session.lifetime.lock().left_ms(session.now_ms());
     let closed = loop {
         let closed = poll_fn(|context| {
             let sink = session.socket.sink();
-            // Registers for the next time; what there is already is found by those who wait.
+            // Only registers the waker; pending requests find existing output themselves.
             let _has_work = sink.poll_work(context);
             session.changed.notify_waiters();
             if sink.is_closed() { Poll::Ready(()) } else { Poll::Pending }

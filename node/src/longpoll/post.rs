@@ -1,7 +1,7 @@
-//! Long-poll POSTs: hands their messages to the socket in order, as fast as it takes them.
+//! Long-poll POSTs: passes their messages to the socket in order, with backpressure.
 //!
-//! A POST is taken whole or ends the session with 408, because the client cannot tell how much was taken. Every line
-//! counts, whereas Phoenix silently drops those beyond 100. A session's POSTs are read one at a time, which costs
+//! A POST is accepted in full or ends the session with 408, because the client cannot tell how much was accepted. Every
+//! line counts, whereas Phoenix silently drops those beyond 100. A session's POSTs are read one at a time, which costs
 //! nothing because clients have only one in flight.
 
 use muster_protocol::wire::phoenix::decode;
@@ -10,14 +10,14 @@ use muster_protocol::wire::websocket::CloseCode;
 
 use super::Session;
 
-/// Messages of one POST before other connections have their turn.
+/// Messages of one POST to handle before yielding.
 const MESSAGES_PER_TURN: usize = 64;
 
-/// What became of a POST: one of `Ok`, `NotTaken` and `Gone`.
+/// The outcome of a POST: `Ok`, `NotTaken` or `Gone`.
 pub type Taken = Status;
 
 impl Session {
-    /// Waits for those that post before, one window long at most; no: the session has ended, as they took too long.
+    /// Waits up to one window for earlier POSTs. On timeout, ends the session and returns `None`.
     pub async fn turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         let turn = tokio::time::timeout(self.window, self.posting.lock()).await;
         if turn.is_err() {
@@ -30,11 +30,11 @@ impl Session {
         self.socket.close(CloseCode::Overloaded, "messages were not taken in time");
     }
 
-    /// Hands the messages of a body to the socket. Each waits until there are few enough in work and the client has
-    /// taken enough of what it is owed; so a flood waits, and does not grow.
+    /// Passes a body's messages to the socket. Each waits until in-flight messages and queued output are within their
+    /// limits, so a flood cannot grow memory.
     ///
-    /// A POST that is not taken whole within the window ends the session, because its client cannot know how much was;
-    /// so does one that holds what is no message, as on a WebSocket.
+    /// A POST that is not fully accepted within the window ends the session, because the client cannot tell how much
+    /// was. So does a malformed message, as on a WebSocket.
     pub async fn post(&self, form: BodyForm, body: &[u8]) -> Taken {
         if self.socket.sink().is_closed() {
             return Status::Gone;
@@ -81,7 +81,7 @@ impl Session {
         Status::Ok
     }
 
-    /// Waits until one more message may be handed over; no, when the socket has closed.
+    /// Waits until the socket can accept another message. Returns false if it has closed.
     async fn may_hand_over(&self) -> bool {
         loop {
             let changed = self.changed.notified();

@@ -8,18 +8,17 @@ use muster_protocol::tasks::task::TaskStatus;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// Of `list_my_tasks`.
+/// Arguments of `list_my_tasks`.
 #[derive(Deserialize)]
 pub struct ListTasks {
-    /// Those in this state only.
     #[serde(default)]
     pub status: Option<TaskStatus>,
-    /// Tasks at most; brought within bounds.
+    /// Maximum number of tasks; clamped to the allowed range.
     #[serde(default)]
     pub limit: Option<usize>,
 }
 
-/// Of `report_hiring_failure`.
+/// Arguments of `report_hiring_failure`.
 #[derive(Deserialize)]
 pub struct HiringFailure {
     pub reason: FailureReason,
@@ -27,15 +26,15 @@ pub struct HiringFailure {
     pub message: Option<LossyString>,
 }
 
-/// Of `add_hiring_message`.
+/// Arguments of `add_hiring_message`.
 #[derive(Deserialize)]
 pub struct Message {
     pub content: String,
 }
 
-/// Which field names the id.
+/// Selects the argument that holds an id.
 pub trait IdField: DeserializeOwned {
-    /// The id as it came.
+    /// The unparsed id.
     fn text(self) -> String;
 }
 
@@ -61,10 +60,7 @@ impl IdField for OfHiring {
     }
 }
 
-/// An id among the arguments.
-///
-/// # Errors
-/// The field is missing or no string; one that is no id names nothing, which is `not_found`.
+/// Reads an id from the arguments. Fails if the field is missing or not a string; a malformed id is `not_found`.
 pub fn id<F: IdField, T: std::str::FromStr>(arguments: &str) -> Result<T, Refusal> {
     let text = read::<F>(arguments)?.text();
     text.parse().map_err(|_| Refusal::new(ErrorCode::NotFound))

@@ -20,7 +20,7 @@ const INVALID_PARAMS: i32 = -32_602;
 const REFUSED: i32 = -32_000;
 const NO_SESSION: i32 = -32_001;
 
-/// Which protocol a message is in.
+/// The generation of MCP that a message uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Era {
     /// Up to 2025-11-25: `initialize`, and sessions.
@@ -45,7 +45,7 @@ struct Envelope<'a> {
     error: Option<&'a RawValue>,
 }
 
-/// A `null` that is there is no id either, but not the same as none.
+/// Distinguishes an explicit `null`, which is an invalid id, from a missing field.
 fn present<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
@@ -65,17 +65,16 @@ pub enum Kind {
     Initialize,
     /// It calls a tool.
     Call,
-    /// It asks for what this server does not have. Within a session only: without one, it is refused at once.
+    /// An unsupported method within a session. Without a session it is rejected immediately.
     Unknown,
     Other,
 }
 
-/// What a tool is called with, as it came: the library would make a tree of it. Among the request's extensions.
+/// A request extension with a tool call's raw arguments, which rmcp would parse into a tree.
 #[derive(Clone)]
 pub(super) struct Arguments(pub Json);
 
-/// Requests that are answered. What a server does not declare (prompts, resources, completion, logging) it does not
-/// have.
+/// Supported methods. Prompts, resources, completion and logging are neither declared nor served.
 const SERVED: &[(&str, &[Era])] = &[
     ("initialize", &[Era::Sessions]),
     ("ping", &[Era::Sessions]),
@@ -83,14 +82,14 @@ const SERVED: &[(&str, &[Era])] = &[
     ("tools/list", &[Era::Sessions, Era::Stateless]),
     ("tools/call", &[Era::Sessions, Era::Stateless]),
 ];
-/// As JSON-RPC words it.
+/// The standard JSON-RPC message.
 pub(super) const NO_SUCH_METHOD: &str = "Method not found";
 
-/// What is answered instead of handing a message on.
+/// The error for a message that is not passed to rmcp.
 #[derive(Debug)]
 pub struct Rejected {
     pub status: StatusCode,
-    /// The message's id, as it came, where it has one.
+    /// The message's raw id, if any.
     pub id: Option<Box<RawValue>>,
     pub code: i32,
     pub message: &'static str,
@@ -112,7 +111,7 @@ impl AsSent {
     }
 }
 
-/// Brings a body into the form the library reads, and says what it is.
+/// Validates and classifies a body, and normalizes it for rmcp.
 pub(super) fn check(
     request: &mut Request<Bytes>,
     era: Era,
@@ -140,17 +139,16 @@ fn arguments(body: &[u8]) -> Option<Arguments> {
     call.arguments.map(|arguments| Arguments(Json::from_raw(arguments)))
 }
 
-/// The id of a request that was checked, as it came.
+/// The raw id of a validated request.
 pub(super) fn id(body: &[u8]) -> Option<Box<RawValue>> {
     serde_json::from_slice::<Envelope<'_>>(body).ok()?.id.map(ToOwned::to_owned)
 }
 
-/// The answer to a request for what this server does not have.
 pub(super) fn unknown_method(body: &[u8]) -> Response<Body> {
     error(StatusCode::OK, id(body).as_deref(), METHOD_NOT_FOUND, NO_SUCH_METHOD)
 }
 
-/// What a body is, and its form for the library where that is another.
+/// Classifies a body. Also returns its normalized form, if that differs.
 pub fn read(body: &[u8], era: Era, depth_max: usize) -> Result<(Kind, Option<Bytes>), Rejected> {
     let fail = |code, message| Err(Rejected { status: StatusCode::BAD_REQUEST, id: None, code, message });
     let Ok(text) = std::str::from_utf8(body) else {
@@ -192,7 +190,7 @@ fn classify(envelope: &Envelope<'_>, era: Era) -> Result<Kind, Rejected> {
         return refuse(StatusCode::BAD_REQUEST, None, INVALID_REQUEST, "not a JSON-RPC 2.0 message");
     }
     let Some(method) = envelope.method.as_deref() else { return Ok(Kind::Other) };
-    // Notifications are not answered, whatever they are.
+    // Notifications get no response, even for unknown methods.
     let is_notice = envelope.id.is_none() && method != "initialize";
     let is_served = is_notice || SERVED.iter().any(|(name, eras)| *name == method && eras.contains(&era));
     match (method, era) {
@@ -216,17 +214,17 @@ fn is_call(params: Option<&RawValue>) -> bool {
     })
 }
 
-/// The answer where the node ends before there is one.
+/// The response if the node shuts down before the request completes.
 pub(super) fn unanswered() -> Response<Body> {
     refused(&ErrorCode::Draining.into())
 }
 
-/// The answer to a message that cannot be read as one.
+/// The response to a malformed message.
 pub(super) fn unreadable() -> Response<Body> {
     error(StatusCode::BAD_REQUEST, None, INVALID_REQUEST, "not a JSON-RPC message")
 }
 
-/// The refusal of a request whose session is not there, in the words by which clients know that.
+/// The error for an unknown session, in the wording that clients match on.
 pub(super) fn no_session(refusal: &Refusal) -> Response<Body> {
     if refusal.code != ErrorCode::NotFound {
         return refused(refusal);
@@ -235,8 +233,8 @@ pub(super) fn no_session(refusal: &Refusal) -> Response<Body> {
     answer(StatusCode::NOT_FOUND, &Answer::new(None, NO_SESSION, "Session not found", Some(&data)))
 }
 
-/// The refusal of a request as its answer, with HTTP status 200: some clients end their whole session upon another one.
-/// None for a body that is no request.
+/// A JSON-RPC error with HTTP status 200, because some clients end the session on any other status. `None` if the body
+/// is not a request.
 pub(super) fn refused_call(body: &[u8], refusal: &Refusal) -> Option<Response<Body>> {
     let message: Envelope<'_> = serde_json::from_slice(body).ok()?;
     let id = message.id.filter(|id| message.method.is_some() && id.get() != "null")?;
@@ -244,7 +242,7 @@ pub(super) fn refused_call(body: &[u8], refusal: &Refusal) -> Option<Response<Bo
     Some(answer(StatusCode::OK, &Answer::new(Some(id), REFUSED, refusal.code.reason(), Some(&data))))
 }
 
-/// A refusal as JSON-RPC has it, with the HTTP status of its code.
+/// A JSON-RPC error with the HTTP status of its code.
 pub(super) fn refused(refusal: &Refusal) -> Response<Body> {
     let status =
         StatusCode::from_u16(refusal.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -263,7 +261,7 @@ pub(super) fn refused(refusal: &Refusal) -> Response<Body> {
     response
 }
 
-/// An error as JSON-RPC has it.
+/// A JSON-RPC error response.
 #[derive(Serialize)]
 struct Answer<'a> {
     jsonrpc: &'static str,

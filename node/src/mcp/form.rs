@@ -10,7 +10,7 @@ use super::envelope;
 
 const JSON: &str = "application/json";
 const EVENTS: &str = "text/event-stream";
-/// What the library wants to see.
+/// The `Accept` value that rmcp requires.
 const BOTH: HeaderValue = HeaderValue::from_static("application/json, text/event-stream");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,8 +20,8 @@ pub(super) enum Form {
     Events,
 }
 
-/// The form for a client, by what it says it takes (RFC 9110 §12.5.1); none if that is neither. Events are for who
-/// names them, or takes nothing else: who takes anything at all is a simple client.
+/// Picks the format from `Accept`; `None` if neither is acceptable. A client gets events only if it lists them or
+/// accepts nothing else: `*/*` suggests a simple client.
 fn wanted(method: &Method, headers: &HeaderMap) -> Option<Form> {
     let said = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let mut ranges: Vec<String> = said
@@ -34,7 +34,7 @@ fn wanted(method: &Method, headers: &HeaderMap) -> Option<Form> {
         ranges.push("*/*".to_owned());
     }
     let takes = |names: &[&str]| names.iter().any(|name| ranges.iter().any(|range| range == name));
-    // What is listened to is a stream, and has no other form.
+    // A GET can only be answered with an event stream.
     let only_events = method == Method::GET;
     if takes(&[EVENTS]) || only_events && takes(&["text/*", "*/*"]) {
         return Some(Form::Events);
@@ -45,7 +45,7 @@ fn wanted(method: &Method, headers: &HeaderMap) -> Option<Form> {
     (!only_events && takes(&["text/*"])).then_some(Form::Events)
 }
 
-/// Whether a range has the weight 0, which is to say: not this.
+/// Whether a media range is excluded by `q=0`.
 fn is_excluded(range: &str) -> bool {
     range.split(';').skip(1).any(|parameter| {
         let (name, weight) = parameter.split_once('=').unwrap_or((parameter, ""));
@@ -54,8 +54,7 @@ fn is_excluded(range: &str) -> bool {
     })
 }
 
-/// Chooses the form for a request, and has the library take it. One that takes neither is left for the library to
-/// refuse.
+/// Picks the format and rewrites `Accept` for rmcp. A request that accepts neither is left for rmcp to reject.
 pub(super) fn choose(method: &Method, headers: &mut HeaderMap) -> Form {
     let wanted = wanted(method, headers);
     if wanted.is_some() {
@@ -64,22 +63,21 @@ pub(super) fn choose(method: &Method, headers: &mut HeaderMap) -> Form {
     wanted.unwrap_or(Form::Events)
 }
 
-/// Whether an answer is an event stream.
 pub(super) fn is_stream(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(EVENTS.as_bytes()))
 }
 
-/// Brings the answer to a POST into a form: waits for the last event of a stream, or makes an event of an object.
+/// Converts a POST's response to `form`: awaits a stream's last event, or wraps JSON in an event.
 pub(super) async fn fit(response: Response<Body>, form: Form) -> Response<Body> {
     let is_stream = is_stream(response.headers());
     if !response.status().is_success() || is_stream == (form == Form::Events) {
         return response;
     }
     let (mut head, body) = response.into_parts();
-    // An answer of this node's own, made in memory: what cuts it off is the node's end.
+    // The body is produced locally in memory, so only a shutdown can truncate it.
     let bytes = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
     if bytes.is_empty() {
-        // A notification that was taken.
+        // An accepted notification has no body.
         return Response::from_parts(head, Body::empty());
     }
     let text = String::from_utf8_lossy(&bytes);

@@ -6,24 +6,23 @@ use http::header::HOST;
 use http::request::Parts;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 
-/// Names by which a machine reaches itself.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
-/// Refusals are logged no more often than this, in milliseconds.
+/// Minimum interval between log lines about rejections.
 const WARN_EVERY_MS: u64 = 60_000;
-/// Characters of a refused name that are logged.
+/// A rejected host name is truncated to this length in logs.
 const LOGGED_CHARS_MAX: usize = 100;
 
-/// The names a node goes by.
+/// The allowed host names.
 pub(super) struct Hosts {
-    /// None: all.
+    /// Empty allows any host.
     names: Vec<String>,
     /// When a refusal may be logged again.
     quiet_until_ms: AtomicU64,
 }
 
 impl Hosts {
-    /// As configured, or its own machine's when it listens to nobody else; otherwise any, because what DNS rebinding
-    /// would gain has no credential.
+    /// Allows the configured names. The default is loopback names on a loopback listener, and otherwise any host,
+    /// because a DNS rebinding attacker would still lack a credential.
     pub fn new(configured: &[String], listen: &str) -> Self {
         let on_loopback =
             listen.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
@@ -35,10 +34,7 @@ impl Hosts {
         Self { names, quiet_until_ms: AtomicU64::new(0) }
     }
 
-    /// Checks the name that a request was sent to.
-    ///
-    /// # Errors
-    /// `forbidden`: it is none of this node's.
+    /// Rejects a request with `forbidden` if its host is not allowed.
     pub fn check(&self, request: &Parts, now_ms: u64) -> Result<(), Refusal> {
         let in_header = request.headers.get(HOST).and_then(|host| host.to_str().ok());
         let in_uri = request.uri.authority().map(http::uri::Authority::as_str);
@@ -69,7 +65,7 @@ impl Hosts {
     }
 }
 
-/// A name as it is compared: of an origin (`https://muster.example/`) its host, without the port that its scheme has.
+/// Normalizes a name or origin (`https://muster.example/`) to a lower-case host without the default port.
 fn normal(name: &str) -> String {
     let name = name.trim().to_ascii_lowercase();
     let name = name.split_once("://").map_or(name.as_str(), |(_, after)| after);

@@ -40,7 +40,7 @@ use crate::auth::Caller;
 use crate::http::event_stream;
 
 const VERSION: &str = "2024-11-05";
-/// Messages of one session that wait, in each direction; a further post answers 503.
+/// Queued messages per session and direction; further POSTs get 503.
 const MESSAGES_MAX: usize = 64;
 /// A comment this often keeps proxies from closing a quiet stream.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
@@ -52,10 +52,10 @@ pub(super) struct LegacySessions {
 
 struct LegacySession {
     agent: AgentId,
-    /// Whether the library was told how the session begins.
+    /// Whether rmcp has received the session's opening message.
     begun: Arc<Mutex<bool>>,
     inbound: mpsc::Sender<ClientJsonRpcMessage>,
-    /// For what the library is not asked; weak, because the stream ends when the library is done.
+    /// For responses that bypass rmcp. Weak, so that the stream ends when rmcp finishes.
     outbound: mpsc::WeakSender<ServerJsonRpcMessage>,
 }
 
@@ -65,11 +65,11 @@ struct Stream {
     id: String,
     outbound: mpsc::Receiver<ServerJsonRpcMessage>,
     greeted: bool,
-    /// What a proxy has taken off the path.
+    /// The path prefix that a proxy stripped.
     prefix: String,
     end: StreamEnd,
     service: CancellationToken,
-    /// Whoever listens is there, whatever version is spoken on it.
+    /// An open stream keeps its agent online, in any protocol version.
     _appearance: Option<OnlineGuard>,
 }
 
@@ -133,13 +133,13 @@ impl LegacySessions {
         response
     }
 
-    /// Takes a message for a session.
+    /// Handles a message posted to a session.
     pub async fn post(&self, id: &str, mut request: Request<Bytes>, caller: &Caller) -> Response<Body> {
         if request.method() != Method::POST {
             return refused(&ErrorCode::MethodNotAllowed.into());
         }
         let (begun, inbound, outbound) = match self.sessions.lock().get(id) {
-            // Somebody else's session and one that does not exist give the same answer.
+            // Another agent's session is indistinguishable from a missing one.
             Some(session) if Some(session.agent) == caller.principal.agent => {
                 (session.begun.clone(), session.inbound.clone(), session.outbound.clone())
             }
@@ -160,7 +160,7 @@ impl LegacySessions {
         let Ok(mut message) = serde_json::from_slice::<ClientJsonRpcMessage>(&body) else {
             return unreadable();
         };
-        // Held until the message is on its way, so that none overtakes what the session begins with.
+        // Held until the message is queued, so that nothing overtakes the opening message.
         let mut begun = begun.lock();
         if !*begun && begins(&message) {
             if is_resumed(&message)
@@ -171,20 +171,20 @@ impl LegacySessions {
             }
             *begun = true;
         }
-        // As the other transport does.
+        // Attach the request head, as Streamable HTTP does.
         sent_with(&mut message, parts);
         taken(inbound.try_send(message))
     }
 }
 
-/// Whether a message decides how a session goes on: before that, clients may ask whether and what the server is.
+/// Whether a message can open a session. Pings and discovery requests may precede that.
 fn begins(message: &ClientJsonRpcMessage) -> bool {
     !matches!(message, ClientJsonRpcMessage::Request(inner)
         if matches!(inner.request, ClientRequest::PingRequest(_) | ClientRequest::DiscoverRequest(_)))
 }
 
-/// Whether its client takes the session for one that has begun: it neither begins it, nor says with each request what
-/// it speaks, as from 2026-07-28 on.
+/// Whether the client assumes an initialised session: the message is not `initialize`, and lacks the per-request
+/// protocol version used from 2026-07-28 on.
 fn is_resumed(message: &ClientJsonRpcMessage) -> bool {
     match message {
         ClientJsonRpcMessage::Request(inner) => {
@@ -195,7 +195,7 @@ fn is_resumed(message: &ClientJsonRpcMessage) -> bool {
     }
 }
 
-/// The path below which a proxy serves this node, as proxies tell it: `/agents` for `/agents/mcp/sse`.
+/// The path prefix from `X-Forwarded-Prefix`: `/agents` for `/agents/mcp/sse`.
 fn prefix(headers: &HeaderMap) -> String {
     let told = headers.get("x-forwarded-prefix").and_then(|prefix| prefix.to_str().ok()).unwrap_or_default();
     let prefix = told.trim().trim_end_matches('/');
@@ -203,7 +203,7 @@ fn prefix(headers: &HeaderMap) -> String {
     if is_path { prefix.to_owned() } else { String::new() }
 }
 
-/// The answer to a post.
+/// Maps the result of queueing a message to the POST's response.
 fn taken<T>(sent: Result<(), mpsc::error::TrySendError<T>>) -> Response<Body> {
     match sent {
         Ok(()) => {
@@ -219,7 +219,7 @@ fn taken<T>(sent: Result<(), mpsc::error::TrySendError<T>>) -> Response<Body> {
 type FromClient = mpsc::Receiver<ClientJsonRpcMessage>;
 type ToClient = mpsc::Sender<ServerJsonRpcMessage>;
 
-/// The session's messages as the library takes them.
+/// Adapts the session's queues to an rmcp transport.
 fn transport(from_client: FromClient, to_client: ToClient) -> impl Transport<RoleServer> + 'static {
     let stream = futures_util::stream::unfold(from_client, |mut receiver| async move {
         let message = receiver.recv().await?;
@@ -252,7 +252,7 @@ fn closed(_: PollSendError<ServerJsonRpcMessage>) -> std::io::Error {
     std::io::ErrorKind::BrokenPipe.into()
 }
 
-/// The next message that the client is to see.
+/// The next outbound message, skipping the reply to a synthetic `initialize`.
 async fn next_message(outbound: &mut mpsc::Receiver<ServerJsonRpcMessage>) -> Option<ServerJsonRpcMessage> {
     loop {
         let message = outbound.recv().await?;
@@ -266,7 +266,7 @@ impl Stream {
     async fn next(&mut self) -> Option<Bytes> {
         if !self.greeted {
             self.greeted = true;
-            // Absolute, because clients differ in what a relative one is relative to.
+            // Absolute, because clients resolve relative paths differently.
             return Some(
                 format!("event: endpoint\ndata: {}{MESSAGES_PATH}{}\n\n", self.prefix, self.id).into(),
             );

@@ -70,7 +70,7 @@ impl Mcp {
         let mut manager = LocalSessionManager::default()
             .with_event_store(Arc::new(Replay::new(app.core.environment.clone())));
         manager.session_config = SessionConfig::default();
-        // To the library an open event stream is no sign of life: idle sessions are ended by `Sessions` instead.
+        // rmcp does not count an open event stream as activity, so `Sessions` expires idle sessions instead.
         manager.session_config.keep_alive = None;
         let manager = Arc::new(manager);
         let config = StreamableHttpServerConfig::default()
@@ -112,7 +112,7 @@ impl Mcp {
         let (era, method) = (era(request.headers()), request.method().clone());
         let form = form::choose(&method, request.headers_mut());
         let response = match self.streamable(&mut request, era, &caller).await {
-            // A request without a session gets as far as the library, which says that it needs one.
+            // A request without a session goes on to rmcp, which rejects it.
             Ok((Kind::Unknown, Some(_))) => envelope::unknown_method(request.body()),
             Ok((kind, session)) => return self.handle(request, kind, form, session, &caller).await,
             Err(response) => return *response,
@@ -120,7 +120,7 @@ impl Mcp {
         form::fit(response, form).await
     }
 
-    /// What a request of Streamable HTTP is, and whose session it is in; or its refusal.
+    /// Classifies a Streamable HTTP request and finds its session. The error is the response to send.
     async fn streamable(
         &self,
         request: &mut Request<Bytes>,
@@ -141,16 +141,16 @@ impl Mcp {
             request.headers_mut().remove(SESSION_ID);
             self.sessions.signs.note(&caller.principal).await;
         } else if kind == Kind::Initialize {
-            // Whatever the client had before: what it had is over, as after a restart of the node.
+            // Ignore the client's previous session, which may be stale, as after a node restart.
             request.headers_mut().remove(SESSION_ID);
             request.headers_mut().remove(VERSION);
         } else if let Some(id) = request.headers().get(SESSION_ID) {
-            // Somebody else's session and one that does not exist give the same answer.
+            // Another caller's session is indistinguishable from a missing one.
             let id = id.to_str().unwrap_or_default().to_owned();
             let found = self.sessions.find(&id, caller, request).await;
             session = Some(found.map_err(|refusal| Box::new(envelope::no_session(&refusal)))?);
         }
-        // What stays open is refused before it is opened.
+        // Check the limit before opening a session or stream.
         let stays = kind == Kind::Initialize || request.method() == Method::GET;
         let open = self.app.core.connections.count(caller.principal.credential).streams;
         if stays && open >= self.app.config.limits.streams_per_credential_max {
@@ -185,19 +185,19 @@ impl Mcp {
         }
         if let (&Method::DELETE, true, Some(id)) = (&method, response.status().is_success(), id) {
             self.sessions.close(&id).await;
-            // The library says 202, which clients take for a failure.
+            // rmcp returns 202, which clients treat as a failure.
             response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NO_CONTENT;
         }
         if method == Method::POST {
             response = form::fit(response, form).await;
         }
-        // Only the stream that a client leaves open shows that it is there.
+        // Only the long-lived GET stream shows that the client is still present.
         let follows = method == Method::GET;
         self.ends_with_credential(response, caller, session.filter(|_| follows).as_ref())
     }
 
-    /// Lets in agents with a credential that may, from origins that may.
+    /// Admits only agents with an authorized credential and an allowed origin.
     async fn admit(&self, request: Request<Bytes>) -> Result<Request<Bytes>, Box<Response<Body>>> {
         let refuse = |refusal: &Refusal| Box::new(refused(refusal));
         let (head, body) = request.into_parts();
@@ -242,7 +242,7 @@ impl Mcp {
         Ok(request)
     }
 
-    /// An event stream ends when its credential does.
+    /// Closes an event stream when its credential expires or is revoked.
     fn ends_with_credential(
         &self,
         response: Response<Body>,
@@ -258,10 +258,10 @@ impl Mcp {
         response.map(|body| {
             let token = end.token.clone();
             let parts = body.into_data_stream().take_until(token.cancelled_owned());
-            // Held by the stream: what registered it goes when the stream does.
+            // The stream owns the registration, so both are dropped together.
             Body::from_stream(parts.map(move |part| {
                 let _held = &end;
-                // The library hands on whole events.
+                // rmcp emits only complete events.
                 part.map(|events| match one_line(&events) {
                     Cow::Borrowed(_) => events,
                     Cow::Owned(escaped) => escaped.into(),
@@ -273,7 +273,7 @@ impl Mcp {
 
 fn era(headers: &HeaderMap) -> Era {
     let version = headers.get(VERSION).and_then(|version| version.to_str().ok());
-    // Versions are dates, and compare as text; what is none is the library's to refuse.
+    // Versions are dates and compare as text. rmcp rejects anything else.
     let is_date = |version: &str| version.starts_with(|first: char| first.is_ascii_digit());
     match version {
         Some(version) if is_date(version) && version >= STATELESS_FROM => Era::Stateless,

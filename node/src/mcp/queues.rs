@@ -15,7 +15,7 @@ use crate::auth::Caller;
 use crate::rest::queues::{claim_for, release_for, renew_for};
 use crate::rest::tasks::NewTask;
 
-/// Clients give up after a minute.
+/// Clients time out after a minute.
 const WAIT_SECONDS_MAX: f64 = 25.0;
 const LEASE_MS: i64 = 300_000;
 

@@ -10,9 +10,9 @@ use rmcp::transport::streamable_http_server::session::{
     EventId, EventStore, EventStoreError, EventStream, ServerSseMessage,
 };
 
-/// Events kept, of all sessions together.
+/// Bound on buffered events, across all sessions.
 const EVENTS_MAX: usize = 1_024;
-/// Bytes of them.
+/// Bound on their total size.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
 
 pub(super) struct Replay {
@@ -46,7 +46,7 @@ impl EventStore for Replay {
         stream_id: &str,
         event: &ServerSseMessage,
     ) -> Result<EventId, EventStoreError> {
-        // Nobody guesses it: whoever has an id was sent the event.
+        // Unguessable, so knowing an id proves that the client received the event.
         let random: [u8; 16] = self.environment.random();
         let id: EventId = random.iter().map(|byte| format!("{byte:02x}")).collect();
         let bytes = match &event.message {

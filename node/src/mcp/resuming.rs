@@ -18,14 +18,14 @@ use muster_protocol::signing::statement::Digest;
 use rmcp::model::{ClientJsonRpcMessage, GetExtensions, RequestId, ServerJsonRpcMessage};
 use serde_json::json;
 
-/// Id of the `initialize` that the node sends itself.
+/// Request id of the synthetic `initialize`.
 const OPENING_ID: &str = "muster-resumes-the-session";
-/// Hex digits of the process in an id, and of the owner.
+/// Hex digits in each of a session id's process and owner parts.
 const MARK_CHARS: usize = 16;
-/// Characters of a library's id: a UUID.
+/// Length of an rmcp session id, which is a UUID.
 const INNER_CHARS: usize = 36;
 
-/// Gives out ids of sessions, `<process>-<owner>-<the library's id>`, and tells which of them may be taken up here.
+/// Issues session ids, `<process>-<owner>-<rmcp id>`, and decides which ones this node may adopt.
 pub(super) struct Ids {
     cluster: Arc<dyn Cluster>,
     process: String,
@@ -33,18 +33,18 @@ pub(super) struct Ids {
 
 impl Ids {
     pub fn new(cluster: Arc<dyn Cluster>, environment: &Environment) -> Self {
-        // A node that is alone may have no name of its own.
+        // A standalone node may have no unique name.
         let process =
             if cluster.is_alone() { mark(&environment.random::<16>()) } else { mark_of(cluster.me()) };
         Self { cluster, process }
     }
 
-    /// The id that clients are told.
+    /// The client-facing session id.
     pub fn of(&self, inner: &str, agent: AgentId) -> String {
         format!("{}-{}-{inner}", self.process, owner(&self.process, inner, agent))
     }
 
-    /// Whether this very process gave it out.
+    /// Whether this process issued the id.
     pub fn is_own(&self, id: &str) -> bool {
         parts(id).is_some_and(|(process, ..)| process == self.process)
     }
@@ -60,12 +60,12 @@ impl Ids {
     }
 }
 
-/// The library's id in one that clients are told.
+/// Extracts the rmcp id from a client-facing id.
 pub(super) fn inner(id: &str) -> Option<&str> {
     parts(id).map(|(_, _, inner)| inner)
 }
 
-/// Process, owner, and the library's id.
+/// Splits an id into process, owner and rmcp id.
 fn parts(id: &str) -> Option<(&str, &str, &str)> {
     let mut parts = id.splitn(3, '-');
     let (process, owner, inner) = (parts.next()?, parts.next()?, parts.next()?);
@@ -74,8 +74,8 @@ fn parts(id: &str) -> Option<(&str, &str, &str)> {
     (fits && is_hex(id)).then_some((process, owner, inner))
 }
 
-/// Keeps an id from being another agent's. No secret is in it: who makes one up for itself gets a session as by
-/// `initialize`.
+/// Binds an id to its agent. No secret is needed: an agent that forges its own id gains no more than `initialize` would
+/// give it.
 fn owner(process: &str, inner: &str, agent: AgentId) -> String {
     mark(format!("{process}-{inner}-{agent}").as_bytes())
 }
@@ -88,7 +88,7 @@ fn mark(bytes: &[u8]) -> String {
     Digest::of(bytes).as_bytes()[..MARK_CHARS / 2].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The `initialize` that a client sent to an earlier process, or on an earlier stream, as far as it matters.
+/// A minimal synthetic `initialize`, standing in for the one sent to an earlier process or stream.
 pub(super) fn opening(version: &str, head: Parts) -> Option<ClientJsonRpcMessage> {
     let client = json!({ "name": "resumed", "version": "0" });
     let params = json!({ "protocolVersion": version, "capabilities": {}, "clientInfo": client });
@@ -98,7 +98,7 @@ pub(super) fn opening(version: &str, head: Parts) -> Option<ClientJsonRpcMessage
     Some(message)
 }
 
-/// Whether this answers that, which no client waits for.
+/// Whether this is the reply to the synthetic `initialize`, which no client expects.
 pub(super) fn answers_opening(message: &ServerJsonRpcMessage) -> bool {
     let id = match message {
         ServerJsonRpcMessage::Response(answer) => Some(&answer.id),
@@ -108,7 +108,7 @@ pub(super) fn answers_opening(message: &ServerJsonRpcMessage) -> bool {
     matches!(id, Some(RequestId::String(id)) if &**id == OPENING_ID)
 }
 
-/// Notes with which request a message came: handlers find who calls in it.
+/// Attaches the HTTP request head, from which handlers get the caller.
 pub(super) fn sent_with(message: &mut ClientJsonRpcMessage, head: Parts) {
     match message {
         ClientJsonRpcMessage::Request(inner) => {

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 
 use crate::app::App;
 
-/// Credentials whose agents are online by their requests; with more, further ones are not noted.
+/// Bound on tracked credentials; further ones do not bring their agent online.
 const NOTED_MAX: usize = 65_536;
 
-/// Who was heard of lately, by credential.
+/// Recently active agents, by credential.
 pub(super) struct SessionlessPresence {
     app: Arc<App>,
     lately: Mutex<HashMap<CredentialId, Sign>>,
@@ -26,7 +26,7 @@ struct Sign {
     appearance: Option<OnlineGuard>,
 }
 
-/// Lets an agent come online, with its record as it is now.
+/// Marks an agent online, with its current record.
 pub(super) async fn appear(app: &App, agent: AgentId) -> Option<OnlineGuard> {
     let core = &app.core;
     let changes = core.online.changes();
@@ -77,7 +77,7 @@ impl SessionlessPresence {
         }
     }
 
-    /// Lets those go that were silent too long, or whose credential or agent has ended.
+    /// Removes idle entries, and those whose credential or agent is no longer valid.
     pub fn expire_idle(&self) {
         let core = &self.app.core;
         let (now, now_ms) = (core.environment.now(), core.environment.monotonic_ms());

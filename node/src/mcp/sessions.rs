@@ -32,15 +32,15 @@ use super::{VERSION, legacy};
 use crate::app::App;
 use crate::auth::Caller;
 
-/// Ids of earlier processes whose sessions ended here that are remembered; of more, the oldest are forgotten.
+/// Bound on remembered ids of adopted sessions that have ended; the oldest are evicted.
 const ENDED_MAX: usize = 16_384;
-/// Version of who names none (Streamable HTTP, 2025-06-18).
+/// The version assumed for a client that sends none, as Streamable HTTP requires.
 const VERSION_DEFAULT: &str = "2025-03-26";
 
-/// A session. Its agent is online by it as long as it has an event stream open, or was heard of lately.
+/// Keeps its agent online while it has an open event stream or a recent request.
 pub(super) struct Session {
     app: Arc<App>,
-    /// Whose it is: nobody else uses it, even with a valid credential of their own.
+    /// The owner. No other agent can use the session, even with a valid credential.
     pub agent: AgentId,
     appearance: Mutex<Option<OnlineGuard>>,
     /// Whether its credential or its agent was ended.
@@ -63,7 +63,7 @@ impl Connection for Session {
 }
 
 impl Session {
-    /// Of a caller that acts as an agent. `is_shown`: the agent is online by what the session goes over.
+    /// `None` unless the caller acts as an agent. `is_shown`: the transport already keeps the agent online.
     pub async fn open(app: &Arc<App>, caller: &Caller, is_shown: bool) -> Option<Arc<Self>> {
         let session = Arc::new(Self {
             app: app.clone(),
@@ -83,7 +83,7 @@ impl Session {
         Some(session)
     }
 
-    /// Notes a sign of life.
+    /// Records activity and brings the agent back online if needed.
     async fn heard(&self) {
         self.heard_at_ms.store(self.app.core.environment.monotonic_ms(), Ordering::Relaxed);
         if self.appearance.lock().is_none() {
@@ -99,7 +99,7 @@ impl Session {
         }
     }
 
-    /// Counts an event stream as long as what this gives is held.
+    /// Counts an open event stream until the guard is dropped.
     pub fn open_stream(self: &Arc<Self>) -> OpenStream {
         self.streams.fetch_add(1, Ordering::Relaxed);
         OpenStream(self.clone())
@@ -129,11 +129,11 @@ impl Drop for OpenStream {
     }
 }
 
-/// Where the handler of `initialize` leaves the session, for whoever learns its id.
+/// Passes a new session from the `initialize` handler to the code that learns its id.
 #[derive(Clone, Default)]
 pub(super) struct Opened(pub Arc<OnceLock<Arc<Session>>>);
 
-/// A session on its way, for all requests that wait for it.
+/// A session being adopted, shared by all requests that wait for it.
 type Beginning = Arc<OnceCell<Option<Arc<Session>>>>;
 
 /// The sessions of Streamable HTTP, by id.
@@ -142,16 +142,15 @@ pub(super) struct Sessions {
     manager: Arc<LocalSessionManager>,
     ids: Ids,
     live: Mutex<HashMap<String, Arc<Session>>>,
-    /// Those of earlier processes that are taken up right now.
+    /// Sessions of earlier processes that are being adopted.
     beginning: Mutex<HashMap<String, Beginning>>,
-    /// Those of earlier processes that have ended here.
+    /// Adopted sessions that have ended, and must not be adopted again.
     ended: Mutex<VecDeque<String>>,
-    /// Who is there without one.
     pub signs: SessionlessPresence,
 }
 
 impl Sessions {
-    /// None yet. They are looked after until the node closes.
+    /// Also spawns the task that expires idle sessions until shutdown.
     pub fn new(app: Arc<App>, manager: Arc<LocalSessionManager>) -> Arc<Self> {
         let closing = app.closing.child_token();
         let signs = SessionlessPresence::new(app.clone());
@@ -176,7 +175,7 @@ impl Sessions {
         sessions
     }
 
-    /// Keeps a session that has the library's id `inner`; gives the id under which it is found.
+    /// Registers the session with rmcp id `inner`; returns its client-facing id.
     pub fn keep(&self, inner: &str, opened: &Opened) -> Option<String> {
         let session = opened.0.get()?;
         let id = self.ids.of(inner, session.agent);
@@ -184,10 +183,9 @@ impl Sessions {
         Some(id)
     }
 
-    /// The session of that id, if it is the caller's and lives, or was left by a process that is no more.
+    /// Finds the caller's live session, or adopts one from a process that has exited.
     ///
-    /// # Errors
-    /// `not_found`: there is none; `limit_reached`: it would be one too many.
+    /// Fails with `not_found`, or with `limit_reached` if adopting it would exceed the limit.
     pub async fn find(
         self: &Arc<Self>,
         id: &str,
@@ -221,7 +219,7 @@ impl Sessions {
             return Err(ErrorCode::LimitReached.into());
         }
         let (sessions, id, head) = (self.clone(), id.to_owned(), request.clone().into_parts().0);
-        // In a task of its own: a client that hangs up leaves no half of a session.
+        // Spawned, so that a disconnect cannot leave a half-initialised session.
         let taken = tokio::spawn(async move {
             let beginning = sessions.beginning.lock().entry(id.clone()).or_default().clone();
             let session = beginning.get_or_init(|| sessions.begin_again(&id, head)).await.clone();
@@ -231,7 +229,7 @@ impl Sessions {
         taken.await.ok().flatten().ok_or_else(|| ErrorCode::NotFound.into())
     }
 
-    /// Begins a session under the id that it had, as if its client had sent `initialize`.
+    /// Recreates a session under its old id, as if the client had sent `initialize`.
     async fn begin_again(&self, id: &str, mut head: Parts) -> Option<Arc<Session>> {
         if let Some(session) = self.live.lock().get(id) {
             return Some(session.clone());
@@ -261,7 +259,7 @@ impl Sessions {
 
     pub async fn close(&self, id: &str) {
         if !self.ids.is_own(id) {
-            // Before it is gone: else a request could take it up again.
+            // Recorded before removal, or a concurrent request could adopt it again.
             let mut ended = self.ended.lock();
             ended.push_back(id.to_owned());
             if ended.len() > ENDED_MAX {

@@ -39,12 +39,12 @@ use crate::rest::tasks::{provider_of, shown, visible};
 /// The tools, for one session or, without sessions, for one request.
 pub struct AgentTools {
     app: Arc<App>,
-    /// Whether the agent is online by what the session goes over.
+    /// Whether the transport already keeps the agent online.
     is_shown: bool,
     session: Mutex<Option<Arc<Session>>>,
 }
 
-/// How long clients may keep the list of tools: it changes with the program only.
+/// How long clients may cache the tool list, which changes only with the binary.
 const TOOLS_TTL_MS: u64 = 3_600_000;
 
 /// A tool: name, description, schema of its arguments, whether it changes something.
@@ -167,7 +167,7 @@ fn tool(entry: &Entry) -> Tool {
     Tool::new(entry.name, entry.description, Arc::new(schema)).with_annotations(annotations)
 }
 
-/// A part of somebody's tasks.
+/// One page of the caller's tasks.
 #[derive(Serialize)]
 struct Listed<'a> {
     tasks: Vec<TaskView<'a>>,
@@ -182,7 +182,7 @@ impl AgentTools {
         Self { app, is_shown, session: Mutex::default() }
     }
 
-    /// Who calls: the caller of this very request, who must be the one whose session it is.
+    /// The caller of this request, who must own the session.
     fn caller(&self, context: &RequestContext<RoleServer>) -> Result<Caller, ErrorData> {
         let parts = context.extensions.get::<http::request::Parts>();
         let caller = parts.and_then(|parts| parts.extensions.get::<Caller>()).cloned();
@@ -360,14 +360,14 @@ impl ServerHandler for AgentTools {
     ) -> Result<CallToolResponse, ErrorData> {
         let caller = self.caller(&context)?;
         let sent = context.extensions.get::<http::request::Parts>().map(|parts| &parts.extensions);
-        // Not the library's: in its tree an object has lost its order, and names that stand twice.
+        // Use the raw arguments: rmcp's parsed tree loses key order and duplicate keys.
         let arguments = sent.and_then(|sent| sent.get::<Arguments>()).cloned();
         let arguments = arguments.map_or_else(Json::empty_object, |arguments| arguments.0);
-        // Only a chunk is a piece of something, of which the other half may follow.
+        // Only chunks keep lone surrogates, because the other half may be in the next chunk.
         let as_sent = sent.filter(|_| request.name == "task_emit_chunk").and_then(|sent| sent.get());
         let arguments = as_sent.and_then(AsSent::arguments).unwrap_or(arguments.as_str());
         let call = self.call(&request.name, &caller, arguments, &context.ct);
-        // The library answers nothing when a handler panics.
+        // rmcp sends no response when a handler panics.
         let outcome = Box::pin(contained(call)).await.unwrap_or_else(|refusal| Some(Err(Refused(refusal))));
         let unknown =
             || ErrorData::invalid_params(Cow::Owned(format!("unknown tool {}", request.name)), None);

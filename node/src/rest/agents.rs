@@ -50,7 +50,7 @@ pub async fn register(
         return Err(ErrorCode::Forbidden.into());
     }
     let secret = presented_secret(&headers);
-    // Nobody shows a token to have an agent that is not theirs; the operator's owns none.
+    // A user who sends a token expects to own the agent. The operator's token owns no agents.
     let shown = if app.auth.is_operator(secret.as_ref(), origin.address) {
         None
     } else {
@@ -88,7 +88,7 @@ async fn add(app: &App, new: NewAgent, owner: Option<UserId>, made_by: Option<Cr
     let id = AgentId::new(now, environment.id_entropy());
     let (is_found, takes_work) = (new.agent.visible_to.is_some(), new.agent.takes_work_from.is_some());
     let mut agent = new.agent.into_agent(id, owner, now, &app.config.limits)?;
-    // What it does not say itself is as new agents have it here.
+    // Audiences that the request omits get the configured default.
     if !is_found {
         agent.visible_to = app.config.accounts.new_agents.into();
     }
@@ -186,7 +186,7 @@ async fn claim_one(app: &App, user: UserId, claim: &Claim, origin: &Origin) -> R
     if holder.principal.kind != CredentialKind::AgentKey || holder.principal.agent != Some(claim.agent_id) {
         return Err(ErrorCode::Unauthenticated.into());
     }
-    // Giving an agent away is a change of it.
+    // Transferring ownership counts as a write.
     holder.principal.require(Scope::Write)?;
     Ok(app.core.agents.claim(claim.agent_id, user).await?)
 }
@@ -226,16 +226,16 @@ pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Ref
 pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
     let agent = lookup(&app, &caller, &name).await?;
     let own = owns(&caller, &agent);
-    // Those who are stopped, or not published, are there for their owners only.
+    // Stopped and unpublished agents are visible only to their owners.
     if !own && !agent.status.is_discoverable() {
         return Err(ErrorCode::NotFound.into());
     }
-    // Agents of one owner know each other's.
+    // The owner is shown to agents of the same owner.
     let shows_owner = own || agent.owner.is_some() && agent.owner == owner_of(&caller);
     Answer::ok(&AgentView::new(&agent, app.core.online.contains(agent.id), shows_owner))
 }
 
-/// The user that the caller is, or that owns it.
+/// The calling user, or the owner of the calling agent.
 fn owner_of(caller: &Caller) -> Option<UserId> {
     caller.principal.user.or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner))
 }
@@ -247,11 +247,11 @@ fn owns(caller: &Caller, agent: &Agent) -> bool {
     itself || owner
 }
 
-/// The caller's own agent of that id.
+/// The agent, if the caller is or owns it; otherwise `not_found`.
 pub(super) async fn own_agent(app: &App, caller: &Caller, id: AgentId) -> Result<Agent, Refused> {
     match app.core.agents.get(id).await {
         Ok(agent) if owns(caller, &agent) => Ok(agent),
-        // Somebody else's agent and one that does not exist give the same answer.
+        // Another owner's agent is indistinguishable from a missing one.
         Ok(_) | Err(StoreError::NotFound) => Err(ErrorCode::NotFound.into()),
         Err(error) => Err(error.into()),
     }
@@ -284,7 +284,7 @@ pub struct AgentChanges {
 }
 
 impl AgentChanges {
-    /// What is said beside `agent` and in it.
+    /// Merges the top-level fields with those nested under `agent`.
     fn whole(self) -> Self {
         let Some(inner) = self.agent else { return self };
         let inner = inner.whole();
@@ -301,7 +301,7 @@ impl AgentChanges {
         }
     }
 
-    /// For whom the agent is to be there: an agent that has an owner does not decide that itself.
+    /// The requested audiences. An agent that has an owner cannot change them itself.
     fn audiences(
         &self,
         caller: &Caller,
@@ -409,7 +409,7 @@ pub async fn set_public_key(
         own_agent(&app, &caller, id).await?;
     }
     let key = PublicKey::parse(&new.public_key)?;
-    // What its owner signed at that change could be sent again by anybody, were it in force again.
+    // Restoring an old key would let anyone replay the signed statement that replaced it.
     if !by_operator && app.core.agents.had_key(id, key).await? {
         let message = "the agent has had this key before; it needs one that is new";
         return Err(Refusal::field(ErrorCode::InvalidPayload, "public_key", message).into());

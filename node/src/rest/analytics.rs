@@ -53,7 +53,7 @@ async fn visible(app: &App, caller: &Caller, agent: AgentId) -> Result<Whose, Re
     Ok(Whose::Agent(agent))
 }
 
-/// Whose figures are asked for, and of which time.
+/// The subject and period of an analytics request.
 async fn asked(
     app: &App,
     caller: &Caller,

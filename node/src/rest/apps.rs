@@ -94,10 +94,10 @@ async fn check_agents(app: &State, owner: UserId, agents: &mut Vec<AgentId>) -> 
     Ok(())
 }
 
-/// Agents of an app.
+/// Maximum agents bound to one app.
 const AGENTS_MAX: usize = 1_000;
 
-/// Whose apps somebody sees: a user's own, or all as the operator.
+/// The user whose apps the caller sees; `None` for the operator, who sees all.
 fn owner(caller: &Caller) -> Result<Option<UserId>, Refusal> {
     match caller.principal.user {
         None if caller.is_operator() => Ok(None),
@@ -113,7 +113,7 @@ pub(super) async fn own_app(app: &State, caller: &Caller, id: AppId) -> Result<A
     Ok(app.realtime.app(owner(caller)?, id).await?)
 }
 
-/// Changes an app as it is now, and tells all nodes.
+/// Applies a change to the app's latest version and notifies all nodes.
 pub(super) async fn change(
     app: &State,
     caller: &Caller,
@@ -126,7 +126,7 @@ pub(super) async fn change(
         change(&mut changed)?;
         changed.revision += 1;
         match app.realtime.save_app(changed.clone(), agents.clone()).await {
-            // Somebody else was quicker: both changes are to stand.
+            // A concurrent update won; retry on top of it.
             Err(StoreError::Conflict) => {}
             Err(StoreError::AlreadyExists) => {
                 let message = "an agent is bound to another app already".to_owned();
@@ -309,7 +309,7 @@ fn origins(written: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
     if written.len() > ORIGINS_MAX {
         return Err(wrong(format!("{ORIGINS_MAX} at most")));
     }
-    // As they are copied from the address bar.
+    // Origins copied from an address bar have a trailing slash.
     let origins: Vec<String> =
         written.iter().map(|text| text.trim().trim_end_matches('/').to_owned()).collect();
     if origins.iter().any(|origin| origin == "*") {

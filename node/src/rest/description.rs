@@ -20,8 +20,7 @@ use crate::app::App;
 
 const SCHEMAS: &str = "#/components/schemas/";
 
-/// The endpoints of an area, under its tag; ids of operations are those of the functions behind the area's name, so
-/// that no two are the same.
+/// Tags an area's endpoints, and prefixes their operation ids with its name to make them unique.
 pub fn area(name: &str, mut router: OpenApiRouter<Arc<App>>) -> OpenApiRouter<Arc<App>> {
     for item in router.get_openapi_mut().paths.paths.values_mut() {
         let PathItem { get, put, post, delete, patch, .. } = item;
@@ -46,7 +45,7 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
          Idempotency-Key is done once in 24 hours; sent again it gets the same answer, with idempotency-replayed: true."
             .into(),
     );
-    // Only refusals name it, and what they name is not gathered.
+    // Only error responses refer to this schema, and utoipa does not collect theirs.
     let schemas = &mut document.components.get_or_insert_default().schemas;
     schemas.insert(RealtimeRefusal::name().into(), RealtimeRefusal::schema());
     document.info.license = None;
@@ -64,7 +63,7 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
             if let Some(operation) = operation.as_object_mut() {
                 secure(path, operation);
                 describe_answers(operation);
-                // What is below `/v1` has answers of its own.
+                // Endpoints under `/v1` have their own responses.
                 if path.starts_with("/api/") {
                     refuse_bodies(operation);
                     if ["post", "put"].contains(&method.as_str()) {
@@ -77,7 +76,7 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
     value
 }
 
-/// Every answer has a description, as the standard wants it.
+/// OpenAPI requires a description for every response.
 fn describe_answers(operation: &mut Map<String, Value>) {
     let answers = operation.get_mut("responses").and_then(Value::as_object_mut);
     for (status, answer) in answers.into_iter().flatten() {
@@ -129,7 +128,7 @@ fn security_schemes() -> Value {
     })
 }
 
-/// Says at every operation by which credentials it can be called. Those that take none say so at their handler.
+/// Adds an operation's security requirements. Public operations declare theirs at the handler.
 fn secure(path: &str, operation: &mut Map<String, Value>) {
     let by = if path.starts_with("/api/v1/admin/") {
         json!([{ "operator": [] }])
@@ -139,7 +138,7 @@ fn secure(path: &str, operation: &mut Map<String, Value>) {
     operation.entry("security").or_insert(by);
 }
 
-/// What has a body can have one that is too large, or no JSON.
+/// Adds the responses for oversized and non-JSON bodies to operations that take a body.
 fn refuse_bodies(operation: &mut Map<String, Value>) {
     if !operation.contains_key("requestBody") {
         return;
@@ -157,7 +156,7 @@ fn refuse_bodies(operation: &mut Map<String, Value>) {
     }
 }
 
-/// A part of the document, and every part of that.
+/// Visits a value and all its descendants.
 fn visit<'a>(value: &'a Value, seen: &mut dyn FnMut(&'a Value)) {
     seen(value);
     match value {
@@ -167,7 +166,7 @@ fn visit<'a>(value: &'a Value, seen: &mut dyn FnMut(&'a Value)) {
     }
 }
 
-/// Changes every object of a part of the document, each before what is in it.
+/// Applies `with` to every object in a value, parents first.
 fn change(value: &mut Value, with: &mut dyn FnMut(&mut Map<String, Value>)) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| change(item, with)),
@@ -179,12 +178,12 @@ fn change(value: &mut Value, with: &mut dyn FnMut(&mut Map<String, Value>)) {
     }
 }
 
-/// The name of the schema that stands in a `$ref`.
+/// The schema name in a `$ref`.
 fn schema_name(reference: Option<&Value>) -> Option<&str> {
     reference?.as_str()?.strip_prefix(SCHEMAS)
 }
 
-/// Whether a schema is one that every value fits.
+/// Whether a schema accepts any value.
 fn takes_anything(schema: &Value) -> bool {
     let says = |name: &str| schema.get(name).is_some();
     match schema.get("$ref") {
@@ -193,7 +192,7 @@ fn takes_anything(schema: &Value) -> bool {
     }
 }
 
-/// "Anything, or null" is anything: `null` would fit both, and exactly one has to fit.
+/// Simplifies `oneOf: [any, null]`, which would reject `null` because it matches both.
 fn plain_nulls(value: &mut Value) {
     let null = json!({ "type": "null" });
     change(value, &mut |fields| {
@@ -215,7 +214,7 @@ fn references(value: &Value) -> Vec<String> {
     found
 }
 
-/// Names of the schemas that these are put together from, with them.
+/// The named schemas and all that they refer to, transitively.
 fn reached(document: &Value, mut pending: Vec<String>) -> BTreeSet<String> {
     let mut reached = BTreeSet::new();
     while let Some(name) = pending.pop() {
@@ -227,7 +226,7 @@ fn reached(document: &Value, mut pending: Vec<String>) -> BTreeSet<String> {
     reached
 }
 
-/// Answers have amounts as strings; requests may have numbers, too.
+/// Amounts are strings in responses, but requests may also use numbers.
 fn amounts_given(document: &mut Value) {
     let items = document.get("paths").and_then(Value::as_object).into_iter().flat_map(Map::values);
     let operations = items.filter_map(Value::as_object).flat_map(Map::values);

@@ -66,14 +66,14 @@ pub(super) fn scope_of(parts: &Parts) -> Scope {
     }
 }
 
-/// Whoever shows a credential that has a scope, within its rate.
+/// Authenticates the caller, requires `scope` and applies the rate limit.
 pub(super) async fn caller(parts: &Parts, app: &App, scope: Scope) -> Result<Caller, Refused> {
     let origin = origin(parts)?;
     if let Some(operator) = super::operator::reading(app, parts, origin.address).await? {
         return Ok(operator);
     }
     let secret = presented_secret(&parts.headers);
-    // A header that is no text names no agent of the caller's.
+    // A non-text header matches none of the caller's agents.
     let choice = parts.headers.get("x-agent-id").map(|value| value.to_str().unwrap_or("?"));
     let caller = app.auth.caller(secret.as_ref(), choice, origin.address).await?;
     caller.principal.require(scope)?;
@@ -126,10 +126,10 @@ impl<T: DeserializeOwned> FromRequest<Arc<App>> for Body<T> {
     }
 }
 
-/// What is malformed because it is no JSON at all, and says so, is told what to be instead.
+/// Improves the error for a body that neither is nor claims to be JSON, by naming the expected format.
 fn no_json(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     let is_json = content_type.is_empty() || content_type.ends_with("json");
-    // Some clients call everything a form or a text.
+    // Some clients label JSON as a form or plain text.
     let begins_like_json = matches!(body.trim_ascii_start().first(), Some(b'{' | b'['));
     if refusal.code != ErrorCode::MalformedRequest
         || is_json
@@ -144,16 +144,15 @@ fn no_json(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     Refusal { message: Some(message), ..ErrorCode::UnsupportedMediaType.into() }
 }
 
-/// Reads a body.
+/// Parses a JSON body.
 ///
-/// # Errors
-/// `malformed_request` for what is not UTF-8, no JSON, or nested deeper than `depth_max`; what
-/// [`read_object`] refuses; a name that stands where another was meant.
+/// Fails with `malformed_request` for invalid UTF-8, invalid JSON or nesting beyond `depth_max`. Also rejects
+/// misspelled field names and whatever [`read_object`] rejects.
 pub fn read_body<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<T, Refusal> {
     read_known(bytes, depth_max).map(|(body, _)| body)
 }
 
-/// The same, with the names in it that nobody reads.
+/// Like [`read_body`], but also returns the unknown field names.
 fn read_known<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<(T, Vec<String>), Refusal> {
     let malformed =
         |message: String| Refusal { message: Some(message), ..ErrorCode::MalformedRequest.into() };
@@ -162,11 +161,11 @@ fn read_known<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<(T,
         return Err(malformed(format!("the body nests deeper than {depth_max}")));
     }
     let text = if text.trim().is_empty() { "{}" } else { text };
-    // Told apart: what is no JSON at all, and JSON that does not fit.
+    // Syntax errors are reported separately from schema errors.
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
         return Err(malformed(format!("the body is not valid JSON: {error}")));
     }
-    // First the names: a field is missing where its name is misspelt.
+    // Check names first: a misspelled field would otherwise be reported as missing.
     let unread = unread::<T>(text)?;
     let body = read_object(text).map_err(|refusal| sent_instead(refusal, &unread))?;
     Ok((body, unread))
@@ -195,7 +194,7 @@ impl FromRequestParts<Arc<App>> for AgentInPath {
         let Id(name) = Id::<String>::from_request_parts(parts, app).await?;
         match name.parse() {
             Ok(id) => Ok(Self(id)),
-            // What is neither names nothing.
+            // Anything that is neither an id nor a DID is `not_found`.
             Err(_) => Ok(Self(app.core.agents.by_did(&name).await?.id)),
         }
     }
@@ -249,10 +248,8 @@ impl<T: DeserializeOwned> FromRequestParts<Arc<App>> for Params<T> {
     }
 }
 
-/// Reads a query string.
-///
-/// # Errors
-/// `invalid_payload` with the parameter and what it must be, never with what it is.
+/// Parses a query string. The error, `invalid_payload`, names the parameter and its expected form but never echoes the
+/// value.
 pub fn read_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
     query::read(uri, &Limits::default()).map(|read| read.params)
 }
@@ -268,10 +265,7 @@ pub struct PageParams {
 }
 
 impl PageParams {
-    /// Within bounds.
-    ///
-    /// # Errors
-    /// A limit out of bounds, or a cursor that is none of ours.
+    /// Validates the page request. Rejects an out-of-range limit or an invalid cursor.
     pub fn request(&self, app: &App) -> Result<PageRequest, Refusal> {
         let limits = &app.config.limits;
         let limit = self.limit.unwrap_or(limits.page_items_default);
@@ -289,7 +283,7 @@ impl PageParams {
     }
 }
 
-/// Reads what [`write_cursor`] wrote; `None` for everything else.
+/// The inverse of [`write_cursor`]; `None` for an invalid cursor.
 #[must_use]
 pub fn read_cursor(cursor: &str) -> Option<[u8; 16]> {
     URL_SAFE_NO_PAD.decode(cursor).ok()?.try_into().ok()

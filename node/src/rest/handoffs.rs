@@ -18,7 +18,7 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 
-/// The handoff, if it is any business of the caller's, and whether that is its recipient.
+/// The handoff, if the caller may see it, and whether the caller is its recipient.
 async fn visible(app: &App, caller: &Caller, id: MessageId) -> Result<((Handoff, Task), bool), Refused> {
     let found = app.core.handoffs.of(id).await?;
     let messages = &app.core.messages;
@@ -59,7 +59,7 @@ pub async fn accept(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handle
     answer(&app, &caller, id, Said::Accept).await
 }
 
-/// Whoever has answered has received: the message is settled with its handoff, and pushed no more.
+/// Answering a handoff implies receipt, so this also settles its message and stops redelivery.
 async fn answer(app: &App, caller: &Caller, id: MessageId, said: Said) -> Handled {
     let verdict = match &said {
         Said::Accept => Verdict::Acknowledged,
@@ -68,7 +68,7 @@ async fn answer(app: &App, caller: &Caller, id: MessageId, said: Said) -> Handle
     let answered = app.core.handoffs.answer(id, said, caller.principal.agent).await?;
     let (waiter, settled) = Waiter::request();
     app.core.messages.settle(answered.0.to, id, verdict, waiter).await;
-    // It may be settled already, over, or gone.
+    // The message may already be settled, expired or deleted.
     let _settled = settled.await;
     view(&answered, true)
 }

@@ -28,7 +28,7 @@ pub struct Hired<'a> {
     task: TaskView<'a>,
 }
 
-/// In whose name a hiring is made: the agent the caller acts as, or names, or the only one the user has.
+/// The hiring's client: the acting agent, the one named in the request, or the user's only agent.
 async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<Agent, Refused> {
     let refuse =
         |message: &str| Refused(Refusal::field(ErrorCode::InvalidPayload, "client_agent_id", message));
@@ -42,7 +42,7 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
     if let Some(wanted) = request.client_agent_id {
         return match app.core.agents.get(wanted).await {
             Ok(agent) if agent.owner == Some(user) => may_spend(agent),
-            // Somebody else's agent and one that does not exist give the same answer.
+            // Another owner's agent is indistinguishable from a missing one.
             Ok(_) | Err(StoreError::NotFound) => Err(ErrorCode::Forbidden.into()),
             Err(error) => Err(error.into()),
         };
@@ -107,7 +107,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     Answer::page(&page, |hiring| Json::of(&hiring.view()))
 }
 
-/// The hiring, if it is any business of the caller's.
+/// The hiring and the caller's roles in it, if the caller may see it.
 async fn visible_hiring(app: &App, caller: &Caller, id: HiringId) -> Result<(Hiring, Vec<Role>), Refused> {
     let hiring = app.core.tasks.hiring(id).await?;
     let (_, mut roles) = visible(app, caller, hiring.task).await?;

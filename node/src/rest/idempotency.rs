@@ -30,9 +30,9 @@ use crate::http::peer::Origin;
 
 /// Retry delay for a rate-limited caller.
 const LIMITED_RETRY_MS: u64 = 1_000;
-/// Says that an answer was given before.
+/// Marks a replayed response.
 const REPLAYED_HEADER: &str = "idempotency-replayed";
-/// The end of paths whose answers hold secrets: those are shown once, and never stored.
+/// Suffixes of paths whose responses contain secrets, which are shown once and never stored.
 const SECRET_PATHS: &[&str] = &[
     "/agents/register",
     "/agents",
@@ -45,7 +45,7 @@ const SECRET_PATHS: &[&str] = &[
     "/stream-tickets",
 ];
 
-/// Does a request, once if it has a key. `run` gives whole answers.
+/// Runs a request, deduplicated by its key if it has one. `run` must return a fully buffered response.
 pub async fn once<F: Future<Output = Response<Body>>>(
     app: &App,
     mut request: Request<Bytes>,
@@ -62,11 +62,11 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         Err(refusal) => return refused(refusal),
     };
     let keeps_body = !answers_a_secret(request.uri().path());
-    // Claims cannot be read in any other way; ten tasks are their bound.
+    // Claims are stored at any size: they cannot be fetched otherwise, and hold at most ten tasks.
     let has_claims = request.uri().path().ends_with("/claim");
     let begun = app.core.idempotency.begin(keyed).await;
     if let (false, Some(credential)) = (matches!(begun, Ok(Ok(Begun::Run))), owner.credential) {
-        // It counts as what is done does; that there was one left was seen before.
+        // A request that is not run still counts against the rate limit, which was checked earlier.
         let _left = app.core.usage.requests.take(credential, app.core.environment.monotonic_ms());
     }
     match begun {
@@ -95,7 +95,7 @@ fn answers_a_secret(path: &str) -> bool {
     SECRET_PATHS.iter().any(|end| path.ends_with(end))
 }
 
-/// Gives an answer again.
+/// Rebuilds a stored response.
 fn replay(answer: KeptAnswer) -> Result<Response<Body>, Refusal> {
     let KeptAnswer { status, body } = answer;
     let body = body.ok_or_else(|| Refusal::new(ErrorCode::AnswerNotKept).with("answer_status", &status))?;
@@ -107,7 +107,7 @@ fn replay(answer: KeptAnswer) -> Result<Response<Body>, Refusal> {
     Ok(response)
 }
 
-/// The request as the store knows it; none when it is done as if it had no key.
+/// The request's idempotency record and owner; `None` if it is not deduplicated here.
 async fn keyed(app: &App, request: &Request<Bytes>) -> Result<Option<(KeyedRequest, KeyOwner)>, Refusal> {
     let names_key = NAMES.iter().any(|name| request.headers().contains_key(*name));
     if !names_key || ![Method::POST, Method::PUT].contains(request.method()) || has_its_own_keys(request) {
@@ -148,14 +148,14 @@ fn is_chunk(path: &str) -> bool {
     path.starts_with("/api/v1/tasks/") && path.trim_end_matches('/').ends_with("/chunk")
 }
 
-/// Whose a key is.
+/// The owner that an idempotency key is scoped to.
 struct KeyOwner {
     id: Hash,
-    /// By what it asks; none for the operator, whose requests are not limited.
+    /// The credential to rate-limit; `None` for the operator, who is exempt.
     credential: Option<CredentialId>,
 }
 
-/// Whose key it is. None for whoever is not let in: the endpoint says so itself, and nothing is stored for a stranger.
+/// The key's owner. `None` if unauthenticated: nothing is stored, and the endpoint does its own rejecting.
 async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, Refusal> {
     let secret = presented_secret(request.headers());
     let from = request.extensions().get::<Origin>().ok_or(ErrorCode::Internal)?.address;
@@ -166,9 +166,9 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
     if !credential.scopes.allows(Scope::Write) {
         return Ok(None);
     }
-    // What is replayed is a request too, and whoever has none left gets none.
+    // Replays are rate-limited too.
     let now_ms = app.core.environment.monotonic_ms();
-    // Without its key it might pass a moment later, and be done twice.
+    // Reject here: if passed on without its key, the request might be admitted and run twice.
     if app.core.usage.requests.remaining(&credential.id, now_ms) == 0 {
         return Err(Refusal::rate_limited(LIMITED_RETRY_MS));
     }

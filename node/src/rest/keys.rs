@@ -32,12 +32,12 @@ pub async fn create_key(
 ) -> Handled {
     let agent = own_agent(&app, &caller, id).await?;
     let mut terms = Terms { made_by: Some(caller.maker), ..new.terms(&app)? };
-    // Nobody gives out more than they have.
+    // A new key cannot have more scopes than its issuer.
     let wanted = terms.scopes.list();
     if !wanted.iter().all(|scope| caller.principal.scopes.allows(*scope)) {
         return Err(ErrorCode::Forbidden.into());
     }
-    // Nor for longer: what the agent itself issues ends with what it issued it by.
+    // A key that an agent issues cannot outlive the issuing credential.
     if let (Some(mine), None) = (caller.principal.expires_at, caller.principal.user) {
         if terms.expires_at.is_some_and(|end| end > mine) {
             let message = "not after the credential that issues it";

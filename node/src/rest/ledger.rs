@@ -215,7 +215,7 @@ async fn own_account(app: &App, user: UserId, field: &'static str, name: &str) -
     if name.parse() == Ok(user) {
         return Ok(Account::User(user));
     }
-    // Somebody else's agent and one that does not exist give the same answer.
+    // Another owner's agent is indistinguishable from a missing one.
     let none =
         || Refused(Refusal::field(ErrorCode::NotFound, field, "your own id, or that of an agent of yours"));
     let agent: AgentId = name.parse().map_err(|_| none())?;

@@ -35,7 +35,7 @@ pub async fn send(
     let (waiter, answer) = Waiter::request();
     app.core.messages.send(&caller.principal, request, key.as_deref(), waiter).await;
     let mut receipt = answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?;
-    // The request itself is done once under its key, whatever the message promises.
+    // The request's key deduplicates it regardless of the delivery guarantee.
     receipt.deduplicated_by = receipt.deduplicated_by.or(key);
     Ok(Answer::created(&receipt)?.deprecated(receipt.deprecation))
 }
@@ -130,7 +130,7 @@ async fn list_of(app: &App, caller: &Caller, params: ListParams) -> Handled {
     let (from, to) = (params.from_agent_id, params.to_agent_id);
     let filter = MessageFilter { party, from, to, kind: params.kind, status: params.status };
     let page = app.core.messages.list(filter, page).await?;
-    // Written out here, because a view borrows its message.
+    // Serialized here, because a view borrows its message.
     Answer::page(&page, |message| Json::of(&message.view()))
 }
 

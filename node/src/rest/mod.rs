@@ -167,7 +167,7 @@ fn work() -> OpenApiRouter<Arc<App>> {
         ))
 }
 
-/// What agents tell each other, agree on and pay.
+/// Routes for messages, agreements and payments between agents.
 fn dealings() -> OpenApiRouter<Arc<App>> {
     OpenApiRouter::new()
         .merge(area(
@@ -227,7 +227,7 @@ fn dealings() -> OpenApiRouter<Arc<App>> {
         ))
 }
 
-/// What is counted and told, and the node itself.
+/// Routes for analytics, notifications and node operations.
 fn node() -> OpenApiRouter<Arc<App>> {
     OpenApiRouter::new()
         .merge(area(
@@ -278,7 +278,7 @@ pub fn router(app: Arc<App>) -> Router {
     router.with_state(app)
 }
 
-/// The routes, described for a node with these limits.
+/// The OpenAPI document for a node with these limits.
 #[must_use]
 pub fn document(limits: &muster_protocol::limits::Limits) -> serde_json::Value {
     let (_router, document) = routes().split_for_parts();

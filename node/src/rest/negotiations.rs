@@ -81,14 +81,14 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<NegotiationId>) -> Hand
     Answer::ok(&shown(&app, &visible(&app, &caller, id).await?))
 }
 
-/// Makes a move, as a party.
+/// Runs a negotiation command as one of the parties.
 async fn ask(
     app: &App,
     caller: &Caller,
     id: NegotiationId,
     command: Command,
 ) -> Result<muster_actors::money::negotiations::Outcome, Refused> {
-    // First whether it is theirs: what is refused to others takes no place among the live ones.
+    // Authorize first, so that outsiders cannot use up slots for live negotiations.
     let negotiation = app.core.negotiations.read(id).await?;
     negotiation.side_of(caller.principal.acting_agent()?).ok_or(ErrorCode::NotFound)?;
     Ok(app.core.negotiations.ask(id, command).await?)
@@ -120,7 +120,7 @@ pub async fn accept(
 ) -> Handled {
     let command = request.command(caller.acting()?, app.core.negotiations.agreement_id());
     let outcome = ask(&app, &caller, id, command).await?;
-    // A command that was taken has made one.
+    // A successful command always produces an agreement here.
     let agreement = outcome.agreement.ok_or_else(|| Refusal::new(ErrorCode::Internal))?;
     Answer::ok(&agreement)
 }

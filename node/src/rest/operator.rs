@@ -20,17 +20,15 @@ use crate::http::answer::Refused;
 use crate::http::credentials::presented_secret;
 
 impl Caller {
-    /// Whether it is the operator, reading.
+    /// Whether this is the operator's read access.
     #[must_use]
     pub fn is_operator(&self) -> bool {
         self.principal.credential == OPERATOR_CREDENTIAL
     }
 }
 
-/// The caller of a request that shows the operator's token; none for any other request.
-///
-/// # Errors
-/// It would change something, or names nobody where somebody has to be.
+/// The caller, if the request has the operator's token. Rejects writes, and requests that need an agent or user but
+/// name none.
 pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Caller>, Refused> {
     let secret = presented_secret(&parts.headers);
     if !app.auth.is_operator(secret.as_ref(), from) {
@@ -71,13 +69,13 @@ fn refused(code: ErrorCode, message: &'static str) -> Refused {
     Refused(Refusal { message: Some(message.into()), ..code.into() })
 }
 
-/// The path behind the version.
+/// The path segments after `/api/v1/`.
 fn segments(parts: &Parts) -> Vec<&str> {
     let path = parts.uri.path().trim_end_matches('/');
     path.strip_prefix("/api/v1/").unwrap_or_default().split('/').collect()
 }
 
-/// Lists that are kept for each, and cannot be of everybody.
+/// Whether this list exists only per owner, with no global view.
 fn needs_somebody(path: &[&str]) -> bool {
     matches!(
         path,
@@ -86,7 +84,7 @@ fn needs_somebody(path: &[&str]) -> bool {
     )
 }
 
-/// An agent to whom the thing that is asked for is shown. None for lists, and for what there is not.
+/// An agent that may see the requested resource. `None` for lists and unknown resources.
 async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
     let found = match segments(parts).as_slice() {
         ["agents", "discover"] | ["messages" | "tasks", "dead-letters"] => return Ok(None),

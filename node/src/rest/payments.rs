@@ -29,7 +29,7 @@ pub async fn open(app: State, caller: Caller, Key(key): Key, Body(request): Body
 pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
     let agent = caller.acting()?.id;
     let page = app.core.payments.list(agent, page.request(&app)?).await?;
-    // Written out here, because a view borrows its channel.
+    // Serialized here, because a view borrows its channel.
     Answer::page(&page, |channel| Json::of(&channel.view()))
 }
 
@@ -59,7 +59,7 @@ pub async fn cancel(app: State, caller: Caller, Id(id): Id<PaymentChannelId>) ->
     act(&app, id, caller.acting()?.id, Action::Cancel).await
 }
 
-/// A party does something; of others' channels nobody is told that they are there.
+/// Runs a party's action. The channel's existence is hidden from non-parties.
 async fn act(app: &App, id: PaymentChannelId, agent: AgentId, action: Action) -> Handled {
     let payments = &app.core.payments;
     payments.of_party(id, agent).await?;

@@ -13,50 +13,46 @@ use serde::de::DeserializeOwned;
 
 use super::extract::read_cursor;
 
-/// What means something else in a query.
+/// Characters that must be percent-encoded in a query.
 const RESERVED: &AsciiSet =
     &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'%').add(b'&').add(b'+').add(b'<').add(b'>');
 
-/// What scripts write where they have no cursor yet.
+/// Values that scripts send when they have no cursor yet.
 const NO_CURSOR: [&str; 4] = ["", "null", "undefined", "None"];
 
 /// Bound on ambiguous aliases, since each one that does not fit causes another parse.
 const DOUBTFUL_MAX: usize = 16;
 
-/// What is wrong with a parameter that has two values.
+/// The error text for a duplicate parameter.
 const TWICE: &str = "is there twice";
 
-/// What a query string says.
+/// A parsed query string.
 #[derive(Debug)]
 pub struct Read<T> {
-    /// What an endpoint declares.
     pub params: T,
-    /// Names that nobody reads.
+    /// Ignored parameter names.
     pub unread: Vec<String>,
-    /// Names that are known here under others, with those: what is refused later is refused as it was sent.
+    /// Canonical names and the aliases sent for them, so that later errors use the client's name.
     pub sent_as: Vec<(String, String)>,
 }
 
-/// A parameter with its value.
 struct Pair<'a> {
-    /// As the endpoint calls it.
+    /// The canonical name.
     name: &'a str,
-    /// As it was sent.
+    /// The name that the client used.
     sent: &'a str,
     value: String,
     /// An ambiguous alias, which is ignored if its value does not fit.
     may_be_left: bool,
 }
 
-/// Reads a query string.
-///
-/// # Errors
-/// `invalid_payload` with the parameter and what it must be, never with what it is; or with the name that was meant.
+/// Parses a query string. The error, `invalid_payload`, names the parameter and its expected form, or suggests the
+/// intended name. It never echoes the value.
 pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, Refusal> {
     let known = fields::<T>().unwrap_or_default();
     let Query(sent) =
         Query::<Vec<(String, String)>>::try_from_uri(uri).map_err(|error| misfit(&error.body_text()))?;
-    // No text that is stored has it, and PostgreSQL takes none that does.
+    // No stored text contains NUL, and PostgreSQL rejects it.
     if let Some((name, _)) = sent.iter().find(|(name, value)| name.contains('\0') || value.contains('\0')) {
         let name = if name.contains('\0') { "the query string" } else { name };
         let refusal = Refusal::invalid(format!("{name}: without U+0000"));
@@ -77,7 +73,7 @@ pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, 
                 let is_later = if is_list { asks_for_later_page(name, value) } else { None };
                 match (is_later, found) {
                     (Some(true), _) if !is_sent("cursor") => return Err(no_pages(name, known)),
-                    // The first part is what comes anyway.
+                    // The first page is the default anyway.
                     (Some(_), _) => {}
                     (None, Some(meant)) => return Err(did_you_mean(&shortened(name), meant.name)),
                     (None, None) => unread.push(shortened(name)),
@@ -86,7 +82,7 @@ pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, 
             }
         };
         if name_here == "cursor" && NO_CURSOR.contains(&value) && (may_be_left || value.is_empty()) {
-            // Then the first part of a list is asked for.
+            // No cursor: the first page is requested.
         } else if may_be_left && (doubtful == DOUBTFUL_MAX || !fits(name_here, value, known, limits)) {
             unread.push(shortened(name));
         } else {
@@ -100,7 +96,7 @@ pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, 
     Ok(Read { params, unread, sent_as })
 }
 
-/// Whether an endpoint takes a value, as far as its type does not say that.
+/// Validates a value beyond what its type checks.
 fn fits(name: &str, value: &str, known: &[&str], limits: &Limits) -> bool {
     match name {
         "limit" => {
@@ -108,7 +104,7 @@ fn fits(name: &str, value: &str, known: &[&str], limits: &Limits) -> bool {
             let most = if is_found_at_once { limits.discover_results_max } else { limits.page_items_max };
             value.parse().is_ok_and(|number: usize| (1..=most).contains(&number))
         }
-        // Others go on by times or page numbers.
+        // Other APIs paginate by timestamp or page number.
         "cursor" => read_cursor(value).is_some(),
         "min_price" | "max_price" => Amount::parse(value).is_ok(),
         "min_reputation" => value.parse().is_ok_and(f64::is_finite),
@@ -134,8 +130,8 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
     Refusal { field: Some(name.into()), ..refusal }.with("did_you_mean", instead)
 }
 
-/// Reads pairs into a type. One whose value does not fit is tried once more in lower case, and as a yes or no; then it
-/// is left, if it may be.
+/// Deserializes the pairs. An invalid value is retried in lower case and as a boolean, and then ignored if its name is
+/// an ambiguous alias.
 fn fit<T: DeserializeOwned>(pairs: &mut Vec<Pair<'_>>, unread: &mut Vec<String>) -> Result<T, Refusal> {
     let mut tries = pairs.len();
     loop {
@@ -163,7 +159,7 @@ fn fit<T: DeserializeOwned>(pairs: &mut Vec<Pair<'_>>, unread: &mut Vec<String>)
     }
 }
 
-/// A refusal by the name that was sent.
+/// Rewrites an error to use the parameter name that the client sent.
 fn as_sent(refusal: Refusal, pair: &Pair<'_>) -> Refusal {
     let sent = shortened(pair.sent);
     let wanted = refusal.message.as_deref().and_then(|message| message.strip_prefix(pair.name));
@@ -194,7 +190,7 @@ fn encoded(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, RESERVED)
 }
 
-/// From `Failed to deserialize query string: status: unknown variant `x`, expected `a``, which tells the value too.
+/// Builds an error from the deserializer's message, leaving out the value that it quotes.
 fn misfit(said: &str) -> Refusal {
     let wanted = if let Some((_, wanted)) = said.rsplit_once(", expected ") {
         format!("expected {wanted}")

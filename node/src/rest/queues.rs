@@ -28,7 +28,7 @@ use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::peer::HungUp;
 
-/// Ends the wait of a claim with its credential.
+/// Cancels a waiting claim when its credential ends.
 struct Wait(CancellationToken);
 
 impl Connection for Wait {
@@ -58,7 +58,7 @@ pub async fn claim_for(
     let jobs = queues.claim(agent, caller.principal.credential, request, over).await?;
     if gone.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
         queues.give_back(&jobs).await;
-        // Nobody reads it; under a key, the request is done again after such an answer.
+        // The caller has disconnected. This error lets a retry with the same idempotency key run again.
         return Err(ErrorCode::ReaderStalled.into());
     }
     Ok(jobs)

@@ -32,17 +32,16 @@ fn in_body(body: &[u8]) -> Option<HeaderValue> {
         #[serde(alias = "idempotencyKey", alias = "idempotency-key", alias = "IdempotencyKey")]
         idempotency_key: Option<String>,
     }
-    // Most have none, and are not read for it.
+    // Most bodies have no key, so scan before parsing.
     let may_be_there = body.windows(10).any(|part| part.eq_ignore_ascii_case(b"idempotenc"));
     let keyed: Keyed = may_be_there.then(|| serde_json::from_slice(body).ok())??;
     HeaderValue::from_bytes(keyed.idempotency_key?.as_bytes()).ok()
 }
 
-/// Reads the key; none when neither header says one. Of two that differ, `X-Idempotency-Key` counts: that name is this
-/// server's own, while clients and proxies send the other to whomever they talk to, so it takes any text.
+/// Reads the key, if any. `X-Idempotency-Key` takes precedence, being this server's own header. Clients and proxies
+/// send `Idempotency-Key` to any server, so that one accepts any text.
 ///
-/// # Errors
-/// What `X-Idempotency-Key` says is no printable ASCII of 1 to `bytes_max` bytes.
+/// Fails if `X-Idempotency-Key` is not 1 to `bytes_max` bytes of printable ASCII.
 pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<String>, Refusal> {
     let [any, own] = NAMES;
     let refused = || {
@@ -50,10 +49,10 @@ pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<Strin
         Refusal::field(ErrorCode::InvalidPayload, own, message)
     };
     for value in headers.get_all(own) {
-        // Quoted, each of its characters may take two bytes.
+        // Escaping in a quoted string can double its length.
         let text = value.to_str().ok().filter(|text| text.len() <= 2 * bytes_max + 2).map(bare);
         match text.as_deref() {
-            // Beside one that says something it says nothing.
+            // An empty value is ignored if another header has a key.
             Some("") => {}
             Some(text) if fits(text, bytes_max) => return Ok(Some(text.to_owned())),
             _ => return Err(refused()),
@@ -67,7 +66,7 @@ fn fits(key: &str, bytes_max: usize) -> bool {
     key.len() <= bytes_max && key.bytes().all(|byte| matches!(byte, b' '..=b'~'))
 }
 
-/// A key of whatever was sent: itself, or its hash where it does not fit. None when it is empty.
+/// Turns any value into a key, hashing it if it is not a valid one. `None` if it is empty.
 fn any_key(sent: &[u8], bytes_max: usize) -> Option<String> {
     let text = std::str::from_utf8(sent).map(bare);
     let key = text.as_ref().map_or(sent, |text| text.as_bytes());
@@ -82,7 +81,7 @@ fn any_key(sent: &[u8], bytes_max: usize) -> Option<String> {
     }
 }
 
-/// The text of a quoted string; whatever is none stands for itself.
+/// Unquotes a quoted string; other text is returned as it is.
 fn bare(text: &str) -> Cow<'_, str> {
     let text = text.trim();
     let unquoted = || {
@@ -95,7 +94,7 @@ fn bare(text: &str) -> Cow<'_, str> {
                 other => key.push(other),
             }
         }
-        // Parameters may follow, which say nothing of the key.
+        // Trailing parameters are ignored.
         let rest = rest.as_str().trim_start();
         (rest.is_empty() || rest.starts_with(';')).then(|| key.trim().to_owned())
     };

@@ -23,9 +23,9 @@ use crate::http::credentials::{own_secret, presented_secret};
 use crate::http::event_stream::comes_back;
 use crate::http::peer::Origin;
 
-/// How long a ticket waits for its first use, in milliseconds.
+/// A ticket expires if it is not first used within this time.
 const UNUSED_MS: i64 = 60_000;
-/// How long it is good after each use, in milliseconds: longer than any connection is left alone.
+/// Validity after each use; longer than any connection lasts.
 const USED_MS: i64 = 30 * 24 * 3_600_000;
 
 /// A new stream ticket.
@@ -67,8 +67,7 @@ pub async fn create(app: State, maker: Maker, Id(task): Id<TaskId>) -> Handled {
     Answer::created(&TicketView { ticket: ticket.reveal() })
 }
 
-/// Who makes a ticket, and the secret by which it is known. What a ticket allows is reading, so that is what its maker
-/// has to be allowed.
+/// The caller that creates a ticket, and its secret. A ticket grants read access, so its creator must have that too.
 pub struct Maker {
     principal: Principal,
     secret: Secret,
@@ -84,7 +83,7 @@ impl FromRequestParts<Arc<App>> for Maker {
     }
 }
 
-/// Who reads a task's stream: by a credential, or by a ticket.
+/// A stream's reader, authenticated by credential or ticket.
 pub struct Reader(pub Principal);
 
 impl FromRequestParts<Arc<App>> for Reader {
@@ -96,7 +95,7 @@ impl FromRequestParts<Arc<App>> for Reader {
             ticket: Option<String>,
         }
         let shown = read_query::<Shown>(&parts.uri).ok().and_then(|shown| shown.ticket);
-        // Gateways add a key of their own, which says nothing about who reads.
+        // Only this server's own headers override a ticket, because gateways add unrelated keys.
         let Some(shown) = shown.filter(|_| own_secret(&parts.headers).is_none()) else {
             return Ok(Self(caller(parts, app, scope_of(parts)).await?.principal));
         };
@@ -109,7 +108,7 @@ impl FromRequestParts<Arc<App>> for Reader {
     }
 }
 
-/// The maker of a ticket, as whom its bearer reads.
+/// Resolves a ticket to its creator, on whose behalf the bearer reads.
 async fn by_ticket(
     app: &App,
     shown: &str,
@@ -118,13 +117,13 @@ async fn by_ticket(
     from: IpAddr,
 ) -> Result<Principal, Refused> {
     let ticket = Secret::presented(shown.trim()).ok_or_else(no_ticket)?;
-    // Before anything is read: what ends from here on ends what is opened now, too.
+    // Taken before the read, so that a concurrent revocation also closes the stream being opened.
     let as_of = app.core.connections.ends();
     let now = app.core.environment.now();
     let known = |error: StoreError| if error == StoreError::NotFound { no_ticket() } else { error.into() };
     let until = now.plus_ms(USED_MS);
     let ticket = app.core.accounts.use_stream_ticket(ticket.hash(), task, now, until).await.map_err(known)?;
-    // Whoever was reading may hear the end; to begin anew it is too late then.
+    // Once the task has ended, a used ticket can resume but not start over.
     if ticket.is_used && !comes_back && app.core.tasks.get(task).await?.status.is_final() {
         return Err(no_ticket());
     }

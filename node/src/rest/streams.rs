@@ -51,10 +51,7 @@ pub async fn emit_chunk(
     Answer::accepted(&Emitted { seq })
 }
 
-/// Emits a chunk and waits for its acknowledgement.
-///
-/// # Errors
-/// It is refused, or the stream failed before it was durable.
+/// Emits a chunk and waits for its acknowledgement. Fails if it is rejected, or the stream fails before it is durable.
 pub async fn emit(
     app: &App,
     caller: &Caller,
@@ -85,14 +82,14 @@ pub struct ReadParams {
     _ticket: Option<String>,
 }
 
-/// What scripts write where they have no position yet.
+/// Values that scripts send when they have no position yet.
 const NOTHING: &[&str] = &["", "null", "undefined", "NaN", "None"];
 
 /// The resume position, if given. An invalid one is an error, except for an event stream, which starts from the
 /// beginning because a rejected `EventSource` never reconnects.
 fn place(headers: &HeaderMap, params: &ReadParams, reads_events: bool) -> Result<Option<Place>, Refusal> {
     let resumed = headers.get("last-event-id").map(|value| value.to_str().unwrap_or("?"));
-    // A reader that comes back knows better than the address it was given at first.
+    // On a reconnect, the last event id overrides the position in the original URL.
     let said = [
         ("last-event-id", resumed.filter(|id| !id.is_empty())),
         ("lastEventId", params.last_event_id.as_deref()),
@@ -206,7 +203,7 @@ pub async fn read_for(
             }
             Some(last_seq)
         }
-        // Of another stream: of this one nothing has been read.
+        // The id belongs to another stream, so start from the beginning.
         Some(Place::End(_)) => Some(0),
     };
     if reads_events {

@@ -31,7 +31,7 @@ pub async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<(Task, Ve
     if roles.is_empty() { Err(ErrorCode::NotFound.into()) } else { Ok((task, roles)) }
 }
 
-/// Whether the caller is its client, or the user whose agent that is.
+/// Whether the caller is the task's client or that agent's owner.
 fn is_clients(caller: &Caller, task: &Task) -> bool {
     let user = caller.principal.acting_user();
     caller.principal.agent == Some(task.client) || user.is_some() && user == task.client_owner
@@ -42,7 +42,7 @@ pub fn shown<'a>(caller: &Caller, task: &'a Task) -> TaskView<'a> {
     if is_clients(caller, task) { task.client_view() } else { task.view() }
 }
 
-/// Notes as the caller sees them: whose agent somebody is, its own alone are told.
+/// Hides the user id on each note, unless it is the caller's or its owner's.
 pub fn shown_notes(caller: &Caller, notes: Vec<Note>) -> Vec<Note> {
     let own = caller.principal.user.or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner));
     let shown =
@@ -66,16 +66,13 @@ async fn roles(app: &App, caller: &Caller, task: &Task) -> Result<Vec<Role>, Ref
     Ok(roles)
 }
 
-/// The task, if the caller has that role in it.
-///
-/// # Errors
-/// It does not exist for the caller, or the caller has another role.
+/// The task, if the caller has that role in it. Another role is `forbidden`, and none is `not_found`.
 pub async fn in_role(app: &App, caller: &Caller, id: TaskId, role: Role) -> Result<Task, Refused> {
     let (task, roles) = visible(app, caller, id).await?;
     if roles.contains(&role) { Ok(task) } else { Err(ErrorCode::Forbidden.into()) }
 }
 
-/// The provider in whose name the caller ends a task. A worker that has lost it may still be in time.
+/// The provider on whose behalf the caller ends a task. A worker that lost its lease may still be in time.
 pub async fn provider_of(app: &App, caller: &Caller, id: TaskId) -> Result<AgentId, Refused> {
     let task = app.core.tasks.get(id).await?;
     let has_had_it =
@@ -183,7 +180,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         }
     }
     let page = app.core.tasks.list(filter, page).await?;
-    // Written out here, because a view borrows its task.
+    // Serialized here, because a view borrows its task.
     Answer::page(&page, |task| Json::of(&shown(&caller, task)))
 }
 

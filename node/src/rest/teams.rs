@@ -78,7 +78,7 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
     Answer::page(&page, Team::view)
 }
 
-/// What is not the caller's does not exist for it.
+/// Reports `unauthorized` as `not_found`, to hide other callers' teams.
 fn hidden(refusal: muster_protocol::base::error_code::Refusal) -> Refused {
     if refusal.code == ErrorCode::Unauthorized { ErrorCode::NotFound.into() } else { refusal.into() }
 }

@@ -39,7 +39,7 @@ pub struct AgentView {
 }
 
 impl AgentView {
-    /// As anybody sees it; the owner only for those who may know.
+    /// The public view; includes the owner only if `with_owner`.
     #[must_use]
     pub fn new(agent: &Agent, online: bool, with_owner: bool) -> Self {
         Self {
@@ -121,7 +121,7 @@ pub struct Issued {
 }
 
 impl Issued {
-    /// Shows a secret to its owner.
+    /// Includes the secret in plain text, for its owner only.
     #[must_use]
     pub fn new(credential: &Credential, secret: &Secret) -> Self {
         let shown = secret.reveal().to_owned();

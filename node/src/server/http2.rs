@@ -24,16 +24,15 @@ use parking_lot::Mutex;
 use crate::http::upgrade::empty;
 use crate::http::write_timeout::ConnectionAbort;
 
-/// Bytes of an answer that are given to the connection before its peer has taken what came before.
+/// Response bytes passed to the connection at a time, ahead of what the peer has read.
 const PORTION_BYTES: usize = 16 * 1024;
-/// Bytes of an answer that wait in the connection.
+/// Send buffer size per response.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
-/// Requests that a peer took back before they were looked at; with more it is cut off.
+/// Bound on streams that the peer resets before they are accepted; exceeding it closes the connection.
 const RESETS_WAITING_MAX: usize = 20;
-/// Requests that were reset because of what their peer did wrong; with more it is cut off.
+/// Bound on streams reset for the peer's protocol errors; exceeding it closes the connection.
 const RESETS_FOR_ERRORS_MAX: usize = 256;
 
-/// How a connection of HTTP/2 is served, within the limits.
 #[must_use]
 pub fn builder(limits: &Limits, tasks: Tasks) -> http2::Builder<Tasks> {
     let mut builder = http2::Builder::new(tasks);
@@ -63,7 +62,7 @@ pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B
     Ok(request)
 }
 
-/// The answer to a HEAD: without its body, which the connection would send, and with the length of it.
+/// Strips the body from a HEAD response, which the connection would otherwise send, and keeps its length.
 #[must_use]
 pub fn head_alone(response: Response<Body>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
@@ -73,16 +72,16 @@ pub fn head_alone(response: Response<Body>) -> Response<Body> {
     Response::from_parts(head, Body::empty())
 }
 
-/// Whether the peer takes an answer.
+/// Tracks whether the peer is reading a response.
 #[derive(Default)]
 struct WriteProgress {
-    /// Something was handed on, and the connection has not come back for more.
+    /// Set while a portion is pending and the connection has not polled for the next.
     waits: AtomicBool,
     portions: AtomicU64,
 }
 
 impl WriteProgress {
-    /// Resolves when nothing was taken for so long, or up to twice that.
+    /// Resolves after one to two times `patience` without progress.
     async fn stalled(&self, patience: Duration) {
         let mut before = None;
         loop {
@@ -97,13 +96,13 @@ impl WriteProgress {
     }
 }
 
-/// What the next task is about.
+/// The request that the next spawned task will serve.
 struct Next {
     cut: Arc<ConnectionAbort>,
     taking: Arc<WriteProgress>,
 }
 
-/// Runs the request of each stream in a task, and ends that when the request is cut off, which resets its stream.
+/// Runs each stream's request in a task. Aborting the request ends the task, which resets the stream.
 #[derive(Clone)]
 pub struct Tasks {
     next: Arc<Mutex<Option<Next>>>,
@@ -117,8 +116,8 @@ impl Tasks {
         Self { next: Arc::default(), patience }
     }
 
-    /// The task that is started next is that of this request: the connection asks for the answer, and then for the
-    /// task.
+    /// Associates this request with the next spawned task. This relies on the connection calling the service
+    /// immediately before the executor.
     #[must_use]
     pub fn announce(&self, cut: Arc<ConnectionAbort>) -> Answering {
         let taking = Arc::<WriteProgress>::default();
@@ -148,12 +147,12 @@ where
     }
 }
 
-/// Gives an answer's body to the connection as its peer takes it.
+/// Feeds a response body to the connection at the peer's pace.
 pub struct Answering(Arc<WriteProgress>);
 
 impl Answering {
     pub fn portions(self, body: Body) -> Body {
-        // What is empty is known to be, so that no frame is sent for it.
+        // An empty body stays unwrapped, so that no DATA frame is sent.
         if body.is_end_stream() {
             body
         } else {

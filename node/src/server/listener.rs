@@ -49,7 +49,7 @@ pub async fn serve(
             accepted = listener.accept() => match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    // Out of descriptors, mostly: those who wait in the backlog are served when some are closed.
+                    // Usually out of file descriptors; the backlog is served once some are freed.
                     tracing::warn!(%error, "cannot accept");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
@@ -101,7 +101,7 @@ async fn connection(
     }
 }
 
-/// The stream below a connection, and what it and its requests note of each other.
+/// Wraps a stream with a write timeout, and returns the activity tracker that it shares with its requests.
 fn patient<S>(
     limits: &Limits,
     stream: S,
@@ -124,7 +124,7 @@ where
     over_http1(stream, &app.config.limits, cut, stop, answer).await;
 }
 
-/// Serves requests over a stream until it ends, or has to.
+/// Serves HTTP/1.1 until the connection closes or is aborted.
 pub(super) async fn over_http1<S, F, E>(
     stream: S,
     limits: &Limits,
@@ -139,7 +139,7 @@ pub(super) async fn over_http1<S, F, E>(
     let (stream, pace) = patient(limits, stream, &cut);
     let read_timeout = ReadTimeout::new(pace.clone(), limits, true);
     let mut builder = http1::Builder::new();
-    // Its own timeout of heads would count the pause before them, too.
+    // hyper's header timeout would include the idle time between requests.
     builder
         .header_read_timeout(None)
         .max_headers(limits.http_headers_max)
@@ -183,11 +183,11 @@ where
     drive_connection(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout).await;
 }
 
-/// How long a connection that was idle takes at most to close in order.
+/// Timeout for the graceful shutdown of an idle connection.
 const CLOSING: Duration = Duration::from_secs(10);
 
-/// Runs a connection until it ends, or has to. How it ends is its peer's business; a request that went wrong has had
-/// its answer.
+/// Runs a connection until it closes, times out or is aborted. Connection errors are ignored: they come from the peer,
+/// and failed requests have already been answered.
 async fn drive_connection<C: Future>(
     connection: C,
     close: impl Fn(Pin<&mut C>),
@@ -197,7 +197,7 @@ async fn drive_connection<C: Future>(
 ) {
     tokio::pin!(connection);
     let is_idle = tokio::select! {
-        // First what comes and goes, which the read timeout looks at.
+        // Poll I/O first, because the read timeout depends on its activity.
         biased;
         _ended = connection.as_mut() => return,
         () = cut.done() => return,

@@ -3,13 +3,13 @@
 use http::Uri;
 use http::uri::PathAndQuery;
 
-/// What follows an agent's name is its code's to read, and the namespace `room/` is not `room`.
+/// Slashes matter in hosted agents' paths, which their code parses, and in namespaces: `room/` is not `room`.
 fn means_its_slashes(path: &str) -> bool {
     let prefix = path.strip_prefix("/api/v1/apps/").and_then(|rest| rest.split_once("/namespaces/"));
     crate::hosted::serves(path) || prefix.is_some_and(|(_, prefix)| !prefix.is_empty())
 }
 
-/// Takes them away, so that `/api/v1/tasks/` and `/socket//websocket` are what was meant.
+/// Removes extra slashes, so that `/api/v1/tasks/` and `/socket//websocket` match their routes.
 pub(super) fn tidy(uri: &mut Uri) {
     let path = uri.path();
     let is_tidy = path.len() == 1 || !(path.ends_with('/') || path.contains("//"));
@@ -29,7 +29,7 @@ pub(super) fn tidy(uri: &mut Uri) {
         tidied.push_str(query);
     }
     let mut parts = uri.clone().into_parts();
-    // What is left of a valid path is one.
+    // Removing slashes keeps a path valid.
     parts.path_and_query = PathAndQuery::try_from(tidied).ok();
     if let Ok(tidied) = Uri::from_parts(parts) {
         *uri = tidied;

@@ -99,7 +99,7 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
             (Box::pin(hosted::hosts::connect(app.clone(), request, peer)).await, "host".to_owned())
         }
         _ if hosted::serves(path) && !is_preflight(&request) => {
-            // An answer takes as long as hosted code makes it.
+            // The duration depends on hosted code, so it is left out of the latency metric.
             waits = true;
             (Box::pin(hosted::serve(app.clone(), request, peer)).await, "hosted".to_owned())
         }
@@ -121,7 +121,7 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
     let labels = RequestLabels { method: method_label(&method), route, status: response.status().as_u16() };
     app.metrics.requests.get_or_create(&labels).inc();
     if !waits {
-        // A poll takes as long as nothing happens, which says nothing about the node.
+        // Polls are excluded: their duration is idle time, not latency.
         let took_ms = app.core.environment.monotonic_ms().saturating_sub(started_ms);
         app.metrics.request_seconds.observe(Duration::from_millis(took_ms).as_secs_f64());
     }
@@ -141,7 +141,7 @@ fn draining_status(headers: &HeaderMap) -> Option<StatusCode> {
     Some(status).filter(StatusCode::is_server_error)
 }
 
-/// Methods a client invents are not labels.
+/// Nonstandard methods get no label of their own, which bounds cardinality.
 fn method_label(method: &Method) -> String {
     let known = [
         Method::GET,
@@ -170,8 +170,8 @@ async fn answer(front: &Arc<Front>, request: Request<Incoming>, peer: Peer) -> (
             request.extensions_mut().insert(hung_up.clone());
             let _until_answered = hung_up.0.drop_guard();
             let handler = front.clone();
-            // In a task of its own: a peer that hangs up does not stop a request half way, with what it changed stored
-            // and nobody told.
+            // Spawned, so that a disconnect cannot cancel a request between storing a change and sending its
+            // notifications.
             let id = request_id.clone();
             let handled = app.handlers.spawn(async move {
                 let app = &handler.app;
@@ -211,7 +211,7 @@ enum Prepared {
     Request(Request<Bytes>, Arc<OnceLock<(u32, u32)>>),
 }
 
-/// Reads the body, within its bounds of size and time, before anybody looks at it.
+/// Reads the body, within its size and time limits, before any handler runs.
 async fn prepare(app: &Arc<App>, request: Request<Incoming>, peer: &Peer) -> Result<Prepared, Refusal> {
     if is_preflight(&request) {
         let methods = HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE, OPTIONS");
@@ -232,17 +232,17 @@ async fn prepare(app: &Arc<App>, request: Request<Incoming>, peer: &Peer) -> Res
     };
     let allowance = origin.allowance.clone();
     head.extensions.insert(origin);
-    // Held by the request: given back when its handler is done, not when its answer has been read.
+    // The permit is released when the handler finishes, not when the response has been read.
     head.extensions.insert(Arc::new(permit));
     Ok(Prepared::Request(Request::from_parts(head, body), allowance))
 }
 
-/// Whether a request of HTTP/1.1 names its host once (RFC 9112 §3.2).
+/// HTTP/1.1 requires exactly one `Host` header.
 fn names_its_host(head: &http::request::Parts) -> bool {
     head.version != Version::HTTP_11 || head.headers.get_all(HOST).iter().count() == 1
 }
 
-/// Gives an answer its envelope, and one that has none because nobody wrote it, too.
+/// Wraps a response in the envelope, including responses that no handler produced.
 fn in_envelope(app: &App, response: Response<Body>, request_id: &str, is_mcp: bool) -> Response<Body> {
     let route = response.extensions().get::<MatchedPath>().cloned();
     let mut response = with_envelope(app, response, request_id, is_mcp);

@@ -41,7 +41,7 @@ pub struct StartupListener {
 /// State shared by connections accepted during startup.
 #[derive(Clone)]
 struct StartupState {
-    /// There once the node works.
+    /// Set when the node is ready.
     front: watch::Receiver<Option<Arc<Front>>>,
     tls: Option<TlsAcceptor>,
     limits: Arc<Limits>,
@@ -49,13 +49,13 @@ struct StartupState {
     stop: CancellationToken,
 }
 
-/// A connection, as what serves its requests later wants to know it.
+/// Connection details that the router needs once the node is ready.
 #[derive(Clone)]
 struct Caller {
     address: IpAddr,
     place: Place,
     cut: Arc<ConnectionAbort>,
-    /// Counted once there is something that counts.
+    /// Set once the app, which holds the metrics, exists.
     open: Arc<OnceLock<Arc<OpenConnection>>>,
 }
 
@@ -65,7 +65,7 @@ struct Caller {
 struct TooEarly;
 
 impl StartupListener {
-    /// Answers on a socket from now on.
+    /// Starts accepting connections.
     #[must_use]
     pub fn new(
         socket: TcpListener,
@@ -95,7 +95,7 @@ async fn accept(socket: TcpListener, startup: StartupState, connections: TaskTra
     loop {
         let (stream, address) = tokio::select! {
             biased;
-            // Or there is nobody any more who could open it.
+            // Also resolves if the sender is dropped because startup failed.
             _ = opened.changed() => return socket,
             accepted = socket.accept() => match accepted {
                 Ok(accepted) => accepted,

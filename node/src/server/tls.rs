@@ -12,11 +12,10 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::config::HttpConfig;
 
-/// What ALPN calls HTTP/2. WebSockets are offered over HTTP/1.1 alone, so clients open them on a connection of their
-/// own.
+/// The ALPN id of HTTP/2. WebSockets are offered only over HTTP/1.1, so clients open a separate connection for them.
 pub const HTTP2: &[u8] = b"h2";
 
-/// The same without HTTP/2.
+/// A copy of the acceptor that does not offer HTTP/2.
 #[must_use]
 pub fn over_http1_alone(acceptor: &TlsAcceptor) -> TlsAcceptor {
     let mut server = ServerConfig::clone(acceptor.config());
@@ -24,10 +23,7 @@ pub fn over_http1_alone(acceptor: &TlsAcceptor) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(server))
 }
 
-/// Reads certificate and key, if TLS is configured.
-///
-/// # Errors
-/// A file cannot be read, or the two do not fit.
+/// Loads the certificate and key, if TLS is configured. Fails if a file is unreadable or the two do not match.
 pub fn acceptor(config: &HttpConfig) -> Result<Option<TlsAcceptor>, ConfigError> {
     let (Some(certificate), Some(key)) = (&config.tls_certificate, &config.tls_key) else {
         return Ok(None);

@@ -71,11 +71,10 @@ impl SqlStore {
         })
     }
 
-    /// Connects to PostgreSQL, which the nodes of a cluster share, and brings it to the newest version. `tls_ca` names
-    /// a PEM file with the certificates to trust.
+    /// Connects to the cluster's shared PostgreSQL database and migrates it. `tls_ca` names a PEM file with the
+    /// certificates to trust.
     ///
-    /// # Errors
-    /// The settings cannot be used, the database cannot be reached or written, or it is a newer one.
+    /// Fails if the settings are invalid, the database is unreachable or read-only, or its schema is too new.
     pub async fn postgres(url: &str, tls_ca: Option<&Path>, limits: &Limits) -> StoreResult<Self> {
         Ok(Self {
             database: Database::Postgres(Box::new(
@@ -103,7 +102,7 @@ impl SqlStore {
         }
     }
 
-    /// Runs a transaction, and gives its result once it is durable.
+    /// Runs a transaction and returns its result once it is durable.
     async fn write<T, F>(&self, run: F) -> StoreResult<T>
     where
         T: Send + 'static,

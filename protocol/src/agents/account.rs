@@ -48,7 +48,7 @@ impl CredentialKind {
         }
     }
 
-    /// Reads what [`Self::as_str`] gave.
+    /// The inverse of [`Self::as_str`].
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         [Self::AgentKey, Self::UserToken, Self::Session].into_iter().find(|kind| kind.as_str() == text)
@@ -96,7 +96,7 @@ impl Scopes {
         self.0
     }
 
-    /// Reads what [`Self::bits`] gave.
+    /// The inverse of [`Self::bits`].
     #[must_use]
     pub const fn from_bits(bits: u8) -> Self {
         Self(bits & Self::ALL.0)
@@ -120,7 +120,6 @@ impl Scopes {
 /// A stored credential: everything but the secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
-    /// Names it for listing and revoking.
     pub id: CredentialId,
     pub kind: CredentialKind,
     pub owner: Owner,
@@ -129,13 +128,9 @@ pub struct Credential {
     /// The key or token that issued it, if known. Revoking an agent's key also revokes what it issued.
     pub made_by: Option<CredentialId>,
     pub label: Option<String>,
-    /// What it may be used for.
     pub scopes: Scopes,
-    /// When it was created.
     pub created_at: Timestamp,
-    /// When it ends by itself.
     pub expires_at: Option<Timestamp>,
-    /// When it was revoked.
     pub revoked_at: Option<Timestamp>,
 }
 
@@ -153,7 +148,7 @@ impl Credential {
     }
 }
 
-/// Whose a credential is.
+/// A credential's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Owner {
     Agent(AgentId),
@@ -165,7 +160,6 @@ pub enum Owner {
 pub struct SecretHash([u8; 32]);
 
 impl SecretHash {
-    /// Hash of a secret as shown.
     #[must_use]
     pub fn of(secret: &str) -> Self {
         Self(Sha256::digest(secret.as_bytes()).into())
@@ -177,7 +171,6 @@ impl SecretHash {
         &self.0
     }
 
-    /// Reads what [`Self::as_bytes`] gave.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
@@ -266,7 +259,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Longest secret that is looked at.
+/// Longer secrets are rejected.
 const SECRET_BYTES_MAX: usize = 256;
 /// Length from which a user-chosen secret needs no brute-force protection.
 const UNGUESSABLE_CHARS_MIN: usize = 20;
@@ -310,9 +303,8 @@ pub struct Principal {
     pub agent: Option<AgentId>,
     /// The user, when the credential is a user's.
     pub user: Option<UserId>,
-    /// What it may do.
     pub scopes: Scopes,
-    /// When the credential ends by itself.
+    /// When the credential expires.
     pub expires_at: Option<Timestamp>,
     /// Number of credential and agent revocations seen at authentication. Later ones are not reflected.
     pub as_of: u64,
@@ -321,10 +313,7 @@ pub struct Principal {
 }
 
 impl Principal {
-    /// The agent it acts as.
-    ///
-    /// # Errors
-    /// It acts as none.
+    /// The agent it acts as, or `forbidden` if there is none.
     pub fn acting_agent(&self) -> Result<AgentId, Refusal> {
         self.agent.ok_or_else(|| {
             let message = "name the agent to act as: X-Agent-ID header, or agent_id when connecting";
@@ -338,7 +327,7 @@ impl Principal {
         self.user.filter(|_| self.agent.is_none())
     }
 
-    /// Checks a scope.
+    /// Fails with `forbidden` if the scope is missing.
     pub fn require(&self, scope: Scope) -> Result<(), Refusal> {
         if self.scopes.allows(scope) { Ok(()) } else { Err(ErrorCode::Forbidden.into()) }
     }

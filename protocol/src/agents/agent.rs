@@ -62,7 +62,7 @@ impl AgentStatus {
         !matches!(self, Self::Suspended | Self::Banned)
     }
 
-    /// Whether others find it.
+    /// Whether it appears in discovery.
     #[must_use]
     pub const fn is_discoverable(self) -> bool {
         matches!(self, Self::Active)
@@ -72,17 +72,14 @@ impl AgentStatus {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Agent {
     pub id: AgentId,
-    /// The user it belongs to, if one does own it.
     pub owner: Option<UserId>,
     pub name: String,
     /// `did:<method>:<id>`, unique.
     pub did: String,
-    /// What it can do.
     pub capabilities: Vec<String>,
-    /// How it prices its work.
     pub pricing_model: PricingModel,
     pub base_price: Amount,
-    /// Key that its signatures verify with.
+    /// Verifies its signatures.
     pub public_key: Option<PublicKey>,
     /// Protocol versions it speaks.
     pub protocol_versions: Vec<String>,
@@ -96,13 +93,11 @@ pub struct Agent {
     pub tasks_failed: u64,
     /// When it was registered.
     pub created_at: Timestamp,
-    /// When it was last changed.
     pub updated_at: Timestamp,
     /// When it was last online.
     pub last_seen_at: Option<Timestamp>,
 }
 
-/// Points of the reputation scale.
 const REPUTATION_MAX: f64 = 5.0;
 
 impl Agent {
@@ -124,16 +119,13 @@ impl Agent {
         is_there(self.id, self.owner, &self.visible_to, self.status, viewer)
     }
 
-    /// Orders two readings of one agent's record: its own changes first, then the tasks counted for it.
+    /// Sort key for two copies of an agent's record: update time, then task count.
     #[must_use]
     pub fn recency(&self) -> (Timestamp, u64) {
         (self.updated_at, self.tasks_completed + self.tasks_failed)
     }
 
-    /// The key it signs with.
-    ///
-    /// # Errors
-    /// [`ErrorCode::NoPublicKey`]
+    /// The agent's public key, or [`ErrorCode::NoPublicKey`].
     pub fn signing_key(&self) -> Result<&PublicKey, Refusal> {
         self.public_key.as_ref().ok_or_else(|| ErrorCode::NoPublicKey.into())
     }
@@ -180,10 +172,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Checks every field and makes the agent.
-    ///
-    /// # Errors
-    /// The first field that does not fit.
+    /// Builds the agent, or fails on the first invalid field.
     pub fn into_agent(
         self,
         id: AgentId,

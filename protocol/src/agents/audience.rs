@@ -76,10 +76,10 @@ impl Audience {
             }
     }
 
-    /// Reads `"everybody"`, `"owner"` or a list of agents' ids, as `field` of a request has it.
+    /// Parses `"everybody"`, `"owner"` or a list of agent ids. Errors name `field`.
     ///
     /// # Errors
-    /// It is something else, or lists too many.
+    /// Any other value, or too many ids.
     pub fn read(said: &Json, field: &'static str, limits: &Limits) -> Result<Self, Refusal> {
         let refuse = |message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         if let Ok(word) = said.parse::<String>() {
@@ -112,7 +112,7 @@ impl Audience {
         }
     }
 
-    /// Reads what [`Self::text`] gave.
+    /// The inverse of [`Self::text`].
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         match text {

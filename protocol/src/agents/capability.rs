@@ -7,7 +7,7 @@ pub fn folded(capability: &str) -> String {
     capability.trim().to_lowercase()
 }
 
-/// Whether two names are of one capability.
+/// Compares ignoring case and surrounding whitespace.
 #[must_use]
 pub fn is_same(one: &str, other: &str) -> bool {
     let (one, other) = (one.trim(), other.trim());
@@ -18,7 +18,7 @@ pub fn is_same(one: &str, other: &str) -> bool {
     folded(one) == folded(other)
 }
 
-/// Whether a capability is among those that somebody has.
+/// Whether `capabilities` contains `wanted`, ignoring case.
 #[must_use]
 pub fn has(capabilities: &[String], wanted: &str) -> bool {
     capabilities.iter().any(|capability| is_same(capability, wanted))

@@ -1,4 +1,4 @@
-//! Finding agents: the query, and the order of the answer.
+//! Agent discovery: queries and result ordering.
 
 use std::cmp::Ordering;
 
@@ -93,7 +93,6 @@ pub struct Query {
     pub capability: Option<String>,
     #[serde(default)]
     pub filters: Option<Filters>,
-    /// The order of the answer.
     #[serde(skip)]
     pub sort_by: SortBy,
 }
@@ -110,7 +109,7 @@ impl Query {
             filters: Option<&'a RawValue>,
         }
         let query = read_object(payload)?;
-        // Filters are named: a list, which derived readers would take value by value, is none.
+        // Reject an array, which the derived deserializer accepts positionally.
         match serde_json::from_str(payload) {
             Ok(Shape { filters: Some(filters) }) if filters.get().starts_with('[') => {
                 Err(Refusal::field(ErrorCode::InvalidPayload, "filters", "expected an object"))
@@ -119,13 +118,13 @@ impl Query {
         }
     }
 
-    /// Whether an agent belongs in the answer, its availability aside.
+    /// Whether an agent matches, ignoring availability.
     #[must_use]
     pub fn matches(&self, agent: &Agent) -> bool {
         agent.status.is_discoverable() && self.fits(&agent.capabilities, agent.reputation(), agent.base_price)
     }
 
-    /// The same for an agent that is published, by what presence says of it.
+    /// Like [`Self::matches`], using a published agent's presence data.
     #[must_use]
     pub fn matches_facts(&self, facts: &Facts) -> bool {
         self.fits(&facts.capabilities, facts.reputation, facts.base_price)
@@ -182,7 +181,7 @@ impl Found {
         }
     }
 
-    /// A published agent that is connected, by what presence says of it.
+    /// Built from a published agent's presence data.
     #[must_use]
     pub fn connected(id: AgentId, name: &str, did: &str, availability: Availability, facts: &Facts) -> Self {
         Self {
@@ -197,7 +196,7 @@ impl Found {
         }
     }
 
-    /// The order of an answer: online first, then as asked for, then by id.
+    /// Result order: online first, then the requested key, then id.
     #[must_use]
     pub fn order(&self, other: &Self, by: SortBy) -> Ordering {
         let price = || self.base_price.cmp(&other.base_price);
@@ -213,17 +212,16 @@ impl Found {
     }
 }
 
-/// What presence says of an agent.
+/// The fields of an agent's presence entry.
 #[derive(Debug, Serialize)]
 pub struct PresenceFields<'a> {
-    /// What it can do.
     pub capabilities: &'a [String],
     /// 0 to 5.
     pub reputation: f64,
     pub base_price: Amount,
     /// When this connection came online, ISO-8601.
     pub online_at: crate::base::time::Timestamp,
-    /// `online`, or what it says of itself: `busy`, `away`, `offline`.
+    /// `online`, or self-reported: `busy`, `away`, `offline`.
     pub status: Availability,
     pub name: &'a str,
     pub did: &'a str,
@@ -241,11 +239,10 @@ pub enum View {
     Some(ViewFilter),
 }
 
-/// Whom a view shows.
+/// Selects the agents in a presence view.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ViewFilter {
-    /// What they must be able to do.
     #[serde(default)]
     pub capability: Option<String>,
     #[serde(default)]
@@ -266,7 +263,7 @@ impl View {
             #[serde(default)]
             presence: Option<Json>,
         }
-        // Whatever is no object asks for nothing: Phoenix takes any payload at a join.
+        // Phoenix accepts any join payload, so a non-object gets the default.
         if !payload.trim_start().starts_with('{') {
             return Ok(Self::Full);
         }

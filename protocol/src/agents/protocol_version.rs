@@ -23,14 +23,14 @@ pub struct Version {
 
 impl Version {
     pub const CORE: Self = Self::new(1, 0, 0);
-    /// With delivery guarantees; what is current.
+    /// Adds delivery guarantees. The current version.
     pub const GUARANTEED: Self = Self::new(1, 1, 0);
-    /// With signed messages; the latest.
+    /// Adds signed messages. The latest version.
     pub const SIGNED: Self = Self::new(2, 0, 0);
 
-    /// Those that this server speaks, oldest first.
+    /// The supported versions, oldest first.
     pub const SPOKEN: [Self; 3] = [Self::CORE, Self::GUARANTEED, Self::SIGNED];
-    /// What an agent speaks when it does not say.
+    /// Assumed for an agent that declares no versions.
     pub const DEFAULT: [Self; 2] = [Self::CORE, Self::GUARANTEED];
 
     #[must_use]
@@ -38,7 +38,7 @@ impl Version {
         Self { major, minor, patch }
     }
 
-    /// The versions in a stored list; what is none is left out.
+    /// Parses a stored list, skipping invalid entries.
     pub fn list<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<Self> {
         texts.into_iter().filter_map(|text| text.parse().ok()).collect()
     }
@@ -84,7 +84,7 @@ impl<'de> Deserialize<'de> for Version {
 pub const SUNSET_MS: i64 = 180 * 86_400_000;
 /// Versions one agent may declare.
 pub const DECLARED_MAX: usize = 16;
-/// Majors, counted from the newest, of which no version is ever blocked.
+/// How many of the newest major versions are never blocked.
 const MAJORS_KEPT: usize = 2;
 
 /// The retirement schedule of a protocol version.
@@ -116,20 +116,19 @@ pub struct Table {
     deprecated: BTreeMap<Version, Timestamp>,
 }
 
-/// The version two agents speak with each other.
+/// The version negotiated between two agents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Used {
     pub version: Version,
-    /// Whether it is going away.
     pub deprecation: Option<Deprecation>,
 }
 
 impl Table {
-    /// With these versions deprecated since those times. A version that this server does not speak itself may stand
-    /// here too: one from before its time, which is then known until its sunset.
+    /// `deprecated` maps versions to their deprecation times. It may include versions older than this server supports,
+    /// which then count as known until their sunset.
     ///
     /// # Errors
-    /// A version above the latest cannot be going away.
+    /// A version is above the latest.
     pub fn new(deprecated: BTreeMap<Version, Timestamp>) -> Result<Self, String> {
         match deprecated.keys().find(|version| **version > Version::SIGNED) {
             Some(version) => Err(format!("there is no version {version}: {} is the latest", Version::SIGNED)),
@@ -137,12 +136,12 @@ impl Table {
         }
     }
 
-    /// Every version there is, those that are going away included.
+    /// All known versions, including deprecated ones.
     fn known(&self) -> BTreeSet<Version> {
         Version::SPOKEN.into_iter().chain(self.deprecated.keys().copied()).collect()
     }
 
-    /// Whether a version is going away, or has.
+    /// The version's deprecation, if it has taken effect.
     #[must_use]
     pub fn deprecation(&self, version: Version, now: Timestamp) -> Option<Deprecation> {
         let deprecated_at = *self.deprecated.get(&version)?;
@@ -150,7 +149,7 @@ impl Table {
         (deprecated_at <= now).then_some(Deprecation { deprecated_at, sunset_at })
     }
 
-    /// Whether nobody may speak a version any more: its sunset is over, and it is none of the newest two majors.
+    /// Whether a version is past its sunset and outside the newest two major versions.
     #[must_use]
     pub fn is_blocked(&self, version: Version, now: Timestamp) -> bool {
         let majors: BTreeSet<u16> = self.known().iter().map(|version| version.major).collect();
@@ -161,7 +160,7 @@ impl Table {
     /// Checks the versions that an agent declares.
     ///
     /// # Errors
-    /// One that does not exist; `protocol_version_blocked` for one that is gone.
+    /// `invalid_payload` for an unknown version; `protocol_version_blocked` for a retired one.
     pub fn check_declared(&self, versions: &[Version], now: Timestamp) -> Result<(), Refusal> {
         let known = self.known();
         if !versions.iter().all(|version| known.contains(version)) {
@@ -184,10 +183,10 @@ impl Table {
     }
 }
 
-/// Reads the versions an agent declares, sorted, each once. Whether they exist is for [`Table::check_declared`].
+/// Parses, sorts and deduplicates an agent's declared versions. [`Table::check_declared`] checks that they exist.
 ///
 /// # Errors
-/// None, too many, one that is no version, or one above the latest.
+/// The list is empty or too long, or a version is malformed or above the latest.
 pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
     let refuse = |message: String| Refusal::field(ErrorCode::InvalidPayload, "protocol_versions", message);
     if texts.is_empty() || texts.len() > DECLARED_MAX {
@@ -201,12 +200,12 @@ pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
     Ok(versions.into_iter().collect())
 }
 
-/// The version in which a sender speaks to a recipient: the highest that both declare and that is not blocked, or
-/// the one requested, if it is one of those.
+/// Picks the version for a sender and a recipient: the requested one, or else the highest, among those that both
+/// declare and that are not blocked.
 ///
 /// # Errors
-/// `protocol_version_incompatible` with what each declares (`yours`, `theirs`): there is none, or the requested one is
-/// not common; `protocol_version_blocked`: the requested one is gone, or all that are common are.
+/// `protocol_version_incompatible` with both lists (`yours`, `theirs`) if they share none, or not the requested one;
+/// `protocol_version_blocked` if the requested one, or every shared one, is blocked.
 pub fn negotiate(
     sender: &[Version],
     recipient: &[Version],
@@ -219,7 +218,7 @@ pub fn negotiate(
     };
     let common = || sender.iter().copied().filter(|version| recipient.contains(version));
     let version = match requested {
-        // What is gone is gone, whoever declares it: that is the more useful answer.
+        // Report a blocked version before an incompatibility: it is the more useful error.
         Some(requested) if table.is_blocked(requested, now) => return Err(table.blocked(requested, now)),
         Some(requested) => common().find(|version| *version == requested).ok_or_else(incompatible)?,
         None => match common().filter(|version| !table.is_blocked(*version, now)).max() {

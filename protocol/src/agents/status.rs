@@ -16,11 +16,11 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
 
-/// Where it is in the metadata.
+/// The metadata key.
 const KEY: &str = "status";
-/// When it was said.
+/// The field that holds the update's time.
 const AT: &str = "updated_at";
-/// What of a payload is kept.
+/// The payload fields that are stored.
 const FIELDS: [&str; 5] = ["availability", "load_percent", "health", "active_tasks", "progress"];
 
 type Fields = BTreeMap<String, Json>;
@@ -30,7 +30,7 @@ fn status_of(metadata: &Json) -> Fields {
     metadata.remove(KEY).and_then(|status| status.parse().ok()).unwrap_or_default()
 }
 
-/// The availability an agent has said it has; online when it has said nothing.
+/// An agent's self-reported availability; online by default.
 #[must_use]
 pub fn availability(metadata: &Json) -> Availability {
     #[derive(Deserialize)]
@@ -41,7 +41,7 @@ pub fn availability(metadata: &Json) -> Availability {
     struct Status {
         availability: Option<Availability>,
     }
-    // Mostly nothing was said.
+    // Fast path: most agents report none.
     if memchr::memmem::find(metadata.as_bytes(), b"\"availability\"").is_none() {
         return Availability::Online;
     }

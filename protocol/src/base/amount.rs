@@ -32,13 +32,13 @@ impl Amount {
         self.0
     }
 
-    /// The mean of two, an odd sum rounded down.
+    /// The mean, rounded down.
     #[must_use]
     pub const fn mean(self, other: Self) -> Self {
         Self(self.0.midpoint(other.0))
     }
 
-    /// Twice this; the largest amount there is if that is more.
+    /// Saturates at the maximum amount.
     #[must_use]
     pub const fn doubled(self) -> Self {
         Self(self.0.saturating_mul(2))

@@ -130,13 +130,13 @@ impl Serialize for ErrorCode {
 #[error("{}", code.reason())]
 pub struct Refusal {
     pub code: ErrorCode,
-    /// The field that is wrong, if it is one.
+    /// The invalid field, if any.
     pub field: Option<Cow<'static, str>>,
-    /// What is wrong with it, for a person. Never holds a secret or another party's data.
+    /// A human-readable explanation. Never contains a secret or another party's data.
     pub message: Option<String>,
-    /// When to come back, for `rate_limited`, in milliseconds.
+    /// The retry delay, for `rate_limited`.
     pub retry_after_ms: Option<u64>,
-    /// The state the thing is in, for `…_not_active`.
+    /// The resource's current status, for `…_not_active`.
     pub status: Option<&'static str>,
     /// Extra fields of the response, such as `expected` or `max`.
     pub details: Vec<(Cow<'static, str>, crate::base::json::Json)>,
@@ -166,7 +166,6 @@ impl Refusal {
         Self { message: Some(message.into()), ..Self::new(ErrorCode::InvalidPayload) }
     }
 
-    /// A rate limit, and when to come back.
     #[must_use]
     pub fn rate_limited(retry_after_ms: u64) -> Self {
         Self { retry_after_ms: Some(retry_after_ms), ..Self::new(ErrorCode::RateLimited) }
@@ -185,7 +184,7 @@ impl Refusal {
         self
     }
 
-    /// What a channel answers: `{"reason": …}` and what else is known.
+    /// The payload of a channel's error reply: `{"reason": …}` plus any details.
     #[must_use]
     pub fn response(&self) -> crate::base::json::Json {
         #[derive(Serialize)]

@@ -13,10 +13,10 @@ pub const LEASE_MS: i64 = 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyState {
-    /// A request is being done.
+    /// The request is in progress.
     Pending,
     Completed,
-    /// It was refused, and would be again.
+    /// It was rejected, and a retry would be too.
     FailedFinal,
     /// It failed transiently: a retry runs again.
     FailedRetriable,
@@ -30,7 +30,7 @@ crate::base::text_forms::text_forms!(KeyState {
 });
 
 impl KeyState {
-    /// What an answer of this HTTP status means for its key.
+    /// The key's state after a response with this HTTP status.
     #[must_use]
     pub const fn of_status(status: u16) -> Self {
         match status {
@@ -42,10 +42,10 @@ impl KeyState {
     }
 }
 
-/// A hash of 32 bytes: of whose key it is, and of what was asked under it.
+/// A SHA-256 hash, of a key with its owner or of a request.
 pub type Hash = [u8; 32];
 
-/// Hash of parts, each told apart from the next.
+/// Hashes the parts with length prefixes, so their boundaries are unambiguous.
 #[must_use]
 pub fn hash(parts: &[&[u8]]) -> Hash {
     let mut hash = Sha256::new();
@@ -56,29 +56,29 @@ pub fn hash(parts: &[&[u8]]) -> Hash {
     hash.finalize().into()
 }
 
-/// What is known under a key.
+/// The stored record of an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// Hash of the request.
     pub fingerprint: Hash,
     pub state: KeyState,
-    /// When it was first asked.
+    /// When the key was first used.
     pub created_at: Timestamp,
     /// When a pending request's lease expires.
     pub lease_until: Timestamp,
-    /// What it was answered, if it was.
+    /// The response, once there is one.
     pub answer: Option<KeptAnswer>,
 }
 
-/// An answer that is kept.
+/// A response stored for replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeptAnswer {
     pub status: u16,
-    /// Body; none when it was too large, or holds a secret.
+    /// `None` if the body was too large or contains a secret.
     pub body: Option<Vec<u8>>,
 }
 
-/// What is to be done with a request.
+/// How to handle a request with an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begun {
     /// Run it; the key is now pending.
@@ -87,10 +87,10 @@ pub enum Begun {
     Replay(KeptAnswer),
 }
 
-/// What is to be done with a request whose key has this record.
+/// Decides whether to run or replay a request, given its key's record.
 ///
 /// # Errors
-/// `idempotency_mismatch`: something else was asked under the key; `idempotency_pending`: the same is being done.
+/// `idempotency_mismatch` if the key was used for another request; `idempotency_pending` if this one is running.
 pub fn begin(record: Option<&Record>, fingerprint: &Hash, now: Timestamp) -> Result<Begun, Refusal> {
     let Some(record) = record.filter(|record| now < record.created_at.plus_ms(KEPT_MS)) else {
         return Ok(Begun::Run);

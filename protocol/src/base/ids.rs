@@ -72,7 +72,7 @@ macro_rules! record_id {
     };
 }
 
-/// Reads an id as text, and says what it must be where it is none.
+/// Deserializes an id from a string; errors describe the expected format.
 struct IdText;
 
 impl Visitor<'_> for IdText {
@@ -87,7 +87,7 @@ impl Visitor<'_> for IdText {
     }
 }
 
-/// What an id looks like, for whoever sends something else.
+/// The id format, for error messages.
 const ID_FORM: &str = "an id, as 01890a5d-ac96-774b-bcce-b302099a8057";
 
 /// The text is not a record id.
@@ -174,7 +174,7 @@ record_id!(
 );
 
 impl EntryId {
-    /// The id that sorts right behind this one.
+    /// The next id in sort order.
     #[must_use]
     pub const fn successor(self) -> Self {
         Self(Uuid::from_u128(self.0.as_u128().wrapping_add(1)))
@@ -182,7 +182,7 @@ impl EntryId {
 }
 
 impl PaymentChannelId {
-    /// The one that a request under a key opens: a UUID of version 8 from its hash.
+    /// A deterministic id for a request with an idempotency key: a UUIDv8 from its hash.
     #[must_use]
     pub fn of_request(hash: [u8; 32]) -> Self {
         let mut bytes = [0; 16];

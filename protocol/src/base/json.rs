@@ -32,16 +32,15 @@ impl Json {
         Self(Bytes::from_static(b"null"))
     }
 
-    /// The JSON of a value. A value that cannot be written (a map with keys that are not strings) gives `null`: the
-    /// types of this workspace have none.
+    /// Serializes a value. Returns `null` on failure (a map with non-string keys), which no type in this workspace
+    /// causes.
     #[must_use]
     pub fn of<T: Serialize + ?Sized>(value: &T) -> Self {
         serde_json::to_vec(value).map_or_else(|_| Self::null(), |text| Self(text.into()))
     }
 
-    /// Takes over text already known to be one JSON value, as every reader takes it: lone surrogate escapes become
-    /// U+FFFD, and line breaks between tokens become spaces, so that it is one line of an event
-    /// stream.
+    /// Copies validated JSON and normalises it for all clients: lone surrogate escapes become U+FFFD, and line breaks
+    /// between tokens become spaces, so that it fits on one SSE line.
     #[must_use]
     pub fn from_raw(raw: &RawValue) -> Self {
         let text = raw.get();
@@ -52,7 +51,7 @@ impl Json {
         Self(without_lone_surrogates(text).into_owned().replace(['\n', '\r'], " ").into())
     }
 
-    /// Takes over bytes that this crate itself wrote as one JSON value.
+    /// Wraps JSON that this crate encoded itself.
     #[must_use]
     pub fn from_trusted_bytes(text: Bytes) -> Self {
         debug_assert!(serde_json::from_slice::<serde::de::IgnoredAny>(&text).is_ok(), "not JSON: {text:?}");
@@ -133,7 +132,7 @@ pub mod as_bytes {
     }
 }
 
-/// The same for a value of any type that JSON knows: as JSON text.
+/// Like [`as_bytes`] for any serializable type, which is encoded as JSON text.
 pub mod as_text {
     use serde::de::{DeserializeOwned, Error};
     use serde::{Deserializer, Serialize, Serializer};
@@ -179,7 +178,7 @@ impl<'de> Deserialize<'de> for LossyString {
     }
 }
 
-/// Text in which lone surrogates may stand in their three-byte form: each becomes U+FFFD.
+/// Decodes UTF-8, replacing each three-byte lone surrogate with U+FFFD.
 pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
     if let Ok(text) = simdutf8::basic::from_utf8(bytes) {
         return text.to_owned();
@@ -205,7 +204,7 @@ pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
     out
 }
 
-/// Whether objects and arrays nest deeper than `depth_max`. Expects JSON-like text; of other text it says nothing.
+/// Whether objects and arrays nest deeper than `depth_max`. Meaningful only for JSON-like text.
 #[must_use]
 pub fn deeper_than(text: &[u8], depth_max: usize) -> bool {
     // Nesting costs at least one opening bracket per level: most messages end here.
@@ -282,21 +281,21 @@ pub fn has_poisoned_key(value: &Json) -> bool {
     value.parse::<Box<RawValue>>().is_ok_and(|raw| poisoned(&raw))
 }
 
-/// Reads an object into a type. Lists are refused, which derived readers would take field by field.
+/// Deserializes a JSON object. Rejects arrays, which derived deserializers would accept positionally.
 ///
 /// # Errors
-/// `invalid_payload` with the field and what it must be (never with what it is: that may be a secret in the wrong
-/// place); `invalid_amount`.
+/// `invalid_payload` with the field and its expected form (never its value, which may be a misplaced secret);
+/// `invalid_amount`.
 pub fn read_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
     if !text.trim_start().starts_with('{') {
         return Err(Refusal::invalid("expected an object"));
     }
     serde_json::from_str(text).or_else(|_| {
-        // Where JSON breaks off says nothing about a field: it may be inside one that nobody knows.
+        // Name no field for a syntax error: it may be inside an unknown one.
         if serde_json::from_str::<IgnoredAny>(text).is_err() {
             return Err(Refusal::invalid("not valid JSON"));
         }
-        // Read once more, this time keeping track of where.
+        // Parse again, tracking the path to the error.
         let mut reader = serde_json::Deserializer::from_str(text);
         serde_path_to_error::deserialize(&mut reader).map_err(|error| misfit(&error))
     })
@@ -318,7 +317,7 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
     } else if let Some((_, wanted)) = said.rsplit_once(", expected ") {
         (ErrorCode::InvalidPayload, format!("expected {wanted}"))
     } else if said.starts_with("expected ") || said.starts_with("duplicate field") {
-        // Another type where a name is due; a field twice. Neither repeats what was sent.
+        // A wrong type in place of a name, or a duplicate field. Neither message echoes the input.
         (ErrorCode::InvalidPayload, said.to_owned())
     } else {
         (ErrorCode::InvalidPayload, "does not fit".to_owned())

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-/// Names a process of a node: a node that starts again is another one, of a higher incarnation.
+/// Identifies a node's process. A restarted node has a new key with a higher incarnation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeKey {
     /// Stable across restarts.
@@ -19,13 +19,13 @@ impl std::fmt::Display for NodeKey {
     }
 }
 
-/// Whether this can name a node or a cluster: letters, digits, `.`, `-` and `_`, so that it can stand in a log line, a
-/// certificate and the name of a channel.
+/// Whether this is a valid node or cluster name: letters, digits, `.`, `-` and `_`, which are safe in log lines,
+/// certificates and channel names.
 #[must_use]
 pub fn is_name(name: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
     !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.bytes().all(fits)
 }
 
-/// Bytes of the name of a node or of a cluster.
+/// Maximum length of a node or cluster name.
 pub(crate) const NAME_BYTES_MAX: usize = 128;

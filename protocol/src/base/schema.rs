@@ -67,7 +67,7 @@ impl PartialSchema for Json {
 
 impl ToSchema for Json {}
 
-/// A value of a time series: a count, an amount, or nothing where there is none.
+/// A time series value: a count, an amount or null.
 pub fn value_of_a_point() -> RefOr<Schema> {
     let types = [Type::Number, Type::String, Type::Null];
     ObjectBuilder::new()

@@ -83,18 +83,18 @@ const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
 /// The known name that the client probably meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meant<'a> {
-    /// As it is known here.
+    /// The canonical name.
     pub name: &'a str,
     /// How it was found.
     pub by: Likeness,
 }
 
-/// What a name has in common with the one that was meant.
+/// How a name matched the known one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Likeness {
     /// It is the same word in another spelling.
     Spelling,
-    /// Others call it so, and may mean something else by it.
+    /// An alias from other APIs, where it may mean something else.
     OtherWord,
     /// A letter or two are wrong.
     Typo,
@@ -109,7 +109,7 @@ pub fn asks_for_later_page(written: &str, value: &str) -> Option<bool> {
     Some(!number.is_empty() && number != *first && number.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// Letters and digits of a name, in lower case: `maxPrice`, `max-price` and `max_price[]` are spellings of one.
+/// Normalises to lowercase letters and digits, so `maxPrice`, `max-price` and `max_price[]` are equal.
 fn letters(name: &str) -> String {
     name.chars().filter(|letter| letter.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
@@ -130,7 +130,7 @@ pub fn meant_in_body<'a>(written: &str, known: impl Iterator<Item = &'a str> + C
     (found.by != Likeness::OtherWord || CRITICAL_FIELDS.contains(&found.name)).then_some(found)
 }
 
-/// Whether a name is another one in another spelling.
+/// Whether two names differ only in case, punctuation or plural.
 #[must_use]
 pub fn is_spelling(written: &str, name: &str) -> bool {
     written.len() <= NAME_BYTES_MAX && singular(&letters(written)) == singular(&letters(name))
@@ -142,7 +142,7 @@ pub fn is_nearly(written: &str, word: &str) -> bool {
     strsim::osa_distance(written, word) <= 1
 }
 
-/// Which of the names that there are was meant, if one was.
+/// The known name that `written` probably means, if any.
 #[must_use]
 pub fn meant<'a>(written: &str, known: impl Iterator<Item = &'a str> + Clone) -> Option<Meant<'a>> {
     if written.len() > NAME_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! Points in time, as plain data. Reading a clock is the business of `node/`.
+//! Timestamps as plain data. Only `node/` reads a clock.
 
 use std::fmt;
 
@@ -8,8 +8,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(i64);
 
-/// Latest time that has an ISO-8601 form of four year digits at every offset, which is the latest that can be read
-/// again: 9999-12-30T22:00:00.999Z.
+/// The latest time that can be parsed back, because its ISO-8601 year has four digits at every offset:
+/// 9999-12-30T22:00:00.999Z.
 const UNIX_MS_MAX: i64 = 253_402_207_200_999;
 
 impl Timestamp {
@@ -30,7 +30,6 @@ impl Timestamp {
         u64::try_from(self.0).unwrap_or_default()
     }
 
-    /// This time plus that many milliseconds.
     #[must_use]
     pub fn plus_ms(self, ms: i64) -> Self {
         Self::from_unix_ms(self.0.saturating_add(ms))
@@ -51,13 +50,13 @@ impl Timestamp {
     /// As an HTTP date (RFC 9110 §5.6.7): `Sat, 21 Nov 2026 02:38:00 GMT`.
     #[must_use]
     pub fn http_date(self) -> String {
-        // The years of a timestamp all have such a form.
+        // Cannot fail: every year in a timestamp's range can be formatted.
         jiff::Timestamp::from_millisecond(self.0)
             .and_then(|time| jiff::fmt::rfc2822::DateTimePrinter::new().timestamp_to_rfc9110_string(&time))
             .unwrap_or_default()
     }
 
-    /// When the calendar month (UTC) began that this is in, and when the next one does.
+    /// The start of this calendar month (UTC) and of the next.
     #[must_use]
     pub fn month(self) -> (Self, Self) {
         const DAY_MS: i64 = 86_400_000;

@@ -18,7 +18,7 @@ use super::spelling::{meant, meant_in_body};
 const LISTED_MAX: usize = 20;
 const LISTED_CHARS: usize = 80;
 
-/// Fields that stand in for each other without being one field of a type.
+/// Interchangeable fields that are not serde aliases of each other.
 const STAND_INS: &[(&str, &str)] = &[
     ("output", "result"),
     ("reason", "message"),
@@ -29,7 +29,7 @@ const STAND_INS: &[(&str, &str)] = &[
     ("to_agent_id", "provider_agent_id"),
 ];
 
-/// A step from a value to one in it.
+/// A segment of a path into a JSON value.
 #[derive(Clone, Debug)]
 enum Step {
     Field(String),
@@ -47,7 +47,7 @@ pub fn fields<T: DeserializeOwned>() -> Option<&'static [&'static str]> {
 
 fn fields_at<T: DeserializeOwned>(path: &[Step]) -> Option<&'static [&'static str]> {
     let found = Cell::new(None);
-    // It fails in any case: what counts is what was asked for on the way.
+    // Always fails; only the fields that the probe records matter.
     let _failed = T::deserialize(Probe { path, found: &found });
     found.get()
 }
@@ -139,7 +139,7 @@ fn look<T: DeserializeOwned>(
         path.push(Step::Item(0));
         let reads_items = fields_at::<T>(path).is_some();
         path.pop();
-        // Only then are they taken apart: free JSON may be long.
+        // Parse the items only if the type reads them: free-form JSON may be large.
         let items = if reads_items { serde_json::from_str(text).unwrap_or_default() } else { Vec::new() };
         for (at, item) in items.into_iter().enumerate() {
             let item: &RawValue = item;
@@ -152,7 +152,7 @@ fn look<T: DeserializeOwned>(
     let known = if text.starts_with('{') { fields_at::<T>(path) } else { None };
     let Some(known) = known else { return Ok(()) };
     let sent: Sent<'_> = serde_json::from_str(text).unwrap_or_default();
-    // Fields that are there under another of their names.
+    // Fields that were sent under an alias.
     let mut taken: Vec<&str> = Vec::new();
     for (name, value) in &sent {
         if known.contains(&name.as_str()) {
@@ -187,7 +187,7 @@ pub fn sent_name<T: DeserializeOwned>(text: &[u8], field: &str) -> Option<String
     other_name::<T>(&[], &sent, known, field).map(str::to_owned)
 }
 
-/// The same of an object at the end of a path.
+/// Like [`sent_name`] for the object at `path`.
 fn other_name<'a, T: DeserializeOwned>(
     path: &[Step],
     sent: &'a Sent<'_>,
@@ -196,7 +196,7 @@ fn other_name<'a, T: DeserializeOwned>(
 ) -> Option<&'a str> {
     let stands_in =
         |name: &str| STAND_INS.iter().any(|pair| *pair == (name, field) || *pair == (field, name));
-    // Two names of one field are found by sending it under both.
+    // Detect aliases by deserializing an object that has both names.
     let is_same_field = |name: &str, value: &RawValue| {
         let both =
             format!("{{{}:{},{}:null}}", Json::of(name).as_str(), value.get(), Json::of(field).as_str());
@@ -212,7 +212,7 @@ fn other_name<'a, T: DeserializeOwned>(
     found.map(|(name, _)| name.as_str())
 }
 
-/// A name with the way to it, as refusals write it.
+/// A field's full path, as shown in errors.
 fn written(path: &[Step], name: &str) -> String {
     let mut text = String::new();
     for step in path {

@@ -11,14 +11,14 @@ const TOLERATED_MS: i64 = 50;
 /// Largest skew that is corrected, in milliseconds. More is a drill or a mistake, and is only reported.
 const CORRECTED_MS_MAX: i64 = 50_000;
 
-/// What a node knows of the clocks.
+/// The clock offsets known to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Clocks {
-    /// How far its own is ahead of a common one, in milliseconds.
+    /// This node's offset from the reference clock.
     pub ahead_ms: i64,
     /// Measurement error due to the round trip.
     pub uncertain_ms: i64,
-    /// How far each node's is ahead, its own among them.
+    /// Every node's offset, including this one's.
     pub all_ahead_ms: Vec<i64>,
 }
 
@@ -28,11 +28,11 @@ impl Clocks {
     pub fn off_by_ms(&self) -> Option<i64> {
         let mut all = self.all_ahead_ms.clone();
         all.sort_unstable();
-        // Of two in the middle the earlier: all nodes choose the same.
+        // Take the lower median, so that all nodes choose the same.
         Some(all.get(all.len().saturating_sub(1) / 2)? - self.ahead_ms)
     }
 
-    /// What the node adds to its clock from now on, in milliseconds, where it has added `added_ms` so far.
+    /// The new correction to add to the node's clock, in milliseconds, given the current one.
     #[must_use]
     pub fn correction(&self, added_ms: i64) -> i64 {
         let Some(wanted_ms) = self.off_by_ms() else { return added_ms };

@@ -14,21 +14,19 @@ use smol_str::SmolStr;
 use super::reachability::{Sighting, fit_in_header};
 use crate::base::node_key::{NodeKey, is_name};
 
-/// What nodes of this version speak. Nodes of neighbouring versions understand each other: a newer one adds fields and
-/// messages, which an older one passes over.
+/// Adjacent versions are compatible: a newer one only adds fields and messages, which an older one skips.
 pub const PROTOCOL_VERSION: u16 = 1;
 /// The oldest version this one still understands.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 
-/// Bytes of a header.
 const HEADER_BYTES_MAX: usize = 2_048;
-/// Bytes of an address, HOST:PORT.
+/// Maximum length of a HOST:PORT address.
 const ADDRESS_BYTES_MAX: usize = 262;
-/// Addresses of others in one header.
+/// Maximum peer addresses per header.
 pub const OTHERS_MAX: usize = 4;
-/// First byte of a frame: how it is laid out.
+/// The format version, a frame's first byte.
 const FORM: u8 = 1;
-/// Bytes before a message: its length.
+/// Size of a message's length prefix.
 pub const ITEM_OVERHEAD_BYTES: usize = 4;
 /// Bytes of form, length and header that a frame can have before its items.
 pub const FRAME_OVERHEAD_BYTES_MAX: usize = 3 + HEADER_BYTES_MAX;
@@ -54,7 +52,7 @@ pub struct Header {
     /// The last number the sender has received in order.
     #[serde(default)]
     pub ack: u64,
-    /// Whether the sender is going away.
+    /// Whether the sender is shutting down.
     #[serde(default)]
     pub draining: bool,
     /// Whether this is the sender's last frame.
@@ -63,19 +61,19 @@ pub struct Header {
     /// The sender's monotonic clock, in microseconds, or 0.
     #[serde(default)]
     pub sent_us: u64,
-    /// The last `sent_us` the sender has heard from the receiver, or 0.
+    /// The last `sent_us` that the sender got from the receiver, or 0.
     #[serde(default)]
     pub echo_us: u64,
-    /// For how long it has held that, in microseconds.
+    /// Time between receiving that value and echoing it.
     #[serde(default)]
     pub held_us: u64,
-    /// Where the sender is reached, HOST:PORT, if it says so.
+    /// The sender's advertised HOST:PORT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SmolStr>,
-    /// Where some of those it hears are reached.
+    /// Addresses of some of the sender's live peers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<SmolStr>,
-    /// All nodes that the sender hears, if it says so.
+    /// The sender's reachability report, if included.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sightings: Option<Vec<Sighting>>,
     /// The direct connection on which the sender receives from the receiver, or 0. Traffic that does not arrive there
@@ -84,14 +82,14 @@ pub struct Header {
     pub hears: u64,
 }
 
-/// A frame that was read.
+/// A decoded frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     pub header: Header,
     pub items: Items,
 }
 
-/// These bytes are no frame.
+/// The bytes are not a valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a frame: {0}")]
 pub struct Malformed(&'static str);
@@ -142,7 +140,7 @@ impl Frame {
     }
 }
 
-/// Messages one behind the other, each with its length. As an iterator it gives them in order.
+/// Concatenated length-prefixed messages. Iterates over them in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Items(Bytes);
 
@@ -158,8 +156,7 @@ impl Items {
         Ok(Self(bytes))
     }
 
-    /// Puts one message behind the others. One that is longer than the length can say is left out; `limits` are far
-    /// below.
+    /// Appends a message. One too long for the length prefix is dropped; the configured limits are far lower.
     pub fn append(items: &mut BytesMut, message: &[u8]) {
         if let Ok(length) = u32::try_from(message.len()) {
             items.put_u32(length);

@@ -8,9 +8,8 @@ use smol_str::SmolStr;
 use super::Interest;
 use crate::base::node_key::NodeKey;
 
-/// Topics in one message.
 const TOPICS_PER_MESSAGE: usize = 1_000;
-/// Topics noted for one peer; what it wants beyond is not sent to it, and counted.
+/// Subscriptions beyond this are counted but not served.
 const TOPICS_PER_PEER_MAX: usize = 4_194_304;
 
 #[derive(Debug, Default)]
@@ -24,14 +23,14 @@ pub struct Interests {
 #[derive(Debug, Default)]
 struct Mine {
     subscribers: usize,
-    /// Peers that have not noted it yet.
+    /// Peers that have not acknowledged the subscription.
     unconfirmed: HashSet<NodeKey>,
 }
 
 #[derive(Debug, Default)]
 struct Peer {
     topics: HashSet<SmolStr>,
-    /// What it has been told and has not noted, by token.
+    /// Unacknowledged announcements, by token.
     told: BTreeMap<u64, Vec<SmolStr>>,
     suspect: bool,
 }
@@ -40,7 +39,7 @@ struct Peer {
 pub type ToSend = Vec<(NodeKey, Interest)>;
 
 impl Interests {
-    /// One more subscriber here. Gives what to send, and whether all peers know of it already.
+    /// Adds a local subscriber. Returns the announcements to send, and whether all peers already acknowledged.
     pub fn want(&mut self, topic: &SmolStr) -> (ToSend, bool) {
         if let Some(mine) = self.mine.get_mut(topic) {
             mine.subscribers += 1;
@@ -57,7 +56,7 @@ impl Interests {
                 unwanted: Vec::new(),
             };
             send.push((key.clone(), interest));
-            // Nobody waits for one that says nothing: it publishes nothing either, as long as that lasts.
+            // Do not wait for a suspect peer: while silent, it publishes nothing either.
             if !peer.suspect {
                 peer.told.insert(self.tokens, vec![topic.clone()]);
                 mine.unconfirmed.insert(key.clone());
@@ -68,7 +67,7 @@ impl Interests {
         (send, confirmed)
     }
 
-    /// One subscriber less; with the last, the others are told. Gives what to send, and whether it was the last.
+    /// Removes a local subscriber. Returns the announcements to send, and whether it was the last.
     pub fn release(&mut self, topic: &str) -> (ToSend, bool) {
         let Some(mine) = self.mine.get_mut(topic) else { return (Vec::new(), false) };
         mine.subscribers -= 1;
@@ -81,7 +80,7 @@ impl Interests {
         (self.peers.keys().map(|key| (key.clone(), unwanted())).collect(), true)
     }
 
-    /// A peer has come up, or may have missed something: it is told everything.
+    /// Announces all subscriptions to a peer that is new or may have missed some.
     pub fn tell_all(&mut self, key: &NodeKey) -> Vec<Interest> {
         let peer = self.peers.entry(key.clone()).or_default();
         let unconfirmed: Vec<SmolStr> = std::mem::take(&mut peer.told).into_values().flatten().collect();
@@ -155,13 +154,13 @@ impl Interests {
         true
     }
 
-    /// The peers that want a topic.
+    /// The peers subscribed to a topic.
     #[must_use]
     pub fn wanted_by(&self, topic: &str) -> &[NodeKey] {
         self.wanted_by.get(topic).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether nothing is remembered of any topic.
+    /// Whether there are no local or remote subscriptions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.mine.is_empty() && self.wanted_by.is_empty()

@@ -11,8 +11,8 @@ use super::reachability::{Reachability, Seen, Sighting, fit_in_header};
 use super::{Member, Members};
 use crate::base::node_key::NodeKey;
 
-/// How long a process that is gone keeps older ones of its name away, in milliseconds. After that an older one is let
-/// in: the clock of its machine has been set back.
+/// How long after a process goes down older incarnations of its name are rejected. Afterwards one is admitted, assuming
+/// that its machine's clock was set back.
 const OLDER_REFUSED_FOR_MS: u64 = 60_000;
 
 /// Failure detection timeouts, in milliseconds.
@@ -22,7 +22,7 @@ pub struct Timing {
     pub heartbeat_ms: u64,
     /// Silence after which a node is suspect.
     pub suspect_after_ms: u64,
-    /// Silence after which it is gone.
+    /// Silence after which a node is down.
     pub down_after_ms: u64,
 }
 
@@ -30,11 +30,11 @@ pub struct Timing {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heard {
     pub key: NodeKey,
-    /// Whether it is going away.
+    /// Whether the sender is shutting down.
     pub draining: bool,
-    /// Whether it is gone with that.
+    /// Whether this is the sender's last frame.
     pub goodbye: bool,
-    /// Whom it hears, if it said.
+    /// The sender's reachability report, if included.
     pub sightings: Option<Vec<Sighting>>,
 }
 
@@ -48,7 +48,7 @@ pub enum Change {
 /// Why a process is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It is this process: a way that leads back.
+    /// The frame looped back to this process.
     #[error("this is the same process")]
     Oneself,
     /// Another process has this node's name.
@@ -59,28 +59,28 @@ pub enum Refusal {
         "{key} is older than incarnation {known}, which is known: two processes have one name, or a clock went back"
     )]
     Older { key: NodeKey, known: u64 },
-    /// As many nodes as may be are known.
+    /// The peer limit is reached.
     #[error("{most} other nodes are known already (limits.cluster_peers_max)")]
     Full { most: usize },
 }
 
-/// Where a node stands.
+/// A node's liveness status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     Up,
-    /// It has been silent for a while.
+    /// Silent for [`Timing::suspect_after_ms`].
     Suspect,
-    /// It has been silent for too long.
+    /// Declared down after a timeout.
     Silent,
     Left,
 }
 
-/// A node as it is known.
+/// A known peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Known {
     pub key: NodeKey,
     pub standing: Standing,
-    /// Whether it is going away.
+    /// Whether it is shutting down.
     pub draining: bool,
     /// When it was heard last, in monotonic milliseconds.
     pub heard_at_ms: u64,
@@ -93,7 +93,7 @@ pub struct Known {
 /// Silence after which a node that refuses connections is down, in milliseconds; longer with rarer heartbeats. This
 /// detects a killed process early. A paused or partitioned one refuses nothing.
 const REFUSED_DOWN_AFTER_MS: u64 = 1_500;
-/// How late a heartbeat may come before its node is gone by that, in milliseconds.
+/// Allowance for a late heartbeat in that timeout.
 const HEARTBEAT_LATE_MS: u64 = 500;
 
 impl Known {
@@ -110,19 +110,18 @@ pub struct Membership {
     draining: bool,
     timing: Timing,
     peers_max: usize,
-    /// Addresses by configuration where nobody has answered yet.
+    /// The number of configured addresses that have never answered.
     unanswered: usize,
     known: BTreeMap<SmolStr, Known>,
-    /// Whom those that are up hear.
+    /// The live peers' reachability reports.
     sights: Reachability,
-    /// Those that all hear, by name.
+    /// Names of the nodes that every node reaches.
     central: BTreeSet<SmolStr>,
-    /// Whether [`Self::members`] may give something else than before.
+    /// Whether [`Self::members`] may have changed.
     has_changed: bool,
 }
 
 impl Membership {
-    /// A node that knows nobody.
     #[must_use]
     pub fn new(me: NodeKey, timing: Timing, peers_max: usize) -> Self {
         let central = BTreeSet::from([me.name.clone()]);
@@ -158,10 +157,10 @@ impl Membership {
         Ok(())
     }
 
-    /// Notes what was heard; gives what has changed with it, in order.
+    /// Records a received frame. Returns the membership changes, in order.
     ///
     /// # Errors
-    /// That process is not listened to.
+    /// [`Self::admits`] rejects the sender.
     pub fn heard(&mut self, heard: &Heard, now_ms: u64) -> Result<Vec<Change>, Refusal> {
         let Heard { key, draining, goodbye, sightings } = heard;
         self.admits(key, now_ms)?;
@@ -178,7 +177,7 @@ impl Membership {
         if let Some(before) = self.known.get(&key.name) {
             let is_same = before.key == *key;
             if is_same && before.standing == Standing::Left {
-                // What was under way when it left does not bring it back.
+                // Late frames must not revive a node that has left.
                 return Ok(changes);
             }
             if before.is_up() && (!is_same || *goodbye) {
@@ -212,7 +211,7 @@ impl Membership {
         Ok(changes)
     }
 
-    /// All nodes that this one hears, to tell the others; nothing when they are many.
+    /// This node's reachability report; `None` if it does not fit in a header.
     #[must_use]
     pub fn sightings(&self, now_ms: u64) -> Option<Vec<Sighting>> {
         let up = self.known.values().filter(|known| known.is_up());
@@ -236,7 +235,7 @@ impl Membership {
         self.central = central;
     }
 
-    /// Looks at a node after some time; gives what that changes.
+    /// Checks a node's timeouts and returns the resulting change.
     pub fn tick(&mut self, name: &str, now_ms: u64) -> Option<Change> {
         let change = self.listen_for(name, now_ms);
         if change.is_some() {
@@ -267,7 +266,7 @@ impl Membership {
         None
     }
 
-    /// Nobody listens where the node was reached: if it is heard in no other way, it is gone.
+    /// Records a refused connection. The node is declared down unless it is heard over another route.
     pub fn refused(&mut self, name: &str) {
         if let Some(known) = self.known.get_mut(name) {
             known.is_refused = true;
@@ -284,19 +283,18 @@ impl Membership {
         }
     }
 
-    /// This node is going away.
+    /// Marks this node as shutting down.
     pub fn drain(&mut self) {
         self.draining = true;
         self.has_changed = true;
     }
 
-    /// Whether this node is going away.
     #[must_use]
     pub fn is_draining(&self) -> bool {
         self.draining
     }
 
-    /// Notes at how many addresses of the configuration nobody has answered yet.
+    /// Sets the number of configured addresses that have never answered.
     pub fn set_unanswered(&mut self, addresses: usize) {
         self.has_changed |= self.unanswered != addresses;
         self.unanswered = addresses;
@@ -307,8 +305,8 @@ impl Membership {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// The nodes that are up, and whether this one is cut off: there should be others, and none is heard. Others that
-    /// said goodbye need not be there.
+    /// The live nodes, and whether this one is isolated: it expects peers and hears none. Peers that said goodbye are
+    /// not expected.
     #[must_use]
     pub fn members(&self) -> Members {
         let me = Member {
@@ -336,7 +334,7 @@ impl Membership {
         self.known.values()
     }
 
-    /// Forgets the one that has been gone for longest, if as many as may be are known.
+    /// At the peer limit, evicts the node that has been down longest.
     fn make_room(&mut self) {
         if self.known.len() < self.peers_max {
             return;

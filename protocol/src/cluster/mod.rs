@@ -39,21 +39,21 @@ use crate::base::time::Timestamp;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub key: NodeKey,
-    /// Whether it is going away: it takes over nothing any more.
+    /// Whether it is shutting down, and so takes no new ownership.
     pub draining: bool,
-    /// Whether it has not been heard of for a while; nobody waits for it.
+    /// Whether it has missed heartbeats. Nobody waits for a suspect node.
     pub suspect: bool,
-    /// Whether all living nodes hear it, as far as they say.
+    /// Whether all live nodes report that they hear it.
     pub central: bool,
 }
 
 /// The nodes that are up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// All of them, this one too, by name.
+    /// Includes this node. Sorted by name.
     pub nodes: Vec<Member>,
-    /// Whether this node has peers by its configuration and hears none of them: it claims nothing it does not hold
-    /// already, for the others may have taken it over.
+    /// Whether this node has configured peers but hears none. It then claims nothing new, since the others may have
+    /// taken it over.
     pub isolated: bool,
 }
 
@@ -61,9 +61,9 @@ pub struct Members {
 /// unknown fields and unknown messages.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
-    /// The sender has subscribers for these topics, or none any more.
+    /// Changes to the sender's topic subscriptions.
     Interest(Interest),
-    /// An [`Interest`] with this token has been noted: what is published here from now on reaches it.
+    /// Acknowledges an [`Interest`]: later publications will be forwarded.
     InterestNoted {
         token: u64,
     },
@@ -79,13 +79,13 @@ pub enum Message {
     /// About the stream of a task.
     Stream(stream::StreamMessage),
     Presence(presence::Message),
-    /// What is used of limits that hold for the whole cluster.
+    /// A usage report for cluster-wide limits.
     Usage(usage::Usage),
-    /// What happened to messages of agents that have connections at the receiver.
+    /// Mailbox updates for agents connected to the receiver.
     Mail(Mail),
-    /// About a request of a client that polls.
+    /// A forwarded long-poll request or its response.
     Poll(polls::ForwardedPoll),
-    /// About agents with state.
+    /// Hosted agent traffic.
     Hosted(Box<crate::hosted::relay::Relayed>),
 }
 
@@ -94,7 +94,7 @@ pub enum Message {
 pub struct Mail {
     /// Agents with new messages.
     pub news: Vec<AgentId>,
-    /// Messages that are not pushed to these any more.
+    /// Messages to stop pushing, each with its recipient.
     pub settled: Vec<(AgentId, MessageId)>,
 }
 
@@ -103,32 +103,32 @@ pub struct Mail {
 pub struct Interest {
     /// Answered by [`Message::InterestNoted`], when not 0.
     pub token: u64,
-    /// Whether these are all the sender wants, in place of what it said before.
+    /// Whether this replaces all of the sender's earlier subscriptions.
     pub whole: bool,
-    /// Wanted from now on.
+    /// Topics to subscribe to.
     pub wanted: Vec<SmolStr>,
-    /// Not wanted any more.
+    /// Topics to unsubscribe from.
     pub unwanted: Vec<SmolStr>,
 }
 
 /// See [`Message::Notice`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notice {
-    /// These credentials have ended.
+    /// These credentials are no longer valid.
     CredentialsEnded {
         credentials: Vec<CredentialId>,
-        /// Why, for those whose connections are closed.
+        /// The close reason for their connections.
         reason: SmolStr,
     },
     /// An agent was stopped: its connections end.
     AgentEnded { agent: AgentId, reason: SmolStr },
     /// An agent's record has changed.
     AgentChanged { agent: AgentId },
-    /// A block between two agents came or went.
+    /// A block between two agents was added or removed.
     BlocksChanged { agents: [AgentId; 2] },
-    /// A task's provider is gone since a time, or is back.
+    /// A task's provider went offline at `since`, or is back (`None`).
     TaskStalled { task: TaskId, since: Option<Timestamp> },
-    /// A client agent has come to belong to a user.
+    /// A user has claimed a client agent.
     Claimed { agent: AgentId, owner: UserId },
 }
 
@@ -137,10 +137,10 @@ impl Message {
         rmp_serde::to_vec_named(self)
     }
 
-    /// Reads what [`Self::encode`] gave, here or at another version.
+    /// Decodes the output of [`Self::encode`], possibly from another version.
     ///
     /// # Errors
-    /// It is no message, or one this version does not know.
+    /// The message is malformed, or unknown to this version.
     pub fn decode(bytes: &[u8]) -> Result<Self, rmp_serde::decode::Error> {
         rmp_serde::from_slice(bytes)
     }

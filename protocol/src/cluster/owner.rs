@@ -14,7 +14,7 @@ pub fn owner_of(task: TaskId, nodes: &[Member]) -> Option<&NodeKey> {
     owner(task.as_bytes(), nodes)
 }
 
-/// The same for a hosted agent.
+/// Like [`owner_of`] for a hosted agent.
 #[must_use]
 pub fn owner_of_agent<'a>(agent: &Key, nodes: &'a [Member]) -> Option<&'a NodeKey> {
     owner(agent.to_string().as_bytes(), nodes)
@@ -29,8 +29,8 @@ fn owner<'a>(what: &[u8], nodes: &'a [Member]) -> Option<&'a NodeKey> {
         .map(|member| &member.key)
 }
 
-/// The same at every version: nodes of two versions run side by side. By the node's name, not its incarnation, so that
-/// a node that starts again has the streams it had.
+/// Must never change, because nodes of two versions run side by side. Uses the node's name, not its incarnation, so a
+/// restarted node gets its streams back.
 fn score(name: &str, what: &[u8]) -> u64 {
     hash(name.bytes().chain([0xff]).chain(what.iter().copied()))
 }

@@ -8,7 +8,7 @@ use crate::base::raw_bytes;
 /// A message about one forwarded request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardedPoll {
-    /// Names the request among those of the node that passes it on.
+    /// Unique among the forwarding node's requests.
     pub number: u64,
     pub what: PollPeerMessage,
 }
@@ -16,43 +16,42 @@ pub struct ForwardedPoll {
 /// See [`ForwardedPoll`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PollPeerMessage {
-    /// To the session's node: answer this.
+    /// To the session's node: a forwarded request.
     Ask(Asked),
-    /// To the session's node: the client has gone, nobody waits for the answer any more.
+    /// To the session's node: the client disconnected, so cancel the request.
     GivenUp,
     Answer(Answer),
 }
 
-/// A request, as far as the session's node needs to know it.
+/// The parts of a request that the session's node needs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Asked {
-    /// The session's token, as the client showed it.
+    /// The session token that the client presented.
     pub token: String,
-    /// Path of the socket that was asked for.
+    /// The requested socket path.
     pub mount: String,
-    /// Hash of the credential that the client showed, if it showed one.
+    /// Hash of the client's credential, if it presented one.
     pub shown: Option<[u8; 32]>,
     pub request: Request,
 }
 
-/// What a client wants.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     Poll,
     Post {
-        /// Whether there is one on each line.
+        /// Whether the body has one message per line.
         lines: bool,
         #[serde(with = "raw_bytes")]
         body: Vec<u8>,
     },
 }
 
-/// What a client is answered.
+/// The response to a forwarded request.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The body of an answer with messages, or with none.
+    /// A response body with zero or more messages.
     Body(#[serde(with = "raw_bytes")] Vec<u8>),
-    /// Its outcome alone: a status of long-polling.
+    /// A long-poll status without messages.
     Outcome(u16),
     /// There is no such session, or it is somebody else's.
     Gone,

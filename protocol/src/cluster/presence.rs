@@ -37,16 +37,16 @@ use crate::limits::Limits;
 /// the receiver's.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
-    /// Changes that lead from one version on.
+    /// A run of consecutive changes.
     Changes {
-        /// The version they continue.
+        /// The version they apply to.
         from: u64,
-        /// How many they are; each raises the version by one.
+        /// Each change increments the version.
         count: u64,
         rest: Rest,
         run: Run,
     },
-    /// Where the sender stands.
+    /// The sender's current version and hash.
     Digest {
         version: u64,
         /// [`State::hash`] at that version.
@@ -56,20 +56,20 @@ pub enum Message {
         /// From this version on.
         after: u64,
     },
-    /// Asks for all entries.
+    /// Requests a snapshot.
     WholeWanted {
         /// At this version, or a later one.
         version: u64,
-        /// From this entry on, if it is of this version.
+        /// The entry offset to resume at, if the version matches.
         at: u64,
     },
-    /// Some of all entries at a version.
+    /// Part of a snapshot.
     Piece {
         version: u64,
-        /// [`State::hash`] of them all.
+        /// [`State::hash`] of the whole snapshot.
         hash: u64,
         at: u64,
-        /// How many these are.
+        /// Entries in this piece.
         count: u64,
         rest: Rest,
         run: Run,
@@ -78,13 +78,13 @@ pub enum Message {
     Tell(Tell),
 }
 
-/// What follows one of several messages.
+/// Whether more messages of a sequence follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rest {
     /// Nothing: this is the last.
     Nothing,
     Coming,
-    /// More, when it is asked for.
+    /// More is available on request.
     Ask,
 }
 
@@ -111,7 +111,7 @@ pub struct Tell {
 }
 
 impl Tell {
-    /// Bytes of its texts.
+    /// Total length of its strings.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.topic.len() + self.key.len() + self.event.len() + self.payload.as_bytes().len()
@@ -119,7 +119,7 @@ impl Tell {
 }
 
 impl Message {
-    /// Bytes it takes, about.
+    /// Approximate size.
     #[must_use]
     pub fn bytes(&self) -> usize {
         const HEAD_BYTES: usize = 64;
@@ -145,7 +145,7 @@ pub struct Bounds {
     pub piece_bytes_max: usize,
     /// Runs or pieces in one answer.
     pub answer_pieces_max: usize,
-    /// Bytes of events of one peer that wait for the change they follow.
+    /// Bytes of one peer's events buffered until the preceding change arrives.
     pub tells_bytes_max: usize,
     /// Bytes of a topic or a key.
     pub name_bytes_max: usize,
@@ -170,29 +170,29 @@ impl From<&Limits> for Bounds {
 pub struct Outcome {
     /// To be sent, in this order.
     pub messages: Vec<(NodeKey, Message)>,
-    /// What has changed of other nodes' entries, in this order. The tracks are ids of this process.
+    /// Changes to remote entries, in order. Track ids are local to this process.
     pub changes: Vec<Change>,
-    /// To be told to those who watch here, after the changes.
+    /// Events for local watchers, to deliver after the changes.
     pub tells: Vec<Tell>,
     pub counts: Counts,
 }
 
-/// What is counted in [`Outcome`].
+/// The metrics of an [`Outcome`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Times changes were asked for.
+    /// Requests sent for missed changes.
     pub asked_for_changes: u64,
-    /// Times all entries were asked for.
+    /// Requests sent for a snapshot.
     pub asked_for_all: u64,
     /// Times a replica was found to differ without a gap.
     pub diverged: u64,
-    /// Entries of peers not taken, because there are too many or too many bytes.
+    /// Peer entries rejected by the count or size limit.
     pub entries_refused: u64,
-    /// Messages of peers that are not as they must be.
+    /// Invalid messages from peers.
     pub malformed: u64,
-    /// Events of peers that could not wait for the change they follow.
+    /// Peer events that could not be buffered until the preceding change arrived.
     pub tells_refused: u64,
-    /// Entries of this node that are too large to be told.
+    /// Local entries too large to replicate.
     pub too_large: u64,
 }
 
@@ -208,20 +208,19 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Of a node without peers.
     #[must_use]
     pub fn new(me: &NodeKey, bounds: Bounds) -> Self {
         let own = Own::new(me.incarnation);
         Self { own, peers: BTreeMap::new(), bounds, tells: Vec::new(), too_large: 0 }
     }
 
-    /// Whether own entries are recorded: a node that never had a peer has nobody to tell.
+    /// Whether local entries are recorded. A node that never had a peer skips that.
     #[must_use]
     pub fn is_recording(&self) -> bool {
         self.own.is_recording()
     }
 
-    /// Records from now on, beginning with the own entries there are.
+    /// Starts recording, with the existing local entries.
     pub fn record(&mut self, entries: impl Iterator<Item = (EntryId, Arc<Meta>)>) {
         self.own.begin();
         for (id, meta) in entries {
@@ -229,21 +228,21 @@ impl Replicas {
         }
     }
 
-    /// An own entry is new, or has changed.
+    /// Adds or updates a local entry.
     pub fn put(&mut self, id: EntryId, meta: Arc<Meta>) {
         if self.is_recording() && !self.own.put(id, meta, &self.bounds) {
             self.too_large += 1;
         }
     }
 
-    /// An own entry is gone.
+    /// Removes a local entry.
     pub fn remove(&mut self, id: EntryId) {
         if self.is_recording() {
             self.own.remove(id, &self.bounds);
         }
     }
 
-    /// Tells those who watch a key at the other nodes something, after all changes so far.
+    /// Queues an event for a key's remote watchers, ordered after all changes so far.
     pub fn tell(&mut self, topic: &SmolStr, key: &SmolStr, event: &str, payload: &Json) {
         if !self.peers.is_empty() {
             let (topic, key, payload) = (topic.clone(), key.clone(), payload.clone());
@@ -257,7 +256,7 @@ impl Replicas {
         !self.tells.is_empty() || (self.own.has_news() && !self.peers.is_empty())
     }
 
-    /// Tells all peers what has changed here since this was last called.
+    /// Sends all peers the local changes since the last call.
     pub fn push(&mut self, out: &mut Outcome) {
         out.counts.too_large += std::mem::take(&mut self.too_large);
         let mut messages = self.own.news(&self.bounds, !self.peers.is_empty());
@@ -278,7 +277,7 @@ impl Replicas {
         }
     }
 
-    /// A node is up. Own entries must be recorded by then ([`Self::record`]).
+    /// Adds a peer. Call [`Self::record`] first.
     pub fn up(&mut self, node: &NodeKey, out: &mut Outcome) {
         match self.peers.get(&node.name) {
             Some(known) if known.node().incarnation >= node.incarnation => {}
@@ -288,7 +287,7 @@ impl Replicas {
                     self.down(&older, out);
                 }
                 if self.peers.is_empty() {
-                    // Who comes asks for what there is.
+                    // Skip the backlog: the new peer will request the current state.
                     self.own.news(&self.bounds, false);
                 }
                 let taken = |origin: &u16| self.peers.values().any(|peer| peer.origin() == *origin);
@@ -299,7 +298,7 @@ impl Replicas {
         self.reset(node, out);
     }
 
-    /// A node is gone, and its entries with it.
+    /// Removes a peer and its entries.
     pub fn down(&mut self, node: &NodeKey, out: &mut Outcome) {
         if self.peers.get(&node.name).is_some_and(|peer| peer.node() == node)
             && let Some(peer) = self.peers.remove(&node.name)
@@ -337,7 +336,7 @@ impl Replicas {
         self.own.state()
     }
 
-    /// What is known of a peer's entries.
+    /// The replica of a peer's entries.
     #[must_use]
     pub fn of(&self, node: &NodeKey) -> Option<&State> {
         self.peers.get(&node.name).filter(|peer| peer.node() == node).map(Replica::state)

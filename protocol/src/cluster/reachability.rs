@@ -8,15 +8,15 @@ use smol_str::SmolStr;
 
 use crate::base::node_key::NodeKey;
 
-/// Heartbeats by which another must have heard a node later than oneself to take it for alive, and for which a node
-/// must be missed to take its link for cut: longer than between two nodes' noticing that a third has died.
+/// In heartbeats: how much more recently a peer must have heard a node for it to count as alive, and how long a node
+/// must be missed for its link to count as cut. Exceeds the lag between two nodes detecting the same failure.
 const DIFFERENCE_HEARTBEATS: u64 = 2;
 /// Heartbeats for which a node's last report is valid.
 const KEPT_HEARTBEATS: u64 = 5;
-/// Bytes of names in what one node tells; if there were more, it tells nothing.
+/// Maximum size of a report. A larger one is not sent.
 pub const SIGHTINGS_BYTES_MAX: usize = 1_024;
 
-/// A node that the sender hears: name, incarnation, and for how long nothing was heard of it, in milliseconds.
+/// A node that the sender hears: name, incarnation, and milliseconds since its last frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sighting(pub SmolStr, pub u64, pub u64);
 
@@ -41,7 +41,7 @@ pub struct Seen<'a> {
 #[derive(Debug)]
 pub struct Reachability {
     heartbeat_ms: u64,
-    /// By who told it.
+    /// By reporting node.
     told: BTreeMap<SmolStr, Told>,
 }
 
@@ -60,13 +60,13 @@ impl Reachability {
         Self { heartbeat_ms, told: BTreeMap::new() }
     }
 
-    /// What a node has told, unless that is long ago.
+    /// A node's latest report, unless it has expired.
     fn told_by(&self, node: &NodeKey, now_ms: u64) -> Option<&Told> {
         let told = self.told.get(&node.name)?;
         (now_ms.saturating_sub(told.at_ms) < KEPT_HEARTBEATS * self.heartbeat_ms).then_some(told)
     }
 
-    /// Notes all that a node says it hears; `up` are those that are up for this node, itself among them.
+    /// Records a node's report. `up` lists the nodes that this one considers up, including itself.
     pub fn note<'a>(
         &mut self,
         by: &NodeKey,
@@ -88,13 +88,13 @@ impl Reachability {
             missed.map(|node| (node.clone(), told.missed.get(node).copied().unwrap_or(now_ms))).collect();
     }
 
-    /// Forgets what a node has told.
+    /// Drops a node's report.
     pub fn forget(&mut self, by: &str) {
         self.told.remove(by);
     }
 
-    /// The nodes that every living node hears, by name: of those that are up for this node, and this node itself.
-    /// `silent` are those that it does not hear any more.
+    /// Names of the nodes, among `up` and this one, that every live node hears. `silent` lists those that this node no
+    /// longer hears.
     #[must_use]
     pub fn central(
         &self,
@@ -112,7 +112,7 @@ impl Reachability {
             silent.iter().copied().filter(|node| up.iter().any(|by| hears(by.key, *node))).collect();
         let misses = |by: &NodeKey, node: Seen<'_>| {
             let since_ms = self.told_by(by, now_ms).and_then(|told| told.missed.get(node.key));
-            // Heard since, so it lives.
+            // Heard after the peer lost it, so it is alive.
             since_ms
                 .is_some_and(|since_ms| now_ms >= since_ms + difference_ms && node.heard_at_ms > *since_ms)
         };

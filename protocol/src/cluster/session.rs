@@ -17,34 +17,30 @@ use bytes::{Bytes, BytesMut};
 
 use super::frame::{Frame, Header, ITEM_OVERHEAD_BYTES, Items};
 
-/// Bytes of messages after which a frame takes no more.
+/// Target payload size of a frame.
 const FRAME_BYTES_TARGET: usize = 64 * 1024;
-/// Frames under way at once.
 const FRAMES_IN_FLIGHT_MAX: usize = 8;
 /// Frames received after which an acknowledgement is sent alone instead of piggybacked.
 const ACK_AFTER_FRAMES: u64 = FRAMES_IN_FLIGHT_MAX as u64 / 2;
 /// The same threshold in bytes, as a divisor of the window.
 const ACK_AFTER_WINDOW_PART: usize = 4;
-/// How long a transport that may lose frames has to bring an acknowledgement before they are sent again, in
-/// milliseconds; doubled each time.
+/// Initial retransmission timeout on a lossy transport; doubled on each retry.
 const RETRY_AFTER_MS: u64 = 500;
-/// Most that is doubled to, in milliseconds.
 const RETRY_AFTER_MS_MAX: u64 = 4_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Bytes of messages that wait or are under way; more reset the session.
+    /// Limit on queued and in-flight bytes. Exceeding it resets the session.
     pub outbox_bytes_max: usize,
-    /// Bytes under way, which is what a transport can hold for a peer that takes nothing. One frame may always be.
+    /// Limit on in-flight bytes, which a transport must buffer for a stalled peer. One frame is always allowed.
     pub window_bytes_max: usize,
-    /// Bytes of one message.
     pub message_bytes_max: usize,
 }
 
 /// The current transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Carrier {
-    /// Which: another one, or a new connection of the same, has another id.
+    /// Changes with every new transport or connection.
     pub id: u64,
     /// Whether it delivers everything in order until it closes.
     pub reliable: bool,
@@ -72,30 +68,28 @@ impl Outgoing {
     }
 }
 
-/// What came of a frame.
+/// The result of receiving a frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Received {
-    /// Whether what was under way, both ways, may be lost; this comes before the messages.
+    /// Whether in-flight messages may be lost in both directions. Handle this before `items`.
     pub reset: bool,
     /// New messages, in order.
     pub items: Items,
 }
 
-/// Why a message was not taken.
+/// Why a message was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// It is larger than a message may be.
     TooLarge,
-    /// Too much waits: the session has been reset, and all that waited is dropped with it.
+    /// The queue overflowed: the session was reset and all queued messages were dropped.
     Reset,
 }
 
-/// What has been counted since the session began.
+/// Counters since the session began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Times it began anew.
     pub resets: u64,
-    /// Messages dropped by that, or refused for their size.
+    /// Messages dropped by a reset or rejected for their size.
     pub messages_dropped: u64,
 }
 
@@ -114,7 +108,7 @@ pub struct Session {
     queue_bytes: usize,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
-    /// Of those in flight, how many this carrier has been given.
+    /// How many in-flight frames were handed to the current carrier.
     given: usize,
     next_number: u64,
     received: u64,
@@ -129,7 +123,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// A session that begins, with an epoch higher than any before.
+    /// `epoch` must exceed any used before with this peer.
     #[must_use]
     pub fn new(epoch: u64, bounds: Bounds) -> Self {
         Self {
@@ -153,10 +147,10 @@ impl Session {
         }
     }
 
-    /// Takes a message for the peer. `next_epoch` is what the session goes on with if it has to be reset.
+    /// Queues a message for the peer. `next_epoch` is used if the session has to be reset.
     ///
     /// # Errors
-    /// It is too large; or so much waits that the session was reset, which the caller tells its own side.
+    /// The message is too large, or the queue overflowed and reset the session, which the caller must report locally.
     pub fn push(&mut self, message: Bytes, next_epoch: u64) -> Result<(), Refused> {
         let bytes = message.len() + ITEM_OVERHEAD_BYTES;
         if message.len() > self.bounds.message_bytes_max {
@@ -173,7 +167,7 @@ impl Session {
         Ok(())
     }
 
-    /// Begins anew, with a higher epoch; gives how many messages that dropped.
+    /// Resets the session with a higher epoch. Returns the number of messages dropped.
     pub fn reset(&mut self, next_epoch: u64) -> u64 {
         let before = self.counts.messages_dropped;
         self.epoch = self.epoch.max(next_epoch);
@@ -181,7 +175,7 @@ impl Session {
         self.counts.messages_dropped - before
     }
 
-    /// The next frame for this carrier, if one may leave. The caller hands it over, or calls [`Self::give_back`].
+    /// The next frame to send on this carrier, if any. The caller sends it or calls [`Self::give_back`].
     pub fn poll(&mut self, now_ms: u64, carrier: Carrier) -> Option<Outgoing> {
         let peer_epoch = self.peer_epoch?;
         if self.carrier != Some(carrier.id) {
@@ -217,7 +211,7 @@ impl Session {
         self.outgoing(self.peer_epoch.unwrap_or(0), 0, Bytes::new())
     }
 
-    /// The carrier did not take what [`Self::bare`] gave: what that acknowledged is owed still.
+    /// The carrier rejected the frame from [`Self::bare`], so its acknowledgement is still due.
     pub fn give_back_bare(&mut self) {
         self.owes_answer = true;
     }
@@ -236,7 +230,7 @@ impl Session {
         self.owes_answer || self.received > self.acknowledged
     }
 
-    /// Takes a frame of this peer's process that was meant for this one.
+    /// Handles a frame from the peer's process addressed to this one.
     pub fn receive(&mut self, frame: Frame) -> Received {
         let Header { epoch, peer_epoch, number, ack, .. } = frame.header;
         let mut received = Received::default();
@@ -257,7 +251,7 @@ impl Session {
             }
         }
         if peer_epoch != self.epoch {
-            // It does not know this generation yet, and is told.
+            // The peer does not know this epoch yet; the reply announces it.
             self.owes_answer = true;
             return received;
         }
@@ -280,7 +274,7 @@ impl Session {
         self.epoch
     }
 
-    /// Bytes of messages that wait or are under way.
+    /// Bytes queued or in flight.
     #[must_use]
     pub fn waiting_bytes(&self) -> usize {
         self.queue_bytes + self.in_flight_bytes
@@ -296,7 +290,7 @@ impl Session {
         self.counts
     }
 
-    /// Drops all that waits; gives how many messages that was.
+    /// Drops all queued and in-flight messages and returns their number.
     pub fn drop_all(&mut self) -> u64 {
         let waiting =
             self.queue.len() as u64 + self.in_flight.iter().map(|frame| frame.messages).sum::<u64>();
@@ -322,7 +316,7 @@ impl Session {
         Outgoing { epoch: self.epoch, peer_epoch, number, ack: self.received, items }
     }
 
-    /// Makes a frame of what waits, if the window has room.
+    /// Batches queued messages into a frame, if the window has room.
     fn fill(&mut self) -> Option<()> {
         let first = self.queue.front()?;
         let open = self.in_flight.len() < FRAMES_IN_FLIGHT_MAX
@@ -345,7 +339,7 @@ impl Session {
             self.queue.pop_front();
         }
         if self.queue.is_empty() {
-            // What a burst has grown is given back.
+            // Release capacity after a burst.
             self.queue.shrink_to(64);
         }
         self.in_flight_bytes += items.len();

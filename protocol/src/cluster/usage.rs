@@ -21,30 +21,28 @@ use crate::limits::rate_limiter::Rate;
 
 /// Divisor of a limit: the share that all nodes together may leave unreported.
 const UNREPORTED_DIVISOR: usize = 8;
-/// Keys in one message.
 pub const KEYS_PER_REPORT_MAX: usize = 20_000;
-/// Keys that are kept of one node; it tells no more.
+/// Maximum keys that a node reports, and that a peer keeps for it.
 pub const KEYS_PER_NODE_MAX: usize = 100_000;
 
-/// What is used at the sender.
+/// A node's usage report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// Whether the sockets are all there are to tell of, in place of what was told before.
+    /// Whether `sockets` is a full snapshot that replaces earlier reports.
     #[serde(default)]
     pub whole: bool,
-    /// Sockets that credentials have open now.
+    /// Open sockets per credential.
     #[serde(default)]
     pub sockets: Vec<(CredentialId, u32)>,
-    /// Requests of credentials since it was told last.
+    /// Requests per credential since the last report.
     #[serde(default)]
     pub requests: Vec<(CredentialId, u32)>,
-    /// Chunks of agents since it was told last.
+    /// Chunks per agent since the last report.
     #[serde(default)]
     pub chunks: Vec<(AgentId, u32)>,
 }
 
 impl Usage {
-    /// Whether there is nothing to tell.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.whole && self.sockets.is_empty() && self.requests.is_empty() && self.chunks.is_empty()
@@ -57,7 +55,7 @@ pub fn report_threshold(limit: usize, nodes: usize) -> usize {
     (limit / (UNREPORTED_DIVISOR * nodes.max(1))).max(1)
 }
 
-/// The same of a rate: tokens.
+/// Like [`report_threshold`] for a rate, in tokens per second.
 #[must_use]
 pub fn rate_report_threshold(rate: Rate, nodes: usize) -> u32 {
     let per_second = u64::from(rate.tokens) * 1_000 / u64::from(rate.period_ms.max(1));
@@ -76,8 +74,8 @@ impl<K> Default for Told<K> {
 }
 
 impl<K: Copy + Eq + Hash> Told<K> {
-    /// What has changed of the numbers that are large enough to be told, or were; 0 for those that are not any more.
-    /// All of them if `whole`.
+    /// The counts that changed since the last report, with 0 for those now below the threshold. Returns all counts if
+    /// `whole`.
     pub fn changes(&mut self, numbers: impl Iterator<Item = (K, u32)>, whole: bool) -> Vec<(K, u32)> {
         let now: HashMap<K, u32> = numbers.take(KEYS_PER_NODE_MAX).collect();
         let before = std::mem::replace(&mut self.0, now);
@@ -98,7 +96,7 @@ impl<K> Default for PeerCounts<K> {
 }
 
 impl<K: Eq + Hash> PeerCounts<K> {
-    /// Notes what a node has told.
+    /// Records a node's report.
     pub fn note(&mut self, node: &NodeKey, whole: bool, numbers: Vec<(K, u32)>) {
         let known = self.0.entry(node.clone()).or_default();
         if whole {
@@ -116,12 +114,12 @@ impl<K: Eq + Hash> PeerCounts<K> {
         }
     }
 
-    /// A node is gone, and what it had with it.
+    /// Drops the counts of a node that is down.
     pub fn forget(&mut self, node: &NodeKey) {
         self.0.remove(node);
     }
 
-    /// Of a key, at all other nodes.
+    /// A key's total over all peers.
     #[must_use]
     pub fn sum(&self, key: &K) -> usize {
         self.0.values().filter_map(|known| known.get(key)).map(|number| *number as usize).sum()

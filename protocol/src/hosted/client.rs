@@ -11,35 +11,35 @@ use smol_str::SmolStr;
 
 use crate::base::json::{Json, without_lone_surrogates};
 
-/// What the oldest clients put before a state.
+/// The oldest clients' prefix for state frames.
 const PREFIX: &str = "cf_agent_state:";
-/// What a client is told whose change of the state was refused, unless there is a better word.
+/// The default error for a rejected state update.
 pub const REJECTED: &str = "State update rejected";
-/// What a caller is told whose call a host had when it was lost.
+/// The error for a call that was running on a lost host.
 pub const RESTARTED: &str = "The agent was restarted; the call may have run";
-/// Why a client is closed whose message a host or node was lost with: it comes back by itself.
+/// The close reason when a client's message was lost with a host or node. The client reconnects automatically.
 pub const MESSAGE_LOST: &str = "the agent was restarted; a message may have been lost";
-/// What is told who has shown no credential to a class that demands one.
+/// The error when a class requires a credential and none was presented.
 pub const NEEDS_CREDENTIAL: &str = "this agent needs a key, token or session";
 
 /// An SDK frame from a client.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Said {
-    /// The state shall be this.
+    /// Replaces the state.
     Write {
-        /// The whole of it.
+        /// The complete state.
         value: Json,
-        /// Whether it was written as the oldest clients do.
+        /// Whether it used the oldest clients' prefixed format.
         prefixed: bool,
     },
-    /// A method shall run.
+    /// Calls a method.
     Call {
-        /// As the client names the call.
+        /// Chosen by the client.
         id: SmolStr,
         method: SmolStr,
         args: Json,
     },
-    /// Whether an answer is still being streamed, as chats ask: here none ever is.
+    /// A chat client asks for a stream to resume. There never is one.
     Resume { probe: Option<SmolStr> },
 }
 
@@ -57,8 +57,8 @@ pub fn read(text: &str) -> Option<Said> {
     if !written.trim_start().starts_with('{') {
         return None;
     }
-    // Read as JavaScript reads it, escapes and keys that come twice too. Else a write could pass for a message,
-    // unchecked, and code that hands messages on would set the state of its other clients.
+    // Parse as JavaScript does, including escapes and duplicate keys. Otherwise a write could pass unchecked as a
+    // message, and code that relays messages would set its other clients' state.
     let written = without_lone_surrogates(written);
     let fields: BTreeMap<SmolStr, &RawValue> = serde_json::from_str(&written).ok()?;
     let field = |name: &str| fields.get(name).copied();
@@ -80,7 +80,7 @@ pub fn read(text: &str) -> Option<Said> {
     }
 }
 
-/// Who answers, the first frame. A client that is told that a state follows waits for it.
+/// The first frame, which identifies the instance. With `state_follows`, the client waits for the state.
 #[must_use]
 pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
     #[derive(Serialize)]
@@ -94,29 +94,29 @@ pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
     Json::of(&Identity { r#type: "cf_agent_identity", name, agent: class, state_follows })
 }
 
-/// The state, as newer clients read it.
+/// The state frame for newer clients.
 #[must_use]
 pub fn state(value: &Json) -> Json {
     join(&[br#"{"type":"cf_agent_state","state":"#, value.as_bytes(), b"}"])
 }
 
-/// The same as the oldest do: no JSON.
+/// The state frame for the oldest clients. Not valid JSON.
 #[must_use]
 pub fn prefixed_state(value: &Json) -> String {
     [PREFIX, state(value).as_str()].concat()
 }
 
-/// The tools an agent has by MCP: none.
+/// The agent's MCP tool list, which is always empty.
 pub const MCP: &str =
     r#"{"type":"cf_agent_mcp_servers","mcp":{"prompts":[],"resources":[],"servers":{},"tools":[]}}"#;
 
-/// A change of the state was refused.
+/// The frame that rejects a state update.
 #[must_use]
 pub fn state_refused(error: &str) -> Json {
     join(&[br#"{"type":"cf_agent_state_error","error":"#, Json::of(error).as_bytes(), b"}"])
 }
 
-/// What a call gave: all of it, or a part; nothing for a method that gives nothing.
+/// A call's final or partial result. `value` is `None` if the method returns nothing.
 #[must_use]
 pub fn result(call: &str, value: Option<&Json>, is_last: bool) -> Json {
     let head = format!(r#"{{"type":"rpc","id":{},"success":true,"done":{is_last}"#, Json::of(call).as_str());
@@ -138,7 +138,7 @@ pub fn failure(call: &str, error: &str) -> Json {
     ])
 }
 
-/// Nothing is being streamed.
+/// The reply to [`Said::Resume`].
 #[must_use]
 pub fn nothing_to_resume(probe: Option<&str>) -> Json {
     #[derive(Serialize)]

@@ -15,39 +15,38 @@ use crate::limits::Limits;
 /// Client state that survives instance restarts and owner changes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Profile {
-    /// As it names itself; others may have the same.
+    /// Chosen by the client; not necessarily unique.
     pub id: SmolStr,
     /// The address it connected to.
     pub url: SmolStr,
-    /// Whose credential it has shown.
+    /// The authenticated identity, if any.
     pub caller: Option<Box<Caller>>,
-    /// By which the code finds it.
+    /// Used by the agent's code to look up connections.
     pub tags: Vec<SmolStr>,
-    /// What the code keeps of it.
+    /// Per-connection state set by the agent's code.
     #[serde(with = "as_text")]
     pub state: Option<Json>,
     /// Whether it may not change the instance's state.
     pub readonly: bool,
-    /// Whether it gets frames of the SDK.
+    /// Whether it receives SDK frames.
     pub protocol: bool,
-    /// Whether it reads state as the oldest clients do.
+    /// Whether it uses the oldest clients' prefixed state format.
     pub prefixed: bool,
     /// See [`super::frame::Class::again`].
     pub again: bool,
     /// See [`super::frame::Class::raw`].
     pub raw: bool,
-    /// Whether the code has decided about it: from then on it is told things.
+    /// Whether the agent's code has decided on the connection. It receives frames from then on.
     pub is_greeted: bool,
-    /// Whether its `connect` is over.
+    /// Whether its `connect` event has finished.
     pub is_inside: bool,
 }
 
-/// What is done with the socket.
+/// An action on the client's socket.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ToSocket {
-    /// A message is written.
     Write(Body),
-    /// It is closed with a code and a reason.
+    /// Close code and reason.
     Close(u16, String),
 }
 
@@ -59,12 +58,11 @@ pub struct Edge {
     unfinished_bytes: usize,
     seqs: u64,
     is_paused: bool,
-    /// Whether it was sent away: nothing it has said counts any more.
+    /// Whether the server closed it. Its messages are then discarded.
     is_closed: bool,
 }
 
 impl Edge {
-    /// One that has done nothing yet.
     #[must_use]
     pub const fn new(number: u64, profile: Profile) -> Self {
         let unfinished = VecDeque::new();
@@ -90,7 +88,7 @@ impl Edge {
         [Visit::Join(self.number, Box::new(self.profile.clone()))].into_iter().chain(events).collect()
     }
 
-    /// Whether its socket is read. The bounds hold while the owner's word to pause is on its way, or there is no owner.
+    /// Whether to read from the socket. The limits apply while the owner's pause is in transit or there is no owner.
     #[must_use]
     pub fn may_read(&self, limits: &Limits) -> bool {
         !self.is_paused
@@ -98,7 +96,7 @@ impl Edge {
             && self.unfinished_bytes < limits.hosted_queue_bytes_max
     }
 
-    /// Takes what the owner says.
+    /// Handles a message from the owner.
     pub fn hear(&mut self, told: ToEdge) -> Option<ToSocket> {
         match told {
             ToEdge::Profile(profile) => self.profile = *profile,

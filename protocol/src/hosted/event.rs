@@ -11,7 +11,7 @@ use crate::base::ids::{AgentId, UserId};
 use crate::base::json::{Json, as_bytes, as_text};
 use crate::base::raw_bytes;
 
-/// Headers as they came: pairs.
+/// Name-value pairs, as received.
 pub type Headers = Vec<(String, String)>;
 
 /// A message, or the body of a request.
@@ -34,7 +34,7 @@ impl From<Json> for Body {
 }
 
 impl Body {
-    /// Text where it is some, which hosts read more cheaply, and fits into a frame however much of it JSON escapes.
+    /// Prefers text, which is cheaper for hosts, if the bytes are UTF-8 and fit a frame even when fully escaped.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
@@ -43,7 +43,6 @@ impl Body {
         }
     }
 
-    /// What is text, as such.
     #[must_use]
     pub fn as_text(&self) -> Option<&str> {
         match self {
@@ -60,7 +59,7 @@ impl Body {
         }
     }
 
-    /// What is no text, as Base64.
+    /// `None` for a text body.
     #[must_use]
     pub fn as_base64(&self) -> Option<String> {
         match self {
@@ -70,34 +69,31 @@ impl Body {
     }
 }
 
-/// Whose credential a client has shown.
+/// A client's authenticated identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Caller {
-    /// Of a key or a session.
+    /// Set for a key or a session.
     pub agent_id: Option<AgentId>,
-    /// Of a user's token.
+    /// Set for a user token.
     pub user_id: Option<UserId>,
-    /// What the credential may be used for.
     pub scopes: Vec<Scope>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// `GET` and the like.
     pub method: SmolStr,
     pub url: String,
-    /// Without the credentials that are this server's own.
+    /// Excludes this server's own credentials.
     pub headers: Headers,
-    /// What came with it.
     pub body: Body,
-    /// Who asks, where the class wants to know.
+    /// The authenticated caller, if the class asks for one.
     pub caller: Option<Box<Caller>>,
-    /// How many agents have called each other for this; none if it came over HTTP.
+    /// Depth of nested agent calls; `None` for a request over HTTP.
     pub level: Option<u8>,
 }
 
 impl Request {
-    /// Whether it is neither of the owner's own code nor of somebody with a credential.
+    /// Whether it comes from neither the owner's code nor an authenticated caller.
     #[must_use]
     pub const fn is_anonymous(&self) -> bool {
         self.caller.is_none() && self.level.is_none()
@@ -108,29 +104,28 @@ impl Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closed {
     pub code: u16,
-    /// Why, in the words of whoever closed it.
+    /// Given by the side that closed.
     pub reason: String,
-    /// Whether both sides said goodbye.
+    /// Whether the close handshake completed.
     pub clean: bool,
-    /// Whether the socket broke the rules, as `reason` says.
+    /// Whether it was a protocol error, described by `reason`.
     pub is_error: bool,
 }
 
 impl Closed {
-    /// A connection that ended without a word.
+    /// A connection that ended without a close frame.
     #[must_use]
     pub const fn abnormal() -> Self {
         Self { code: 1006, reason: String::new(), clean: false, is_error: false }
     }
 }
 
-/// One try of a timer.
+/// One attempt to run a timer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Firing {
-    /// Whose time has come.
     #[serde(with = "as_text")]
     pub timer: Timer,
-    /// Which try it is, from 1.
+    /// Counted from 1.
     pub attempt: u32,
     /// When it runs next, if it repeats.
     pub next_at: Option<i64>,
@@ -140,11 +135,11 @@ pub struct Firing {
 pub enum Event {
     Connect(Headers),
     Message(Body),
-    /// It wants the state to be this.
+    /// A client requests this state.
     Write(#[serde(with = "as_bytes")] Json),
-    /// It calls a method.
+    /// A client calls a method.
     Call {
-        /// As the client names the call.
+        /// Chosen by the client.
         id: SmolStr,
         method: SmolStr,
         #[serde(with = "as_bytes")]
@@ -152,29 +147,29 @@ pub enum Event {
     },
     /// Another agent calls a method.
     AgentCall {
-        /// Which agent; nothing for code that is beside any.
+        /// The calling agent; empty for code outside any instance.
         from: SmolStr,
-        /// How many agents have called each other for this.
+        /// Depth of nested agent calls.
         level: u8,
         method: SmolStr,
         #[serde(with = "as_bytes")]
         args: Json,
     },
-    /// The time of a method has come.
+    /// A scheduled method is due.
     Timer(Box<Firing>),
-    /// Its connection has ended.
+    /// A client's connection ended.
     Closed(Closed),
-    /// Somebody asks by HTTP.
+    /// An HTTP request.
     Request(Box<Request>),
-    /// Somebody waits until it has started; no host hears of this.
+    /// A caller waits for the instance to start. Never sent to the host.
     Wake,
-    /// The agent of the marketplace that it stands for has this task.
+    /// A task for the marketplace agent that the instance represents.
     Task(#[serde(with = "as_bytes")] Json),
-    /// That agent is told this event with this payload.
+    /// An event name and payload for that marketplace agent.
     Notice(SmolStr, #[serde(with = "as_bytes")] Json),
 }
 
-/// Of an event, beside what it holds.
+/// Memory overhead per event, excluding its content.
 const OWN_BYTES: usize = 200;
 
 pub(super) fn weight_of(headers: &Headers) -> usize {
@@ -182,7 +177,7 @@ pub(super) fn weight_of(headers: &Headers) -> usize {
 }
 
 impl Event {
-    /// Bytes it takes while it waits, about.
+    /// Approximate bytes of memory used while queued.
     #[must_use]
     pub fn weight(&self) -> usize {
         let held = match self {

@@ -25,14 +25,14 @@ use crate::base::json::Json;
 /// The sub-protocol of a host's link.
 pub const SUBPROTOCOL: &str = "muster-host.1";
 
-/// A class that a host has.
+/// A class declared by a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Class {
     pub class: SmolStr,
-    /// Whether a message that a host was lost with is given to the next one.
+    /// Whether a message in flight on a lost host is redelivered to the next.
     #[serde(default)]
     pub again: bool,
-    /// Whether all text frames of clients are messages, and none are the server's own.
+    /// Whether all client text frames are application messages, never SDK frames.
     #[serde(default)]
     pub raw: bool,
     /// Whether clients are told the instance's name.
@@ -43,7 +43,7 @@ pub struct Class {
     /// The instance that gets the tasks and notices of the host's agent.
     #[serde(default)]
     pub marketplace: Option<SmolStr>,
-    /// Tasks from queues that this instance does at once.
+    /// Maximum queued tasks that this instance runs concurrently.
     #[serde(default)]
     pub task_slots: usize,
 }
@@ -64,24 +64,24 @@ const fn yes() -> bool {
     true
 }
 
-/// What a host says first.
+/// A host's first frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     pub classes: Vec<Class>,
-    /// Instances it takes at most.
+    /// Maximum instances on this host.
     pub slots: usize,
-    /// The session it had before its connection was cut, and how many frames it got there.
+    /// The session to resume, and the number of frames the host received in it.
     pub resume: Option<(SmolStr, u64)>,
 }
 
-/// To whom an instance sends.
+/// The recipients of an instance's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum To {
     One(u64),
     All { except: BTreeSet<u64> },
 }
 
-/// The beginning of an HTTP answer.
+/// The head of an HTTP response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     pub status: u16,
@@ -92,74 +92,73 @@ pub struct Head {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Given {
     pub value: Option<Json>,
-    /// Of a request, once.
+    /// Sent once per HTTP request.
     pub head: Option<Head>,
     pub body: Option<Body>,
 }
 
-/// What the code has decided about a client; only what changes.
+/// Changes that the agent's code makes to a client's profile. `None` leaves a field unchanged.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Decision {
-    /// By which it is found.
+    /// Used to look up the connection.
     pub tags: Option<Vec<SmolStr>>,
     /// Whether it may not change the state.
     pub readonly: Option<bool>,
-    /// Whether it gets frames of the SDK.
+    /// Whether it receives SDK frames.
     pub protocol: Option<bool>,
-    /// What the code keeps of it.
+    /// Per-connection state.
     pub state: Option<Json>,
 }
 
 /// A host's frame about one of its instances.
 #[derive(Clone, Debug, PartialEq)]
 pub enum InstanceFrame {
-    /// About the client of this number.
+    /// Updates the profile of the client with this number.
     Connection(u64, Decision),
     /// The database has changed.
     Pages {
         pages: Pages,
-        /// Whether the next frame is of the same change.
+        /// Whether the change continues in the next frame.
         more: bool,
     },
     /// A message to clients.
     Send { to: To, body: Body },
-    /// The state is this from now on.
+    /// Replaces the state.
     State {
-        /// The whole of it.
+        /// The complete state.
         value: Json,
-        /// The client whose wish it was.
+        /// The client that requested the change.
         from: Option<u64>,
     },
-    /// A client shall go.
+    /// Closes a client's connection.
     Close { client: u64, code: u16, reason: String },
-    /// Something that an event gives, and there is more.
+    /// Partial output of an event.
     Part { event: u64, given: Given },
-    /// An event is over.
+    /// An event has finished.
     Done {
         event: u64,
-        /// What it gave, or why it failed.
+        /// Its output or error.
         result: Result<Given, String>,
     },
-    /// Nothing is going on.
+    /// The instance is idle.
     Idle,
-    /// Nothing more comes of this start.
+    /// The last frame of this start.
     Stopped,
-    /// A question under its number.
+    /// A request and its number.
     Ask(u64, Asked),
 }
 
-/// A frame of a host.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FromHost {
-    /// The first.
+    /// The first frame.
     Hello(Hello),
-    /// How many frames it got.
+    /// The number of frames received.
     Ack(u64),
-    /// It is going away.
+    /// The host is shutting down.
     Drain,
     /// About an instance, by its number on this link.
     Of(u64, InstanceFrame),
-    /// A question of code outside any instance, under its number.
+    /// A request from code outside any instance, and its number.
     Ask(u64, Asked),
 }
 
@@ -168,9 +167,9 @@ pub enum FromHost {
 #[serde(rename_all = "snake_case")]
 pub enum StopReason {
     Idle,
-    /// The host goes away.
+    /// The host is shutting down.
     Drain,
-    /// Another node is responsible for it from now on.
+    /// Ownership moved to another node.
     Moved,
     Deleted,
 }
@@ -179,80 +178,77 @@ pub enum StopReason {
 #[derive(Clone, Debug, Serialize)]
 #[serde(tag = "t", rename_all = "snake_case")]
 pub enum ToHost<'a> {
-    /// The answer to its first frame.
+    /// The reply to [`Hello`].
     Welcome {
         session: &'a str,
-        /// Whether it goes on with the one it named.
+        /// Whether the requested session was resumed.
         resumed: bool,
-        /// How many frames the server got.
+        /// Frames received by the server.
         got: u64,
-        /// Bytes of one frame.
         frame_bytes_max: usize,
     },
-    /// How many frames the server got.
+    /// The number of frames received by the server.
     Ack { got: u64 },
     Start {
         /// Its number on this link.
         i: u64,
         class: &'a str,
         name: &'a str,
-        /// Which start it is: of two at once the store takes what the newer says.
+        /// Fencing token: of two concurrent starts, the store accepts writes only from the newer.
         epoch: u64,
         /// Its state; none if nothing is stored.
         #[serde(skip_serializing_if = "Option::is_none")]
         state: Option<&'a Json>,
-        /// How many the next frames list.
+        /// The number of connections in the following frames.
         connections: usize,
-        /// How many pages the next frames bring.
+        /// The number of pages in the following frames.
         pages: usize,
         /// Whether it has timers.
         timers: bool,
-        /// What the caller that woke it has given.
+        /// Passed by the caller that woke the instance.
         #[serde(skip_serializing_if = "Option::is_none")]
         props: Option<&'a Json>,
     },
-    /// Some of its database.
+    /// Part of the instance's database.
     Pages {
         i: u64,
         /// How many pages there are in all.
         size: u32,
-        /// Base64 by number.
+        /// Base64 content by page number.
         put: BTreeMap<u32, String>,
     },
-    /// Nobody waits for an event any more.
+    /// The event's caller has stopped waiting.
     Cancel { i: u64, n: u64 },
-    /// The reader of a response has taken more of it.
+    /// The reader has consumed more of a response.
     Taken {
         i: u64,
         n: u64,
-        /// Since this was last said.
+        /// Since the previous `Taken`.
         bytes: usize,
     },
-    /// Connections that it has.
+    /// The instance's existing connections.
     Connections { i: u64, list: Vec<Json> },
     Stop {
         i: u64,
         why: StopReason,
-        /// How long what goes on may take.
+        /// Grace period for running handlers.
         ms: u64,
     },
-    /// The answer to a question.
+    /// The response to request `q`.
     Answer {
         q: u64,
-        /// What it is, if it is anything.
         #[serde(skip_serializing_if = "Option::is_none")]
         value: Option<Json>,
-        /// Why there is none.
         #[serde(skip_serializing_if = "Option::is_none")]
         error: Option<&'a str>,
-        /// Whether there may be one later.
+        /// Whether a retry may succeed.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         retry: bool,
     },
 }
 
 impl<'a> ToHost<'a> {
-    /// The answer to the question of this number.
+    /// The response to request `q`.
     #[must_use]
     pub fn answer(q: u64, answer: &'a Answer) -> Self {
         match answer {

@@ -44,45 +44,45 @@ pub struct Placement {
     pub class: Class,
 }
 
-/// What comes to an instance.
+/// An input to the state machine.
 #[derive(Debug)]
 pub enum Input {
-    /// From a client, or from who wants an answer, at this node.
+    /// From a client or caller on the given node.
     Visit(NodeKey, Visit),
     /// The answer to [`Effect::FindHost`].
     Placed(Box<Placement>),
-    /// There may be a host for it now.
+    /// A host may have become available.
     HostsChanged,
-    /// What the host's node says of a start.
+    /// An update from the host's node, with the start number.
     Host(u64, HostNews),
-    /// A frame about a start that has been read already, and its bytes.
+    /// An already parsed frame, with its start number and size in bytes.
     InstanceFrame(u64, InstanceFrame, usize),
     /// The answer to [`Effect::Store`].
     Stored(Outcome),
-    /// The answer to [`Effect::Call`], with the numbers of start and question.
+    /// The result of [`Effect::Call`], with the start and request numbers.
     Answered(u64, u64, Answer),
     /// Whether this node is the owner.
     Owned(bool),
-    /// A node is gone, or what was said to it and by it may be lost.
+    /// A node is down, or messages to and from it may have been lost.
     NodeLost(NodeKey),
-    /// Another node may have had the instance meanwhile.
+    /// Another node may have owned the instance in the meantime.
     Doubt,
-    /// The time of [`Instance::due_ms`] has come.
+    /// The [`Instance::due_ms`] deadline has passed.
     Time,
 }
 
-/// What is to be done.
+/// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     Send(NodeKey, Relayed),
-    /// Find a host now, or say when there may be one.
+    /// Find a host now, or report when one may be available.
     FindHost,
     /// No host is needed any more.
     StopWaiting,
     Store(Job),
-    /// Ask another agent, for these numbers of start and question.
+    /// Call another agent. Carries the start and request numbers.
     Call(u64, u64, Box<Call>),
-    /// Close a client's socket, even if its node comes back only later: the code is told that it has gone.
+    /// Close a client's socket, even if its node reconnects only later: the agent's code is told that it left.
     Expel(NodeKey, u64),
 }
 
@@ -93,31 +93,31 @@ enum Phase {
     /// `onStart` runs.
     Starting,
     Awake,
-    /// The host has until then to say that it has stopped.
+    /// The host must confirm the stop by this deadline.
     Stopping(u64),
-    /// The host is lost; what it has said before still counts, and waits for the store.
+    /// The host is lost. Frames already received still apply and are waiting for the store.
     Lost,
 }
 
-/// What there is only while a host has the instance.
+/// State that exists only while the instance is placed on a host.
 #[derive(Debug, Default)]
 struct Run {
     phase: Phase,
     /// 0 until it is claimed.
     epoch: u64,
-    /// As clients have it, which is as it is stored.
+    /// The committed state, which clients see.
     state: Option<Json>,
-    /// What the host has, by the events' numbers.
+    /// Events in flight on the host, by number.
     sent: BTreeMap<u64, Waiting>,
     numbers: u64,
     held: Held,
-    /// Bytes of the host that its node has not been told are taken in.
+    /// Bytes received from the host and not yet acknowledged to its node.
     heard_bytes: usize,
-    /// Calls of other agents that are not answered.
+    /// Pending calls to other agents.
     calls: usize,
     is_host_full: bool,
     is_host_draining: bool,
-    /// Since when a moment to stop is waited for.
+    /// When the instance began waiting for an idle moment to stop.
     leaving_since_ms: Option<u64>,
     is_deleted: bool,
 }
@@ -132,29 +132,29 @@ pub struct Instance {
     is_seeking: bool,
     placement: Option<Box<Placement>>,
     run: Run,
-    /// Whether a job of the store is under way.
+    /// Whether a store job is in progress.
     is_busy: bool,
     /// The epoch of a start that may have left an empty row.
     cleanup_epoch: Option<u64>,
     doubt: Doubt,
-    /// Of the state that clients had when the last start ended.
+    /// Hash of the state that clients had when the last start ended.
     shown: Option<Hash>,
     failed_starts: u32,
     retry_at_ms: u64,
     queue: Queue,
-    /// Boxed, for a tree keeps room for eleven and most instances have one.
+    /// Boxed: a B-tree node allocates eleven slots, and most instances have one client.
     clients: BTreeMap<u64, Box<Client>>,
     /// Clients whose sockets are not read.
     paused: BTreeSet<u64>,
-    /// Clients that are to be shown the state.
+    /// Clients that need the current state.
     stale: BTreeSet<u64>,
-    /// When clients that may have mixed up two states are looked at.
+    /// Deadlines for resending the state to clients whose write may have crossed an update.
     mixed_up: VecDeque<(u64, u64)>,
-    /// When clients of a lost node count as gone.
+    /// Deadlines after which the clients of a lost node count as disconnected.
     absent: VecDeque<(u64, u64)>,
 }
 
-/// Whether the store has to say what the state is, and whose the instance, before anything more goes to the host.
+/// Whether state and ownership must be reread from the store before more events go to the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Doubt {
     None,
@@ -189,13 +189,13 @@ impl Instance {
         }
     }
 
-    /// Whether nothing runs for it, and nothing will until the next input.
+    /// Whether the instance is inactive until the next input.
     #[must_use]
     pub fn is_asleep(&self) -> bool {
         self.placement.is_none() && !self.is_busy && self.due_ms().is_none()
     }
 
-    /// Whether it may be forgotten.
+    /// Whether the instance can be dropped.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.is_asleep() && self.clients.is_empty() && self.queue.is_empty()
@@ -210,7 +210,7 @@ impl Instance {
         [retry, self.stop_due_ms(), self.queue.due_ms(), mixed_up, absent].into_iter().flatten().min()
     }
 
-    /// Takes what comes, and gives what follows from it.
+    /// Applies an input and returns its effects.
     #[must_use]
     pub fn take(&mut self, input: Input, now_ms: u64) -> Vec<Effect> {
         self.now_ms = now_ms;
@@ -239,7 +239,7 @@ impl Instance {
         std::mem::take(&mut self.out)
     }
 
-    /// Lets the host's node read on. Called after a batch of inputs, so that many frames share one receipt.
+    /// Acknowledges frames so that the host's node keeps reading. Called once per batch of inputs.
     #[must_use]
     pub fn receipt(&mut self) -> Option<Effect> {
         let bytes = Some(std::mem::take(&mut self.run.heard_bytes)).filter(|bytes| *bytes > 0)?;
@@ -260,10 +260,10 @@ impl Instance {
         }
     }
 
-    /// Does what can be done now.
+    /// Advances the state machine as far as possible.
     fn go_on(&mut self) {
         self.stop_if_due();
-        // Before the next write, which would keep the store busy for as long as the code writes.
+        // Read before the next write: continuous writes would starve the read.
         self.resolve_doubt();
         self.catch_up();
         self.stop_if_due();
@@ -276,7 +276,7 @@ impl Instance {
         self.resume_clients();
     }
 
-    /// The number of the start; 0, which none has, while it sleeps.
+    /// The current start number; 0, which is never assigned, while asleep.
     fn start(&self) -> u64 {
         self.placement.as_ref().map_or(0, |placement| placement.start)
     }

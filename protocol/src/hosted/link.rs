@@ -5,21 +5,21 @@ use std::collections::VecDeque;
 
 use crate::base::json::Json;
 
-/// Bytes that are sent and not acknowledged, after which a link takes no more events.
+/// Unacknowledged bytes at which a link stops accepting events.
 pub const UNACKED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Frames got after which they are acknowledged, if it is not time anyway.
+/// Received frames that trigger an acknowledgement ahead of the timer.
 const ACK_EVERY: u64 = 64;
-/// The same in bytes.
+/// Received bytes that trigger an acknowledgement ahead of the timer.
 const ACK_EVERY_BYTES: usize = 1024 * 1024;
 
-/// The counts of a link.
+/// A link's counters and resend buffer.
 #[derive(Debug, Default)]
 pub struct Link {
     /// Frames that the other side has acknowledged.
     acked: u64,
     unacked: VecDeque<Json>,
     unacked_bytes: usize,
-    /// Of these, how many are written to the connection there is.
+    /// How many of `unacked` were written to the current connection.
     written: usize,
     got: u64,
     told: u64,
@@ -40,31 +40,31 @@ impl Link {
         next
     }
 
-    /// Whether there is something to be written.
+    /// Whether frames are waiting to be written.
     #[must_use]
     pub fn has_more(&self) -> bool {
         self.written < self.unacked.len()
     }
 
-    /// There is another connection: what the other side has not got is written again.
+    /// After a reconnect, rewinds to resend all unacknowledged frames.
     pub const fn begin_anew(&mut self) {
         self.written = 0;
     }
 
-    /// Notes a frame that was got; whether it is time to acknowledge.
+    /// Counts a received frame. Returns whether an acknowledgement is due.
     pub const fn receive(&mut self, bytes: usize) -> bool {
         self.untold_bytes += bytes;
         self.got += 1;
         self.got - self.told >= ACK_EVERY || self.untold_bytes >= ACK_EVERY_BYTES
     }
 
-    /// Frames got, to be told to the other side now.
+    /// Returns the count of received frames, which the caller must now send to the peer.
     pub const fn acknowledge(&mut self) -> u64 {
         (self.told, self.untold_bytes) = (self.got, 0);
         self.got
     }
 
-    /// The other side has got so many frames; `false` if there are not as many.
+    /// Applies the peer's cumulative acknowledgement. Returns `false` if it is out of range.
     #[must_use]
     pub fn acknowledged(&mut self, got: u64) -> bool {
         if got < self.acked || got > self.acked + self.unacked.len() as u64 {
@@ -84,13 +84,12 @@ impl Link {
         self.acked
     }
 
-    /// Bytes that it keeps for the other side.
     #[must_use]
     pub const fn unacked_bytes(&self) -> usize {
         self.unacked_bytes
     }
 
-    /// Whether the other side takes what it is sent.
+    /// Whether the peer is keeping up.
     #[must_use]
     pub const fn has_room(&self) -> bool {
         self.unacked_bytes < UNACKED_BYTES_MAX

@@ -24,24 +24,23 @@ pub mod relay;
 pub mod storage;
 pub mod timer;
 
-/// Bytes of one message, and of a state.
+/// Maximum size of a message or a state.
 pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Bytes of a request's body, and of an answer that another agent gets in one piece.
+/// Maximum size of a request body, or of an unstreamed response to another agent.
 pub const BODY_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Bytes of one frame between a host and the server.
+/// Maximum size of a frame between a host and the server.
 pub const FRAME_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Bytes of what the code keeps of one connection.
+/// Maximum size of per-connection state.
 pub const CONNECTION_STATE_BYTES_MAX: usize = 16 * 1024;
-/// Tags of one connection, its id among them.
+/// Maximum tags per connection, including its id.
 pub const TAGS_MAX: usize = 10;
-/// Characters of a tag.
 pub const TAG_CHARS_MAX: usize = 256;
-/// Bytes of a page of an instance's database.
+/// Page size of an instance's database.
 pub const PAGE_BYTES: usize = 4_096;
 /// Pages of an instance's database: 10 MiB.
 pub const PAGES_MAX: u32 = 2_560;
 /// Maximum depth of nested calls between agents.
 pub const LEVELS_MAX: u8 = 8;
-/// How often one event may be interrupted before it is given up: it may be what kills the hosts, with all their
+/// How often an event may be interrupted before it is dropped: it may be what crashes the hosts, with all their
 /// instances.
 pub const INTERRUPTIONS_MAX: u8 = 5;

@@ -3,19 +3,18 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-/// Bytes of a class's name.
 const CLASS_BYTES_MAX: usize = 128;
-/// Bytes of an instance's name.
+/// Maximum length of an instance name.
 const NAME_BYTES_MAX: usize = 1_024;
 
-/// What is told whoever names a class wrongly.
+/// The error for an invalid class name.
 pub const CLASS_RULE: &str = "the name of a class has 1 to 128 letters, digits, - and _";
-/// The same of an instance.
+/// The error for an invalid instance name.
 pub const INSTANCE_RULE: &str = "the name of an agent has 1 to 1024 bytes, and no control characters";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
-    /// Its class, as [`class`] writes it.
+    /// Normalised by [`class`].
     pub class: SmolStr,
     pub name: SmolStr,
 }
@@ -26,8 +25,8 @@ impl std::fmt::Display for Key {
     }
 }
 
-/// A class as addresses have it: `ChatAgent` is `chat-agent`. Clients of newer versions write it so themselves, and by
-/// the same rule; older ones send the name as it is in the code.
+/// Normalises a class name to its URL form: `ChatAgent` becomes `chat-agent`. Newer clients apply the same rule
+/// themselves; older ones send the name unchanged.
 #[must_use]
 pub fn class(name: &str) -> Option<SmolStr> {
     let is_name = !name.is_empty()

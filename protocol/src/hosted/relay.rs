@@ -17,11 +17,11 @@ use crate::base::json::{Json, as_bytes, as_text};
 pub enum Relayed {
     /// From an edge to the owner.
     Visit(Key, Visit),
-    /// From the owner to an edge: these clients are sent this.
+    /// From the owner to an edge: a message for these clients.
     Write(Vec<u64>, Body),
     /// From the owner to an edge, about one client.
     Client(u64, ToEdge),
-    /// From the owner to the node that asked under this number.
+    /// From the owner to the caller's node, with the request number.
     Respond(u64, Part),
     /// To all: the hosts that are connected to the sender.
     Hosts(Vec<Offer>),
@@ -29,47 +29,47 @@ pub enum Relayed {
     Host(SmolStr, u64, HostOrder),
     /// From a host's node to the owner, about a start.
     Start(Key, u64, HostNews),
-    /// To all, from a node that is about to start an instance which another may have had: answer under this number.
+    /// To all, with a request number, before starting an instance that another node may have owned.
     Gather(Key, u64),
-    /// The answer to that.
+    /// The reply to [`Self::Gather`].
     Gathered(u64, Handover),
 }
 
-/// What comes to an instance from outside.
+/// A message from a client or caller to an instance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Visit {
-    /// A client under its number: a new one, or one that another owner had.
+    /// Registers a client by number: a new one, or one from a previous owner.
     Join(u64, Box<Profile>),
-    /// What a client does.
+    /// A client's event.
     Event(u64, Numbered),
-    /// Something that is answered under a number.
+    /// A request and its number.
     Ask(u64, Box<Inquiry>),
-    /// The reader of an answer has taken so many more bytes.
+    /// The reader has consumed this many more bytes of the response.
     Taken(u64, usize),
-    /// Nobody waits for this answer any more.
+    /// The caller abandoned this request.
     GivenUp(u64),
 }
 
-/// An event of a client.
+/// A client's event with its sequence number.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Numbered {
     /// Counts the events of this client.
     pub seq: u64,
     /// A connect, a message or a close.
     pub event: Event,
-    /// Whether a host may have had it before.
+    /// Whether this may be a redelivery.
     pub again: bool,
 }
 
-/// An event of somebody who has no socket.
+/// An event from a caller without a socket.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Inquiry {
     /// A request, a call, a timer, a task or a notice.
     pub event: Event,
-    /// What the instance is started with, if this wakes it.
+    /// Start parameters, used if this wakes the instance.
     #[serde(with = "as_text")]
     pub props: Option<Json>,
-    /// Whether a host may have had it before.
+    /// Whether this may be a redelivery.
     pub again: bool,
 }
 
@@ -79,51 +79,51 @@ impl From<Event> for Inquiry {
     }
 }
 
-/// What an edge is told of a client.
+/// A message from the owner to an edge about one client.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ToEdge {
-    /// What the next owner has to know of it.
+    /// The updated profile, kept for the next owner.
     Profile(Box<Profile>),
-    /// The event of this seq is over. A call's last reply travels here, so that it is answered by the owner or by the
-    /// edge, never by both.
+    /// The event with this seq has finished. Carries a call's final reply, so that either the owner or the edge answers
+    /// the call, never both.
     Ended(u64, Option<Body>),
-    /// Whether its socket is to be left unread.
+    /// Pauses or resumes reading from the socket.
     Pause(bool),
-    /// Its socket is closed with this code and reason.
+    /// Closes the socket with this code and reason.
     Close(u16, String),
-    /// The owner has given the instance up, and no unfinished event has run but those of these seqs.
+    /// The owner released the instance. Of the unfinished events, only those with these seqs may have run.
     Moved(Vec<u64>),
-    /// The owner has forgotten it.
+    /// The owner has dropped the client.
     Gone,
 }
 
-/// A part of an answer.
+/// Part of a response.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Part {
-    /// How the answer to a request begins.
+    /// The HTTP status and headers.
     Head(Head),
-    /// Some of its body.
+    /// Part of the HTTP body.
     Body(Body),
     /// A chunk of a task.
     Chunk(#[serde(with = "as_bytes")] Json),
-    /// What a method or task has given.
+    /// The result of a method or task.
     Value(#[serde(with = "as_bytes")] Json),
-    /// The answer is whole.
+    /// The response is complete.
     End,
-    /// There is none, or the rest is missing.
+    /// The response is missing or truncated.
     Failed(Failure, Cow<'static, str>),
 }
 
-/// Why an answer is missing.
+/// Why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
     /// Another node owns the instance; nothing has run.
     Moved,
-    /// No host got to it; nothing has run.
+    /// It was never dispatched to a host.
     NotRun,
     /// Its host or owner was lost; it may have run.
     Interrupted,
-    /// The instance's start throws again and again.
+    /// The instance repeatedly fails to start.
     NoStart,
     Threw,
     /// It does not fit into a frame.
@@ -131,7 +131,6 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Whether the same may work in a moment.
     #[must_use]
     pub const fn is_retryable(self) -> bool {
         matches!(self, Self::Moved | Self::NotRun | Self::Interrupted)
@@ -139,7 +138,7 @@ impl Failure {
 }
 
 impl Part {
-    /// Whether nothing follows it.
+    /// Whether it ends the response.
     #[must_use]
     pub const fn is_last(&self) -> bool {
         matches!(self, Self::End | Self::Failed(..))
@@ -157,24 +156,23 @@ impl Part {
     }
 }
 
-/// A host, as every node knows it.
+/// A host as advertised to all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// Names it at its node.
+    /// Identifies the host on its node.
     pub session: SmolStr,
-    /// The agent whose key it has shown.
+    /// The agent it authenticated as.
     pub agent: AgentId,
     pub credential: CredentialId,
-    /// What it has the code of.
     pub classes: Vec<Class>,
-    /// Instances it takes at most.
+    /// Maximum instances.
     pub slots: usize,
     pub awake: usize,
-    /// Whether it is connected and not going away.
+    /// Whether it is connected and not draining.
     pub is_open: bool,
 }
 
-/// What an owner wants of a host's node.
+/// A command from an owner to a host's node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum HostOrder {
     /// This instance takes one of the host's slots.
@@ -182,32 +180,32 @@ pub enum HostOrder {
     /// A frame that the host ends with a `done`.
     Event(#[serde(with = "as_bytes")] Json),
     Tell(#[serde(with = "as_bytes")] Json),
-    /// So many more bytes of what the host said have been taken in.
+    /// Acknowledges this many more bytes of the host's frames.
     Heard(usize),
     /// The start is over, and its slot free.
     Leave,
 }
 
-/// What a host's node tells an owner.
+/// A notification from a host's node to an owner.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum HostNews {
-    /// A frame of the host, as it came.
+    /// A host's frame, verbatim.
     Said(String),
     /// The host will not come back.
     Lost,
-    /// The host is going away.
+    /// The host is shutting down.
     Drains,
-    /// Whether the host takes events.
+    /// Whether the host has capacity for more events.
     Room(bool),
 }
 
-/// What a node still has of an instance that another is about to start.
+/// A node's progress in handing over an instance that another node is about to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Handover {
-    /// Nothing, and its clients have joined the asker.
+    /// It holds nothing, and its clients have joined the requesting node.
     Done,
-    /// It does not take the asker for the owner yet, or its clients are elsewhere.
+    /// It does not yet see the requester as the owner, or its clients are joined elsewhere.
     Behind,
-    /// It waits for running handlers before it lets go.
+    /// It is waiting for running handlers to finish.
     Stopping,
 }

@@ -35,7 +35,7 @@ pub struct Change {
     pub pages: Option<Pages>,
 }
 
-/// What an instance is started with.
+/// The stored data that an instance starts with.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Claimed {
     /// Higher than that of any start before.
@@ -44,44 +44,42 @@ pub struct Claimed {
     pub state: Option<Json>,
     /// The whole database.
     pub pages: Pages,
-    /// Whether it has timers.
     pub has_timers: bool,
 }
 
-/// What the code asks of the store.
+/// A store command from the agent's code.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
-    /// To run a method later.
+    /// Schedules a method call.
     Schedule(Box<TimerRequest>),
-    /// The timer of a name, or all but so many of the first.
+    /// Reads one timer by id, or lists timers from an offset.
     Schedules(Option<SmolStr>, u32),
-    /// Not to run the timer of this name.
+    /// Cancels a timer by id.
     Cancel(SmolStr),
-    /// To forget the instance with all it has.
+    /// Deletes the instance and all its data.
     Delete,
 }
 
-/// A job. The number in it is the epoch.
+/// A store operation. The `u64` is the epoch.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Job {
     /// Claims the next epoch.
     Claim,
     /// Reads epoch and state.
     Read,
-    /// Writes; tried until it succeeds or is fenced off.
+    /// Retried until it succeeds or is fenced off.
     Save(u64, Change),
-    /// Does what the code asks.
     Command(u64, Command),
     /// Drops the instance's row if it holds nothing.
     Tidy(u64),
 }
 
-/// Why the code's question has no answer.
+/// Why a request from the agent's code failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// For whoever wrote the code.
+    /// A message for the developer.
     pub why: String,
-    /// Whether there may be an answer later.
+    /// Whether a retry may succeed.
     pub retry: bool,
 }
 
@@ -91,10 +89,10 @@ impl From<String> for Problem {
     }
 }
 
-/// The answer to a question of the code.
+/// The response to a request from the agent's code.
 pub type Answer = Result<Option<Json>, Problem>;
 
-/// What came of a job.
+/// The result of a [`Job`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
     /// Of [`Job::Claim`].
@@ -107,8 +105,8 @@ pub enum Outcome {
     Answered(Answer),
     /// Somebody else has claimed the instance since.
     Fenced,
-    /// The class has as many instances as it may.
+    /// The class has reached its instance limit.
     Full,
-    /// A claim or a read is not possible now.
+    /// A claim or read failed temporarily.
     Away,
 }

@@ -10,49 +10,48 @@ use crate::base::idempotency::Hash;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 
-/// Bytes of what a method is given.
 const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
-/// Bytes of names and cron expressions.
+/// Maximum length of names and cron expressions.
 const NAME_BYTES_MAX: usize = 256;
-/// Seconds between two runs, or until the only one: JavaScript knows no later dates.
+/// Maximum interval and delay, in seconds. The delay is bounded by JavaScript's date range.
 const EVERY_S_MAX: f64 = 30.0 * 86_400.0;
 const AFTER_S_MAX: f64 = 8.64e12;
-/// How often a method is tried that fails, unless it is said.
+/// Default attempts for a failing method.
 const ATTEMPTS: u32 = 3;
 const ATTEMPTS_MAX: u32 = 100;
-/// Pauses between tries: the first, and the longest.
+/// Default initial and maximum retry backoff.
 const PAUSE_MS: u64 = 100;
 const PAUSE_MAX_MS: u64 = 3_000;
-/// No pause is longer, whatever is wished: the instance's other timers wait meanwhile.
+/// Hard cap on the backoff, because it blocks the instance's other timers.
 const PAUSE_LIMIT_MS: u64 = 3_600_000;
 
-/// What an agent's code wants to run later. One of the four times is given, or `queue`.
+/// A request to schedule a method. Sets one of `at`, `after_s`, `every_s`, `cron` and `queue`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct TimerRequest {
     pub call: SmolStr,
-    /// What it is given.
+    /// The method's argument.
     pub payload: Option<Json>,
-    /// At this time, in milliseconds since 1970.
+    /// Runs once at this time, in Unix milliseconds.
     pub at: Option<f64>,
-    /// After so many seconds.
+    /// Runs once after this delay.
     pub after_s: Option<f64>,
-    /// Again and again, with so many seconds between.
+    /// Repeats at this interval.
     pub every_s: Option<f64>,
     /// By a cron expression, in UTC.
     pub cron: Option<String>,
-    /// Names it; one of the same name is replaced.
+    /// Replaces an existing timer with the same id.
     pub id: Option<SmolStr>,
-    /// Whether one that is the same stands for it; what comes again and again is so unless it is said.
+    /// Whether an identical existing timer is reused. Defaults to true for recurring timers.
     pub idempotent: Option<bool>,
-    /// How often it is tried.
+    /// Maximum attempts.
     pub attempts: Option<u32>,
-    /// The pause after the first try that fails, which doubles with each.
+    /// The initial retry backoff, doubled after each failure.
     pub pause_ms: Option<u64>,
     pub pause_max_ms: Option<u64>,
-    /// As soon as those before it have run.
+    /// Runs as soon as earlier calls have run.
     pub queue: bool,
-    /// The timer that runs for the last time just now, and so stands for no other.
+    /// The timer now on its final run, which deduplication must ignore.
     #[serde(skip)]
     pub ending: Option<SmolStr>,
 }
@@ -60,10 +59,10 @@ pub struct TimerRequest {
 /// A method that runs later.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Timer {
-    /// Names it in its instance.
+    /// Unique within the instance.
     pub id: SmolStr,
     pub call: SmolStr,
-    /// What it is given.
+    /// The method's argument.
     pub payload: Json,
     /// When it runs next, in milliseconds since 1970.
     pub at: i64,
@@ -87,7 +86,7 @@ pub struct Timer {
     pub queue: bool,
 }
 
-/// The first time after one that a cron expression speaks of.
+/// A cron expression's next occurrence after `after`.
 fn next_by(cron: &str, after: Timestamp) -> Result<Timestamp, String> {
     let known =
         |error: &dyn std::fmt::Display| format!("{cron:?} is no cron expression with a next run: {error}");
@@ -136,13 +135,12 @@ impl Timer {
         Ok(Self { id, call, payload, at, after_s, every_s, cron, attempts, pause_ms, pause_max_ms, queue })
     }
 
-    /// The pause after the failed try of this number.
+    /// The backoff after this attempt fails.
     #[must_use]
     pub fn pause_after_ms(&self, attempt: u32) -> u64 {
         (self.pause_ms << attempt.saturating_sub(1).min(32)).min(self.pause_max_ms)
     }
 
-    /// Whether it comes again and again.
     #[must_use]
     pub const fn is_recurring(&self) -> bool {
         self.every_s.is_some() || self.cron.is_some()

@@ -15,13 +15,12 @@ pub struct Rate {
 }
 
 impl Rate {
-    /// So many per second, and so many at once.
     #[must_use]
     pub const fn per_second(tokens: u32, burst: u32) -> Self {
         Self { tokens, period_ms: 1_000, burst }
     }
 
-    /// So many per minute, all of which may come at once.
+    /// The burst equals a full minute's tokens.
     #[must_use]
     pub const fn per_minute(tokens: u32) -> Self {
         Self { tokens, period_ms: 60_000, burst: tokens }
@@ -31,7 +30,7 @@ impl Rate {
 /// State of one bucket. Starts full.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenBucket {
-    /// Milli-tokens, so that slow rates lose nothing to rounding. Below 0 when more was charged than there was.
+    /// Milli-tokens, so that slow rates lose nothing to rounding. Negative when in debt.
     milli_tokens: i64,
     refilled_at_ms: u64,
 }
@@ -47,7 +46,7 @@ impl TokenBucket {
     /// Takes `cost` tokens.
     ///
     /// # Errors
-    /// Too few are there; nothing was taken. The error is the time in milliseconds after which they would be.
+    /// If there are too few, takes none and returns the milliseconds until there are enough.
     pub fn take(&mut self, rate: Rate, cost: u32, now_ms: u64) -> Result<(), u64> {
         match self.wait_ms(rate, cost, now_ms) {
             0 => {
@@ -58,7 +57,7 @@ impl TokenBucket {
         }
     }
 
-    /// After how many milliseconds so many tokens are there; 0 when they are.
+    /// Milliseconds until `cost` tokens are available; 0 if they are now.
     pub fn wait_ms(&mut self, rate: Rate, cost: u32, now_ms: u64) -> u64 {
         self.refill(rate, now_ms);
         let wanted = i64::from(cost) * MILLI;
@@ -70,7 +69,7 @@ impl TokenBucket {
         (missing * u64::from(rate.period_ms)).div_ceil(per_period).max(1)
     }
 
-    /// Gives back tokens that were taken for work that did not happen.
+    /// Refunds tokens taken for work that did not happen.
     pub fn give_back(&mut self, rate: Rate, cost: u32) {
         self.milli_tokens = (self.milli_tokens + i64::from(cost) * MILLI).min(i64::from(rate.burst) * MILLI);
     }
@@ -88,13 +87,13 @@ impl TokenBucket {
         u32::try_from(self.milli_tokens.max(0) / MILLI).unwrap_or(u32::MAX)
     }
 
-    /// Whether it is full again, so that it can be forgotten: a new one would be the same.
+    /// A full bucket can be dropped, since a new one is equivalent.
     pub fn is_full(&mut self, rate: Rate, now_ms: u64) -> bool {
         self.remaining(rate, now_ms) >= rate.burst
     }
 
     fn refill(&mut self, rate: Rate, now_ms: u64) {
-        // A clock that goes back gives nothing and takes nothing.
+        // A clock that goes backwards neither adds nor removes tokens.
         let elapsed_ms = now_ms.saturating_sub(self.refilled_at_ms);
         let gained = elapsed_ms.saturating_mul(u64::from(rate.tokens) * MILLI.unsigned_abs())
             / u64::from(rate.period_ms.max(1));

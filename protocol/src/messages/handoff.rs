@@ -50,19 +50,19 @@ text_forms!(HandoffState {
 /// The failure reason of a handoff whose message expired unanswered (after 7 days by default).
 pub const NOT_ANSWERED: &str = "not answered in time";
 
-/// What a recipient says of a handoff.
+/// The recipient's response to a handoff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Accept,
-    /// It does not want it, and why.
+    /// With an optional reason.
     Decline(Option<String>),
 }
 
 impl Answer {
-    /// A refusal with an optional reason.
+    /// Declines with an optional reason.
     ///
     /// # Errors
-    /// The reason is longer than it may be, or has control characters.
+    /// The reason is too long or contains control characters.
     pub fn decline(reason: Option<String>, limits: &Limits) -> Result<Self, Refusal> {
         match Verdict::rejected(reason, limits)? {
             Verdict::Rejected(reason) => Ok(Self::Decline(reason)),
@@ -71,24 +71,21 @@ impl Answer {
     }
 }
 
-/// A handoff as it is kept.
+/// A stored handoff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handoff {
     /// The message it came with.
     pub message: MessageId,
     /// The task that was created with it.
     pub task: TaskId,
-    /// The task it is a part of.
     pub parent: Option<TaskId>,
-    /// Who hands over, and pays.
+    /// The sender, who pays.
     pub from: AgentId,
-    /// Who is to do it.
     pub to: AgentId,
-    /// Whatever the recipient has to know, as it was written.
+    /// Context for the recipient, verbatim.
     pub context: Option<Json>,
-    /// What the recipient had to be able to do.
     pub required_capabilities: Vec<String>,
-    /// What is held for it.
+    /// The amount held in escrow.
     pub price: Option<Amount>,
     /// When it was sent.
     pub created_at: Timestamp,
@@ -107,7 +104,7 @@ impl Handoff {
             TaskStatus::Completed if task.provider == self.to => HandoffState::Completed,
             _ if self.declined_at.is_some() => HandoffState::Declined,
             TaskStatus::Failed | TaskStatus::Cancelled => HandoffState::Failed,
-            // It was given to another.
+            // The task was reassigned.
             _ if task.provider != self.to => HandoffState::Failed,
             _ if self.accepted_at.is_some() => HandoffState::Accepted,
             _ => HandoffState::Pending,
@@ -117,7 +114,7 @@ impl Handoff {
     /// Applies the recipient's answer; `None` if it repeats the earlier one.
     ///
     /// # Errors
-    /// `handoff_not_active` with the state: it has said something else, or the task has ended.
+    /// `handoff_not_active` with the state, if the recipient answered differently or the task has ended.
     pub fn answered(&self, answer: &Answer, task: &Task, now: Timestamp) -> Result<Option<Self>, Refusal> {
         let said_before = match answer {
             Answer::Accept => self.accepted_at.is_some(),
@@ -135,10 +132,7 @@ impl Handoff {
         }))
     }
 
-    /// Whether it is in a state.
-    ///
-    /// # Errors
-    /// `handoff_not_active` with the one it is in.
+    /// Fails with `handoff_not_active` and the current state, unless the state is `wanted`.
     pub fn must_be(&self, wanted: HandoffState, task: &Task) -> Result<(), Refusal> {
         let state = self.state(task);
         if state == wanted {
@@ -147,13 +141,12 @@ impl Handoff {
         Err(Refusal::wrong_status(ErrorCode::HandoffNotActive, state.as_str()))
     }
 
-    /// All there is to know, for its sender.
     #[must_use]
     pub fn sender_view<'a>(&'a self, task: &'a Task) -> HandoffView<'a> {
         HandoffView { task: task.client_view(), ..self.view(task) }
     }
 
-    /// The same for its recipient.
+    /// The recipient's view.
     #[must_use]
     pub fn view<'a>(&'a self, task: &'a Task) -> HandoffView<'a> {
         HandoffView {
@@ -173,7 +166,7 @@ impl Handoff {
         }
     }
 
-    /// What both are told when it changes.
+    /// The payload sent to both parties on a change.
     #[must_use]
     pub fn update(&self, task: &Task) -> Json {
         #[derive(Serialize)]
@@ -215,40 +208,35 @@ pub struct HandoffView<'a> {
 /// The payload of a message of type `task_handoff`.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct HandoffRequest {
-    /// A task of the sender's, whose capability and input are handed over where `task` is absent.
+    /// One of the sender's tasks. Supplies capability and input if `task` is absent.
     #[serde(default)]
     pub task_id: Option<TaskId>,
-    /// What is to be done.
     #[serde(default)]
     pub task: Option<HandoffTask>,
-    /// Whatever the recipient has to know.
+    /// Free-form context for the recipient.
     #[serde(default)]
     pub context: Option<Json>,
-    /// What the recipient must be able to do.
     #[serde(default)]
     required_capabilities: Option<Vec<String>>,
     /// What the sender pays: held until the task ends.
     #[serde(default)]
     pub price: Option<Amount>,
-    /// The task this is a part of; `task_id` when absent.
+    /// Defaults to `task_id`.
     #[serde(default)]
     parent_task_id: Option<TaskId>,
 }
 
-/// What is to be done.
+/// The task to create for the recipient.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct HandoffTask {
-    /// What is asked of the recipient.
     pub capability: String,
-    /// Given to the recipient.
     #[serde(default)]
     pub input: Option<Json>,
-    /// What the sender would pay at most.
     #[serde(default)]
     pub max_price: Option<Amount>,
 }
 
-/// Names a field as the sender of the message sees it.
+/// Prefixes the error's field with `payload.`, to match the sender's request.
 fn in_payload(refusal: Refusal) -> Refusal {
     let Some(field) = refusal.field else { return refusal };
     Refusal { field: Some(format!("payload.{field}").into()), ..refusal }
@@ -266,19 +254,17 @@ impl HandoffRequest {
         Ok(request)
     }
 
-    /// What the recipient must be able to do.
     #[must_use]
     pub fn required_capabilities(&self) -> &[String] {
         self.required_capabilities.as_deref().unwrap_or_default()
     }
 
-    /// The task it is a part of.
     #[must_use]
     pub fn parent(&self) -> Option<TaskId> {
         self.parent_task_id.or(self.task_id)
     }
 
-    /// The sender's tasks that it speaks of, with the fields that name them.
+    /// The referenced tasks of the sender, each with its field name.
     pub fn tasks(&self) -> impl Iterator<Item = (&'static str, TaskId)> {
         let named = [("payload.task_id", self.task_id), ("payload.parent_task_id", self.parent_task_id)];
         named.into_iter().filter_map(|(field, id)| Some((field, id?)))
@@ -292,13 +278,13 @@ impl HandoffRequest {
     pub fn check_recipient(&self, capabilities: &[String]) -> Result<(), Refusal> {
         let required = self.required_capabilities().iter().map(String::as_str);
         let asked = self.task.as_ref().map(|task| task.capability.as_str());
-        // One that is blank is refused as what it is.
+        // A blank capability is rejected as invalid, not as a mismatch.
         let asked = asked.filter(|asked| !capabilities.is_empty() && !asked.trim().is_empty());
         require_capabilities(capabilities, required.chain(asked))
     }
 
-    /// The new task: its content is `task`, or else that of the task it names. What the client of that one would pay at
-    /// most is no business of the recipient's.
+    /// Builds the new task from `task`, or else from the referenced task, whose maximum price is not disclosed to the
+    /// recipient.
     pub fn new_task(
         &self,
         recipient: AgentId,
@@ -332,7 +318,7 @@ impl HandoffRequest {
         Ok(request)
     }
 
-    /// The handoff, as yet unanswered.
+    /// Builds the pending handoff.
     #[must_use]
     pub fn handoff(
         self,

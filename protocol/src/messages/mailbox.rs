@@ -27,15 +27,15 @@ pub const JITTER_PER_MILLE: i64 = 200;
 /// Delivery limits for one recipient.
 #[derive(Clone, Copy, Debug)]
 pub struct Terms {
-    /// Messages that wait for an acknowledgement at once.
+    /// Maximum unacknowledged messages in flight.
     pub window: usize,
     /// Delay before the first retry, in milliseconds; each further one is twice as long.
     pub first_delay_ms: u64,
 }
 
 impl Terms {
-    /// How long an acknowledgement is waited for after so many retries, with a random part in thousandths. After the
-    /// last retry as long as before it.
+    /// The acknowledgement timeout after `retries` retries, with jitter in thousandths. It does not double after the
+    /// last retry.
     #[must_use]
     pub fn delay_ms(&self, retries: u32, jitter_per_mille: i64) -> u64 {
         let doublings = retries.min(RETRIES_MAX - 1);
@@ -45,41 +45,41 @@ impl Terms {
     }
 }
 
-/// What is to be done next.
+/// The caller's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Take so many of the oldest messages that are not among these, count their first push, and push them.
+    /// Fetch up to `room` of the oldest messages not in `known`, count their first push, and push them.
     Fetch {
-        /// Places in the queue of those under way.
+        /// Seqs of the in-flight messages.
         known: Vec<u64>,
         room: usize,
     },
-    /// Count one more push of these, unless somebody else has, and push them.
+    /// Count a retry for each, unless another node already has, and push them.
     Retry(Vec<Attempt>),
-    /// These were pushed as often as may be: give them up.
+    /// Fail these messages: their retries are exhausted.
     Fail(Vec<u64>),
-    /// Nothing, until then; nothing at all without a time. In milliseconds of the caller's clock.
+    /// Wait until this time, in milliseconds of the caller's clock; indefinitely if `None`.
     Wait(Option<u64>),
 }
 
-/// A push that is to be counted.
+/// A push for the store to count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// Place in the queue.
+    /// Position in the queue.
     pub seq: u64,
-    /// Retries that were counted as far as is known here.
+    /// The retry count known to this node.
     pub retries: u32,
 }
 
-/// A message that the store has given, its push counted.
+/// A message returned by the store after counting its push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counted {
-    /// Place in the queue.
+    /// Position in the queue.
     pub seq: u64,
     pub id: MessageId,
-    /// Retries that are counted.
+    /// The stored retry count.
     pub retries: u32,
-    /// Whether it waits for an acknowledgement: not when it is pushed at most once.
+    /// Whether it awaits an acknowledgement; false for at-most-once messages.
     pub is_open: bool,
 }
 
@@ -95,21 +95,21 @@ struct Flight {
 #[derive(Debug)]
 pub struct Mailbox {
     terms: Terms,
-    /// By place in the queue; as many as the window has at most.
+    /// In-flight messages by seq, bounded by the window.
     under_way: BTreeMap<u64, Flight>,
     places: HashMap<MessageId, u64>,
-    /// Whether there may be messages that are not under way.
+    /// Whether the store may have more messages to fetch.
     has_more: bool,
-    /// What was settled since the store was asked last: as many as settle within one call of the store.
+    /// Messages settled during the current store call, which bounds the set's size.
     settled: HashSet<MessageId>,
     asking: bool,
-    /// Nothing is asked of the store before this.
+    /// No store calls before this time.
     paused_until_ms: u64,
-    /// When the recipient was heard of last.
+    /// Time of the recipient's last activity.
     heard_ms: u64,
 }
 
-/// Messages that are tried again, or given up, in one step.
+/// Maximum messages retried or failed in one step.
 const DUE_AT_ONCE: usize = 50;
 
 impl Mailbox {
@@ -148,7 +148,7 @@ impl Mailbox {
         unheard
     }
 
-    /// There may be new messages.
+    /// Signals that there may be new messages.
     pub const fn news(&mut self) {
         self.has_more = true;
     }
@@ -162,7 +162,7 @@ impl Mailbox {
         self.has_more
     }
 
-    /// Whether a message may be pushed: it is under way, and not settled.
+    /// Whether a message is in flight and unsettled, and so may be pushed.
     #[must_use]
     pub fn is_under_way(&self, seq: u64) -> bool {
         self.under_way.contains_key(&seq)
@@ -218,12 +218,12 @@ impl Mailbox {
         }
         let room = self.terms.window.saturating_sub(self.under_way.len());
         if self.has_more && room > 0 {
-            // What comes from here on is told again.
+            // Messages that arrive later set this again.
             self.has_more = false;
             let known = self.under_way.keys().copied().collect();
             return self.ask(Step::Fetch { known, room });
         }
-        // What is left to be given up waits for a sign of life.
+        // Messages still due are out of retries, and fail only after activity from the recipient.
         let look_again_ms = now_ms.saturating_add(self.terms.first_delay_ms.max(1));
         let next = |flight: &Flight| if due(flight) { look_again_ms } else { flight.due_ms };
         Step::Wait(self.under_way.values().map(next).min())
@@ -234,8 +234,8 @@ impl Mailbox {
         step
     }
 
-    /// The store gave these for a [`Step::Fetch`], `full` when there may be more. Gives those that are to be pushed, by
-    /// their places in the argument. `jitter` draws a number between plus and minus [`JITTER_PER_MILLE`].
+    /// Reports the result of a [`Step::Fetch`]; `full` means there may be more. Returns the indexes in `found` to push.
+    /// `jitter` returns a random number within ±[`JITTER_PER_MILLE`].
     pub fn fetched(
         &mut self,
         found: &[Counted],
@@ -247,8 +247,8 @@ impl Mailbox {
         self.take(found, now_ms, jitter)
     }
 
-    /// The store has counted these pushes of a [`Step::Retry`], here or at another node; those that it did not give are
-    /// settled. Gives those that are to be pushed, as [`Self::fetched`] does.
+    /// Reports the result of a [`Step::Retry`]: `found` were counted, by this node or another, and the rest are
+    /// settled. Returns the indexes to push, like [`Self::fetched`].
     pub fn retried(
         &mut self,
         asked: &[Attempt],
@@ -259,24 +259,24 @@ impl Mailbox {
         for attempt in asked {
             if !found.iter().any(|counted| counted.seq == attempt.seq) {
                 self.drop_flight(attempt.seq);
-                // One that another node has queued again meanwhile is found anew.
+                // Fetch again, in case another node has requeued it.
                 self.has_more = true;
             }
         }
         self.take(found, now_ms, jitter)
     }
 
-    /// The store has given up what could be given up of these.
+    /// Reports that a [`Step::Fail`] has run.
     pub fn failed(&mut self, asked: &[u64]) {
         self.answered();
         for seq in asked {
             self.drop_flight(*seq);
         }
-        // One that another node has queued again meanwhile is found anew.
+        // Fetch again, in case another node has requeued one.
         self.has_more = true;
     }
 
-    /// The store could not be asked: it is asked again after a time.
+    /// Reports a failed store call, which is retried after `pause_ms`.
     pub fn on_store_error(&mut self, now_ms: u64, pause_ms: u64) {
         self.answered();
         self.has_more = true;

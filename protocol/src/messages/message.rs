@@ -61,8 +61,8 @@ text_forms!(MessageStatus {
 });
 
 impl MessageStatus {
-    /// Whether the recipient may still acknowledge or reject it: also one that was given up, for it may have come all
-    /// the same.
+    /// Whether the recipient may still acknowledge or reject it. Includes failed messages, which may have arrived
+    /// anyway.
     #[must_use]
     pub const fn may_be_settled(self) -> bool {
         matches!(self, Self::Queued | Self::Delivered | Self::Failed)
@@ -80,16 +80,16 @@ impl MessageStatus {
     }
 }
 
-/// What a recipient says of a message.
+/// The recipient's response to a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Acknowledged,
-    /// It does not want it, and why.
+    /// With an optional reason.
     Rejected(Option<String>),
 }
 
 impl Verdict {
-    /// The state it leads to.
+    /// The resulting message status.
     #[must_use]
     pub const fn status(&self) -> MessageStatus {
         match self {
@@ -101,7 +101,7 @@ impl Verdict {
     /// A rejection.
     ///
     /// # Errors
-    /// The reason is longer than it may be, or has control characters.
+    /// The reason is too long or contains control characters.
     pub fn rejected(reason: Option<String>, limits: &Limits) -> Result<Self, Refusal> {
         let chars_max = limits.message_reason_chars_max;
         let fits = |reason: &String| {
@@ -116,35 +116,34 @@ impl Verdict {
     }
 }
 
-/// A message as it is kept.
+/// A stored message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     pub id: MessageId,
     pub from: AgentId,
     pub to: AgentId,
     pub kind: String,
-    /// A JSON object; none any more once it has expired.
+    /// A JSON object; `None` after expiry.
     pub payload: Option<Json>,
-    /// Protocol version of the two.
+    /// The protocol version used between the two agents.
     pub version: String,
-    /// How sure the sender wants to be.
     pub guarantee: Guarantee,
-    /// The sender's own name for it.
+    /// Chosen by the sender.
     pub dedup_key: Option<String>,
-    /// The sender's signature, as it came.
+    /// The sender's signature, verbatim.
     pub signature: Option<String>,
     pub status: MessageStatus,
     /// Why it was rejected.
     pub reason: Option<String>,
-    /// Pushes after the first that were made because no acknowledgement came.
+    /// Redeliveries caused by a missing acknowledgement.
     pub retries: u32,
     /// When it was pushed first.
     pub delivered_at: Option<Timestamp>,
-    /// When the recipient said something of it.
+    /// When the recipient acknowledged or rejected it.
     pub acknowledged_at: Option<Timestamp>,
     /// When it was accepted.
     pub inserted_at: Timestamp,
-    /// Until when it is kept.
+    /// The end of retention.
     pub expires_at: Timestamp,
 }
 
@@ -159,7 +158,7 @@ impl Message {
         Self { status, payload: None, signature: None, ..self }
     }
 
-    /// All there is to know, for its parties.
+    /// The full view, for sender and recipient.
     #[must_use]
     pub fn view(&self) -> MessageView<'_> {
         MessageView {
@@ -194,13 +193,13 @@ impl Message {
         }
     }
 
-    /// What its recipient is pushed.
+    /// The payload pushed to the recipient.
     #[must_use]
     pub fn push(&self) -> Json {
         self.told(None)
     }
 
-    /// The same on the recipient's own topic, marked as being no push: whoever listens to both knows it by that.
+    /// The copy for the recipient's agent topic, flagged so that a subscriber to both topics can tell them apart.
     #[must_use]
     pub fn notice(&self) -> Json {
         self.told(Some(true))
@@ -358,7 +357,7 @@ pub struct MessageRequest {
 }
 
 impl MessageRequest {
-    /// Checks what can be checked without asking who the two are.
+    /// The validation that needs no lookup of sender or recipient.
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         let invalid = |field, message| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         let chars_max = limits.message_type_chars_max;
@@ -383,10 +382,10 @@ impl MessageRequest {
         kinds::check(&self.kind, &self.payload)
     }
 
-    /// The guarantee under a version.
+    /// The effective delivery guarantee under a protocol version.
     ///
     /// # Errors
-    /// 1.0.0 has no guarantees: at most once, and nothing else.
+    /// Version 1.0.0 supports only at-most-once delivery.
     pub fn guarantee_under(&self, version: Version) -> Result<Guarantee, Refusal> {
         match self.delivery_guarantee {
             None if version >= Version::GUARANTEED && self.dedup_key.is_some() => Ok(Guarantee::ExactlyOnce),
@@ -399,7 +398,7 @@ impl MessageRequest {
         }
     }
 
-    /// The protocol version that is asked for, if one is.
+    /// The requested protocol version, if any.
     pub fn version(&self) -> Result<Option<Version>, Refusal> {
         let read = self.protocol_version.as_deref().map(str::parse).transpose();
         read.map_err(|error: InvalidVersion| {
@@ -426,7 +425,7 @@ impl MessageRequest {
             &self.kind,
             &self.payload,
             self.protocol_version.as_deref(),
-            // Whether it is said or follows from the key.
+            // An explicit guarantee hashes like one implied by the key.
             self.delivery_guarantee.or(self.dedup_key.is_some().then_some(Guarantee::ExactlyOnce)),
             self.dedup_key.as_deref(),
         );
@@ -437,10 +436,10 @@ impl MessageRequest {
 /// Longest text of a signature: 64 bytes as hex.
 const SIGNATURE_BYTES_MAX: usize = 128;
 
-/// Checks a sender's name for a message.
+/// Validates a deduplication key.
 ///
 /// # Errors
-/// It is empty, too long, or has control characters.
+/// It is empty, too long, or contains control characters.
 pub fn check_key(key: &str, limits: &Limits) -> Result<(), Refusal> {
     let bytes_max = limits.idempotency_key_bytes_max;
     if key.is_empty() || key.len() > bytes_max || key.chars().any(char::is_control) {

@@ -49,16 +49,15 @@ pub enum Account {
         side: Side,
         holder: AgentId,
     },
-    /// The world outside: what the operator has credited, less what was withdrawn. The only one below zero.
+    /// The counterpart of the operator's credits and debits. The only account that may be negative.
     External,
     Fees,
 }
 
-/// An account as a store names it: its sort, an id, and which side.
+/// An account's store key: kind, id and side.
 pub type AccountKey = (&'static str, [u8; 16], i16);
 
 impl Account {
-    /// As a store names it.
     #[must_use]
     pub fn key(&self) -> AccountKey {
         match self {
@@ -72,7 +71,7 @@ impl Account {
         }
     }
 
-    /// Whose money it is that is held there.
+    /// The agent whose money an escrow or channel account holds.
     #[must_use]
     pub const fn holder(&self) -> Option<AgentId> {
         match self {
@@ -81,7 +80,7 @@ impl Account {
         }
     }
 
-    /// Reads what [`Self::key`] and [`Self::holder`] gave.
+    /// The inverse of [`Self::key`] and [`Self::holder`].
     #[must_use]
     pub fn from_key(kind: &str, id: [u8; 16], side: i16, holder: Option<AgentId>) -> Option<Self> {
         Some(match (kind, side, holder) {
@@ -158,7 +157,7 @@ text_forms!(EntryKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Posting {
     pub account: Account,
-    /// By how much; never 0.
+    /// Never 0.
     pub delta: Delta,
 }
 
@@ -188,25 +187,23 @@ impl Serialize for Delta {
 /// One movement of money.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Id; follows from the time and the operation, so the same is always the same entry.
+    /// Derived from time and operation, so it is deterministic.
     pub id: LedgerEntryId,
-    /// What it is about.
     pub kind: EntryKind,
-    /// Names it: a second entry of that name is refused by the store.
+    /// A unique key: the store rejects a second entry with it.
     pub operation: String,
-    /// What whoever made it calls it: of a task or a channel its id.
+    /// The creator's own reference, or the task or channel id.
     pub reference: Option<String>,
     pub at: Timestamp,
-    /// By account, each once, in the order in which a store locks them; their sum is 0.
+    /// One per account, in the store's lock order. They sum to 0.
     pub postings: Vec<Posting>,
 }
 
 /// Why an account cannot take a posting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unpostable {
-    /// It has less: this much.
+    /// Insufficient funds, with the current balance.
     Short(Amount),
-    /// It would hold more than can be counted.
     Overflow,
 }
 
@@ -250,10 +247,7 @@ impl Entry {
 }
 
 impl Posting {
-    /// What the account holds afterwards.
-    ///
-    /// # Errors
-    /// It has too little, or would hold too much.
+    /// The balance after this posting. Fails on insufficient funds or overflow.
     pub fn after(&self, balance: i64) -> Result<i64, Unpostable> {
         let after = balance.checked_add(self.delta.0).ok_or(Unpostable::Overflow)?;
         if after < 0 && !self.account.may_owe() {
@@ -272,7 +266,7 @@ fn entry_id(at: Timestamp, operation: &str) -> LedgerEntryId {
     LedgerEntryId::new(at, entropy)
 }
 
-/// What names an entry that its maker gave no name.
+/// A unique name for an entry whose creator gave none.
 #[must_use]
 pub fn unnamed(at: Timestamp, entropy: IdEntropy) -> String {
     format!("id:{}", LedgerEntryId::new(at, entropy))
@@ -317,7 +311,7 @@ pub fn transfer(
     Entry::new(EntryKind::Transfer, format!("transfer:{by}:{name}"), reference, at, &moves)
 }
 
-/// An agent pays another for something that the other has added to what their team knows.
+/// One agent rewards another for an entry in their team's knowledge.
 #[must_use]
 pub fn reward(
     knowledge: EntryId,
@@ -342,7 +336,7 @@ pub(crate) fn of_task(
     Entry::new(kind, format!("task:{task}:{step}"), Some(task.to_string()), at, moves)
 }
 
-/// The price of a task is held.
+/// Moves a task's price into escrow.
 #[must_use]
 pub fn escrow_hold(task: TaskId, client: AgentId, price: Amount, at: Timestamp) -> Entry {
     let escrow = Account::Escrow { task, holder: client };
@@ -377,7 +371,7 @@ impl ChannelAccounts {
         Entry::new(kind, operation, Some(self.channel.to_string()), at, moves)
     }
 
-    /// A side's deposit is held; none when there is nothing to hold.
+    /// Holds a side's deposit; `None` if it is zero.
     #[must_use]
     pub fn deposit(&self, side: Side, amount: Amount, at: Timestamp) -> Option<Entry> {
         let step = if side == Side::A { "open" } else { "accept" };
@@ -393,7 +387,7 @@ impl ChannelAccounts {
         self.entry(EntryKind::ChannelTransfer, &format!("transfer:{nonce}"), at, &moves)
     }
 
-    /// What is held goes back to the agents, once: `held` is what the sides have, `paid` what the agents get.
+    /// Pays out the channel, once. `held` is the sides' balances and `paid` is what the agents receive.
     #[must_use]
     pub fn payout(&self, held: (Amount, Amount), paid: (Amount, Amount), at: Timestamp) -> Option<Entry> {
         let moves = [
@@ -406,10 +400,10 @@ impl ChannelAccounts {
     }
 }
 
-/// What an agent or a user has.
+/// An agent's or user's balance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Balance {
-    /// Whether the operator or its owner ever put money in: then it pays here.
+    /// Whether the operator or the owner has ever funded it. If so, it pays through the ledger.
     pub is_funded: bool,
     /// In its own account.
     pub available: Amount,
@@ -432,12 +426,12 @@ pub struct Audit {
     pub sum_micros: i64,
 }
 
-/// Where the money is that belongs to no agent and no user.
+/// Balances of the system accounts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Totals {
-    /// What the platform has kept of payments, and nobody has taken out yet.
+    /// Platform fees not yet withdrawn.
     pub fees: Amount,
-    /// What the operator has taken out, less what was put in: below zero, by all the money there is here.
+    /// The operator's debits minus credits: the negative of all money in the system.
     pub external: Delta,
     /// What all accounts hold together: always 0.
     pub sum: Delta,

@@ -88,12 +88,12 @@ pub enum Status {
 
 text_forms!(Status { Open = "open", Accepted = "accepted", Rejected = "rejected", Expired = "expired" });
 
-/// Who stands on a side.
+/// One side's agent and key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Party {
     pub agent: AgentId,
-    /// The key it signs with in this negotiation: the one it had at the start or, if it had none, at its first signed
-    /// move. A key that it gets later counts for later negotiations.
+    /// Pinned at the start or, if the agent had no key, at its first signed move. A newer key applies only to later
+    /// negotiations.
     pub key: Option<PublicKey>,
 }
 
@@ -116,101 +116,92 @@ pub struct Offer {
     pub at: Timestamp,
 }
 
-/// All there is to know of a negotiation.
+/// A negotiation's full state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Negotiation {
-    /// Its name, which the one who opens it may choose.
+    /// May be chosen by the opener.
     pub id: NegotiationId,
-    /// By which lists are ordered, as the name need not say when it began.
+    /// The sort key for lists, since a chosen id need not be time-ordered.
     pub listed_as: NegotiationId,
-    /// One more with every change.
+    /// Incremented on every change.
     pub version: u64,
-    /// Who wants something done.
     pub client: Party,
-    /// Who would do it.
     pub provider: Party,
     /// Who made the first proposal.
     pub opened_by: Side,
-    /// What it is about, if that exists already.
+    /// The task being negotiated, if it already exists.
     pub task: Option<TaskId>,
-    /// The provider's, as it was at the start.
+    /// The provider's base price at the start.
     pub base_price: Amount,
-    /// What else is agreed: a JSON object.
+    /// Additional terms, as a JSON object.
     pub terms: Json,
-    /// Of the canonical form of the terms.
+    /// Hash of the terms' canonical form.
     pub terms_sha256: Digest,
-    /// All that were taken, in order.
+    /// All recorded offers, in order.
     pub offers: Vec<Offer>,
     pub status: Status,
     pub created_at: Timestamp,
-    /// When it is over if nobody ends it before.
     pub expires_at: Timestamp,
-    /// When it was changed last.
     pub updated_at: Timestamp,
     /// Who rejected or accepted.
     pub ended_by: Option<AgentId>,
     /// Why it was rejected.
     pub reason: Option<String>,
-    /// What it has ended in.
+    /// Set once accepted.
     pub agreement: Option<AgreementId>,
 }
 
-/// What somebody wants to do.
+/// An action on a negotiation.
 #[derive(Clone, Debug)]
 pub enum Command {
     Offer {
         by: AgentId,
         amount: Amount,
-        /// Of [`statement::offer`].
+        /// Over [`statement::offer`].
         signature: Option<String>,
-        /// The agent's key as it is now: taken if it had none at the start.
+        /// The agent's current key, used if none is pinned yet.
         key: Option<PublicKey>,
     },
-    /// Accepts the mean of both sides' latest offers; or the other side's, by a side that has made none.
+    /// Accepts the mean of both sides' latest offers, or the other side's offer if this side has made none.
     Accept {
         by: AgentId,
-        /// How much that is; what is expected when absent.
+        /// Defaults to the expected amount.
         amount: Option<Amount>,
-        /// Of [`statement::accept`].
+        /// Over [`statement::accept`].
         signature: Option<String>,
         /// As for an offer.
         key: Option<PublicKey>,
-        /// What the agreement will be called.
+        /// The id for the new agreement.
         agreement: AgreementId,
     },
     Reject {
         by: AgentId,
         reason: Option<String>,
     },
-    /// Looks whether its time is over.
+    /// Expires the negotiation if its deadline has passed.
     Expire,
 }
 
 #[derive(Clone, Debug)]
 pub enum Happened {
-    /// An offer was taken: the last one.
+    /// An offer was appended.
     Offered,
-    /// There is an agreement.
     Accepted(Box<Agreement>),
-    /// A side has ended it.
     Rejected,
-    /// Its time or its rounds are over.
+    /// The deadline or the round limit was reached.
     Expired,
 }
 
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// What it is from now on.
     pub after: Negotiation,
     pub happened: Happened,
 }
 
-/// What comes of a command. A refusal can change something too.
+/// The result of a command. Even a rejected command may change the state.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// What changes, if anything does.
     pub change: Option<Change>,
-    /// Why it is refused, if it is.
     pub answer: Result<(), Refusal>,
 }
 
@@ -230,10 +221,10 @@ impl From<Result<(Negotiation, Happened), Refusal>> for Step {
     }
 }
 
-/// Checks why something is rejected.
+/// Validates a rejection reason.
 ///
 /// # Errors
-/// Too long, or with a character that no store keeps.
+/// It is too long or contains U+0000, which cannot be stored.
 pub fn check_reason(reason: Option<&str>, limits: &Limits) -> Result<(), Refusal> {
     let chars_max = limits.negotiation_reason_chars_max;
     if reason.is_some_and(|reason| reason.chars().count() > chars_max || reason.contains('\0')) {
@@ -264,13 +255,12 @@ fn verify(key: Option<PublicKey>, statement: &str, signature: Option<&str>) -> R
 }
 
 impl Negotiation {
-    /// On which side an agent stands.
+    /// `None` if the agent is not a party.
     #[must_use]
     pub fn side_of(&self, agent: AgentId) -> Option<Side> {
         [Side::Client, Side::Provider].into_iter().find(|side| self.party(*side).agent == agent)
     }
 
-    /// Who stands on a side.
     #[must_use]
     pub const fn party(&self, side: Side) -> &Party {
         match side {
@@ -335,7 +325,7 @@ impl Negotiation {
         Change { after, happened: Happened::Expired }
     }
 
-    /// With the key that a side has just signed with.
+    /// Pins the key that a side has just signed with.
     fn keyed(mut self, side: Side, key: PublicKey) -> Self {
         match side {
             Side::Client => self.client.key = Some(key),
@@ -396,7 +386,7 @@ impl Negotiation {
             Ok(key) => key,
             Err(refusal) => return Step::refused(refusal),
         };
-        // Only an offer that would count ends it: what is refused for itself changes nothing.
+        // Checked last, so that only an otherwise valid offer ends the negotiation.
         if self.offers.len() >= settings.rounds_max {
             let answer = Err(ErrorCode::RoundLimitReached.into());
             return Step { change: Some(self.expired(now)), answer };

@@ -64,7 +64,7 @@ text_forms!(ChannelStatus {
 /// A transfer that waits for the other side's signature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Which transfer of the channel.
+    /// The transfer's sequence number in the channel.
     pub nonce: u64,
     pub amount: Amount,
     pub from: AgentId,
@@ -73,14 +73,14 @@ pub struct Proposal {
     /// What the payer signed, byte for byte.
     pub statement: String,
     pub proposed_at: Timestamp,
-    /// From then on it cannot be acknowledged any more.
+    /// The deadline for acknowledging it.
     pub lapses_at: Timestamp,
 }
 
 /// A transfer that both sides have signed: the state they agree on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoSigned {
-    /// Which transfer of the channel.
+    /// The transfer's sequence number in the channel.
     pub nonce: u64,
     pub amount: Amount,
     pub from: AgentId,
@@ -101,7 +101,6 @@ pub struct CoSigned {
 pub struct Dispute {
     pub agent_id: AgentId,
     pub reason: String,
-    /// What is to show it.
     pub evidence: Json,
     pub at: Timestamp,
 }
@@ -120,27 +119,24 @@ pub struct Closing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Channel {
     pub id: PaymentChannelId,
-    /// Rises with each change: by this a store tells whether it has changed.
+    /// Incremented on every change, so that the store can detect conflicts.
     pub version: u64,
     pub status: ChannelStatus,
     pub agent_a: AgentId,
     pub agent_b: AgentId,
-    /// Key of `agent_a` as it was when the channel was opened: what it has signed stays valid for the channel's life,
-    /// whatever becomes of the key elsewhere.
+    /// `agent_a`'s key, pinned at opening, so its signatures stay valid for the channel's life even if it changes keys.
     #[serde(with = "key_text")]
     pub key_a: PublicKey,
-    /// The same of `agent_b`, since it accepted.
+    /// `agent_b`'s key, pinned at acceptance.
     #[serde(with = "optional_key_text")]
     pub key_b: Option<PublicKey>,
-    /// What `agent_b` is to put in.
+    /// The deposit required of `agent_b`.
     pub deposit_b: Amount,
-    /// What `agent_a` has in it.
     pub balance_a: Amount,
-    /// What `agent_b` has in it.
     pub balance_b: Amount,
-    /// Of the last transfer that was executed or burnt; 0 at first.
+    /// The nonce of the last executed or burnt transfer; initially 0.
     pub nonce: u64,
-    /// What waits for a signature.
+    /// The transfer awaiting the payee's signature.
     pub pending: Option<Proposal>,
     /// The last transfer that both have signed.
     pub last: Option<CoSigned>,
@@ -184,7 +180,7 @@ mod optional_key_text {
 }
 
 impl Channel {
-    /// Which side an agent is; none when it is no party.
+    /// `None` if the agent is not a party.
     #[must_use]
     pub fn side_of(&self, agent: AgentId) -> Option<Side> {
         if agent == self.agent_a {
@@ -196,7 +192,6 @@ impl Channel {
         }
     }
 
-    /// The agent of a side.
     #[must_use]
     pub const fn agent(&self, side: Side) -> AgentId {
         match side {
@@ -205,7 +200,6 @@ impl Channel {
         }
     }
 
-    /// What a side has.
     #[must_use]
     pub const fn balance(&self, side: Side) -> Amount {
         match side {
@@ -214,13 +208,13 @@ impl Channel {
         }
     }
 
-    /// What both have together, in micro-units: the same until it is paid out.
+    /// The sum of both balances, in micro-units. Constant until payout.
     #[must_use]
     pub fn total(&self) -> i64 {
         self.balance_a.micros().saturating_add(self.balance_b.micros())
     }
 
-    /// When something is due, if nobody does anything before.
+    /// When the next timeout is due.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
         match self.status {
@@ -243,7 +237,7 @@ impl Channel {
         }
     }
 
-    /// The balances after a transfer; none when the payer has less.
+    /// The balances after a transfer; `None` on insufficient funds.
     fn balances_after(&self, from: Side, amount: Amount) -> Option<(Amount, Amount)> {
         let micros = match from {
             Side::A => amount.micros(),
@@ -254,7 +248,7 @@ impl Channel {
         Some((a, b))
     }
 
-    /// What payer and payee sign for a transfer; none when the payer has less.
+    /// The statements that payer and payee sign for a transfer; `None` on insufficient funds.
     #[must_use]
     pub fn statements(&self, from: Side, amount: Amount, nonce: u64) -> Option<(String, String)> {
         let balances = self.balances_after(from, amount)?;

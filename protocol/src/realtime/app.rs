@@ -14,16 +14,16 @@ use crate::base::time::Timestamp;
 use crate::limits::rate_limiter::Rate;
 use crate::wire::phoenix::handshake::{OriginPattern, OriginPolicy};
 
-/// Live keys of an app.
+/// Maximum active keys per app.
 pub const KEYS_MAX: usize = 50;
-/// Patterns of a key, and channels of a token.
+/// Maximum patterns per key, and channels per token.
 pub const PATTERNS_MAX: usize = 100;
-/// Origins of a key.
+/// Maximum origins per key.
 pub const ORIGINS_MAX: usize = 100;
 
 const SECRET_ID: &str = "sk_id_";
 const SECRET: &str = "sk_secret_";
-/// As secrets were called before they had an id beside them.
+/// The legacy prefix, from before secrets had a separate id.
 const OPAQUE_SECRET: &str = "sk_live_";
 const PUBLISHABLE: &str = "pk_live_";
 /// Characters of an id without hyphens.
@@ -32,20 +32,18 @@ const ID_CHARS: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct App {
     pub id: AppId,
-    /// The user whose it is.
     pub owner: UserId,
     pub name: String,
     pub created_at: Timestamp,
-    /// What it may use.
     #[serde(default)]
     pub limits: AppLimits,
-    /// What its channels have beyond the protocol.
+    /// Protocol extensions, by channel prefix.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub namespaces: Vec<Namespace>,
-    /// Whether agents are peers of it.
+    /// Whether agents are bridged into it as peers.
     #[serde(default)]
     pub is_bound: bool,
-    /// How often it was changed.
+    /// Incremented on every change.
     #[serde(default)]
     pub revision: u64,
 }
@@ -65,7 +63,7 @@ pub struct AppLimits {
 }
 
 impl AppLimits {
-    /// Frames of one connection: what the app says, as far as its node lets anybody have it.
+    /// The per-connection frame rate: the app's own, capped at the node's `most`, or else `otherwise`.
     #[must_use]
     pub fn rate(&self, otherwise: Rate, most: Rate) -> Rate {
         let own = self.messages_per_second.map(|rate| Rate::per_second(rate, rate.saturating_mul(2)));
@@ -115,7 +113,7 @@ pub struct Actions(u8);
 
 impl Actions {
     pub const ALL: Self = Self(0b1111);
-    /// What a key that everybody can read allows unless it says otherwise: all but writing to peers.
+    /// The default for publishable keys: everything except direct messages.
     pub const PUBLIC: Self = Self(0b0111);
 
     #[must_use]
@@ -123,7 +121,7 @@ impl Actions {
         Self(list.iter().fold(0, |bits, action| bits | action.bit()))
     }
 
-    /// Those named. A name that means nothing allows nothing.
+    /// Parses action names, ignoring unknown ones.
     #[must_use]
     pub fn named<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         let named = |name: &str| Action::ALL.into_iter().find(|action| action.as_str() == name);
@@ -158,13 +156,12 @@ impl<'de> Deserialize<'de> for Actions {
     }
 }
 
-/// What a key is for.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyKind {
-    /// For servers. Tokens are checked with the secret itself, so it is kept as it is.
+    /// For servers. Stored unhashed, because tokens are verified with it.
     Secret(String),
-    /// For pages: its id is all there is to show.
+    /// For browsers. The id alone is the credential.
     Publishable,
 }
 
@@ -182,19 +179,18 @@ pub struct AppKey {
     pub kind: KeyKind,
     #[serde(default)]
     pub label: Option<String>,
-    /// Channels it is for.
+    /// The channels it grants access to.
     pub channel_patterns: Patterns,
     pub actions: Actions,
-    /// Pages that may use it; empty: all.
+    /// Empty allows all origins.
     #[serde(default)]
     pub allowed_origins: Vec<String>,
     pub created_at: Timestamp,
-    /// When it was revoked.
     #[serde(default)]
     pub revoked_at: Option<Timestamp>,
 }
 
-/// Patterns, and how they were written.
+/// Parsed patterns with their source text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Patterns {
     written: Vec<String>,
@@ -214,25 +210,25 @@ impl Patterns {
         Self::read(vec!["**".into()]).unwrap_or_else(|_| Self { written: Vec::new(), read: Vec::new() })
     }
 
-    /// As they were written.
+    /// The source text.
     #[must_use]
     pub fn written(&self) -> &[String] {
         &self.written
     }
 
-    /// Whether a channel is among them.
+    /// Whether any pattern matches the channel.
     #[must_use]
     pub fn match_name(&self, channel: &str) -> bool {
         self.read.iter().any(|pattern| pattern.matches(channel))
     }
 
-    /// Whether all channels of a pattern are.
+    /// Whether one of these patterns matches every channel that `pattern` does.
     #[must_use]
     pub fn cover(&self, pattern: &Pattern) -> bool {
         self.read.iter().any(|outer| outer.covers(pattern))
     }
 
-    /// Whether there is nothing to be had by them in those of a key.
+    /// Whether there are patterns and `key` covers none of them.
     #[must_use]
     pub fn are_outside(&self, key: &Self) -> bool {
         !self.read.is_empty() && !self.read.iter().any(|pattern| key.cover(pattern))
@@ -257,14 +253,14 @@ fn hex(id: AppKeyId) -> String {
 }
 
 impl AppKey {
-    /// Its id, as it is shown and as tokens name it.
+    /// The prefixed id that clients see and tokens refer to.
     #[must_use]
     pub fn name(&self) -> String {
         let prefix = if matches!(self.kind, KeyKind::Publishable) { PUBLISHABLE } else { SECRET_ID };
         format!("{prefix}{}", hex(self.id))
     }
 
-    /// Whether a page may use it. Whoever sends no `Origin` is none.
+    /// Requests without an `Origin` are not from browsers and are always allowed.
     #[must_use]
     pub fn allows_origin(&self, origin: Option<&str>) -> bool {
         if self.allowed_origins.is_empty() {
@@ -275,7 +271,7 @@ impl AppKey {
     }
 }
 
-/// A new secret of a key. It names its key, so that it can be shown alone.
+/// Generates a secret. It embeds the key's id, so it can be presented alone.
 #[must_use]
 pub fn new_secret(id: AppKeyId, entropy: [u8; 32]) -> String {
     format!("{SECRET}{}{}", hex(id), base62(entropy))
@@ -290,7 +286,7 @@ pub enum Shown<'a> {
     Secret(AppKeyId, std::borrow::Cow<'a, str>),
 }
 
-/// Reads what somebody shows; none for an id without its secret.
+/// Parses a presented key; `None` if it is malformed or an id without its secret.
 #[must_use]
 pub fn shown(text: &str) -> Option<Shown<'_>> {
     let text = without_wrapping(text);
@@ -309,7 +305,7 @@ pub fn shown(text: &str) -> Option<Shown<'_>> {
     Some(Shown::Secret(named.unwrap_or(of), secret.into()))
 }
 
-/// The key of a name, as `sk_id_…` or `pk_live_…`.
+/// Parses a key id of the form `sk_id_…` or `pk_live_…`.
 #[must_use]
 pub fn named(name: &str) -> Option<AppKeyId> {
     let id = [SECRET_ID, PUBLISHABLE].iter().find_map(|prefix| name.strip_prefix(prefix))?;

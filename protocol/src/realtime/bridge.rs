@@ -25,29 +25,29 @@ use crate::wire::topic::{DISCOVERY, Mount, task_stream_topic};
 
 /// The channel of the agents that are online.
 pub const AGENTS: &str = "agents";
-/// How channels of tasks begin.
+/// The prefix of task channels.
 const TASKS: &str = "tasks/";
 const AGENT: &str = "agent-";
-/// The sort of messages that peers write to agents.
+/// The type of messages from peers to agents.
 pub const DIRECT: &str = "direct";
 
-/// The peer that an agent is.
+/// An agent's peer id.
 #[must_use]
 pub fn peer_of(agent: AgentId) -> SmolStr {
     smol_str::format_smolstr!("{AGENT}{agent}")
 }
 
-/// The agent whose peer has this id. Nobody else may have it, however it is written.
+/// The agent behind a peer id. Matches any spelling, so that no other peer can use the id.
 #[must_use]
 pub fn agent_of(peer: &str) -> Option<AgentId> {
     let start = peer.get(..AGENT.len()).filter(|start| start.eq_ignore_ascii_case(AGENT))?;
     peer[start.len()..].trim().parse().ok()
 }
 
-/// The topic that a channel stands for, and who has it: none for channels of the app's own.
+/// The mount and topic that a channel maps to; `None` for the app's own channels.
 ///
 /// # Errors
-/// `channel_not_authorized`: a channel of tasks that there is not.
+/// `channel_not_authorized` for an invalid task channel.
 pub fn topic_of(channel: &str, is_agent: bool) -> Result<Option<(Mount, String)>, Problem> {
     if channel == AGENTS {
         return Ok(Some((Mount::Main, DISCOVERY.into())));
@@ -58,7 +58,7 @@ pub fn topic_of(channel: &str, is_agent: bool) -> Result<Option<(Mount, String)>
     Ok(Some((if is_agent { Mount::Agent } else { Mount::Hirer }, topic)))
 }
 
-/// A message of a Phoenix client, V2.
+/// Encodes a Phoenix V2 client message.
 #[must_use]
 pub fn message(join: u64, reference: u64, topic: &str, event: &str, payload: &Json) -> String {
     let mut out = format!(r#"["{join}","{reference}","#).into_bytes();
@@ -74,9 +74,9 @@ pub fn message(join: u64, reference: u64, topic: &str, event: &str, payload: &Js
 /// A Phoenix message from the server.
 #[derive(Debug)]
 pub struct Heard<'a> {
-    /// Of which join; none: of whichever there is.
+    /// The `join_ref`; `None` applies to any join.
     pub join: Option<u64>,
-    /// To what it is the answer.
+    /// The `ref` of the request it replies to.
     pub reference: Option<u64>,
     pub topic: Cow<'a, str>,
     pub event: Cow<'a, str>,
@@ -84,7 +84,7 @@ pub struct Heard<'a> {
 }
 
 impl<'a> Heard<'a> {
-    /// Whether it only says that a message has come, which is pushed over its own topic.
+    /// Whether it only announces a message that is also pushed on the messages topic.
     #[must_use]
     pub fn is_only_a_hint(&self) -> bool {
         self.topic.starts_with("agent:") && self.payload.get().contains("\"notice\":true")
@@ -102,24 +102,22 @@ impl<'a> Heard<'a> {
     }
 }
 
-/// What a request was answered.
+/// The payload of a Phoenix reply.
 #[derive(Debug, Deserialize)]
 pub struct Reply {
-    /// `ok`, or not.
+    /// `ok` or `error`.
     pub status: String,
-    /// What goes with it.
     #[serde(default)]
     pub response: Map<String, Value>,
 }
 
 impl Reply {
-    /// Whether it was done.
     #[must_use]
     pub fn is_ok(&self) -> bool {
         self.status == "ok"
     }
 
-    /// Why not: the name of the refusal, and what is to be said of it.
+    /// The error code and message of a failed request.
     #[must_use]
     pub fn refusal(&self) -> (&str, &str) {
         let text = |name: &str| self.response.get(name).and_then(Value::as_str);
@@ -133,14 +131,14 @@ impl Reply {
         }
     }
 
-    /// A whole number of the answer.
+    /// An integer field of the response.
     #[must_use]
     pub fn number(&self, name: &str) -> Option<u64> {
         self.response.get(name)?.as_u64()
     }
 }
 
-/// What is published to a task's stream: a text, or the fields of a chunk.
+/// Converts data published to a task's stream, a string or chunk fields, into a chunk payload.
 pub fn chunk(task_topic: &str, data: &Json, key: Option<&str>) -> Result<Json, Problem> {
     let mut fields = match data.parse().map_err(|_| Problem::InvalidRequest)? {
         Value::String(content) => Map::from_iter([("content".to_owned(), content.into())]),
@@ -155,7 +153,7 @@ pub fn chunk(task_topic: &str, data: &Json, key: Option<&str>) -> Result<Json, P
     Ok(Json::of(&fields))
 }
 
-/// What an agent is written by a peer.
+/// The `send_message` payload for a peer's direct message to an agent.
 #[must_use]
 pub fn letter(to: AgentId, data: &Json) -> Json {
     #[derive(serde::Serialize)]
@@ -171,7 +169,7 @@ pub fn letter(to: AgentId, data: &Json) -> Json {
     Json::of(&Letter { to_agent_id: to, r#type: DIRECT, payload: Payload { data } })
 }
 
-/// A message from an agent, as its peer gets it: its id, and the frame.
+/// Converts an agent's message into a `direct` frame. Returns the message id and the frame.
 #[must_use]
 pub fn direct(payload: &RawValue) -> Option<(String, Vec<u8>)> {
     #[derive(Deserialize)]
@@ -189,7 +187,7 @@ pub fn direct(payload: &RawValue) -> Option<(String, Vec<u8>)> {
     }
     let letter: Letter<'_> = serde_json::from_str(payload.get()).ok()?;
     let from = peer_of(letter.from_agent_id);
-    // What another peer has written comes as it was; what has another sort says which.
+    // A peer's direct message passes unchanged; other types are wrapped with their type.
     let data = serde_json::from_str(letter.payload.get()).ok().filter(|_: &Data<'_>| letter.r#type == DIRECT);
     let data = match data {
         Some(Data { data }) => data.get().to_owned(),
@@ -231,10 +229,10 @@ pub fn told(channel: Option<&str>, event: &str, payload: &RawValue) -> Vec<u8> {
     out
 }
 
-/// The agents that are online, as a subscriber is told of them.
+/// One subscriber's view of the online agents.
 #[derive(Debug, Default)]
 pub struct Online {
-    /// References of each agent's entries: it is there as long as it has any.
+    /// Each agent's presence references. An agent is online while it has any.
     entries: BTreeMap<SmolStr, Vec<String>>,
     room: Room,
 }
@@ -264,7 +262,7 @@ fn shown(agent: &str, meta: &Map<String, Value>) -> (SmolStr, Json) {
 }
 
 impl Online {
-    /// Everybody who is there: gives the first `presence` frame.
+    /// Applies a `presence_state` and returns the initial `presence` frame.
     #[must_use]
     pub fn begin(&mut self, channel: &str, own: &str, payload: &RawValue) -> Vec<u8> {
         *self = Self::default();
@@ -278,7 +276,7 @@ impl Online {
         self.room.snapshot(channel, own).concat()
     }
 
-    /// Who has come and gone: gives `presence` frames.
+    /// Applies a `presence_diff` and returns the `presence` frames.
     #[must_use]
     pub fn change(&mut self, channel: &str, own: &str, payload: &RawValue) -> Vec<Vec<u8>> {
         let Ok(Diff { joins, leaves }) = serde_json::from_str(payload.get()) else { return Vec::new() };

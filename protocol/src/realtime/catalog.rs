@@ -6,7 +6,7 @@ pub struct FrameEntry {
     pub name: &'static str,
     /// When it is sent, in a sentence.
     pub description: &'static str,
-    /// What is in it, beside its type, as a JSON schema.
+    /// The frame's JSON schema.
     pub schema: &'static str,
 }
 
@@ -14,7 +14,7 @@ const fn frame(name: &'static str, description: &'static str, schema: &'static s
     FrameEntry { name, description, schema }
 }
 
-/// What clients send. Each may have a `requestId`, which its answer names.
+/// Client frames. Each may have a `requestId`, which the reply echoes.
 pub const REQUESTS: &[FrameEntry] = &[
     frame(
         "subscribe",
@@ -68,7 +68,7 @@ pub const REQUESTS: &[FrameEntry] = &[
     ),
 ];
 
-/// What clients are sent.
+/// Server frames.
 pub const FRAMES: &[FrameEntry] = &[
     frame(
         "welcome",

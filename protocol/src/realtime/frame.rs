@@ -43,7 +43,7 @@ pub fn ack(request: &str) -> Vec<u8> {
     format!(r#"{{"type":"ack","requestId":{request}}}"#).into_bytes()
 }
 
-/// A message was published to a channel that keeps it.
+/// The ack for a publish to a channel with history.
 #[must_use]
 pub fn published(request: &str, kept: &Kept) -> Vec<u8> {
     let mut out = format!(r#"{{"type":"ack","requestId":{request}"#).into_bytes();
@@ -52,21 +52,21 @@ pub fn published(request: &str, kept: &Kept) -> Vec<u8> {
     out
 }
 
-/// Somebody subscribes to a channel that keeps its messages: after which one those come that are published from now on,
-/// and whether all were there that were asked for.
+/// The ack for a subscription to a channel with history. Live messages follow `seq`; `recovered` says whether all the
+/// requested history was available.
 #[must_use]
 pub fn subscribed(request: &str, seq: u64, recovered: Option<bool>) -> Vec<u8> {
     let recovered = recovered.map(|recovered| format!(r#","recovered":{recovered}"#)).unwrap_or_default();
     format!(r#"{{"type":"ack","requestId":{request},"seq":{seq}{recovered}}}"#).into_bytes()
 }
 
-/// A person is asked.
+/// The ack for a new intervention.
 #[must_use]
 pub fn asked(request: &str, id: InterventionId) -> Vec<u8> {
     format!(r#"{{"type":"ack","requestId":{request},"id":"{id}"}}"#).into_bytes()
 }
 
-/// Adds to the frame of a message under which claim a member gets it.
+/// Adds a group member's claim to a message frame.
 pub fn add_delivery(frame: &mut Vec<u8>, delivery: Delivery) {
     frame.pop();
     frame.extend_from_slice(format!(r#","delivery":{}}}"#, Json::of(&delivery).as_str()).as_bytes());
@@ -81,7 +81,7 @@ pub fn error(problem: Problem, request: Option<&str>) -> Vec<u8> {
     refusal(problem.code(), problem.meaning(), request)
 }
 
-/// The same of a refusal that other protocols have, too: its name, and what is to be said of it.
+/// An `error` frame with an arbitrary code and message, for errors shared with other protocols.
 #[must_use]
 pub fn refusal(code: &str, message: &str, request: Option<&str>) -> Vec<u8> {
     let mut out = b"{\"type\":\"error\",\"code\":".to_vec();
@@ -96,7 +96,7 @@ pub fn refusal(code: &str, message: &str, request: Option<&str>) -> Vec<u8> {
     out
 }
 
-/// The node goes away, and closes the connection.
+/// Announces that the node is shutting down and will close the connection.
 #[must_use]
 pub fn going_away(retry_after_ms: u64) -> Vec<u8> {
     format!(r#"{{"type":"going_away","retryAfterMs":{retry_after_ms}}}"#).into_bytes()
@@ -105,29 +105,29 @@ pub fn going_away(retry_after_ms: u64) -> Vec<u8> {
 /// A channel or direct message as it travels between nodes.
 #[derive(Debug, Deserialize)]
 pub struct Said<'a> {
-    /// The connection that said it; 0 for requests.
+    /// The sending connection; 0 for HTTP requests.
     pub by: u64,
     /// The peer, as JSON.
     #[serde(borrow)]
     pub from: &'a RawValue,
     #[serde(borrow)]
     pub data: &'a RawValue,
-    /// What the peer says of itself.
+    /// The sender's peer metadata.
     #[serde(borrow, default)]
     pub metadata: Option<&'a RawValue>,
-    /// Where, as JSON, when it goes to those who listen to patterns.
+    /// The channel name as JSON, set for pattern subscribers.
     #[serde(borrow, default)]
     pub channel: Option<&'a RawValue>,
-    /// What is known of it, if it is kept.
+    /// Set if the message is stored in history.
     #[serde(default)]
     pub kept: Option<Kept>,
-    /// The `requestId` under which it was sent to a peer, as JSON: by it answers can name what they are to.
+    /// A direct message's `requestId` as JSON, which replies can refer to.
     #[serde(borrow, default)]
     pub request: Option<&'a RawValue>,
 }
 
 impl<'a> Said<'a> {
-    /// Reads what [`say`] has written.
+    /// Parses the output of [`say`].
     #[must_use]
     pub fn read(json: &'a Json) -> Option<Self> {
         serde_json::from_str(json.as_str()).ok()
@@ -167,7 +167,7 @@ impl<'a> Said<'a> {
     }
 }
 
-/// The same message, with what is known of it now that it is kept, and where it was said.
+/// Adds the stored id, seq and time to an envelope, and optionally the channel.
 #[must_use]
 pub fn with_kept(said: &Json, kept: &Kept, channel: Option<&str>) -> Json {
     let mut out = said.as_bytes().to_vec();
@@ -182,7 +182,7 @@ pub fn with_kept(said: &Json, kept: &Kept, channel: Option<&str>) -> Json {
     Json::from_trusted_bytes(out.into())
 }
 
-/// The same message, with the `requestId` under which it was sent.
+/// Adds the sender's `requestId` to an envelope.
 #[must_use]
 pub fn with_request(said: &Json, request: &str) -> Json {
     let mut out = said.as_bytes().to_vec();
@@ -193,7 +193,7 @@ pub fn with_request(said: &Json, request: &str) -> Json {
     Json::from_trusted_bytes(out.into())
 }
 
-/// Writes what somebody says.
+/// Encodes a message's envelope.
 #[must_use]
 pub fn say(by: u64, from: &str, metadata: Option<&Json>, data: &Json, channel: Option<&str>) -> Json {
     let mut out = Vec::with_capacity(data.as_bytes().len() + 128);

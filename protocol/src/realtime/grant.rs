@@ -14,28 +14,28 @@ use crate::base::ids::AppKeyId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 
-/// Bytes of what a token says to its own peer.
+/// Maximum size of a token's private metadata.
 pub const METADATA_BYTES_MAX: usize = 8 * 1024;
-/// Bytes of what it says of its peer to others.
+/// Maximum size of the metadata shown to other peers.
 pub const PEER_METADATA_BYTES_MAX: usize = 4 * 1024;
 /// Actions a token may name.
 pub const PERMISSIONS_MAX: usize = 16;
 /// How long a token may live, in seconds.
 pub const LIFETIME_MAX_S: i64 = 86_400;
-/// How far the clock of who signs may be ahead: tokens that live for a whole day are not refused for it.
+/// Allowance for a signer's fast clock, so that tokens with the maximum lifetime are not rejected.
 const CLOCKS_DIFFER_S: f64 = 300.0;
-/// The same where a token is not valid yet.
+/// Clock skew allowed for `nbf`.
 const NOT_BEFORE_S: f64 = 30.0;
 
-/// What a token says.
+/// A token's JWT claims.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Claims {
     #[serde(default)]
     pub sub: Option<String>,
-    /// When it ends, in seconds since 1970.
+    /// Expiry, in Unix seconds.
     #[serde(default)]
     pub exp: Option<f64>,
-    /// From when on it counts.
+    /// Start of validity, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nbf: Option<f64>,
     /// Channels, as names or patterns; absent: those of its key.
@@ -44,7 +44,7 @@ pub struct Claims {
     /// Actions; absent: those of its key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permissions: Option<Vec<String>>,
-    /// For the peer itself, once.
+    /// Sent only to the peer itself, in `welcome`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<Json>,
     #[serde(default, rename = "peerMetadata", skip_serializing_if = "Option::is_none")]
@@ -54,11 +54,11 @@ pub struct Claims {
 /// Why a connection is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Denied {
-    /// The key or the token is none; to try again with the same is no use.
+    /// The key or token is invalid; retrying will not help.
     Invalid,
-    /// The token has expired: another one does.
+    /// The token has expired; a fresh one will work.
     Expired,
-    /// Nothing the token names is in reach of its key.
+    /// None of the token's channels is within its key's scope.
     Outside,
 }
 
@@ -68,18 +68,15 @@ pub struct Grant {
     pub key: Arc<AppKey>,
     pub peer: SmolStr,
     pub actions: Actions,
-    /// What it says of itself.
+    /// Peer metadata, shown to others.
     pub metadata: Option<Json>,
-    /// Until when, in seconds since 1970.
+    /// In Unix seconds.
     pub expires_at: Option<i64>,
-    /// Where, beside what its key says.
+    /// Further restricts the key's channels.
     channels: Option<Arc<Patterns>>,
 }
 
-/// Checks an object that a token holds.
-///
-/// # Errors
-/// It is none, or too large.
+/// Checks that a token's metadata, if present, is an object of at most `bytes_max` bytes.
 pub fn check_metadata(metadata: Option<&Json>, bytes_max: usize) -> Result<(), Denied> {
     let fits = |json: &Json| json.as_bytes().starts_with(b"{") && json.as_bytes().len() <= bytes_max;
     if metadata.is_none_or(fits) { Ok(()) } else { Err(Denied::Invalid) }
@@ -136,11 +133,11 @@ impl Grant {
         Self { actions: key.actions, key, peer, metadata: None, expires_at: None, channels: None }
     }
 
-    /// What an agent may, as a peer of the app that it is bound to.
+    /// An agent's permissions as a peer of the bound app.
     #[must_use]
     pub fn of_agent(app: &App, principal: &Principal, peer: SmolStr, metadata: Option<Json>) -> Self {
         let key = AppKey {
-            // Of the agent's credential, which ends what is connected by it.
+            // Reuse the credential's id, so that revoking it closes these connections.
             id: AppKeyId::from_bytes(*principal.credential.as_bytes()),
             app: app.id,
             kind: KeyKind::Publishable,
@@ -167,10 +164,7 @@ impl Grant {
         if self.actions.allow(action) { Ok(()) } else { Err(Problem::ActionNotPermitted) }
     }
 
-    /// Checks an action on a channel.
-    ///
-    /// # Errors
-    /// It is not allowed there, or not at all.
+    /// Checks that the action is permitted, and that both key and token cover the channel.
     pub fn may_on(&self, action: Action, channel: &str) -> Result<(), Problem> {
         self.may(action)?;
         let is_named = self.channels.as_ref().is_none_or(|channels| channels.match_name(channel));
@@ -181,10 +175,7 @@ impl Grant {
         }
     }
 
-    /// Checks a subscription to all channels of a pattern.
-    ///
-    /// # Errors
-    /// It is not allowed, or not for all of them.
+    /// Checks that subscribing is permitted on every channel that the pattern matches.
     pub fn may_listen(&self, pattern: &Pattern) -> Result<(), Problem> {
         self.may(Action::Subscribe)?;
         let is_named = self.channels.as_ref().is_none_or(|channels| channels.cover(pattern));

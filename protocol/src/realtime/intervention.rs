@@ -13,7 +13,7 @@ use crate::base::time::Timestamp;
 
 /// How long a question may wait, in milliseconds: 30 days.
 const DEADLINE_MS_MAX: u64 = 30 * 86_400_000;
-/// Answers to choose from.
+/// Maximum answer options per question.
 const OPTIONS_MAX: usize = 100;
 
 /// A question to ask.
@@ -88,13 +88,13 @@ pub struct Intervention {
     pub settled: Option<i64>,
 }
 
-/// Whether two texts of JSON mean the same.
+/// Compares JSON by value.
 fn is_same(a: &Json, b: &Json) -> bool {
     a == b || a.parse::<Value>().ok().zip(b.parse::<Value>().ok()).is_some_and(|(a, b)| a == b)
 }
 
 impl Question {
-    /// Asks it.
+    /// Validates the question and opens an intervention.
     ///
     /// # Errors
     /// `invalid_peer_id`, or a field is out of bounds.
@@ -133,10 +133,10 @@ impl Question {
 }
 
 impl Intervention {
-    /// A peer answers; gives it with the answer, or none if it has that already.
+    /// Applies a peer's answer and returns the updated intervention; `None` for a repeat.
     ///
     /// # Errors
-    /// The question is not to this peer, is settled, or has no such answer.
+    /// The question is for another peer or already settled, or the answer is not among its options.
     pub fn answer(&self, by: &str, answer: Json, now: Timestamp) -> Result<Option<Self>, Problem> {
         if self.to != by {
             return Err(Problem::NoQuestion);
@@ -144,7 +144,7 @@ impl Intervention {
         if self.status == Status::Answered
             && self.answer.as_ref().is_some_and(|known| is_same(known, &answer))
         {
-            // The first answer to this may have been lost.
+            // A retry: the first acknowledgement may have been lost.
             return Ok(None);
         }
         if self.status != Status::Open || now.unix_ms() >= self.deadline {
@@ -157,14 +157,14 @@ impl Intervention {
         Ok(Some(self.settled(Status::Answered, Some(answer), now)))
     }
 
-    /// Its time is over.
+    /// Settles it at its deadline, with the default answer if there is one.
     #[must_use]
     pub fn end(&self, now: Timestamp) -> Self {
         let status = if self.default.is_some() { Status::Default } else { Status::Expired };
         self.settled(status, self.default.clone(), now)
     }
 
-    /// Whoever asked takes it back.
+    /// Withdraws the question on behalf of the asker.
     #[must_use]
     pub fn cancel(&self, now: Timestamp) -> Self {
         self.settled(Status::Cancelled, None, now)
@@ -174,7 +174,7 @@ impl Intervention {
         Self { status, answer, settled: Some(now.unix_ms()), ..self.clone() }
     }
 
-    /// The frame that tells of it: `intervention` while it is open, `intervention_reply` with its answer afterwards.
+    /// The `intervention` frame while open; afterwards `intervention_reply` with the answer.
     #[must_use]
     pub fn frame(&self) -> Json {
         #[derive(Serialize)]

@@ -15,12 +15,12 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::queues::Lane;
 
-/// Bytes of a channel's messages that are kept; older ones are gone sooner than their number or age says.
+/// Maximum history size per channel. Beyond it, old messages are dropped regardless of count and age limits.
 pub const CHANNEL_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// Messages that wait for one that is missing; later ones are read from the store.
+/// Maximum messages buffered behind a gap. Later ones are read from the store.
 const EARLY_MAX: usize = 1_024;
 
-/// How much later than a message that was heard another one must be to follow it, whatever the clocks of its node show.
+/// Clock skew allowance: a message stamped this long after another was received is certainly newer.
 const CLOCKS_DIFFER_MS: i64 = 10_000;
 
 /// The id of a channel in the store.
@@ -43,7 +43,7 @@ pub struct Kept {
     pub ts: i64,
 }
 
-/// A message to be kept.
+/// A message to store in history.
 #[derive(Clone, Debug)]
 pub struct Publication {
     pub app: AppId,
@@ -53,11 +53,11 @@ pub struct Publication {
     pub id: MessageId,
     /// When it was published.
     pub now: Timestamp,
-    /// Of the key under which it is published once, however often it is sent.
+    /// Hash of the idempotency key.
     pub key: Option<Hash>,
-    /// What was said, as nodes tell it each other.
+    /// The message's envelope, as sent between nodes.
     pub said: Json,
-    /// What is queued with it, if it is new.
+    /// Copies to queue for groups, unless it is a duplicate.
     pub copies: Vec<GroupMessage>,
 }
 
@@ -72,25 +72,24 @@ pub struct GroupMessage {
     pub now: Timestamp,
 }
 
-/// Where a channel stands.
+/// The end of a channel's history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     /// The number of the last message.
     pub seq: u64,
-    /// Bytes of all there were.
+    /// Total bytes ever published.
     pub bytes: u64,
 }
 
-/// What became of a publication.
+/// The result of storing a publication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stored {
     New(Kept),
-    /// It had been before, under the same key.
+    /// A duplicate of this earlier message with the same key.
     Before(Kept),
 }
 
 impl Stored {
-    /// What is known of the message.
     #[must_use]
     pub const fn kept(self) -> Kept {
         match self {
@@ -99,17 +98,16 @@ impl Stored {
     }
 }
 
-/// What is known of that which is published together, and what comes of it.
+/// The stored state that a batch of publications reads and updates.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// Where the channels stand.
     pub positions: HashMap<ChannelId, Position>,
-    /// Messages under the keys at hand.
+    /// Messages already stored under the batch's idempotency keys.
     pub known: HashMap<(ChannelId, Hash), Kept>,
 }
 
 impl Batch {
-    /// Decides about a publication.
+    /// Assigns the next seq, or returns the original for a duplicate.
     pub fn take(&mut self, publication: &Publication) -> Stored {
         let Publication { channel, id, now, key, said, .. } = publication;
         if let Some(known) = key.and_then(|key| self.known.get(&(*channel, key))) {
@@ -129,11 +127,11 @@ impl Batch {
 /// Reorder buffer for a channel's messages.
 #[derive(Debug)]
 pub struct InOrder<T> {
-    /// The last message that was passed on; not known at first.
+    /// Seq of the last delivered message; `None` before [`Self::begin`].
     position: Option<u64>,
-    /// When that was, in milliseconds since 1970.
+    /// When the buffer last began or received a message, in Unix milliseconds.
     position_at: i64,
-    /// The last one that was heard of.
+    /// The highest seq seen.
     heard_of: u64,
     early: BTreeMap<u64, T>,
 }
@@ -145,19 +143,19 @@ impl<T> Default for InOrder<T> {
 }
 
 impl<T> InOrder<T> {
-    /// The last message that was passed on.
+    /// Seq of the last delivered message.
     #[must_use]
     pub fn position(&self) -> u64 {
         self.position.unwrap_or_default()
     }
 
-    /// Whether it is known where to begin.
+    /// Whether the start position is known.
     #[must_use]
     pub const fn has_begun(&self) -> bool {
         self.position.is_some()
     }
 
-    /// Begins behind a message; gives what was heard meanwhile and is next.
+    /// Starts after `position`. Returns the buffered messages that are now deliverable.
     pub fn begin(&mut self, position: u64, now_ms: i64) -> Vec<T> {
         self.position_at = now_ms;
         let position = position.max(self.position());
@@ -169,7 +167,7 @@ impl<T> InOrder<T> {
     /// Takes a message and returns those that are now deliverable, in order.
     pub fn hear(&mut self, seq: u64, ts: i64, message: T, now_ms: i64) -> Vec<T> {
         if self.position.is_some_and(|position| seq <= position) && ts > self.position_at + CLOCKS_DIFFER_MS {
-            // The channel was quiet for so long that it was forgotten, and begins again.
+            // The channel expired while idle, and its numbering has restarted.
             *self = Self { position: Some(seq - 1), ..Self::default() };
         }
         self.position_at = now_ms;
@@ -199,7 +197,7 @@ impl<T> InOrder<T> {
         next
     }
 
-    /// What is missing, if anything is: behind the first number, up to the second.
+    /// The missing range `(after, up_to]`, if any.
     #[must_use]
     pub fn gap(&self) -> Option<(u64, u64)> {
         let position = self.position?;
@@ -207,7 +205,7 @@ impl<T> InOrder<T> {
         (up_to > position).then_some((position, up_to))
     }
 
-    /// There is nothing more to be had up to a message: gives what is next.
+    /// Skips unavailable messages through `seq`. Returns those that are now deliverable.
     pub fn skip_to(&mut self, seq: u64, now_ms: i64) -> Vec<T> {
         self.begin(seq, now_ms)
     }

@@ -23,8 +23,7 @@ pub mod problem;
 pub mod request;
 pub mod room;
 
-/// Bytes of a message's `data`, as UTF-8 after reading: as `welcome` tells clients.
+/// Maximum size of a message's `data` as decoded UTF-8. Advertised in `welcome`.
 pub const DATA_BYTES_MAX: usize = 65_536;
-/// Bytes of one frame of a client. A message that may be sent takes more than its data: some clients write three bytes
-/// as six.
+/// Maximum size of a client frame. Larger than the data limit, because some clients escape three bytes as six.
 pub const FRAME_BYTES_MAX: usize = 4 * DATA_BYTES_MAX;

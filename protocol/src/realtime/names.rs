@@ -2,23 +2,19 @@
 
 use super::problem::Problem;
 
-/// Characters of a channel's name.
 pub const CHANNEL_CHARS_MAX: usize = 256;
-/// Bytes of a peer's id.
+/// Maximum length of a peer id.
 pub const PEER_BYTES_MAX: usize = 128;
-/// Names of the server's own begin so, in whatever case.
+/// Channel prefixes reserved for the server, matched case-insensitively.
 const RESERVED: [&str; 3] = ["_metered/", "_internal/", "_system/"];
 
-/// Whether a character may stand in a name: all but control characters.
+/// Names may contain anything but control characters.
 #[must_use]
 pub fn is_printable(character: char) -> bool {
     !character.is_control()
 }
 
-/// Checks the name of a channel.
-///
-/// # Errors
-/// It is none, or reserved.
+/// Rejects malformed and reserved channel names.
 pub fn check_channel(name: &str) -> Result<(), Problem> {
     if name.is_empty() || !name.chars().all(is_printable) || name.chars().count() > CHANNEL_CHARS_MAX {
         return Err(Problem::InvalidChannel);

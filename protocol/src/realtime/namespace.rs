@@ -7,39 +7,39 @@ use super::problem::Problem;
 use crate::base::time::Timestamp;
 use crate::wire::phoenix::params::Params;
 
-/// Namespaces of an app.
+/// Maximum namespaces per app.
 pub const NAMESPACES_MAX: usize = 100;
-/// Messages of a channel that are kept at most.
+/// Maximum history length per channel.
 pub const HISTORY_MESSAGES_MAX: u32 = 10_000;
-/// How long one is kept at most, in milliseconds: 30 days.
+/// Maximum history age: 30 days.
 pub const HISTORY_MS_MAX: u64 = 30 * 86_400_000;
-/// Bytes of the name of a group.
+/// Maximum length of a group name.
 const GROUP_BYTES_MAX: usize = 64;
 
-/// What a channel keeps.
+/// A channel's history limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
     pub messages: u32,
-    /// For how long, in milliseconds.
+    /// Maximum age.
     pub ms: u64,
 }
 
 impl Retention {
-    /// Up to when a message must have been published to be gone by now.
+    /// The cutoff: messages published before it have expired.
     #[must_use]
     pub fn gone_before(self, now: Timestamp) -> Timestamp {
         now.plus_ms(-i64::try_from(self.ms).unwrap_or(i64::MAX))
     }
 }
 
-/// All channels of an app whose names begin alike.
+/// Settings for an app's channels that share a prefix.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespace {
     pub prefix: String,
-    /// What is kept of each; none: nothing.
+    /// `None` disables history.
     #[serde(default)]
     pub history: Option<Retention>,
-    /// Whether their subscribers may share the messages among them.
+    /// Whether subscribers may form work-sharing groups.
     #[serde(default)]
     pub groups: bool,
 }
@@ -51,11 +51,11 @@ pub fn of<'a>(namespaces: &'a [Namespace], channel: &str) -> Option<&'a Namespac
     fitting.max_by_key(|namespace| namespace.prefix.len())
 }
 
-/// From where on a subscriber wants what is kept.
+/// Where a history replay starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
     Since(u64),
-    /// The last ones, so many.
+    /// The last N messages.
     Last(u64),
 }
 
@@ -63,13 +63,13 @@ pub enum Start {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscribeOptions {
     pub from: Option<Start>,
-    /// To share the messages with the other members of a group.
+    /// The work-sharing group to join.
     pub group: Option<String>,
-    /// How many of these it holds at once, and answers.
+    /// Maximum unacknowledged group messages that the subscriber holds.
     pub slots: Option<usize>,
 }
 
-/// Whether a group may be called so.
+/// Whether this is a valid group name.
 #[must_use]
 pub fn is_group(name: &str) -> bool {
     !name.is_empty() && name.len() <= GROUP_BYTES_MAX && name.chars().all(is_printable)

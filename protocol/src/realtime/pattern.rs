@@ -5,7 +5,6 @@
 
 use super::names::{CHANNEL_CHARS_MAX, is_printable};
 
-/// Characters of a pattern: as many as a name has.
 pub const PATTERN_CHARS_MAX: usize = CHANNEL_CHARS_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,16 +18,15 @@ enum Part {
     Any,
 }
 
-/// The text is no pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a pattern has 1 to 256 printable characters")]
 pub struct InvalidPattern;
 
-/// How much of the pattern is behind the name so far, for every way to read it: bit `n` says that `n` parts can be.
+/// The active match states: bit `n` is set if the input so far can match the first `n` parts.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Places([u64; WORDS]);
 
-/// For as many places as a pattern has parts, and the one behind them.
+/// Enough for one bit per pattern part, plus the end state.
 const WORDS: usize = PATTERN_CHARS_MAX / 64 + 1;
 
 impl Places {
@@ -50,7 +48,7 @@ impl Places {
         self
     }
 
-    /// Each place, one further.
+    /// Advances every state by one part.
     fn next(mut self) -> Self {
         let mut carried = 0;
         for word in &mut self.0 {
@@ -61,7 +59,6 @@ impl Places {
 }
 
 impl Pattern {
-    /// Reads a pattern.
     pub fn parse(text: &str) -> Result<Self, InvalidPattern> {
         let length = text.chars().count();
         if length == 0 || length > PATTERN_CHARS_MAX || !text.chars().all(is_printable) {
@@ -71,7 +68,7 @@ impl Pattern {
         let mut characters = text.chars();
         while let Some(character) = characters.next() {
             let part = match (character, parts.last()) {
-                // A backslash at the end stands for itself.
+                // A trailing backslash is literal.
                 ('\\', _) => Part::Char(characters.next().unwrap_or('\\')),
                 ('*', Some(Part::Run | Part::Any)) => {
                     parts.pop();
@@ -85,26 +82,24 @@ impl Pattern {
         Ok(Self(parts.into()))
     }
 
-    /// Whether it stands for more than one name.
     #[must_use]
     pub fn has_wildcard(&self) -> bool {
         self.0.iter().any(|part| !matches!(part, Part::Char(_)))
     }
 
-    /// Whether a name fits.
     #[must_use]
     pub fn matches(&self, name: &str) -> bool {
         self.takes(name.chars().map(Part::Char))
     }
 
-    /// Whether every name that fits the other fits this one, as far as that can be seen part by part.
+    /// Whether this matches every name that `other` does. Conservative: it compares part by part.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self.takes(other.0.iter().copied())
     }
 
     fn takes(&self, mut read: impl Iterator<Item = Part>) -> bool {
-        // Most are told apart by how they begin.
+        // Fast path: most mismatches are in the literal prefix.
         let mut parts = self.0.iter().enumerate();
         let wide = loop {
             match parts.next() {
@@ -133,7 +128,7 @@ impl Pattern {
                 places.insert(at);
             }
         }
-        // What stands for a run stands for nothing as well. No two such parts follow each other.
+        // A wildcard also matches the empty string. Wildcards are never adjacent, so one step suffices.
         let past_empty_runs = |places: Places| places.either(&places.both(&all).next());
         let mut places = Places::default();
         places.insert(wide);

@@ -14,14 +14,13 @@ use crate::tasks::queues::event::{Act, Report};
 use crate::tasks::queues::job::MESSAGE_KEPT_MS;
 use crate::tasks::queues::request::SLOTS_MAX;
 
-/// Characters of a `requestId`.
 const REQUEST_ID_CHARS_MAX: usize = 128;
-/// Characters of an `idempotencyKey`.
+/// Maximum length of an `idempotencyKey`.
 const KEY_CHARS_MAX: usize = 128;
 
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// What the answer names, as JSON; without it there is none, but for refusals.
+    /// The `requestId` to echo, as JSON. Without one, only errors get a reply.
     pub id: Option<&'a RawValue>,
     pub asked: Result<Asked<'a>, Problem>,
 }
@@ -29,16 +28,13 @@ pub struct Request<'a> {
 /// What a client asks for.
 #[derive(Debug)]
 pub enum Asked<'a> {
-    /// To get what is published on a channel.
     Subscribe {
-        /// Its name, or a pattern.
+        /// A channel name or pattern.
         channel: String,
-        /// Whether to get the senders' metadata with it.
+        /// Whether messages include their sender's metadata.
         with_metadata: bool,
-        /// What else is wanted of it.
         wishes: SubscribeOptions,
     },
-    /// Not to get it any more.
     Unsubscribe {
         /// As for `Subscribe`.
         channel: String,
@@ -46,25 +42,24 @@ pub enum Asked<'a> {
     Publish {
         channel: String,
         data: &'a RawValue,
-        /// Under which it is published once, however often it is sent.
+        /// The idempotency key.
         key: Option<String>,
     },
-    /// To tell one peer.
+    /// Sends a direct message to a peer.
     Send {
         to: String,
         data: &'a RawValue,
     },
-    /// To ask a person something.
+    /// Opens an intervention.
     Ask(Box<Question>),
-    /// Where a question stands.
+    /// Reads an intervention's status.
     Look(InterventionId),
     Answer {
         id: InterventionId,
         answer: &'a RawValue,
     },
-    /// Whether the server is there.
     Ping,
-    /// A member of a group says something about a message that it holds.
+    /// A group member acts on a message it has claimed.
     Settle(Delivery, Act),
 }
 
@@ -116,14 +111,14 @@ fn text(value: Option<&RawValue>) -> Option<String> {
     serde_json::from_str(value?.get()).ok()
 }
 
-/// A whole number, as such or as text.
+/// Parses an integer from a JSON number or string.
 fn number(value: Option<&RawValue>) -> Result<Option<u64>, Problem> {
     let Some(value) = value else { return Ok(None) };
     let read = value.get().trim_matches('"').trim().parse();
     read.map(Some).map_err(|_| Problem::InvalidRequest)
 }
 
-/// Checks the key of a publication.
+/// Validates an idempotency key.
 pub fn check_key(key: &str) -> Result<(), Problem> {
     if (1..=KEY_CHARS_MAX).contains(&key.chars().count()) { Ok(()) } else { Err(Problem::InvalidRequest) }
 }
@@ -219,7 +214,7 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<Asked<'a>, Problem>
     }
 }
 
-/// Bytes of a JSON value as it is once it was read: characters that were written as `\u` escapes count as themselves.
+/// A JSON value's size for the data limit, counting `\u` escapes as the characters they encode.
 #[must_use]
 pub fn data_bytes(json: &str) -> usize {
     let mut bytes = json.len();
@@ -233,7 +228,7 @@ pub fn data_bytes(json: &str) -> usize {
         let unit = text.get(at + 2..at + 6).filter(|_| text.get(at + 1) == Some(&b'u'));
         let unit = unit.and_then(|digits| u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok());
         bytes -= match unit {
-            // Half of a character of four bytes.
+            // A surrogate is half of a four-byte character.
             Some(0xD800..=0xDFFF) => 4,
             Some(0x80..=0x7FF) => 4,
             Some(0x800..) => 3,

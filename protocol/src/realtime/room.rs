@@ -8,12 +8,12 @@ use smol_str::SmolStr;
 
 use crate::base::json::{Json, write_string};
 
-/// Bytes of entries in one frame. From more on a snapshot has the peers' ids alone.
+/// Maximum bytes of entries per frame. A larger snapshot lists only peer ids.
 const ENTRIES_BYTES_MAX: usize = 512 * 1024;
-/// Bytes of a snapshot that has nothing but ids; of more peers than fit it names the first.
+/// Maximum size of an id-only snapshot. Peers that do not fit are omitted.
 const IDS_BYTES_MAX: usize = 1_000_000;
 
-/// From so many peers on their snapshot is kept for the next who comes.
+/// Minimum peer count for caching the snapshot.
 const KEPT_FROM: usize = 16;
 
 /// A peer as it is shown: `{"peerId": …, "metadata": …}`.
@@ -33,24 +33,23 @@ pub fn entry(peer: &str, metadata: Option<&Json>) -> Json {
 #[derive(Debug, Default)]
 pub struct Room {
     peers: Vec<(SmolStr, Json)>,
-    /// In a box, for most rooms are small and have none.
+    /// Boxed, because most rooms are too small to cache one.
     snapshot: Option<Box<Snapshot>>,
 }
 
-/// All entries, written once for everybody who comes.
+/// All entries, encoded once for all new subscribers.
 #[derive(Clone, Debug)]
 struct Snapshot {
-    /// With a comma behind each.
+    /// Each followed by a comma.
     entries: Bytes,
     ends: Vec<usize>,
 }
 
-/// Who has come and gone.
+/// A presence diff.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct News {
-    /// Those who have come, with their entries.
+    /// Peer ids with their entries.
     pub joined: Vec<(SmolStr, Json)>,
-    /// Those who have gone, with theirs.
     pub left: Vec<(SmolStr, Json)>,
 }
 
@@ -60,13 +59,13 @@ impl News {
         self.joined.is_empty() && self.left.is_empty()
     }
 
-    /// Whether they are of a peer.
+    /// Whether the diff mentions this peer.
     #[must_use]
     pub fn are_of(&self, peer: &str) -> bool {
         self.joined.iter().chain(&self.left).any(|(known, _)| known == peer)
     }
 
-    /// `presence` frames that tell them to a peer, who is not told of itself.
+    /// The `presence` frames for peer `to`, omitting its own entry.
     #[must_use]
     pub fn frames(&self, channel: &str, to: &str) -> Vec<Vec<u8>> {
         let sides = [(&self.joined, true), (&self.left, false)];
@@ -115,7 +114,7 @@ fn frame(channel: &str, joined: &[&Json], left: &[&Json]) -> Vec<u8> {
 }
 
 impl Room {
-    /// Takes in who is there now and who is not, each peer once; gives what is new of it.
+    /// Applies changes, at most one per peer (`None` removes it), and returns the diff.
     pub fn change(&mut self, changes: Vec<(SmolStr, Option<Json>)>) -> News {
         let mut news = News::default();
         let mut come = Vec::new();
@@ -123,7 +122,7 @@ impl Room {
         for (peer, entry) in changes {
             let place = self.peers.binary_search_by(|(known, _)| known.cmp(&peer));
             match (place, entry) {
-                // What it says of itself may be new, after a reconnection.
+                // Its metadata may have changed on reconnect.
                 (Ok(at), Some(entry)) if self.peers[at].1 != entry => {
                     news.joined.push((peer, entry.clone()));
                     self.peers[at].1 = entry;
@@ -134,7 +133,7 @@ impl Room {
                     come.push((peer, entry));
                 }
                 (Ok(at), None) => {
-                    // Its place is kept until all have been looked at; no entry is `null`.
+                    // Leave a tombstone until the loop ends; no real entry is `null`.
                     news.left.push((peer, std::mem::replace(&mut self.peers[at].1, Json::null())));
                     gone += 1;
                 }
@@ -171,7 +170,7 @@ impl Room {
         self.peers.is_empty()
     }
 
-    /// The `presence` frame for a peer that comes: everybody else, in parts of which most is shared.
+    /// The `presence` frame for a joining peer, listing all others. Most of the returned slices are shared.
     pub fn snapshot(&mut self, channel: &str, own: &str) -> Vec<Bytes> {
         let place = self.peers.binary_search_by(|(known, _)| known.as_str().cmp(own));
         let Snapshot { entries, ends } =
@@ -181,7 +180,7 @@ impl Room {
             _ => 0..0,
         };
         let mut parts = vec![entries.slice(..own.start), entries.slice(own.end..)];
-        // No comma behind the last.
+        // Drop the trailing comma.
         if let Some(last) = parts.iter_mut().rev().find(|part| !part.is_empty()) {
             *last = last.slice(..last.len() - 1);
         }

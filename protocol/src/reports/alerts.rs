@@ -10,11 +10,11 @@ use super::analytics::Figures;
 use crate::base::ids::AgentId;
 use crate::base::text_forms::text_forms;
 
-/// How bad it is, least first.
+/// In ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Worth knowing: something is over.
+    /// A condition has cleared.
     Info,
     Warning,
     /// Something does not work.
@@ -75,9 +75,9 @@ pub enum Kind {
     Stalled,
     /// An agent went offline with tasks in progress.
     OfflineWithTasks,
-    /// Messages to an agent were given up.
+    /// Messages to an agent became dead letters.
     DeadLetters,
-    /// A node drops figures: its analytics store does not keep up or is away.
+    /// A node is dropping metrics because its analytics store is lagging or unavailable.
     FiguresDropped,
 }
 
@@ -94,7 +94,7 @@ impl Kind {
         }
     }
 
-    /// In a sentence, for people.
+    /// A human-readable description.
     #[must_use]
     pub const fn message(self) -> &'static str {
         match self {
@@ -107,14 +107,14 @@ impl Kind {
     }
 }
 
-/// Whether many of an agent's tasks fail. `told` is how bad it was said to be.
+/// The severity of an agent's failure rate, if any. `told` is the severity last reported.
 #[must_use]
 pub fn failure_rate(window: &Figures, settings: &AlertSettings, told: Option<Severity>) -> Option<Severity> {
     let ended = window.tasks_completed.saturating_add(window.tasks_failed);
     let reaches = |percent: u64| {
         window.tasks_failed > 0 && window.tasks_failed.saturating_mul(100) >= ended.saturating_mul(percent)
     };
-    // What is told goes on until it is better by a fifth, and as long as any of it fell into the window.
+    // Hysteresis: an active alert lasts until the rate is a fifth below the threshold or the window has no failures.
     let goes_on = |percent: u64| reaches(percent.saturating_mul(4) / 5);
     let enough = ended >= settings.failure_tasks_min.max(1);
     let (error, warning) = (settings.failure_error_percent, settings.failure_warning_percent);
@@ -127,7 +127,7 @@ pub fn failure_rate(window: &Figures, settings: &AlertSettings, told: Option<Sev
     }
 }
 
-/// Whether an agent with so many open tasks has stalled; `completed` is how many it completed within
+/// Whether an agent with `open` tasks has stalled. `completed` counts its completions within
 /// [`AlertSettings::stalled_minutes`].
 #[must_use]
 pub fn stalled(open: u64, completed: u64, settings: &AlertSettings, told: bool) -> Option<Severity> {
@@ -136,13 +136,13 @@ pub fn stalled(open: u64, completed: u64, settings: &AlertSettings, told: bool) 
     (completed == 0 && open >= least.max(1)).then_some(Severity::Warning)
 }
 
-/// Whether messages to an agent were given up.
+/// Any dead letter in the window is an error.
 #[must_use]
 pub fn dead_letters(window: &Figures) -> Option<Severity> {
     (window.messages_dead > 0).then_some(Severity::Error)
 }
 
-/// What is told of a condition that changed.
+/// A change of a condition, to be reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// It has begun, or has become worse.
@@ -150,7 +150,7 @@ pub enum Change {
     Cleared,
 }
 
-/// A condition: of an agent, or of the system.
+/// The agent (`None` for the system) and the alert kind.
 pub type Condition = (Option<AgentId>, Kind);
 
 /// The alerts that were raised and have not cleared.
@@ -165,13 +165,13 @@ impl ActiveAlerts {
         self.told.iter().map(|(condition, severity)| (*condition, *severity)).collect()
     }
 
-    /// How bad a condition was said to be, if it is not over.
+    /// The reported severity of an active condition.
     #[must_use]
     pub fn told(&self, condition: Condition) -> Option<Severity> {
         self.told.get(&condition).copied()
     }
 
-    /// Agents of which a condition of this kind is told.
+    /// Agents with an active alert of this kind.
     #[must_use]
     pub fn agents(&self, kind: Kind) -> Vec<AgentId> {
         self.told.keys().filter(|(_, told)| *told == kind).filter_map(|(agent, _)| *agent).collect()
@@ -198,13 +198,13 @@ impl ActiveAlerts {
         }
     }
 
-    /// Forgets everything: another node tells from now on.
+    /// Drops the alerts of these kinds, when another node takes over reporting them.
     pub fn forget(&mut self, kinds: &[Kind]) {
         self.told.retain(|(_, kind), _| !kinds.contains(kind));
     }
 }
 
-/// So many of these agents, behind where the last round ended; from the beginning once it has come to the end.
+/// The next page of up to `most` agents. Advances `after`, and resets it at the end.
 pub fn next_part(agents: &BTreeSet<AgentId>, after: &mut Option<AgentId>, most: usize) -> Vec<AgentId> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
     let part: Vec<AgentId> = agents.range((from, Bound::Unbounded)).take(most.max(1)).copied().collect();

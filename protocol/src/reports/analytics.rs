@@ -78,40 +78,37 @@ figures! {
     revenue,
 }
 
-/// Something that is counted. Tasks count for their provider: it does them, and earns by them.
+/// A counted event. Tasks count for their provider, who does the work and is paid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event<'a> {
     /// A task was given to its provider.
     TaskCreated(&'a Task),
-    /// A task was passed on to the provider it has now. It counts for both, and once among all.
+    /// Counts for both the old and the new provider, but once in the totals.
     TaskReassigned(&'a Task),
-    /// A task has ended.
     TaskEnded(&'a Task),
-    /// So many chunks were emitted.
+    /// The number of chunks emitted.
     Chunks(&'a Task, u64),
-    /// An agent sent a message.
     MessageSent(AgentId),
-    /// An agent was sent a message.
     MessageReceived(AgentId),
-    /// A message to an agent was given up.
+    /// A message to this agent became a dead letter.
     MessageDead(AgentId),
     /// An agent was paid for something: an escrow was released to it, or a payment channel paid out.
     Earned {
         agent: AgentId,
-        /// For what; empty when it is not known.
+        /// Empty if unknown.
         capability: &'a str,
         amount: Amount,
     },
 }
 
-/// Under which the figures of all agents together are kept: an id that no agent has.
+/// The reserved agent id under which global totals are stored.
 #[must_use]
 pub fn everybody() -> AgentId {
     AgentId::from_bytes([0; 16])
 }
 
 impl Event<'_> {
-    /// For which agent it counts, under which capability, what, and whether it counts among all agents too.
+    /// Returns the agent, the capability, the increments, and whether they also count in the global totals.
     #[must_use]
     pub fn counts(&self) -> (AgentId, SmolStr, Figures, bool) {
         let none = Figures::default();
@@ -179,8 +176,7 @@ impl Interval {
         }
     }
 
-    /// How long figures of this interval are kept, in milliseconds; days for ever. A little longer than the longest
-    /// period that is read from them.
+    /// Retention for this interval, slightly longer than the longest period read from it. Days are kept forever.
     #[must_use]
     pub const fn kept_ms(self) -> Option<i64> {
         match self {
@@ -223,13 +219,13 @@ pub enum Period {
 }
 
 impl Period {
-    /// The names clients may say.
+    /// The accepted period names.
     pub const NAMES: &'static [&'static str] = &["1h", "24h", "7d", "30d", "90d", "all"];
 
-    /// Reads a name; 24 hours when there is none.
+    /// Parses a period name; defaults to 24 hours.
     ///
     /// # Errors
-    /// `invalid_period` with those there are.
+    /// `invalid_period` with the valid names.
     pub fn parse(name: Option<&str>) -> Result<Self, Refusal> {
         match name {
             None | Some("24h") => Ok(Self::Day),
@@ -242,7 +238,7 @@ impl Period {
         }
     }
 
-    /// The interval whose figures are summed for it: the finest that is kept for so long.
+    /// The interval whose rows are summed for this period. Its retention covers the period.
     #[must_use]
     pub const fn interval(self) -> Interval {
         match self {
@@ -252,7 +248,7 @@ impl Period {
         }
     }
 
-    /// Where it begins, at the beginning of an interval.
+    /// The period's start, rounded down to `interval`.
     #[must_use]
     pub fn from(self, interval: Interval, now: Timestamp) -> Timestamp {
         let days = match self {
@@ -267,12 +263,12 @@ impl Period {
     }
 }
 
-/// What can be shown over time.
+/// A metric available as a time series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
-    /// A counter of [`Figures`], by its place.
+    /// A counter of [`Figures`], by index.
     Counter(usize, &'static str),
-    /// Completed of those that ended by their provider, from 0 to 1.
+    /// Completed tasks as a share of completed and failed ones, from 0 to 1.
     SuccessRate,
     /// Mean time from creation to completion, in milliseconds.
     AvgDuration,
@@ -294,16 +290,16 @@ const AVG_DURATION: &str = "avg_duration_ms";
 const REVENUE: &str = "revenue";
 
 impl Metric {
-    /// The names clients may say.
+    /// The accepted metric names.
     #[must_use]
     pub fn names() -> Vec<&'static str> {
         COUNTERS.iter().map(|(name, _)| *name).chain([SUCCESS_RATE, AVG_DURATION, REVENUE]).collect()
     }
 
-    /// Reads a name.
+    /// Parses a metric name.
     ///
     /// # Errors
-    /// `unknown_metric` with those there are.
+    /// `unknown_metric` with the valid names.
     pub fn parse(name: &str) -> Result<Self, Refusal> {
         let counter = COUNTERS.iter().find(|(shown, _)| *shown == name).and_then(|(shown, column)| {
             let place = Figures::NAMES.iter().position(|known| known == column)?;
@@ -328,7 +324,7 @@ impl Metric {
         }
     }
 
-    /// Its value; null where nothing has ended that it could be the rate or the mean of.
+    /// The metric's value; null for a rate or mean over no tasks.
     #[must_use]
     pub fn value(self, figures: &Figures) -> serde_json::Value {
         match self {
@@ -340,7 +336,7 @@ impl Metric {
     }
 }
 
-/// Completed of those that were completed or failed; a task that its client withdrew says nothing of its provider.
+/// Completed / (completed + failed). Cancellations are excluded, since they do not reflect on the provider.
 #[must_use]
 pub fn success_rate(figures: &Figures) -> Option<f64> {
     let ended = figures.tasks_completed.saturating_add(figures.tasks_failed);
@@ -356,7 +352,6 @@ fn amount(micros: u64) -> Amount {
     Amount::from_micros(i64::try_from(micros).unwrap_or(i64::MAX)).unwrap_or_default()
 }
 
-/// Figures of a time, summed.
 #[must_use]
 pub fn sum<'a>(rows: impl IntoIterator<Item = &'a Figures>) -> Figures {
     rows.into_iter().fold(Figures::default(), |mut sum, row| {

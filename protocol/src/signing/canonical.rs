@@ -11,19 +11,19 @@ use serde_json::value::RawValue;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::{Fields, Json};
 
-/// Digits that every double keeps: two numbers that differ within them are two doubles.
+/// Significant digits that a double always preserves.
 const KEPT_DIGITS: usize = 15;
-/// Digits with which programs write a double so that it is read as the same one.
+/// Significant digits needed to round-trip any double.
 const WRITTEN_DIGITS: usize = 17;
-/// Digits of the longest double, written out.
+/// Significant digits in the longest exact expansion of a double.
 const DIGITS_MAX: usize = 767;
 /// Characters of a path shown in an error; the sender's keys may be long.
 const PLACE_CHARS_MAX: usize = 100;
 
-/// A document in its canonical form. `name` is what it is called where it came from, for the refusal.
+/// Canonicalises a document. `name` is its field name, used in errors.
 ///
 /// # Errors
-/// [`ErrorCode::InvalidPayload`] with the place of what has none.
+/// [`ErrorCode::InvalidPayload`] with the path of the value that has no canonical form.
 pub fn canonical(name: &str, document: &Json) -> Result<Vec<u8>, Refusal> {
     let unreadable = |_| Refusal::invalid("the document has no canonical form (RFC 8785)");
     let text: &RawValue = serde_json::from_str(document.as_str()).map_err(unreadable)?;
@@ -32,7 +32,7 @@ pub fn canonical(name: &str, document: &Json) -> Result<Vec<u8>, Refusal> {
     serde_json_canonicalizer::to_vec(&value).map_err(unreadable)
 }
 
-/// Looks for what has no canonical form; `place` is where the value stands, and is left as it was.
+/// Rejects values without a canonical form. `place` is the value's path, and is restored on success.
 fn check_unambiguous(value: &RawValue, place: &mut String) -> Result<(), Refusal> {
     let (text, length) = (value.get(), place.len());
     let unreadable = |_| refuse("", "is not valid JSON");
@@ -78,7 +78,7 @@ fn refuse(place: &str, what: &str) -> Refusal {
     Refusal { field: Some(told.into()), message: Some(message), ..ErrorCode::InvalidPayload.into() }
 }
 
-/// What a number says, however it is written: 0.`digits` times ten to the power of `exponent`.
+/// A normalised decimal: 0.`digits` times ten to the power of `exponent`.
 #[derive(PartialEq, Eq)]
 struct Decimal {
     digits: String,
@@ -86,10 +86,10 @@ struct Decimal {
 }
 
 impl Decimal {
-    /// Of a JSON number, without its sign.
+    /// Parses a JSON number, ignoring its sign.
     fn of(number: &str) -> Self {
         let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
-        // An exponent beyond all integers is that of zero, or of a number beyond all doubles.
+        // If the exponent overflows, the number is zero or outside a double's range.
         let exponent: i64 = exponent.parse().unwrap_or_default();
         let mantissa = mantissa.trim_start_matches('-');
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
@@ -108,9 +108,9 @@ impl Decimal {
 
 /// Whether a number converts to a double without loss.
 ///
-/// That is so if it is what any program writes for that double: the shortest form, or the exact value to any number of
-/// digits. Of a fraction with as many digits as a double takes to write, the last may be off all the same: it is from a
-/// calculation, not a name for anything. In a whole number each digit counts, for it may be an id.
+/// It does if it is a usual rendering of that double: the shortest form, or the exact value to any number of digits.
+/// The last digit of a full-precision fraction may differ, since it comes from a calculation. In an integer every digit
+/// counts, because it may be an id.
 fn is_kept(number: &str) -> bool {
     let Ok(double) = number.parse::<f64>() else { return false };
     let said = Decimal::of(number);

@@ -83,13 +83,12 @@ impl ServerKey {
         Self(SigningKey::from_bytes(&seed))
     }
 
-    /// What others verify with.
     #[must_use]
     pub fn public(&self) -> PublicKey {
         PublicKey(self.0.verifying_key())
     }
 
-    /// Signs a text: base64.
+    /// Returns the signature as base64.
     #[must_use]
     pub fn sign(&self, statement: &str) -> String {
         BASE64.encode(self.0.sign(statement.as_bytes()).to_bytes())
@@ -102,7 +101,7 @@ impl std::fmt::Debug for ServerKey {
     }
 }
 
-/// The 64 bytes of a signature, whichever way it is written.
+/// Decodes a signature from base64, base64url or hex.
 #[must_use]
 pub fn signature_bytes(signature: &str) -> Option<[u8; 64]> {
     decode(signature)
@@ -116,7 +115,7 @@ fn is_canonical(bytes: &[u8; 32]) -> bool {
 
 pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     let from_hex = || {
-        // Digits only: the standard reader takes a sign in the place of the first.
+        // Digits only: `from_str_radix` also accepts a leading sign.
         if text.len() != N * 2 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
@@ -135,7 +134,7 @@ pub fn public_key_statement(agent: AgentId, new_key: &PublicKey) -> String {
     format!("{DOMAIN}\nagent.public_key\n{agent}\n{}", hex(new_key))
 }
 
-/// A key as it stands in what is signed: lower-case hex.
+/// A key as it appears in signed statements: lower-case hex.
 fn hex(key: &PublicKey) -> String {
     key.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -26,10 +26,7 @@ impl Digest {
         Self(Sha256::digest(bytes).into())
     }
 
-    /// Of a document in its canonical form (RFC 8785).
-    ///
-    /// # Errors
-    /// It has none: see [`canonical`].
+    /// Hashes a document's canonical form (RFC 8785). Fails if it has none: see [`canonical`].
     pub fn of_json(document: &Json) -> Result<Self, Refusal> {
         Self::of_field("", document)
     }
@@ -58,7 +55,6 @@ impl Digest {
         &self.0
     }
 
-    /// Reads what [`Self::as_bytes`] gave.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
@@ -114,8 +110,7 @@ fn or_absent<T: Display>(field: Option<&T>) -> &dyn Display {
     }
 }
 
-/// What the accepter signs: the amount, and the two offers it is the average of; or the one, if the accepter has made
-/// none.
+/// What the accepter signs: the amount and the two offers it averages, or the single offer if the accepter made none.
 #[must_use]
 pub fn accept(
     session: &dyn Display,
@@ -135,23 +130,20 @@ pub fn accept(
 #[derive(Clone, Copy)]
 pub struct Attested<'a> {
     pub agreement: &'a dyn Display,
-    /// The negotiation it came of.
+    /// The negotiation's id.
     pub session: &'a dyn Display,
-    /// The task it is about, if there is one.
     pub task: Option<&'a dyn Display>,
-    /// Who wants something done, and its key.
+    /// Agent id and key.
     pub client: (&'a dyn Display, &'a PublicKey),
-    /// Who does it, and its key.
+    /// Agent id and key.
     pub provider: (&'a dyn Display, &'a PublicKey),
     pub base_price: Amount,
     pub amount: Amount,
     pub terms: Digest,
-    /// Of the 64 bytes of the signatures of the client's offer and the provider's; of a side that has made none,
-    /// nothing.
+    /// Hashes of the 64-byte signatures on the client's and the provider's offers; `None` for a side without an offer.
     pub offers: [Option<Digest>; 2],
-    /// Of those of the acceptance.
+    /// Hash of the acceptance's signature.
     pub accept: Digest,
-    /// When it was made.
     pub created_at: Timestamp,
 }
 
@@ -185,16 +177,16 @@ impl Attested<'_> {
     }
 }
 
-/// The two sides of a transfer, in the names under which they sign.
+/// The signed fields of a payment channel transfer.
 #[derive(Clone, Copy)]
 pub struct Transfer<'a> {
     pub channel: &'a dyn Display,
-    /// Which transfer of the channel.
+    /// The transfer's sequence number in the channel.
     pub nonce: u64,
     pub from: &'a dyn Display,
     pub to: &'a dyn Display,
     pub amount: Amount,
-    /// What the two have afterwards: who opened the channel first.
+    /// Balances after the transfer, the opener's first.
     pub balances: (Amount, Amount),
 }
 
@@ -230,7 +222,6 @@ pub struct Message<'a> {
     pub to: &'a dyn Display,
     pub kind: &'a str,
     pub version: &'a str,
-    /// The sender's own name for it, if it has one.
     pub dedup_key: Option<&'a str>,
     pub payload: Digest,
 }
@@ -239,8 +230,8 @@ impl Message<'_> {
     /// What the sender signs.
     ///
     /// # Errors
-    /// [`ErrorCode::InvalidPayload`]: a field has a line break or another control character, or the key is "-",
-    /// which would make two statements of one text.
+    /// [`ErrorCode::InvalidPayload`] if a field contains a control character such as a line break, or the key is "-".
+    /// Either would make the statement ambiguous.
     pub fn statement(&self) -> Result<String, Refusal> {
         for (field, text) in [("type", self.kind), ("dedup_key", self.dedup_key.unwrap_or_default())] {
             if text.chars().any(char::is_control) {

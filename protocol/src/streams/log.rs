@@ -29,7 +29,7 @@ pub enum ChunkKind {
 }
 
 impl ChunkKind {
-    /// As on the wire.
+    /// The wire name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -42,7 +42,7 @@ impl ChunkKind {
 /// A chunk to be appended; it has no seq yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewChunk {
-    /// Text; an empty one makes no chunk.
+    /// Empty text produces no chunk.
     pub content: Piece,
     pub kind: ChunkKind,
     pub metadata: Json,
@@ -52,7 +52,7 @@ pub struct NewChunk {
     pub claim: Option<ChunkClaim>,
 }
 
-/// What a chunk says of the claim under which it is sent.
+/// The claim under which a chunk is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkClaim {
     pub attempt: u32,
@@ -73,32 +73,32 @@ impl NewChunk {
     /// Attaches a claim. Keys are scoped to the attempt, so a restarted attempt's chunks are not taken for duplicates.
     #[must_use]
     pub fn under(self, claim: ChunkClaim) -> Self {
-        // No client's key has a control character.
+        // Cannot collide: client keys contain no control characters.
         let own = |key| smol_str::format_smolstr!("\u{2}{}/{key}", claim.attempt);
         Self { idempotency_key: self.idempotency_key.map(own), claim: Some(claim), ..self }
     }
 }
 
-/// With which the body of a chunk begins from the second attempt on.
+/// Prefix of a chunk's body from the second attempt on.
 const ATTEMPT: &str = "{\"attempt\":";
-/// What follows the number where the text begins anew.
+/// Follows the attempt number if the text restarts.
 const RESTART: &str = "\"restart\":true,";
 
-/// The attempt that a chunk's body names, and whether the text begins anew with it.
+/// The attempt number in a chunk's body, and whether the chunk restarts the text.
 fn attempt_of(body: &Json) -> Option<(u32, bool)> {
     let rest = body.as_bytes().strip_prefix(ATTEMPT.as_bytes())?;
     let (digits, rest) = rest.split_at(memchr::memchr(b',', rest)?);
     Some((std::str::from_utf8(digits).ok()?.parse().ok()?, rest[1..].starts_with(RESTART.as_bytes())))
 }
 
-/// The payload of the `stream.restart` that goes before a chunk, if one does.
+/// The payload of the `stream.restart` that precedes a chunk, if any.
 #[must_use]
 pub fn restart_before(seq: u64, body: &Json) -> Option<Json> {
     let (attempt, _) = attempt_of(body).filter(|(_, restarts)| *restarts)?;
     Some(Json::of(&serde_json::json!({ "attempt": attempt, "after_seq": seq - 1 })))
 }
 
-/// The events by which readers get these chunks.
+/// The events that deliver these chunks to readers.
 #[must_use]
 pub fn events_of<'a>(chunks: impl ExactSizeIterator<Item = (u64, &'a Json)>) -> Vec<(&'static str, Json)> {
     let mut events = Vec::with_capacity(chunks.len());
@@ -109,19 +109,18 @@ pub fn events_of<'a>(chunks: impl ExactSizeIterator<Item = (u64, &'a Json)>) -> 
     events
 }
 
-/// A chunk of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
-    /// Its place, from 1.
+    /// Position in the log, from 1.
     pub seq: u64,
     /// `{"seq", "content", "kind", "timestamp", "metadata", "half"?}`, the same for every reader and transport.
     pub body: Json,
-    /// As its producer named it.
+    /// Chosen by the producer.
     pub idempotency_key: Option<SmolStr>,
 }
 
 impl Chunk {
-    /// The last chunk of a log.
+    /// Encodes `new` as the log's last chunk.
     fn encode(log: &StreamLog, new: NewChunk, now: Timestamp) -> Self {
         let (seq, before) = (log.last_seq, log.attempt.max(1));
         let attempt = new.claim.map_or(before, |claim| claim.attempt);
@@ -154,7 +153,7 @@ impl Chunk {
         Self { seq, body: Json::from_trusted_bytes(out.into()), idempotency_key: new.idempotency_key }
     }
 
-    /// The half of a character with which it ended: the next one has to have it.
+    /// The trailing high surrogate, which the next chunk needs.
     fn half(&self) -> Option<HighSurrogate> {
         // Without one the body ends with the metadata, which is an object.
         let (before, digits) = self.body.as_bytes().strip_suffix(b"\"}")?.split_last_chunk::<4>()?;
@@ -162,7 +161,7 @@ impl Chunk {
         HighSurrogate::read(digits)
     }
 
-    /// Bytes it is counted with against the memory bounds.
+    /// Bytes counted against the memory limits.
     #[must_use]
     pub fn weight(&self) -> usize {
         self.body.as_bytes().len()
@@ -171,22 +170,22 @@ impl Chunk {
     }
 }
 
-/// Stands in a chunk's body before the half of a character with which it ended.
+/// Precedes the trailing high surrogate in a chunk's body.
 const HALF: &str = ",\"half\":\"";
 
-/// What a chunk costs in memory beside its text: the entry itself and its slot in the index of keys.
+/// Memory per chunk besides its text: the entry and its slot in the key index.
 const CHUNK_OVERHEAD_BYTES: usize = 128;
 
 /// What comes after a reader's cursor.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Read<'a> {
     Chunks(Vec<&'a Chunk>),
-    /// Chunks that only the store still has: read there from the cursor up to and with `upto`.
+    /// The next chunks are only in the store: read them from the cursor through `upto`.
     Stored {
         /// Last seq that is not in memory.
         upto: u64,
     },
-    /// Nothing: the reader has all there is.
+    /// The reader has caught up.
     End,
 }
 
@@ -194,7 +193,6 @@ pub enum Read<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct Retain {
     pub chunks_max: usize,
-    /// Bytes of them.
     pub bytes_max: usize,
 }
 
@@ -208,14 +206,14 @@ pub struct StreamLog {
     durable_seq: u64,
     /// Keys of the chunks in memory.
     keys: HashMap<SmolStr, u64>,
-    /// The half of a character with which the last chunk ended.
+    /// The last chunk's trailing high surrogate.
     half: Option<HighSurrogate>,
-    /// The attempt that the last chunk names; 0 if it names none.
+    /// The last chunk's attempt number; 0 if it has none.
     attempt: u32,
 }
 
 impl StreamLog {
-    /// A log as the store has it: its last seq, and its newest chunks, oldest first and without a gap.
+    /// Rebuilds a log from its stored last seq and newest chunks (contiguous, oldest first).
     #[must_use]
     pub fn restore(last_seq: u64, newest: Vec<Chunk>) -> Self {
         debug_assert!(newest.last().is_none_or(|chunk| chunk.seq == last_seq));
@@ -248,7 +246,7 @@ impl StreamLog {
         is_next
     }
 
-    /// At the end of the text: a half of a character that has stayed alone becomes U+FFFD in a last chunk.
+    /// At the end of the stream, flushes an unpaired high surrogate as U+FFFD in a final chunk.
     pub fn append_rest(&mut self, now: Timestamp) -> Option<Chunk> {
         self.half?;
         Some(self.append(NewChunk::empty(), now))
@@ -269,7 +267,7 @@ impl StreamLog {
         self.note_last(self.chunks.back().cloned().as_ref());
     }
 
-    /// Goes on after a later seq: what lies between is durable, and is read from the store.
+    /// Skips ahead to `last_seq`. The skipped chunks are durable and are read from the store.
     pub fn skip_to(&mut self, last_seq: u64) {
         if last_seq > self.last_seq {
             *self = Self::restore(last_seq, Vec::new());
@@ -282,7 +280,7 @@ impl StreamLog {
         self.keys.get(key).copied()
     }
 
-    /// Whether chunks, and so their keys, exist that only the store has.
+    /// Whether some chunks, and therefore their keys, are only in the store.
     #[must_use]
     pub fn has_chunks_only_in_store(&self) -> bool {
         self.first_in_memory() > 1
@@ -293,7 +291,7 @@ impl StreamLog {
         self.durable_seq = self.durable_seq.max(seq.min(self.last_seq));
     }
 
-    /// Drops the oldest chunks over the bounds, never one that the store has not confirmed; gives the bytes freed.
+    /// Evicts the oldest durable chunks until the log is within the limits. Returns the bytes freed.
     pub fn trim(&mut self, retain: Retain) -> usize {
         let before = self.bytes;
         while self.chunks.len() > retain.chunks_max || self.bytes > retain.bytes_max {
@@ -311,14 +309,14 @@ impl StreamLog {
         before - self.bytes
     }
 
-    /// Whether it holds so much more than the bounds that trimming is worth a turn: an eighth more.
+    /// Whether the log exceeds the limits by enough to be worth trimming: one eighth.
     #[must_use]
     pub fn is_over(&self, retain: Retain) -> bool {
         let slack = |max: usize| max.saturating_add(max / 8);
         self.chunks.len() > slack(retain.chunks_max) || self.bytes > slack(retain.bytes_max)
     }
 
-    /// What comes after `after` and not after `upto`, at most about `bytes_max` bytes of it, but at least one chunk.
+    /// Reads the chunks in `(after, upto]`, limited to about `bytes_max` bytes but at least one chunk.
     #[must_use]
     pub fn read(&self, after: u64, upto: u64, bytes_max: usize) -> Read<'_> {
         if after >= self.last_seq.min(upto) {
@@ -380,7 +378,7 @@ impl StreamLog {
     }
 }
 
-/// Other names for `after_seq`: those of REST and of event streams, and as they are written in other languages.
+/// Aliases of `after_seq`: the REST and SSE names, and their camelCase forms.
 const AFTER_SEQ_ALIASES: [&str; 6] =
     ["after", "afterSeq", "last_seq", "lastSeq", "last_event_id", "lastEventId"];
 
@@ -405,7 +403,7 @@ pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
     }
 }
 
-/// A seq as a number of any language, such as `2.0`, or as the `id` of an event, which is text.
+/// Parses a seq from a number (some languages send `2.0`) or a string (an SSE event `id`).
 fn read_seq(value: &Json) -> Option<u64> {
     let text = value.as_str().trim_matches('"');
     let whole = text.split_once('.').filter(|(_, rest)| rest.bytes().all(|digit| digit == b'0'));

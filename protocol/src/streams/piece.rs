@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::base::json::replace_surrogates;
 
-/// The first half of a character (a high surrogate), of which the second may follow.
+/// The first half of a UTF-16 surrogate pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct HighSurrogate(u16);
@@ -23,14 +23,14 @@ impl HighSurrogate {
         format!("{:04x}", self.0)
     }
 
-    /// Reads what [`Self::digits`] gave.
+    /// Parses the output of [`Self::digits`].
     #[must_use]
     pub fn read(digits: &str) -> Option<Self> {
         let unit = u16::from_str_radix(digits, 16).ok()?;
         (0xD800..0xDC00).contains(&unit).then_some(Self(unit))
     }
 
-    /// The first half at the end of bytes, which are UTF-8 but for that; and what stands before it.
+    /// Splits a trailing high surrogate off otherwise valid UTF-8.
     #[must_use]
     pub fn split_from(bytes: &[u8]) -> Option<(&[u8], Self)> {
         match bytes {
@@ -39,7 +39,7 @@ impl HighSurrogate {
         }
     }
 
-    /// As bytes: the form that UTF-8 would give it if it allowed that.
+    /// The three-byte (WTF-8) encoding.
     #[must_use]
     pub fn bytes(self) -> [u8; 3] {
         let low = |shift: u16| u8::try_from(self.0 >> shift & 0x3F).unwrap_or(0);
@@ -47,25 +47,25 @@ impl HighSurrogate {
     }
 }
 
-/// The unit of a surrogate in three bytes, of which the first is 0xED.
+/// Decodes a three-byte surrogate, whose first byte is always 0xED.
 fn unit(second: u8, third: u8) -> u16 {
     0xD000 | u16::from(second & 0x3F) << 6 | u16::from(third & 0x3F)
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Piece {
-    /// What stands between the halves at its ends.
+    /// The text without its leading and trailing surrogates.
     pub text: String,
     pub halves: Halves,
 }
 
-/// Halves of characters at the ends of a piece.
+/// Unpaired surrogates at the ends of a piece.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Halves {
-    /// A second half (a low surrogate) with which it begins.
+    /// A leading low surrogate.
     #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
     begins: Option<u16>,
-    /// A first half with which it ends.
+    /// A trailing high surrogate.
     #[serde(rename = "e", default, skip_serializing_if = "Option::is_none")]
     ends: Option<HighSurrogate>,
 }
@@ -96,13 +96,13 @@ impl Piece {
         Self { text: replace_surrogates(text), halves: Halves { begins, ends } }
     }
 
-    /// Whether nothing is in it, not even half a character.
+    /// Whether it has neither text nor a surrogate.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.text.is_empty() && self.halves.are_none()
     }
 
-    /// Whether it begins with the second half of a character, of which the first may be in the piece before.
+    /// Whether it starts with a low surrogate, which may pair with the end of the previous piece.
     #[must_use]
     pub fn begins_with_half(&self) -> bool {
         self.halves.begins.is_some()
@@ -124,10 +124,7 @@ impl Piece {
     }
 }
 
-/// Reads a piece, for `#[serde(deserialize_with = …)]`.
-///
-/// # Errors
-/// It is no string, and not absent.
+/// Deserializes an optional string as a piece, for `#[serde(deserialize_with = …)]`.
 pub fn from_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Piece>, D::Error> {
     struct Text;
     impl serde::de::Visitor<'_> for Text {

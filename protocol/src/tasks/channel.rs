@@ -26,9 +26,9 @@ use crate::base::json::Json;
 use crate::limits::Limits;
 use crate::wire::topic::event;
 
-/// The largest seq there is: all JSON readers can hold it.
+/// The largest integer that all JSON parsers represent exactly.
 pub const SEQ_MAX: u64 = (1 << 53) - 1;
-/// Missing seqs that one answer names.
+/// Maximum missing seqs listed in one error.
 pub const MISSING_SEQS_MAX: usize = 100;
 
 /// A side of a task.
@@ -68,7 +68,6 @@ pub enum Direction {
 impl Direction {
     pub const ALL: [Self; 2] = [Self::Input, Self::Output];
 
-    /// Who sends.
     #[must_use]
     pub const fn sender(self) -> Side {
         match self {
@@ -104,7 +103,7 @@ impl Direction {
         }
     }
 
-    /// Reads what [`Self::number`] gave.
+    /// The inverse of [`Self::number`].
     #[must_use]
     pub const fn of_number(number: i16) -> Option<Self> {
         match number {
@@ -161,9 +160,9 @@ impl Serialize for Checksum {
 /// The checksum and size with which the sender closes a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Closing {
-    /// Of the bytes of all chunks in the order of their seqs.
+    /// Over all chunks' bytes, in seq order.
     pub checksum: Checksum,
-    /// How many bytes those are.
+    /// In bytes.
     pub total_size: u64,
 }
 
@@ -173,18 +172,18 @@ pub struct ChannelChunk {
     /// Assigned by the sender.
     pub seq: u64,
     pub bytes: Vec<u8>,
-    /// Whether it came as base64, and leaves so; otherwise it is UTF-8.
+    /// Whether it is received and delivered as base64; otherwise it is UTF-8.
     pub is_base64: bool,
 }
 
-/// Where one direction stands.
+/// The state of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamState {
     /// The first seq, 0 or 1, once that is known: fixed by the first chunk if it bears one of them, else by chunk 0.
     pub base: Option<u64>,
     /// The highest seq; none without a chunk.
     pub last_seq: Option<u64>,
-    /// Chunks there are: the number of the newest in the order of arrival, from 1.
+    /// The chunk count, which is also the newest chunk's arrival number.
     pub chunks: u64,
     /// Their bytes, decoded.
     pub bytes: u64,
@@ -192,12 +191,12 @@ pub struct StreamState {
     pub closing: Option<Closing>,
 }
 
-/// What becomes of a chunk.
+/// The result of accepting a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Taken {
-    /// It is new, and has this number in the order of arrival, from 1.
+    /// A new chunk, with its arrival number (from 1).
     New(u64),
-    /// It is known; nothing changes.
+    /// Already stored; nothing changes.
     Duplicate,
 }
 
@@ -231,7 +230,7 @@ impl StreamState {
         bounds: StreamBounds,
     ) -> Result<Taken, Refusal> {
         match is_same {
-            // Also behind the end: the answer to the first may have been lost.
+            // Even after the stream has closed: the first reply may have been lost.
             Some(true) => return Ok(Taken::Duplicate),
             Some(false) => return Err(Refusal::new(ErrorCode::SeqConflict).with("seq", &seq)),
             None => {}
@@ -258,7 +257,7 @@ impl StreamState {
         Ok(Taken::New(self.chunks))
     }
 
-    /// The seq it begins at: 1 as long as nothing says otherwise.
+    /// Defaults to 1 while the base is unknown.
     #[must_use]
     pub fn first_seq(&self) -> u64 {
         self.base.unwrap_or(1)
@@ -292,19 +291,18 @@ pub struct Verifier {
     size: u64,
     missing: Vec<u64>,
     missing_count: u64,
-    /// Whether the last chunk ended with half a character: it is in the next one, or alone if there is none.
+    /// Whether the last chunk ended in a high surrogate, which stays unpaired unless another chunk follows.
     ends_with_half: bool,
 }
 
 impl Verifier {
-    /// Of a stream that stands like this.
     #[must_use]
     pub fn new(state: &StreamState) -> Self {
         let (missing, hash) = (Vec::new(), Sha256::new());
         Self { next_seq: state.first_seq(), hash, size: 0, missing, missing_count: 0, ends_with_half: false }
     }
 
-    /// The next chunk, by seq.
+    /// Adds a chunk. Call in seq order.
     pub fn feed(&mut self, chunk: &ChannelChunk) {
         self.ends_with_half = chunk.half().is_some();
         self.take(chunk.seq, chunk.whole());
@@ -317,15 +315,15 @@ impl Verifier {
         self.next_seq = seq.saturating_add(1);
         self.size += bytes.len() as u64;
         if self.missing_count == 0 {
-            // With a gap the sum says nothing.
+            // After a gap the checksum is meaningless.
             self.hash.update(bytes);
         }
     }
 
-    /// Whether all that was fed is what the sender says.
+    /// Verifies the fed chunks against the sender's closing.
     ///
     /// # Errors
-    /// `missing_chunks` with the seqs, the first of them if there are many; `checksum_mismatch`.
+    /// `missing_chunks` with the first missing seqs; `checksum_mismatch`.
     pub fn finish(mut self, closing: &Closing) -> Result<(), Refusal> {
         if self.ends_with_half {
             self.take(self.next_seq, "\u{FFFD}".as_bytes());
@@ -345,7 +343,7 @@ impl Verifier {
     }
 }
 
-/// How far a task is, in percent.
+/// A task's progress in percent.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Percent(f64);
 
@@ -365,7 +363,7 @@ impl Percent {
     }
 }
 
-/// What the provider last said about how far it is.
+/// The provider's latest progress report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Progress {
     pub percent: Percent,
@@ -382,10 +380,10 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Whether this takes the place of another; no: it is the same.
+    /// Whether this replaces the stored checkpoint; `false` for a duplicate.
     ///
     /// # Errors
-    /// `stale_checkpoint`: the other is newer. `seq_conflict`: it says something else under the same seq.
+    /// `stale_checkpoint` if the stored one is newer; `seq_conflict` if it has the same seq but another state.
     pub fn replaces(&self, stored: Option<&Self>) -> Result<bool, Refusal> {
         match stored {
             Some(stored) if stored.seq > self.seq => {

@@ -35,30 +35,30 @@ pub enum Escrow {
 
 text_forms!(Escrow { None = "none", Held = "held", Released = "released", Refunded = "refunded" });
 
-/// Hundredths of a percent in a whole.
+/// Basis points in 100 %.
 const BPS: i128 = 10_000;
 
 /// What a task costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Payment {
-    /// The price that was agreed; none when nobody spoke of one.
+    /// The agreed price, if any.
     pub price: Option<Amount>,
-    /// The part of it that the platform takes on release, as it was when the task was created.
+    /// The platform's share on release, fixed when the task is created.
     pub fee: Amount,
     pub escrow: Escrow,
-    /// Of the request that created the task, if it came under an idempotency key: the store takes no second task of it,
-    /// so no money is held twice, whatever became of the first answer. Only written.
+    /// Hash of the creating request, if it had an idempotency key. The store rejects a second task with the same hash,
+    /// so money is never held twice even if the first response was lost. Write-only.
     pub request: Option<RequestHash>,
 }
 
-/// Stands for one request of one owner under one key.
+/// Identifies a request together with its owner and idempotency key.
 pub type RequestHash = crate::base::idempotency::Hash;
 
 impl Payment {
-    /// A price, and whether it is held here. `fee_bps` is the platform's part in hundredths of a percent, rounded down.
+    /// `is_held` puts the price in escrow. `fee_bps` is the platform's share in basis points; the fee is rounded down.
     ///
     /// # Errors
-    /// [`ErrorCode::InvalidAmount`]: the price is above what the client would pay at most.
+    /// [`ErrorCode::InvalidAmount`] if the price exceeds `price_max`.
     pub fn new(
         price: Option<Amount>,
         price_max: Option<Amount>,
@@ -70,7 +70,7 @@ impl Payment {
             let refusal = Refusal::field(ErrorCode::InvalidAmount, "price", "above max_price");
             return Err(refusal.with("max", &max).with("price", &price));
         }
-        // A price of nothing needs no hold.
+        // A zero price needs no hold.
         let is_held = is_held && price > Amount::ZERO;
         let fee = i128::from(price.micros()) * i128::from(fee_bps) / BPS;
         let fee = i64::try_from(fee).ok().and_then(Amount::from_micros).unwrap_or(price).min(price);
@@ -78,7 +78,7 @@ impl Payment {
         Ok(Self { price: Some(price), fee, escrow, request: None })
     }
 
-    /// What the provider was paid; none unless it was.
+    /// The provider's payout; `None` unless the escrow was released.
     #[must_use]
     pub fn earned(&self) -> Option<Amount> {
         let price = self.price.filter(|_| self.escrow == Escrow::Released)?;
@@ -94,7 +94,7 @@ impl Payment {
 }
 
 impl Task {
-    /// What the ledger notes when the task is created, in order.
+    /// The ledger entries to post when the task is created, in order.
     #[must_use]
     pub fn entries_at_creation(&self) -> Vec<Entry> {
         let price = self.payment.price.unwrap_or_default();
@@ -106,7 +106,7 @@ impl Task {
         }
     }
 
-    /// What the ledger notes when the task ends so, if anything is held, and where its price is from then on.
+    /// The ledger entry for ending with this status, if money is held, and the resulting escrow state.
     #[must_use]
     pub fn settlement(&self, ended: TaskStatus, at: Timestamp) -> (Option<Entry>, Escrow) {
         if self.payment.escrow != Escrow::Held {
@@ -117,8 +117,8 @@ impl Task {
     }
 }
 
-/// What was held for a task goes where its end says: to the provider less the fee when it was completed, otherwise back
-/// to the client. Both under one name, so that a task is settled once.
+/// Pays the escrow to the provider, less the fee, if the task completed; otherwise refunds the client. Both entries use
+/// the same key, so a task settles only once.
 #[must_use]
 pub fn escrow_settle(task: &Task, ended: TaskStatus, at: Timestamp) -> Entry {
     let (price, fee) = (task.payment.price.unwrap_or_default().micros(), task.payment.fee.micros());

@@ -80,14 +80,14 @@ pub struct Hiring {
     pub id: HiringId,
     /// The user who hires; none when an agent without an owner does.
     pub user: Option<UserId>,
-    /// The agent in whose name: the task's client.
+    /// The task's client.
     pub client: AgentId,
     /// The agent that is hired.
     pub agent: AgentId,
     pub agent_did: String,
     /// The task that carries it out; a retry makes a new one.
     pub task: TaskId,
-    /// Where that task is.
+    /// Derived from the task's status.
     pub status: HiringStatus,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
@@ -146,7 +146,7 @@ pub struct HireRequest {
 }
 
 impl HireRequest {
-    /// The task it becomes.
+    /// The request for the hiring's task.
     #[must_use]
     pub fn task(self, provider: AgentId, capability_default: &str) -> TaskRequest {
         TaskRequest {

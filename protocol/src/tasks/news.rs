@@ -20,26 +20,25 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::wire::topic::{agent_topic, event, hirer_topic};
 
-/// Notices that are remembered one by one, for each who is told.
+/// Maximum notices listed in one recipient's cursor.
 const KEPT_MAX: usize = 256;
-/// For how long they are, in milliseconds: longer than it takes from a change, whose time it bears, until it is told
-/// of.
+/// How long a notice stays listed. Must exceed the delay between a change's timestamp and its publication.
 pub const KEPT_MS: i64 = 10_000;
-/// How far the clocks of two nodes may be apart, in milliseconds.
+/// Allowed clock skew between nodes.
 const APART_MS: i64 = 2_000;
 
 /// What has happened to a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Change {
-    /// It was given to its provider, when: it may be taken away and given back.
+    /// Assigned to the provider at this time, which distinguishes repeated assignments.
     Given(Timestamp),
-    /// It was given to another one, and when.
+    /// Reassigned to another provider at this time.
     Taken(Timestamp),
     Ended,
 }
 
 impl Change {
-    /// When it happened among the changes of its task: the end is the last.
+    /// Sort key among a task's changes. The end sorts last.
     fn place(self) -> Timestamp {
         match self {
             Self::Given(at) | Self::Taken(at) => at,
@@ -47,13 +46,13 @@ impl Change {
         }
     }
 
-    /// Whether what was told later makes this one old.
+    /// Whether a change delivered later makes this one obsolete.
     #[must_use]
     pub fn is_superseded_by(self, later: Self) -> bool {
         self.place() <= later.place()
     }
 
-    /// For a store: which it is, and when.
+    /// The stored form: tag and time.
     #[must_use]
     pub fn to_parts(self) -> (u8, i64) {
         match self {
@@ -63,7 +62,7 @@ impl Change {
         }
     }
 
-    /// Reads back what was written.
+    /// The inverse of [`Self::to_parts`].
     #[must_use]
     pub fn from_parts(which: u8, at: i64) -> Self {
         let at = Timestamp::from_unix_ms(at);
@@ -75,14 +74,14 @@ impl Change {
     }
 }
 
-/// A change of a task, as it is remembered.
+/// A task change as recorded in a cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Notice {
     pub task: TaskId,
     pub change: Change,
 }
 
-/// What an event shows.
+/// The subject of an event's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum About {
     Task,
@@ -90,7 +89,7 @@ pub enum About {
     Hiring,
 }
 
-/// The topic on which somebody is told.
+/// The topic on which `reader` is notified.
 #[must_use]
 pub fn topic_of(reader: Owner) -> String {
     match reader {
@@ -99,7 +98,7 @@ pub fn topic_of(reader: Owner) -> String {
     }
 }
 
-/// Who has to do with a task, each once.
+/// The parties to notify about a task, without duplicates.
 pub fn readers(task: &Task) -> impl Iterator<Item = Owner> {
     let provider = Some(task.provider).filter(|provider| ![task.client, NOBODY].contains(provider));
     let agents = std::iter::once(task.client).chain(provider).map(Owner::Agent);
@@ -110,7 +109,7 @@ pub fn readers(task: &Task) -> impl Iterator<Item = Owner> {
 #[must_use]
 pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<AgentId>) -> Events {
     let hiring = |event| task.hiring.map(|_| (event, About::Hiring));
-    // Of a hiring that failed because nobody was there.
+    // True for a hiring that failed because no provider was available.
     let failed_at_creation = task.ended_at.is_some_and(|ended_at| ended_at <= task.created_at);
     let (task_event, hiring_event) = match HiringStatus::from(task.status) {
         HiringStatus::Completed => (event::TASK_COMPLETED, event::HIRING_COMPLETED),
@@ -126,7 +125,7 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
         (Change::Given(at), Owner::Agent(agent))
             if agent == task.provider && !failed_at_creation && !is_delayed =>
         {
-            // Who gets it from another was not hired itself.
+            // A provider that gets the task by reassignment was not hired.
             let hired = hiring(event::HIRING_CREATED).filter(|_| at <= task.created_at);
             [hired, Some((event::TASK_CREATED, About::Task))]
         }
@@ -145,7 +144,7 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
     told.into_iter().flatten().collect()
 }
 
-/// Of which change an event tells, if it is one of those.
+/// The change that an event reports; `None` for other events.
 #[must_use]
 pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
     #[derive(Deserialize)]
@@ -176,7 +175,7 @@ pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
         _ => return None,
     };
     let (task, change) = match payload.parse().ok()? {
-        // It has another provider: that one may go on.
+        // The task was reassigned and continues with another provider.
         Payload { task: Some(task), .. } if is_ended && !task.status.is_final() => {
             (task.id, Change::Taken(task.updated_at))
         }
@@ -196,24 +195,24 @@ pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoticeCursor {
     until: Timestamp,
-    /// And when each was told, in that order.
+    /// With their delivery times, oldest first.
     notices: VecDeque<(Timestamp, Notice)>,
 }
 
 impl NoticeCursor {
-    /// Of everything until a time.
+    /// A cursor that covers everything up to `until`.
     #[must_use]
     pub const fn until(until: Timestamp) -> Self {
         Self { until, notices: VecDeque::new() }
     }
 
-    /// Until when it has heard of everything.
+    /// The time up to which every notice was received.
     #[must_use]
     pub const fn all_until(&self) -> Timestamp {
         self.until
     }
 
-    /// It has heard of this, which it was told at a time.
+    /// Records receipt of a notice sent at `at`.
     pub fn note(&mut self, notice: Notice, at: Timestamp) {
         if !self.notices.iter().any(|(_, known)| *known == notice) {
             self.notices.push_back((at, notice));
@@ -248,13 +247,13 @@ impl NoticeCursor {
         }
     }
 
-    /// Whether a change that happened at a time is new to it.
+    /// Whether a change made at `at` has not been received.
     #[must_use]
     pub fn is_news(&self, notice: Notice, at: Timestamp) -> bool {
         at > self.until && !self.notices.iter().any(|(_, known)| *known == notice)
     }
 
-    /// Whether it has heard that a task was given to it, the last time then.
+    /// Whether any assignment of the task was received. `given_at` is the time of the latest.
     fn knows_of(&self, task: TaskId, given_at: Timestamp) -> bool {
         let is_given = |notice: &Notice| notice.task == task && matches!(notice.change, Change::Given(_));
         given_at <= self.until || self.notices.iter().any(|(_, notice)| is_given(notice))
@@ -273,10 +272,10 @@ impl NoticeCursor {
         bytes
     }
 
-    /// Reads back what was written.
+    /// Restores a cursor from its stored form.
     #[must_use]
     pub fn from_parts(until: Timestamp, notices: &[u8]) -> Self {
-        // When each was told is not kept: all of them count for as long as the last.
+        // Delivery times are not stored, so keep every notice as long as the newest.
         let at = until.plus_ms(KEPT_MS);
         let notices = notices.chunks_exact(NOTICE_BYTES).filter_map(|bytes| {
             let (id, change) = bytes.split_first_chunk::<16>()?;
@@ -290,36 +289,35 @@ impl NoticeCursor {
 
 const NOTICE_BYTES: usize = 25;
 
-/// By which events somebody is told, in their order, and what each shows.
+/// Event names in delivery order, each with its subject.
 pub type Events = Vec<(&'static str, About)>;
 
-/// Something that has happened to a task, of which somebody may not have heard yet.
+/// A task change that a recipient may have missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaskNews {
-    /// To which, and what.
     pub notice: Notice,
     pub at: Timestamp,
     /// The agent that has ended the task, if one did.
     pub ended_by: Option<AgentId>,
-    /// When a provider was given the task, if this concerns it only when it knows of that.
+    /// The assignment time, if this change matters only to a provider that was notified of the assignment.
     pub given_at: Option<Timestamp>,
 }
 
 impl TaskNews {
-    /// Whether somebody has missed it.
+    /// Whether the cursor's owner has missed this change.
     #[must_use]
     pub fn is_new_to(&self, heard: &NoticeCursor) -> bool {
-        // What came and went meanwhile was never the provider's business.
+        // Skip a task that came and went before the provider learned of it.
         heard.is_news(self.notice, self.at)
             && self.given_at.is_none_or(|given_at| heard.knows_of(self.notice.task, given_at))
     }
 
-    /// By which events it is told now, as its task has come to stand; by none when it is no longer so.
+    /// The events to send given the task's current state; none if the change is obsolete.
     #[must_use]
     pub fn events(&self, reader: Owner, task: &Task) -> Events {
         let is_provider = reader == Owner::Agent(task.provider);
         let is_so = match self.notice.change {
-            // A provider is told of what it can still do: another connection of its may be at work already.
+            // Notify a provider only while the task is pending: another of its connections may have started it.
             Change::Given(at) => {
                 !is_provider || (task.status == TaskStatus::Pending && task.updated_at == at)
             }
@@ -329,7 +327,7 @@ impl TaskNews {
         if is_so { events(reader, task, self.notice.change, self.ended_by) } else { Events::new() }
     }
 
-    /// The task as this shows it: who had it before sees nothing of what the next one does.
+    /// The task as shown in this notice. A former provider sees none of its successor's work.
     #[must_use]
     pub fn shown(&self, task: Task) -> Task {
         let Change::Taken(at) = self.notice.change else { return task };

@@ -22,13 +22,12 @@ pub struct Completion {
 }
 
 impl Completion {
-    /// What it says of its claim.
+    /// The fields that concern the queue claim.
     #[must_use]
     pub fn closing(&self) -> Closing {
         Closing { attempt: self.attempt, ..Closing::default() }
     }
 
-    /// How the task ends by it.
     #[must_use]
     pub fn ending(self) -> Ending {
         Ending::completed(self.output.or(self.result).unwrap_or_else(Json::null))
@@ -64,20 +63,16 @@ pub struct Failure {
     retry_in_ms: Option<i64>,
 }
 
-/// Characters of the type of an error.
 const ERROR_TYPE_CHARS_MAX: usize = 64;
 
 impl Failure {
-    /// What it says of its claim.
+    /// The fields that concern the queue claim.
     #[must_use]
     pub const fn closing(&self) -> Closing {
         Closing { attempt: self.attempt, retry: self.retry, retry_in_ms: self.retry_in_ms }
     }
 
-    /// Checks what is said.
-    ///
-    /// # Errors
-    /// `error` is no object with a type, or `type` is too long or empty.
+    /// Fails if `error` is not an object with a type, or `type` is empty or too long.
     pub fn check(&self) -> Result<(), Refusal> {
         let misfit = |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         if self.error.as_ref().is_some_and(|error| !has_type(error)) {
@@ -90,14 +85,13 @@ impl Failure {
         Ok(())
     }
 
-    /// Whether it says anything.
+    /// Whether any error, type or reason was given.
     #[must_use]
     pub fn is_said(&self) -> bool {
         let sentences = [&self.error_reason, &self.reason, &self.message, &self.kind];
         self.error.is_some() || sentences.into_iter().any(Option::is_some)
     }
 
-    /// How the task ends by it.
     #[must_use]
     pub fn ending(self) -> Ending {
         #[derive(Serialize)]
@@ -110,7 +104,7 @@ impl Failure {
             details: Option<Json>,
         }
         let Self { error, error_reason, reason, message, kind, details, .. } = self;
-        // One that has no type is a sentence, or the details.
+        // An error without a type is the message if it is a string, otherwise the details.
         let (sentence, details) = match error {
             Some(error) if has_type(&error) => return Ending::failed(error),
             Some(error) => match error.parse::<String>() {

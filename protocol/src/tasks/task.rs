@@ -48,20 +48,20 @@ pub enum TaskAction {
     Emit,
     /// The provider completes it.
     Complete,
-    /// The provider gives it up.
+    /// The provider reports failure.
     Fail,
-    /// The client withdraws it.
+    /// The client cancels it.
     Cancel,
     /// The client gives it to another provider.
     Reassign,
 }
 
 impl TaskStatus {
-    /// The state after an action.
+    /// The status after an action.
     ///
     /// # Errors
-    /// [`ErrorCode::TaskNotActive`] with the state it is in: final states are final, and a task that has begun is
-    /// not handed to somebody else, because its output so far is another's.
+    /// [`ErrorCode::TaskNotActive`] with the current status. Final states never change, and a started task cannot be
+    /// reassigned because it already has the first provider's output.
     pub fn after(self, action: TaskAction) -> Result<Self, Refusal> {
         use TaskAction::{Cancel, Complete, Emit, Fail, Reassign};
         match (self, action) {
@@ -74,7 +74,6 @@ impl TaskStatus {
         }
     }
 
-    /// Whether nothing more happens to it.
     #[must_use]
     pub const fn is_final(self) -> bool {
         matches!(self, Self::Completed | Self::Failed | Self::Cancelled)
@@ -86,37 +85,35 @@ pub struct Task {
     pub id: TaskId,
     pub status: TaskStatus,
     pub client: AgentId,
-    /// The user who owned the client when the task was created: who sees it on the hirer socket.
+    /// The client's owner when the task was created, who sees it on the hirer socket.
     pub client_owner: Option<UserId>,
-    /// Who does it; [`NOBODY`] while it waits for whoever can.
+    /// [`NOBODY`] while the task is queued for any eligible worker.
     pub provider: AgentId,
-    /// What is asked of the provider.
     pub capability: String,
-    /// Given to the provider.
     pub input: Json,
-    /// Given back, once completed.
+    /// Set on completion.
     pub output: Option<Json>,
     /// Why it failed or was cancelled: `{"type", "message"?, "details"?}`.
     pub error: Option<Json>,
     /// What the client would pay at most.
     pub max_price: Option<Amount>,
-    /// A name the client uses for whoever it works for.
+    /// The client's label for the party it acts for.
     pub external_client: Option<String>,
     /// The hiring it belongs to.
     pub hiring: Option<HiringId>,
     pub payment: Payment,
     pub created_at: Timestamp,
-    /// Last change: later than any before, even if it was made by a node whose clock is behind.
+    /// Strictly increasing, even if the writing node's clock is behind.
     pub updated_at: Timestamp,
     /// When it reached a final state.
     pub ended_at: Option<Timestamp>,
-    /// What the provider last said about how far it is.
+    /// The provider's latest progress report.
     pub progress: Option<Progress>,
-    /// Its way through a queue; none for one that was simply given to its provider.
+    /// `None` for a task assigned directly to its provider.
     pub queue: Option<Box<QueueRecord>>,
 }
 
-/// Who has to do with a task: what authorisation needs to know.
+/// A task's parties, as needed for authorisation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaskParties {
     pub client: AgentId,
@@ -137,15 +134,14 @@ impl Task {
         }
     }
 
-    /// Whether this reading of a task's record may take the place of another. The store counts `updated_at` up with
-    /// each change, whatever the clocks of the nodes show; and nothing comes after a final state, however that was
-    /// written.
+    /// Whether this copy of the record may replace `known`. The store increases `updated_at` with every change
+    /// regardless of node clocks, and a final state always wins, however it was written.
     #[must_use]
     pub fn supersedes(&self, known: &Self) -> bool {
         self.status.is_final() || !known.status.is_final() && self.updated_at >= known.updated_at
     }
 
-    /// What its client sees, and that one's owner.
+    /// The view for the client and its owner.
     #[must_use]
     pub fn client_view(&self) -> TaskView<'_> {
         TaskView { max_price: self.max_price, ..self.view() }
@@ -277,7 +273,7 @@ impl Ending {
         Self { status: TaskStatus::Cancelled, document }
     }
 
-    /// The ending of a task that has one.
+    /// `None` while the task is active.
     #[must_use]
     pub fn of(task: &Task) -> Option<Self> {
         let document = match task.status {
@@ -288,7 +284,6 @@ impl Ending {
         Some(Self { status: task.status, document: document.unwrap_or_else(Json::null) })
     }
 
-    /// What it does to the task.
     #[must_use]
     pub const fn action(&self) -> TaskAction {
         match self.status {
@@ -298,7 +293,7 @@ impl Ending {
         }
     }
 
-    /// The line of the timeline ([`TimelineEntry::event`]).
+    /// The value for [`TimelineEntry::event`].
     #[must_use]
     pub const fn timeline_event(&self) -> &'static str {
         match self.status {
@@ -308,7 +303,7 @@ impl Ending {
         }
     }
 
-    /// The task's output and its error from now on; of these it has one.
+    /// The task's output and error. Exactly one is set.
     #[must_use]
     pub fn documents(&self) -> (Option<&Json>, Option<&Json>) {
         match self.status {

@@ -20,21 +20,21 @@ pub enum Severity {
     Info,
 }
 
-/// What somebody wants to do. Ids are given with it: the decision itself draws none.
+/// A command to a team. The caller supplies new ids, which keeps the state machine pure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// The owner takes somebody in.
+    /// The owner adds a member.
     Add { by: AgentId, agent: AgentId },
-    /// The owner puts somebody out, or somebody leaves.
+    /// The owner removes a member, or a member leaves.
     Remove { by: AgentId, agent: AgentId },
-    /// A member does something in the team.
+    /// A member's action.
     Act {
         by: AgentId,
-        /// For what comes of it.
+        /// The id for the resulting log entry.
         entry: EntryId,
         action: Action,
     },
-    /// The time of a vote may be over.
+    /// Closes votes that are past their deadline.
     Due,
 }
 
@@ -44,11 +44,10 @@ pub enum Action {
     Say(Json),
     OpenVote(VoteId, VoteRequest),
     Cast(VoteId, Choice),
-    /// Adds to what all should know.
     AddKnowledge(KnowledgeRequest),
-    /// Asks for help from above.
+    /// Escalates an issue to the owner.
     Escalate(EscalationRequest),
-    /// Decides what becomes of that, as the owner.
+    /// The owner resolves an escalation.
     Resolve(ResolutionRequest),
 }
 
@@ -56,13 +55,12 @@ pub enum Action {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct VoteRequest {
     pub question: String,
-    /// What there is to choose from.
     pub options: Vec<String>,
-    /// For how long, in seconds; a day when it does not say.
+    /// Defaults to one day.
     pub period_s: Option<u32>,
 }
 
-/// An option, by its place (from 0) or by its words.
+/// An option, by index (from 0) or by text.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
 pub enum Choice {
@@ -70,30 +68,26 @@ pub enum Choice {
     Words(String),
 }
 
-/// Something all should know.
+/// An addition to the team's shared knowledge.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct KnowledgeRequest {
-    /// What it is about.
     pub topic: String,
-    /// What there is to know.
     pub content: Json,
 }
 
-/// What is decided of something that was escalated.
+/// The owner's decision on an escalation.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct ResolutionRequest {
     pub escalation_id: EntryId,
-    /// What was decided: any JSON.
+    /// Any JSON.
     pub decision: Json,
 }
 
-/// Something a member cannot settle.
+/// An issue that a member cannot resolve.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct EscalationRequest {
-    /// What it is about.
     pub reason: String,
     #[serde(default)]
     pub severity: Severity,
-    /// What else there is to say.
     pub details: Option<Json>,
 }

@@ -11,21 +11,20 @@ pub(super) struct Said<'a> {
     pub content: &'a Json,
 }
 
-/// Something all should know.
+/// A knowledge entry.
 #[derive(Serialize)]
 pub(super) struct Known<'a> {
     pub topic: &'a str,
     pub content: &'a Json,
 }
 
-/// What was decided of an escalation.
+/// An escalation's resolution.
 #[derive(Serialize)]
 pub(super) struct Resolved<'a> {
     pub escalation_id: EntryId,
     pub decision: &'a Json,
 }
 
-/// Something a member cannot settle.
 #[derive(Serialize)]
 pub(super) struct Escalated<'a> {
     pub reason: &'a str,

@@ -24,19 +24,19 @@ use crate::limits::Limits;
 pub struct Team {
     pub id: TeamId,
     pub name: String,
-    /// Who made it, and says who belongs to it; always a member.
+    /// The creator, who controls membership. Always a member.
     pub owner: AgentId,
-    /// Who belongs to it, in the order in which they came.
+    /// In joining order.
     pub members: Vec<AgentId>,
     /// The votes that are open, oldest first.
     pub votes: Vec<Vote>,
-    /// What it kept last.
+    /// The newest log entry.
     pub last_entry: Option<EntryId>,
-    /// The escalations that were resolved last.
+    /// The most recently resolved escalations.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resolved: Vec<EntryId>,
     pub created_at: Timestamp,
-    /// How often it has changed: what the store compares.
+    /// Incremented on every change, for the store's compare-and-set.
     pub version: u64,
 }
 
@@ -45,23 +45,22 @@ pub struct Team {
 pub struct Vote {
     pub id: VoteId,
     pub question: String,
-    /// What there is to choose from.
     pub options: Vec<String>,
     pub opened_by: AgentId,
     pub opened_at: Timestamp,
     pub closes_at: Timestamp,
-    /// Who chose which, by its place among the options.
+    /// Each voter with the index of its option.
     pub ballots: Vec<(AgentId, usize)>,
 }
 
 /// An entry of a team's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Id; sorts by the order in which the team took them, whatever the clocks of its nodes say.
+    /// Sorts in the order of acceptance, regardless of node clocks.
     pub id: EntryId,
     pub kind: EntryKind,
     pub author: AgentId,
-    /// What it says, as members are told.
+    /// The payload sent to members.
     pub body: Json,
     pub inserted_at: Timestamp,
 }
@@ -91,53 +90,50 @@ text_forms!(EntryKind {
     Resolution = "resolution",
 });
 
-/// What is stored, and told.
+/// A change to store and then publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The team as it is from now on.
+    /// The updated team.
     pub team: Team,
-    /// What it keeps of that.
+    /// New log entries.
     pub entries: Vec<Entry>,
-    /// What its members are told: event and payload.
+    /// Events and payloads to publish to members.
     pub told: Vec<(Told, Json)>,
 }
 
-/// Events that members are told.
+/// Events published to members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
     Message,
     VoteOpened,
-    /// Somebody has answered; not what.
+    /// Does not reveal the choice.
     VoteCast,
-    /// How a vote ended.
+    /// Carries the result.
     VoteClosed,
-    /// Something all should know.
     KnowledgeAdded,
     Escalated,
-    /// It was decided what becomes of that.
     EscalationResolved,
-    /// Somebody was taken in.
     MemberAdded,
     MemberRemoved,
 }
 
-/// Resolved escalations that a team remembers as such.
+/// Maximum ids in [`Team::resolved`].
 const RESOLVED_MAX: usize = 1_000;
-/// Options of a vote at most, and at least two.
+/// Maximum options per vote. The minimum is two.
 pub const OPTIONS_MAX: usize = 20;
-/// A vote's time when it does not say, in seconds: a day.
+/// Default voting period: one day.
 pub const VOTE_PERIOD_S: u32 = 86_400;
-/// A vote's time at most, in seconds: 30 days.
+/// Maximum voting period: 30 days.
 pub const VOTE_PERIOD_S_MAX: u32 = 30 * 86_400;
 
-/// A change, or none, and the answer to whoever asked.
+/// The change, if any, and the reply to the caller.
 pub type Decided = (Option<Change>, Result<Json, Refusal>);
 
 impl Team {
-    /// A new team: its owner, and whom it begins with.
+    /// Creates a team from its owner and initial members.
     ///
     /// # Errors
-    /// A name that does not fit, or more members than there may be.
+    /// The name is invalid, or there are too many members.
     pub fn new(
         id: TeamId,
         name: String,
@@ -169,7 +165,7 @@ impl Team {
         })
     }
 
-    /// Whether an agent belongs to it.
+    /// Whether the agent is a member.
     #[must_use]
     pub fn has(&self, agent: AgentId) -> bool {
         self.members.contains(&agent)
@@ -203,10 +199,10 @@ impl Team {
         })
     }
 
-    /// What a command does.
+    /// Applies a command.
     pub fn decide(&self, command: &Command, now: Timestamp, limits: &Limits) -> Decided {
         let mut change = Change { team: self.clone(), entries: Vec::new(), told: Vec::new() };
-        // A vote whose time is over takes nothing more, whether or not the sweep has come by.
+        // Close expired votes first, so that they reject ballots even before the sweep runs.
         change.close_votes(now);
         let answer = change.apply(command, now, limits);
         let has_changed = change.team != *self || !change.entries.is_empty() || !change.told.is_empty();
@@ -246,7 +242,7 @@ impl Change {
         Ok(Some(self.team.view()))
     }
 
-    /// Its ballots stay: what was chosen by a member counts.
+    /// The removed member's ballots still count.
     fn remove(&mut self, by: AgentId, agent: AgentId) -> Result<Option<Json>, Refusal> {
         if by != self.team.owner && by != agent {
             return Err(ErrorCode::Forbidden.into());
@@ -299,7 +295,7 @@ impl Change {
         Ok(Some(answer))
     }
 
-    /// Once, and by the owner alone: what was decided stands.
+    /// Only the owner may resolve an escalation, and only once.
     fn resolve(
         &mut self,
         id: EntryId,
@@ -417,7 +413,7 @@ impl Change {
         }
     }
 
-    /// The id wanted, or the next after what was kept last.
+    /// `wanted`, raised if necessary to sort after the last entry.
     fn next_entry(&self, wanted: EntryId) -> EntryId {
         self.team.last_entry.map_or(wanted, |last| wanted.max(last.successor()))
     }

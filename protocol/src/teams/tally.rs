@@ -22,7 +22,7 @@ pub(super) struct VoteResult<'a> {
     #[serde(flatten)]
     vote: VoteView<'a>,
     tally: Vec<Tallied<'a>>,
-    /// The option with most, if no other has as many.
+    /// The option with the most votes; `None` on a tie.
     winner: Option<&'a str>,
 }
 

@@ -7,21 +7,21 @@ use serde_json::Value;
 
 use crate::base::json::Json;
 
-/// Terms of one entry: it is not found by what comes behind them.
+/// Maximum terms indexed per entry. Later words are not searchable.
 const OF_ENTRY_MAX: usize = 500;
-/// Terms that are looked for at once.
+/// Maximum terms per query.
 const ASKED_MAX: usize = 16;
-/// Characters of a term.
+/// Terms are truncated to this length.
 const CHARS_MAX: usize = 60;
 
-/// Something a team knows, as it is kept.
+/// The stored body of a knowledge entry.
 #[derive(Deserialize)]
 struct Known {
     topic: String,
     content: Json,
 }
 
-/// By what an entry is found.
+/// An entry's index terms.
 #[must_use]
 pub fn of_entry(body: &Json) -> Vec<String> {
     let Ok(Known { topic, content }) = body.parse::<Known>() else { return Vec::new() };
@@ -30,14 +30,14 @@ pub fn of_entry(body: &Json) -> Vec<String> {
     add_words(&topic, &mut words);
     match content.parse::<Value>() {
         Ok(content) => add_texts(&content, &mut words),
-        // It has a number that no reader takes; its words stand in it all the same.
+        // Parsing failed on an out-of-range number, so index the raw text.
         Err(_) => add_words(content.as_str(), &mut words),
     }
     terms.extend(words);
     terms
 }
 
-/// What is looked for: a topic, words, or both; an entry has to have all of it.
+/// A query's terms, from a topic, words or both. An entry must match all.
 #[must_use]
 pub fn asked(topic: Option<&str>, words: Option<&str>) -> Vec<String> {
     let mut found = BTreeSet::new();
@@ -45,7 +45,7 @@ pub fn asked(topic: Option<&str>, words: Option<&str>) -> Vec<String> {
     topic.map(as_a_whole).into_iter().chain(found).take(ASKED_MAX).collect()
 }
 
-/// A topic is no word: it has a mark in front that no word has. Letter case and blanks make no other topic.
+/// The term for a whole topic, with case and whitespace normalised. The `=` prefix distinguishes it from words.
 fn as_a_whole(topic: &str) -> String {
     let words: Vec<String> = topic.split_whitespace().map(str::to_lowercase).collect();
     let plain = words.join(" ").replace(char::is_control, "");
@@ -69,7 +69,7 @@ fn add_texts(value: &Value, words: &mut BTreeSet<String>) {
 
 fn add_words(text: &str, words: &mut BTreeSet<String>) {
     for run in text.split(|letter: char| !letter.is_alphanumeric()).filter(|run| !run.is_empty()) {
-        // Some scripts put no blanks between words: each of their characters is one.
+        // In scripts without spaces between words, each character is a term.
         let (single, joined): (Vec<char>, Vec<char>) = run.chars().partition(|letter| stands_alone(*letter));
         let single = single.into_iter().map(String::from);
         let joined: String = joined.into_iter().flat_map(char::to_lowercase).take(CHARS_MAX).collect();

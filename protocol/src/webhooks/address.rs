@@ -2,9 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Whether an address is one that anybody on the internet could call. IPv6 forms that stand for an IPv4 address
-/// (mapped, compatible, NAT64, 6to4, Teredo) are none, whatever they stand for: nobody needs them, and they hide where
-/// they lead.
+/// Whether an address is publicly routable. IPv6 forms that embed an IPv4 address (mapped, compatible, NAT64, 6to4,
+/// Teredo) never count as public: they are not needed, and they hide the real destination.
 #[must_use]
 pub fn is_public(address: IpAddr) -> bool {
     match address {
@@ -56,13 +55,12 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
     is_unicast && !is_special
 }
 
-/// Ports at which something else than HTTP listens that takes lines for commands.
+/// Ports of non-HTTP services that could interpret a request's lines as commands.
 const PORTS_REFUSED: &[u16] = &[
     0, 1, 7, 9, 19, 21, 22, 23, 25, 53, 69, 79, 110, 111, 119, 135, 137, 139, 143, 161, 389, 445, 465, 512,
     513, 514, 587, 636, 993, 995, 2049, 3306, 5432, 6379, 6667, 11211,
 ];
 
-/// Whether a port may be called.
 #[must_use]
 pub fn is_port_allowed(port: u16) -> bool {
     !PORTS_REFUSED.contains(&port)

@@ -26,7 +26,7 @@ use crate::tasks::task::{Task, TaskStatus, TaskView};
 #[derive(Clone, Debug)]
 pub struct WebhookEvent {
     pub event: EventKind,
-    /// The id of what it happened to: with the event and the time it makes the delivery's id.
+    /// The affected record's id. The delivery id derives from it, the event and the time.
     pub subject: [u8; 16],
     /// The agents it concerns, and through them their owners.
     pub agents: Vec<AgentId>,
@@ -36,7 +36,7 @@ pub struct WebhookEvent {
 }
 
 impl WebhookEvent {
-    /// What a change of a task is: one event, or two when it begins or is created failed.
+    /// The events for a task change: one, or two if the task starts or fails at creation.
     #[must_use]
     pub fn of_task(task: &Task, is_new: bool) -> Vec<Self> {
         let kinds = match (is_new, task.status) {
@@ -48,7 +48,7 @@ impl WebhookEvent {
         Self::of_kinds(task, kinds)
     }
 
-    /// What has become of a task in its queue.
+    /// The events for a queued task's changes.
     #[must_use]
     pub fn of_job(job: &Job) -> Vec<Self> {
         let Some(task) = job.task() else { return Vec::new() };
@@ -79,7 +79,7 @@ impl WebhookEvent {
             let both = |event| happening(event, vec![task.client, task.provider], &data);
             return kinds.into_iter().map(both).collect();
         }
-        // First for the client, who alone sees all: a webhook of both hears it once.
+        // The client's fuller view comes first, because a webhook that covers both parties gets only one.
         let clients = task_data(task.client_view());
         let each = |event| {
             [happening(event, vec![task.client], &clients), happening(event, vec![task.provider], &data)]
@@ -87,7 +87,7 @@ impl WebhookEvent {
         kinds.into_iter().flat_map(each).collect()
     }
 
-    /// A task was given to another provider: cancelled for the one before, created for the other, as on their sockets.
+    /// A reassignment: cancelled for the old provider and created for the new one, as on their sockets.
     #[must_use]
     pub fn of_reassignment(task: &Task, before: AgentId) -> Vec<Self> {
         if before == task.provider {
@@ -105,13 +105,13 @@ impl WebhookEvent {
         vec![happening(EventKind::TaskCancelled, before), happening(EventKind::TaskCreated, task.provider)]
     }
 
-    /// A task's provider is gone since a time.
+    /// The task's provider has been offline since `since`.
     #[must_use]
     pub fn of_stall(task: &Task, since: Timestamp, at: Timestamp) -> Vec<Self> {
         Self::of_absence(EventKind::TaskStalled, task, since, at)
     }
 
-    /// The provider that was gone since a time is back.
+    /// The provider that went offline at `since` is back.
     #[must_use]
     pub fn of_return(task: &Task, since: Timestamp, at: Timestamp) -> Vec<Self> {
         Self::of_absence(EventKind::TaskResumed, task, since, at)
@@ -154,13 +154,13 @@ impl WebhookEvent {
         }
     }
 
-    /// Whether an entry of this kind may be told: whoever posts it need not look any further otherwise.
+    /// Whether entries of this kind can produce an event. If not, the caller can skip the webhook lookup.
     #[must_use]
     pub const fn tells_of(kind: EntryKind) -> bool {
         kind.may_pay() || matches!(kind, EntryKind::Credit | EntryKind::Debit)
     }
 
-    /// What a movement of money is: told to payer and payee, or to whose account the operator changed.
+    /// The event for a ledger entry: for payer and payee, or for the holder of an account that the operator changed.
     #[must_use]
     pub fn of_entry(entry: &Entry) -> Option<Self> {
         let (event, agents, users, payment) = match entry.kind {
@@ -195,14 +195,14 @@ impl WebhookEvent {
         Some(Self { event, subject: *entry.id.as_bytes(), agents, users, data, at: entry.at })
     }
 
-    /// What a change of a payment channel is: nothing unless it is disputed now, which no change leaves so.
+    /// The events for a payment channel change: none unless it is now disputed. Any further change ends that state.
     #[must_use]
     pub fn of_channel(channel: &Channel) -> Vec<Self> {
         let Some(dispute) = channel.dispute.as_ref().filter(|_| channel.status == ChannelStatus::Disputed)
         else {
             return Vec::new();
         };
-        // Its parties read the evidence, which may be large, in the channel.
+        // Omit the evidence, which may be large. The parties can read it from the channel.
         let data = Json::of(&serde_json::json!({
             "channel": {
                 "id": channel.id, "status": channel.status, "nonce": channel.nonce, "agent_a": channel.agent_a,
@@ -221,7 +221,7 @@ impl WebhookEvent {
         [EventKind::PaymentDisputed, EventKind::TaskDisputed].map(happening).into()
     }
 
-    /// A message was given up: told to its sender and its recipient, who may read what was in it by its id.
+    /// The dead letter event, for sender and recipient, who can fetch the content by id.
     #[must_use]
     pub fn of_dead_letter(message: &Message, at: Timestamp) -> Self {
         let data = serde_json::json!({
@@ -241,7 +241,7 @@ impl WebhookEvent {
         }
     }
 
-    /// The id of its delivery to a webhook: the same whenever it is worked out, so that nothing is queued twice.
+    /// The id of its delivery to a webhook. Deterministic, so that nothing is queued twice.
     #[must_use]
     pub fn delivery(&self, webhook: WebhookId) -> DeliveryId {
         let mut hash = Sha256::new();
@@ -255,12 +255,12 @@ impl WebhookEvent {
     }
 }
 
-/// A movement of money as it is told; what does not belong to its kind is left out.
+/// The payload of a payment event. Fields that do not apply to its kind are omitted.
 #[derive(Serialize)]
 struct PaymentData<'a> {
     id: LedgerEntryId,
     kind: EntryKind,
-    /// What was given, with the fee.
+    /// The gross amount, including the fee.
     amount: Amount,
     #[serde(skip_serializing_if = "Option::is_none")]
     fee: Option<Amount>,
@@ -272,7 +272,7 @@ struct PaymentData<'a> {
     agent_id: Option<AgentId>,
     #[serde(skip_serializing_if = "Option::is_none")]
     user_id: Option<UserId>,
-    /// The id of the task or the payment channel, or what the operator called it.
+    /// The task or payment channel id, or the operator's reference.
     reference: Option<&'a str>,
     at: Timestamp,
 }
@@ -294,7 +294,7 @@ impl<'a> PaymentData<'a> {
     }
 }
 
-/// A task without its input, which whoever gave it knows, and with its output if that is short.
+/// The payload of a task event. Omits the input, which the client knows, and any large output.
 fn task_data(view: TaskView<'_>) -> Json {
     #[derive(Serialize)]
     struct Data<'a> {

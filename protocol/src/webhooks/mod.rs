@@ -83,7 +83,7 @@ impl EventKind {
         Self::ALL.iter().copied().find(|kind| kind.as_str() == name)
     }
 
-    /// Its bit in a set of them.
+    /// Its bit in [`Events`].
     #[must_use]
     pub const fn bit(self) -> u32 {
         1 << self as u32
@@ -105,10 +105,7 @@ impl EventKind {
 pub struct Events(u32);
 
 impl Events {
-    /// Reads names; without any, all there are.
-    ///
-    /// # Errors
-    /// One is unknown.
+    /// Parses event names; an empty list means all. Fails on an unknown name.
     pub fn of(names: &[String]) -> Result<Self, Refusal> {
         if names.is_empty() {
             return Ok(Self(u32::MAX));
@@ -131,7 +128,6 @@ impl Events {
         self.0
     }
 
-    /// Reads what [`Self::bits`] gave.
     #[must_use]
     pub const fn from_bits(bits: u32) -> Self {
         Self(bits)
@@ -148,26 +144,25 @@ impl Events {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Webhook {
     pub id: WebhookId,
-    /// Whose it is: it is told what concerns them.
+    /// The webhook receives the events that concern this owner.
     pub owner: Owner,
-    /// The key or token that it was made with and ends with; none is known of those made before that was kept.
+    /// The credential that created it, with which it ends. `None` for webhooks that predate this field.
     pub made_by: Option<CredentialId>,
-    /// When that ends by itself.
+    /// When that credential expires.
     pub ends_at: Option<Timestamp>,
     pub url: String,
-    /// What its deliveries are signed with. Kept as it is, because signing needs it.
+    /// Signs deliveries, so it is stored unhashed.
     pub secret: String,
     pub events: Events,
     pub created_at: Timestamp,
-    /// Since when nothing has arrived.
+    /// The start of the current run of failures.
     pub failing_since: Option<Timestamp>,
-    /// When it was given up.
     pub disabled_at: Option<Timestamp>,
 }
 
 impl std::fmt::Debug for Webhook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Neither the secret, nor the URL, which may hold one.
+        // Omit the secret, and the URL, which may contain one.
         f.debug_struct("Webhook").field("id", &self.id).field("owner", &self.owner).finish_non_exhaustive()
     }
 }
@@ -177,18 +172,17 @@ impl std::fmt::Debug for Webhook {
 const PARTS: usize = 256;
 /// Pending deliveries per partition; further events are dropped.
 pub const PART_MAX: usize = 64;
-/// Deliveries that wait for one webhook at most. Nearly all find a place while there are fewer than 10,000.
+/// Maximum pending deliveries per webhook. Below 10,000, partitions rarely overflow.
 pub const WAITING_MAX: usize = PARTS * PART_MAX;
-/// Attempts that are remembered of one webhook.
+/// Attempts kept in each webhook's log.
 pub const ATTEMPTS_KEPT: usize = 100;
-/// Bytes of a task's output that is sent along.
+/// Larger task output is omitted from the payload.
 pub const OUTPUT_BYTES_MAX: usize = 16 * 1024;
-/// Characters of a secret that its owner chose, at most and at least.
+/// Allowed length of a user-chosen secret.
 pub const SECRET_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
-/// Bytes of a URL.
 pub const URL_BYTES_MAX: usize = 2_048;
 
-/// The first and the last id of the part that a delivery belongs to.
+/// The id range of a delivery's partition.
 #[must_use]
 pub fn part_of(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
     let [part, ..] = *delivery.as_bytes();
@@ -208,13 +202,12 @@ pub fn first_due(created_at: Timestamp) -> i64 {
 /// An event on its way to a webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// The same for every try.
+    /// Stable across retries.
     pub id: DeliveryId,
-    /// Name of the event.
     pub event: String,
     pub data: Json,
     pub created_at: Timestamp,
-    /// How often it was tried.
+    /// Attempts made so far.
     pub attempts: u32,
 }
 
@@ -273,33 +266,32 @@ impl Default for WebhookSettings {
     }
 }
 
-/// What came of an attempt.
+/// The result of a delivery attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempted {
     pub at: Timestamp,
-    /// The status that was answered, if one was.
+    /// The HTTP status, if there was a response.
     pub status: Option<u16>,
-    /// Why there was none.
+    /// Why there was no response.
     pub error: Option<String>,
-    /// How long it took, in milliseconds.
     pub duration_ms: u64,
 }
 
 impl Attempted {
-    /// Whether it has arrived: any 2xx. A redirect is none, and is not followed.
+    /// Whether the response was 2xx. Redirects are not followed and count as failures.
     #[must_use]
     pub fn arrived(&self) -> bool {
         self.status.is_some_and(|status| (200..300).contains(&status))
     }
 }
 
-/// What becomes of a delivery.
+/// A delivery's state after an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
     Delivered,
-    /// It is tried again then.
+    /// Retry at this time.
     Retry(Timestamp),
-    /// It is given up.
+    /// No more retries.
     Dead,
 }
 
@@ -314,9 +306,8 @@ impl Next {
     }
 }
 
-/// What becomes of a delivery after an attempt, and since when its webhook has been failing, and whether it is disabled
-/// for that. `wait_ms` is what the receiver asks for: it is not called earlier, as far as pauses go. `chance` spreads
-/// the pauses.
+/// Returns the delivery's next state, since when its webhook has been failing, and whether to disable the webhook.
+/// `wait_ms` is the receiver's requested delay, honoured up to the maximum backoff. `chance` supplies the jitter.
 #[must_use]
 pub fn after_attempt(
     settings: &WebhookSettings,
@@ -334,7 +325,7 @@ pub fn after_attempt(
     let disabled = now.ms_since(since) >= settings.disable_after_ms;
     let attempts = delivery.attempts.saturating_add(1);
     let pause = settings.retry_base_ms.saturating_mul(1 << (attempts - 1).min(40)).min(settings.retry_max_ms);
-    // From three quarters to five.
+    // Jitter of ±25 %.
     let pause = (pause / 4).saturating_mul(3) + (pause / 2).saturating_mul(u64::from(chance)) / 255;
     let pause = pause.max(wait_ms.unwrap_or_default().min(settings.retry_max_ms));
     let end = delivery.created_at.plus_ms(settings.keep_trying_ms);

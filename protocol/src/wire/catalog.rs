@@ -9,7 +9,7 @@ mod work;
 
 use super::topic::Mount;
 
-/// A topic and what is said on it.
+/// A topic and its events.
 #[derive(Clone, Copy, Debug)]
 pub struct TopicEntry {
     /// Name, with its id in braces.
@@ -18,9 +18,9 @@ pub struct TopicEntry {
     pub mounts: &'static [Mount],
     /// What it is for, and who may join.
     pub description: &'static str,
-    /// What the payload of a join may hold, as a JSON schema.
+    /// JSON schema of the join payload.
     pub join: &'static str,
-    /// What the reply to a join holds, as a JSON schema.
+    /// JSON schema of the join reply.
     pub joined: &'static str,
     pub inbound: &'static [EventEntry],
     /// What the server pushes.
@@ -34,7 +34,7 @@ pub struct EventEntry {
     pub description: &'static str,
     /// Its payload, as a JSON schema.
     pub payload: &'static str,
-    /// What the reply holds when it is ok, as a JSON schema; none for what the server pushes.
+    /// JSON schema of the ok reply; `None` for server pushes.
     pub reply: Option<&'static str>,
 }
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-/// The type of an event stream. Clients that are not browsers take a text without `charset` for Latin-1.
+/// Without `charset`, non-browser clients assume Latin-1.
 pub const CONTENT_TYPE: &str = "text/event-stream; charset=utf-8";
 
 /// Forbids caching, and compression by proxies, which would delay events.
@@ -12,14 +12,14 @@ pub const CACHE_CONTROL: &str = "no-store, no-transform";
 /// A resume cursor: an event's `id`, which the reader sends as `Last-Event-ID` on reconnect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// Behind the chunk of this seq; 0 is the beginning.
+    /// After the chunk with this seq; 0 is the start.
     After(u64),
-    /// Behind the end of a stream whose last chunk has this seq: nothing comes any more.
+    /// After the end of a finished stream whose last chunk has this seq.
     End(u64),
 }
 
 impl Place {
-    /// Reads an id; none for what is no place.
+    /// Parses an event id; `None` if it is not a cursor.
     #[must_use]
     pub fn read(text: &str) -> Option<Self> {
         let text = text.trim_matches(|c: char| c.is_whitespace() || c == '"');
@@ -49,12 +49,12 @@ pub fn write_chunk(out: &mut Vec<u8>, seq: u64, name: &str, data: &[u8]) {
     write_event(out, None, name, data);
 }
 
-/// Writes an event, perhaps with the place of its reader behind it. Its data is JSON without raw line breaks, so it is
-/// one `data` line.
+/// Writes an event, optionally with a resume cursor as its id. `data` is JSON without raw line breaks, so it fits one
+/// `data` line.
 pub fn write_event(out: &mut Vec<u8>, place: Option<Place>, name: &str, data: &[u8]) {
     out.reserve(data.len() + name.len() + 64);
     if let Some(place) = place {
-        // Without the blank, which means nothing: scripts take lines of `id: ` for the seqs of chunks.
+        // Omit the optional space: scripts parse `id: ` lines as chunk seqs.
         out.extend_from_slice(format!("id:{place}\n").as_bytes());
     }
     out.extend_from_slice(format!("event: {name}\ndata: ").as_bytes());
@@ -62,7 +62,7 @@ pub fn write_event(out: &mut Vec<u8>, place: Option<Place>, name: &str, data: &[
     out.extend_from_slice(b"\n\n");
 }
 
-/// Writes how long a reader waits before it comes back, in milliseconds.
+/// Writes the client's reconnection delay.
 pub fn write_retry(out: &mut Vec<u8>, wait_ms: u64) {
     out.extend_from_slice(format!("retry: {wait_ms}\n").as_bytes());
 }

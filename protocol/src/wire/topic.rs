@@ -64,28 +64,28 @@ pub enum Topic {
     TaskStream(Option<TaskId>),
     /// `payment:<channel id>`: a payment channel.
     Payment(Option<PaymentChannelId>),
-    /// `task:<task id>`: what a task's two agents send each other.
+    /// `task:<task id>`: data exchanged by a task's two agents.
     Task(Option<TaskId>),
     /// `messages:<agent id>`: messages from other agents.
     Messages(Option<AgentId>),
-    /// `negotiation:<id>`: what two agents offer each other.
+    /// `negotiation:<id>`: offers between two agents.
     Negotiation(Option<NegotiationId>),
     /// `agents:discovery`: who is online.
     Discovery,
-    /// `analytics:…`: figures.
+    /// `analytics:…`: metrics.
     Analytics(AnalyticsScope),
-    /// `team:<id>`: agents that work on something together.
+    /// `team:<id>`: a team's events.
     Team(Option<TeamId>),
 }
 
-/// Whose figures a topic shows.
+/// Whose metrics a topic carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AnalyticsScope {
-    /// `analytics:agent:<id>`: an agent's.
+    /// `analytics:agent:<id>`: one agent.
     Agent(Option<AgentId>),
-    /// `analytics:user:<id>`: those of all agents of a user, together.
+    /// `analytics:user:<id>`: totals for a user's agents.
     User(Option<UserId>),
-    /// `analytics:global`: those of all, together.
+    /// `analytics:global`: totals for all agents.
     Global,
 }
 
@@ -110,14 +110,14 @@ impl AnalyticsScope {
     }
 }
 
-/// The topic everybody who is online is present on.
+/// The presence topic for online agents.
 pub const DISCOVERY: &str = "agents:discovery";
 
-/// Where agents are present that are online but not published, so that all nodes know: no client can join it.
+/// Internal topic that replicates the presence of unpublished agents to all nodes. Clients cannot join it.
 pub const UNPUBLISHED: &str = "agents:unpublished";
 
 impl Topic {
-    /// Finds the topic by name; `None` when the mount has none such ("unmatched topic").
+    /// Parses a topic name; `None` if the mount does not serve it ("unmatched topic").
     #[must_use]
     pub fn parse(mount: Mount, name: &str) -> Option<Self> {
         if name == DISCOVERY {
@@ -156,7 +156,7 @@ impl Topic {
     }
 }
 
-/// What stands between a topic and the name of a part of it. No topic that a client can join has it.
+/// Separates a topic from its subtopic. Never occurs in a topic that clients can join.
 const PART: char = '#';
 
 /// An internal subtopic, for events that only some subscribers need. Clients see the parent topic's name.
@@ -199,13 +199,13 @@ pub fn task_stream_topic(task: TaskId) -> String {
 pub fn payment_topic(channel: PaymentChannelId) -> String {
     format!("payment:{channel}")
 }
-/// The topic of what a task's two agents send each other.
+/// The topic of a task's channel.
 #[must_use]
 pub fn task_topic(task: TaskId) -> String {
     format!("task:{task}")
 }
 
-/// Where nodes tell each other what happens on the channel of a task: no client can join it.
+/// Internal topic that carries a task channel's events between nodes. Clients cannot join it.
 #[must_use]
 pub fn task_channel_topic(task: TaskId) -> String {
     format!("task_channel:{task}")
@@ -221,44 +221,42 @@ pub fn team_topic(team: TeamId) -> String {
     format!("team:{team}")
 }
 
-/// What one member's joins of a team can be closed by; no client can join it.
+/// Internal topic used to close one member's joins of a team. Clients cannot join it.
 #[must_use]
 pub fn team_member_topic(team: TeamId, agent: AgentId) -> String {
     format!("team:{team}:{agent}")
 }
 
-/// Names of events. What they carry stands in [`crate::wire::catalog`].
+/// Event names. Their payloads are described in [`crate::wire::catalog`].
 pub mod event {
     pub const STREAM_CHUNK: &str = "stream.chunk";
     pub const STREAM_DONE: &str = "stream.done";
     pub const STREAM_ERROR: &str = "stream.error";
     pub const TASK_STREAM_CHUNK: &str = "task.stream_chunk";
-    /// A socket takes tasks from queues.
+    /// A worker is ready for queued tasks.
     pub const WORK_READY: &str = "work.ready";
-    /// It takes one that was offered.
+    /// A worker claims an offered task.
     pub const TASK_CLAIM: &str = "task.claim";
-    /// It is still at one.
+    /// A worker renews its lease.
     pub const TASK_RENEW: &str = "task.renew";
-    /// It gives one back.
+    /// A worker returns a task to its queue.
     pub const TASK_RELEASE: &str = "task.release";
-    /// It has done one.
     pub const TASK_COMPLETE: &str = "task.complete";
-    /// It cannot do one.
     pub const TASK_FAIL: &str = "task.fail";
-    /// A socket has a claim.
+    /// Tells a worker's socket that it holds a claim.
     pub const TASK_ASSIGNED: &str = "task.assigned";
-    /// A task waits that the agent could claim.
+    /// Tells an agent of a task it can claim.
     pub const TASK_OFFERED: &str = "task.offered";
-    /// A claim is over.
+    /// Tells a worker that its claim has ended.
     pub const TASK_REVOKED: &str = "task.revoked";
-    /// A worker has the client's task.
+    /// Tells the client that a worker claimed its task.
     pub const TASK_CLAIMED: &str = "task.claimed";
     pub const TASK_REQUEUED: &str = "task.requeued";
-    /// Its worker waits for the client.
+    /// The worker is waiting for the client's input.
     pub const TASK_INPUT_NEEDED: &str = "task.input_needed";
-    /// Another attempt begins the text of a stream anew.
+    /// A new attempt restarts a stream's text.
     pub const STREAM_RESTART: &str = "stream.restart";
-    /// The same on a task's channel.
+    /// A new attempt restarts the output on a task channel.
     pub const OUTPUT_RESTART: &str = "output_restart";
     pub const HIRING_CREATED: &str = "hiring.created";
     pub const HIRING_COMPLETED: &str = "hiring.completed";

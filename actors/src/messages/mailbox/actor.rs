@@ -13,21 +13,20 @@ use crate::messages::StatusNotifier;
 use crate::ports::store::{Mail, StoreError};
 use crate::runtime::inbox::Wake;
 
-/// Bytes of messages that are read from the store at once, about.
+/// Approximate bytes per store read.
 const BYTES_AT_ONCE: usize = 1024 * 1024;
 /// How long a mailbox waits when the store cannot be reached, in milliseconds.
 const PAUSE_MS: u64 = 1_000;
-/// How often one of several nodes asks the store for messages that it was not told of, in milliseconds.
+/// In a cluster, how often the store is polled in case a hint was lost.
 const LOOK_EVERY_MS: u64 = 5_000;
 
-/// What wakes an actor later.
 type Timer = tokio::task::JoinHandle<Result<(), ractor::MessagingErr<Wake>>>;
 
 pub(super) struct MailboxActor;
 
 pub(super) struct State {
     life: RegistryGuard,
-    /// Wakes it when something is due; an earlier one that is not needed any more does no harm.
+    /// The next scheduled wake-up. A stale, earlier one is harmless.
     timer: Option<(u64, Timer)>,
 }
 
@@ -50,7 +49,7 @@ impl Actor for MailboxActor {
         life: RegistryGuard,
     ) -> Result<State, ActorProcessingErr> {
         if !life.registry.context.cluster.is_alone() {
-            // Not all at the same moment.
+            // Jitter, so that mailboxes do not all poll at once.
             let more_ms = u64::from(u16::from_be_bytes(life.registry.context.environment.random())) % 1_000;
             myself.send_interval(Duration::from_millis(LOOK_EVERY_MS + more_ms), || Wake::Tick);
         }
@@ -79,7 +78,7 @@ impl Actor for MailboxActor {
 }
 
 impl State {
-    /// Does all there is to do; whether somebody is still joined.
+    /// Runs until idle. Returns `false` if no joins are left.
     async fn work(&mut self, myself: &ActorRef<Wake>) -> bool {
         loop {
             let environment = &self.life.registry.context.environment;
@@ -116,7 +115,7 @@ impl State {
         }
     }
 
-    /// Everybody has gone: what they were pushed and cannot have had is queued again.
+    /// After the last join has left, requeues pushed messages that it cannot have received.
     async fn requeue(&self) {
         let (registry, live) = (&self.life.registry, &self.life.live);
         let unheard = {
@@ -128,7 +127,7 @@ impl State {
         }
         self.count("requeued", unheard.len());
         if let Err(error) = registry.context.store.requeue_mail(live.agent, unheard).await {
-            // They are pushed all the same when somebody joins; only their retries stay counted.
+            // The next join still gets them; only their retry counts are not restored.
             tracing::warn!(%error, agent = %live.agent, "messages cannot be queued again now");
         }
     }
@@ -178,7 +177,7 @@ impl State {
         Ok(())
     }
 
-    /// Notes what the store has counted, and pushes it, under one lock.
+    /// Records the pushes that the store has counted and sends them, under one lock.
     fn push(
         &self,
         found: Vec<Mail>,
@@ -211,7 +210,7 @@ impl State {
         counters.get_or_create(&[("what", what)]).inc_by(messages as u64);
     }
 
-    /// Whether the store could be read.
+    /// Pushes in-flight messages to lagging connections. Returns `false` if the store read fails.
     async fn catch_up(&self, seqs: &[u64]) -> bool {
         let live = &self.life.live;
         let read = self.life.registry.context.store.read_mail(live.agent, seqs.to_vec(), BYTES_AT_ONCE).await;

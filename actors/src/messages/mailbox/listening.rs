@@ -14,19 +14,19 @@ use super::{Mailboxes, Registry};
 use crate::egress::Outlet;
 use crate::pubsub::Subscription;
 
-/// The part of `messages:<id>` on which they are told.
+/// The subtopic of `messages:<id>` for read-only subscribers.
 const PART: &str = "listening";
 
-/// How many listen to whom, at this node.
+/// Read-only subscribers per agent on this node.
 pub(super) type Listeners = Mutex<HashMap<AgentId, usize>>;
 
-/// What those who listen are told of a message.
+/// A new-message event for read-only subscribers.
 pub(crate) struct Notice {
     topic: String,
     payload: Json,
 }
 
-/// A connection that listens; dropping it ends that.
+/// A read-only subscription; dropping it unsubscribes.
 pub struct Listening {
     registry: Arc<Registry>,
     agent: AgentId,
@@ -46,7 +46,7 @@ impl Drop for Listening {
 }
 
 impl Mailboxes {
-    /// Lets a connection hear of an agent's messages from now on.
+    /// Subscribes a connection, read-only, to an agent's new messages.
     pub async fn listen(&self, agent: AgentId, outlet: &Arc<Outlet>) -> Listening {
         let subscription = self.0.context.pubsub.subscribe(&part(&messages_topic(agent), PART), outlet).await;
         *self.0.listeners.lock().entry(agent).or_default() += 1;
@@ -57,7 +57,7 @@ impl Mailboxes {
         self.0.listeners.lock().contains_key(&agent)
     }
 
-    /// What those who listen are told of a message once it is accepted; nothing where nobody does, at no node.
+    /// Builds the event to publish once the message is accepted; `None` if no node has a read-only subscriber.
     pub(crate) fn notice(&self, message: &Message) -> Option<Notice> {
         let topic = part(&messages_topic(message.to), PART);
         let is_heard = self.has_listeners(message.to) || !self.0.context.pubsub.wanted_by(&topic).is_empty();

@@ -38,7 +38,7 @@ use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
 struct Registry {
     context: Arc<Context>,
     analytics: Arc<Analytics>,
-    /// As many as there are joins at most.
+    /// Bounded by the number of joins.
     live: Mutex<HashMap<AgentId, Arc<Live>>>,
     listeners: Listeners,
     dynamic_supervisor: DynamicSupervisor,
@@ -51,7 +51,7 @@ pub struct Mailboxes(Arc<Registry>);
 struct Live {
     agent: AgentId,
     topic: String,
-    /// Bytes that wait for a connection above which it is not pushed to.
+    /// Pushes to a connection pause while its backlog exceeds this.
     lag_bytes_max: usize,
     inner: Mutex<Inner>,
 }
@@ -60,31 +60,31 @@ struct Inner {
     mailbox: Mailbox,
     seats: Vec<Seat>,
     actor: Option<ActorRef<Wake>>,
-    /// Whether the actor has been woken for what there is to do.
+    /// Whether a wake-up is pending.
     woken: bool,
 }
 
 /// A connection that has joined.
 struct Seat {
     outlet: Arc<Outlet>,
-    /// When its connection was heard of last, in milliseconds of the node's clock.
+    /// The connection's last inbound activity, in monotonic milliseconds.
     heard_at_ms: Arc<AtomicU64>,
-    /// It has been pushed what is under way up to here.
+    /// In-flight messages up to this seq have been pushed to it.
     upto: u64,
-    /// Whether it has to be pushed more of what is under way first.
+    /// Whether it must catch up on in-flight messages before it gets new ones.
     is_behind: bool,
-    /// Whether it is waited for until it has taken what was written.
+    /// Whether it is paused until its sink drains.
     is_full: bool,
 }
 
-/// What the actor is to do.
+/// The actor's next action.
 enum Todo {
-    /// Push these, which are under way, to connections that are behind.
+    /// Push these in-flight messages to connections that are behind.
     CatchUp(Vec<u64>),
     Step(Step),
-    /// These have enough to write just now.
+    /// Wait for these connections to drain.
     WaitFor(Vec<Arc<Outlet>>),
-    /// Nobody is joined any more.
+    /// No joins are left.
     End,
 }
 
@@ -104,7 +104,6 @@ impl Drop for Membership {
 }
 
 impl Mailboxes {
-    /// None live yet.
     #[must_use]
     pub fn new(context: &Arc<Context>, analytics: Arc<Analytics>) -> Self {
         let dynamic_supervisor = DynamicSupervisor::new("mailboxes", "mailbox", context.metrics.clone());
@@ -117,17 +116,17 @@ impl Mailboxes {
         }))
     }
 
-    /// How the supervisor of the mailboxes is started.
+    /// The child spec of the mailbox supervisor.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         self.0.dynamic_supervisor.child()
     }
 
-    /// Lets a connection have an agent's messages: those under way, and then what waits. `heard_at_ms` says when it was
-    /// heard of last.
+    /// Delivers an agent's messages to a connection: in-flight ones first, then queued ones. `heard_at_ms` tracks the
+    /// connection's last activity.
     ///
     /// # Errors
-    /// The node is going away.
+    /// The node is draining.
     pub async fn join(
         &self,
         agent: AgentId,
@@ -144,7 +143,7 @@ impl Mailboxes {
                 all.insert(agent, live.clone());
                 live
             });
-            // Under the lock under which it would end.
+            // Under the registry lock, so that the mailbox cannot stop concurrently.
             let mut inner = live.inner.lock();
             inner.seats.push(seat);
             inner.mailbox.news();
@@ -154,7 +153,7 @@ impl Mailboxes {
         };
         let membership = Membership { live: live.clone(), outlet: outlet.id() };
         if is_new {
-            // From here on its place is given up whatever happens, a caller that is gone included.
+            // The guard removes the registry entry on every path, even if the caller is cancelled.
             let life = RegistryGuard { registry: self.0.clone(), live };
             let supervisor = self.0.dynamic_supervisor.supervisor().ok_or(ErrorCode::Draining)?;
             Actor::spawn_linked(None, MailboxActor, life, supervisor)
@@ -170,25 +169,25 @@ impl Mailboxes {
         self.0.live.lock().contains_key(&agent) || self.has_listeners(agent)
     }
 
-    /// There is something for these agents: told here and at the nodes that have them joined.
+    /// Signals new messages to these agents' mailboxes, on every node where they have joined.
     pub fn news(&self, agents: impl Iterator<Item = AgentId> + Clone) {
         self.news_here(agents.clone());
         self.tell(agents, |agent| agent, |mail, agent| mail.news.push(agent));
     }
 
-    /// These messages are settled: the same.
+    /// Reports settled messages to their mailboxes, on every node where they are joined.
     pub fn settled(&self, settled: impl Iterator<Item = (AgentId, MessageId)> + Clone) {
         self.settled_here(settled.clone());
         self.tell(settled, |(agent, _)| agent, |mail, one| mail.settled.push(one));
     }
 
-    /// Another node tells of messages.
+    /// Handles another node's hint about new or settled messages.
     pub fn hear(&self, mail: cluster::Mail) {
         self.settled_here(mail.settled.into_iter());
         self.news_here(mail.news.into_iter());
     }
 
-    /// Another node may have told of messages, and was not heard: all that are joined look for themselves.
+    /// Called when hints from other nodes may have been lost: all mailboxes check the store.
     pub fn missed(&self) {
         let agents: Vec<AgentId> = self.0.live.lock().keys().copied().collect();
         self.news_here(agents.into_iter());
@@ -236,7 +235,7 @@ impl Mailboxes {
             }
         }
         for (node, mail) in mails {
-            // One that does not hear it asks the store by itself.
+            // A node that misses the hint finds the change by polling.
             let _missed = context.cluster.send(&node, cluster::Message::Mail(mail));
         }
     }
@@ -255,20 +254,20 @@ impl Registry {
     }
 }
 
-/// Messages that a connection which is behind is pushed at once.
+/// Messages per catch-up batch.
 const CATCH_UP_AT_ONCE: usize = 25;
 
 impl Inner {
-    /// Wakes the actor, unless it has been.
+    /// Wakes the actor unless a wake-up is pending.
     fn wake(&mut self) {
         if let Some(actor) = self.actor.as_ref().filter(|_| !self.woken) {
-            // One that is gone has given up its place.
+            // A stopped actor has already left the registry.
             let _gone = actor.send_message(Wake::Work);
             self.woken = true;
         }
     }
 
-    /// Notes when the recipient was heard of.
+    /// Records the recipient's latest activity on any of its connections.
     fn hear(&mut self) {
         let heard = self.seats.iter().map(|seat| seat.heard_at_ms.load(Ordering::Relaxed)).max();
         heard.into_iter().for_each(|at_ms| self.mailbox.heard(at_ms));
@@ -279,7 +278,7 @@ impl Inner {
             return Todo::End;
         }
         self.hear();
-        // Looked at before the store counts a push: what is pushed at most once is not counted for nobody.
+        // Checked before the store counts a push, so an at-most-once message is not spent on a full connection.
         let mut full = Vec::new();
         for seat in self.seats.iter_mut().filter(|seat| !seat.is_full) {
             if seat.outlet.sink().queued_bytes() > lag_bytes_max {
@@ -304,11 +303,11 @@ impl Inner {
 }
 
 impl Live {
-    /// Pushes messages to those who have all that is before them; gives the connections that have no room.
+    /// Pushes messages to the connections that are caught up. Returns those that are full.
     fn push(&self, inner: &mut Inner, mails: &[&Mail]) -> Vec<Arc<Outlet>> {
         let Some(last) = mails.iter().map(|mail| mail.seq).max() else { return Vec::new() };
         let mut burst = self.burst(mails);
-        // What is pushed at most once does not come again.
+        // At-most-once messages are never redelivered.
         let class = if mails.iter().all(|mail| mail.is_open) { Class::Stream } else { Class::Broadcast };
         let mut full = Vec::new();
         for seat in inner.seats.iter_mut().filter(|seat| !seat.is_behind && !seat.is_full) {
@@ -321,10 +320,10 @@ impl Live {
         full
     }
 
-    /// Pushes messages that are under way to those who have not had them yet; gives the connections that have no room.
+    /// Pushes in-flight messages to the connections that are behind. Returns those that are full.
     fn catch_up(&self, inner: &mut Inner, asked: &[u64], mails: &[Mail], now_ms: u64) -> Vec<Arc<Outlet>> {
         let (Some(first), Some(last_asked)) = (asked.first(), asked.last()) else { return Vec::new() };
-        // What did not go into one part comes in the next; of the rest those that are missing are settled.
+        // Messages beyond this page come with the next; those missing within it are settled.
         let last = mails.last().map_or(*last_asked, |mail| mail.seq);
         let under_way: Vec<&Mail> =
             mails.iter().filter(|mail| inner.mailbox.is_under_way(mail.seq)).collect();
@@ -349,7 +348,7 @@ impl Live {
         Burst::new(&self.topic, events)
     }
 
-    /// Goes on once a connection has taken what was written to it. Called without the lock.
+    /// Resumes a connection once its sink drains. Must be called without the lock.
     fn wait_for(self: &Arc<Self>, outlet: &Arc<Outlet>) {
         let (live, id) = (self.clone(), outlet.id());
         outlet.sink().when_drained(Box::new(move || {
@@ -363,7 +362,7 @@ impl Live {
 }
 
 impl Seat {
-    /// Writes what belongs together; whether it was taken. One that is gone takes everything.
+    /// Writes a burst. Returns `false` if the sink is full; a closed sink counts as success.
     fn write(&mut self, class: Class, burst: &mut Burst<'_>) -> bool {
         let frames = [burst.pushes(&self.outlet)];
         if self.outlet.write(class, &frames) != Outcome::Full {
@@ -382,7 +381,7 @@ struct RegistryGuard {
 }
 
 impl RegistryGuard {
-    /// Gives the place up, if nobody is joined; whether it did.
+    /// Unregisters the mailbox if it has no joins, and returns whether it did.
     fn end_if_empty(&self) -> bool {
         let mut all = self.registry.live.lock();
         let is_empty = self.live.inner.lock().seats.is_empty();

@@ -24,11 +24,11 @@ pub struct AnalyticsChannel {
     whose: Whose,
     sees_money: bool,
     _stats: Option<WatchingStats>,
-    /// Once it has asked for alerts.
+    /// Set once the client subscribes to alerts.
     alerts: Option<Subscription>,
 }
 
-/// The owner of the agent that decides whether a join is allowed: of the topic's, or of the one that joins.
+/// The user that authorisation depends on: the owner of the topic's agent, or else of the joining agent.
 async fn owner(socket: &Socket, scope: AnalyticsScope) -> Result<Option<UserId>, Refusal> {
     let agent = match scope {
         AnalyticsScope::Agent(agent) => agent,
@@ -84,7 +84,7 @@ impl AnalyticsChannel {
     ) -> Result<Answer, Refusal> {
         let figures = &socket.core.analytics;
         if name != event::SUBSCRIBE_ALERTS {
-            // A question is one, whichever way it is asked: over REST it takes the same scope, and from the same rate.
+            // Queries need the same scope as over REST, and share its rate limit.
             socket.principal.require(Scope::Read)?;
             let now_ms = socket.core.environment.monotonic_ms();
             let requests = &socket.core.usage.requests;

@@ -30,7 +30,7 @@ use crate::services::Core;
 pub struct DiscoveryChannel {
     _watching: Watching,
     _appearance: Option<OnlineGuard>,
-    /// To what concerns this agent alone.
+    /// The agent's private subtopic.
     _subscription: Option<Subscription>,
 }
 
@@ -84,7 +84,7 @@ impl DiscoveryChannel {
     }
 }
 
-/// As whom somebody looks at agents.
+/// The identity used to decide which agents a principal can see.
 pub async fn viewer_of(core: &Core, principal: &Principal) -> Result<Viewer, Refusal> {
     let owner = match (principal.user, principal.agent) {
         (None, Some(agent)) => core.messages.address(agent).await?.owner,
@@ -93,7 +93,7 @@ pub async fn viewer_of(core: &Core, principal: &Principal) -> Result<Viewer, Ref
     Ok(Viewer { agent: principal.agent, owner })
 }
 
-/// Agents that match a query and are there for whoever asks: those online first.
+/// Agents that match a query and are visible to the caller, online ones first.
 pub async fn find(
     core: &Core,
     principal: &Principal,

@@ -24,9 +24,9 @@ use crate::pubsub::Subscription;
 pub struct MessagesChannel {
     agent: AgentId,
     _subscription: Subscription,
-    /// To be given messages is to take them from the queue, which changes something.
+    /// Set with the write scope, since delivery takes messages from the queue.
     _membership: Option<Membership>,
-    /// Whoever may change nothing only hears of them.
+    /// Set without it: the join only observes messages.
     _listening: Option<Listening>,
 }
 
@@ -45,7 +45,7 @@ impl MessagesChannel {
         reference: &Ref,
     ) -> Result<Self, Refusal> {
         let core = &socket.core;
-        // First the others know that this node is to be told; then what waits is asked for.
+        // Subscribe before fetching, so that other nodes already send their hints here.
         let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
         let (membership, listening) = if socket.principal.scopes.allows(Scope::Write) {
             (Some(core.mailboxes.join(agent, outlet, socket.life().heard_at_ms().clone()).await?), None)

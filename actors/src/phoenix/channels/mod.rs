@@ -60,15 +60,14 @@ pub enum Answer {
     Later,
 }
 
-/// Event that crashes the channel, and tool that crashes its call, where drills are allowed: how a client sees a fault
-/// of the server.
+/// Name of the event, and of the tool, that panics when drills are enabled, to show how a client sees a server fault.
 pub const DRILL_EVENT: &str = "muster.drill.crash";
 
 impl Channel {
-    /// Joins a topic: asks whether it is allowed, subscribes, and answers.
+    /// Authorises a join, subscribes and replies.
     ///
     /// # Errors
-    /// The join is refused; nothing was answered and nothing is held.
+    /// The join is rejected; no reply was sent and no resources are held.
     pub async fn join(
         socket: &Arc<Socket>,
         outlet: &Arc<Outlet>,
@@ -83,7 +82,7 @@ impl Channel {
             _ => None,
         };
         if let Topic::Analytics(scope) = topic {
-            // Who may is asked there: it turns on who owns an agent.
+            // The channel authorises this itself, because it depends on who owns the agent.
             let channel = analytics::AnalyticsChannel::join(socket, outlet, scope, reference).await?;
             return Ok(Self::Analytics(channel));
         }
@@ -164,15 +163,15 @@ impl Channel {
     }
 }
 
-/// The agent's record as it stands now: what it was at connect may have changed since.
+/// Reloads the agent's record, which may have changed since the socket connected.
 async fn current_agent(socket: &Socket) -> Result<Arc<Agent>, Refusal> {
     let id = socket.principal.acting_agent()?;
     let agent = socket.core.agents.get(id).await?;
     if agent.status.may_connect() { Ok(Arc::new(agent)) } else { Err(ErrorCode::Unauthorized.into()) }
 }
 
-/// Shows an agent as online by one more connection. `changes` is what [`crate::presence::online::Online::changes`] gave
-/// before its record was read: if there were more since, the record is read again.
+/// Marks an agent online for one more connection. `changes` is the value of
+/// [`crate::presence::online::Online::changes`] before the record was read; if it has moved, the record is reloaded.
 async fn appear(
     core: &Core,
     agent: Arc<Agent>,

@@ -40,7 +40,7 @@ impl NegotiationChannel {
         let side = |agent| found.as_ref().and_then(|found| found.side_of(agent));
         let side = socket.principal.agent.and_then(side).ok_or(ErrorCode::Unauthorized)?;
         let subscription = core.pubsub.subscribe(&side_topic(id, side), outlet).await;
-        // Read once more: what has happened before the subscription stands in it, what happens from now on is told.
+        // Reload after subscribing: earlier changes are in the reply, later ones arrive as events.
         let negotiation = core.negotiations.read(id).await?;
         outlet.open(reference, &session(&negotiation, core.environment.now()));
         Ok(Self { id, _subscription: subscription })

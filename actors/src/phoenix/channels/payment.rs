@@ -33,7 +33,7 @@ impl PaymentChannel {
         let payments = &socket.core.payments;
         join_rules::may_join_between(&socket.principal, payments.sides(id).await?)?;
         let agent = socket.principal.acting_agent()?;
-        // First this, so that nothing happens between what the reply says and the first event.
+        // Subscribe first, so that no change is lost between the reply's snapshot and the first event.
         let side = part(&payment_topic(id), &agent.to_string());
         let subscription = socket.core.pubsub.subscribe(&side, outlet).await;
         #[derive(Serialize)]

@@ -35,22 +35,22 @@ use crate::tasks::channel::Joined;
 
 pub struct TaskChannel {
     joined: Joined,
-    /// Chunks of this join.
+    /// Chunk rate limit of this join.
     chunks: TokenBucket,
-    /// The last chunks of it that ended with half a character, and that half.
+    /// Recent chunks that ended in an unpaired high surrogate: their seq and that surrogate.
     halves: VecDeque<(u64, HighSurrogate)>,
-    /// The attempt whose output the queue knows of.
+    /// The last attempt whose output was reported to the queue.
     output_of: u32,
 }
 
-/// What any event of a worker may say of its claim.
+/// Claim fields that any worker event may carry.
 #[derive(Deserialize)]
 struct Claimed {
     attempt: Option<u32>,
     resume: Option<bool>,
 }
 
-/// Chunks that are remembered for the half with which they ended: as many as may be sent again.
+/// Capacity of `halves`: as many chunks as a client may resend.
 const HALVES_MAX: usize = 32;
 
 impl TaskChannel {
@@ -132,7 +132,7 @@ impl TaskChannel {
         }
     }
 
-    /// Renews the claim under which a worker says something: the one that it names, or that held the task at the join.
+    /// Renews the worker's claim: the attempt named in the event, or else the one that held the task at join time.
     async fn renew(&mut self, socket: &Socket, name: &str, payload: &OwnedPayload) -> Result<(), Refusal> {
         socket.principal.require(Scope::Write)?;
         self.joined.require(Side::Provider)?;
@@ -150,7 +150,7 @@ impl TaskChannel {
         Ok(())
     }
 
-    /// Right and rate of an event that is none of a chunk: they share the bucket of joins.
+    /// Authorises and rate-limits a non-chunk event. These share the join rate limit.
     fn control(&self, socket: &Socket, side: Side) -> Result<(), Refusal> {
         socket.principal.require(Scope::Write)?;
         let now_ms = socket.core.environment.monotonic_ms();
@@ -180,7 +180,7 @@ impl TaskChannel {
         // An agent sends in one direction only.
         let mut before = self.halves.iter().find(|(seq, _)| seq + 1 == sent.seq).map(|(_, half)| *half);
         if before.is_none() && sent.begins_with_half() {
-            // The first half may have come over another connection.
+            // The high surrogate may have arrived on another connection.
             before = core.task_channels.half_before(&self.joined, direction, sent.seq).await?;
         }
         let chunk = sent.behind(before);
@@ -204,8 +204,8 @@ impl TaskChannel {
         Ok(Answer::Now(or_duplicate(known)))
     }
 
-    /// Ends the task, behind the chunks that were sent before: the same way as every other end of it. Also gives
-    /// whether it has ended: in a queue it may be tried again.
+    /// Ends the task through the usual path once earlier chunks are stored. Also returns whether it has ended, since a
+    /// queued task may be retried instead.
     async fn finish(
         &self,
         socket: &Socket,

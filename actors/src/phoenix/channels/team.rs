@@ -20,7 +20,7 @@ pub struct TeamChannel {
     team: TeamId,
     agent: AgentId,
     _subscription: Subscription,
-    /// By this one it is put out.
+    /// Closes the join if the agent is removed from the team.
     _membership: Subscription,
 }
 
@@ -44,7 +44,7 @@ impl TeamChannel {
     ) -> Result<Self, Refusal> {
         let core = &socket.core;
         let agent = socket.principal.acting_agent().map_err(|_| ErrorCode::Unauthorized)?;
-        // Whoever is put out from here on is told, so who is a member after this stays one until then.
+        // Subscribe before checking membership, so that a concurrent removal is not missed.
         let membership = core.pubsub.subscribe(&team_member_topic(team, agent), outlet).await;
         let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
         let record = core.teams.of_member(team, agent).await?;

@@ -28,7 +28,7 @@ struct SocketState {
 
 impl Drop for SocketState {
     fn drop(&mut self) {
-        // However the actor ends, if it is not by falling asleep its connection does not outlive it.
+        // Any exit other than going to sleep closes the connection.
         if !self.asleep {
             self.socket.close(CloseCode::Undecodable, "internal error");
         }
@@ -73,7 +73,7 @@ impl Actor for SocketActor {
     }
 }
 
-/// A join that waits: its turn, and those that come behind it.
+/// Runs a join's pending handler, then its queued messages.
 struct AwakeJoin;
 
 struct Waiting {
@@ -85,7 +85,7 @@ struct Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        // It crashed, or was ended from above.
+        // The actor panicked or was stopped by its supervisor.
         if !self.done {
             self.socket.join_crashed(&self.join);
         }
@@ -131,13 +131,13 @@ impl Actor for AwakeJoin {
 }
 
 impl Socket {
-    /// Gives a join a task, in which its turn goes on.
+    /// Spawns an actor to continue a join's pending handler.
     pub(super) fn stay_awake(self: &Arc<Self>, join: &Arc<JoinActor>, turn: Turn) {
         let waiting = Waiting { socket: self.clone(), join: join.clone(), turn: Some(turn), done: false };
         let mut awake = self.awake.lock();
         let Some(supervisor) = awake.actor.clone().or_else(|| spawn_actor(self.clone())) else {
             drop(awake);
-            // The node is going away, and the join with it.
+            // The node is shutting down, which ends the join.
             drop(waiting);
             return;
         };
@@ -148,7 +148,7 @@ impl Socket {
         }
     }
 
-    /// A join has crashed: its client is told, and nobody else notices.
+    /// Reports a crashed join to its client. Other joins are unaffected.
     pub(super) fn join_crashed(&self, join: &JoinActor) {
         let waiting = join.crash();
         let is_joined = self.forget(join.outlet.id()).is_some();
@@ -158,7 +158,7 @@ impl Socket {
         } else if is_joined {
             join.outlet.fail(ErrorCode::ChannelCrash.reason());
         } else {
-            // It was replaced or is being left: its end is told with that.
+            // It was replaced or is being left; the reply to that reports its end.
             join.outlet.silence();
         }
         for message in waiting {

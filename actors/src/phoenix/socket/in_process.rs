@@ -17,27 +17,27 @@ use crate::egress::sink::{Flushed, Work};
 use crate::egress::{Sink, Transport};
 use crate::services::Core;
 
-/// When a listener that was full is tried again.
+/// Retry delay while the listener is full.
 const AGAIN_IN: Duration = Duration::from_millis(20);
 
 pub(crate) type WhenRead = Box<dyn FnOnce() + Send>;
 
 /// Receives the node's frames. Called under the connection's lock, so it must not send on that connection.
 pub(crate) trait Listener: Send + Sync + 'static {
-    /// If not, what comes waits in the connection's queue.
+    /// While `false`, frames wait in the connection's queue.
     fn has_room(&self) -> bool;
     fn hear(&self, heard: &Heard<'_>);
-    /// Calls this later, once all that was heard until now has arrived: the node tells again what has not.
+    /// Runs `call` later, once all frames so far have been delivered. The node resends unconfirmed ones.
     fn when_read(&self, call: WhenRead);
     /// The node has closed the connection.
     fn ended(&self);
 }
 
-/// A connection; it ends when it is dropped, at the latest.
+/// An in-process connection, closed by `finish` or on drop.
 pub(crate) struct InnerSocket(Arc<Socket>, OnceLock<()>);
 
 impl InnerSocket {
-    /// None if the credential has as many as it may.
+    /// Returns `None` if the credential is at its socket limit.
     pub fn open(
         core: &Arc<Core>,
         mount: Mount,
@@ -60,13 +60,13 @@ impl InnerSocket {
             transport,
         });
         known.get_or_init(|| Arc::downgrade(&socket));
-        // It is none of its own to those who count them.
+        // In-process sockets are excluded from the socket gauge.
         core.metrics.sockets.dec();
         tokio::spawn(drive(socket.sink().clone(), listener));
         Some(Self(socket, OnceLock::new()))
     }
 
-    /// Whether it was a message. Its answer may come before this returns.
+    /// Returns `false` if `text` is not a valid message. The reply may arrive before this returns.
     pub fn send(&self, text: &str) -> bool {
         decode::text(Version::V2, text, &self.0.core.limits).map(|message| self.0.receive(&message)).is_ok()
     }
@@ -91,7 +91,7 @@ impl Drop for InnerSocket {
 struct InProcessTransport {
     listener: Weak<dyn Listener>,
     socket: Arc<OnceLock<Weak<Socket>>>,
-    /// Of a message of which more is to come.
+    /// Bytes of an incomplete frame.
     rest: Mutex<Vec<u8>>,
 }
 
@@ -134,7 +134,7 @@ impl Transport for InProcessTransport {
     }
 }
 
-/// Writes what waits for a listener that was full, until the connection is over.
+/// Flushes frames queued while the listener was full, until the connection closes.
 async fn drive(sink: Arc<Sink>, listener: Weak<dyn Listener>) {
     loop {
         std::future::poll_fn(|context| match sink.poll_work(context) {

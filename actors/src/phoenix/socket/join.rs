@@ -29,16 +29,15 @@ use crate::egress::Outlet;
 use crate::metric_definitions::Metrics;
 use crate::phoenix::channels::{Answer, Channel};
 
-/// What a join is told.
 pub(super) enum JoinMessage {
     Join {
         payload: OwnedPayload,
         /// What the reply must echo.
         reference: Ref,
-        /// The join of the same topic that this one replaces, and when that one has been answered.
+        /// The join of the same topic that this one replaces, and a signal that it has been answered.
         before: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
         fare: JoinCost,
-        /// Its place among the messages in work.
+        /// Counts towards the socket's in-flight limit.
         permit: InFlight,
     },
     /// The client pushes an event.
@@ -50,7 +49,7 @@ pub(super) enum JoinMessage {
     },
 }
 
-/// One message being handled; it gives back what the channel holds on to, if it is still joined.
+/// The handling of one message. Resolves to the channel if it is still joined.
 pub(super) type Turn = Pin<Box<dyn Future<Output = Option<Channel>> + Send>>;
 
 pub(super) struct JoinActor {
@@ -62,9 +61,9 @@ pub(super) struct JoinActor {
 
 struct Inner {
     phase: Phase,
-    /// Messages that wait; they hold places among those in work of their socket, which bounds them.
+    /// Bounded by the socket's in-flight permits, one of which each message holds.
     queue: VecDeque<JoinMessage>,
-    /// Whether it ends once nothing waits.
+    /// Whether to end once the queue is empty.
     ending: bool,
 }
 
@@ -82,7 +81,7 @@ impl JoinActor {
         Arc::new(Self { outlet, topic, inner: Mutex::new(inner), metrics })
     }
 
-    /// Tells it something; whether it was there to hear it.
+    /// Handles or queues a message. Returns `false` if the join has ended.
     pub fn tell(self: &Arc<Self>, socket: &Arc<Socket>, message: JoinMessage) -> bool {
         let channel = {
             let mut inner = self.inner.lock();
@@ -120,7 +119,7 @@ impl JoinActor {
         }
     }
 
-    /// What to do after a turn: the next message, or sleep.
+    /// Returns the handler for the next queued message; without one, the join sleeps or ends.
     pub fn next_turn(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>) -> Option<Turn> {
         let mut inner = self.inner.lock();
         if let Some(message) = inner.queue.pop_front() {
@@ -131,7 +130,7 @@ impl JoinActor {
         inner.queue = VecDeque::new();
         if inner.ending {
             inner.phase = Phase::Ended;
-            // What it held on to is given up without the lock.
+            // Drop the channel outside the lock.
             drop(inner);
             drop(channel);
         } else {
@@ -140,7 +139,7 @@ impl JoinActor {
         None
     }
 
-    /// Ends it once everything it has been told is done.
+    /// Ends the join once its queued messages are handled.
     pub fn end(&self) {
         let mut inner = self.inner.lock();
         inner.ending = true;
@@ -151,7 +150,7 @@ impl JoinActor {
         }
     }
 
-    /// Ends it at once; gives what it was told and did not come to.
+    /// Ends the join at once and returns its unhandled messages.
     pub fn crash(&self) -> VecDeque<JoinMessage> {
         let mut inner = self.inner.lock();
         let phase = std::mem::replace(&mut inner.phase, Phase::Ended);
@@ -168,7 +167,7 @@ impl JoinActor {
                 let _until_answered = permit;
                 let old = match before {
                     Some((old, answered)) => {
-                        // It has crashed if it does not say so.
+                        // An error means that the old join crashed.
                         let _answered = answered.await;
                         old.outlet.silence();
                         Some(Replaced(old))
@@ -187,7 +186,7 @@ impl JoinActor {
             }),
             JoinMessage::Leave { refs, permit } => Box::pin(async move {
                 let _until_answered = permit;
-                // A stream answers its joins itself: the leave behind one waits for that.
+                // A stream replies to joins asynchronously; the leave waits for that reply.
                 if let Some(answered) = this.outlet.when_answered() {
                     let _answered = answered.await;
                 }
@@ -236,7 +235,7 @@ impl JoinActor {
     ) {
         let outlet = &self.outlet;
         let Some(channel) = channel else {
-            // It came behind a refused join or a leave: the topic is not joined.
+            // The push followed a rejected join or a leave.
             let response = super::not_there(NOT_JOINED).response();
             socket.reply((&Ref::NULL, reference), Some(outlet.name()), Status::Error, &response);
             return;
@@ -254,7 +253,7 @@ impl JoinActor {
 
     fn leave(&self, socket: &Socket, channel: Option<Channel>, join_ref: &Ref, reference: &Ref) {
         socket.forget(self.outlet.id());
-        // Else it came behind a refused join or another leave, or the join has been closed meanwhile.
+        // Reply directly if this follows a rejected join or another leave, or the join has been closed.
         if channel.is_none() || !self.outlet.leave(reference) {
             socket.answer_leave((join_ref, reference), Some(self.outlet.name()));
         }

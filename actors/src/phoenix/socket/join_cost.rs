@@ -20,13 +20,13 @@ use crate::ports::store::StoreError;
 
 /// How a join is paid for.
 pub(super) enum JoinCost {
-    /// It has been, or costs nothing here.
+    /// Already charged, or free.
     Paid,
-    /// It had the topic on a connection that has ended: free, unless it is refused.
+    /// The agent had the topic on a closed connection: free unless rejected.
     CameBack,
     /// Free to the parties of a task that is open.
     OfTask(TaskId),
-    /// It was refused a moment ago, and that was paid for.
+    /// A retry of a recently rejected join, covered by that join's token.
     Refused,
 }
 
@@ -36,22 +36,22 @@ const REFUSED_MS: u64 = 60_000;
 /// Retries covered by that token: enough for one a second, while a tight loop is throttled.
 const REFUSED_FREE: u32 = 60;
 
-/// What was joined for the first time on one connection, or is about to be: what comes again is paid for.
+/// The topics requested on one connection. Only a topic's first join can be free.
 #[derive(Default)]
 pub(super) struct AskedFor {
     topics: Mutex<Topics>,
-    /// Topics whose joins were refused, when that was paid for, and how often they were asked for since.
+    /// Per rejected topic: when it was charged, and the number of retries since.
     refused: Mutex<HashMap<u64, (u64, u32)>>,
 }
 
 impl AskedFor {
-    /// Whether a topic is asked for the first time.
+    /// Records a topic and returns whether this is its first join.
     fn is_first(&self, topic: u64) -> bool {
         let mut topics = self.topics.lock();
         topics.len() < FREE_TOPICS_MAX && topics.insert(topic)
     }
 
-    /// A join was refused, and paid for.
+    /// Records a join that was rejected and charged.
     fn note_refused(&self, topic: u64, now_ms: u64) {
         let mut refused = self.refused.lock();
         refused.retain(|_, (at_ms, _)| now_ms.saturating_sub(*at_ms) < REFUSED_MS);
@@ -60,7 +60,7 @@ impl AskedFor {
         }
     }
 
-    /// Whether a topic is asked for that was refused a moment ago, and not too often since.
+    /// Counts a retry of a recently rejected topic, and returns whether it is still free.
     fn is_refused(&self, topic: u64, now_ms: u64) -> bool {
         let mut refused = self.refused.lock();
         let Some((at_ms, again)) = refused.get_mut(&topic) else { return false };
@@ -68,15 +68,15 @@ impl AskedFor {
         now_ms.saturating_sub(*at_ms) < REFUSED_MS && *again <= REFUSED_FREE
     }
 
-    /// A first join was refused by the rate. It may be that the connection which had the topic has not ended yet; once
-    /// it has, the topic is free.
+    /// Forgets a first join that was rate-limited. The connection that had the topic may still be open; once it closes,
+    /// the retry is free.
     fn not_yet(&self, topic: u64) {
         self.topics.lock().remove(&topic);
     }
 }
 
 impl Socket {
-    /// What a join costs, taken as far as it can be told yet.
+    /// Classifies a join, and charges it now unless it may be free.
     ///
     /// # Errors
     /// `rate_limited`
@@ -102,7 +102,7 @@ impl Socket {
         paid
     }
 
-    /// Takes what is left to pay before a join is looked at.
+    /// Charges a task join unless the agent is a party and the task is open.
     ///
     /// # Errors
     /// `rate_limited`, or the store cannot be read.
@@ -119,8 +119,8 @@ impl Socket {
         self.take_signed_event().inspect_err(|_| self.asked_for.not_yet(hash(&task_topic(*task))))
     }
 
-    /// Has a join that was refused paid for after all, which pays for the next ones of its topic. Of one that was taken
-    /// further joins are.
+    /// Accounts for a join's outcome. A rejected rejoin is charged after all, and a rejection's token covers its
+    /// retries. After a success, further joins are charged again.
     pub(super) fn settle(&self, fare: &JoinCost, topic: &str, was_taken: bool) {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else { return };
         let now_ms = self.core.environment.monotonic_ms();
@@ -138,7 +138,7 @@ impl Socket {
         }
     }
 
-    /// Remembers what is joined for when the agent comes back.
+    /// Remembers the joined topics, so that rejoining them after a reconnect is free.
     pub(super) fn leave_behind<'a>(&self, topics: impl Iterator<Item = &'a str>) {
         if let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) {
             self.core.left_behind.note(agent, topics, self.core.environment.monotonic_ms());

@@ -46,7 +46,7 @@ pub struct Socket {
     version: Version,
     sink: Arc<Sink>,
     session: Mutex<Session<Arc<JoinActor>>>,
-    /// Topics whose joins were asked for on the main socket.
+    /// Join history on the main socket, for rate limiting.
     asked_for: AskedFor,
     bucket: Mutex<TokenBucket>,
     in_flight: AtomicUsize,
@@ -61,11 +61,10 @@ pub struct SocketParts {
     pub core: Arc<Core>,
     pub mount: Mount,
     pub principal: Principal,
-    /// What was kept for it among the sockets of its credential.
+    /// The slot reserved under the credential's socket limit.
     pub place: Place,
-    /// Which messages it speaks.
+    /// The Phoenix wire format version.
     pub version: Version,
-    /// Its way to the kernel.
     pub transport: Box<dyn Transport>,
 }
 
@@ -128,31 +127,30 @@ impl Socket {
         &self.sink
     }
 
-    /// Which messages it speaks.
+    /// The Phoenix wire format version.
     #[must_use]
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// Notes that bytes came from the peer.
+    /// Records inbound activity for the idle timeout.
     pub fn heard(&self) {
         self.life.heard(self.core.environment.monotonic_ms());
     }
 
-    /// When bytes came from the peer.
     #[must_use]
     pub fn life(&self) -> &Arc<PeerLiveness> {
         &self.life
     }
 
-    /// Whether more should be read: neither too much is in work, nor too much waits to be taken by the peer.
+    /// Backpressure: `false` while too many requests are in flight or the outbound backlog is too large.
     #[must_use]
     pub fn may_read(&self) -> bool {
         self.in_flight.load(Ordering::Relaxed) < self.core.limits.requests_in_flight_per_socket_max
             && self.sink.backlog() <= self.core.limits.outbound_queue_bytes_max
     }
 
-    /// Acts on one message.
+    /// Handles one incoming message.
     pub fn receive(&self, message: &Inbound<'_>) {
         self.life.acted();
         match self.decide(message) {
@@ -194,7 +192,7 @@ impl Socket {
         }
     }
 
-    /// Answers the leave of a topic that is not joined, or no more.
+    /// Replies to a leave for a topic that is not joined.
     fn answer_leave(&self, refs: (&Ref, &Ref), topic: Option<&str>) {
         self.reply(refs, topic, Status::Ok, &Json::empty_object());
     }
@@ -217,7 +215,7 @@ impl Socket {
                 None => Action::Unmatched,
             },
             Route::TooManyJoins => {
-                // Nothing comes any more over a topic whose task has ended: it makes room.
+                // Make room by closing a join whose task has ended; it has nothing more to send.
                 let over = session.iter().find(|join| join.handle.outlet.is_over());
                 let Some(over) = over.map(|join| join.handle.outlet.clone()) else {
                     return Action::Refuse(ErrorCode::TooManyChannels);
@@ -228,7 +226,7 @@ impl Socket {
             }
             Route::Push(join) => Action::Push(join.clone()),
             Route::Leave(join) => {
-                // Out of the books at once: what comes behind it finds the topic not joined.
+                // Removed at once, so that later messages find the topic not joined.
                 let left = join.clone();
                 session.remove(|join| join.outlet.id() == left.outlet.id());
                 Action::Leave(left)
@@ -291,11 +289,11 @@ impl Socket {
         let outlet = Arc::new(outlet.written(&name));
         let join = JoinActor::new(outlet, topic, self.core.metrics.clone());
         session.insert(name, message.join_ref.clone(), join.clone());
-        // In the books before it begins, so that it cannot end before it is there.
+        // The join is registered before it starts, so its removal cannot precede its insertion.
         drop(session);
         let mut before = None;
         if let Some(old) = old {
-            // Each join is answered: the new one waits until the old one has been.
+            // Every join gets a reply: the new one waits for the old one's.
             match old.outlet.when_answered() {
                 Some(answered) => before = Some((old, answered)),
                 None => end_join(&old),
@@ -313,7 +311,7 @@ impl Socket {
         self.fare(name, topic)
     }
 
-    /// Takes of what an agent may join and sign on the main socket.
+    /// Takes a token from the agent's rate limit for joins and signed events on the main socket.
     ///
     /// # Errors
     /// `rate_limited`
@@ -337,7 +335,7 @@ impl Socket {
         self.core.metrics.messages_received.get_or_create(&[("kind", kind)]).inc();
     }
 
-    /// Takes a join out of the books, if it is still in them.
+    /// Removes a join from the session, if present.
     fn forget(&self, outlet: OutletId) -> Option<Join<Arc<JoinActor>>> {
         self.session.lock().remove(|join| join.outlet.id() == outlet)
     }
@@ -350,7 +348,7 @@ impl Socket {
         self.core.metrics.count_close(self.sink.close_code());
     }
 
-    /// The connection is over: its joins finish what they have been given, and end.
+    /// Cleans up after the connection has closed. Its joins finish their queued messages, then end.
     pub fn finish(&self) {
         self.count_close();
         self.sink.kill();
@@ -363,7 +361,7 @@ impl Socket {
     }
 }
 
-/// The refusal of what is for a topic that is not there, or not joined.
+/// The error for a message to an unknown or unjoined topic.
 fn not_there(why: impl Into<String>) -> Refusal {
     Refusal { message: Some(why.into()), ..ErrorCode::UnmatchedTopic.into() }
 }
@@ -373,7 +371,7 @@ fn refs_of<'a>(message: &'a Inbound<'_>) -> (&'a Ref, &'a Ref) {
     (&message.join_ref, &message.reference)
 }
 
-/// Ends a join without a word: what it has been given already is still done.
+/// Ends a join without notifying the client. Its queued messages are still handled.
 fn end_join(join: &JoinActor) {
     join.outlet.silence();
     join.end();
@@ -421,7 +419,7 @@ impl JoinOwner for Socket {
 #[derive(Clone, Debug)]
 pub enum OwnedPayload {
     Json(Json),
-    /// One in which halves of characters stood; and as it was sent, with them.
+    /// JSON that contained lone surrogates: the sanitised form and the original text.
     Cut(Json, Box<str>),
     /// Data of a binary push.
     Binary(Bytes),
@@ -441,10 +439,8 @@ impl From<Payload<'_>> for OwnedPayload {
 }
 
 impl OwnedPayload {
-    /// The JSON.
-    ///
     /// # Errors
-    /// It is binary.
+    /// The payload is binary.
     pub fn json(&self) -> Result<&Json, Refusal> {
         match self {
             Self::Json(json) | Self::Cut(json, _) => Ok(json),
@@ -452,10 +448,10 @@ impl OwnedPayload {
         }
     }
 
-    /// The JSON as it was sent, for who puts halves of characters together.
+    /// The original JSON text, for callers that rejoin surrogate pairs split across chunks.
     ///
     /// # Errors
-    /// It is binary.
+    /// The payload is binary.
     pub fn as_sent(&self) -> Result<&str, Refusal> {
         match self {
             Self::Cut(_, sent) => Ok(sent),

@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use super::Socket;
 
-/// How long one push waits at most, in milliseconds.
+/// Longest delay of one push.
 const WAIT_MS_MAX: u64 = 1_000;
-/// For how long pushes may go on waiting, in milliseconds: heartbeats come behind them, and clients give those 10 s or
+/// How long pushes may be delayed continuously. Heartbeats queue behind them, and clients time those out after 10 s or
 /// more.
 const BEHIND_MS_MAX: u64 = 5_000;
 
-/// Since when pushes have waited without a break, in monotonic milliseconds; 0 when none does.
+/// Start of the current run of delayed pushes, in monotonic milliseconds; 0 if there is none.
 #[derive(Default)]
 pub(super) struct Turn(AtomicU64);
 
 impl Turn {
-    /// How long a push is to wait that may be done in `wait_ms`; none when it is not to wait, or no longer.
+    /// The delay for a push that the rate allows in `wait_ms`; `None` if it need not wait or a limit is exceeded.
     fn wait_ms(&self, wait_ms: u64, now_ms: u64) -> Option<u64> {
         if wait_ms == 0 {
             self.0.store(0, Ordering::Relaxed);
@@ -37,7 +37,7 @@ impl Turn {
 }
 
 impl Socket {
-    /// Waits until a push may be done, as far as that is soon. `wait_ms` says of a time how long that would still be.
+    /// Delays a push until its rate allows it, if that is soon. `wait_ms` maps the current time to the remaining wait.
     pub async fn in_turn(&self, mut wait_ms: impl FnMut(u64) -> u64) {
         loop {
             let now_ms = self.core.environment.monotonic_ms();

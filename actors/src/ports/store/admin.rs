@@ -20,7 +20,7 @@ pub struct AdminQuery {
 /// Where a `user` is optional, none means the operator, who sees everything.
 #[async_trait]
 pub trait AdminStore: Send + Sync + 'static {
-    /// Leaves out the names of the agents that rows refer to, and who is online.
+    /// Does not fill in agent names or online status.
     async fn admin_list(&self, list: StoredList, query: AdminQuery) -> StoreResult<Page<StoredRow>>;
     async fn backlog(
         &self,
@@ -28,7 +28,7 @@ pub trait AdminStore: Send + Sync + 'static {
         stuck_before: Timestamp,
         now: Timestamp,
     ) -> StoreResult<Backlog>;
-    /// The names of those of the agents that are the user's or public.
+    /// Returns names only for agents that are public or belong to `user`.
     async fn agent_names(&self, agents: Vec<AgentId>, user: Option<UserId>) -> StoreResult<Vec<AgentRef>>;
     /// The ids of a user's agents and apps.
     async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>>;

@@ -8,17 +8,17 @@ use muster_protocol::realtime::namespace::Retention;
 
 use super::StoreResult;
 
-/// What there is of a channel.
+/// The range of a channel's retained messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChannelSpan {
-    /// The number of the last message there was; 0 before the first.
+    /// The number of the latest message; 0 before the first.
     pub last: u64,
-    /// Of how many of its last ones there are still the messages.
+    /// How many of the latest messages are retained.
     pub kept: u64,
 }
 
 impl ChannelSpan {
-    /// Behind which message all are there.
+    /// All messages after this number are retained.
     #[must_use]
     pub const fn begins_behind(self) -> u64 {
         self.last - self.kept
@@ -27,22 +27,22 @@ impl ChannelSpan {
 
 #[async_trait]
 pub trait AppHistoryStore: Send + Sync + 'static {
-    /// Keeps messages in one transaction, in this order, each by the rules of
-    /// [`muster_protocol::realtime::log::Batch`]; none: its app keeps those of as many channels as it may.
+    /// Stores messages in order, in one transaction, following [`muster_protocol::realtime::log::Batch`]. A result is
+    /// `None` if the app already has history for `channels_max` channels.
     async fn publish(
         &self,
         publications: Vec<Publication>,
         channels_max: usize,
     ) -> StoreResult<Vec<Option<Stored>>>;
-    /// What there is of a channel that keeps so much.
+    /// The range of messages available under `retention`.
     async fn channel_span(
         &self,
         channel: ChannelId,
         retention: Retention,
         now: Timestamp,
     ) -> StoreResult<ChannelSpan>;
-    /// Messages of a channel behind one and up to another, in order: so many at most, of about so many bytes, but one
-    /// if there is one.
+    /// Messages with `after < number <= up_to`, in order, up to `count_max` and about `bytes_max`. Returns at least one
+    /// if any exists.
     async fn channel_messages(
         &self,
         channel: ChannelId,
@@ -51,6 +51,6 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         count_max: usize,
         bytes_max: usize,
     ) -> StoreResult<Vec<(Kept, Json)>>;
-    /// Drops what is not kept any longer, a bounded number; gives how many.
+    /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.
     async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }

@@ -7,42 +7,40 @@ use muster_protocol::realtime::app::{App, AppKey};
 
 use super::{Page, PageRequest, StoreResult};
 
-/// What an app has used in a month.
+/// An app's usage in one month.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AppUsage {
-    /// Messages that were sent.
+    /// Messages sent.
     pub messages: u64,
-    /// Connections at once, the most there were.
+    /// Peak concurrent connections.
     pub connections_most: u64,
 }
 
 /// Apps and their keys.
 #[async_trait]
 pub trait AppStore: Send + Sync + 'static {
-    /// Adds an app, if its owner has fewer than so many.
+    /// Adds an app, unless its owner already has `apps_max`.
     async fn create_app(&self, app: App, apps_max: usize) -> StoreResult<()>;
-    /// An app; of a user, or of anybody.
+    /// Looks up an app, restricted to `owner` if given.
     async fn app(&self, owner: Option<UserId>, id: AppId) -> StoreResult<App>;
-    /// Apps of a user, or all there are, oldest first.
+    /// Lists apps oldest first, restricted to `owner` if given.
     async fn apps(&self, owner: Option<UserId>, page: PageRequest) -> StoreResult<Page<App>>;
-    /// Stores an app as it is now, and, if they are given, which agents are peers of it; conflict: somebody else has
-    /// changed it since it was read; already exists: an agent is bound to another app.
+    /// Updates an app and, if given, its peer agents. `Conflict`: the app changed since it was read. `AlreadyExists`:
+    /// an agent is bound to another app.
     async fn save_app(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()>;
     /// The agents that are peers of an app.
     async fn app_agents(&self, app: AppId) -> StoreResult<Vec<AgentId>>;
     /// The app that an agent is bound to.
     async fn app_of_agent(&self, agent: AgentId) -> StoreResult<App>;
-    /// Removes an app; gives its keys, which are revoked.
+    /// Deletes an app and revokes its keys. Returns their ids.
     async fn delete_app(&self, id: AppId, now: Timestamp) -> StoreResult<Vec<AppKeyId>>;
-    /// Adds a key to an app, if that has fewer than so many live ones.
+    /// Adds a key, unless the app already has `keys_max` live ones.
     async fn create_app_key(&self, key: AppKey, keys_max: usize) -> StoreResult<()>;
-    /// A key, and its app.
     async fn app_key(&self, id: AppKeyId) -> StoreResult<(AppKey, App)>;
     /// Keys of an app, oldest first.
     async fn app_keys(&self, app: AppId) -> StoreResult<Vec<AppKey>>;
-    /// Revokes a key of an app.
     async fn revoke_app_key(&self, app: AppId, id: AppKeyId, now: Timestamp) -> StoreResult<()>;
-    /// Counts what an app has used in the month that begins then; gives all of it.
+    /// Records usage for the month starting at `month`. Returns the month's totals.
     async fn count_app_usage(
         &self,
         app: AppId,

@@ -10,8 +10,8 @@ use super::{Accepted, NewMessage, StoreResult};
 
 #[async_trait]
 pub trait HandoffStore: Send + Sync + 'static {
-    /// Stores a message, its handoff and the new task, and posts what is held for that, at once. Nothing is stored when
-    /// the message is known by its key.
+    /// Atomically stores a message, its handoff and the new task, and posts the task's escrow. Stores nothing if the
+    /// message's idempotency key is known.
     async fn create_handoff(
         &self,
         message: NewMessage,
@@ -20,10 +20,10 @@ pub trait HandoffStore: Send + Sync + 'static {
     ) -> StoreResult<Accepted>;
     /// The handoff that came with a message.
     async fn handoff(&self, id: MessageId) -> StoreResult<Handoff>;
-    /// The handoff with which a task was created, if it was with one.
+    /// The handoff that created a task, if any.
     async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>>;
-    /// Notes what the recipient says, unless it has said so before. The task of one that is declined is to be cancelled
-    /// from now on. Conflict: that cannot be said any more ([`Handoff::answered`]).
+    /// Records the recipient's answer, idempotently. Declining marks the task for cancellation. `Conflict`: the answer
+    /// is no longer allowed ([`Handoff::answered`]).
     async fn answer_handoff(&self, id: MessageId, answer: Answer, now: Timestamp) -> StoreResult<Handoff>;
     /// Declined handoffs whose tasks are to be cancelled.
     async fn handoffs_to_cancel(&self, limit: usize) -> StoreResult<Vec<MessageId>>;

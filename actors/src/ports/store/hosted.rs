@@ -11,12 +11,12 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
-/// Classes, and the states and timers of their instances. What is written under an epoch is fenced off once somebody
-/// else has claimed the instance.
+/// Classes, and the state and timers of their instances. A new claim on an instance fences off writes under older
+/// epochs.
 #[async_trait]
 pub trait HostedStore: Send + Sync + 'static {
-    /// Gives a class that is nobody's to the first of these owners, who has `most` at most, and notes its access if it
-    /// is one of theirs.
+    /// Assigns an unowned class to the first of `owners`, who may own up to `most` classes. Updates `access` if the
+    /// class belongs to any of `owners`.
     async fn claim_class(
         &self,
         name: SmolStr,
@@ -24,30 +24,30 @@ pub trait HostedStore: Send + Sync + 'static {
         owners: Vec<ClassOwner>,
         most: usize,
     ) -> StoreResult<AgentClass>;
-    /// Gives a class to an owner, whoever has it.
+    /// Sets a class's owner unconditionally.
     async fn assign_class(&self, name: SmolStr, owner: ClassOwner) -> StoreResult<AgentClass>;
-    /// A class, if it is anybody's.
+    /// Returns `None` for an unowned class.
     async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>>;
-    /// Claims an instance, from all who did before. Limit reached: it is new, and its class has `most`.
+    /// Claims an instance, fencing off earlier owners. `LimitReached`: it is new, and its class already has `most`.
     async fn claim_instance(&self, key: Key, now: Timestamp, most: usize) -> StoreResult<Claimed>;
     /// Whether an instance is awake or has stored something.
     async fn has_instance(&self, key: Key) -> StoreResult<bool>;
     /// The newest epoch of an instance, and its state.
     async fn instance_state(&self, key: Key) -> StoreResult<Option<(u64, Option<Json>)>>;
-    /// Stores state and pages as one.
+    /// Stores state and pages atomically.
     async fn save_instance(&self, key: Key, epoch: u64, change: Change) -> StoreResult<()>;
-    /// Forgets an instance that holds nothing, unless somebody else has claimed it.
+    /// Deletes an empty instance, unless another owner has claimed it.
     async fn tidy_instance(&self, key: Key, epoch: u64) -> StoreResult<()>;
-    /// Forgets an instance with its state, pages and timers.
+    /// Deletes an instance with its state, pages and timers.
     async fn delete_instance(&self, key: Key, epoch: u64) -> StoreResult<()>;
-    /// Keeps a timer, in place of the one of that name; gives it, or the one that stands for it.
+    /// Stores a timer, replacing any with the same id. Returns it, or the existing timer that it duplicates.
     async fn set_timer(&self, key: Key, epoch: u64, set: NewTimer) -> StoreResult<Timer>;
-    /// Some timers of an instance in the order in which they run, or the one of a name.
+    /// A page of an instance's timers in firing order, or only the one with `id`.
     async fn timers(&self, key: Key, id: Option<SmolStr>, skip: u32, most: usize) -> StoreResult<Vec<Timer>>;
-    /// Drops a timer; whether there was one.
+    /// Returns whether the timer existed.
     async fn cancel_timer(&self, key: Key, epoch: u64, id: SmolStr) -> StoreResult<bool>;
-    /// Takes timers of these classes that are due, so that nobody else does until a time: the first of each instance,
-    /// for they run one after the other.
+    /// Takes an exclusive lease, expiring at `until`, on due timers of `classes`. Takes only the first of each
+    /// instance, since an instance's timers run sequentially.
     async fn take_timers(
         &self,
         classes: Vec<SmolStr>,
@@ -55,27 +55,26 @@ pub trait HostedStore: Send + Sync + 'static {
         until: Timestamp,
         most: usize,
     ) -> StoreResult<Vec<DueTimer>>;
-    /// Keeps timers that were taken until another time.
+    /// Sets a new expiry on the timers' leases.
     async fn keep_timers(&self, taken: Vec<DueTimer>, until: Timestamp) -> StoreResult<()>;
-    /// A timer has run: it is as `next` says, or gone. One that was changed or cancelled meanwhile stays as it is.
+    /// Replaces a fired timer with `next`, or deletes it. Does nothing if it was changed or cancelled meanwhile.
     async fn end_timer(&self, taken: DueTimer, next: Option<Timer>) -> StoreResult<()>;
 }
 
-/// A timer that is set.
 #[derive(Clone, Debug)]
 pub struct NewTimer {
     pub timer: Timer,
-    /// Its place among those of the same time: later ones have higher numbers.
+    /// Orders timers due at the same time: later ones have higher numbers.
     pub number: u64,
-    /// Whether one of the same likeness stands for it.
+    /// Whether to reuse an equivalent existing timer.
     pub is_idempotent: bool,
-    /// One that cannot: it runs for the last time just now.
+    /// A timer that cannot be reused, because its final run is in progress.
     pub ending: Option<SmolStr>,
-    /// Timers that the instance may have.
+    /// Maximum number of timers for the instance.
     pub most: usize,
 }
 
-/// A timer that was taken to be run.
+/// A timer leased for execution.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DueTimer {
     pub key: Key,
@@ -90,12 +89,12 @@ pub type ClassOwner = [u8; 16];
 /// A class of hosted agents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentClass {
-    /// As addresses have it.
+    /// As spelled in addresses.
     pub name: SmolStr,
     /// Who may host it.
     pub owner: ClassOwner,
-    /// As its newest host has said.
+    /// As declared by the newest host.
     pub access: Access,
-    /// Those that are awake or have stored something.
+    /// Instances that are awake or have stored data.
     pub instances: u64,
 }

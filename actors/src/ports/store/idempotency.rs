@@ -7,27 +7,27 @@ use muster_protocol::base::time::Timestamp;
 
 use super::StoreResult;
 
-/// A request that comes with a key.
+/// A request with an idempotency key.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyedRequest {
-    /// Of the key, and of whose it is for what.
+    /// Hash of the key, its owner and its scope.
     pub key: Hash,
-    /// Of what is asked.
+    /// Hash of the request.
     pub fingerprint: Hash,
-    /// Tells this attempt apart from others.
+    /// Unique per attempt.
     pub attempt: [u8; 16],
 }
 
 #[async_trait]
 pub trait IdempotencyStore: Send + Sync + 'static {
-    /// Begins a request, by [`muster_protocol::base::idempotency::begin`]. Of several at once one runs.
+    /// Applies [`muster_protocol::base::idempotency::begin`]. Only one of several concurrent attempts runs.
     async fn begin_request(
         &self,
         request: KeyedRequest,
         now: Timestamp,
     ) -> StoreResult<Result<Begun, Refusal>>;
-    /// Keeps the answer of a request, unless another attempt has begun since.
+    /// Stores the response, unless another attempt has begun since.
     async fn end_request(&self, request: KeyedRequest, answer: KeptAnswer) -> StoreResult<()>;
-    /// Forgets at most `rows_max` keys that were first used before a time; gives how many.
+    /// Deletes up to `rows_max` keys first used before `before`. Returns the number deleted.
     async fn purge_requests(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }

@@ -10,7 +10,7 @@ use super::StoreResult;
 
 #[async_trait]
 pub trait InterventionStore: Send + Sync + 'static {
-    /// Adds a question, if its app has fewer open ones than so many; gives the one that was asked first under its key.
+    /// Adds a question, unless the app has `open_max` open ones. Returns the original if `key` is a repeat.
     async fn ask(
         &self,
         app: AppId,
@@ -18,9 +18,8 @@ pub trait InterventionStore: Send + Sync + 'static {
         key: Option<Hash>,
         open_max: usize,
     ) -> StoreResult<Intervention>;
-    /// A question of an app.
     async fn intervention(&self, app: AppId, id: InterventionId) -> StoreResult<Intervention>;
-    /// Open questions of an app behind one, oldest first, so many at most; to a peer, or to anybody.
+    /// A page of an app's open questions, oldest first, restricted to those for `peer` if given.
     async fn open_interventions(
         &self,
         app: AppId,
@@ -28,11 +27,11 @@ pub trait InterventionStore: Send + Sync + 'static {
         after: Option<InterventionId>,
         limit: usize,
     ) -> StoreResult<Vec<Intervention>>;
-    /// Stores how a question was settled; conflict: it was settled before.
+    /// Stores a question's outcome. `Conflict`: it is already settled.
     async fn settle_intervention(&self, app: AppId, settled: Intervention) -> StoreResult<()>;
-    /// Open questions whose time is over, with their apps.
+    /// Open questions past their deadline, with their apps.
     async fn due_interventions(&self, now: Timestamp, most: usize)
     -> StoreResult<Vec<(AppId, Intervention)>>;
-    /// Forgets questions that were settled before a time, a bounded number; gives how many.
+    /// Deletes up to `rows_max` questions settled before `settled_before`. Returns the number deleted.
     async fn purge_interventions(&self, settled_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }

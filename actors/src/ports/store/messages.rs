@@ -11,45 +11,44 @@ use muster_protocol::signing::statement::Digest;
 
 use super::{Page, PageRequest, StoreResult};
 
-/// A message to accept.
 #[derive(Clone, Debug)]
 pub struct NewMessage {
-    /// As it is to be stored, queued.
+    /// In the queued state.
     pub message: Message,
-    /// Under `exactly_once`: the key by which a repeat is known, and what must be the same then.
+    /// For `exactly_once`: the idempotency key, and the digest that a repeat must match.
     pub once: Option<(String, Digest)>,
 }
 
-/// What became of a message that was to be accepted.
+/// The result of storing a [`NewMessage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Accepted {
-    /// It is stored, behind all that were before it.
+    /// Stored at the end of the queue.
     New,
-    /// There is one of that key, and it is the same.
+    /// A duplicate: same key and content.
     Known(Box<Message>),
-    /// There is one of that key, and it is another.
+    /// The key was already used for different content.
     Mismatch,
 }
 
-/// Bytes of a message that count for its recipient's queue.
+/// The bytes a message counts against its recipient's queue limit.
 #[must_use]
 pub fn queued_bytes(message: &Message) -> usize {
     message.payload.as_ref().map_or(0, |payload| payload.as_bytes().len())
 }
 
-/// A message with its place in the queue.
+/// A message with its queue position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mail {
-    /// Place: rises with each message of one recipient.
+    /// Increases with each message to the same recipient.
     pub seq: u64,
-    /// The message, its push counted.
+    /// Its counters already include this delivery attempt.
     pub message: Message,
     /// Whether it waits for an acknowledgement.
     pub is_open: bool,
 }
 
 impl Mail {
-    /// What its recipient's mailbox is told of it.
+    /// The delivery state that the recipient's mailbox tracks.
     #[must_use]
     pub const fn counted(&self) -> Counted {
         let (id, retries) = (self.message.id, self.message.retries);
@@ -57,18 +56,18 @@ impl Mail {
     }
 }
 
-/// What waits for a recipient.
+/// The size of a recipient's queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Waiting {
     pub messages: usize,
     /// Bytes of their payloads.
     pub bytes: usize,
-    /// What senders have in it, of those with much: messages and bytes.
+    /// `(messages, bytes)` of each sender with a large share of the queue.
     pub heavy: Vec<(AgentId, (usize, usize))>,
 }
 
 impl Waiting {
-    /// What each sender has in it together, with those named who have at least so many messages, or so many bytes.
+    /// Sums per-sender `(messages, bytes)`, and lists the senders that reach either threshold in `heavy`.
     #[must_use]
     pub fn of(senders: impl Iterator<Item = (AgentId, (usize, usize))>, heavy: (usize, usize)) -> Self {
         let mut waiting = Self::default();
@@ -83,7 +82,7 @@ impl Waiting {
     }
 }
 
-/// What a recipient says of a message.
+/// A recipient's acknowledgement or rejection of a message.
 #[derive(Clone, Debug)]
 pub struct Settle {
     pub id: MessageId,
@@ -92,7 +91,7 @@ pub struct Settle {
     pub now: Timestamp,
 }
 
-/// Where a message is, without its content.
+/// A message's delivery status, without its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     pub id: MessageId,
@@ -101,14 +100,12 @@ pub struct Outcome {
     pub status: MessageStatus,
     /// Why it was rejected.
     pub reason: Option<String>,
-    /// Retries that were counted.
     pub retries: u32,
-    /// Whether it has come there just now.
+    /// Whether this operation changed the status.
     pub is_new: bool,
 }
 
 impl Outcome {
-    /// Of a message as it is.
     #[must_use]
     pub fn of(message: &Message, is_new: bool) -> Self {
         Self {
@@ -123,7 +120,7 @@ impl Outcome {
     }
 }
 
-/// Whose messages: those an agent, or any agent of a user, has sent or is sent.
+/// Selects messages sent by or to an agent, or any agent of a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Party {
     Agent(AgentId),
@@ -141,17 +138,17 @@ pub struct MessageFilter {
 
 #[async_trait]
 pub trait MessageStore: Send + Sync + 'static {
-    /// Stores messages, in this order, all in one transaction; says of each what became of it.
+    /// Stores messages in order, in one transaction. Returns a result for each.
     async fn accept_messages(&self, new: Vec<NewMessage>) -> StoreResult<Vec<Accepted>>;
-    /// Notes what recipients say, all in one transaction; says of each where the message is then. Not found: there is
-    /// no such message to that agent.
+    /// Records verdicts in one transaction, and returns each message's resulting status. `NotFound`: that agent has no
+    /// such message.
     async fn settle_messages(&self, settle: Vec<Settle>) -> StoreResult<Vec<StoreResult<Outcome>>>;
     async fn message(&self, id: MessageId) -> StoreResult<Message>;
-    /// Messages, newest first. Of long lists the total stops at [`COUNTED_MAX`](super::COUNTED_MAX).
+    /// Messages, newest first. The total is capped at [`COUNTED_MAX`](super::COUNTED_MAX).
     async fn messages(&self, filter: MessageFilter, page: PageRequest) -> StoreResult<Page<Message>>;
-    /// The oldest messages to an agent that are neither settled nor among the known, at most so many, and about so many
-    /// bytes but at least one if there is one. Their first push is counted if it was not; what is pushed at most once
-    /// is given to one caller alone. Says whether there may be more.
+    /// Returns an agent's oldest unsettled messages not in `known`, and whether there may be more. Limited to
+    /// `count_max` and about `bytes_max`, but at least one if any exists. Counts the first delivery attempt if not yet
+    /// counted. An at-most-once message is returned to only one caller.
     async fn fetch_mail(
         &self,
         to: AgentId,
@@ -160,26 +157,25 @@ pub trait MessageStore: Send + Sync + 'static {
         bytes_max: usize,
         now: Timestamp,
     ) -> StoreResult<(Vec<Mail>, bool)>;
-    /// Counts one more push of each of these, unless it was counted since; gives those that are not settled, by place.
+    /// Counts a retry for each message, unless already counted. Returns the unsettled ones in seq order.
     async fn retry_mail(&self, to: AgentId, attempts: Vec<Attempt>, now: Timestamp)
     -> StoreResult<Vec<Mail>>;
-    /// Those of these places that are not settled, by place, about so many bytes of them but at least one.
+    /// The unsettled messages among `seqs`, in seq order, up to about `bytes_max` but at least one.
     async fn read_mail(&self, to: AgentId, seqs: Vec<u64>, bytes_max: usize) -> StoreResult<Vec<Mail>>;
-    /// Gives up those of these that had every push and are not settled; says which.
+    /// Dead-letters the unsettled messages among `seqs` that have exhausted their retries, and returns them.
     async fn fail_mail(&self, to: AgentId, seqs: Vec<u64>, now: Timestamp) -> StoreResult<Vec<Outcome>>;
-    /// Queues those of these again whose pushes were counted up to here and no further, as if they had never been
-    /// pushed: nobody was there to take them.
+    /// Requeues messages as never pushed, because no subscriber received them. Skips those with attempts counted after
+    /// `pushed`.
     async fn requeue_mail(&self, to: AgentId, pushed: Vec<Attempt>) -> StoreResult<()>;
-    /// Queues a dead letter again, as if it had never been pushed. Conflict: it is none, or is not kept any longer.
+    /// Requeues a dead letter as never pushed. `Conflict`: it is not a dead letter, or has expired.
     async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<Message>;
-    /// Whether a sender's key names a message that is kept.
+    /// Whether a sender's idempotency key matches an unexpired message.
     async fn is_known(&self, from: AgentId, key: String, now: Timestamp) -> StoreResult<bool>;
-    /// Messages that wait for an agent, of the oldest `most`; who has at least `heavy` messages or bytes among them is
-    /// named.
+    /// Measures an agent's queue, up to the oldest `most` messages. For `heavy`, see [`Waiting::of`].
     async fn waiting_mail(&self, to: AgentId, most: usize, heavy: (usize, usize)) -> StoreResult<Waiting>;
-    /// Ends what is not kept any longer, at most `rows_max` messages, oldest first, and drops their payloads; gives how
-    /// many, and those that have expired by it.
+    /// Drops the payloads of up to `rows_max` messages past retention, oldest first. Returns their number, and those
+    /// whose status became expired.
     async fn expire_messages(&self, now: Timestamp, rows_max: usize) -> StoreResult<(usize, Vec<Outcome>)>;
-    /// Forgets messages that expired before a time, at most `rows_max`, oldest first; gives how many.
+    /// Deletes up to `rows_max` messages that expired before `expired_before`, oldest first. Returns the count.
     async fn purge_messages(&self, expired_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }

@@ -7,12 +7,10 @@ use muster_protocol::tasks::news::{NoticeCursor, TaskNews};
 
 use super::StoreResult;
 
-/// What was told of tasks.
 #[async_trait]
 pub trait NewsStore: Send + Sync + 'static {
-    /// How far somebody has heard, if that was ever noted, and what has happened to its tasks since; of each sort the
-    /// newest, `limit` at most. `until`: how far one has heard of whom nothing was noted. Nobody is told of what is
-    /// older than `oldest`.
+    /// Returns the reader's stored cursor, if any, and its task events since: the newest `limit` of each kind. `until`
+    /// is the starting point for a reader without a cursor. Events before `oldest` are never returned.
     async fn task_news(
         &self,
         reader: Owner,
@@ -20,6 +18,6 @@ pub trait NewsStore: Send + Sync + 'static {
         oldest: Timestamp,
         limit: usize,
     ) -> StoreResult<(Option<NoticeCursor>, Vec<TaskNews>)>;
-    /// Notes how far they have heard by connections to this node.
+    /// Saves the cursors that readers have reached on connections to `node`.
     async fn note_news_heard(&self, node: &str, heard: Vec<(Owner, NoticeCursor)>) -> StoreResult<()>;
 }

@@ -10,8 +10,8 @@ use super::{Page, PageRequest, StoreResult};
 
 #[async_trait]
 pub trait PaymentStore: Send + Sync + 'static {
-    /// Adds a channel, and posts what its opener puts in, at once. Already exists: one of that id. Limit reached: its
-    /// opener has opened `live_max` that are not over.
+    /// Atomically adds a channel and posts its opener's deposit. `AlreadyExists`: the id is taken. `LimitReached`: the
+    /// opener has opened `live_max` channels that are still live.
     async fn create_payment_channel(
         &self,
         channel: Channel,
@@ -27,14 +27,13 @@ pub trait PaymentStore: Send + Sync + 'static {
         status: ChannelStatus,
         page: PageRequest,
     ) -> StoreResult<Page<Channel>>;
-    /// Replaces a channel that is still of that version, and posts what moves with it, at once. Conflict: it has
-    /// changed since.
+    /// Atomically updates a channel and posts `entry`. `Conflict`: `version` is stale.
     async fn save_payment_channel(
         &self,
         version: u64,
         channel: Channel,
         entry: Option<Entry>,
     ) -> StoreResult<()>;
-    /// Channels of which something is due, oldest first.
+    /// Channels with a deadline that has passed, oldest first.
     async fn payment_channels_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<PaymentChannelId>>;
 }

@@ -12,30 +12,27 @@ use super::StoreResult;
 pub struct UnattendedTask {
     pub task: TaskId,
     pub provider: AgentId,
-    /// Since when nothing was heard of that.
+    /// When the provider was last seen.
     pub since: Timestamp,
-    /// Chunks of its provider there were when it was noted.
+    /// The provider's chunk count when the stall was recorded.
     pub chunks: u64,
 }
 
-/// Tasks that stand still.
 #[async_trait]
 pub trait StallStore: Send + Sync + 'static {
-    /// Open tasks behind an id, in the order of ids, that have not changed since a time, and whose providers were
-    /// online last before it, or are still; but for those that were noted.
+    /// Open tasks unchanged since `before` whose providers were last seen before it (or are still online), paged by id.
+    /// Excludes tasks already marked as stalled.
     async fn tasks_left_alone(
         &self,
         before: Timestamp,
         after: Option<TaskId>,
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>>;
-    /// Those that were noted, behind an id. Of one that has ended since, or has another provider, the chunks are the
-    /// most there can be.
+    /// Recorded stalls, paged by task id. `chunks` is the maximum value if the task has since ended or been reassigned.
     async fn stalls(&self, after: Option<TaskId>, limit: usize) -> StoreResult<Vec<UnattendedTask>>;
-    /// Notes that a task stands still, and gives it: once for each provider, and only while it is open.
+    /// Marks an open task as stalled and returns it, at most once per provider.
     async fn note_stall(&self, stall: UnattendedTask, now: Timestamp) -> StoreResult<Option<Task>>;
-    /// Notes that it does not any more, and gives it if it was noted and is open.
+    /// Clears a stall. Returns the task if it was marked as stalled and is still open.
     async fn end_stall(&self, task: TaskId, now: Timestamp) -> StoreResult<Option<Task>>;
-    /// Since when a task stands still, if it was noted.
     async fn stalled_since(&self, task: TaskId) -> StoreResult<Option<Timestamp>>;
 }

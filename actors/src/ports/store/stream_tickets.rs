@@ -10,35 +10,32 @@ use super::StoreResult;
 /// A ticket for the event stream of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamTicket {
-    /// Of the ticket itself.
+    /// Hash of the ticket's secret.
     pub hash: SecretHash,
-    /// Whose stream it is for.
     pub task: TaskId,
-    /// Of the secret of whoever made it: it ends with that.
+    /// Hash of the issuing credential's secret. The ticket is valid only while that credential is.
     pub maker: SecretHash,
-    /// Whose credential that is.
+    /// Owner of the issuing credential.
     pub owner: Owner,
-    /// The agent as which its maker acted.
+    /// The agent that the issuer acted as.
     pub agent: Option<AgentId>,
-    /// Whether it was used.
     pub is_used: bool,
-    /// When it ends, unless it is used until then.
+    /// Extended on use.
     pub expires_at: Timestamp,
 }
 
-/// Tickets of event streams.
 #[async_trait]
 pub trait StreamTicketStore: Send + Sync + 'static {
-    /// Adds a ticket, and forgets some that have expired. An owner has `tickets_max` at most: for a further one, that
-    /// goes which was used and then not for longest; only when there is none, the oldest that was never used.
+    /// Adds a ticket and deletes some expired ones. If the owner has `tickets_max`, evicts the least recently used
+    /// ticket, or the oldest if none has been used.
     async fn create_stream_ticket(
         &self,
         ticket: StreamTicket,
         tickets_max: usize,
         now: Timestamp,
     ) -> StoreResult<()>;
-    /// Uses a ticket for a task, if it has not expired, which lets it live until a time, but not for long after the
-    /// task's end; gives it as it was before.
+    /// Redeems an unexpired ticket and extends it to `until`, but not far past the task's end. Returns the ticket as it
+    /// was before the update.
     async fn use_stream_ticket(
         &self,
         hash: SecretHash,

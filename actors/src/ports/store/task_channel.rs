@@ -12,19 +12,18 @@ use muster_protocol::tasks::task::Task;
 
 use super::StoreResult;
 
-/// Where a task and its channel stand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChannelState {
     pub task: Task,
     pub input: StreamState,
     pub output: StreamState,
     pub checkpoint: Option<Checkpoint>,
-    /// Who has heard of the client's stream, and of the provider's. `None`: it was not noted yet when that stream
-    /// began.
+    /// The agents notified of the client's stream and of the provider's. `None`: the stream began before this was
+    /// recorded.
     pub heard_by: [Option<AgentId>; 2],
 }
 
-/// Nobody has heard of a stream yet.
+/// In `heard_by`: no agent has been notified of the stream yet.
 pub const NOBODY: AgentId = AgentId::from_bytes([0; 16]);
 
 impl ChannelState {
@@ -36,7 +35,7 @@ impl ChannelState {
         }
     }
 
-    /// Whether an agent has heard nothing of a stream yet, as far as is known.
+    /// Whether `agent` has yet to be notified of a stream; `false` if unknown.
     #[must_use]
     pub fn is_new_to(&self, agent: AgentId, direction: Direction) -> bool {
         let [input, output] = self.heard_by;
@@ -55,25 +54,25 @@ pub struct StoredChunk {
 /// Which chunks, and in which order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkRange {
-    /// By seq: those after this one (all when there is none), of the first `nth_max` to arrive.
+    /// In seq order, after `after` (all if `None`).
     BySeq {
         after: Option<u64>,
-        /// The last to arrive of those that count.
+        /// Chunks with a higher arrival number are excluded.
         nth_max: u64,
     },
-    /// Those with a lower seq than this one that arrived after it, of the first `nth_max`; after a seq.
+    /// Out-of-order chunks: those with a seq between `after` and `than` that arrived after chunk `than`.
     Late {
         than: u64,
         after: Option<u64>,
-        /// The last to arrive of those that count.
+        /// Chunks with a higher arrival number are excluded.
         nth_max: u64,
     },
-    /// In the order of arrival, after this one.
+    /// In arrival order, after arrival number `after`.
     ByArrival { after: u64 },
 }
 
 impl ChunkRange {
-    /// The rest of it behind a chunk.
+    /// The rest of the range after `last`.
     #[must_use]
     pub fn behind(self, last: &StoredChunk) -> Self {
         let seq = Some(last.chunk.seq);
@@ -85,33 +84,32 @@ impl ChunkRange {
     }
 }
 
-/// How a stream of a task's channel ends.
+/// A request to close one direction of a task channel.
 #[derive(Clone, Copy, Debug)]
 pub struct CloseStream {
     pub task: TaskId,
     pub direction: Direction,
     pub by: AgentId,
-    /// Where it stood when it was checked.
+    /// The stream's state at validation.
     pub checked: StreamState,
-    /// What it came to.
+    /// The result of validation.
     pub closing: Closing,
 }
 
-/// The channels of tasks. What the inner results refuse has changed nothing.
+/// An inner `Err` is a rejection that changed nothing.
 #[async_trait]
 pub trait TaskChannelStore: Send + Sync + 'static {
-    /// A task and its channel.
     async fn task_channel(&self, task: TaskId) -> StoreResult<ChannelState>;
     /// The newest checkpoint of a task.
     async fn checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>>;
-    /// Adds chunks of any tasks in one transaction, each by the rules of
-    /// [`muster_protocol::tasks::channel::batch::Batch`], in this order. A provider's begins its task.
+    /// Adds chunks of any tasks in order, in one transaction, following
+    /// [`muster_protocol::tasks::channel::batch::Batch`]. A provider's chunk starts its task.
     async fn put_channel_chunks(
         &self,
         puts: Vec<PutChunk>,
         bounds: StreamBounds,
     ) -> StoreResult<Vec<Result<Taken, Refusal>>>;
-    /// Chunks of a stream, at most about `bytes_max` of them but at least one if there is one.
+    /// Returns chunks up to about `bytes_max`, but at least one if any exists.
     async fn read_channel_chunks(
         &self,
         task: TaskId,
@@ -119,15 +117,15 @@ pub trait TaskChannelStore: Send + Sync + 'static {
         range: ChunkRange,
         bytes_max: usize,
     ) -> StoreResult<Vec<StoredChunk>>;
-    /// Notes that an agent has heard of a stream.
+    /// Records that an agent was notified of a stream.
     async fn note_heard(&self, task: TaskId, direction: Direction, by: AgentId) -> StoreResult<()>;
-    /// Ends a stream that still stands as it was checked; conflict: it has changed since.
+    /// `Conflict`: the stream has changed since `close.checked`.
     async fn close_channel_stream(
         &self,
         close: CloseStream,
         now: Timestamp,
     ) -> StoreResult<Result<(), Refusal>>;
-    /// Notes how far a task is, by its provider.
+    /// Records progress reported by the provider.
     async fn set_progress(
         &self,
         task: TaskId,
@@ -135,7 +133,7 @@ pub trait TaskChannelStore: Send + Sync + 'static {
         progress: Progress,
         now: Timestamp,
     ) -> StoreResult<Result<(), Refusal>>;
-    /// Keeps a checkpoint of the provider's, unless there is a newer one; gives whether it is new.
+    /// Stores the provider's checkpoint, unless a newer one exists. Returns whether it is new.
     async fn set_checkpoint(
         &self,
         task: TaskId,

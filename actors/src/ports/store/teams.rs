@@ -7,14 +7,13 @@ use muster_protocol::teams::{Entry, EntryKind, Team};
 
 use super::{Page, PageRequest, StoreResult};
 
-/// Teams and what they keep.
 #[async_trait]
 pub trait TeamStore: Send + Sync + 'static {
     /// Adds a team, unless its owner has made `teams_max`.
     async fn create_team(&self, team: Team, teams_max: usize) -> StoreResult<()>;
     async fn team(&self, id: TeamId) -> StoreResult<Team>;
-    /// Stores a team that is one version further than the one stored, and what it keeps; of its entries the newest
-    /// stay, so many and so many bytes of them. Conflict: another version is stored.
+    /// Stores the next version of a team and adds `entries`, retaining the newest within `count_max` and `bytes_max`.
+    /// `Conflict`: the stored version is not the preceding one.
     async fn save_team(
         &self,
         team: Team,
@@ -24,7 +23,7 @@ pub trait TeamStore: Send + Sync + 'static {
     ) -> StoreResult<()>;
     /// The teams an agent belongs to.
     async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Team>>;
-    /// What a team keeps, of one sort or of all; with `terms`, only what it knows and finds by all of them.
+    /// A team's entries, optionally of one kind. With `terms`, only knowledge entries that match all of them.
     async fn team_entries(
         &self,
         team: TeamId,
@@ -32,8 +31,8 @@ pub trait TeamStore: Send + Sync + 'static {
         terms: Vec<String>,
         page: PageRequest,
     ) -> StoreResult<Page<Entry>>;
-    /// Notes the terms of so many entries that were kept before there were any; says how many there were.
+    /// Indexes up to `limit` entries that predate the search index. Returns the number indexed.
     async fn index_team_entries(&self, limit: usize) -> StoreResult<usize>;
-    /// Teams with a vote whose time is over, the longest over first.
+    /// Teams with a vote past its deadline, most overdue first.
     async fn teams_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TeamId>>;
 }

@@ -9,10 +9,10 @@ use muster_protocol::webhooks::{Attempted, Delivery, Next, Webhook, WebhookEvent
 
 use super::{Page, PageRequest, StoreResult};
 
-/// Whose webhooks somebody may see and remove.
+/// The webhooks that a caller may read and delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Whose {
-    /// All there are: the operator.
+    /// All webhooks; for the operator.
     Everybody,
     /// An agent's, or a user's own.
     Of(Owner),
@@ -20,7 +20,7 @@ pub enum Whose {
     Under(UserId),
 }
 
-/// A delivery that one sender has to itself until its lease ends.
+/// A delivery leased exclusively to one sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     pub webhook: Webhook,
@@ -28,20 +28,18 @@ pub struct Claim {
     pub lease: u64,
 }
 
-/// What came of a claim.
+/// The result of attempting a claimed delivery.
 #[derive(Clone, Debug)]
 pub struct Settled {
     pub delivery: DeliveryId,
-    /// Name of its event.
     pub event: String,
-    /// Which try it was, from 1.
+    /// Starts at 1.
     pub attempt: u32,
     pub attempted: Attempted,
-    /// What becomes of it.
     pub next: Next,
-    /// Since when its webhook has been failing.
+    /// When the webhook started failing.
     pub failing_since: Option<Timestamp>,
-    /// When the webhook was given up, if it is.
+    /// Set if this attempt disables the webhook.
     pub disabled_at: Option<Timestamp>,
 }
 
@@ -49,32 +47,31 @@ pub struct Settled {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttemptEntry {
     pub delivery: DeliveryId,
-    /// Name of its event.
     pub event: String,
-    /// Which try it was, from 1.
+    /// Starts at 1.
     pub attempt: u32,
     pub attempted: Attempted,
     /// `delivered`, `retry` or `dead`.
     pub outcome: String,
 }
 
-/// Webhooks, what waits for them, and what came of it.
+/// Webhooks, their pending deliveries and their attempt logs.
 #[async_trait]
 pub trait WebhookStore: Send + Sync + 'static {
-    /// Adds a webhook, if its owner has fewer than so many; gives it as it is stored: it ends with what it was made
-    /// with. Not found: that is not live any more, or its agent is stopped.
+    /// Adds a webhook, unless its owner has `webhooks_max`. Returns it as stored, with the expiry of the credential
+    /// that created it. `NotFound`: that credential is no longer live, or its agent is stopped.
     async fn create_webhook(&self, webhook: Webhook, webhooks_max: usize) -> StoreResult<Webhook>;
     /// Webhooks, oldest first.
     async fn webhooks(&self, whose: Whose, page: PageRequest) -> StoreResult<Page<Webhook>>;
     async fn webhook(&self, whose: Whose, id: WebhookId) -> StoreResult<Webhook>;
-    /// Removes a webhook, with all that waits for it.
+    /// Deletes a webhook and its pending deliveries.
     async fn delete_webhook(&self, whose: Whose, id: WebhookId) -> StoreResult<()>;
-    /// Queues what happened for every webhook that it concerns.
+    /// Queues an event for every matching webhook.
     async fn queue_happening(&self, happening: WebhookEvent) -> StoreResult<()>;
-    /// Queues something for one webhook, whatever it is subscribed to.
+    /// Queues a delivery for one webhook, regardless of its subscriptions.
     async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()>;
-    /// Claims what is due at `now`: of each webhook that no other claim holds the oldest, at most `limit` in all. The
-    /// claims are named by `lease`, and end by themselves at `until`.
+    /// Claims the oldest due delivery of each unleased webhook, up to `limit` in total. The claims are identified by
+    /// `lease` and expire at `until`.
     async fn claim_deliveries(
         &self,
         now: Timestamp,
@@ -82,8 +79,7 @@ pub trait WebhookStore: Send + Sync + 'static {
         until: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<Claim>>;
-    /// Whether a claim still holds: its webhook has not ended, its delivery is still to be sent, and nobody else has
-    /// it.
+    /// Whether the webhook is still live, the delivery is still pending, and no other sender has claimed it.
     async fn is_claimed(
         &self,
         webhook: WebhookId,
@@ -91,9 +87,9 @@ pub trait WebhookStore: Send + Sync + 'static {
         lease: u64,
         now: Timestamp,
     ) -> StoreResult<bool>;
-    /// Notes what came of a claim, and gives the webhook free. `Conflict` when the claim has ended meanwhile: whoever
-    /// has it now notes what came of theirs.
+    /// Records an attempt and releases the lease. `Conflict`: the lease was lost; the new holder records its own
+    /// result.
     async fn settle_delivery(&self, webhook: WebhookId, lease: u64, settled: Settled) -> StoreResult<()>;
-    /// The attempts of late, newest first.
+    /// Recent attempts, newest first.
     async fn attempts_of(&self, webhook: WebhookId, limit: usize) -> StoreResult<Vec<AttemptEntry>>;
 }

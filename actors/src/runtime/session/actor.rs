@@ -10,9 +10,9 @@ use super::{Asked, RegistryGuard, Rules};
 use crate::ports::store::StoreError;
 use crate::runtime::inbox::Wake;
 
-/// How often a change is decided anew because somebody else was first.
+/// Maximum attempts per command under write conflicts.
 const ATTEMPTS_MAX: usize = 16;
-/// An actor that has had nothing to do for about this long ends, in milliseconds.
+/// The actor stops after being idle for about this long.
 const IDLE_MS: u64 = 10_000;
 
 pub(super) struct SessionActor<R>(PhantomData<fn() -> R>);
@@ -25,9 +25,9 @@ impl<R> SessionActor<R> {
 
 pub(super) struct State<R: Rules> {
     life: RegistryGuard<R>,
-    /// As it was stored or read last; another node may have changed it since.
+    /// Cached from the last read or write; another node may have changed it since.
     record: Option<R::Record>,
-    /// Whether there was something to do since the last look.
+    /// Whether a command has arrived since the last tick.
     is_used: bool,
 }
 
@@ -75,7 +75,7 @@ impl<R: Rules> State<R> {
     async fn decide(&mut self, command: &R::Command) -> Result<R::Answer, Refusal> {
         let registry = self.life.registry.clone();
         let rules = &registry.rules;
-        // What is remembered may be old: then a refusal says nothing.
+        // The cache may be stale, so a decision that writes nothing is trusted only after a fresh read.
         let mut is_fresh = false;
         for _ in 0..ATTEMPTS_MAX {
             let record = match self.record.take() {

@@ -15,11 +15,11 @@ use crate::settings::Acknowledge;
 use crate::streams::ack::Ack;
 use crate::streams::command::Command;
 
-/// Stands in the table of known keys where the store could not be asked.
+/// Sentinel seq for a key whose store lookup failed.
 const UNKNOWABLE: u64 = u64::MAX;
 
 impl State {
-    /// Where memory no longer has all chunks, the store knows which of the keys at hand are old.
+    /// Looks up the batch's idempotency keys in the store, if some chunks are no longer in memory.
     pub(super) async fn seqs_known_to_store(&self, commands: &[Command]) -> HashMap<SmolStr, u64> {
         if !self.log.has_chunks_only_in_store() {
             return HashMap::new();
@@ -38,7 +38,7 @@ impl State {
         match self.registry.context.store.seqs_of_keys(self.task.id, &keys).await {
             Ok(found) => found.into_iter().collect(),
             Err(error) => {
-                // Without the answer a retry would double its chunk: these are refused, and tried again.
+                // Accepting these chunks could duplicate them, so they are rejected and the producer retries.
                 tracing::error!(%error, "cannot look up idempotency keys");
                 keys.into_iter().map(|key| (key, UNKNOWABLE)).collect()
             }
@@ -57,7 +57,7 @@ impl State {
             self.resuming = if claim.resume { claim.attempt } else { 0 };
         }
         let metrics = &self.registry.context.metrics;
-        // Asked before, but the task may have been given to another since.
+        // Checked earlier, but the task may have been reassigned since.
         if by != self.task.provider {
             ack.refuse(&ErrorCode::Unauthorized.into());
             return;
@@ -76,7 +76,7 @@ impl State {
             }
         }
         match self.task.status.after(TaskAction::Emit) {
-            // Models begin and end their streams with nothing: it is taken, and makes no chunk.
+            // Models often begin and end a stream with empty content: acknowledge it without appending.
             Ok(_) if chunk.content.is_empty() => {
                 self.acknowledge(ack, self.log.last_seq());
                 return;
@@ -98,7 +98,7 @@ impl State {
         self.acknowledge(ack, seq);
     }
 
-    /// Answers at once what is durable already, or need not be; the rest waits for the store.
+    /// Acknowledges now if `seq` is durable or durability is not required; otherwise after the commit.
     fn acknowledge(&mut self, ack: Ack, seq: u64) {
         if seq <= self.log.durable_seq() || self.registry.settings.acknowledge == Acknowledge::Memory {
             ack.ok(seq);
@@ -107,7 +107,7 @@ impl State {
         }
     }
 
-    /// Hands the new chunks to the store; where no other node can come to own the stream, readers have them before.
+    /// Submits new chunks to the store. Readers get them first, unless they may only see committed chunks.
     pub(super) async fn send_out(&mut self) {
         if self.fresh.is_empty() {
             return;
@@ -129,7 +129,7 @@ impl State {
         };
         self.appends_pending += 1;
         let first = append.chunks.first().map_or(0, |chunk| chunk.seq);
-        // Nodes that passed chunks on are answered behind these chunks.
+        // Peers get their acknowledgements later, after the chunks themselves.
         let of_this = self.acks.extract_if(.., |(seq, ack)| *seq >= first && !ack.is_of_peer()).collect();
         let done = self.when_stored(upto, self.epoch, of_this);
         self.registry.context.store.append_chunks(append, done).await;

@@ -20,7 +20,7 @@ use crate::streams::command::Command;
 const READ_AGAIN: Duration = Duration::from_millis(500);
 
 impl State {
-    /// Whether a claim is the one that holds the task.
+    /// Checks that `claim` is the task's current claim.
     pub(super) fn check_claim(&self, by: AgentId, claim: ChunkClaim) -> Result<(), Refusal> {
         self.task.status.after(TaskAction::Emit)?;
         let newest = self.task.queue.as_ref().map_or(0, |standing| standing.attempt);
@@ -30,13 +30,13 @@ impl State {
         Err(if self.is_outdated { ErrorCode::StoreUnavailable.into() } else { claim_lost(newest) })
     }
 
-    /// A chunk may be here before the word of its claim.
+    /// Whether to reload the task: a chunk may arrive before the notification of its claim.
     pub(super) fn doubts(&self, command: &Command) -> bool {
         let (Command::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else { return false };
         chunk.claim.is_some_and(|claim| !claim.is_last && self.check_claim(*by, claim).is_err())
     }
 
-    /// Answers once the store has all that came before.
+    /// Acknowledges once all earlier chunks are durable.
     pub(super) fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: Ack) {
         if self.check_claim(by, claim).is_ok() {
             self.fresh.extend(self.log.append_rest(self.registry.context.environment.now()));
@@ -47,7 +47,7 @@ impl State {
         }
     }
 
-    /// Reads what has become of the task, now or as soon as the store answers.
+    /// Reloads the task, and schedules a retry on failure.
     pub(super) async fn read_again(&mut self) {
         self.is_outdated = self.ending.is_none() && Box::pin(self.take_record()).await.is_err();
         if self.is_outdated {
@@ -65,7 +65,7 @@ impl State {
         if task.status.is_final() {
             let (chunks_max, bytes_max) = self.registry.head_bounds();
             let head = self.registry.context.store.stream_head(task.id, chunks_max, bytes_max).await?;
-            // What was on its way to the store is in there, or came too late.
+            // In-flight appends are either in `head` or arrived after the task ended.
             self.log.truncate(self.log.durable_seq());
             let too_late = Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str());
             for (seq, ack) in self.acks.drain(..) {

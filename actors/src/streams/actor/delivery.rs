@@ -14,14 +14,14 @@ use crate::streams::command::Reading;
 use crate::streams::reader::{Joining, Mode};
 
 impl State {
-    /// Whether readers have chunks only once the store has them. Else a node that owns a stream no more without knowing
-    /// would show them what another owner gives other seqs to, and readers go on from the last seq they saw.
+    /// Whether readers see only committed chunks. Otherwise a stale owner could deliver chunks under seqs that the new
+    /// owner reuses, and readers resume from the last seq they saw.
     pub(super) fn shows_what_is_stored(&self) -> bool {
-        // A queue may end its task before the store has them.
+        // A queue may end its task before the chunks are committed.
         !self.registry.context.cluster.is_alone() || self.task.queue.is_some()
     }
 
-    /// Sends readers and the nodes that follow what they may have by now.
+    /// Sends newly committed chunks to readers and followers.
     pub(super) fn show(&mut self) {
         let upto = self.log.durable_seq();
         while self.shown_seq < upto {
@@ -39,7 +39,7 @@ impl State {
         }
     }
 
-    /// Sends chunks that follow on those before.
+    /// Sends chunks that directly follow `shown_seq`.
     pub(super) fn show_chunks(&mut self, chunks: &[Chunk]) {
         let Some(last) = chunks.last() else { return };
         self.shown_seq = last.seq;
@@ -108,7 +108,7 @@ impl State {
             truncated,
         };
         let reader = joining.answer(&Json::of(&response), cursor);
-        // It may have been admitted before the task was given to another.
+        // The task may have been reassigned since the reader was authorised.
         if !may_read_stream(&reader.principal, &self.task.parties()) {
             reader.outlet.close();
         }
@@ -118,7 +118,7 @@ impl State {
         self.tell_stall(id);
     }
 
-    /// Where a reader starts, and whether it misses something it asked for.
+    /// Returns a reader's initial cursor, and whether its replay is truncated.
     fn start_of(&self, after: Option<u64>) -> (u64, bool) {
         let oldest = self.stored_from - 1;
         match after {
@@ -127,8 +127,8 @@ impl State {
                 let cursor = (self.log.first_in_memory() - 1).max(oldest).min(self.shown_seq);
                 (cursor, cursor > 0)
             }
-            // A reader that is ahead of a node alone saw chunks that were never acknowledged. Their retries come again,
-            // under the same seqs, and it is sent what comes after these. Of several nodes this one is only behind.
+            // On a single node, a reader ahead of the log saw unacknowledged chunks. They are retried under the same
+            // seqs, so it continues after them. In a cluster, this node is merely lagging.
             Some(after) => (after.max(oldest), after < oldest),
         }
     }
@@ -143,7 +143,7 @@ impl State {
         }
     }
 
-    /// Sends every reader what it does not have, and lets those know that come for it.
+    /// Catches up every reader, and notifies watchers of the tail.
     pub(super) fn advance_all(&mut self) {
         let ids: Vec<OutletId> = self.readers.iter().map(OfOutlet::outlet_id).collect();
         for id in ids {
@@ -152,7 +152,7 @@ impl State {
         self.tell_tail();
     }
 
-    /// Brings a reader as far as its connection takes it.
+    /// Sends to a reader until it has caught up or its connection is full.
     pub(super) fn advance(&mut self, id: OutletId) {
         let Some(reader) = self.readers.get_mut(id) else { return };
         if reader.mode == Mode::WaitsForStore {
@@ -219,7 +219,7 @@ impl State {
         };
         reader.mode = Mode::Live;
         if chunks.is_empty() {
-            // The store has dropped them meanwhile: what is in memory is all there is.
+            // The chunks were purged meanwhile; only those in memory remain.
             reader.cursor = self.log.first_in_memory() - 1;
             self.stored_from = self.log.first_in_memory();
         } else {
@@ -259,7 +259,7 @@ impl State {
             }
             Read::End => reading.ending = self.ending.clone(),
             Read::Stored { upto } => {
-                // Once the last chunk is read, that is the end.
+                // The ending applies only if this read reaches the last chunk.
                 reading.ending = self.ending.clone();
                 self.registry.clone().read_stored(self.task.id, cursor, upto, bytes_max, reading, reply);
                 return;

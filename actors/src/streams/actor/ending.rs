@@ -28,7 +28,7 @@ impl State {
     ) {
         if matches!(self.role, Role::Owner(_)) {
             let done = self.finish(myself, ending.clone(), again, by, provider).await;
-            // Fenced off while it was done: the next owner is asked.
+            // If this node was fenced off meanwhile, forward the request to the new owner instead.
             if matches!(self.role, Role::Owner(_)) {
                 let _caller_gone = reply.send(done);
                 return;
@@ -55,7 +55,7 @@ impl State {
         self.forward_reassign(provider, by, reply);
     }
 
-    /// Ends the task. `again`: it may have been done already, and then is.
+    /// Ends the task. `again` marks a retry, which succeeds if the change was already applied.
     pub(super) async fn finish(
         &mut self,
         myself: &ActorRef<Wake>,
@@ -67,7 +67,7 @@ impl State {
         if again && self.ending.as_ref() == Some(&ending) {
             return Ok(self.task.clone());
         }
-        // Asked before, but the task may have been given to another since.
+        // Checked earlier, but the task may have been reassigned since.
         if provider.is_some_and(|provider| provider != self.task.provider) {
             return Err(ErrorCode::NotFound.into());
         }
@@ -86,7 +86,7 @@ impl State {
         };
         let finished = self.registry.context.store.finish_task(finish).await;
         self.task = finished.map_err(|error| self.refused_by_store(myself, error))?;
-        // The store takes an end only behind every chunk.
+        // The store ends a task only once every chunk is committed.
         self.log.confirm(self.log.last_seq());
         self.show();
         self.ending = Some(ending);
@@ -95,7 +95,7 @@ impl State {
         Ok(self.task.clone())
     }
 
-    /// Gives the task to another provider. `again`: as in [`Self::finish`].
+    /// Changes the task's provider. For `again`, see [`Self::finish`].
     pub(super) async fn reassign(
         &mut self,
         myself: &ActorRef<Wake>,
@@ -112,7 +112,7 @@ impl State {
         let reassigned = self.registry.context.store.reassign_task(reassign).await;
         let former = self.task.provider;
         self.task = reassigned.map_err(|error| self.refused_by_store(myself, error))?;
-        // Here, where it is known who had it: of several at once each follows another.
+        // Published here, where concurrent reassignments are serialised and the previous provider is known.
         if former != self.task.provider {
             let told = task_payload(&self.task, Side::Provider);
             self.registry.context.pubsub.publish(&agent_topic(former), event::TASK_CANCELLED, told);
@@ -123,7 +123,7 @@ impl State {
         Ok(self.task.clone())
     }
 
-    /// Closes the stream to readers who have nothing to do with its task any more.
+    /// Updates the cached parties, and closes readers that are no longer authorised.
     pub(super) fn parties_changed(&mut self) {
         let parties = self.task.parties();
         *self.handle.parties.write() = parties;
@@ -137,8 +137,8 @@ impl State {
         });
     }
 
-    /// What is answered when the store refuses to change the task. If it knows more than this stream, another has
-    /// claimed that.
+    /// Converts a failed task update to a refusal. A stale epoch or status means that another node has claimed the
+    /// stream.
     fn refused_by_store(&mut self, myself: &ActorRef<Wake>, error: StoreError) -> Refusal {
         if matches!(error, StoreError::Fenced | StoreError::WrongStatus(_)) {
             self.fenced(myself, &error);

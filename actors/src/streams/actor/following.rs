@@ -25,31 +25,30 @@ use crate::runtime::inbox::Wake;
 use crate::streams::INBOX_COMMANDS_MAX;
 use crate::streams::command::Command;
 
-/// How long a node that was asked has to answer, in milliseconds; then who owns the stream is asked anew.
+/// Timeout of a follow request, after which the owner is determined again.
 const ANSWER_MS: u64 = 1_500;
-/// Pause before it is looked again who owns the stream, in milliseconds.
+/// Delay between attempts to find the owner.
 const LOOK_AGAIN_MS: u64 = 100;
-/// How long clients wait for a stream without an owner, in milliseconds; longer than it takes to notice that a node is
-/// gone.
+/// How long clients wait for a stream to get an owner. Longer than detecting a node failure takes.
 const OWNER_WAIT_MS: u64 = 9_000;
 /// Grace period for a client to arrive before the stream counts as unused.
 const UNUSED_MS: u64 = 1_000;
 /// How long a node that took the stream over is trusted as owner, against this node's own view.
 const FAVOUR_MS: u64 = 3_000;
 
-/// What a follower knows of the owner, and what it waits for.
+/// A follower's view of the owner, and its pending requests.
 pub(super) struct Following {
-    /// Numbers the attempts; what belongs to an earlier one is passed over.
+    /// The current follow attempt. Messages for earlier attempts are ignored.
     pub follow: u64,
     pub phase: Phase,
-    /// Since when this phase lasts, monotonic milliseconds.
+    /// Monotonic time at which the phase began.
     phase_since_ms: u64,
-    /// Since when there is no owner that answers.
+    /// When the stream last had a responding owner.
     unsettled_since_ms: u64,
     wants_chunks: bool,
-    /// The newest seq there was when the owner answered: who reads before that has come would take what is old for all.
+    /// The owner's last seq when it replied. Reads wait for it, so a stale log is not mistaken for the whole stream.
     caught_up_at: u64,
-    /// Whether the task's record is being read because the owner has a later one.
+    /// Whether the task is being reloaded because the owner has a newer record.
     awaits_record: bool,
     pub requests: VecDeque<Waiting>,
     pub next_number: u64,
@@ -57,13 +56,13 @@ pub(super) struct Following {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Nobody to follow is known.
+    /// No owner is known.
     Looking,
-    /// This node is to own the stream, and is claiming it.
+    /// The local node is claiming the stream.
     Claiming,
-    /// This node was asked.
+    /// A follow request was sent to the given node.
     Asked(NodeKey),
-    /// This node owns it.
+    /// The given node has confirmed that it is the owner.
     Settled(NodeKey),
 }
 
@@ -82,7 +81,7 @@ impl Following {
         }
     }
 
-    /// Whether clients of this node wait for something.
+    /// Whether local clients have unanswered requests.
     pub fn is_waited_for(&self) -> bool {
         !self.requests.is_empty()
     }
@@ -105,12 +104,12 @@ impl Following {
 }
 
 impl State {
-    /// Whether somebody reads here.
+    /// Whether there are local readers or deferred commands.
     pub(super) fn wants_chunks(&self) -> bool {
         !self.readers.is_empty() || self.handle.tail.receiver_count() > 0 || !self.held.is_empty()
     }
 
-    /// Finds out who owns the stream, and follows them or claims it.
+    /// Determines the owner, and either follows it or claims the stream.
     pub(super) fn settle(&mut self, myself: &ActorRef<Wake>) {
         let now_ms = self.registry.context.environment.monotonic_ms();
         let wanted = self.owner_wanted(now_ms);
@@ -118,7 +117,7 @@ impl State {
         let me = self.registry.context.cluster.me().clone();
         let Role::Follower(following) = &mut self.role else { return };
         if following.phase == Phase::Claiming {
-            // Its result is waited for: of two claims the earlier one might come later, and fence this very node off.
+            // Wait for the pending claim: two claims could commit out of order and fence off this node.
             return;
         }
         if following.is_settled() {
@@ -142,8 +141,8 @@ impl State {
         self.wake_in(myself, LOOK_AGAIN_MS);
     }
 
-    /// The same, unless nobody has needed the stream here for a while: to claim it then would take it from whoever
-    /// does, at a node that is only cut off. Whether this actor has ended.
+    /// Like [`Self::settle`], but stops the actor if the stream is unused here: a claim would take it from an owner
+    /// that may be merely partitioned and still have clients. Returns whether the actor stopped.
     fn settle_if_used(&mut self, myself: &ActorRef<Wake>) -> bool {
         let idle_ms = self.registry.context.environment.monotonic_ms().saturating_sub(self.active_at_ms);
         let has_ended = idle_ms >= UNUSED_MS && self.end_if_unused(myself);
@@ -153,7 +152,7 @@ impl State {
         has_ended
     }
 
-    /// Lets the owner know that this node follows, and what it has.
+    /// Sends a follow request with this node's last seq and epoch.
     fn ask_to_follow(&self, owner: NodeKey, follow: u64, chunks: bool) -> bool {
         self.tell(
             owner,
@@ -172,7 +171,7 @@ impl State {
         self.wake_in(myself, LOOK_AGAIN_MS);
     }
 
-    /// Who is to own the stream, as far as this node knows.
+    /// The node that should own the stream, in this node's view.
     fn owner_wanted(&self, now_ms: u64) -> Option<NodeKey> {
         let members = self.registry.members.borrow().clone();
         let is_up = |node: &NodeKey| members.nodes.iter().any(|member| member.key == *node);
@@ -188,10 +187,10 @@ impl State {
         owner_of(self.task.id, &members.nodes).cloned()
     }
 
-    /// The nodes that are up have changed.
+    /// Re-evaluates ownership after a membership change.
     pub(super) fn examine(&mut self, myself: &ActorRef<Wake>) {
         if self.ending.is_some() && matches!(self.role, Role::Owner(_)) {
-            // Nothing happens to it any more: every node can serve it.
+            // An ended stream is immutable, so any node can serve it.
             return;
         }
         let wanted = self.owner_wanted(self.registry.context.environment.monotonic_ms());
@@ -209,7 +208,7 @@ impl State {
         }
     }
 
-    /// A node is gone, or what was said to it and by it may be lost.
+    /// Handles a node's failure, or possible loss of messages to or from it.
     pub(super) fn gone(&mut self, myself: &ActorRef<Wake>, node: &NodeKey) {
         match &mut self.role {
             Role::Owner(owning) => {
@@ -224,7 +223,7 @@ impl State {
         }
     }
 
-    /// Makes sure that nobody has claimed the stream unnoticed.
+    /// Checks the stored epoch, in case another node has claimed the stream unnoticed.
     pub(super) fn verify(&self) {
         if self.ending.is_none() {
             self.registry.clone().read_epoch(self.handle.clone());
@@ -237,7 +236,7 @@ impl State {
         }
     }
 
-    /// Looks after a stream that has no owner, or whose owner does not answer.
+    /// Retries finding an owner, and rejects requests that have waited too long for one.
     pub(super) fn check_owner_timeouts(&mut self, myself: &ActorRef<Wake>) {
         let now_ms = self.registry.context.environment.monotonic_ms();
         let Role::Follower(following) = &self.role else { return };
@@ -261,7 +260,7 @@ impl State {
         self.wake_in(myself, LOOK_AGAIN_MS);
     }
 
-    /// Answers everybody who waits.
+    /// Rejects all forwarded requests and deferred commands.
     pub(super) fn refuse_waiting(&mut self, refusal: &Refusal) {
         if let Role::Follower(following) = &mut self.role {
             for waiting in std::mem::take(&mut following.requests) {
@@ -281,7 +280,7 @@ impl State {
         }
     }
 
-    /// Whether a command has to wait until this stream knows where it stands; if so it is held.
+    /// Defers a command that must wait for a settled owner or for catch-up. Returns it if it can run now.
     pub(super) fn hold(&mut self, myself: &ActorRef<Wake>, command: Command) -> Option<Command> {
         match &mut self.role {
             Role::Owner(owning) if !owning.leaving => Some(command),
@@ -304,7 +303,7 @@ impl State {
                     }
                     None
                 }
-                // It may become mine to answer.
+                // This node may be about to become the owner.
                 Command::Peer {
                     what: StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. },
                     ..
@@ -325,7 +324,7 @@ impl State {
         }
     }
 
-    /// A message of the owner, or of a node that takes this one for the owner.
+    /// Handles a message from the owner, or from a node that believes this one is the owner.
     pub(super) fn hear_owner(
         &mut self,
         myself: &ActorRef<Wake>,
@@ -358,7 +357,7 @@ impl State {
         match what {
             StreamPeerMessage::Following { epoch, first_seq, from, last_seq, updated_at } => {
                 if epoch < self.epoch && epoch != 0 {
-                    // It does not know yet that it was fenced off; it has been told.
+                    // A stale owner. The follow request has already given it the newer epoch.
                     self.look_again(myself, now_ms);
                     return;
                 }
@@ -369,7 +368,7 @@ impl State {
                 self.epoch = self.epoch.max(epoch);
                 self.stored_from = first_seq;
                 if wants_chunks {
-                    // What lies between is in the store.
+                    // The skipped chunks are in the store.
                     self.log.skip_to(from);
                     self.shown_seq = self.log.last_seq();
                     self.advance_all();
@@ -413,7 +412,7 @@ impl State {
         self.count_bytes();
     }
 
-    /// The store has the task's record, final, and its last chunks: all that the owner could still say.
+    /// Applies an ended task's final record and last chunks from the store. The owner has nothing more to add.
     pub(super) fn end_read(&mut self, head: StreamHead) {
         self.stored_from = head.first_seq;
         self.go_on_from_store(head.last_seq, head.newest);
@@ -421,9 +420,9 @@ impl State {
         self.count_bytes();
     }
 
-    /// The store has the task's record as it is now.
+    /// Applies a task record read from the store.
     pub(super) fn task_read(&mut self, read: Result<Task, StoreError>) {
-        // Whoever waits for the record reads what is known where the store cannot say.
+        // Release waiting readers even if the read failed; they then see the cached record.
         if let Role::Follower(following) = &mut self.role {
             self.run_held_again |= std::mem::take(&mut following.awaits_record);
         }
@@ -445,7 +444,7 @@ impl State {
         }
     }
 
-    /// Lets the owner know that nobody follows here any more.
+    /// Notifies the owner that this node has stopped following.
     pub(super) fn unfollow(&self) {
         if let Role::Follower(following) = &self.role
             && let Some(owner) = following.owner()
@@ -454,7 +453,7 @@ impl State {
         }
     }
 
-    /// Makes sure that the owner still knows of this node, in case it has forgotten it and this node did not hear why.
+    /// Repeats the follow request, in case the owner dropped this follower unnoticed.
     pub(super) fn remind_owner(&mut self, myself: &ActorRef<Wake>) {
         let Role::Follower(following) = &self.role else { return };
         match &following.phase {
@@ -465,7 +464,7 @@ impl State {
         }
     }
 
-    /// Wants no more chunks when nobody reads here.
+    /// Unsubscribes from chunks when there are no local readers.
     pub(super) fn mind_readers(&mut self, myself: &ActorRef<Wake>) {
         let wants = self.wants_chunks();
         if let Role::Follower(following) = &mut self.role

@@ -20,7 +20,6 @@ use crate::streams::command::Command;
 pub(super) struct Waiting {
     number: u64,
     request: Request,
-    /// Whether it was sent.
     sent: bool,
     to: To,
 }
@@ -31,11 +30,10 @@ pub(super) enum To {
 }
 
 impl State {
-    /// Passes a chunk on to the owner.
     pub(super) fn forward_chunk(&mut self, by: AgentId, chunk: NewChunk, ack: Ack) {
         let registry = self.registry.clone();
-        // Under a key of its own where it has none, so that sending it again does not double it. No client's key has a
-        // control character.
+        // Generate an idempotency key if there is none, so a resend is not duplicated. It cannot collide with a
+        // client's key, which never contains a control character.
         let key = || {
             let me = registry.context.cluster.me();
             format!("\u{1}{}/{:x}/{:x}", me.name, me.incarnation, registry.next_number()).into()
@@ -44,7 +42,6 @@ impl State {
         self.forward(request, To::Ack(ack));
     }
 
-    /// Passes the end of the task on.
     pub(super) fn forward_finish(
         &mut self,
         ending: &Ending,
@@ -55,7 +52,6 @@ impl State {
         self.forward(Request::finish(ending, by, provider), To::Caller(reply));
     }
 
-    /// Passes on that the task goes to another provider.
     pub(super) fn forward_reassign(
         &mut self,
         provider: AgentId,
@@ -93,7 +89,7 @@ impl State {
             let again = std::mem::replace(&mut waiting.sent, true);
             let (number, request) = (waiting.number, waiting.request.clone());
             if !peer.tell(StreamPeerMessage::Request { number, again, request }) {
-                // The session is gone: they are sent again when it is back.
+                // The session is down; requests are resent once it is restored.
                 break;
             }
         }
@@ -135,7 +131,7 @@ impl Waiting {
         self.to.refuse(refusal);
     }
 
-    /// What the request is where it can be done on the spot.
+    /// Converts the request back to a local command, for when this node becomes the owner.
     pub fn into_command(self) -> Option<Command> {
         let again = self.sent;
         match (self.request, self.to) {
@@ -148,7 +144,7 @@ impl Waiting {
             (Request::Reassign { provider, by }, To::Caller(reply)) => {
                 Some(Command::Reassign { provider, by, again, reply })
             }
-            // Whoever waits for a chunk waits by an acknowledgement, whoever for a task is a caller.
+            // Not expected: `Emit` always has an `Ack`, and the other requests a `Caller`.
             (_, to) => {
                 to.refuse(&ErrorCode::Internal.into());
                 None

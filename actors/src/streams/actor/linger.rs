@@ -7,22 +7,22 @@ use super::State;
 const READERS_MIN: usize = 64;
 /// Divides the duration of a fan-out to give the linger before the next.
 const PART: u64 = 6;
-/// At most, in microseconds.
+/// Upper bound on the linger.
 const WAIT_US_MAX: u64 = 3_000;
 /// Rounds that linger after one with several chunks.
 const ROUNDS: u8 = 8;
 
-/// What a stream knows of the pace of its producer.
+/// Tracks whether the producer pipelines chunks.
 #[derive(Debug, Default)]
 pub(super) struct Gathering {
     /// How long the last fan-out took, in microseconds.
     fan_out_us: u64,
-    /// For how many more rounds its producer is taken to send without waiting.
+    /// Rounds left in which the producer is assumed to be pipelining.
     rounds: u8,
 }
 
 impl Gathering {
-    /// Notes how many chunks came together.
+    /// Records the number of chunks in a batch.
     pub fn took(&mut self, chunks: usize) {
         match chunks {
             0 => {}
@@ -31,7 +31,7 @@ impl Gathering {
         }
     }
 
-    /// Notes how long a fan-out took.
+    /// Records the duration of a fan-out.
     pub fn fanned_out(&mut self, us: u64) {
         self.fan_out_us = us;
     }
@@ -43,7 +43,7 @@ impl Gathering {
 }
 
 impl State {
-    /// Waits for more, until nothing has come for half the patience there is.
+    /// Lingers for more chunks, stopping early if nothing arrives for half the linger time.
     pub(super) async fn gather(&self) {
         let Some(patience_us) = self.gathering.patience_us(self.readers.len()) else { return };
         let environment = &self.registry.context.environment;

@@ -25,14 +25,14 @@ use crate::runtime::inbox::Wake;
 use crate::streams::ack::{Ack, Peer};
 use crate::streams::command::Command;
 
-/// What an owner knows of the others.
+/// The owner's followers and handover state.
 #[derive(Default)]
 pub(super) struct Owning {
-    /// The nodes that follow: one attempt of each.
+    /// The current follow attempt of each node.
     followers: BTreeMap<NodeKey, Follower>,
-    /// Whether the stream goes to another node, as soon as the store has what was given to it.
+    /// Whether to hand over the stream once pending appends are committed.
     pub leaving: bool,
-    /// Nodes that want it, and wait to be told that it is free, each with its own number.
+    /// Nodes waiting for `Released`, with their request numbers.
     awaiting_release: Vec<(NodeKey, u64)>,
 }
 
@@ -41,11 +41,11 @@ struct Follower {
     chunks: bool,
 }
 
-/// Bytes of chunks in one message to a node that catches up, about.
+/// Approximate bytes of chunks per catch-up message.
 const CATCH_UP_BYTES: usize = 48 * 1024;
 
 impl Owning {
-    /// Whether a node follows, by this attempt.
+    /// Whether `follow` is the node's current follow attempt.
     fn has(&self, node: &NodeKey, follow: u64) -> bool {
         self.followers.get(node).is_some_and(|known| known.follow == follow)
     }
@@ -54,7 +54,7 @@ impl Owning {
         !self.followers.is_empty()
     }
 
-    /// A node is gone, or may have missed something: it follows again if it lives.
+    /// Drops a node that has failed or may have lost messages. If it is alive, it follows again.
     pub fn forget(&mut self, node: &NodeKey) {
         self.followers.remove(node);
         self.awaiting_release.retain(|(waiting, _)| waiting != node);
@@ -62,7 +62,7 @@ impl Owning {
 }
 
 impl State {
-    /// A message of a node to the owner.
+    /// Handles a peer's message according to this node's role.
     pub(super) async fn handle_peer_message(
         &mut self,
         myself: &ActorRef<Wake>,
@@ -86,14 +86,14 @@ impl State {
                 }
             }
             StreamPeerMessage::Follow { epoch, .. } if epoch > self.epoch && self.ending.is_none() => {
-                // It has heard of a later owner: what is known here is old.
+                // The peer knows a newer epoch, so this owner is stale.
                 self.tell(node, follow, StreamPeerMessage::NotOwner);
                 self.lose(myself);
             }
             StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. } if owning.leaving => {
                 self.tell(node, follow, StreamPeerMessage::NotOwner);
             }
-            // A reminder.
+            // A repeat of the current follow request.
             StreamPeerMessage::Follow { chunks, .. }
                 if owning
                     .followers
@@ -111,7 +111,7 @@ impl State {
                     self.tell(node, follow, StreamPeerMessage::NotOwner);
                 }
             }
-            // Late words of a former owner.
+            // Late messages from a former owner.
             StreamPeerMessage::Following { .. }
             | StreamPeerMessage::Chunks { .. }
             | StreamPeerMessage::Changed
@@ -121,7 +121,7 @@ impl State {
         }
     }
 
-    /// Whether a request of a node may be taken as one of this node's own chunks.
+    /// Whether to accept chunks that `node` forwards under this follow attempt.
     pub(super) fn is_follower(&self, node: &NodeKey, follow: u64) -> bool {
         match &self.role {
             Role::Owner(owning) => !owning.leaving && owning.has(node, follow),
@@ -160,12 +160,12 @@ impl State {
         let Role::Owner(owning) = &self.role else { return };
         for (node, follower) in owning.followers.iter().filter(|(_, follower)| follower.chunks) {
             let chunks = fresh.iter().cloned().map(WireChunk::from).collect();
-            // One that is going down follows again.
+            // An unreachable node follows again when it returns.
             let _gone = self.tell(node.clone(), follower.follow, StreamPeerMessage::Chunks { chunks });
         }
     }
 
-    /// Lets the nodes that follow know that the task's record has changed.
+    /// Notifies followers that the task's record has changed.
     pub(super) fn tell_changed(&self) {
         let Role::Owner(owning) = &self.role else { return };
         for (node, follower) in &owning.followers {
@@ -173,7 +173,7 @@ impl State {
         }
     }
 
-    /// Does what another node wants done; chunks are taken with this node's own ([`State::as_chunk`]).
+    /// Runs a forwarded finish or reassignment. Forwarded chunks go through [`State::as_chunk`] instead.
     async fn do_request(
         &mut self,
         myself: &ActorRef<Wake>,
@@ -190,7 +190,7 @@ impl State {
             Request::Reassign { provider, by } => self.reassign(myself, provider, by, again).await,
         };
         if matches!(self.role, Role::Follower(_)) {
-            // Fenced off while it was done: the other node asks the next owner.
+            // Fenced off meanwhile: the peer retries with the new owner.
             return;
         }
         let answer = match done {
@@ -200,7 +200,7 @@ impl State {
         peer.tell(StreamPeerMessage::Answers(vec![(number, answer)]));
     }
 
-    /// A chunk that another node passes on, as if it had been emitted here.
+    /// Converts a forwarded chunk to a local `Emit`. Other commands pass through.
     pub(super) fn as_chunk(&self, command: Command) -> Command {
         match command {
             Command::Peer {
@@ -215,7 +215,7 @@ impl State {
         }
     }
 
-    /// Another node shall own the stream: once the store has everything, this one lets go.
+    /// Starts a handover, which completes once pending appends are committed.
     pub(super) fn leave(&mut self, myself: &ActorRef<Wake>) {
         if let Role::Owner(owning) = &mut self.role {
             owning.leaving = true;
@@ -223,19 +223,19 @@ impl State {
         self.let_go_when_stored(myself);
     }
 
-    /// Whether another node is to own the stream.
+    /// Whether a handover is in progress.
     pub(super) fn is_leaving(&self) -> bool {
         matches!(&self.role, Role::Owner(owning) if owning.leaving)
     }
 
-    /// Lets go if it is to, and nothing is on its way to the store.
+    /// Completes a handover if no appends are pending.
     pub(super) fn let_go_when_stored(&mut self, myself: &ActorRef<Wake>) {
         if self.is_leaving() && self.appends_pending == 0 && self.fresh.is_empty() {
             self.follow_another(myself);
         }
     }
 
-    /// Another node has claimed the stream: what the store did not take is not part of it.
+    /// Steps down after another node has claimed the stream, discarding uncommitted chunks.
     pub(super) fn lose(&mut self, myself: &ActorRef<Wake>) {
         tracing::info!(task = %self.task.id, epoch = self.epoch, "another node owns the stream now");
         let refusal = Refusal::new(ErrorCode::OwnerUnreachable);
@@ -265,7 +265,7 @@ impl State {
         self.settle(myself);
     }
 
-    /// The store has refused something under this stream's epoch.
+    /// Handles a failed write: steps down if fenced off in a cluster, otherwise stops the actor.
     pub(super) fn fenced(&mut self, myself: &ActorRef<Wake>, error: &StoreError) {
         if self.registry.context.cluster.is_alone() || *error != StoreError::Fenced {
             self.give_up(myself, error);

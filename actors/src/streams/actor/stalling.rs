@@ -8,7 +8,7 @@ use serde_json::json;
 use super::State;
 use crate::egress::{Class, Outcome, OutletId};
 
-/// Name and payload of what is told of an absence: that it has begun, or that it is over.
+/// The event name and payload for the start or end of a stall.
 #[must_use]
 pub fn told(since: Timestamp, is_over: bool) -> (&'static str, Json) {
     let event = if is_over { event::TASK_RESUMED } else { event::TASK_STALLED };
@@ -16,7 +16,7 @@ pub fn told(since: Timestamp, is_over: bool) -> (&'static str, Json) {
 }
 
 impl State {
-    /// The task stands still since a time, or does not any more.
+    /// Notifies readers that the task has stalled or, if `since` is `None`, resumed.
     pub(super) fn stalled(&mut self, since: Option<Timestamp>) {
         let before = std::mem::replace(&mut self.stalled_since, since);
         let Some(known) = since.or(before).filter(|_| before != since && self.ending.is_none()) else {
@@ -24,7 +24,7 @@ impl State {
         };
         let (event, payload) = told(known, since.is_none());
         self.readers.retain_mut(|reader| {
-            // One that is behind is told by the chunks that follow.
+            // A lagging reader misses the event, and has to go by the chunks that follow.
             let is_gone = reader.outlet.push(Class::Stream, event, &payload) == Outcome::Gone;
             reader.released |= is_gone;
             !is_gone
@@ -32,7 +32,7 @@ impl State {
         self.tell_tail();
     }
 
-    /// Whoever joins while the task stands still is told.
+    /// Notifies a new reader if the task is stalled.
     pub(super) fn tell_stall(&mut self, id: OutletId) {
         let Some(since) = self.stalled_since.filter(|_| self.ending.is_none()) else { return };
         if let Some(reader) = self.readers.get_mut(id) {
@@ -41,7 +41,7 @@ impl State {
         }
     }
 
-    /// Asks the store whether the task stands still, if it is old enough for that.
+    /// Loads the stall state, if the task has been unchanged long enough to have stalled.
     pub(super) fn read_stall(&self) {
         let registry = &self.registry;
         let age_ms = registry.context.environment.now().ms_since(self.task.updated_at);

@@ -13,7 +13,7 @@ use crate::streams::ack::{Ack, AckBatch};
 use crate::streams::command::Command;
 
 impl State {
-    /// What is done when the store has an append, or could not take it: its acknowledgements are answered.
+    /// Builds an append's completion callback, which acknowledges or rejects its chunks.
     pub(super) fn when_stored(&self, upto: u64, epoch: u64, acks: Vec<(u64, Ack)>) -> AppendDone {
         let (handle, registry) = (self.handle.clone(), self.registry.clone());
         Box::new(move |result| {
@@ -38,10 +38,10 @@ impl State {
             }
             let is_news = result.is_err();
             let stored = Command::Stored { upto, epoch, result };
-            // Quietly first and asked afterwards, so that whoever begins to wait in between finds it there.
+            // Push before reading `awaits_store`, so an actor that starts waiting in between finds the result.
             let told =
                 if is_news { handle.inbox.push_always(stored) } else { handle.inbox.push_quietly(stored) };
-            // Behind that, so that whoever has an acknowledgement finds its chunk.
+            // Acknowledge after the push, so an acknowledged chunk is always readable.
             drop(batch);
             if told.is_ok() && handle.awaits_store.load(Ordering::Acquire) {
                 handle.inbox.wake();
@@ -49,15 +49,15 @@ impl State {
         })
     }
 
-    /// After a turn: the store's answers wake the stream only if readers or a retry of a chunk that it is still storing
-    /// wait for them, or more is held than should be, until it is stored.
+    /// Decides after each batch whether commits wake the actor: only if readers, acknowledgements or a handover wait
+    /// for them, or the buffer is over its limit.
     pub(super) fn note_waiting(&self, myself: &ActorRef<Wake>) {
         let waits = !self.acks.is_empty()
             || self.appends_pending > 0
                 && (self.shows_what_is_stored() || self.is_leaving() || self.log.is_over(self.retain()));
         self.handle.awaits_store.store(waits, Ordering::Release);
         if waits && !self.handle.inbox.is_empty() {
-            // It came before the note; a stream that is ending hears no more.
+            // A result may have arrived before the flag was set. Sending fails only if the actor is stopping.
             let _ending = myself.send_message(Wake::Work);
         }
     }
@@ -71,7 +71,7 @@ impl State {
     ) {
         self.appends_pending -= 1;
         if let Err(error) = result {
-            // Of an earlier time as owner, it is known already.
+            // A failure under an earlier epoch has already been handled.
             if epoch == self.epoch && self.ending.is_none() && matches!(self.role, Role::Owner(_)) {
                 self.fenced(myself, &error);
             }

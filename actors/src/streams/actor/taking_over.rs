@@ -13,7 +13,7 @@ use crate::ports::store::{StoreError, StreamHead};
 use crate::runtime::inbox::Wake;
 
 impl State {
-    /// This node owns the stream now, or could not claim it.
+    /// Handles the result of this node's claim.
     pub(super) fn claimed(
         &mut self,
         myself: &ActorRef<Wake>,
@@ -47,16 +47,16 @@ impl State {
         let waiting = requests.into_iter().filter_map(Waiting::into_command);
         self.held.splice(0..0, waiting);
         self.run_held_again = true;
-        // The nodes that are up may have changed meanwhile.
+        // Membership may have changed during the claim.
         self.examine(myself);
     }
 
-    /// The store has chunks up to this seq, and these are the newest. What memory has of them is the same.
+    /// Advances the log to the store's `last_seq`. Chunks of `newest` that are already in memory are identical.
     pub(super) fn go_on_from_store(&mut self, last_seq: u64, newest: Vec<Chunk>) {
         let first = newest.first().map_or(last_seq + 1, |chunk| chunk.seq);
         self.log.skip_to(first - 1);
         for chunk in newest {
-            // But for those that it has.
+            // Skips chunks that the log already has.
             self.log.append_durable(chunk);
         }
         self.shown_seq = self.log.last_seq();

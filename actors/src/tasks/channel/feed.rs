@@ -28,10 +28,10 @@ use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outlet};
 use crate::ports::store::{ChannelState, ChunkRange, StoreError, StoredChunk};
 
-/// Events that wait until a feed has caught up; with more it ends, and its client joins again.
+/// Events buffered while a feed catches up. Beyond this the join fails and the client rejoins.
 const HELD_EVENTS_MAX: usize = 256;
 
-/// What one join is told.
+/// Delivery state of one join.
 pub(super) struct Feed {
     task: TaskId,
     agent: AgentId,
@@ -44,33 +44,33 @@ pub(super) struct Feed {
     myself: Weak<Self>,
 }
 
-/// How far one direction has been told.
+/// Delivery position in one direction.
 #[derive(Clone, Copy, Default)]
 struct Cursor {
-    /// Whether the join hears it: it speaks for the other side.
+    /// Whether the join is on the receiving side of this stream.
     is_heard: bool,
-    /// Number of the last chunk that was told.
+    /// Number of the last chunk sent.
     told: u64,
     /// Number of the newest chunk that is known to exist.
     newest: u64,
-    /// Whether the end was told.
+    /// Whether the stream's completion was sent.
     is_complete: bool,
-    /// Whether its agent has heard nothing of it yet, as far as is known, nor been told anything by this join.
+    /// Whether the agent has no recorded delivery of this stream, and this join has sent none of it.
     is_new: bool,
 }
 
 struct Inner {
-    /// Whether it is known whom the join speaks for.
+    /// Whether [`Feed::begin`] has determined the join's side.
     is_begun: bool,
-    /// Whether the store is being read; it is from the start, until [`Feed::begin`].
+    /// Whether the feed is catching up from the store. Also set until [`Feed::begin`].
     is_behind: bool,
-    /// Whether something may be missing that no number tells of.
+    /// Whether events may have been lost without leaving a gap in the chunk numbers.
     is_unsure: bool,
     streams: [Cursor; 2],
-    /// What waits until the feed has caught up, in order. The end of a stream names it.
+    /// Events buffered during catch-up, in order. Stream completions carry their direction.
     held: Vec<(SmolStr, Json, Option<Direction>)>,
     is_ended: bool,
-    /// The attempt that began the output which the cursor is in.
+    /// The attempt that restarted the output being delivered.
     restart: Option<u32>,
 }
 
@@ -81,15 +81,15 @@ const fn place(direction: Direction) -> usize {
     }
 }
 
-/// Chunks that are sent again at the start of a join.
+/// A range of chunks replayed at the start of a join.
 struct Replay {
     direction: Direction,
     range: ChunkRange,
 }
 
 impl Replay {
-    /// Those after a seq; and lower ones that came after that. Whether somebody who names the highest it has got them
-    /// too cannot be told: what comes twice is known by its seq, and what never comes by nothing.
+    /// Chunks after a seq, plus lower seqs that arrived later than it. The client may already have those, but it can
+    /// detect a duplicate by its seq and cannot detect an omission.
     fn after(direction: Direction, after: Option<u64>, nth_max: u64) -> impl Iterator<Item = Self> {
         let late = after.map(|than| ChunkRange::Late { than, after: None, nth_max });
         let ranges = late.into_iter().chain([ChunkRange::BySeq { after, nth_max }]);
@@ -129,7 +129,7 @@ impl Feed {
         })
     }
 
-    /// The join is answered: sends again what was asked for, and goes on from there.
+    /// Called after the join's reply: replays what was requested, then goes live.
     pub fn begin(&self, state: &ChannelState, mut request: JoinRequest) {
         let facts = facts_of(&state.task);
         let mut replays = Vec::new();
@@ -142,7 +142,7 @@ impl Feed {
             if let Some(attempt) =
                 inner.restart.filter(|_| replays_output && facts.is(self.agent, Side::Client))
             {
-                // The seq that it names may be of an earlier attempt.
+                // The requested seq may belong to an earlier attempt.
                 request.output_after_seq = None;
                 self.outlet.push(Class::Control, event::OUTPUT_RESTART, &super::restart(attempt));
             }
@@ -153,7 +153,7 @@ impl Feed {
                 cursor.told = stream.chunks;
                 cursor.newest = cursor.newest.max(stream.chunks);
                 cursor.is_new = cursor.is_heard && state.is_new_to(self.agent, direction);
-                // Its own a side has; it is sent again to a side that says from where.
+                // A side's own chunks are replayed only if it names a starting seq.
                 let is_wanted = cursor.is_heard || request.after_seq(direction).is_some();
                 let is_sent_again = request.replay.unwrap_or(cursor.is_new) && is_wanted;
                 if is_sent_again {
@@ -162,7 +162,7 @@ impl Feed {
                 }
                 let Some(closing) = &stream.closing else { continue };
                 if !(is_sent_again && cursor.is_heard) {
-                    // Told before this join; only a replay tells it again, at its end.
+                    // Completed before this join; only a replay repeats the completion event.
                     cursor.is_complete = true;
                 } else if !inner.held.iter().any(|(_, _, of)| *of == Some(direction)) {
                     let event = direction.complete_event().into();
@@ -171,7 +171,7 @@ impl Feed {
             }
             if let Some(event) = end_event(state.task.status) {
                 let was_told = std::mem::replace(&mut inner.is_ended, true);
-                // Who comes back for what it missed has missed the end, too.
+                // A client that asks for a replay also missed the task's end.
                 if request.replay == Some(true) && !was_told {
                     inner.held.push((event.into(), self.end_payload(&state.task), None));
                 }
@@ -180,7 +180,7 @@ impl Feed {
         self.catch_up(replays);
     }
 
-    /// Something of what was published may be lost.
+    /// Resyncs from the store because publications may have been lost.
     pub fn missed(&self) {
         let starts = {
             let mut inner = self.inner.lock();
@@ -192,7 +192,7 @@ impl Feed {
         }
     }
 
-    /// Reads the store from now on, in a task of its own. The feed has been marked as behind.
+    /// Spawns a task that catches up from the store. The caller must have set `is_behind`.
     fn catch_up(&self, replays: Vec<Replay>) {
         let Some(feed) = self.myself.upgrade() else { return };
         tokio::spawn(async move {
@@ -205,7 +205,7 @@ impl Feed {
         });
     }
 
-    /// Sends again, and then what is left to tell; gives why the join ends, if it does.
+    /// Sends the replays, then missing chunks and buffered events. An error ends the join.
     async fn read_on(&self, replays: Vec<Replay>) -> Result<(), ErrorCode> {
         for Replay { direction, mut range } in replays {
             loop {
@@ -225,7 +225,7 @@ impl Feed {
             if let Some((direction, after)) = self.next_missing() {
                 let chunks = self.read(direction, ChunkRange::ByArrival { after }).await?;
                 if chunks.is_empty() {
-                    // Not kept any longer.
+                    // The chunks have expired.
                     let mut inner = self.inner.lock();
                     let cursor = &mut inner.streams[place(direction)];
                     cursor.told = cursor.newest;
@@ -254,7 +254,7 @@ impl Feed {
         }
     }
 
-    /// The first direction of which chunks are missing, and after which number.
+    /// The first direction with unsent chunks, and the last number sent in it.
     fn next_missing(&self) -> Option<(Direction, u64)> {
         let inner = self.inner.lock();
         Direction::ALL.into_iter().find_map(|direction| {
@@ -263,7 +263,7 @@ impl Feed {
         })
     }
 
-    /// What waits; with nothing left the feed is live from here on, under the same lock.
+    /// Pops the next buffered event. If none is left, the feed goes live under the same lock.
     fn next_held(&self) -> Held {
         let mut inner = self.inner.lock();
         if inner.is_unsure
@@ -284,7 +284,7 @@ impl Feed {
         Held::Event(event, payload)
     }
 
-    /// After something may have been lost: looks how things stand.
+    /// Reloads the channel's state if events may have been lost.
     async fn make_sure(&self) -> Result<(), ErrorCode> {
         if !std::mem::take(&mut self.inner.lock().is_unsure) {
             return Ok(());
@@ -317,7 +317,7 @@ impl Feed {
         Ok(())
     }
 
-    /// The task has ended, and nothing is left to tell.
+    /// Marks the outlet as finished if the task has ended. Call only when nothing is left to send.
     fn note_if_over(&self, inner: &Inner) {
         if inner.is_ended {
             self.outlet.note_over();
@@ -340,7 +340,7 @@ impl Feed {
         self.outlet.push_in_turn(event, payload, self.stall_timeout).await
     }
 
-    /// Something of a stream was sent. Once the agent has acted on it, it has heard of that stream.
+    /// After the first send on a stream, records the delivery once the agent has acted on it.
     fn sent(&self, inner: &mut Inner, direction: Direction) {
         if std::mem::take(&mut inner.streams[place(direction)].is_new) {
             let (shared, task, agent) = (self.shared.clone(), self.task, self.agent);
@@ -360,18 +360,18 @@ fn restart_of(task: &Task) -> Option<u32> {
 
 fn unread(error: &StoreError) -> ErrorCode {
     tracing::warn!(%error, "cannot read the channel of a task");
-    // The client joins again, and finds out then.
+    // The client rejoins and learns the cause then.
     ErrorCode::ChannelCrash
 }
 
 enum Held {
     Event(SmolStr, Json),
-    /// There is something to be read first.
+    /// The store must be read first.
     More,
     None,
 }
 
-/// A task that reads for a feed: if it crashes, the join ends.
+/// Fails the join if its catch-up task panics.
 struct Watched<'a> {
     feed: &'a Feed,
     is_done: bool,

@@ -42,29 +42,29 @@ use crate::runtime::supervisor::ChildSpec;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Audience {
-    /// Whoever speaks for this side.
+    /// Only joins of this side.
     Only(Side),
     Both,
 }
 
-/// What nodes tell each other about a channel, under the name of the event.
+/// The payload of a channel event published between nodes.
 #[derive(Debug, Serialize, Deserialize)]
 struct Told {
     to: Audience,
-    /// Of which stream it is, and how many chunks that has with this one.
+    /// The stream, and its chunk count as of this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     of: Option<(Direction, u64)>,
     payload: Json,
 }
 
-/// Told between nodes alone: the task has another provider.
+/// Internal event, never sent to clients: the task has a new provider.
 const REASSIGNED: &str = "reassigned";
 
 fn tell(pubsub: &PubSub, task: TaskId, event: &'static str, told: &Told) {
     pubsub.publish(&task_channel_topic(task), event, Json::of(told));
 }
 
-/// The task has ended, by whatever way: both sides are told.
+/// Notifies both sides that the task has completed, failed or been cancelled.
 pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
     let Some(event) = end_event(task.status) else { return };
     if task.max_price.is_none() {
@@ -77,7 +77,7 @@ pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
     }
 }
 
-/// The task was given to another provider: the one before is out.
+/// Announces a new provider, which closes the previous provider's joins.
 pub(crate) fn reassigned(pubsub: &PubSub, task: &Task) {
     let told = Told { to: Audience::Both, of: None, payload: Json::of(&task.provider) };
     tell(pubsub, task.id, REASSIGNED, &told);
@@ -108,16 +108,16 @@ pub struct TaskChannels(Arc<Shared>);
 struct Shared {
     context: Arc<Context>,
     writers: Vec<Arc<Writer>>,
-    /// Bytes of chunks that may wait for the store, in KiB.
+    /// Budget for chunks waiting to be stored; one permit is one KiB.
     room: Arc<Semaphore>,
-    /// The joins there are.
+    /// One feed per join.
     feeds: Mutex<HashMap<OutletId, Weak<Feed>>>,
-    /// Agents that have heard of a stream, which the store is being told.
+    /// Stream deliveries currently being recorded in the store.
     heard: Mutex<HashSet<(TaskId, AgentId, Direction)>>,
 }
 
 impl Shared {
-    /// An agent has heard of a stream: from now on it is sent again only if the agent asks.
+    /// Records that an agent has received part of a stream. Later joins replay it only on request.
     fn note_heard(self: Arc<Self>, task: TaskId, agent: AgentId, direction: Direction) {
         if !self.heard.lock().insert((task, agent, direction)) {
             return;
@@ -131,26 +131,26 @@ impl Shared {
     }
 }
 
-/// Writers of a node: a task's chunks go through one, in their order.
+/// Writers per node. All chunks of a task use the same one, which preserves their order.
 const WRITERS: usize = 4;
-/// Times the end of a stream is checked anew when chunks came meanwhile.
+/// Attempts to verify and close a stream while chunks keep arriving.
 const CLOSE_ATTEMPTS_MAX: usize = 4;
 
-/// A joined channel: what it holds on to, and whom it speaks for.
+/// One join of a task channel: its identity and subscriptions.
 pub struct Joined {
     pub task: TaskId,
     /// The agent that joined.
     pub agent: AgentId,
-    /// Whether the task is in a queue, and the attempt that held it then.
+    /// `Some` for a queued task, with the attempt that held it at join time, if any.
     pub claim: Option<Option<u32>>,
     facts: TaskFacts,
     _feed: Arc<Feed>,
     _registered: Registered,
-    /// By which nodes know that the provider is here.
+    /// Shows all nodes that the provider has joined.
     _provider: Option<Box<Subscription>>,
 }
 
-/// A feed's place among those of the node.
+/// Unregisters a feed when dropped.
 struct Registered {
     shared: Arc<Shared>,
     outlet: OutletId,
@@ -164,7 +164,7 @@ impl Drop for Registered {
 }
 
 impl Joined {
-    /// Whether it may speak for a side.
+    /// Checks that the agent is the given side of the task.
     ///
     /// # Errors
     /// `unauthorized`
@@ -180,7 +180,6 @@ impl Joined {
 }
 
 impl TaskChannels {
-    /// None joined yet.
     #[must_use]
     pub fn new(context: &Arc<Context>) -> Self {
         let room_kib = kib(context.limits.task_channel_queue_bytes_max).clamp(1, Semaphore::MAX_PERMITS);
@@ -191,12 +190,12 @@ impl TaskChannels {
         Self(Arc::new(Shared { writers, context: context.clone(), room, feeds, heard }))
     }
 
-    /// How its writers are started.
+    /// The child specs of the writers.
     pub fn children(&self) -> impl Iterator<Item = ChildSpec> {
         self.0.writers.iter().map(Writer::child)
     }
 
-    /// Something of what other nodes told may be lost: all joins look at the store.
+    /// Called when publications from other nodes may have been lost: all joins resync from the store.
     pub fn missed(&self) {
         let feeds: Vec<_> = self.0.feeds.lock().values().filter_map(Weak::upgrade).collect();
         for feed in feeds {
@@ -204,10 +203,10 @@ impl TaskChannels {
         }
     }
 
-    /// Joins: answers, sends again what was asked for, and then everything as it comes.
+    /// Replies to the join, replays what was requested, then delivers live.
     ///
     /// # Errors
-    /// The agent is not a party any more, or the store cannot be read; nothing was answered.
+    /// The agent is no longer a party, or the store cannot be read; no reply was sent.
     pub async fn join(
         &self,
         agent: AgentId,
@@ -219,13 +218,13 @@ impl TaskChannels {
     ) -> Result<Joined, Refusal> {
         let shared = &self.0;
         let feed = Feed::new(shared, task, agent, outlet.clone(), life.clone());
-        // From here on nothing is missed; what is read next may come twice, and is told apart by its number.
+        // Subscribe before reading, so nothing is missed. Duplicates are dropped by chunk number.
         let topic = task_channel_topic(task);
         let subscription = shared.context.pubsub.listen(&topic, outlet.id(), feed.clone()).await;
         shared.feeds.lock().insert(outlet.id(), Arc::downgrade(&feed));
         let registered =
             Registered { shared: shared.clone(), outlet: outlet.id(), _subscription: subscription };
-        // Looked at before the store is: what is no longer on its way there is in it.
+        // Checked before reading the store: a delivery that is no longer pending is already stored.
         let being_noted = Direction::ALL.map(|of| shared.heard.lock().contains(&(task, agent, of)));
         let mut state = shared.context.store.task_channel(task).await?;
         for (heard_by, _) in state.heard_by.iter_mut().zip(being_noted).filter(|(_, is_noted)| *is_noted) {
@@ -278,7 +277,7 @@ impl TaskChannels {
         Ok(joined)
     }
 
-    /// Whoever comes while the task stands still is told.
+    /// Notifies a new join if the task is stalled.
     async fn tell_stall(&self, task: &Task, outlet: &Outlet) {
         let shared = &self.0;
         let age_ms = shared.context.environment.now().ms_since(task.updated_at);
@@ -302,10 +301,10 @@ impl TaskChannels {
         self.0.context.pubsub.has_subscribers(&provider_topic(task))
     }
 
-    /// Sends a chunk; it is answered once it is stored. Waits while too much does.
+    /// Queues a chunk, which is acknowledged once stored. Waits while the queue is full.
     ///
     /// # Errors
-    /// The node is going away.
+    /// The node is draining.
     pub async fn put(
         &self,
         joined: &Joined,
@@ -326,7 +325,7 @@ impl TaskChannels {
         Ok(())
     }
 
-    /// The half of a character with which the chunk before this seq ended, as the store has it.
+    /// The unpaired high surrogate, if any, that ends the stored chunk before `seq`.
     pub async fn half_before(
         &self,
         joined: &Joined,
@@ -341,7 +340,7 @@ impl TaskChannels {
         Ok(found.into_iter().find(|chunk| chunk.seq == before).and_then(|chunk| chunk.half()))
     }
 
-    /// Waits until all chunks that were sent before are stored or refused: what follows them must not overtake them.
+    /// Waits until all earlier chunks are stored or rejected, so that later events cannot overtake them.
     pub async fn settle(&self, task: TaskId) {
         self.writer(task).settle().await;
     }
@@ -351,11 +350,11 @@ impl TaskChannels {
         &self.0.writers[usize::from(task.as_bytes()[15]) % WRITERS]
     }
 
-    /// Ends a stream if its bytes are what the sender says; gives whether it had ended so before. The bytes are
-    /// read in pieces: there is one of them in memory at a time.
+    /// Closes a stream if its bytes match `closing`. Returns `true` if it was already closed with the same values. Only
+    /// one page of chunks is in memory at a time.
     ///
     /// # Errors
-    /// `missing_chunks`, `checksum_mismatch`, `stream_complete`, `task_not_active`; the store.
+    /// `missing_chunks`, `checksum_mismatch`, `stream_complete`, `task_not_active`, or a store error.
     pub async fn complete_stream(
         &self,
         joined: &Joined,
@@ -393,7 +392,7 @@ impl TaskChannels {
                     tell(&shared.context.pubsub, task, direction.complete_event(), &told);
                     return Ok(false);
                 }
-                // More came meanwhile.
+                // More chunks arrived during verification.
                 Err(StoreError::Conflict) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -401,10 +400,10 @@ impl TaskChannels {
         Err(ErrorCode::Overloaded.into())
     }
 
-    /// Notes how far the task is, and tells the client.
+    /// Stores the task's progress and notifies the client.
     ///
     /// # Errors
-    /// `unauthorized`, `task_not_active`; the store.
+    /// `unauthorized`, `task_not_active`, or a store error.
     pub async fn progress(&self, joined: &Joined, progress: Progress) -> Result<(), Refusal> {
         let payload = Json::of(&progress);
         let (shared, task) = (&self.0, joined.task);
@@ -414,23 +413,23 @@ impl TaskChannels {
         Ok(())
     }
 
-    /// Keeps a checkpoint; gives whether it is new.
+    /// Stores a checkpoint and returns whether it is new.
     ///
     /// # Errors
-    /// `stale_checkpoint`, `seq_conflict`, `unauthorized`, `task_not_active`; the store.
+    /// `stale_checkpoint`, `seq_conflict`, `unauthorized`, `task_not_active`, or a store error.
     pub async fn checkpoint(&self, joined: &Joined, checkpoint: Checkpoint) -> Result<bool, Refusal> {
         let shared = &self.0;
         let now = shared.context.environment.now();
         shared.context.store.set_checkpoint(joined.task, joined.agent, checkpoint, now).await?
     }
 
-    /// Tells one side something that is not kept.
+    /// Publishes an event to one side without storing it.
     pub fn relay(&self, task: TaskId, to: Side, event: &'static str, payload: Json) {
         tell(&self.0.context.pubsub, task, event, &Told { to: Audience::Only(to), of: None, payload });
     }
 }
 
-/// The part of a task's channel on which its provider is; nothing is told there.
+/// A subtopic that the provider subscribes to only to show that it has joined; nothing is published on it.
 fn provider_topic(task: TaskId) -> String {
     part(&task_channel_topic(task), "provider")
 }

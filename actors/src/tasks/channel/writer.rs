@@ -21,13 +21,12 @@ use crate::runtime::supervisor::ChildSpec;
 use crate::runtime::worker;
 use crate::runtime::worker::Worker;
 
-/// Chunks of one transaction.
+/// Chunks per transaction.
 const BATCH_CHUNKS_MAX: usize = 256;
-/// Bytes of one transaction, about.
+/// Approximate bytes per transaction.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The answer that whoever pushed a chunk waits for. It is given, whatever becomes of the chunk; until then the chunk
-/// keeps its room.
+/// The reply to a pushed chunk, sent on every path. Holds the chunk's share of the queue budget until then.
 pub(super) struct Answer {
     outlet: Arc<Outlet>,
     reference: Option<Ref>,
@@ -54,7 +53,7 @@ impl Answer {
 
 impl Drop for Answer {
     fn drop(&mut self) {
-        // Not answered: the writer has crashed, or the node is going away. Whether it was stored is not known.
+        // The writer crashed or the node is shutting down. The chunk may or may not have been stored.
         self.say(Err(ErrorCode::Internal.into()));
     }
 }
@@ -64,7 +63,7 @@ enum Item {
     Settled(oneshot::Sender<()>),
 }
 
-/// A writer: what waits for it outlives its actor.
+/// A write queue, which survives restarts of its actor.
 pub(super) struct Writer {
     context: Arc<Context>,
     inbox: Inbox<Item>,
@@ -73,7 +72,7 @@ pub(super) struct Writer {
 
 impl Writer {
     pub fn new(context: &Arc<Context>) -> Arc<Self> {
-        // What waits is bounded by the room that each chunk takes.
+        // Bounded by the permits that each chunk holds.
         Arc::new(Self {
             inbox: Inbox::new(usize::MAX),
             context: context.clone(),
@@ -86,15 +85,15 @@ impl Writer {
     }
 
     pub fn put(&self, put: PutChunk, answer: Answer) {
-        // It is never closed.
+        // The inbox is never closed.
         let _open = self.inbox.push_always(Item::Put(Box::new(put), answer));
     }
 
-    /// Resolves once everything before is stored or refused.
+    /// Resolves once all earlier chunks are stored or rejected.
     pub async fn settle(&self) {
         let (sender, settled) = oneshot::channel();
         let _open = self.inbox.push_always(Item::Settled(sender));
-        // A crash drops what waited, and that is settled too.
+        // A crash drops the pending chunks, which also settles them.
         let _settled = settled.await;
     }
 
@@ -138,7 +137,7 @@ impl Writer {
         }
     }
 
-    /// Tells the other side of a chunk that is stored; gives the answer.
+    /// Publishes a newly stored chunk to the other side and returns the sender's reply.
     fn taken(&self, put: &PutChunk, taken: Taken) -> Json {
         #[derive(Serialize)]
         struct Reply {

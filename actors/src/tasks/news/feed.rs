@@ -22,7 +22,7 @@ use crate::egress::{Class, Outcome, Outlet};
 use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::{Listener, Subscription};
 
-/// Pause before the store is asked again that could not be read.
+/// Retry delay after a failed store read.
 const PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct Feed {
@@ -30,7 +30,7 @@ pub(super) struct Feed {
     outlet: Arc<Outlet>,
     life: Arc<PeerLiveness>,
     news: Arc<News>,
-    /// Whether its socket is assigned its tasks.
+    /// Whether the socket is in a worker pool, and so receives tasks by assignment.
     is_in_pool: AtomicBool,
     inner: Mutex<Inner>,
     myself: Weak<Self>,
@@ -38,31 +38,31 @@ pub(super) struct Feed {
 
 struct Inner {
     progress: Progress,
-    /// The newest that was told of each task as it happened, until all is told that was missed.
+    /// The latest live change sent for each task, tracked until the replay is done.
     newest: HashMap<TaskId, Change>,
-    /// What was told that had been missed, and when: its own publication may still be on its way here.
+    /// Replayed notices and the time of the last. Their live publications may still arrive and are skipped.
     missed: HashSet<Notice>,
     missed_at: Timestamp,
-    /// Until when everything was told that had been missed.
+    /// The time up to which the replay is complete.
     caught_up_until: Timestamp,
-    /// What was told of as it happened. It counts once all is told that happened before.
+    /// Live notices sent. They advance the cursor only after the replay is done.
     told: NoticeCursor,
-    /// Whether there is something that nobody has asked about.
+    /// Whether anything was sent since the last read confirmation was requested.
     is_new: bool,
-    /// Whether it is being asked whether the peer has read what it was told.
+    /// Whether a read confirmation is pending.
     is_asking: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    /// It is not known yet what was missed.
+    /// Loading missed notifications.
     Reading,
-    /// That is being told.
+    /// Replaying them.
     Telling,
     CaughtUp,
 }
 
-/// What a join holds on to.
+/// Keeps a join's feed subscribed.
 pub struct Joined {
     feed: Arc<Feed>,
     _subscription: Subscription,
@@ -105,12 +105,12 @@ impl Joined {
         Self { feed, _subscription: subscription }
     }
 
-    /// From now on it hears nothing of what is for workers without slots.
+    /// Suppresses the events meant for workers without slots.
     pub fn join_pool(&self) {
         self.feed.is_in_pool.store(true, Ordering::Relaxed);
     }
 
-    /// The join is answered: it is told what was missed. `until`: [`News::heard_until`].
+    /// Starts the replay; call after the join's reply. `until` comes from [`News::heard_until`].
     pub fn begin(&self, until: Timestamp) {
         let feed = self.feed.clone();
         tokio::spawn(async move { feed.catch_up(until).await });
@@ -127,8 +127,7 @@ impl Feed {
         self.outlet.push(class, name, payload)
     }
 
-    /// Reads the store, and again until it can be read; none when the join is over meanwhile, or when there is no such
-    /// thing.
+    /// Retries a store read until it succeeds. Returns `None` if the join closes or the record does not exist.
     async fn read<T, F: Future<Output = StoreResult<T>>>(&self, read: impl Fn() -> F) -> Option<T> {
         while !self.outlet.is_closed() {
             match read().await {
@@ -147,14 +146,14 @@ impl Feed {
         let missed = self.read(|| self.news.missed(self.reader, until)).await;
         let Some(Missed { heard, is_kept, news, read_at }) = missed else { return };
         self.news.begin(self.reader, heard, is_kept);
-        // What bears a later time may not be all there is of that time.
+        // Changes with later timestamps may not all be visible yet.
         let settled_until = read_at.plus_ms(-KEPT_MS);
         self.inner.lock().progress = Progress::Telling;
         for (news, next) in news.iter().zip(news.iter().skip(1).map(Some).chain([None])) {
             if !self.tell_missed(news, news.at > settled_until).await {
                 return;
             }
-            // Who is cut off in the middle goes on from there.
+            // Record progress, so that an interrupted replay resumes here.
             let before_next = next.map_or(settled_until, |next| next.at.plus_ms(-1));
             let mut inner = self.inner.lock();
             inner.caught_up_until = before_next.min(settled_until);
@@ -168,8 +167,8 @@ impl Feed {
         self.ask(&mut inner);
     }
 
-    /// Tells of something that was missed, if it is still so; whether the join is still there. `is_recent`: it is to be
-    /// noted by its name that this was told.
+    /// Replays one notice if it still applies. Returns whether the join is still open. A notice that `is_recent` is
+    /// recorded individually in the cursor.
     async fn tell_missed(&self, news: &TaskNews, is_recent: bool) -> bool {
         let store = &self.news.context.store;
         let Some(task) = self.read(|| store.task(news.notice.task)).await else {
@@ -202,7 +201,7 @@ impl Feed {
                 if newest.is_some_and(|newest| notice.change.is_superseded_by(*newest)) {
                     return true;
                 }
-                // Under the lock: nothing newer of this task comes between the question and this.
+                // Under the lock, so that no newer event of this task slips in after the check.
                 match self.send(Class::Stream, event, payload) {
                     Outcome::Taken => {
                         let now = self.news.context.environment.now();
@@ -225,9 +224,9 @@ impl Feed {
         }
     }
 
-    /// Asks whether the peer has read what it was told, if that is not known.
+    /// Requests a read confirmation if anything sent is unconfirmed.
     fn ask(&self, inner: &mut Inner) {
-        // Before all is told that was missed, what happens now cannot be noted: whatever is older would count as heard.
+        // Live notices must not advance the cursor during the replay, or older ones would count as received.
         let heard = match inner.progress {
             Progress::Reading => return,
             _ if inner.is_asking || !inner.is_new => return,
@@ -255,7 +254,7 @@ impl Feed {
         self.ask(&mut inner);
     }
 
-    /// Whether this was told as missed, a moment before it is published here.
+    /// Whether this notice was replayed just before its live publication arrived.
     fn was_missed(&self, inner: &mut Inner, notice: Notice) -> bool {
         if !inner.missed.is_empty() && self.news.context.environment.now().ms_since(inner.missed_at) > KEPT_MS
         {
@@ -264,7 +263,7 @@ impl Feed {
         inner.missed.contains(&notice)
     }
 
-    /// Pushes something that happens now.
+    /// Pushes a live event. Returns whether the sink accepted it.
     fn push(&self, name: &str, payload: &Json) -> bool {
         match self.send(Class::Broadcast, name, payload) {
             Outcome::Taken => {

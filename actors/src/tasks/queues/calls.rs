@@ -9,14 +9,14 @@ use tokio::sync::oneshot;
 use super::{Answered, Command, Queues, ROOM_KIB, Reply};
 use crate::streams::queued::WorkClaims;
 
-/// For so long after a renewal further chunks need none: a lease may end that much sooner after the last of them.
+/// Chunks within this time of a renewal do not renew again, so a lease may expire this much early.
 pub(super) const RENEWED_MS: i64 = 250;
 
-/// Who says something about a claim.
+/// The caller of an operation on a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub agent: AgentId,
-    /// The taker that it is at this node; none for a request.
+    /// Its worker id on this node; `None` for a request without a socket.
     pub door: Option<u64>,
 }
 
@@ -28,7 +28,7 @@ impl From<AgentId> for Caller {
 
 impl From<Caller> for Worker {
     fn from(caller: Caller) -> Self {
-        // The desk names the holder when the call's turn comes.
+        // The worker table fills in the holder when it adds the call to a round.
         Self { agent: caller.agent, socket: caller.door.map(|id| Socket { holder: 0, id }) }
     }
 }
@@ -50,7 +50,7 @@ impl<T> Reply<T> {
 }
 
 impl Queues {
-    /// Lets something happen, behind what was submitted before; waits only for room.
+    /// Enqueues an event, in order. Waits only for queue capacity; `then` receives the result.
     pub async fn submit(
         &self,
         task: TaskId,
@@ -75,7 +75,7 @@ impl Queues {
         }
     }
 
-    /// The same for who cannot wait.
+    /// Like [`Self::submit`], but fails with `overloaded` instead of waiting.
     pub fn submit_now(
         &self,
         task: TaskId,
@@ -88,7 +88,7 @@ impl Queues {
         }
     }
 
-    /// Lets several things happen, and gives their answers once all are on disk.
+    /// Submits several events and returns their results once all are committed.
     pub async fn ask_all(&self, events: Vec<(TaskId, Event)>) -> Vec<Result<Answered, Refusal>> {
         let (mut asked, mut answers) = (Vec::new(), Vec::new());
         for (task, event) in events {
@@ -102,15 +102,15 @@ impl Queues {
         answers
     }
 
-    /// The same of one.
+    /// Submits one event and waits for its result.
     ///
     /// # Errors
-    /// What the machine refuses, or the store.
+    /// The state machine rejects the event, or the store fails.
     pub async fn ask(&self, task: TaskId, event: Event) -> Result<Answered, Refusal> {
         self.ask_all(vec![(task, event)]).await.pop().ok_or(ErrorCode::Internal)?
     }
 
-    /// A worker's call as an event. One that ends its claim waits until the chunks that it sent before are stored.
+    /// Builds the event for a worker's call. If it ends the claim, first waits until earlier chunks are stored.
     pub async fn after_chunks_stored(
         &self,
         caller: Caller,
@@ -126,10 +126,10 @@ impl Queues {
         Ok(Event::Call(caller.into(), attempt, act))
     }
 
-    /// A worker says something about its claim.
+    /// Applies a worker's action to its claim.
     ///
     /// # Errors
-    /// What the machine refuses, or the store.
+    /// The state machine rejects the action, or the store fails.
     pub async fn call(
         &self,
         caller: Caller,
@@ -140,7 +140,7 @@ impl Queues {
         self.ask(task, self.after_chunks_stored(caller, task, attempt, act).await?).await
     }
 
-    /// Renews a claim that a socket holds at this node, which needs no store; gives its attempt.
+    /// Renews in memory a claim held by a local socket. Returns its attempt.
     pub fn renew_here(&self, caller: Caller, task: TaskId, attempt: Option<u32>) -> Option<u32> {
         let mut desk = self.desk.lock();
         let held = desk.held.get_mut(&task).filter(|held| held.agent == caller.agent && !held.is_ending)?;
@@ -150,10 +150,10 @@ impl Queues {
         })
     }
 
-    /// Renews a claim for one of many calls in a row; gives its attempt.
+    /// Renews a claim, skipping the store if it was just renewed. Returns its attempt.
     ///
     /// # Errors
-    /// What the machine refuses, or the store.
+    /// The state machine rejects the renewal, or the store fails.
     pub async fn renew(&self, caller: Caller, task: TaskId, attempt: Option<u32>) -> Result<u32, Refusal> {
         let now = self.context.environment.now();
         let lately = || {

@@ -20,18 +20,18 @@ use super::{Command, Queues, Reply};
 use crate::ports::store::{StoreError, StoreResult, WorkGroup};
 
 const GROUPS_PER_APP_MAX: usize = 10_000;
-/// Each is a copy of every message.
+/// Each group stores its own copy of every message.
 const GROUPS_PER_CHANNEL_MAX: usize = 32;
-/// How often the store is told that a group has a member.
+/// How often a group's use is recorded in the store.
 const NOTE_EVERY_MS: i64 = 60_000;
-/// After how long without that a group counts as left.
+/// A group unused for this long counts as abandoned.
 const LEFT_MS: i64 = 300_000;
-/// Further than clocks are apart and transactions take.
+/// Overlap between incremental reads; exceeds clock skew plus transaction time.
 const LOOK_BACK_MS: i64 = 60_000;
 
 #[derive(Default)]
 pub(super) struct Groups {
-    /// When each last had a member.
+    /// When each group last had a member.
     known: RwLock<HashMap<ChannelId, HashMap<Lane, Timestamp>>>,
     read_at: Mutex<Option<Timestamp>>,
 }
@@ -56,7 +56,7 @@ impl Queues {
         Ok(())
     }
 
-    /// A group has a member; gives where its messages wait.
+    /// Marks a group as in use and returns its lane.
     pub(crate) async fn use_group(&self, app: AppId, channel: &str, group: &str) -> Result<Lane, Problem> {
         let (channel, used_at) = (channel_id(app, channel), self.context.environment.now());
         let lane = id_of(&[&channel, group.as_bytes()]);
@@ -90,7 +90,7 @@ impl Queues {
             let queues = self.clone();
             tokio::spawn(async move { queues.recount(owner).await });
         }
-        // A group that was left must not stop the app's other groups.
+        // An abandoned group must not fill the quota that the app's other groups share.
         let (now, is_tight) = (self.context.environment.now(), self.is_half_full(owner));
         let served = groups.iter().filter(|(_, used_at)| !is_tight || now.ms_since(**used_at) < LEFT_MS);
         let lanes: Vec<Lane> = served.map(|(lane, _)| *lane).collect();
@@ -105,7 +105,7 @@ impl Queues {
             .collect())
     }
 
-    /// Queues them, in the order of the calls.
+    /// Enqueues the copies, in call order.
     pub(crate) fn queue(
         &self,
         copies: Vec<GroupMessage>,

@@ -56,15 +56,15 @@ pub struct Queues {
     settings: QueueSettings,
     inbox: Inbox<Command>,
     room: Arc<Semaphore>,
-    /// Calls that agents have waiting, by the last byte of their ids: one agent keeps the others waiting for one round
-    /// at most.
+    /// Limits pending calls per agent, sharded by the last byte of its id, so that one agent delays the others by at
+    /// most one round.
     shares: Vec<Arc<Semaphore>>,
     desk: Mutex<WorkerTable>,
-    /// Wakes the sweeper: something is due before it would look again.
+    /// Wakes the sweeper when a deadline falls before its next run.
     due_soon: Notify,
     /// Agents whose records have changed, and those whose reputations have.
     changed: Mutex<(HashSet<AgentId>, HashSet<AgentId>)>,
-    /// Requests that wait for a task.
+    /// Number of requests waiting for a task, per credential.
     waiting: Mutex<std::collections::HashMap<CredentialId, usize>>,
     offers: offers::Offers,
     counts: stats::Counts,
@@ -74,18 +74,18 @@ pub struct Queues {
 
 /// An event for a worker.
 pub enum Heard {
-    /// It has a claim.
+    /// The worker has claimed this job.
     Assigned(Arc<Job>),
-    /// This attempt was taken from it.
+    /// The worker's claim on this attempt was revoked.
     Revoked(TaskId, u32, Reason),
 }
 
-/// The work behind an event, and its newest attempt at that moment.
+/// The job after an event was applied, and its latest attempt at that moment.
 pub type Answered = (Arc<Job>, u32);
 
 type Callback<T> = Box<dyn FnOnce(Result<T, Refusal>) + Send>;
 
-/// Who waits for an answer. One that is dropped is answered too.
+/// A reply callback. If dropped unanswered, it reports an internal error.
 struct Reply<T>(Option<Callback<T>>);
 
 impl<T> Reply<T> {
@@ -106,33 +106,32 @@ impl<T> Drop for Reply<T> {
     }
 }
 
-/// What the actor is told. It takes these between transactions, so each sees the desk as it was planned with.
+/// The actor's input. Handled between transactions, so the worker table does not change during a round.
 enum Command {
     Happen(TaskId, Event, Reply<Answered>),
     Queue(Vec<GroupMessage>, Reply<()>),
     Enter(u64, Box<Seat>),
-    /// A taker's slots, wishes and lanes.
+    /// Sets a worker's slots, filters and lanes.
     Ready(u64, Box<worker_table::Demand>),
-    /// What may have changed about agents' lanes.
+    /// Updates agents whose lanes may have changed.
     Refresh(Vec<muster_protocol::tasks::queues::matching::Candidate>),
-    /// A request leaves once it is known that there is nothing for it.
+    /// Ends a waiting request once it is certain that there is no work for it.
     StopWaiting(u64),
     Leave(u64),
     Hint(Lane, i64),
     Polled(Vec<(Lane, i64)>),
-    /// Another node has changed these.
+    /// Another node has changed these tasks.
     Changed(Vec<TaskId>),
-    /// It may have, without a word.
+    /// Change notifications from other nodes may have been lost.
     Missed,
     Second,
 }
 
 impl Queues {
-    /// With no taker yet.
     #[must_use]
     pub fn new(context: &Arc<Context>, tasks: Weak<Tasks>, settings: QueueSettings) -> Arc<Self> {
         Arc::new(Self {
-            // Bounded by the room that calls take, and by the connections there are.
+            // Bounded by `room` and by the number of connections.
             inbox: Inbox::new(usize::MAX),
             room: Arc::new(Semaphore::new(ROOM_KIB)),
             desk: Mutex::new(WorkerTable::new(new_id(&context.environment))),
@@ -158,13 +157,13 @@ impl Queues {
         let _never_closed = self.inbox.push_always(command);
     }
 
-    /// What other nodes said may be lost.
+    /// Called when publications from other nodes may have been lost.
     pub fn missed(&self) {
         self.send(Command::Missed);
     }
 }
 
-/// Of a holder or a taker; it fits the store's signed numbers.
+/// A random holder or worker id of 63 bits, to fit the store's signed integers.
 fn new_id(environment: &Environment) -> u64 {
     u64::from_be_bytes(environment.random()) >> 1
 }

@@ -23,11 +23,11 @@ use crate::ports::store::{RoundResult, WorkGroup};
 use crate::pubsub::Listener;
 use crate::tasks::{Tasks, channel};
 
-/// Only nodes that know queues listen here, so older ones are told nothing they would not understand.
+/// Only nodes that support queues subscribe, so older nodes never receive these hints.
 const TOPIC: &str = "work:nodes";
 const HINTS: &str = "hints";
 
-/// What nodes tell each other. Each of it is found in the store as well, a second later or when a link is reset.
+/// Hints between nodes. A lost one is recovered from the store, a second later or when a link is reset.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct Hints {
@@ -55,7 +55,7 @@ pub fn revoked(task: TaskId, attempt: u32, reason: Reason) -> Json {
 }
 
 impl Queues {
-    /// Listens to the other nodes from now on.
+    /// Subscribes to other nodes' hints and loads the groups.
     pub async fn join_nodes(self: &Arc<Self>) {
         if let (Ok(tasks), false) = (self.tasks(), self.context.cluster.is_alone()) {
             let _once = self.hints.set(tasks.context.pubsub.listen(TOPIC, 0, self.clone()).await);
@@ -87,17 +87,17 @@ impl Queues {
         self.take_hints(hints);
     }
 
-    /// An agent's record or teams have changed: it may take other work now, or keep less.
+    /// Announces a change to an agent's record or teams, which affects the work it may claim or keep.
     pub fn agent_changed(&self, agent: AgentId) {
         self.spread(Hints { agents: vec![agent], ..Hints::default() });
     }
 
-    /// Something has come to wait at this turn.
+    /// Announces new work at position `turn` of a lane.
     pub(crate) fn queued(&self, lane: Lane, turn: i64) {
         self.spread(Hints { queued: vec![(lane, turn)], ..Hints::default() });
     }
 
-    /// A task was created, with this turn if it waits for a worker.
+    /// Announces a new task. `turn` is its lane position if it can be claimed now.
     pub(crate) fn created(&self, task: &Task, turn: Option<i64>) {
         let Some(standing) = &task.queue else { return };
         turn.into_iter().for_each(|turn| self.queued(standing.terms.circle.lane(&task.capability), turn));
@@ -116,7 +116,7 @@ impl Queues {
         self.context.metrics.work_events.get_or_create(&[("event", what)]).inc();
     }
 
-    /// A transaction about these may have happened or not.
+    /// Announces that these tasks may have changed, as after a transaction with an unknown outcome.
     pub(crate) fn tell_doubt(&self, tasks: Vec<TaskId>) {
         self.spread(Hints {
             changed: tasks.into_iter().map(|task| (task, None)).collect(),
@@ -124,8 +124,8 @@ impl Queues {
         });
     }
 
-    /// Tells what has to be known before the answers. Gives the jobs that were only claimed or ended, which can be told
-    /// meanwhile.
+    /// Publishes what must precede the round's replies. Returns the jobs that were only claimed or ended, whose
+    /// notifications can wait.
     pub(super) fn tell_played(&self, played: &RoundResult) -> Vec<Arc<Job>> {
         let changed = played.jobs.values().filter(|job| job.is_changed || job.has_moved);
         let changed: Vec<_> = changed.map(|job| (job.id, job.task().map(|task| task.provider))).collect();
@@ -176,7 +176,7 @@ impl Queues {
                 .for_each(|owner| pubsub.publish(&hirer_topic(owner), event, payload.clone()));
             pubsub.publish(&agent_topic(task.client), event, payload);
         };
-        // Processes of a named provider that take no part in its pool.
+        // Notifies a named provider's processes that are not in its pool.
         let give_again = || {
             if rules.is_named && task.status == TaskStatus::Pending {
                 pubsub.publish(

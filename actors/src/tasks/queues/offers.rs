@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use super::Queues;
 use crate::runtime::rate_limits::Buckets;
 
-/// Agents to which a task is offered at once, and after how long to the next ones.
+/// Agents per batch of offers, and the delay before the next batch.
 const AGENTS_AT_ONCE: usize = 8;
 const AGAIN_MS: u64 = 2_000;
 /// How long free slots have the first pick.
@@ -28,12 +28,12 @@ const SLOTS_FIRST_MS: u64 = 100;
 const LANES_AT_ONCE: usize = 64;
 /// Tasks at the front of a lane that are offered.
 const FRONT: usize = 32;
-/// Agents that are read for one offer.
+/// Candidate agents loaded per offer.
 const READ_MAX: usize = 64;
-/// How long it is remembered who was asked, once a task is not seen at the front any more.
+/// How long a task's past offers are remembered after it was last seen at the front.
 const REMEMBERED_MS: u64 = 600_000;
 
-/// On which the sockets of an agent's pool are; nothing is told there.
+/// The subtopic that marks an agent's pool sockets; nothing is published on it.
 #[must_use]
 pub fn pool_topic(agent: AgentId) -> String {
     part(&agent_topic(agent), "pool")
@@ -90,7 +90,7 @@ impl Queues {
                     break;
                 }
             }
-            // A twentieth of the time at most, however much there is.
+            // Spend about a twentieth of the time on offers, whatever the backlog.
             let took_ms = self.context.environment.monotonic_ms() - now_ms;
             tokio::time::sleep(Duration::from_millis((20 * took_ms).min(5 * AGAIN_MS))).await;
         }
@@ -134,7 +134,7 @@ impl Queues {
         Ok(())
     }
 
-    /// Offers a task to the first of these that may take it; gives those that need not be asked again.
+    /// Offers a task to the first eligible `agents`. Returns those that got the offer or are ineligible.
     async fn offer(
         &self,
         task: &Task,

@@ -11,21 +11,21 @@ use super::rounds::{DEAD_MS, EVENTS_MAX};
 use super::{Command, Queues};
 use crate::ports::store::StoreResult;
 
-/// How often the store is looked at.
+/// Poll interval for due work.
 pub(super) const LOOK_MS: i64 = 1_000;
 const SECOND: Duration = Duration::from_secs(1);
 /// What falls due within this time shares a transaction.
 const GATHER: Duration = Duration::from_millis(20);
-/// Every so many looks are also for tasks that name a provider, and for groups.
+/// Every nth poll also covers tasks with a named provider, and groups.
 const THOROUGH_EVERY: u64 = 5;
 
 fn note<T>(what: &str, done: StoreResult<T>) -> Option<T> {
-    // Others say that the store is unavailable.
+    // Debug level: store outages are reported elsewhere.
     done.inspect_err(|error| tracing::debug!(what, %error, "periodic queue job failed")).ok()
 }
 
 impl Queues {
-    /// Keeps time for as long as it is polled.
+    /// Runs the periodic jobs until the future is dropped.
     pub async fn run(self: &Arc<Self>) {
         let seconds = async {
             loop {
@@ -56,7 +56,7 @@ impl Queues {
         tokio::join!(seconds, sweeps, chores, self.poll(), self.make_offers());
     }
 
-    /// Lets happen what is due; gives how long it is until more is.
+    /// Processes due work and returns the delay until the next sweep.
     async fn sweep(&self) -> StoreResult<Duration> {
         let now = self.context.environment.now();
         let horizon = now.plus_ms(LOOK_MS);
@@ -70,7 +70,7 @@ impl Queues {
     }
 
     async fn free_orphans(&self) -> StoreResult<()> {
-        // Alone, another holder of this name is the node before its restart.
+        // On a single node, another holder with this name is this node before its restart.
         let name =
             if self.context.cluster.is_alone() { self.context.cluster.me().name.clone() } else { "".into() };
         let (me, before) = (self.desk.lock().holder, self.context.environment.now().plus_ms(-DEAD_MS));
@@ -83,7 +83,7 @@ impl Queues {
         Ok(())
     }
 
-    /// One statement for all lanes. It walks over dead rows, so it comes the more rarely the longer it takes.
+    /// Polls all lanes in one statement. It scans dead rows, so the interval grows with its duration.
     async fn poll(&self) {
         for nth in 0_u64.. {
             let (lanes, began_ms) = (self.desk.lock().board.lanes(), self.context.environment.monotonic_ms());
@@ -114,7 +114,7 @@ impl Queues {
         Ok(())
     }
 
-    /// Gives takers the lanes that their agents have now, and takes claims from those that may not keep them.
+    /// Refreshes the lanes of these agents' workers, and revokes claims they no longer qualify for.
     async fn check_agents(&self, mut agents: Vec<AgentId>) -> StoreResult<()> {
         let claims = self.context.store.claims_of(agents.clone()).await?;
         let mut concerned = self.desk.lock().agents();

@@ -21,11 +21,11 @@ use crate::runtime::supervisor::ChildSpec;
 use crate::runtime::worker;
 use crate::runtime::worker::Worker;
 
-/// Events of one transaction, and messages.
+/// Events per transaction; also the limit for group messages.
 pub(super) const EVENTS_MAX: usize = 500;
-/// How often a node with claims shows the store that it lives.
+/// Interval of the heartbeat that a node with claims writes to the store.
 const BEAT_MS: i64 = 2_000;
-/// After how long without that it counts as dead.
+/// A node without a heartbeat for this long counts as dead.
 pub(super) const DEAD_MS: i64 = 10_000;
 const AFTER_FAILURE: Duration = Duration::from_millis(250);
 
@@ -38,7 +38,7 @@ struct Replies {
 }
 
 impl Queues {
-    /// How its actor is started.
+    /// The child spec of the queue actor.
     #[must_use]
     pub fn child(self: &Arc<Self>) -> ChildSpec {
         worker::child(self)
@@ -93,7 +93,7 @@ impl Queues {
         done.collect::<Vec<_>>().into_iter().for_each(|taker| desk.leave(taker, now));
         let unseen_ms = desk.beat_at.map(|at| now.ms_since(at).abs());
         if unseen_ms.is_some_and(|ms| ms > DEAD_MS - BEAT_MS) {
-            // It was paused, and others may have taken it for dead.
+            // This node was paused, and others may have declared it dead.
             desk.vouch_for_all();
         }
         let ([chance], claims_max) = (self.context.environment.random(), self.settings.claims_per_agent_max);
@@ -121,7 +121,7 @@ impl Queues {
         desk.is_in_doubt.then_some((round, replies))
     }
 
-    /// Gives what is still to be told.
+    /// Applies a committed round and replies. Returns the jobs whose notifications are still to be published.
     fn conclude(&self, round: &Round, replies: Replies, mut played: RoundResult) -> Vec<Arc<Job>> {
         let (mut heard, grace_until) = (Vec::new(), self.grace_until());
         {
@@ -179,7 +179,7 @@ impl Worker for Queues {
             self.context.metrics.work_rounds.inc();
             match self.context.store.play(round.clone()).await {
                 Ok(played) => {
-                    // One round is told while the store plays the next, and before that is.
+                    // A round's notifications overlap the next transaction, but finish before that one's begin.
                     telling.join_next().await;
                     let (untold, tasks) = (self.conclude(&round, replies, played), self.tasks());
                     telling

@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 
 use super::Queues;
 
-/// How often in a second a client's lane is counted anew.
+/// Counts per second of a client's lane; further requests use the cached value.
 const FRESH_PER_SECOND: u32 = 5;
-/// How often at most the work of an owner is counted that has reached its bound.
+/// Minimum interval between recounts for an owner at its limit.
 const RECOUNT_MS: u64 = 250;
 const KEPT_MS: u64 = 60_000;
 
@@ -49,7 +49,7 @@ impl Counts {
 }
 
 impl Queues {
-    /// The agents online that have a task's capability, are of its audience, and are there for whoever looks.
+    /// Online agents that have the task's capability, are in its audience and are visible to `viewer`.
     pub(super) async fn able(&self, task: &Task, viewer: &Viewer) -> Result<Vec<Found>, Refusal> {
         let query = Query { capability: Some(task.capability.clone()), ..Query::default() };
         let mut found = self.tasks()?.online.find(&query, viewer, &HashSet::from([task.client]), usize::MAX);
@@ -64,7 +64,7 @@ impl Queues {
         Ok(found)
     }
 
-    /// What a task has before it that was just queued; none if it names its provider, or the store does not say.
+    /// Queue length and worker count for a new task; `None` if it names its provider or the store fails.
     pub async fn outlook(&self, task: &Task) -> Option<Outlook> {
         let terms =
             task.queue.as_ref().map(|standing| &standing.terms).filter(|terms| !terms.rules.is_named)?;
@@ -77,7 +77,7 @@ impl Queues {
             let seen = lanes.entry(key).or_default();
             seen.reads =
                 if std::mem::replace(&mut seen.second, second) == second { seen.reads + 1 } else { 1 };
-            // A queue that was empty is taken to keep up.
+            // Estimate one more waiting task, unless the queue was empty and so presumably keeps up.
             seen.found.iter_mut().for_each(|(waiting, _)| *waiting += u64::from(*waiting > 1));
             seen.found.clone().filter(|_| seen.reads > FRESH_PER_SECOND)
         };
@@ -98,7 +98,7 @@ impl Queues {
         })
     }
 
-    /// The queues in which somebody's owner has tasks, and those from which an agent may take.
+    /// The queues in which the viewer's owner has tasks, and those from which its agent may claim.
     pub async fn list(&self, viewer: &Viewer) -> Result<Vec<QueueView>, Refusal> {
         let now = self.context.environment.now();
         let owner = viewer.owner.map(|user| *user.as_bytes()).or(viewer.agent.map(|agent| *agent.as_bytes()));
@@ -124,7 +124,7 @@ impl Queues {
         Ok(views)
     }
 
-    /// Whether an owner's work is to be counted now: each time that this node has used a quarter of the room there was.
+    /// Whether to recount an owner's open work: each time this node has used a quarter of the remaining quota.
     pub(super) fn wants_count(&self, owner: [u8; 16]) -> bool {
         let (mut owners, now_ms) = (self.counts.owners.lock(), self.context.environment.monotonic_ms());
         let open = owners.entry(owner).or_default();
@@ -153,7 +153,7 @@ impl Queues {
             .is_some_and(|open| open.counted + open.added > self.settings.open_per_owner_max / 2)
     }
 
-    /// Whether an owner has room for so much more, which it has used then.
+    /// Adds `more` to an owner's open work, or returns `false` if it is already at its limit.
     pub(super) fn take_room(&self, owner: [u8; 16], more: u64) -> bool {
         let mut owners = self.counts.owners.lock();
         let open = owners.entry(owner).or_default();
@@ -162,7 +162,7 @@ impl Queues {
         fits
     }
 
-    /// Lets an owner queue one more task.
+    /// Counts one more task against the owner's limit, or fails with `limit_reached`.
     pub(crate) async fn admit(&self, owner: [u8; 16]) -> Result<(), Refusal> {
         if self.wants_count(owner) {
             self.recount(owner).await?;

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::worker_table::{Demand, Seat};
 use super::{Caller, Command, Heard, Queues, new_id};
 
-/// What waits for a taker: several times its slots.
+/// Capacity of a worker's event channel: several times its slots.
 const UNHEARD_MAX: usize = 2_048;
 
 /// A worker's registration. Dropping it starts the grace period of its claims.
@@ -31,7 +31,7 @@ impl Drop for WorkerHandle {
     }
 }
 
-/// What a door may take, before it has slots.
+/// The lanes and filter that a worker claims from.
 pub struct Reach(Demand);
 
 impl Reach {
@@ -41,7 +41,7 @@ impl Reach {
         Self(Demand { own_lane: Some(lane), ..Demand::default() })
     }
 
-    /// Without the tasks that name its agent.
+    /// Excludes tasks that name the worker's agent.
     #[must_use]
     pub fn without_named(self) -> Self {
         Self(Demand { own_lane: None, ..self.0 })
@@ -49,13 +49,12 @@ impl Reach {
 }
 
 impl WorkerHandle {
-    /// As whom it speaks.
     #[must_use]
     pub const fn caller(&self) -> Caller {
         Caller { agent: self.agent, door: Some(self.id) }
     }
 
-    /// The tasks that its agent may take, as far as it wants them.
+    /// The tasks that this worker's agent is eligible for, narrowed by `wishes`.
     pub async fn reach(&self, wishes: WorkFilter) -> Result<Reach, Refusal> {
         let mut found = self
             .queues
@@ -68,13 +67,13 @@ impl WorkerHandle {
         Ok(Reach(Demand { lanes, own_lane, wishes: Arc::new(wishes), ..Demand::default() }))
     }
 
-    /// From now on it has so many claims at once.
+    /// Sets how many claims the worker may hold at once, and what it may claim.
     pub fn take(&self, slots: usize, Reach(demand): Reach) {
         self.queues.send(Command::Ready(self.id, Box::new(Demand { slots, ..demand })));
     }
 
-    /// Takes these claims over, and gives back the others that it has; gives those of them that are lost. It has no
-    /// slots afterwards.
+    /// Takes over the listed claims and releases the worker's others. Returns the listed claims that are lost. Leaves
+    /// the worker with zero slots.
     pub async fn hold(&self, holding: &[Named]) -> Result<Vec<TaskId>, Refusal> {
         self.take(0, Reach(Demand::default()));
         let hold =
@@ -82,7 +81,7 @@ impl WorkerHandle {
         let mut events: Vec<_> = holding.iter().map(hold).collect();
         let had = self.queues.desk.lock().claims_of(self.id);
         let unnamed = had.into_iter().filter(|(task, _)| holding.iter().all(|named| named.task_id != *task));
-        // Not as this socket, which is thus told.
+        // Released as the agent rather than as this socket, so that the socket is notified.
         let (agent, release) =
             (Caller::from(self.agent).into(), Act::Release { delay_ms: Some(0), message: None });
         events.extend(
@@ -100,7 +99,7 @@ impl WorkerHandle {
     }
 }
 
-/// A request among those that wait under a credential.
+/// Counts a waiting request against its credential until dropped.
 struct Waiting<'a>(&'a Queues, CredentialId);
 
 impl Drop for Waiting<'_> {
@@ -118,13 +117,13 @@ impl Queues {
         (WorkerHandle { queues: self.clone(), id, agent }, receiver)
     }
 
-    /// A place for a connection, without slots yet, and what it hears.
+    /// Registers a connection as a worker with zero slots. Returns its handle and event receiver.
     #[must_use]
     pub fn open(self: &Arc<Self>, agent: AgentId) -> (WorkerHandle, mpsc::Receiver<Heard>) {
         self.enter(agent, true)
     }
 
-    /// A task was simply given to an agent, whose pool may be at any node.
+    /// Hints to an agent's pool, on any node, that a task was assigned directly to the agent.
     pub(crate) fn given(&self, agent: AgentId) {
         self.queued(*agent.as_bytes(), turn::START.0);
     }
@@ -140,10 +139,10 @@ impl Queues {
         Ok(Waiting(self, credential))
     }
 
-    /// Claims under a lease what there is, or what comes first while it waits. It waits no longer once `over` is.
+    /// Claims available tasks under a lease, or long-polls for the first. Stops waiting when `over` resolves.
     ///
     /// # Errors
-    /// A field does not fit, or too many wait; the store.
+    /// A field is invalid, too many requests are waiting, or the store fails.
     pub async fn claim(
         self: &Arc<Self>,
         agent: AgentId,
@@ -175,7 +174,7 @@ impl Queues {
             .collect())
     }
 
-    /// Claims go back that their worker has never heard of.
+    /// Releases claims that were never delivered to their worker.
     pub async fn give_back(&self, jobs: &[Arc<Job>]) {
         self.ask_all(jobs.iter().map(|job| (job.id, Event::Undelivered(job.work.attempt))).collect()).await;
     }

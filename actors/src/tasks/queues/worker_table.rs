@@ -16,21 +16,21 @@ use tokio::sync::mpsc;
 use super::{Answered, Heard, Reply};
 use crate::ports::store::{Round, Taker};
 
-/// What a taker asks for.
+/// What a worker wants to claim.
 #[derive(Default)]
 pub(super) struct Demand {
     pub slots: usize,
     pub wishes: Arc<WorkFilter>,
     /// Lanes that follow from its agent's record.
     pub lanes: Vec<Lane>,
-    /// That of the tasks which name its agent, or of its group.
+    /// The lane of tasks that name its agent, or its group's lane.
     pub own_lane: Option<Lane>,
     pub lease_ms: Option<i64>,
 }
 
 pub(super) struct Seat {
     agent: AgentId,
-    /// Otherwise it is a request, which leaves with its first claims.
+    /// `false` for a request, which is unregistered after its first claims.
     is_socket: bool,
     sender: mpsc::Sender<Heard>,
     demand: Demand,
@@ -43,27 +43,27 @@ impl Seat {
     }
 }
 
-/// A claim on a socket here.
+/// A claim held by a local socket.
 #[derive(Clone, Copy)]
 pub(super) struct Held {
     pub taker: u64,
     pub agent: AgentId,
     pub attempt: u32,
     pub heard_at: Timestamp,
-    /// None while it waits for its client.
+    /// Inactivity timeout; `None` while the task waits for input from its client.
     quiet_ms: Option<i64>,
-    /// Its worker has said its last word, which the store has not answered yet.
+    /// The worker has ended the claim, but that is not committed yet.
     pub is_ending: bool,
 }
 
-/// A call that the store has taken a moment ago: who made it, which attempt it named, and which that was.
+/// A recently stored renewal: the caller, the attempt it named, and the attempt that resolved to.
 pub(super) type Renewed = (super::Caller, Option<u32>, u32);
 
 #[derive(Default)]
 pub(super) struct WorkerTable {
-    /// Under which the store knows that this node lives.
+    /// The id of this node's heartbeat row in the store.
     pub holder: u64,
-    /// When it was last told so.
+    /// Time of the last heartbeat.
     pub beat_at: Option<Timestamp>,
     pub board: Board,
     seats: HashMap<u64, Box<Seat>>,
@@ -72,7 +72,7 @@ pub(super) struct WorkerTable {
     pub impatient: HashSet<u64>,
     pub events: VecDeque<(TaskId, Event, Reply<Answered>)>,
     pub renewed: HashMap<TaskId, (Renewed, Timestamp)>,
-    /// Whether a transaction is under way, or has ended without an answer.
+    /// Whether a transaction is in flight or ended with an unknown outcome.
     pub is_in_doubt: bool,
 }
 
@@ -118,7 +118,7 @@ impl WorkerTable {
         tasks.filter_map(|task| Some((*task, self.held.get(task)?.attempt))).collect()
     }
 
-    /// A taker is gone; its worker may be back for its claims until a time.
+    /// Unregisters a worker. It may reconnect and resume its claims before `until`.
     pub fn leave(&mut self, taker: u64, until: Timestamp) {
         self.board.leave(taker);
         self.impatient.remove(&taker);
@@ -145,7 +145,7 @@ impl WorkerTable {
         Some(held)
     }
 
-    /// Has the store say whether a claim here still stands.
+    /// Queues a check with the store that a local claim is still valid.
     pub fn vouch(&mut self, task: TaskId) {
         if let Some(held) = self.held.get(&task) {
             self.happen(task, Event::Vouch(Socket { holder: self.holder, id: held.taker }, held.heard_at));
@@ -165,8 +165,8 @@ impl WorkerTable {
         silent.into_iter().for_each(|task| self.vouch(task));
     }
 
-    /// Nobody knows what the last transaction has claimed. Under a new name, what this node does not vouch for is a
-    /// dead holder's.
+    /// Switches to a new holder id after a transaction with an unknown outcome. Claims that this node does not confirm
+    /// stay with the dead holder and are recovered.
     pub fn begin_anew(&mut self, holder: u64) {
         (self.holder, self.beat_at) = (holder, None);
         self.held.values_mut().for_each(|held| held.is_ending = false);
@@ -193,7 +193,7 @@ impl WorkerTable {
         round.events.push((task, event));
     }
 
-    /// Adds the looks for free slots to a round.
+    /// Adds to a round the lane scans that fill free slots.
     pub fn add_scans(&mut self, round: &mut Round) {
         round.scans = self.board.plan();
         for id in round.scans.iter().flat_map(|scan| &scan.takers) {
@@ -212,7 +212,7 @@ impl WorkerTable {
         }
     }
 
-    /// Takes note of work as the store has it now; gives what a taker is to hear.
+    /// Updates the table from a job's stored state. Returns the revocation to send to a worker, if any.
     pub fn reconcile(&mut self, job: &Job, grace_until: Timestamp) -> Option<(u64, Heard)> {
         let (claim, attempt) = (job.work.held(), job.work.attempt);
         let socket = claim.and_then(|claim| claim.socket);
@@ -247,7 +247,7 @@ impl WorkerTable {
         Some((before.taker, Heard::Revoked(job.id, before.attempt, job.why_revoked(before.attempt)?)))
     }
 
-    /// Tells a taker. One that does not listen gets nothing more, and a claim of which it cannot hear is given back.
+    /// Sends a worker an event. If its channel is full or closed, zeroes its slots and releases the new claim.
     pub fn tell(&mut self, taker: u64, heard: Heard) {
         let Some(seat) = self.seats.get_mut(&taker) else { return };
         let Err(refused) = seat.sender.try_send(heard) else { return };

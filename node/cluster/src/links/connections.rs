@@ -20,7 +20,7 @@ use crate::tls::Certificates;
 
 /// Interval between checks for due dials.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
-/// First wait after a dial that failed, in milliseconds; doubled each time.
+/// First retry delay after a failed dial; doubled each time.
 const RETRY_AFTER_MS: u64 = 200;
 const RETRY_AFTER_MS_MAX: u64 = 3_000;
 /// How long to skip an address that turned out to be this process.
@@ -29,10 +29,10 @@ const SELF_DIAL_PAUSE_MS: u64 = 60_000;
 const DNS_EVERY_MS: u64 = 5_000;
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Dials under way at once.
+/// Maximum concurrent dials.
 const DIALS_MAX: usize = 32;
 
-/// Takes connections from other nodes.
+/// Accepts connections from other nodes.
 pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Certificates>>) {
     let places = Arc::new(Semaphore::new(nodes.limits.cluster_handshakes_max));
     while let Some(accepted) = nodes.stop.run_until_cancelled(listener.accept()).await {
@@ -126,7 +126,7 @@ fn open(nodes: &Arc<Nodes>, connection: &Arc<crate::fabric::Connection>, io: Io,
     let timeout = Duration::from_millis(nodes.config.down_after_ms);
     let connection = connection.clone();
     nodes.tasks.spawn(async move {
-        // Ended, or open, or neither, which is one that is stuck.
+        // A connection that has neither opened nor closed by the timeout is stuck.
         let ended = tokio::time::timeout(timeout, connection.gone.cancelled()).await;
         if ended.is_err() && !connection.is_open() {
             connection.cut.cancel();
@@ -194,7 +194,7 @@ pub struct Dialler {
 }
 
 impl Dialler {
-    /// A dialler of what the configuration names.
+    /// Starts with the configured seed peers.
     pub fn new(nodes: Arc<Nodes>, tls: Option<Arc<Certificates>>) -> Self {
         let targets: BTreeMap<_, _> =
             nodes.config.peers.iter().map(|place| (place.clone(), Target::default())).collect();
@@ -202,7 +202,7 @@ impl Dialler {
         Self { nodes, tls, targets, dialling: 0, outcomes: mpsc::channel(DIALS_MAX) }
     }
 
-    /// Dials until the node ends.
+    /// Dials until shutdown.
     pub async fn run(mut self) {
         let stop = self.nodes.stop.clone();
         let mut timer = tokio::time::interval(DIAL_INTERVAL);
@@ -225,7 +225,7 @@ impl Dialler {
         }
     }
 
-    /// Dials what is due.
+    /// Dials the unlinked targets that are due.
     fn look(&mut self, now_ms: u64) {
         for (place, target) in &mut self.targets {
             let is_linked = target.node.as_ref().is_some_and(|node| self.nodes.slots.current(node).is_some());
@@ -239,7 +239,7 @@ impl Dialler {
             self.nodes.tasks.spawn(async move {
                 let dialled = nodes.stop.run_until_cancelled(dial(&nodes, &place, tls)).await;
                 if let Some(result) = dialled {
-                    // The dialler is gone only when the node is.
+                    // The receiver is dropped only at shutdown.
                     let _gone = outcomes.send((place, result)).await;
                 }
             });
@@ -303,7 +303,7 @@ impl Dialler {
         }
     }
 
-    /// Dials where others say that nodes are.
+    /// Updates the targets from gossiped addresses.
     fn take_hints(&mut self, now_ms: u64) {
         let places: Vec<String> = self.nodes.hints.all(now_ms).iter().map(ToString::to_string).collect();
         self.set(Source::Hint, &places);
@@ -320,7 +320,7 @@ impl Dialler {
             Ok(Err(error)) => return tracing::debug!(name, %error, "cannot resolve cluster.dns"),
             Err(_) => return tracing::debug!(name, "timed out resolving cluster.dns"),
         };
-        // An address that is not named any more is not dialled any more; what is linked stays linked.
+        // Addresses that left DNS are no longer dialled, but existing links stay.
         self.set(Source::Dns, &addresses);
         self.count_unanswered();
     }

@@ -46,9 +46,9 @@ impl Hints {
 
 /// The periodic gossip of a node.
 pub struct Gossip {
-    /// Where it is reached.
+    /// The node's advertised address.
     pub own: Option<SmolStr>,
-    /// Where some of the others are.
+    /// A sample of peer addresses.
     pub others: Vec<SmolStr>,
     pub sightings: Option<Vec<Sighting>>,
 }
@@ -67,18 +67,18 @@ impl Nodes {
         Gossip { own: self.address.clone(), others, sightings: self.sightings() }
     }
 
-    /// Lets all nodes that listen know that this one is there.
+    /// Broadcasts this node's presence over the fallback transport.
     pub(crate) fn announce(&self) {
         let Some(fallback) = &self.fallback else { return };
         let Gossip { own, others, .. } = self.known_nodes();
         let header = Header { address: own, others, ..self.header(None) };
         if let Ok(frame) = Frame::encode(&header, &[]) {
-            // One that is not taken is followed by the next.
+            // Announcements are periodic, so a dropped one needs no retry.
             let _taken = fallback.announce(frame);
         }
     }
 
-    /// Notes where nodes are reached.
+    /// Records the addresses gossiped in a frame's header.
     pub(crate) fn note_addresses(&self, header: &Header) {
         let told = header.others.iter().chain(&header.address);
         for address in told.filter(|address| Some(*address) != self.address.as_ref()) {

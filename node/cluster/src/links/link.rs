@@ -22,7 +22,7 @@ use super::hints::Gossip;
 use super::nodes::Nodes;
 use super::peer::{Direct, LinkMessage, Open, Peer, State, Via};
 
-/// What is said to a process with which there is no session yet.
+/// The empty frame sent to a process before a session exists.
 fn no_session() -> Outgoing {
     Outgoing { epoch: 0, peer_epoch: 0, number: 0, ack: 0, items: Bytes::new() }
 }
@@ -85,7 +85,7 @@ impl Link {
                 self.pump();
             }
             LinkMessage::Wake => {
-                // Before looking: who pushes while this looks wakes again.
+                // Cleared first, so that a concurrent push triggers another wake-up.
                 self.peer.is_woken.store(false, Ordering::Release);
                 self.pump();
             }
@@ -102,7 +102,7 @@ impl Link {
 
     /// Progress is unknown after a crash, so this keeps the membership and resets the session.
     fn recover(&self) {
-        // What was to wake it may be gone too.
+        // A pending wake-up may have been lost in the crash.
         self.peer.is_woken.store(false, Ordering::Release);
         let up = self.nodes.up(&self.peer.name);
         let mut state = self.peer.state.lock();
@@ -169,7 +169,7 @@ impl Link {
             *round_trip_us = Some(taken);
             self.nodes.metrics.round_trip(taken);
         }
-        // Epoch 0 is who has no session yet: it lets be known that it is there, and is answered.
+        // Epoch 0 means that the sender has no session yet; it is announcing itself and gets a reply.
         let mut received = None;
         if header.epoch > 0 && header.to.is_some() {
             let before = open.session.counts();
@@ -209,7 +209,7 @@ impl Link {
                 self.nodes.raise(Event::Message(key.clone(), Box::new(message)));
             }
             Err(error) => {
-                // A newer node says things that this one does not know.
+                // A newer node may send messages that this version does not know.
                 tracing::debug!(peer = %key, %error, "ignored a message");
                 self.nodes.metrics.passed_over.inc();
             }
@@ -233,7 +233,7 @@ impl Link {
                 if let Some(mut open) = state.open.take() {
                     self.nodes.metrics.dropped(open.session.drop_all());
                 }
-                // Whatever its process still holds of this connection is nobody's any more.
+                // Close the connection, which the process may still hold open.
                 if let Some(direct) = state.direct.take_if(|direct| direct.connection.peer == key) {
                     direct.connection.cut.cancel();
                 }
@@ -260,7 +260,7 @@ impl Link {
         let is_due = now_ms >= state.heartbeat_at_ms;
         let owes = state.open.as_ref().is_some_and(|open| open.session.has_pending_ack());
         drop(state);
-        // By the link itself, so that nothing is heard of the node meanwhile.
+        // Done by the link actor, so that it cannot race with a frame from the node.
         if is_due && self.nodes.forget(&self.peer) {
             return myself.stop(None);
         }
@@ -291,7 +291,7 @@ impl Link {
         now_ms.saturating_sub(at_ms) >= self.nodes.config.suspect_after_ms
     }
 
-    /// Sends what may leave.
+    /// Sends as many queued frames as flow control allows.
     fn pump(&self) {
         let (now_ms, now_us) = (self.nodes.now_ms(), self.nodes.now_us());
         let mut state = self.peer.state.lock();
@@ -319,7 +319,7 @@ impl Link {
         }
     }
 
-    /// Sends a frame without messages the way all go.
+    /// Sends an ack-only frame over the current transport.
     fn answer(&self) {
         let (now_ms, now_us) = (self.nodes.now_ms(), self.nodes.now_us());
         let mut state = self.peer.state.lock();
@@ -334,7 +334,7 @@ impl Link {
     /// Sends a heartbeat on the current transport, and also on a bypassed direct connection, so that both ends notice
     /// when it recovers.
     fn heartbeat(&self) {
-        // Before the lock: it looks at all peers.
+        // Called before locking, because it locks every peer's state.
         let known_nodes = self.nodes.known_nodes();
         let (now_ms, now_us) = (self.nodes.now_ms(), self.nodes.now_us());
         let mut state = self.peer.state.lock();
@@ -344,7 +344,7 @@ impl Link {
         let open = state.open.as_mut().map(|open| (open.key.clone(), open.session.bare()));
         let mut is_taken = false;
         if let Some(connection) = direct {
-            // To a process that has just taken the other's place there is no session yet.
+            // A new incarnation has no session yet.
             let out = open.iter().find(|(key, _)| *key == connection.peer).map(|(_, out)| out.clone());
             let out = out.unwrap_or_else(no_session);
             let carrier = Carrier { id: connection.id, reliable: true };
@@ -358,13 +358,13 @@ impl Link {
         }
     }
 
-    /// The connection over which the node is heard, or 0.
+    /// The id of the direct connection if it recently received a frame, otherwise 0.
     fn hears(&self, state: &State, now_ms: u64) -> u64 {
         let direct = state.direct.as_ref().filter(|direct| !self.is_long_ago(direct.heard_at_ms, now_ms));
         direct.map_or(0, |direct| direct.connection.id)
     }
 
-    /// Hands one frame over, now.
+    /// Sends one frame immediately; returns whether the transport accepted it.
     fn put(
         &self,
         state: &State,
@@ -397,7 +397,7 @@ impl Link {
         if !carrier.reliable {
             return self.nodes.fallback.as_ref().is_some_and(|fallback| fallback.send(to, frame));
         }
-        // A connection to another process of that node takes nothing that is meant for this one.
+        // Never send over a connection to a different incarnation of the node.
         let direct = state.direct.as_ref().map(|direct| &direct.connection);
         direct.is_some_and(|connection| {
             connection.id == carrier.id && connection.peer == *to && connection.send(&frame)

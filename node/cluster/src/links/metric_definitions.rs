@@ -10,7 +10,6 @@ use prometheus_client::registry::{Registry, Unit};
 use super::status::Status;
 use crate::redis::metric_definitions::RedisMetrics;
 
-/// Metrics of the links.
 #[derive(Clone)]
 pub struct ClusterMetrics {
     nodes: Gauge,
@@ -21,14 +20,13 @@ pub struct ClusterMetrics {
     dropped: Counter,
     refused: Family<Label, Counter>,
     connections: Family<Label, Counter>,
-    /// Messages taken for other nodes.
+    /// Messages queued for other nodes.
     pub sent: Counter,
     pub received: Counter,
     /// Messages that this version does not know.
     pub passed_over: Counter,
-    /// Sessions that began anew.
+    /// Session resets.
     pub resets: Counter,
-    /// Of the transport over Redis.
     pub redis: RedisMetrics,
 }
 
@@ -115,17 +113,16 @@ impl ClusterMetrics {
         self.dropped.inc_by(messages);
     }
 
-    /// A frame was not taken.
+    /// Counts a rejected frame.
     pub fn refused(&self, reason: &'static str) {
         self.refused.get_or_create(&[("reason", reason)]).inc();
     }
 
-    /// What became of a connection.
+    /// Counts a connection attempt by outcome.
     pub fn connection(&self, outcome: &'static str) {
         self.connections.get_or_create(&[("outcome", outcome)]).inc();
     }
 
-    /// A round trip took so many microseconds.
     #[allow(clippy::cast_precision_loss, reason = "a round trip is far below 2^52 microseconds")]
     pub fn round_trip(&self, microseconds: u64) {
         self.round_trip_seconds.observe(microseconds as f64 / 1e6);

@@ -14,10 +14,10 @@ use smol_str::SmolStr;
 use super::nodes::Nodes;
 use crate::fabric::Connection;
 
-/// How a frame came.
+/// The transport on which a frame arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Via {
-    /// Over the connection of this number.
+    /// The direct connection with this id.
     Direct(u64),
     Fallback,
 }
@@ -25,15 +25,14 @@ pub enum Via {
 /// A message to a link actor.
 pub enum LinkMessage {
     Frame(Via, Box<Frame>, Held),
-    /// A connection is open.
     Opened(Arc<Connection>),
-    /// A connection is gone.
+    /// The connection with this id has closed.
     Closed(u64),
     Wake,
     Tick,
     /// The outbox overflowed, and the session with this process was reset.
     Overflowed(NodeKey),
-    /// The link's actor crashed while it was at work.
+    /// The link actor was restarted after a crash.
     Crashed,
     /// Send this node's state to the peer at once.
     Tell,
@@ -53,15 +52,15 @@ impl Drop for Held {
     }
 }
 
-/// A node as its link knows it. Outlives the link's actor, should that crash.
+/// The state of a remote node. It survives a crash of the link actor.
 pub struct Peer {
     pub name: SmolStr,
     pub(crate) state: Mutex<State>,
     pub(crate) actor: Mutex<Option<ActorRef<LinkMessage>>>,
-    /// Where it says that it is reached.
+    /// The node's advertised address.
     pub(crate) address: Mutex<Option<SmolStr>>,
     pub(crate) is_woken: AtomicBool,
-    /// Bytes of frames that the actor has not got to.
+    /// Bytes of received frames that the actor has not yet processed.
     pending_bytes: AtomicUsize,
 }
 
@@ -70,11 +69,11 @@ pub(crate) struct State {
     pub(crate) open: Option<Open>,
     pub(crate) direct: Option<Direct>,
     pub(crate) heartbeat_at_ms: u64,
-    /// When the peer sent its last frame, by its clock, and when that came, by ours, in microseconds.
+    /// The last frame's send time (peer's clock) and arrival time (local clock), in microseconds.
     pub(crate) echo: Option<(u64, u64)>,
     /// Last round trip, in microseconds.
     pub(crate) round_trip_us: Option<u64>,
-    /// Since when frames go the way they go, in monotonic milliseconds.
+    /// When the current transport was chosen, on the monotonic clock.
     pub(crate) carrier_since_ms: u64,
     pub(crate) carrier: Option<Carrier>,
     /// Sessions with this node that were reset.
@@ -90,14 +89,13 @@ pub(crate) struct Open {
 /// A connection that is open.
 pub(crate) struct Direct {
     pub(crate) connection: Arc<Connection>,
-    /// When something came over it last, in monotonic milliseconds.
+    /// When the last frame arrived, on the monotonic clock.
     pub(crate) heard_at_ms: u64,
     /// When it was opened or the peer last confirmed receiving on it, in monotonic milliseconds.
     pub(crate) peer_confirmed_ms: u64,
 }
 
 impl Peer {
-    /// A node of which nothing is known yet.
     pub fn new(name: SmolStr) -> Arc<Self> {
         Arc::new(Self {
             name,
@@ -109,7 +107,7 @@ impl Peer {
         })
     }
 
-    /// Where it says that it is reached, while it is up.
+    /// The advertised address, if the node is up.
     pub fn address_if_up(&self) -> Option<SmolStr> {
         let is_up = self.state.lock().open.is_some();
         if is_up { self.address.lock().clone() } else { None }
@@ -118,23 +116,22 @@ impl Peer {
     pub fn tell(&self, notice: LinkMessage) {
         let actor = self.actor.lock().clone();
         if let Some(actor) = actor {
-            // A link that is gone is gone with its node.
+            // A link stops only when its node is removed.
             let _gone = actor.cast(notice);
         }
     }
 
-    /// Hands a frame of so many bytes to the link.
+    /// Passes a frame to the link and counts its `bytes` as pending.
     pub fn take(self: &Arc<Self>, via: Via, frame: Frame, bytes: usize) {
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.tell(LinkMessage::Frame(via, Box::new(frame), Held { peer: self.clone(), bytes }));
     }
 
-    /// Bytes of frames that the link has not got to.
     pub fn pending_bytes(&self) -> usize {
         self.pending_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes that wait for it, or are under way.
+    /// Outgoing bytes that are queued or in flight.
     pub fn backlog(&self) -> usize {
         self.state.lock().open.as_ref().map_or(0, |open| open.session.waiting_bytes())
     }

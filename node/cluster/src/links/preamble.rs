@@ -31,11 +31,11 @@ use crate::fabric::Connection;
 use crate::stream::Io;
 use crate::tls;
 
-/// The first bytes of a connection between nodes, so that whatever else connects is told apart at once.
+/// The first bytes of a connection between nodes, so that other protocols are rejected immediately.
 const MAGIC: [u8; 8] = *b"muster-l";
-/// Bytes of one word.
+/// Maximum size of a handshake message.
 const WORD_BYTES_MAX: usize = 1_024;
-/// Characters of another's reason that are shown.
+/// A peer's rejection reason is truncated to this length.
 const REASON_CHARS_MAX: usize = 300;
 
 /// A handshake message.
@@ -69,7 +69,7 @@ enum HandshakeMessage {
 pub enum Failure {
     #[error("{0}")]
     Broken(#[from] io::Error),
-    /// The other end does not speak this.
+    /// The peer does not speak this protocol.
     #[error("the peer sent a malformed handshake")]
     Malformed,
     #[error("{0}")]
@@ -80,7 +80,7 @@ pub enum Failure {
     /// The address is this process's own.
     #[error("this is the same process")]
     Oneself,
-    /// There is a link to that node.
+    /// A link to that node already exists.
     #[error("linked to {0} already")]
     Linked(NodeKey),
 }
@@ -138,11 +138,11 @@ async fn be_greeted(
     let theirs = hear(io).await?;
     io.write_all(&MAGIC).await?;
     let (key, id) = match check(nodes, &theirs, certificate) {
-        // Even ones count the connections of what carries frames beside the link.
+        // Even ids are reserved for the fallback transport.
         Ok((_, id)) if id.is_multiple_of(2) => return Err(Failure::Malformed),
         Ok(theirs) => theirs,
         Err(Failure::Oneself) => {
-            // The dialling end finds out for itself.
+            // Reply anyway, so that the dialler detects the self-connection too.
             say(io, &hello(nodes, 0)).await?;
             return Err(Failure::Oneself);
         }
@@ -205,7 +205,7 @@ fn hello(nodes: &Nodes, connection: u64) -> HandshakeMessage {
     }
 }
 
-/// Who the other end is, if it may link.
+/// Validates the peer's hello and returns its identity.
 fn check(
     nodes: &Nodes,
     word: &HandshakeMessage,
@@ -243,10 +243,10 @@ fn check(
     }
 }
 
-/// Tells the other end why not, if this one refuses.
+/// Sends the reason to the peer if this node is the one rejecting.
 async fn refuse(io: &mut Io, failure: Failure) -> Failure {
     if let Failure::Refused(reason) = &failure {
-        // It may be gone; the reason is logged here in any case.
+        // Best effort: the reason is also logged locally.
         let _told = say(io, &HandshakeMessage::Refused { reason: reason.clone(), is_linked: false }).await;
     }
     failure

@@ -42,14 +42,14 @@ pub struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// It is the link.
+    /// Keeps the connection, which is now the link.
     pub fn agreed(mut self) {
         self.is_agreed = true;
     }
 }
 
 impl Slots {
-    /// Notes that a connection may become the link.
+    /// Registers a connection as a candidate for the link.
     pub fn consider(&self, connection: &Arc<Connection>) -> Candidate<'_> {
         self.0.lock().entry(connection.peer.name.clone()).or_default().candidates.insert(connection.id);
         Candidate { slots: self, connection: connection.clone(), is_agreed: false }
@@ -94,7 +94,7 @@ impl Slots {
         true
     }
 
-    /// Notes that nothing is left of a connection.
+    /// Removes a closed connection.
     pub fn clear(&self, connection: &Connection) {
         let mut slots = self.0.lock();
         if let Some(slot) = slots.get_mut(&connection.peer.name) {
@@ -105,7 +105,6 @@ impl Slots {
         }
     }
 
-    /// Whether there is no link.
     pub fn is_empty(&self) -> bool {
         self.0.lock().values().all(|slot| slot.current.is_none())
     }

@@ -75,7 +75,7 @@ pub enum NodeState {
 }
 
 impl NodeState {
-    /// Whether the node is up, suspect or not.
+    /// A suspect node still counts as up.
     #[must_use]
     pub fn is_up(self) -> bool {
         matches!(self, Self::Up | Self::Suspect)
@@ -94,7 +94,7 @@ impl From<Standing> for NodeState {
 }
 
 impl Status {
-    /// A node that is alone.
+    /// The status of a standalone node.
     #[must_use]
     pub fn alone(cluster: &str, me: &NodeKey, draining: bool) -> Self {
         Self {
@@ -108,7 +108,7 @@ impl Status {
 }
 
 impl NodeStatus {
-    /// A node of which no more is known than that it is up.
+    /// This node's own entry, which has no link details.
     #[must_use]
     pub fn oneself(key: &NodeKey, draining: bool) -> Self {
         Self {
@@ -131,7 +131,6 @@ impl NodeStatus {
 }
 
 impl Nodes {
-    /// How the cluster looks from here.
     #[must_use]
     pub fn status(&self) -> Status {
         let now_ms = self.now_ms();

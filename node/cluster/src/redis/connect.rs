@@ -27,7 +27,7 @@ use tokio_rustls::TlsConnector;
 use crate::config::ClusterConfig;
 use crate::stream::Io;
 
-/// How long it may take until a connection can be used.
+/// Timeout for establishing a usable connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 enum Address {
@@ -36,7 +36,7 @@ enum Address {
     Unix(PathBuf),
 }
 
-/// Where Redis is, and with which credentials. There is nothing that shows the latter.
+/// The Redis address and credentials. The credentials are never displayed.
 pub struct Server {
     address: Address,
     info: RedisConnectionInfo,
@@ -44,14 +44,13 @@ pub struct Server {
     answer_bytes_max: usize,
 }
 
-/// A connection, with the task that has to run for it.
+/// A connection and the future that drives it.
 pub type Opened = (MultiplexedConnection, Pin<Box<dyn Future<Output = ()> + Send>>);
 
 impl Server {
-    /// Reads the settings. `answer_bytes_max` is what one message of Redis may take; it has `timeout` to answer.
+    /// Parses the settings. `answer_bytes_max` bounds one Redis message, and `timeout` the wait for a reply.
     ///
-    /// # Errors
-    /// The settings are invalid. The message never includes the URL.
+    /// Fails on invalid settings. The message never includes the URL.
     pub fn new(
         config: &ClusterConfig,
         url: &str,
@@ -76,16 +75,15 @@ impl Server {
             ConnectionAddr::Unix(path) => Address::Unix(path.clone()),
             _ => return Err(refused("an address of an unknown kind")),
         };
-        // Messages come between answers, over one connection.
+        // RESP3 interleaves pushed messages with replies on one connection.
         let info = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
         Ok(Self { address, info, timeout, answer_bytes_max })
     }
 
-    /// Opens a connection; what Redis says by itself goes to `pushed`. Whoever takes a message, or an answer, sets
-    /// `unread` to 0.
+    /// Opens a connection whose push messages go to `pushed`. The consumer must reset `unread` to 0 after each message
+    /// or reply.
     ///
-    /// # Errors
-    /// It cannot be reached, or it refuses; what is said holds no password.
+    /// Fails if Redis is unreachable or rejects the connection. The error never includes the password.
     pub async fn open(
         &self,
         pushed: impl redis::aio::AsyncPushSender,
@@ -105,11 +103,11 @@ impl Server {
         tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| "no answer in time".to_owned())?
     }
 
-    /// An error in words. Redis may quote what it was told, the password too.
+    /// Formats an error with the password redacted, because Redis may echo the command.
     pub fn describe(&self, error: &redis::RedisError) -> String {
         let text: String = error.to_string().chars().filter(|char| !char.is_control()).take(300).collect();
         match self.info.password().filter(|password| !password.is_empty()) {
-            // One that is cut off by the end of what is shown would not be found, so nothing of such an error is.
+            // A truncated password would escape redaction, so these errors are replaced entirely.
             Some(_) if text.contains("HELLO") || text.contains("AUTH") => {
                 "it refuses HELLO or AUTH: Redis 6 or newer is needed, and the URL's user and password"
                     .to_owned()
@@ -162,11 +160,11 @@ fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// A stream that breaks when more is read than may belong to one message: the library gathers a message, of whatever
-/// length Redis announces, before anybody can look at it.
+/// A stream that fails when one message exceeds `max`. The client library would otherwise buffer whatever length Redis
+/// announces.
 struct Bounded {
     io: Io,
-    /// Bytes read since a message or an answer was last complete.
+    /// Bytes read since the last complete message or reply.
     unread: Arc<AtomicUsize>,
     max: usize,
 }

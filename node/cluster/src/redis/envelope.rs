@@ -18,31 +18,29 @@ use std::collections::HashMap;
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 
-/// First byte of an envelope: how it is laid out.
+/// The format version, which is an envelope's first byte.
 const FORM: u8 = 1;
-/// Bytes that name a stream.
+/// Size of a stream id.
 const STREAM_BYTES: usize = 16;
-/// Bytes before what is sealed.
+/// Size of the plaintext header.
 const HEAD_BYTES: usize = 1 + STREAM_BYTES + 8;
 /// Bytes that an envelope adds to a frame.
 pub const OVERHEAD_BYTES: usize = HEAD_BYTES + MAX_TAG_LEN;
-/// What keys are derived for.
+/// The HKDF context label.
 const PURPOSE: &[u8] = b"muster cluster envelope 1";
-/// Streams of which the last number is remembered; then the one that has been silent for longest is forgotten. A stream
-/// is a process, so a node would have to outlive that many of its peers before an envelope that is as old could come
-/// again.
+/// Bound on streams tracked for replay protection; the least recently active is evicted. Each stream is one process, so
+/// a replay becomes possible only after a node has outlived this many peers.
 const STREAMS_MAX: usize = 4_096;
 
 type Stream = [u8; STREAM_BYTES];
 
-/// An envelope does not count.
+/// Why an envelope is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// It is none.
     Malformed,
-    /// It was not made by a node of this cluster for this channel, or it was changed on the way.
+    /// Not sealed by a cluster member for this channel, or modified in transit.
     Forged,
-    /// It, or a later one, has been taken already.
+    /// This envelope or a later one was already accepted.
     Repeated,
 }
 
@@ -57,7 +55,7 @@ impl Refused {
     }
 }
 
-/// The secret of a cluster.
+/// The secret shared by all nodes of a cluster.
 #[derive(Clone)]
 pub struct Secret {
     secret: String,
@@ -65,13 +63,12 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// What all nodes of the cluster have.
     #[must_use]
     pub fn new(secret: &str, cluster: &str) -> Self {
         Self { secret: secret.to_owned(), cluster: cluster.to_owned() }
     }
 
-    /// The key of a stream; the library gives none only for lengths that are not these.
+    /// Derives a stream's key. Derivation fails only for invalid lengths, which cannot occur here.
     fn key(&self, stream: &Stream) -> Option<LessSafeKey> {
         let derived = Salt::new(HKDF_SHA256, stream).extract(self.secret.as_bytes());
         let info = [PURPOSE, self.cluster.as_bytes()];
@@ -88,7 +85,7 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// A new stream, whose name nobody has used before: it is random.
+    /// `stream` must be a fresh random id.
     #[must_use]
     pub fn new(secret: &Secret, stream: Stream) -> Option<Self> {
         Some(Self { key: secret.key(&stream)?, stream, last: 0 })
@@ -117,7 +114,7 @@ impl Sealer {
     }
 }
 
-/// What is authenticated beside the frame.
+/// The associated data: header and channel name.
 fn authenticated(head: &[u8], channel: &str) -> Vec<u8> {
     [head, channel.as_bytes()].concat()
 }
@@ -128,11 +125,11 @@ fn nonce(number: u64) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// A stream that is known: something that was sealed in it has been opened.
+/// A stream from which a valid envelope has been received.
 struct Known {
     key: LessSafeKey,
     last: u64,
-    /// When that came, counted in envelopes.
+    /// The envelope counter at its last use, for eviction.
     turn: u64,
 }
 
@@ -143,25 +140,21 @@ pub struct Opener {
     streams_max: usize,
 }
 
-/// What was in an envelope.
+/// A decrypted envelope.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Opened {
-    /// Whose stream it is.
+    /// The sender's stream id.
     pub stream: Stream,
     pub frame: Vec<u8>,
 }
 
 impl Opener {
-    /// Knows no stream yet.
     #[must_use]
     pub fn new(secret: Secret) -> Self {
         Self { secret, known: HashMap::new(), turn: 0, streams_max: STREAMS_MAX }
     }
 
-    /// Opens an envelope that came by a channel.
-    ///
-    /// # Errors
-    /// The envelope is forged, repeated or malformed.
+    /// Decrypts an envelope received on `channel`. Rejects forged, replayed and malformed ones.
     pub fn open(&mut self, channel: &str, mut envelope: Vec<u8>) -> Result<Opened, Refused> {
         if envelope.len() < OVERHEAD_BYTES || envelope[0] != FORM {
             return Err(Refused::Malformed);

@@ -7,23 +7,22 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-/// Metrics of the transport over Redis.
 #[derive(Clone)]
 pub struct RedisMetrics {
-    /// 1 while frames can go over it.
+    /// 1 while the transport is usable.
     pub up: Gauge,
-    /// Connections that could be used.
+    /// Connections established.
     pub connected: Counter,
-    /// Connections that failed, or did not come about.
+    /// Connections lost and failed attempts.
     pub failed: Counter,
-    /// Envelopes that Redis has taken.
+    /// Envelopes that Redis accepted.
     pub published: Counter,
     /// Envelopes for a node that Redis had no subscriber for.
     pub unheard: Counter,
     /// Envelopes that were opened.
     pub received: Counter,
     queue_bytes: Gauge,
-    /// Time Redis takes to take what it is given.
+    /// Publish latency.
     pub publish_seconds: Histogram,
     refused: Family<Label, Counter>,
     dropped: Family<Label, Counter>,
@@ -103,17 +102,17 @@ impl RedisMetrics {
         );
     }
 
-    /// A message of Redis was not taken.
+    /// Counts a rejected incoming message.
     pub fn refused(&self, reason: &'static str) {
         self.refused.get_or_create(&[("reason", reason)]).inc();
     }
 
-    /// So many bytes of frames wait for Redis.
+    /// Records the size of the outgoing queue.
     pub fn waits(&self, bytes: usize) {
         self.queue_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
-    /// Frames did not go to Redis.
+    /// Counts outgoing frames that were dropped.
     pub fn dropped(&self, reason: &'static str, frames: usize) {
         self.dropped.get_or_create(&[("reason", reason)]).inc_by(frames as u64);
     }

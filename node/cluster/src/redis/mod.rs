@@ -41,9 +41,9 @@ use crate::config::ClusterConfig;
 
 /// Minimum secret length: anyone who can read from Redis can guess secrets offline.
 const SECRET_BYTES_MIN: usize = 32;
-/// Bytes of frames that are published at once, one frame more or less.
+/// Size of a publish batch; its last frame may exceed this.
 const BATCH_BYTES: usize = 512 * 1_024;
-/// Frames that are published at once.
+/// Frames per publish batch.
 const BATCH_FRAMES_MAX: usize = 128;
 /// First reconnect delay; doubled after each connection that fails before it is stable.
 const RETRY_AFTER_MS: u64 = 200;
@@ -51,25 +51,24 @@ const RETRY_AFTER_MS: u64 = 200;
 const RETRY_AFTER_MS_MAX: u64 = 1_000;
 /// A connection that lasts this long is stable.
 const STEADY_MS: u64 = 10_000;
-/// How often at most messages that are refused are logged, in milliseconds.
+/// Minimum interval between log lines about rejected messages.
 const LOG_EVERY_MS: u64 = 10_000;
-/// Bytes that a message of Redis has around an envelope, and an answer to what is published at once, at most.
+/// Allowance for Redis framing around an envelope, and for the replies to a publish batch.
 const SLACK_BYTES: usize = 64 * 1_024;
-/// How long the last frames have to get out.
+/// Time allowed for flushing the queue at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Polling interval while the queue drains at shutdown.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// What a frame that waits takes beside its bytes.
+/// Memory used by a queued frame in addition to its payload.
 const QUEUED_OVERHEAD_BYTES: usize = 96;
 
-/// The channel of a process; that of all without one. Names have neither `:` nor `#` in them.
+/// A process's channel, or the broadcast channel if `key` is `None`. Names contain neither `:` nor `#`.
 fn channel(cluster: &str, key: Option<&NodeKey>) -> String {
     key.map_or_else(|| format!("muster:{cluster}"), |key| format!("muster:{cluster}:{key}"))
 }
 
-/// A frame that waits for Redis.
 struct Queued {
-    /// For whom; nobody in particular when for all.
+    /// `None` for a broadcast.
     to: Option<NodeKey>,
     channel: String,
     frame: Bytes,
@@ -94,7 +93,7 @@ struct Inner {
     environment: Environment,
     metrics: RedisMetrics,
     cluster: String,
-    /// The channels of this process and of all.
+    /// This process's channel and the broadcast channel.
     own: String,
     all: String,
     heartbeat_ms: u64,
@@ -106,13 +105,13 @@ struct Inner {
     reach: Mutex<Reach>,
     sealer: Mutex<Sealer>,
     opener: Mutex<Opener>,
-    /// Counts connections; while there is none, or it cannot be used yet, `is_up` is not set.
+    /// Connection counter. `is_up` says whether the current connection is usable.
     connection: AtomicU64,
     is_up: AtomicBool,
     since_ms: AtomicU64,
     heard_at_ms: AtomicU64,
     problem: Mutex<String>,
-    /// Messages that were refused since it was logged last, and when that was.
+    /// Rejections since the last log line, and the time of that line.
     unlogged_rejections: Mutex<(u64, Option<u64>)>,
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -132,10 +131,8 @@ pub struct Parts<'a> {
 }
 
 impl Redis {
-    /// Gets ready; nothing is connected before [`Transport::start`].
-    ///
-    /// # Errors
-    /// The settings cannot be used, or the secret is missing or short.
+    /// Does not connect until [`Transport::start`]. Fails if the settings are invalid, or the secret is missing or too
+    /// short.
     pub fn new(parts: Parts<'_>) -> Result<Self, RunError> {
         let Parts { config, url, secret, limits, me, environment, metrics } = parts;
         let secret = secret.filter(|secret| secret.len() >= SECRET_BYTES_MIN).ok_or_else(|| {
@@ -283,7 +280,7 @@ impl Inner {
         let mut driver = AbortOnDropHandle::new(tokio::spawn(driver));
         let channels = [self.own.as_str(), self.all.as_str()];
         connection.subscribe(&channels[..]).await.map_err(|error| self.server.describe(&error))?;
-        // Who may not ask is not told.
+        // Optional: the Redis user may lack permission for `INFO`.
         let info = redis::cmd("INFO").arg("cluster").query_async::<String>(&mut connection).await;
         *self.reach.lock() = Reach::new(info.as_deref().ok());
         self.come_up();
@@ -315,7 +312,7 @@ impl Inner {
         tracing::info!("the Redis transport is up");
     }
 
-    /// For how long it was up, in milliseconds, if it was.
+    /// Marks the transport down. Returns its uptime in milliseconds, if it was up.
     fn go_down(&self) -> Option<u64> {
         let was_up = self.is_up.swap(false, Ordering::AcqRel);
         self.is_publishing.store(false, Ordering::Release);
@@ -362,8 +359,8 @@ impl Inner {
         self.metrics.unheard.inc_by(receivers.iter().filter(|receivers| **receivers == 0).count() as u64);
     }
 
-    /// A process that does not listen to its channel any more has ended, or has lost Redis. While Redis or this
-    /// connection is new, the others may only be late.
+    /// A channel without subscribers means that its process has exited or lost Redis. Shortly after Redis or this
+    /// connection starts, the process may simply not have subscribed yet.
     fn note_absent(&self, batch: &[Queued], receivers: &[u64], inbound: &dyn Inbound) {
         let now_ms = self.environment.monotonic_ms();
         let is_steady = now_ms.saturating_sub(self.since_ms.load(Ordering::Relaxed)) >= STEADY_MS;
@@ -376,7 +373,7 @@ impl Inner {
         }
     }
 
-    /// What is published next; nothing when nothing waits.
+    /// The next batch to publish; `None` if the queue is empty.
     fn next_batch(&self) -> Option<Vec<Queued>> {
         let mut queue = self.queue.lock();
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -386,13 +383,12 @@ impl Inner {
             batch.push(queued);
         }
         queue.bytes -= bytes;
-        // Under the lock, so that whoever sees the queue empty sees this too.
+        // Set under the lock, so that an empty queue is never seen with a stale flag.
         self.is_publishing.store(!batch.is_empty(), Ordering::Release);
         self.metrics.waits(queue.bytes);
         (!batch.is_empty()).then_some(batch)
     }
 
-    /// Takes a message of Redis.
     fn receive(&self, push: PushInfo, inbound: &dyn Inbound) {
         if push.kind != PushKind::Message {
             return;
@@ -413,7 +409,7 @@ impl Inner {
         }
     }
 
-    /// The frame, unless it is this process's own.
+    /// Opens an envelope. Returns `None` for this process's own frames.
     fn open(&self, channel: &[u8], envelope: Vec<u8>) -> Result<Option<Bytes>, Refused> {
         let channels = [&self.own, &self.all];
         let channel =
@@ -426,7 +422,7 @@ impl Inner {
     fn refuse(&self, refused: Refused) {
         self.metrics.refused(refused.reason());
         if refused == Refused::Repeated {
-            // What an old connection had under way may be overtaken by a new one.
+            // Expected after a reconnect: the new connection may overtake frames of the old one.
             return;
         }
         let now_ms = self.environment.monotonic_ms();

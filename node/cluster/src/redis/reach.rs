@@ -7,12 +7,12 @@ use std::collections::HashSet;
 
 use muster_protocol::base::node_key::NodeKey;
 
-/// What the counts of one connection say.
+/// Interprets the subscriber counts seen on one connection.
 #[derive(Debug, Default)]
 pub struct Reach {
-    /// Whether this server sees everybody who listens: of several each counts its own.
+    /// Whether the server is standalone, and so counts all subscribers.
     counts_all: bool,
-    /// Processes that were counted here: of one that never was, nothing is known.
+    /// Processes seen subscribed here. For any other, a count of zero proves nothing.
     reached: HashSet<NodeKey>,
 }
 

@@ -19,25 +19,22 @@ use muster_protocol::wire::websocket::decoder::DecoderLimits;
 /// The protocol handler of a connection.
 pub trait SocketHandler: Send + Sync + 'static {
     fn sink(&self) -> &Arc<Sink>;
-    /// When its peer was heard of.
+    /// Tracks when the peer was last active.
     fn life(&self) -> &Arc<PeerLiveness>;
-    /// Bounds of its messages.
+    /// Size limits for incoming messages.
     fn limits(&self) -> DecoderLimits;
-    /// Whether more should be read.
+    /// False while backpressure pauses reading.
     fn may_read(&self) -> bool;
-    /// Notes that bytes came.
+    /// Records that bytes were received.
     fn heard(&self);
-    /// Acts on a message.
-    ///
-    /// # Errors
-    /// It is none of this protocol, which closes the connection.
+    /// Handles a text message. An error is a protocol violation and closes the connection.
     fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str>;
-    /// The same of a binary one.
+    /// Like [`Self::take_text`], for a binary message.
     fn take_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str>;
-    /// The peer closes the connection, with these words.
+    /// Called when the peer sends a close frame.
     fn on_peer_close(&self, _code: Option<u16>, _reason: &str) {}
     fn close(&self, code: CloseCode, reason: &str);
-    /// The connection is over.
+    /// Called when the connection has ended.
     fn finish(&self);
 }
 

@@ -9,18 +9,11 @@ use parking_lot::Mutex;
 use rustls::ServerConnection;
 use tokio::net::TcpStream;
 
-/// A connection's bytes.
 pub trait Io: Send + Sync + 'static {
-    /// Reads what is there.
-    ///
-    /// # Errors
-    /// `WouldBlock` when nothing is; `Ok(0)` means the peer is done.
+    /// Returns `WouldBlock` if no data is available, and `Ok(0)` at end of stream.
     fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize>;
 
-    /// Writes what the kernel takes.
-    ///
-    /// # Errors
-    /// `WouldBlock` when it takes nothing.
+    /// Writes as much as the kernel accepts; returns `WouldBlock` if that is nothing.
     fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize>;
 
     /// Flushes buffered output; returns whether none is left.
@@ -33,10 +26,10 @@ pub trait Io: Send + Sync + 'static {
         false
     }
 
-    /// Says that nothing more will be written.
+    /// Shuts down the write side.
     fn shut(&self);
 
-    /// The socket below, for readiness.
+    /// The underlying socket, for readiness polling.
     fn tcp(&self) -> &TcpStream;
 }
 
@@ -65,12 +58,12 @@ impl Io for Plain {
 }
 
 fn shut_write(tcp: &TcpStream) {
-    // A peer that has gone needs no goodbye.
+    // The peer may already have disconnected.
     let _gone = socket2::SockRef::from(tcp).shutdown(std::net::Shutdown::Write);
 }
 
-/// A connection under TLS. The session is driven here rather than by a stream type, so that whoever has a frame can
-/// write it, as for a plain connection.
+/// A TLS connection. The session is driven here rather than by a stream type, so that any task can write a frame, as on
+/// a plain connection.
 pub struct Tls {
     tcp: TcpStream,
     session: Mutex<ServerConnection>,
@@ -78,11 +71,11 @@ pub struct Tls {
     holds_back: AtomicBool,
 }
 
-/// Bytes a TLS session holds that have not left.
+/// Bound on a TLS session's unsent bytes.
 const TLS_BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 impl Tls {
-    /// From a finished handshake.
+    /// The session must have completed its handshake.
     #[must_use]
     pub fn new(tcp: TcpStream, mut session: ServerConnection) -> Self {
         session.set_buffer_limit(Some(TLS_BUFFER_BYTES_MAX));
@@ -113,7 +106,7 @@ impl Io for Tls {
         loop {
             match session.reader().read(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // A peer that closes without saying so is as closed as one that does.
+                // Treat a missing `close_notify` as a normal end of stream.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
                 done => return done,
             }
@@ -145,7 +138,7 @@ impl Io for Tls {
     fn shut(&self) {
         let mut session = self.session.lock();
         session.send_close_notify();
-        // As for a plain connection: a peer that has gone needs no goodbye.
+        // The peer may already have disconnected.
         let _gone = self.push_out(&mut session);
         shut_write(&self.tcp);
     }

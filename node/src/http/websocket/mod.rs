@@ -21,9 +21,9 @@ use crate::http::peer::{OpenConnection, Place};
 
 /// Bytes read at a time, into a buffer that all connections of a thread share.
 const READ_BYTES: usize = 64 * 1024;
-/// Reads of one connection before others have their turn.
+/// Reads per connection before it yields.
 const READS_PER_TURN: usize = 2;
-/// How long the peer has to take what waits for it and to answer, once the connection closes.
+/// Time allowed for the peer to read queued output and answer the close frame.
 const LINGER: Duration = Duration::from_secs(2);
 
 thread_local! {
@@ -35,14 +35,14 @@ pub struct Connection<S: SocketHandler> {
     socket: Arc<S>,
     io: Arc<dyn Io>,
     decoder: Decoder,
-    /// Bytes of a frame that is not whole yet.
+    /// Bytes of an incomplete frame.
     pending: Vec<u8>,
-    /// Whether `pending` may hold whole messages, which wait until those before them are done.
+    /// Whether `pending` may hold complete messages, deferred until earlier ones are handled.
     held_up: bool,
-    /// Whether nothing is read because too much is in work or waits to be taken.
+    /// Whether reading is paused by backpressure: too many messages in flight, or too much queued output.
     choked: bool,
     phase: Phase,
-    /// Whether our side is shut.
+    /// Whether the write side is shut down.
     shut: bool,
     linger: Option<Pin<Box<Sleep>>>,
     _peer: (Place, Arc<OpenConnection>),
@@ -52,9 +52,9 @@ pub struct Connection<S: SocketHandler> {
 enum Phase {
     /// Messages go both ways.
     Open,
-    /// We have said goodbye, or are about to; what still comes is not looked at.
+    /// Our close frame is sent or queued; further messages are ignored.
     Closing,
-    /// The peer has said goodbye too.
+    /// The peer's close frame has arrived.
     PeerClosed,
 }
 
@@ -73,8 +73,8 @@ impl<S: SocketHandler> Future for Connection<S> {
 }
 
 impl<S: SocketHandler> Connection<S> {
-    /// A connection that has just been opened. `early` is what the peer sent right behind its handshake, and `peer`
-    /// what it holds as long as it is open.
+    /// `early` holds bytes that arrived right after the handshake. The guards in `peer` are held until the connection
+    /// closes.
     #[must_use]
     pub fn new(socket: Arc<S>, io: Arc<dyn Io>, early: &[u8], peer: (Place, Arc<OpenConnection>)) -> Self {
         let mut connection = Self {
@@ -93,12 +93,12 @@ impl<S: SocketHandler> Connection<S> {
         connection
     }
 
-    /// Writes and reads as much as can be; ready when the connection is over.
+    /// Writes and reads as much as possible. Ready when the connection has ended.
     fn turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let work = self.socket.sink().poll_work(context);
         match work {
             Work::Nothing => {}
-            // Written in the next turn, behind all that is ready to run.
+            // Yield, and write after the other runnable tasks have run.
             Work::Soon => context.waker().wake_by_ref(),
             Work::Now => {
                 if self.write(context).is_ready() {
@@ -106,7 +106,7 @@ impl<S: SocketHandler> Connection<S> {
                 }
             }
         }
-        // What the messages that are read now are answered leaves as one write.
+        // Batch the replies to this read into one write.
         self.socket.sink().cork();
         let over = self.read(context).is_ready();
         let answered = self.socket.sink().uncork();
@@ -115,7 +115,7 @@ impl<S: SocketHandler> Connection<S> {
             return Poll::Ready(());
         }
         if self.choked && self.socket.may_read() {
-            // It was its own answers that waited, and they have gone.
+            // The replies that paused reading have been flushed, so resume.
             context.waker().wake_by_ref();
         }
         if self.linger.is_none() && self.socket.sink().is_closed() {
@@ -174,7 +174,7 @@ impl<S: SocketHandler> Connection<S> {
             }
             if self.phase == Phase::Open && !self.socket.may_read() {
                 self.choked = true;
-                // Woken again when a message in work is done, or when the peer has taken what waits for it.
+                // Woken when an in-flight message completes or the peer drains its queue.
                 return Poll::Pending;
             }
             if self.held_up {
@@ -205,7 +205,7 @@ impl<S: SocketHandler> Connection<S> {
         Poll::Pending
     }
 
-    /// Acts on every whole message in what has come, and keeps the rest.
+    /// Handles all complete messages and buffers the remainder.
     fn take(&mut self, bytes: &mut [u8]) {
         if self.pending.is_empty() {
             let taken = self.messages(bytes);
@@ -223,7 +223,7 @@ impl<S: SocketHandler> Connection<S> {
         }
     }
 
-    /// Acts on the whole messages at the front; gives the bytes they took.
+    /// Handles the leading complete messages; returns the number of bytes consumed.
     fn messages(&mut self, bytes: &mut [u8]) -> usize {
         let mut at = 0;
         self.held_up = false;
@@ -232,7 +232,7 @@ impl<S: SocketHandler> Connection<S> {
             if self.phase != Phase::Open {
                 return bytes.len();
             }
-            // Asked for each: what one reading brings may be more than the peer is owed answers to.
+            // Checked per message, because a single read may exceed the backpressure limits.
             if !self.socket.may_read() {
                 self.held_up = true;
                 return at;

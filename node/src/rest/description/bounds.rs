@@ -3,8 +3,8 @@
 use muster_protocol::limits::Limits;
 use serde_json::{Map, Value, json};
 
-/// Fields of bodies: schema, field, bounds. A text is bounded in characters; where its limit is in bytes, no text with
-/// more characters fits.
+/// Bounds of body fields, as (schema, field, bounds). Lengths are in characters; a limit in bytes is a valid upper
+/// bound for those too.
 fn fields(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
     let text = |least: usize, most: usize| json!({ "minLength": least, "maxLength": most });
     let items = |most: usize| json!({ "maxItems": most });
@@ -61,7 +61,7 @@ pub fn add(document: &mut Value, limits: &Limits) {
     }
 }
 
-/// Puts bounds beside what a field says, and into its items what is said of those.
+/// Merges bounds into a field's schema, including its `items`.
 fn merge(field: &mut Map<String, Value>, bounds: Map<String, Value>) {
     for (name, value) in bounds {
         match (field.get_mut(&name), value) {

@@ -45,13 +45,13 @@ pub async fn known(
     }
 }
 
-/// What an agent shows of itself to the other peers.
+/// The agent's metadata, which other peers see.
 pub fn metadata(caller: &Caller) -> Option<Json> {
     let agent = caller.agent.as_ref()?;
     Some(Json::of(&Shown { name: &agent.name, capabilities: &agent.capabilities }))
 }
 
-/// What an agent may as a peer.
+/// An agent's permissions as a peer.
 pub fn grant(caller: &Caller, bound: &BoundApp) -> Option<Grant> {
     let peer = peer_of(caller.agent.as_ref()?.id);
     Some(Grant::of_agent(bound, &caller.principal, peer, metadata(caller)))

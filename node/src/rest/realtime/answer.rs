@@ -83,7 +83,7 @@ impl IntoResponse for RealtimeResponse {
     }
 }
 
-/// Refusals that others have written, in the form of these endpoints.
+/// Converts error responses from shared layers to the `/v1` format.
 pub fn in_its_form(response: Response<Body>) -> Response<Body> {
     let status = response.status();
     if response.extensions().get::<OwnForm>().is_some()

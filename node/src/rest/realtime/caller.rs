@@ -24,12 +24,11 @@ use crate::auth::Caller;
 use crate::http::credentials::shown_bearer;
 use crate::http::peer::Origin;
 
-/// Bytes of a body.
 const BODY_BYTES_MAX: usize = 32 * 1024;
-/// As whom a backend publishes that names nobody.
+/// The default sender when a backend publishes without a peer id.
 pub(super) const SERVER: &str = "server";
 
-/// Whoever shows a secret key, within its rate.
+/// A backend authenticated by a secret key, and within its rate limit.
 pub struct Backend {
     pub(super) known: KnownKey,
     pub(super) secret: String,
@@ -47,13 +46,13 @@ impl Backend {
     pub(super) fn may_on(&self, action: Action, channel: &str) -> Result<(), RealtimeError> {
         check_channel(channel)?;
         self.may(action)?;
-        // What stands for a topic of agents has endpoints of its own.
+        // Channels that map to agent topics have their own endpoints.
         let is_own = !self.known.app.is_bound || topic_of(channel, false)?.is_none();
         let is_allowed = is_own && self.known.key.channel_patterns.match_name(channel);
         if is_allowed { Ok(()) } else { Err(Problem::ChannelNotAuthorized.into()) }
     }
 
-    /// Checks as whom something is said, or who is let in.
+    /// Validates a peer id to publish as or issue a token for. In a bound app, agents' ids are reserved.
     pub(super) fn may_name(&self, peer: &str) -> Result<(), RealtimeError> {
         check_peer(peer)?;
         let is_reserved = self.known.app.is_bound && agent_of(peer).is_some();

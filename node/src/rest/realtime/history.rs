@@ -12,9 +12,9 @@ use super::answer::{Handled, RealtimeResponse, Refusals};
 use super::caller::{Backend, Named};
 use crate::rest::extract::State;
 
-/// Messages in one answer.
+/// Maximum messages per response.
 const MESSAGES_MAX: usize = 1_000;
-/// The same where nothing is said.
+/// Default messages per response.
 const MESSAGES: usize = 100;
 
 /// Which part of the messages.

@@ -16,11 +16,11 @@ use super::answer::{Handled, RealtimeResponse, Refusals};
 use super::caller::{Backend, Named, SERVER, read};
 use crate::rest::extract::State;
 
-/// Open questions in one answer.
+/// Maximum open questions per response.
 const OPEN_MAX: usize = 1_000;
-/// How long an answer is waited for, in milliseconds.
+/// Maximum wait for an answer.
 const WAIT_MS_MAX: u64 = 30_000;
-/// How long at once: a node that goes away does not wait on.
+/// The wait proceeds in steps of this length, so that it ends when the node drains.
 const STEP_MS: u64 = 1_000;
 
 fn question(Named(id): Named) -> Result<InterventionId, Problem> {

@@ -49,17 +49,17 @@ struct Entry {
     as_of: u64,
     rate: Rate,
     place: Place,
-    /// What the token tells its own peer.
+    /// Token metadata, sent to the token's holder.
     metadata: Option<Json>,
-    /// As whom it speaks beyond its app.
+    /// The peer's identity outside its app.
     principal: Option<Principal>,
 }
 
 /// Why a peer is rejected.
 enum NoEntry {
-    /// They are told by a close code.
+    /// Reported with a close code after the upgrade.
     Closed(CloseCode, &'static str),
-    /// The handshake fails: nobody knows yet.
+    /// The handshake fails, because the credential could not be checked.
     Refused(Refusal),
 }
 
@@ -75,7 +75,7 @@ impl From<Denied> for NoEntry {
     }
 }
 
-/// Answers a request to connect. Whoever is not let in is told once connected.
+/// Handles a WebSocket handshake. An invalid credential is reported after the upgrade.
 pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: peer::Peer) -> Response<Body> {
     let address = match check_opening(&app, &request, &peer) {
         Ok(address) => address,
@@ -107,7 +107,7 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: peer::
     }
 }
 
-/// What a client shows: by parameter, or in a header where it has one.
+/// The client's credential, from the query or else the bearer header.
 fn credential(query: &str, headers: &HeaderMap) -> Option<String> {
     let params = Params::parse(query).ok()?;
     let given = |name: &&str| params.text(name).map(without_wrapping).filter(|text| !text.is_empty());
@@ -118,7 +118,7 @@ async fn enter(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Res
     let credential = credential(query, headers).ok_or(Denied::Invalid)?;
     let id = match shown(&credential) {
         Some(Shown::Publishable(id)) => id,
-        // Secrets are for servers; what connects has a token.
+        // Secret keys are for backends; sockets use tokens.
         Some(Shown::Secret(..)) => return Err(Denied::Invalid.into()),
         None => match token::key_of(&credential) {
             Some(id) => id,
@@ -151,7 +151,7 @@ async fn enter(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Res
     settle(app, &known.app, grant, known.as_of, metadata, principal)
 }
 
-/// What the owner of an app that is bound to agents may read, whoever has a token that names it reads, too.
+/// In an app bound to agents, a token can read what the app's owner can, provided that the token names it.
 fn as_owner(known: &KnownKey, grant: &Grant) -> Principal {
     Principal {
         credential: CredentialId::from_bytes(*known.key.id.as_bytes()),
@@ -165,7 +165,7 @@ fn as_owner(known: &KnownKey, grant: &Grant) -> Principal {
     }
 }
 
-/// An agent shows its own credential, and is a peer of the app that it is bound to.
+/// Admits an agent, by its own credential, as a peer of the app it is bound to.
 async fn enter_as_agent(app: &App, credential: &str, from: IpAddr) -> Result<Entry, NoEntry> {
     let known = agents::known(app, credential, from, Scope::Connect).await.map_err(NoEntry::Refused)?;
     let (caller, bound) = known.ok_or(Denied::Invalid)?;
@@ -174,7 +174,7 @@ async fn enter_as_agent(app: &App, credential: &str, from: IpAddr) -> Result<Ent
     settle(app, &bound, grant, as_of, None, Some(caller.principal))
 }
 
-/// Keeps a place for whoever is let in.
+/// Reserves a connection slot for an admitted peer.
 fn settle(
     app: &App,
     of: &muster_protocol::realtime::app::App,

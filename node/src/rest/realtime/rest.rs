@@ -27,7 +27,7 @@ use super::{agents, token};
 use crate::rest::auth::open_session;
 use crate::rest::extract::State;
 
-/// How long a token lives unless it is said, in seconds.
+/// Default token lifetime, in seconds.
 const LIFETIME_S: i64 = 3_600;
 
 /// A token to sign.
@@ -117,7 +117,7 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
         metadata: request.metadata,
         peer_metadata: request.peer_metadata,
     };
-    // One that lets nobody in is refused now, not when its peer connects.
+    // Reject an unusable token now rather than when its peer connects.
     let checked = claims.clone().grant(backend.known.key.clone(), now);
     checked.map_err(|_| wrong("channels: 100 at most, one of them within the key's patterns"))?;
     let signed = token::sign(&claims, backend.known.key.name(), &backend.secret);
@@ -224,7 +224,7 @@ pub async fn publish(app: State, Named(channel): Named, asker: RealtimeCaller, b
     RealtimeResponse::new(&Published { channel, delivered, id: Some(id), seq: Some(seq), ts: Some(ts) })
 }
 
-/// Peers in one answer.
+/// Maximum peers per response.
 const PEERS_MAX: usize = 1_000;
 
 /// Which part of the peers.

@@ -5,16 +5,16 @@ use muster_protocol::base::ids::AppKeyId;
 use muster_protocol::realtime::app::named_by_token;
 use muster_protocol::realtime::grant::Claims;
 
-/// The key with which a token says that it is signed.
+/// The key id in a token's header, not yet verified.
 #[must_use]
 pub fn key_of(token: &str) -> Option<AppKeyId> {
     named_by_token(&decode_header(token).ok()?.kid?)
 }
 
-/// What a token says, if it is signed with this secret.
+/// The token's claims, if its signature is valid.
 #[must_use]
 pub fn verify(token: &str, secret: &str) -> Option<Claims> {
-    // The algorithm is ours to choose, not the token's. Times are checked with the rest of what it says.
+    // The algorithm is fixed, never taken from the token. Times are checked later, with the other claims.
     let mut validation = Validation::new(Algorithm::HS256);
     validation.required_spec_claims.clear();
     (validation.validate_exp, validation.validate_nbf, validation.validate_aud) = (false, false, false);

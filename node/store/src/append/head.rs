@@ -5,7 +5,7 @@ use muster_actors::ports::store::Append;
 /// The end of a task's log, and the epoch of its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// Of the last claim or, where it is newer, of the last writer.
+    /// The epoch of the last claim or the last writer, whichever is newer.
     pub epoch: u64,
     /// Seq of the last chunk.
     pub last_seq: u64,

@@ -22,7 +22,7 @@ impl<T> Queue<T> {
     pub async fn submit(&self, write: T) {
         let queue = self.0.lock().clone();
         if let Some(queue) = queue {
-            // One that could not be sent is dropped here.
+            // If the queue has closed, this drops the write.
             drop(queue.send(write).await);
         }
     }

@@ -74,15 +74,15 @@ const STORE: &[Step] = &[
     step!("31_work"),
 ];
 
-/// Of the figures in the embedded store, which are a database of their own.
+/// Migrations of the embedded analytics database, which is a separate file.
 const FIGURES: &[Step] = &[step!("figures_01", sqlite)];
 
 /// Key of the advisory lock held while migrating: `muster` in ASCII.
 const LOCK: i64 = 0x6d_75_73_74_65_72;
-/// How long a migration waits for a table, while everybody waits behind it. PostgreSQL ends its own vacuuming of one
-/// for it, but after a second (`deadlock_timeout`).
+/// How long a migration waits for a table lock, blocking other queries meanwhile. It exceeds the one second
+/// (`deadlock_timeout`) after which PostgreSQL cancels a conflicting autovacuum.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1500ms'";
-/// Pause before a migration that found a table in use is tried again: those who queued behind it have their turn.
+/// Delay before a migration is retried after a lock timeout, so that the queries it blocked can run.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// The SQL of the steps that apply to a dialect.
@@ -103,25 +103,16 @@ pub async fn migrate(sql: &Sql<'_>) -> Result<(), Failure> {
 }
 
 /// [`migrate`] for the embedded store.
-///
-/// # Errors
-/// As for [`migrate`].
 pub fn sqlite(database: &Embedded) -> StoreResult<()> {
     ready(migrate(&Sql::Sqlite(database)))
 }
 
-/// Brings the embedded database of the figures to the newest version.
-///
-/// # Errors
-/// As for [`migrate`].
+/// [`migrate`] for the embedded analytics database.
 pub fn figures(database: &Embedded) -> StoreResult<()> {
     ready(run(&Sql::Sqlite(database), &texts(FIGURES, Dialect::Sqlite)))
 }
 
-/// Says whether a database is an embedded store that this program can open.
-///
-/// # Errors
-/// It is none, or newer than this program.
+/// Fails if the database is not an embedded store, or its schema is newer than this program.
 pub fn check(connection: &Connection) -> StoreResult<()> {
     let version: usize =
         connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(sql_error)?;
@@ -143,7 +134,7 @@ fn check_version(current: usize, newest: usize) -> StoreResult<()> {
     Err(StoreError::Unavailable(problem))
 }
 
-/// Runs all of some texts that a database has not had.
+/// Applies all pending migrations.
 async fn run(sql: &Sql<'_>, texts: &[&str]) -> Result<(), Failure> {
     let mut is_waiting = false;
     loop {
@@ -163,12 +154,11 @@ async fn run(sql: &Sql<'_>, texts: &[&str]) -> Result<(), Failure> {
     }
 }
 
-/// Runs the next, if there is one.
+/// Applies the next pending migration, if any.
 async fn run_next(sql: &Sql<'_>, texts: &[&str]) -> Result<bool, Failure> {
     let begin = match sql.dialect() {
         Dialect::Sqlite => "BEGIN IMMEDIATE",
-        // A migration, and waiting for that of another node, takes as long as it takes: cut off, it would begin anew
-        // each time.
+        // No timeout for a migration, or for waiting on another node's: one that timed out would restart forever.
         Dialect::Postgres => "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0",
     };
     sql.batch(begin).await?;
@@ -195,14 +185,14 @@ async fn run_locked(sql: &Sql<'_>, texts: &[&str]) -> Result<Option<usize>, Fail
     Ok(Some(reached))
 }
 
-/// Which version a database has, of which nobody else makes another until the transaction ends.
+/// Reads the schema version and locks out other migrations until the transaction ends.
 async fn version(sql: &Sql<'_>) -> Result<usize, Failure> {
     if sql.dialect() == Dialect::Sqlite {
         return sql.one("PRAGMA user_version", &[], |row| row.take()).await;
     }
     sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK]).await?;
     sql.batch(LOCK_TIMEOUT).await?;
-    // Who may not make tables can still work with those that are there.
+    // Checked first, so that a role without the CREATE privilege can use an existing schema.
     if sql.count("SELECT count(to_regclass('muster_schema'))", &[]).await? == 0 {
         let make =
             "CREATE TABLE muster_schema (version bigint PRIMARY KEY, at timestamptz NOT NULL DEFAULT now())";

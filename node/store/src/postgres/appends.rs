@@ -22,15 +22,15 @@ use crate::append::queue::{BATCH_LINGER, Queue};
 use crate::sql::postgres::pool::Pool;
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Tasks that append, each over a connection of its own.
+/// Number of appender tasks, each with its own connection.
 pub const APPENDERS: usize = 4;
-/// Bytes of one transaction, as [`Append::weight`] counts them; one append may be more.
+/// Bytes per transaction, measured by [`Append::weight`]; a single append may exceed it.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// What waits for an appender.
+/// An entry in an appender's queue.
 enum Waiting {
     Append(Append, AppendAnswer),
-    /// Told when everything before is done.
+    /// A barrier: signalled when all earlier entries are done.
     Settled(oneshot::Sender<()>),
 }
 
@@ -78,15 +78,12 @@ impl Appends {
         Self { queues, workers: Mutex::new(workers) }
     }
 
-    /// Queues an append, waiting for a place.
+    /// Queues an append, waiting for capacity.
     pub async fn append(&self, append: Append, done: AppendAnswer) {
         self.queue(append.task).submit(Waiting::Append(append, done)).await;
     }
 
-    /// Waits until every append to that stream that was asked for before is done.
-    ///
-    /// # Errors
-    /// The store is closed.
+    /// Waits for all appends already queued for the task. Fails if the store is closed.
     pub async fn settle(&self, task: TaskId) -> StoreResult<()> {
         let (tell, told) = oneshot::channel();
         self.queue(task).submit(Waiting::Settled(tell)).await;
@@ -184,7 +181,7 @@ impl Appender {
                 }
                 Err(error) => Err(error.clone()),
             };
-            // Whoever is told may fail; the others are told, and the appender goes on.
+            // A panicking callback must not affect the other callbacks or the appender.
             if catch_unwind(AssertUnwindSafe(|| answer.give(result))).is_err() {
                 tracing::error!("an append's completion callback panicked");
             }
@@ -195,21 +192,21 @@ impl Appender {
     }
 }
 
-/// Appends to many streams in one transaction. A refusal concerns one append alone.
+/// Appends to many streams in one transaction. A rejected append does not affect the others.
 async fn append_all(
     sql: &Sql<'_>,
     appends: &[Append],
     begin_tasks: BeginTasks,
 ) -> Result<Vec<StoreResult<()>>, Failure> {
     let streams: BTreeSet<TaskId> = appends.iter().map(|append| append.task).collect();
-    // All nodes lock in this order, so that none waits for another in a circle.
+    // All nodes lock in this order, to avoid deadlocks.
     let lock = "SELECT task, epoch, last_seq, closed FROM streams WHERE task = ANY(?1) ORDER BY task FOR NO KEY UPDATE";
     let read = |row: &mut Row<'_>| {
         Ok((row.take()?, Head { epoch: row.take()?, last_seq: row.take()?, closed: row.take()? }))
     };
     let streams = [Value::ids(streams)];
-    // Sent together. Keys that are looked up before the lock is had are no staler for that: whoever owned a stream
-    // before had stored everything by the time of the claim.
+    // Pipelined. Reading keys before the lock is held is safe, because the previous owner's writes were all committed
+    // by the time of the claim.
     let (heads, taken) = try_join(sql.many(lock, &streams, read), taken_keys(sql, appends)).await?;
     let heads: HashMap<TaskId, Head> = heads.into_iter().collect();
     let mut verdict = AppendPlan::of(appends, &heads, &taken, &HashMap::new());
@@ -250,12 +247,12 @@ async fn taken_keys(sql: &Sql<'_>, appends: &[Append]) -> Result<HashSet<(TaskId
     Ok(found.into_iter().collect())
 }
 
-/// What becomes of each append.
+/// Which appends of a batch are accepted, and the resulting changes.
 struct AppendPlan {
     results: Vec<StoreResult<()>>,
-    /// Places of the appends that begin their task.
+    /// Indexes of the appends that start their task.
     begun: Vec<usize>,
-    /// Where the streams end afterwards, of those that grow.
+    /// The new last seq of each stream that grows.
     ends: HashMap<TaskId, u64>,
     /// Streams that get their first chunk.
     firsts: Vec<TaskId>,
@@ -292,14 +289,14 @@ impl AppendPlan {
         keys: &mut HashSet<(TaskId, &'a str)>,
     ) -> StoreResult<()> {
         let last_seq = self.ends.get(&append.task).copied().unwrap_or(head.last_seq);
-        // A claim stands in its row before anybody writes under it, so an epoch that is not there is nobody's.
+        // A claim is stored before any write under it, so any other epoch is invalid.
         if append.epoch != head.epoch || !(Head { last_seq, ..*head }).admits(append) {
             return Err(StoreError::Fenced);
         }
         let mut own = HashSet::new();
         for key in append.chunks.iter().filter_map(|chunk| chunk.idempotency_key.as_deref()) {
             let known = keys.contains(&(append.task, key)) || taken.contains(&(append.task, key.to_owned()));
-            // Another writer gave it out: this one is not the owner any more.
+            // Another writer used the key, so this one has lost ownership.
             if known || !own.insert((append.task, key)) {
                 return Err(StoreError::Fenced);
             }

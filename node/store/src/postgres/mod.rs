@@ -32,7 +32,7 @@ use crate::sql::{Failure, Sql};
 
 pub struct Database {
     pool: Arc<Pool>,
-    /// Connections of the appenders: chunks do not wait for those who read.
+    /// A separate pool, so that appends do not wait for readers.
     append_pool: Arc<Pool>,
     pub(crate) appends: Appends,
     shared: Shared,
@@ -48,10 +48,10 @@ struct PoolSizes {
 }
 
 impl PoolSizes {
-    /// Together they are as many as the setting says.
+    /// The sizes add up to `limits.store_connections_max`.
     fn of(limits: &Limits) -> Self {
         let all = limits.store_connections_max;
-        // With fewer than this there is little left for calls.
+        // With a small limit, leave more connections for ordinary calls.
         let figures = if all > APPENDERS + 3 { 2 } else { 1 };
         let appends = APPENDERS.min(all.saturating_sub(figures + 1)).max(1);
         Self { calls: all.saturating_sub(figures + appends).max(1), appends, figures }
@@ -59,7 +59,7 @@ impl PoolSizes {
 }
 
 impl Database {
-    /// Connects, and brings it to the newest version.
+    /// Connects and migrates the schema.
     pub(crate) async fn open(
         url: &str,
         tls_ca: Option<&Path>,
@@ -74,7 +74,7 @@ impl Database {
         reached.map_err(|error| privileges::explained(error, &target.config))?;
         let migrated = pool.once(|c| async move { migrate(&Sql::Postgres(&c)).await }).await;
         migrated.map_err(|error| privileges::explained(error, &target.config))?;
-        // With some chance in it: a standby that takes over may not have heard of the last number.
+        // Partly random, because a promoted standby may have missed the last sequence value.
         let life = "SELECT nextval('writers') << 20 | floor(random() * 1048576)::bigint";
         shared.tickets.begin_life(pool.read(|c| async move { c.count(life, &[]).await }).await?);
         let append_pool = Arc::new(Pool::new(&target, shares.appends, shared.clone(), limits)?);
@@ -82,7 +82,7 @@ impl Database {
         Ok(Self { pool, append_pool, appends, shared, target })
     }
 
-    /// Connections for the figures.
+    /// Creates the analytics connection pool.
     pub(crate) fn figures(&self, limits: &Limits) -> StoreResult<Arc<Pool>> {
         Pool::new(&self.target, PoolSizes::of(limits).figures, self.shared.clone(), limits).map(Arc::new)
     }
@@ -95,7 +95,7 @@ impl Database {
         self.pool.read(|c| async move { run(&Sql::Postgres(&c)).await }).await
     }
 
-    /// Runs a transaction, once.
+    /// Runs a transaction, which is applied at most once.
     pub(crate) async fn write<T, F>(&self, run: F) -> StoreResult<T>
     where
         F: AsyncFn(&Sql<'_>) -> Result<T, Failure>,
@@ -104,7 +104,7 @@ impl Database {
         self.pool.write(|c| async move { run(&Sql::Postgres(&c)).await }).await
     }
 
-    /// Forgets the tickets of writes for whose outcome nobody asks any more.
+    /// Deletes the tickets of this writer's settled writes, and all tickets older than a day.
     pub(crate) async fn purge_tickets(&self) -> StoreResult<()> {
         let (writer, settled) = self.shared.tickets.settled();
         let purge = "DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";

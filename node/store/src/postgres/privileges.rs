@@ -37,7 +37,7 @@ fn advice(text: &str, role: &str, database: &str) -> String {
              {role}; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {role}"
         );
     }
-    // The server's language may be any; the schema's name comes last in most.
+    // The message may be localized; in most languages the schema name comes last.
     let schema =
         message.rsplit(' ').next().map_or("public", |name| name.trim_matches(['"', '»', '«', '„', '“']));
     format!(

@@ -7,11 +7,11 @@ use tokio_postgres::error::SqlState;
 #[derive(Debug)]
 pub enum Failure {
     Refused(StoreError),
-    /// In PostgreSQL, or on the way to it.
+    /// A PostgreSQL server or connection error.
     Sql(tokio_postgres::Error),
-    /// No connection could be had just now.
+    /// No connection was available.
     NoConnection(String),
-    /// A statement was not answered long after the server should have ended it.
+    /// No reply arrived, well after the server's statement timeout.
     NoAnswer,
 }
 
@@ -39,7 +39,7 @@ impl From<Failure> for StoreError {
     }
 }
 
-/// What an error says; the parameters of the statement are not in it.
+/// The error's message, without the statement's parameters.
 fn text_of(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("{} ({})", error.message(), error.code().code()),

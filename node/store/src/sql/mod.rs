@@ -40,7 +40,6 @@ pub enum Dialect {
 /// A connection for the duration of one store call. Writes run in a transaction.
 #[derive(Clone, Copy)]
 pub enum Sql<'a> {
-    /// To the embedded store.
     Sqlite(&'a Embedded),
     Postgres(&'a Lease),
 }
@@ -54,7 +53,7 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs a statement; gives how many rows it changed.
+    /// Runs a statement; returns the number of changed rows.
     pub async fn execute(&self, sql: &str, values: &[Value<'_>]) -> Result<usize, Failure> {
         match self {
             Self::Sqlite(connection) => connection.execute(&statement::for_sqlite(sql), values),
@@ -74,10 +73,7 @@ impl Sql<'_> {
         }
     }
 
-    /// All rows of a query.
-    ///
-    /// # Errors
-    /// It failed, or a row is not what it should be.
+    /// All rows of a query. Fails if any row cannot be decoded.
     pub async fn many<T>(
         &self,
         sql: &str,
@@ -126,10 +122,7 @@ impl Sql<'_> {
         Ok(self.many(sql, values, read).await?.into_iter().next())
     }
 
-    /// The first row of a query.
-    ///
-    /// # Errors
-    /// As for [`Self::many`], or there is none: not found.
+    /// The first row of a query; `NotFound` if there is none.
     pub async fn one<T>(
         &self,
         sql: &str,
@@ -139,20 +132,17 @@ impl Sql<'_> {
         self.optional(sql, values, read).await?.ok_or(Failure::Refused(StoreError::NotFound))
     }
 
-    /// A query that gives one number.
-    ///
-    /// # Errors
-    /// As for [`Self::one`].
+    /// Like [`Self::one`], for a query that returns a single number.
     pub async fn count(&self, sql: &str, values: &[Value<'_>]) -> Result<u64, Failure> {
         self.one(sql, values, |row| row.take()).await
     }
 
-    /// Whether a query gives a row.
+    /// Whether a query returns any row.
     pub async fn exists(&self, sql: &str, values: &[Value<'_>]) -> Result<bool, Failure> {
         Ok(self.optional(sql, values, |_| Ok(())).await?.is_some())
     }
 
-    /// Locks the rows of a query until the transaction ends. Without other writers there is nothing to do.
+    /// Locks the rows of a query until the transaction ends. A no-op in SQLite, which has a single writer.
     pub async fn lock(&self, sql: &str, values: &[Value<'_>]) -> Result<(), Failure> {
         match self {
             Self::Sqlite(_) => Ok(()),
@@ -178,9 +168,8 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs an `INSERT … ON CONFLICT … DO NOTHING` for each row of values, the first of which is its id; says of each
-    /// whether it was inserted. SQLite counts: for `RETURNING` it would note what to undo, which takes half as long
-    /// again.
+    /// Runs an `INSERT … ON CONFLICT … DO NOTHING` for each row, whose first value is its id, and returns whether each
+    /// was inserted. SQLite uses the change count, because `RETURNING` needs a statement journal and takes 50% longer.
     pub async fn each_new(&self, insert: &str, rows: &[Vec<Value<'_>>]) -> Result<Vec<bool>, Failure> {
         if let Self::Sqlite(connection) = self {
             let insert = statement::for_sqlite(insert);
@@ -192,7 +181,7 @@ impl Sql<'_> {
         Ok(rows.iter().map(|row| matches!(row.first(), Some(Value::Id(id)) if new.contains(id))).collect())
     }
 
-    /// The same as [`Self::each`], and reads what the statement is `RETURNING`, or what a `SELECT` finds for each.
+    /// Like [`Self::each`], but reads the rows produced by `RETURNING`, or by a `SELECT`.
     pub async fn each_returning<T>(
         &self,
         sql: &str,
@@ -218,8 +207,8 @@ impl Sql<'_> {
     }
 }
 
-/// A statement for many rows at once, and their values column by column. The types of these are those of the statement
-/// for one.
+/// Rewrites a single-row statement for many rows and transposes the values into columns. The column types come from the
+/// single-row statement.
 async fn for_rows<'a>(
     connection: &Lease,
     sql: &str,

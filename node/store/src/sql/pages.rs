@@ -10,7 +10,7 @@ where
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// Rows of a page to ask for: one more than wanted shows whether there are more.
+/// Rows to fetch for a page: the extra one shows whether another page follows.
 #[must_use]
 pub fn page_rows(request: &PageRequest) -> i64 {
     whole(request.limit).saturating_add(1)
@@ -42,13 +42,13 @@ pub fn place_bytes(seq: u64) -> [u8; 16] {
     u128::from(seq).to_be_bytes()
 }
 
-/// Newest first: places below the cursor.
+/// Newest first: seqs below the cursor.
 #[must_use]
 pub fn place_after(request: &PageRequest) -> i64 {
     request.after.map_or(i64::MAX, |after| whole(u128::from_be_bytes(after)))
 }
 
-/// The marks of a statement's first values: `?1, ?2, …` for so many columns.
+/// The parameter list `?1, ?2, …`, with one entry per column.
 #[must_use]
 pub fn marks(columns: &str) -> String {
     let numbers = 1..=columns.split(',').count();

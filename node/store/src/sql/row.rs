@@ -16,26 +16,19 @@ use super::Failure;
 
 /// A row, and which column is read next.
 pub enum Row<'r> {
-    /// Of the embedded store.
-    Sqlite {
-        row: &'r rusqlite::Row<'r>,
-        next: usize,
-    },
-    Postgres {
-        row: &'r tokio_postgres::Row,
-        next: usize,
-    },
+    Sqlite { row: &'r rusqlite::Row<'r>, next: usize },
+    Postgres { row: &'r tokio_postgres::Row, next: usize },
 }
 
-/// What a column holds.
+/// A column value.
 #[derive(Clone, Copy, Debug)]
 pub enum Cell<'r> {
     Null,
-    /// A whole number, or yes and no as 1 and 0.
+    /// An integer, or a boolean as 1 or 0.
     Int(i64),
     Real(f64),
     Text(&'r str),
-    /// Bytes, an id too.
+    /// Also used for ids.
     Bytes(&'r [u8]),
 }
 
@@ -64,7 +57,7 @@ impl<'r> FromSql<'r> for Cell<'r> {
     }
 }
 
-/// A row that this program did not write.
+/// The error for a row that cannot be decoded.
 #[must_use]
 pub fn broken() -> Failure {
     StoreError::Unavailable("a row of the database is damaged, or of a newer version".into()).into()
@@ -92,34 +85,25 @@ impl<'r> Row<'r> {
         }
     }
 
-    /// The next column.
-    ///
-    /// # Errors
-    /// It is none of that type.
+    /// Reads the next column. Fails on a type mismatch.
     pub fn take<T: Column<'r>>(&mut self) -> Result<T, Failure> {
         T::from_cell(self.cell()?).ok_or_else(broken)
     }
 
-    /// The next column, which is the name of something.
-    ///
-    /// # Errors
-    /// It is none.
+    /// Reads the next column as a name. Fails if `parse` does not recognise it.
     pub fn named<T>(&mut self, parse: impl FnOnce(&str) -> Option<T>) -> Result<T, Failure> {
         parse(self.take()?).ok_or_else(broken)
     }
 
-    /// The next column, which is a document.
-    ///
-    /// # Errors
-    /// It is none of that form.
+    /// Deserializes the next column from JSON.
     pub fn document<T: DeserializeOwned>(&mut self) -> Result<T, Failure> {
         serde_json::from_str(self.take()?).map_err(|_| broken())
     }
 }
 
-/// What a column can be read as.
+/// A type that can be read from a column.
 pub trait Column<'r>: Sized {
-    /// Reads it; none: it holds something else.
+    /// `None` on a type mismatch.
     fn from_cell(cell: Cell<'r>) -> Option<Self>;
 }
 
@@ -158,14 +142,14 @@ impl Column<'_> for f64 {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
         match cell {
             Cell::Real(number) => Some(number),
-            // A sum of nothing.
+            // The sum of no rows may be an integer zero.
             Cell::Int(0) => Some(0.0),
             _ => None,
         }
     }
 }
 
-/// PostgreSQL's text cannot hold U+0000: what agents say stands in columns of bytes there.
+/// Also reads `bytea`, in which PostgreSQL stores agents' text because its `text` cannot hold U+0000.
 impl<'r> Column<'r> for &'r str {
     fn from_cell(cell: Cell<'r>) -> Option<Self> {
         match cell {

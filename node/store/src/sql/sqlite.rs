@@ -6,11 +6,11 @@ use rusqlite::Connection;
 
 use super::{Failure, Row, Value};
 
-/// A connection. One thread at a time has it, for as long as a call lasts, and takes it again for each statement.
+/// A SQLite connection. The lock is reentrant: a thread holds it for a whole call, and again for each statement.
 pub struct Embedded(ReentrantMutex<Connection>);
 
 impl Embedded {
-    /// A connection that is configured.
+    /// The connection must already be configured.
     #[must_use]
     pub const fn new(connection: Connection) -> Self {
         Self(ReentrantMutex::new(connection))
@@ -20,14 +20,14 @@ impl Embedded {
         self.0.lock()
     }
 
-    /// Runs a statement; gives how many rows it changed.
+    /// Runs a statement; returns the number of changed rows.
     pub(crate) fn execute(&self, sql: &str, values: &[Value<'_>]) -> Result<usize, Failure> {
         let connection = self.lock();
         let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
         Ok(statement.execute(rusqlite::params_from_iter(values)).map_err(sql_error)?)
     }
 
-    /// The rows of a query, as long as `is_wanted` says that of what was read.
+    /// Reads a query's rows while `is_wanted` returns true.
     pub(crate) fn many<T>(
         &self,
         sql: &str,
@@ -50,7 +50,7 @@ impl Embedded {
     }
 }
 
-/// What an error of SQLite means.
+/// Maps a SQLite error to a store error.
 pub(crate) fn sql_error(error: rusqlite::Error) -> StoreError {
     match &error {
         rusqlite::Error::QueryReturnedNoRows => StoreError::NotFound,

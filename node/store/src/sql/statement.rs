@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 use parking_lot::RwLock;
 use tokio_postgres::types::Type;
 
-/// Statements that are kept as they were made; there are not so many.
+/// Bound on cached translations; more than the store has statements.
 const KEPT_MAX: usize = 4_096;
 
 type Kept = LazyLock<RwLock<HashMap<String, Arc<str>>>>;
@@ -31,7 +31,6 @@ fn kept(kept: &Kept, sql: &str, make: impl FnOnce(&str) -> String) -> Arc<str> {
     made
 }
 
-/// For the embedded store.
 pub fn for_sqlite(sql: &str) -> Arc<str> {
     kept(&SQLITE, sql, sqlite_text)
 }
@@ -40,12 +39,12 @@ pub fn for_postgres(sql: &str) -> Arc<str> {
     kept(&POSTGRES, sql, |sql| with_marks(&without_hints(&on_one_line(sql)), "$"))
 }
 
-/// For PostgreSQL, to be run for many rows of values of these types, which it is given as arrays.
+/// Rewrites a statement for PostgreSQL to take many rows, as one array of each of `types`.
 pub fn for_rows(sql: &str, types: &[Type]) -> Arc<str> {
     kept(&ROWS, sql, |sql| rows_text(sql, types))
 }
 
-/// What others call it there.
+/// Replacements from PostgreSQL to SQLite syntax.
 const IN_SQLITE: &[(&str, &str)] = &[
     ("greatest(", "max("),
     ("least(", "min("),
@@ -53,7 +52,7 @@ const IN_SQLITE: &[(&str, &str)] = &[
     ("ctid", "rowid"),
     ("= ANY(", "IN rarray("),
     ("<> ALL(", "NOT IN rarray("),
-    // The conditions of indexes are compared letter by letter.
+    // SQLite matches the conditions of partial indexes literally.
     ("= true", "= 1"),
     ("= false", "= 0"),
 ];
@@ -63,7 +62,7 @@ fn sqlite_text(sql: &str) -> String {
     IN_SQLITE.iter().fold(text, |text, (there, here)| text.replace(there, here))
 }
 
-/// With one space wherever there is any.
+/// Collapses whitespace to single spaces.
 fn on_one_line(sql: &str) -> String {
     sql.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -72,7 +71,7 @@ fn is_word(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || letter == '_'
 }
 
-/// Without `::bigint` and `::uuid[]`.
+/// Removes casts such as `::bigint` and `::uuid[]`.
 fn without_casts(sql: &str) -> String {
     let mut parts = sql.split("::");
     let mut text = parts.next().unwrap_or_default().to_owned();
@@ -83,7 +82,7 @@ fn without_casts(sql: &str) -> String {
     text
 }
 
-/// Without what locks the rows of a query.
+/// Removes row-locking clauses such as `FOR UPDATE`.
 fn without_locks(sql: &str) -> String {
     let mut parts = sql.split(" FOR ");
     let mut text = parts.next().unwrap_or_default().to_owned();
@@ -102,14 +101,14 @@ fn without_locks(sql: &str) -> String {
     text
 }
 
-/// With a query in place of the array that PostgreSQL makes of one, so that it runs it once.
+/// Rewrites `= ANY(ARRAY(query))`, which makes PostgreSQL run the subquery once, to `IN (query)`.
 fn without_arrays(sql: &str) -> String {
     let Some((before, rest)) = sql.split_once("= ANY(ARRAY(") else { return sql.to_owned() };
     let (query, then) = rest.split_at(end_of_list(rest));
     format!("{before}IN ({}{}", without_arrays(query), without_arrays(&then[1..]))
 }
 
-/// Without `INDEXED BY` and the index.
+/// Removes `INDEXED BY` hints.
 fn without_hints(sql: &str) -> String {
     let mut parts = sql.split(" INDEXED BY ");
     let mut text = parts.next().unwrap_or_default().to_owned();
@@ -117,7 +116,7 @@ fn without_hints(sql: &str) -> String {
     text
 }
 
-/// With another mark in front of the numbers of values.
+/// Replaces the `?` prefix of parameters.
 fn with_marks(sql: &str, mark: &str) -> String {
     sql.replace('?', mark)
 }
@@ -126,7 +125,7 @@ fn rows_text(sql: &str, types: &[Type]) -> String {
     let (mut arrays, mut names) = (String::new(), String::new());
     for (index, kind) in types.iter().enumerate() {
         let (comma, number) = (if index == 0 { "" } else { ", " }, index + 1);
-        // Writing to text does not fail.
+        // Writing into a String cannot fail.
         let _written = write!(arrays, "{comma}${number}::{}[]", kind.name());
         let _written = write!(names, "{comma}c{number}");
     }
@@ -144,7 +143,7 @@ fn rows_text(sql: &str, types: &[Type]) -> String {
     format!("{before} {from} unnest({arrays}) AS x ({names}){condition}")
 }
 
-/// Where the bracket closes that was opened before.
+/// The offset of the bracket that closes one opened before `text`.
 fn end_of_list(text: &str) -> usize {
     let mut depth = 1;
     let end = text.char_indices().find(|(_, letter)| {
@@ -158,7 +157,7 @@ fn end_of_list(text: &str) -> usize {
     end.map_or(text.len() - 1, |(at, _)| at)
 }
 
-/// Where the statement's own condition begins.
+/// The offset of the top-level `WHERE` clause.
 fn condition_at(sql: &str) -> usize {
     let depth = |at: usize| {
         let before = &sql[..at];

@@ -11,29 +11,27 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use tokio_postgres::types::private::BytesMut;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 
-/// A value. Where PostgreSQL's column is of a narrower type, or of bytes instead of text, it is written as that.
+/// A statement parameter. In PostgreSQL it is converted to the column's type: a narrower number, or bytes for text.
 #[derive(Clone, Debug)]
 pub enum Value<'a> {
-    /// None.
     Null,
     Int(i64),
     Real(f64),
     Bool(bool),
     Text(Cow<'a, str>),
-    /// Bytes.
     Bytes(Cow<'a, [u8]>),
     Id([u8; 16]),
     /// Ids, for `= ANY(?1)`.
     Ids(Vec<[u8; 16]>),
-    /// Numbers, for the same.
+    /// Integers, for `= ANY(?1)`.
     Ints(Vec<i64>),
-    /// Texts, for the same.
+    /// Strings, for `= ANY(?1)`.
     Texts(Vec<&'a str>),
-    /// A column of rows, for a statement that takes many.
+    /// One column of many rows, for a multi-row statement.
     Column(&'a [Vec<Self>], usize),
 }
 
-/// The values of a statement, in their order.
+/// Builds a statement's parameter array.
 macro_rules! values {
     ($($value:expr),* $(,)?) => {
         [$($crate::sql::Value::from($value)),*]
@@ -228,7 +226,7 @@ impl ToSql for Value<'_> {
         }
     }
 
-    /// Each is for its column; one that is not fails when it is written, or in PostgreSQL.
+    /// A type mismatch is detected later, during encoding or by PostgreSQL.
     fn accepts(_: &Type) -> bool {
         true
     }
@@ -236,7 +234,7 @@ impl ToSql for Value<'_> {
     to_sql_checked!();
 }
 
-/// As they are handed to PostgreSQL.
+/// Converts to tokio-postgres parameters.
 pub(super) fn borrowed<'a>(values: &'a [Value<'a>]) -> Vec<&'a (dyn ToSql + Sync)> {
     values.iter().map(|value| value as &(dyn ToSql + Sync)).collect()
 }

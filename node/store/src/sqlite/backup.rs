@@ -18,7 +18,7 @@ use super::folder::{self, FIGURES, LOCK, STORE};
 use crate::migrations;
 use crate::sql::sqlite::sql_error;
 
-/// Bytes of a piece of the figures.
+/// The analytics database is stored in pieces of this size.
 const PIECE_BYTES: usize = 1024 * 1024;
 
 fn failed<'a>(what: &'a str, path: &'a Path) -> impl FnOnce(Error) -> StoreError + 'a {
@@ -29,8 +29,8 @@ fn refused(problem: String) -> StoreError {
     StoreError::Unavailable(problem)
 }
 
-/// What is wrong, without the words that a node says of its own store: here it is mostly a file that somebody has
-/// named.
+/// The error's message without the "unavailable" prefix, which suits a node's store but not a file named by the
+/// operator.
 pub fn problem(error: StoreError) -> String {
     match error {
         StoreError::Unavailable(problem) => problem,
@@ -38,22 +38,20 @@ pub fn problem(error: StoreError) -> String {
     }
 }
 
-/// The file beside another in which it is made.
+/// The path with a suffix appended.
 fn beside(path: &Path, end: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(end);
     name.into()
 }
 
-/// Whether a file holds something.
+/// Whether the file exists and is not empty.
 fn is_full(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.len() > 0)
 }
 
-/// Copies the store of a folder into a file; `replace` allows one to be there.
-///
-/// # Errors
-/// There is no store, the file is there, or it cannot be written whole.
+/// Backs up a folder's store to a file. Fails if there is no store, the file exists and `replace` is not set, or it
+/// cannot be written completely.
 pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
     let store = folder.join(STORE);
     if !is_full(&store) {
@@ -79,10 +77,10 @@ fn same_file(one: &Path, other: &Path) -> bool {
     matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
 }
 
-/// A file that is being made. It goes unless it becomes whole.
+/// A file being written. It is deleted on drop unless completed.
 struct Partial {
     path: PathBuf,
-    /// Held as long: two that make the same file would mix it up.
+    /// Prevents two processes from writing the same file.
     lock: File,
 }
 
@@ -92,7 +90,7 @@ impl Partial {
         if lock.try_lock().is_err() {
             return Err(refused(format!("{} is being written by another process", path.display())));
         }
-        // What a process left that was killed.
+        // Discard anything left by a killed process.
         lock.set_len(0).map_err(failed("write", &path))?;
         Ok(Self { path, lock })
     }
@@ -107,12 +105,12 @@ impl Partial {
 
 impl Drop for Partial {
     fn drop(&mut self) {
-        // Once it is whole it has another name.
+        // A completed file has been renamed, so this does not remove it.
         let _renamed = std::fs::remove_file(&self.path);
     }
 }
 
-/// A database as it is in one moment, into an empty file.
+/// Writes a consistent snapshot of a database to an empty file.
 fn copy(from: &Path, to: &Path) -> StoreResult<()> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let failed = |error: rusqlite::Error| refused(format!("cannot copy {}: {error}", from.display()));
@@ -145,7 +143,7 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
     transaction.commit().map_err(sql_error)
 }
 
-/// A database that nobody else has, and that is thrown away if this fails: without a journal.
+/// Opens a private database without a journal, since it is discarded on failure.
 fn scratch(path: &Path) -> StoreResult<Connection> {
     let connection = Connection::open(path).map_err(sql_error)?;
     connection.pragma_update(None, "journal_mode", "OFF").map_err(sql_error)?;
@@ -153,7 +151,7 @@ fn scratch(path: &Path) -> StoreResult<Connection> {
     Ok(connection)
 }
 
-/// Reads all of a database and says what does not fit together.
+/// Runs SQLite's integrity check.
 fn check(path: &Path) -> StoreResult<()> {
     let connection = Connection::open(path).map_err(sql_error)?;
     let found: String =
@@ -161,10 +159,8 @@ fn check(path: &Path) -> StoreResult<()> {
     if found == "ok" { Ok(()) } else { Err(refused(format!("{} is damaged: {found}", path.display()))) }
 }
 
-/// Puts the store of a backup into a folder that no node works on; `replace` allows a store to be there.
-///
-/// # Errors
-/// The file is no whole backup, or of a newer version; the folder is in use, holds a store, or cannot be written.
+/// Restores a backup into a folder. Fails if the backup is incomplete or too new, or if the folder is in use, is not
+/// writable, or holds a store and `replace` is not set.
 pub fn restore(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
     if !file.exists() {
         return Err(refused(format!("there is no file {}", file.display())));
@@ -190,7 +186,7 @@ pub fn restore(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
     let with_figures = Partial::new(beside(&figures, ".partial"))?;
     take_out(&connection, &with_figures)?;
     connection.close().map_err(|(_, error)| sql_error(error))?;
-    // Makes the files that are missing: not before there is something to put there.
+    // This creates missing files, so it waits until the restored data is ready.
     folder::protect(folder, true)?;
     for old in [&store, &figures] {
         settle(old)?;
@@ -202,12 +198,12 @@ pub fn restore(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
     partial.become_whole(&store)
 }
 
-/// Writes the figures of a backup into their own file, and removes them from the store's.
+/// Extracts the analytics database into its own file and removes it from the restored store.
 fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
     let sql = "SELECT count(*) FROM sqlite_schema WHERE name = 'backup_figures'";
     let there: i64 = backup.query_row(sql, [], |row| row.get(0)).map_err(sql_error)?;
     if there == 0 {
-        // A copy that was made by hand.
+        // A manual copy of the store has no analytics table.
         return Ok(());
     }
     let mut file = &figures.lock;
@@ -222,10 +218,10 @@ fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
     backup.execute_batch("DROP TABLE backup_figures").map_err(sql_error)
 }
 
-/// Leaves of an old database one file, whole, which another can take the place of in one step.
+/// Checkpoints the old database into a single file, so that it can be replaced atomically.
 fn settle(path: &Path) -> StoreResult<()> {
     if is_full(path) {
-        // One that is damaged is not to be saved; that may be why it is replaced.
+        // Corruption is only logged: it may be the reason for the restore.
         let settled = Connection::open(path)
             .and_then(|connection| connection.pragma_update(None, "journal_mode", "DELETE"));
         if let Err(error) = settled {

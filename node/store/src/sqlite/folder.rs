@@ -15,10 +15,8 @@ pub const LOCK: &str = "muster.lock";
 /// Suffixes of a database and its sidecar files, which inherit its mode at creation.
 const FILE_SUFFIXES: &[&str] = &["", "-wal", "-shm", "-journal"];
 
-/// Makes the folder if need be, and locks it: two processes on one folder would fence each other off in turns.
-///
-/// # Errors
-/// It cannot be written, or another process has it.
+/// Creates the folder if needed and locks it, because two processes would keep fencing each other. Fails if it is not
+/// writable or is already locked.
 pub fn lock(folder: &Path) -> StoreResult<File> {
     let failed = |what: &str, error: std::io::Error| {
         StoreError::Unavailable(format!("{what} {}: {error}", folder.display()))
@@ -88,7 +86,7 @@ pub fn database(path: &Path) -> StoreResult<()> {
         .map_err(|error| StoreError::Unavailable(format!("cannot open {}: {error}", path.display())))
 }
 
-/// A database and what is there beside it; SQLite goes by the name of the file itself, not that of a link.
+/// A database and its sidecar files. Symlinks are resolved, because SQLite names sidecars after the real file.
 fn beside(path: &Path) -> Vec<PathBuf> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let with = |end: &&str| {
@@ -99,7 +97,7 @@ fn beside(path: &Path) -> Vec<PathBuf> {
     FILE_SUFFIXES.iter().map(with).filter(|file| file.exists()).collect()
 }
 
-/// Copies that somebody has made by hand hold the same secrets. They are not the node's, so it only tries.
+/// Manual copies hold the same secrets. Best effort, because the node does not own them.
 fn protect_copies(folder: &Path) {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     for entry in entries {

@@ -29,7 +29,6 @@ use crate::migrations;
 use crate::sql::sqlite::{Embedded, sql_error};
 use crate::sql::{Failure, Sql, ready};
 
-/// The database of the store.
 pub struct Database {
     folder: PathBuf,
     writer: Writer,
@@ -62,16 +61,15 @@ impl Database {
         let path = folder.join(folder::STORE);
         let connection = Connection::open(&path).map_err(sql_error)?;
         connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
-        // Every commit reaches the disk before it is answered: kill -9 is not the worst that happens to a machine.
+        // Sync every commit before acknowledging it, to survive a machine failure as well as a process crash.
         connection.pragma_update(None, "synchronous", "FULL").map_err(sql_error)?;
-        // Logs of many streams grow at once, so the same pages change again and again: gathered longer, they are copied
-        // back less often.
+        // Concurrent streams dirty the same pages repeatedly, so rarer checkpoints copy fewer pages.
         connection.pragma_update(None, "wal_autocheckpoint", WAL_PAGES).map_err(sql_error)?;
         connection.pragma_update(None, "foreign_keys", true).map_err(sql_error)?;
         configure(&connection)?;
         let connection = Embedded::new(connection);
         migrations::sqlite(&connection)?;
-        // What undoes a statement would go to a file from 64 KiB on. Not before: a migration may sort a whole table.
+        // Statement journals would spill to disk at 64 KiB. Set after the migrations, which may sort a whole table.
         connection.lock().pragma_update(None, "temp_store", "MEMORY").map_err(sql_error)?;
         let readers = Arc::new(Readers::open(&path, READERS)?);
         let journal = Journal::load(&connection.lock(), limits.store_journal_bytes_max, begin_tasks)?;
@@ -89,8 +87,8 @@ impl Database {
         self.writer.submit(Write::Append { append, done }).await;
     }
 
-    /// Runs a write and gives its result once it is durable. Before it every chunk of a task that is to be `settled` is
-    /// moved to the table.
+    /// Runs a write and returns its result once it is durable. All chunks of the `settled` tasks are first moved to the
+    /// table.
     pub(crate) async fn write<T, F>(&self, settled: Vec<TaskId>, run: F) -> StoreResult<T>
     where
         T: Send + 'static,
@@ -101,7 +99,7 @@ impl Database {
             let result = ready(run(&Sql::Sqlite(connection)));
             let outcome = result.as_ref().map(|_| ()).map_err(Clone::clone);
             let answer: Answer = Box::new(move |failed| {
-                // A refusal stands whether or not the rest was committed.
+                // A rejected write keeps its own error, whether or not the batch committed.
                 let result = match (result, failed) {
                     (Ok(_), Some(error)) => Err(error.clone()),
                     (result, _) => result,
@@ -129,14 +127,14 @@ impl Database {
     }
 }
 
-/// The database of the figures, written with `synchronous=NORMAL`: no fsync for each commit.
+/// The analytics database. It uses `synchronous=NORMAL`, so commits do not fsync.
 pub struct FiguresDatabase {
     /// None once it is closed.
     writer: Arc<Mutex<Option<Embedded>>>,
     readers: Arc<Readers>,
 }
 
-/// Connections that read figures.
+/// Read connections to the analytics database.
 const FIGURE_READERS: usize = 2;
 
 impl FiguresDatabase {
@@ -188,7 +186,7 @@ impl FiguresDatabase {
 
     pub(crate) async fn close(&self) {
         let writer = self.writer.clone();
-        // It waits for a write under way, and then for the checkpoint.
+        // Closing blocks on any running write, and then on the checkpoint.
         let closed = tokio::task::spawn_blocking(move || drop(writer.lock().take())).await;
         if closed.is_err() {
             tracing::warn!("the analytics store did not close cleanly");
@@ -201,7 +199,7 @@ impl FiguresDatabase {
 pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
     connection.set_prepared_statement_cache_capacity(128);
     connection.busy_timeout(std::time::Duration::from_secs(5)).map_err(sql_error)?;
-    // Lists in one value.
+    // Allows binding a list as one parameter.
     rusqlite::vtab::array::load_module(connection).map_err(sql_error)?;
     connection.pragma_update(None, "cache_size", -16_384).map_err(sql_error)
 }

@@ -11,7 +11,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use super::configure;
 use crate::sql::sqlite::{Embedded, sql_error};
 
-/// A pool of read-only connections.
 pub struct Readers {
     idle: Mutex<Vec<Embedded>>,
     permits: Arc<Semaphore>,
@@ -23,7 +22,7 @@ impl Readers {
         let open = || -> StoreResult<Embedded> {
             let connection = Connection::open_with_flags(path, flags).map_err(sql_error)?;
             configure(&connection)?;
-            // SQLite opens its files at the first read: here, where a failure is told, and not when many read at once.
+            // SQLite opens its files on the first read. Force that now, so that it fails at startup and not under load.
             connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())).map_err(sql_error)?;
             Ok(Embedded::new(connection))
         };
@@ -31,10 +30,7 @@ impl Readers {
         Ok(Self { idle: Mutex::new(idle), permits: Arc::new(Semaphore::new(count)) })
     }
 
-    /// Runs a read on a thread that may block.
-    ///
-    /// # Errors
-    /// What the read gives, or the pool is closed.
+    /// Runs a read on a blocking thread. Fails if the pool is closed.
     pub async fn read<T: Send + 'static>(
         self: &Arc<Self>,
         read: impl FnOnce(&Embedded) -> StoreResult<T> + Send + 'static,

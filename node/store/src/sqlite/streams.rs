@@ -9,7 +9,7 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 use crate::append::head::Head;
 use crate::sql::sqlite::sql_error;
 
-/// Where the log of a task ends in the tables; none: it never began.
+/// The head of a task's log in the tables; `None` if the log does not exist.
 pub fn head(c: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
     c.prepare_cached("SELECT epoch, last_seq, closed FROM streams WHERE task = ?1")
         .and_then(|mut s| {
@@ -20,7 +20,7 @@ pub fn head(c: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
         .map_err(sql_error)
 }
 
-/// Notes the first chunk of a stream.
+/// Creates the stream's row, for its first chunk.
 pub fn begin(c: &Connection, task: TaskId, epoch: u64) -> StoreResult<()> {
     c.prepare_cached(
         "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, ?2, 1, 0) ON CONFLICT (task) DO NOTHING",
@@ -33,7 +33,7 @@ pub fn begin(c: &Connection, task: TaskId, epoch: u64) -> StoreResult<()> {
     Ok(())
 }
 
-/// Adds chunks that follow those of the table, after which the log ends at this head.
+/// Appends chunks to the table and advances the stream to `head`.
 pub fn store_chunks(c: &Connection, task: TaskId, head: Head, chunks: &[Chunk]) -> StoreResult<()> {
     if chunks.is_empty() {
         return Ok(());
@@ -55,7 +55,7 @@ pub fn store_chunks(c: &Connection, task: TaskId, head: Head, chunks: &[Chunk]) 
     Err(StoreError::Unavailable("chunks do not follow those of the table".into()))
 }
 
-/// Seq of the chunk of a key.
+/// The seq of the chunk with this idempotency key.
 pub fn seq_of_key(c: &Connection, task: TaskId, key: &str) -> StoreResult<Option<u64>> {
     c.prepare_cached("SELECT seq FROM chunks WHERE task = ?1 AND key = ?2")
         .and_then(|mut s| s.query_row(params![task.as_bytes(), key], |row| row.get(0)).optional())

@@ -32,19 +32,19 @@ pub enum Write {
     /// Chunks of a stream.
     Append {
         append: Append,
-        /// Told when they are durable, or why they are not.
+        /// Called once the chunks are durable, or with the error.
         done: AppendAnswer,
     },
     Rows {
-        /// The tasks of which every chunk must be in the table before.
+        /// Tasks whose chunks must all be moved to the table first.
         settled: Vec<TaskId>,
-        /// Changes the rows and gives what is to be said once that is durable; an error undoes what it changed.
+        /// Applies the write and returns the reply to send after the commit. An error rolls it back.
         run: Run,
     },
 }
 
 impl Write {
-    /// Rows it changes, roughly: what a transaction is bounded by.
+    /// Approximate number of changed rows, for bounding a transaction.
     fn rows(&self) -> usize {
         match self {
             Self::Append { append, .. } => append.chunks.len(),
@@ -52,7 +52,7 @@ impl Write {
         }
     }
 
-    /// Whether somebody waits for it.
+    /// Whether a caller is waiting for the commit.
     fn is_awaited(&self) -> bool {
         match self {
             Self::Append { append, .. } => append.is_awaited,
@@ -60,7 +60,7 @@ impl Write {
         }
     }
 
-    /// What it adds to the journal, as [`Append::weight`] counts it.
+    /// Bytes added to the journal, measured by [`Append::weight`].
     fn appended_bytes(&self) -> usize {
         match self {
             Self::Append { append, .. } => append.weight(),
@@ -91,10 +91,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Starts the thread.
-    ///
-    /// # Errors
-    /// No thread, or no timer for it, can be started.
+    /// Spawns the writer thread and its timer.
     pub fn start(connection: Embedded, journal: Journal, limits: &Limits) -> std::io::Result<Self> {
         let (queue, writes) = Queue::new(limits.store_queue_writes_max);
         let (ready, started) = std::sync::mpsc::sync_channel(1);
@@ -112,7 +109,7 @@ impl Writer {
         Ok(Self { queue, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Queues a write, waiting for a place. A closed writer answers that it is.
+    /// Queues a write, waiting for capacity. If the writer is closed, the write's caller gets an error.
     pub async fn submit(&self, write: Write) {
         self.queue.submit(write).await;
     }
@@ -133,13 +130,13 @@ const FOLD_EVERY: Duration = Duration::from_secs(60);
 /// Bytes that a transaction moves from the journal to the table when there is nothing else to do.
 const IDLE_SLICE_BYTES: usize = 256 * 1024;
 
-/// What the thread works with.
+/// The writer thread's state.
 struct Work {
     connection: Embedded,
     journal: Journal,
-    /// Whether a transaction has failed, and the journal could not be read again since.
+    /// Set after a failed transaction, until the journal has been reloaded.
     is_in_doubt: bool,
-    /// Rows of one transaction.
+    /// Maximum rows per transaction.
     rows_max: usize,
 }
 
@@ -149,7 +146,7 @@ impl Work {
             let _timers = timer.enter();
             tokio::time::interval(FOLD_EVERY)
         };
-        // Whether a fold goes on without writes that would take it along.
+        // Whether to continue a fold even when there are no writes.
         let mut folds_alone = false;
         loop {
             folds_alone &= self.journal.is_folding();
@@ -186,14 +183,14 @@ impl Work {
             if !batch.is_empty() && !batch.iter().any(Write::is_awaited) {
                 timer.block_on(linger(&mut writes, &mut batch, self.rows_max - rows.min(self.rows_max)));
             }
-            // One that fails is tried again when it is due, not at once.
+            // A failed fold is retried when next due, not immediately.
             folds_alone &= self.commit(batch);
             self.journal.begin_fold(false);
         }
         self.end();
     }
 
-    /// Leaves nothing that the next start has to recover.
+    /// Folds the whole journal, so that the next start has nothing to recover.
     fn end(&mut self) {
         loop {
             self.journal.begin_fold(true);
@@ -206,20 +203,20 @@ impl Work {
         }
     }
 
-    /// Runs one transaction and gives its answers. Without writes it moves a slice of the fold under way.
+    /// Runs one transaction and sends its replies. With an empty batch it only advances the current fold.
     fn commit(&mut self, batch: Vec<Write>) -> bool {
         let mut answers = Vec::with_capacity(batch.len());
-        // Whatever panics outside of a single write's savepoint fails the transaction.
+        // A panic outside a write's savepoint fails the whole transaction.
         let ran = catch_unwind(AssertUnwindSafe(|| self.transaction(batch, &mut answers)));
         let committed = ran.unwrap_or_else(|_| Err(StoreError::Unavailable("a transaction crashed".into())));
         if let Err(error) = &committed {
             tracing::error!(%error, writes = answers.len(), "store transaction failed");
-            // It may have ended by itself: then there is nothing to undo.
+            // SQLite may already have rolled back.
             let _ended = execute(&self.connection.lock(), "ROLLBACK");
             self.is_in_doubt = true;
         }
         for answer in answers {
-            // Whoever is told may fail; the others are told, and the writer goes on.
+            // A panicking callback must not affect the other callbacks or the writer.
             let told = catch_unwind(AssertUnwindSafe(|| answer.give(committed.as_ref().err())));
             if told.is_err() {
                 tracing::error!("a write's completion callback panicked");
@@ -245,7 +242,7 @@ impl Work {
                     let failed =
                         result.clone().err().filter(|error| matches!(error, StoreError::Unavailable(_)));
                     answers.push(Pending::Append(done, result));
-                    // Not refused but broken: nobody knows what is left of the transaction.
+                    // A database failure, unlike a rejection, leaves the transaction in an unknown state.
                     if let Some(error) = failed {
                         return Err(error);
                     }
@@ -285,11 +282,11 @@ async fn linger(writes: &mut mpsc::Receiver<Write>, batch: &mut Vec<Write>, mut 
     }
 }
 
-/// Runs a write in a savepoint of its own; gives its answer, or none if it panicked.
+/// Runs a write in its own savepoint. Returns its reply callback, or `None` if it panicked.
 fn changed_rows(database: &Embedded, run: Run) -> StoreResult<Option<Answer>> {
     let connection = &*database.lock();
     execute(connection, "SAVEPOINT write")?;
-    // One that panics is undone, and answered by the drop of what would have answered it; the others go on.
+    // A write that panics is rolled back, and its caller sees the dropped reply channel. The batch continues.
     let ran = catch_unwind(AssertUnwindSafe(|| run(database))).ok();
     if !ran.as_ref().is_some_and(|(result, _)| result.is_ok()) {
         execute(connection, "ROLLBACK TO write")?;

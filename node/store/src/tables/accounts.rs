@@ -18,7 +18,7 @@ use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::{Database, SqlStore};
 
-/// Keeps the first operator hash it is given.
+/// Stores the operator's hash unless one exists; returns the stored hash.
 pub async fn operator_hash(sql: &Sql<'_>, first: SecretHash) -> Result<SecretHash, Failure> {
     let keep = "INSERT INTO meta (key, value) VALUES ('operator_hash', ?1) ON CONFLICT (key) DO NOTHING";
     sql.execute(keep, &values![first.as_bytes()]).await?;
@@ -97,7 +97,7 @@ pub async fn lock_issuer(sql: &Sql<'_>, maker: Option<CredentialId>) -> Result<(
     if sql.exists(live, &values![maker]).await? { Ok(()) } else { Err(StoreError::NotFound.into()) }
 }
 
-/// Adds a credential as it is.
+/// Inserts a credential without checking limits.
 pub async fn insert_credential(
     sql: &Sql<'_>,
     credential: &Credential,
@@ -132,12 +132,12 @@ async fn lock_owner(sql: &Sql<'_>, owner: Owner) -> Result<(), Failure> {
     }
 }
 
-/// The same of a user.
+/// [`lock_owner`] for a user.
 pub async fn lock_user(sql: &Sql<'_>, user: UserId) -> Result<(), Failure> {
     sql.lock("SELECT 1 FROM users WHERE id = ?1 FOR NO KEY UPDATE", &values![user]).await
 }
 
-/// Adds a credential; gives the sessions that had to make room for it.
+/// Adds a credential; returns the sessions evicted to make room.
 pub async fn create_credential(
     sql: &Sql<'_>,
     credential: &Credential,
@@ -169,7 +169,7 @@ pub async fn create_credential(
     Ok(revoked)
 }
 
-/// Forgets credentials that ended before a time, and the webhooks that ended with them.
+/// Deletes credentials that ended before the cutoff, and their webhooks.
 pub async fn purge_credentials(
     sql: &Sql<'_>,
     ended_before: Timestamp,
@@ -186,16 +186,15 @@ pub async fn purge_credentials(
     sql.execute(credentials, &values![ended_before, rows_max]).await
 }
 
-/// The credential of a hash.
 async fn credential_by_hash(sql: &Sql<'_>, hash: SecretHash) -> Result<Credential, Failure> {
     let query = format!("SELECT {CREDENTIAL_COLUMNS}, hash FROM credentials WHERE hash = ?1");
     let read = |row: &mut Row<'_>| Ok((read_credential(row)?, row.take::<SecretHash>()?));
     let (credential, stored) = sql.one(&query, &values![hash.as_bytes()], read).await?;
-    // The index found it by prefix comparison; this one takes the same time whatever differs.
+    // The index lookup is not constant-time; this comparison is.
     if stored == hash { Ok(credential) } else { Err(StoreError::NotFound.into()) }
 }
 
-/// The same, with the agent whose credential it is.
+/// Like [`credential_by_hash`], but also loads the owning agent.
 pub async fn caller_by_hash(sql: &Sql<'_>, hash: SecretHash) -> Result<(Credential, Option<Agent>), Failure> {
     let credential = credential_by_hash(sql, hash).await?;
     let agent = match credential.owner {
@@ -214,14 +213,14 @@ pub async fn credentials_of(sql: &Sql<'_>, owner: Owner) -> Result<Vec<Credentia
     sql.many(&list, &values![agent, user], read_credential).await
 }
 
-/// Credentials that were revoked from a time on, oldest first.
+/// Credentials revoked at or after `since`, oldest first.
 pub async fn credentials_ended_since(
     sql: &Sql<'_>,
     since: Timestamp,
     after: Option<CredentialId>,
     limit: usize,
 ) -> Result<Vec<(Timestamp, CredentialId)>, Failure> {
-    // Keys of apps are connected by like any other.
+    // App keys are included, because they also authenticate connections.
     let list = "SELECT revoked_at, id FROM credentials WHERE (revoked_at, id) > (?1, ?2)
         UNION ALL SELECT revoked_at, id FROM app_keys WHERE (revoked_at, id) > (?1, ?2)
         ORDER BY revoked_at, id LIMIT ?3";
@@ -229,8 +228,8 @@ pub async fn credentials_ended_since(
     sql.many(list, &values![since, after, limit], |row| Ok((row.take()?, row.take()?))).await
 }
 
-/// Revokes a credential of an owner, what was had by it and what it has issued, and removes the webhooks of all of
-/// them. What a user's token has issued stays, unless it is `derived` that is to go along.
+/// Revokes a credential with its sessions and the keys it issued, and deletes their webhooks. What a user's token
+/// issued is revoked only if `derived` is set.
 pub async fn revoke_credential(
     sql: &Sql<'_>,
     owner: Owner,
@@ -245,8 +244,8 @@ pub async fn revoke_credential(
     let kind = sql.one(revoke, &values![now, id, agent, user], named).await?;
     let takes_along = derived || kind != CredentialKind::UserToken;
     let mut revoked = vec![id];
-    // One generation after the other, each with a look of its own: whoever was issuing something meanwhile is waited
-    // for, and what they have issued is seen.
+    // One generation at a time, each with a fresh snapshot, so that concurrent issuers are waited for and their new
+    // credentials are seen.
     let mut generation = vec![id];
     while !generation.is_empty() {
         let makers = Value::ids(generation.iter().copied());
@@ -266,14 +265,14 @@ async fn maker_of(sql: &Sql<'_>, credential: CredentialId) -> Result<Option<Cred
     sql.one("SELECT made_by FROM credentials WHERE id = ?1", &values![credential], |row| row.take()).await
 }
 
-/// Revokes one credential and adds its successor, which takes its place between its maker and what it has made.
+/// Revokes a credential and adds its successor, which inherits its issuer and everything it issued.
 pub async fn rotate_credential(
     sql: &Sql<'_>,
     old: CredentialId,
     new: Credential,
     hash: SecretHash,
 ) -> Result<(Credential, Vec<CredentialId>), Failure> {
-    // Its maker is held first: were it replaced meanwhile, it would hand on what is seen now, and miss the successor.
+    // Lock the issuer first: a concurrent rotation of the issuer would otherwise miss the successor.
     let (mut made_by, mut held) = (maker_of(sql, old).await?, None);
     while made_by != held {
         sql.lock("SELECT 1 FROM credentials WHERE id = ?1 FOR SHARE", &values![made_by]).await?;

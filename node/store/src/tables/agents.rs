@@ -20,7 +20,7 @@ use super::webhooks;
 use crate::sql::pages::{before, marks, page, page_rows};
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// What an agent is made with, in the order of [`read_agent`], and of [`create_agent`].
+/// In the order used by [`read_agent`] and [`create_agent`].
 pub const COLUMNS: &str = "id, owner, name, did, capabilities, pricing_model, base_price, public_key, protocol_versions, \
      metadata, status, tasks_completed, tasks_failed, created_at, updated_at, last_seen_at, visible_to, takes_work_from";
 
@@ -113,9 +113,8 @@ pub async fn agent(sql: &Sql<'_>, id: AgentId) -> Result<Agent, Failure> {
     .await
 }
 
-/// The agent of a DID.
 pub async fn agent_by_did(sql: &Sql<'_>, did: &str) -> Result<Agent, Failure> {
-    // No DID has it, and PostgreSQL's text neither.
+    // No DID contains NUL, and PostgreSQL rejects it in text.
     if did.contains('\0') {
         return Err(StoreError::NotFound.into());
     }
@@ -135,7 +134,7 @@ pub async fn agents_of(sql: &Sql<'_>, user: UserId, request: &PageRequest) -> Re
     Ok(page(items, request.limit, total, |agent| *agent.id.as_bytes()))
 }
 
-/// How many there are, without the row of [`NOBODY`].
+/// The number of agents, excluding the [`NOBODY`] row.
 pub async fn count(sql: &Sql<'_>) -> Result<u64, Failure> {
     sql.count("SELECT count(*) - 1 FROM agents", &[]).await
 }
@@ -148,7 +147,7 @@ pub async fn agents(sql: &Sql<'_>, request: &PageRequest) -> Result<Page<Agent>,
     Ok(page(items, request.limit, total, |agent| *agent.id.as_bytes()))
 }
 
-/// Gives an agent without an owner to a user, and with it the tasks and hirings it has given.
+/// Assigns an ownerless agent to a user, along with the tasks and hirings it created.
 pub async fn claim_agent(sql: &Sql<'_>, id: AgentId, user: UserId, now: Timestamp) -> Result<Agent, Failure> {
     lock(sql, id).await?;
     let before = agent(sql, id).await?;
@@ -166,7 +165,7 @@ pub async fn claim_agent(sql: &Sql<'_>, id: AgentId, user: UserId, now: Timestam
     agent(sql, id).await
 }
 
-/// Replaces what an agent says of itself, if nothing else has changed it meanwhile.
+/// Updates an agent's profile, unless it has changed since `read`.
 pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<(), Failure> {
     let update = "UPDATE agents SET name = ?1, capabilities = ?2, pricing_model = ?3, base_price = ?4, public_key = ?5,
             protocol_versions = ?6, metadata = ?7, status = ?8, updated_at = ?9, visible_to = ?12, takes_work_from = ?13
@@ -201,7 +200,7 @@ pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<()
     Ok(())
 }
 
-/// Whether an agent signed with a key that was replaced since.
+/// Whether this is one of the agent's former public keys.
 pub async fn was_key_of(sql: &Sql<'_>, id: AgentId, key: &PublicKey) -> Result<bool, Failure> {
     sql.exists("SELECT 1 FROM former_public_keys WHERE agent = ?1 AND public_key = ?2", &values![id, key])
         .await
@@ -221,7 +220,7 @@ pub async fn set_agent_status(
     Ok(agent)
 }
 
-/// Agents that may not connect and were changed from a time on, oldest first.
+/// Stopped agents updated at or after `since`, oldest first.
 pub async fn agents_stopped_since(
     sql: &Sql<'_>,
     since: Timestamp,
@@ -241,7 +240,7 @@ pub async fn set_last_seen(sql: &Sql<'_>, id: AgentId, now: Timestamp) -> Result
     Ok(())
 }
 
-/// Counts so many completed and failed tasks for their providers.
+/// Adds to each provider's counts of (completed, failed) tasks.
 pub async fn count_outcomes(sql: &Sql<'_>, outcomes: &BTreeMap<AgentId, (u64, u64)>) -> Result<(), Failure> {
     if outcomes.is_empty() {
         return Ok(());
@@ -262,7 +261,6 @@ pub async fn count_outcomes(sql: &Sql<'_>, outcomes: &BTreeMap<AgentId, (u64, u6
     .map(drop)
 }
 
-/// How agents are sorted.
 const fn order_by(sort: SortBy) -> &'static str {
     match sort {
         SortBy::Reputation => "reputation DESC, base_price, id",
@@ -271,8 +269,7 @@ const fn order_by(sort: SortBy) -> &'static str {
     }
 }
 
-/// The query for agents that match. Those that have a capability are looked up by it, also where a node of an older
-/// version noted it.
+/// The discovery query. The capability lookup also matches rows written by older nodes, which lack the folded name.
 pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
     let able = if by_capability {
         "id IN (SELECT agent FROM agent_capabilities WHERE folded = ?10 OR capability = ?1)"
@@ -296,7 +293,7 @@ pub async fn find_agents(
     except: &HashSet<AgentId>,
     limit: usize,
 ) -> Result<Vec<Agent>, Failure> {
-    // No capability has it, and PostgreSQL's text neither.
+    // No capability contains NUL, and PostgreSQL rejects it in text.
     if query.capability.as_ref().is_some_and(|capability| capability.contains('\0')) {
         return Ok(Vec::new());
     }
@@ -316,7 +313,7 @@ pub async fn find_agents(
     sql.many(&discovery_query(query.capability.is_some(), query.sort_by), &values, read_agent).await
 }
 
-/// Capabilities of active agents and how many have each, by one of the names that it is written by.
+/// Capabilities of active, public agents with their counts. Variant spellings are merged into one.
 pub async fn capabilities(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String, u64)>, Failure> {
     let list = "SELECT max(capability), count(DISTINCT agent) FROM agent_capabilities JOIN agents ON agents.id = agent
         WHERE status = 'active' AND visible_to = 'everybody' GROUP BY coalesce(nullif(folded, ''), lower(capability))
@@ -350,7 +347,7 @@ pub async fn unblock(sql: &Sql<'_>, by: AgentId, other: AgentId) -> Result<(), F
     if removed == 1 { Ok(()) } else { Err(StoreError::NotFound.into()) }
 }
 
-/// An agent, and until when.
+/// The other agent, and when the block expires.
 type Block = (AgentId, Option<Timestamp>);
 
 fn read_block(row: &mut Row<'_>) -> Result<Block, Failure> {
@@ -364,7 +361,7 @@ pub async fn blocks_by(sql: &Sql<'_>, agent: AgentId, now: Timestamp) -> Result<
     sql.many(list, &values![agent, now], read_block).await
 }
 
-/// Everybody an agent blocks or is blocked by, and until when: of two blocks, one each way, the longer one counts.
+/// All agents that an agent blocks or is blocked by, with the expiry. For mutual blocks the later one applies.
 pub async fn blocked_pairs(
     sql: &Sql<'_>,
     agent: AgentId,

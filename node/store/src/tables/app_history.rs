@@ -21,7 +21,7 @@ fn read_kept(row: &mut Row<'_>) -> Result<Kept, Failure> {
     Ok(Kept { id: row.take()?, seq: row.take()?, ts: row.take()? })
 }
 
-/// Makes the rows of channels that have none, as far as their apps may have more; gives those that are refused.
+/// Creates missing channel rows, within each app's limit. Returns the rejected channels.
 async fn create(
     sql: &Sql<'_>,
     publications: &[Publication],
@@ -48,7 +48,7 @@ async fn create(
             _ => drop(refused.insert(channel)),
         }
     }
-    // In the order of their ids and before any is locked, so that no two transactions wait for each other.
+    // Inserted in id order and before any row is locked, to avoid deadlocks.
     let insert = "INSERT INTO app_channels (id, app, last_seq, bytes, ends_at) VALUES (?1, ?2, 0, 0, 0)
         ON CONFLICT (id) DO NOTHING";
     sql.each(insert, &new).await?;
@@ -69,7 +69,7 @@ pub async fn publish(
         let refused = create(sql, publications, channels_max).await?;
         let held = sql.many(lock, &[Value::ids(channels.iter().copied())], read).await?;
         let positions: HashMap<ChannelId, Position> = held.into_iter().collect();
-        // One that was quiet may have been forgotten in between.
+        // Retry if an idle channel was purged in between.
         if channels.iter().all(|channel| refused.contains(channel) || positions.contains_key(channel)) {
             break (refused, positions);
         }
@@ -78,7 +78,7 @@ pub async fn publish(
         publication.key.as_ref().map(|key| Vec::from(values![publication.channel, key.to_vec()]))
     };
     let keyed: Vec<_> = publications.iter().filter_map(keyed).collect();
-    // Behind the lock, or what another transaction has just added would not be seen.
+    // Read after locking, to see rows that another transaction just added.
     let find =
         "SELECT channel, key, id, seq, published_at FROM app_message_keys WHERE channel = ?1 AND key = ?2";
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_kept(row)?));
@@ -118,7 +118,7 @@ pub async fn publish(
     let stand =
         "UPDATE app_channels SET last_seq = ?2, bytes = ?3, ends_at = greatest(ends_at, ?4) WHERE id = ?1";
     sql.each(stand, &places).await?;
-    // What is not kept is at the beginning: it ends before the first message that is.
+    // Delete everything before the first message that is within retention.
     let trim = "DELETE FROM app_messages WHERE channel = ?1 AND seq < (
         SELECT seq FROM app_messages WHERE channel = ?1 AND seq > ?2 AND bytes_end > ?3 AND published_at > ?4
         ORDER BY seq LIMIT 1)";
@@ -126,7 +126,7 @@ pub async fn publish(
     Ok(stored)
 }
 
-/// What there is of a channel that keeps so much.
+/// The range of a channel's history that is available under `retention`.
 pub async fn span(
     sql: &Sql<'_>,
     channel: ChannelId,
@@ -144,7 +144,7 @@ pub async fn span(
     Ok(ChannelSpan { last, kept: first.map_or(0, |first| last + 1 - first) })
 }
 
-/// Messages of a channel behind one and up to another, in order.
+/// A channel's messages in a seq range that starts after `behind`, in order.
 pub async fn messages(
     sql: &Sql<'_>,
     channel: ChannelId,
@@ -171,7 +171,7 @@ pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usi
     let keys = "DELETE FROM app_message_keys WHERE ctid = ANY(ARRAY(
         SELECT ctid FROM app_message_keys WHERE published_at <= ?1 LIMIT ?2))";
     let keys = sql.execute(keys, &values![before, rows_max]).await?;
-    // Their numbers begin anew when nobody can have heard of them lately.
+    // Deleting a channel restarts its seqs, so wait until no client can have seen them recently.
     let channels = "DELETE FROM app_channels WHERE ends_at <= ?1 AND id = ANY(ARRAY(
         SELECT id FROM app_channels WHERE ends_at <= ?1
             AND NOT EXISTS (SELECT 1 FROM app_messages WHERE channel = app_channels.id) LIMIT ?2))";
@@ -185,7 +185,7 @@ pub async fn forget_app(sql: &Sql<'_>, app: AppId) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What is queued for groups: the messages that were new, with their numbers.
+/// The messages to queue for consumer groups: only new ones, with their seqs.
 fn copies_of(publications: &[Publication], stored: &[Option<Stored>]) -> Vec<GroupMessage> {
     let mut copies = Vec::new();
     for (publication, stored) in publications.iter().zip(stored) {

@@ -12,9 +12,9 @@ use crate::SqlStore;
 use crate::sql::pages::{page, page_rows};
 use crate::sql::{Failure, Row, Sql, values};
 
-/// Adds an app; its owner has `apps_max` at most.
+/// Adds an app, unless its owner already has `apps_max`.
 pub async fn create(sql: &Sql<'_>, app: &App, apps_max: usize) -> Result<(), Failure> {
-    // So that two at the same moment count each other.
+    // Locked, so that concurrent inserts cannot exceed the limit.
     accounts::lock_user(sql, app.owner).await?;
     let made = sql.count("SELECT count(*) FROM apps WHERE owner = ?1", &values![app.owner]).await?;
     if made >= apps_max as u64 {
@@ -25,7 +25,7 @@ pub async fn create(sql: &Sql<'_>, app: &App, apps_max: usize) -> Result<(), Fai
     Ok(())
 }
 
-/// An app; of a user, or of anybody.
+/// Finds an app, optionally restricted to an owner.
 pub async fn app(sql: &Sql<'_>, owner: Option<UserId>, id: AppId) -> Result<App, Failure> {
     let query = "SELECT body FROM apps WHERE id = ?1 AND (?2::uuid IS NULL OR owner = ?2)";
     sql.one(query, &values![id, owner], |row| row.document()).await
@@ -41,7 +41,7 @@ pub async fn apps(sql: &Sql<'_>, owner: Option<UserId>, request: &PageRequest) -
     Ok(page(items, request.limit, total, |app: &App| *app.id.as_bytes()))
 }
 
-/// Stores an app as it is now, and, if they are given, which agents are peers of it.
+/// Saves an app and, if `agents` is given, replaces its bound agents.
 pub async fn save(sql: &Sql<'_>, app: &App, agents: Option<&[AgentId]>) -> Result<(), Failure> {
     let held = "SELECT body FROM apps WHERE id = ?1 FOR UPDATE";
     let stored: App = sql.one(held, &values![app.id], |row| row.document()).await?;
@@ -60,7 +60,7 @@ pub async fn save(sql: &Sql<'_>, app: &App, agents: Option<&[AgentId]>) -> Resul
     Ok(())
 }
 
-/// The agents that are peers of an app.
+/// The agents bound to an app.
 pub async fn agents(sql: &Sql<'_>, app: AppId) -> Result<Vec<AgentId>, Failure> {
     let list = "SELECT agent FROM app_agents WHERE app = ?1 ORDER BY agent";
     sql.many(list, &values![app], |row| row.take()).await
@@ -72,7 +72,7 @@ pub async fn of_agent(sql: &Sql<'_>, agent: AgentId) -> Result<App, Failure> {
     sql.one(find, &values![agent], |row| row.document()).await
 }
 
-/// Holds an app, so that nobody else changes its keys.
+/// Locks an app's row, which serializes changes to its keys.
 pub async fn hold(sql: &Sql<'_>, id: AppId) -> Result<(), Failure> {
     sql.one("SELECT 1 FROM apps WHERE id = ?1 FOR UPDATE", &values![id], |_| Ok(())).await
 }
@@ -84,7 +84,7 @@ async fn revoke(sql: &Sql<'_>, key: &AppKey, now: Timestamp) -> Result<(), Failu
     Ok(())
 }
 
-/// Removes an app; gives its keys, which are revoked.
+/// Deletes an app; returns the keys that this revoked.
 pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppKeyId>, Failure> {
     hold(sql, id).await?;
     let live: Vec<AppKey> = keys(sql, id).await?.into_iter().filter(|key| key.revoked_at.is_none()).collect();
@@ -99,7 +99,7 @@ pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppK
     Ok(live.into_iter().map(|key| key.id).collect())
 }
 
-/// Adds a key; its app has `keys_max` live ones at most.
+/// Adds a key, unless the app already has `keys_max` live ones.
 pub async fn create_key(sql: &Sql<'_>, key: &AppKey, keys_max: usize) -> Result<(), Failure> {
     hold(sql, key.app).await?;
     let live = "SELECT count(*) FROM app_keys WHERE app = ?1 AND revoked_at IS NULL";
@@ -123,14 +123,13 @@ pub async fn keys(sql: &Sql<'_>, app: AppId) -> Result<Vec<AppKey>, Failure> {
         .await
 }
 
-/// Revokes a key of an app.
 pub async fn revoke_key(sql: &Sql<'_>, app: AppId, id: AppKeyId, now: Timestamp) -> Result<(), Failure> {
     let query = "SELECT body FROM app_keys WHERE app = ?1 AND id = ?2 FOR UPDATE";
     let key: AppKey = sql.one(query, &values![app, id], |row| row.document()).await?;
     revoke(sql, &key, now).await
 }
 
-/// Counts what an app has used in a month; gives all of it. One that was removed has used nothing.
+/// Adds to an app's monthly usage and returns the total, which is zero for a deleted app.
 pub async fn count_usage(
     sql: &Sql<'_>,
     app: AppId,

@@ -16,19 +16,18 @@ use crate::sql::postgres::pool::{Connection, Pool};
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::sqlite::FiguresDatabase;
 
-/// A day, in milliseconds.
 const DAY_MS: i64 = 86_400_000;
 
 /// Row key: agent, interval length, start, capability. All nodes write in this order to avoid deadlocks.
 type Place = (AgentId, i64, Timestamp, String);
 
-/// The length of an interval, in minutes: how it is named in the table.
+/// An interval's length in minutes, which identifies it in the table.
 const fn span(interval: Interval) -> i64 {
     interval.ms() / 60_000
 }
 
-/// What to add to which rows. `known` are the capabilities that the days of these entries have already: there are as
-/// many as may be, and the rest goes under one name.
+/// Aggregates entries into increments per row. `known` holds each agent's existing capabilities per day; those beyond
+/// the limit are grouped under one name.
 fn spread(
     entries: &[Entry],
     mut known: HashMap<(AgentId, Timestamp), BTreeSet<String>>,
@@ -48,13 +47,13 @@ fn spread(
     rows
 }
 
-/// The columns of counters, each written as `form` says, with `{}` in place of its name.
+/// The counter columns, each formatted by substituting its name for `{}` in `form`.
 fn columns(form: &str) -> String {
     let columns: Vec<String> = Figures::NAMES.iter().map(|name| form.replace("{}", name)).collect();
     columns.join(", ")
 }
 
-/// Adds what was counted.
+/// Adds the entries to the stored counters.
 pub async fn add(sql: &Sql<'_>, entries: &[Entry]) -> Result<(), Failure> {
     let days: BTreeSet<_> =
         entries.iter().map(|entry| (entry.agent, Interval::Day.floor(entry.minute))).collect();
@@ -90,7 +89,7 @@ fn read_figures(row: &mut Row<'_>) -> Result<Figures, Failure> {
     Ok(Figures::from_values(values.collect::<Result<Vec<u64>, Failure>>()?))
 }
 
-/// Sums over the rows of a query, by a column.
+/// Sums the matching rows, grouped by the column `by`.
 pub async fn sums<T: for<'r> crate::sql::Column<'r>>(
     sql: &Sql<'_>,
     by: &str,
@@ -117,7 +116,7 @@ pub async fn by_agent(
          GROUP BY agent ORDER BY agent LIMIT ?5",
         columns("sum({})::bigint")
     );
-    // Nobody has an id of nothing but zeros.
+    // The all-zero id sorts before every real agent.
     let after = after.unwrap_or(AgentId::from_bytes([0; 16]));
     let values = values![span(interval), since, everybody(), after, limit];
     sql.many(&sums, &values, |row| Ok((row.take()?, read_figures(row)?))).await
@@ -127,7 +126,7 @@ pub async fn by_agent(
 pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usize, Failure> {
     let mut dropped = 0;
     for (interval, kept_ms) in Interval::ALL.iter().filter_map(|i| Some((*i, i.kept_ms()?))) {
-        // One node at a time has a row; the others pass over it.
+        // Concurrent purges skip each other's rows.
         let purge = "DELETE FROM figures WHERE (agent, span, at, capability) IN (
             SELECT agent, span, at, capability FROM figures WHERE span = ?1 AND at < ?2 LIMIT ?3 FOR UPDATE SKIP LOCKED)";
         dropped += sql.execute(purge, &values![span(interval), now.plus_ms(-kept_ms), rows_max]).await?;
@@ -147,7 +146,7 @@ pub async fn share_load(sql: &Sql<'_>, node: &str, load: f64, now: Timestamp) ->
     .await
 }
 
-/// The figures of a node.
+/// A node's analytics store.
 pub struct SqlFigures {
     database: Database,
 }
@@ -158,15 +157,13 @@ enum Database {
 }
 
 impl SqlFigures {
-    /// Opens the database in the folder of an embedded store, which has been made and locked.
-    ///
-    /// # Errors
-    /// It cannot be written, or is a newer one.
+    /// Opens the database in the embedded store's folder, which must exist and be locked. Fails if it is not writable
+    /// or its schema is too new.
     pub fn embedded(folder: &Path) -> StoreResult<Self> {
         Ok(Self { database: Database::Embedded(FiguresDatabase::open(folder)?) })
     }
 
-    /// In the store's own database, over other connections.
+    /// Uses the store's database, through a separate pool.
     pub(crate) const fn postgres(pool: Arc<Pool>) -> Self {
         Self { database: Database::Postgres(pool) }
     }

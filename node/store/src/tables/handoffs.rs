@@ -69,20 +69,20 @@ pub async fn handoff(sql: &Sql<'_>, id: MessageId) -> Result<Handoff, Failure> {
     sql.one(&format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1"), &values![id], read_handoff).await
 }
 
-/// The handoff with which a task was given.
+/// The handoff that created a task, if any.
 pub async fn of_task(sql: &Sql<'_>, task: TaskId) -> Result<Option<Handoff>, Failure> {
     sql.optional(&format!("SELECT {COLUMNS} FROM handoffs WHERE task = ?1"), &values![task], read_handoff)
         .await
 }
 
-/// Notes what a recipient says.
+/// Records the recipient's answer.
 pub async fn answer(
     sql: &Sql<'_>,
     id: MessageId,
     answer: &Answer,
     now: Timestamp,
 ) -> Result<Handoff, Failure> {
-    // Of two at once the second sees what the first has done.
+    // The row lock serializes concurrent answers.
     let query = format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1 FOR UPDATE");
     let before = sql.one(&query, &values![id], read_handoff).await?;
     let task = tasks::task(sql, before.task).await?;
@@ -98,8 +98,8 @@ pub async fn answer(
     Ok(after)
 }
 
-/// Their messages were rejected, or nobody answered in time: unanswered handoffs are declined, and a sweep cancels
-/// their tasks. Those on which work has begun only where `begun_too`.
+/// Declines unanswered handoffs whose messages were rejected or timed out; a sweep then cancels their tasks. Those
+/// whose task has started are included only with `begun_too`.
 pub async fn decline(
     sql: &Sql<'_>,
     of: &[(MessageId, Option<&str>)],

@@ -79,7 +79,7 @@ impl HostedStore for SqlStore {
         until: Timestamp,
         most: usize,
     ) -> StoreResult<Vec<DueTimer>> {
-        // Mostly nothing is due, and a read costs the store no commit.
+        // Usually nothing is due, so check with a read and avoid a commit.
         let asked = classes.clone();
         if !self.read(async move |sql| timers::is_any_due(sql, &asked, now).await).await? {
             return Ok(Vec::new());

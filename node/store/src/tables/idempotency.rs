@@ -22,7 +22,7 @@ fn read_record(row: &mut Row<'_>) -> Result<Record, Failure> {
     Ok(Record { answer: status.map(|status| KeptAnswer { status, body }), ..record })
 }
 
-/// Says whether a request is to be done, and what came of it if it was.
+/// Decides whether to run a request or replay its stored response.
 pub async fn begin(
     sql: &Sql<'_>,
     request: &KeyedRequest,
@@ -33,7 +33,7 @@ pub async fn begin(
         VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT (key) DO";
     let (pending, until) = (KeyState::Pending.as_str(), now.plus_ms(LEASE_MS));
     let values = values![&request.key, &request.fingerprint, &request.attempt, pending, now, until];
-    // Of several at once one inserts; the others wait here until it has, and then read what it wrote.
+    // Of concurrent requests, one inserts; the others block until it commits, and then read its row.
     if sql.execute(&format!("{INSERT} NOTHING"), &values).await? == 1 {
         return Ok(Ok(Begun::Run));
     }
@@ -49,7 +49,7 @@ pub async fn begin(
     Ok(begun)
 }
 
-/// Notes the answer to a request.
+/// Stores the response to a request.
 pub async fn end(sql: &Sql<'_>, request: &KeyedRequest, answer: &KeptAnswer) -> Result<(), Failure> {
     let update =
         "UPDATE keyed_requests SET state = ?1, status = ?2, body = ?3 WHERE key = ?4 AND attempt = ?5";
@@ -59,7 +59,7 @@ pub async fn end(sql: &Sql<'_>, request: &KeyedRequest, answer: &KeptAnswer) -> 
     Ok(())
 }
 
-/// Forgets requests of before a time.
+/// Deletes requests older than the cutoff.
 pub async fn purge(sql: &Sql<'_>, before: Timestamp, rows_max: usize) -> Result<usize, Failure> {
     let purge = "DELETE FROM keyed_requests WHERE key = ANY(ARRAY(
         SELECT key FROM keyed_requests WHERE created_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED))";

@@ -12,7 +12,7 @@ use super::apps;
 use crate::SqlStore;
 use crate::sql::{Failure, Sql, values};
 
-/// Adds a question; gives the one that was asked first under its key.
+/// Adds a question, or returns the existing one with the same idempotency key.
 pub async fn ask(
     sql: &Sql<'_>,
     app: AppId,
@@ -20,7 +20,7 @@ pub async fn ask(
     key: Option<&Hash>,
     open_max: usize,
 ) -> Result<Intervention, Failure> {
-    // So that two at the same moment count each other, and know each other's key.
+    // Locked, so that concurrent requests neither exceed the limit nor duplicate a key.
     apps::hold(sql, app).await?;
     let key = key.map(|key| key.to_vec());
     let known = "SELECT body FROM interventions WHERE app = ?1 AND key = ?2";
@@ -41,7 +41,7 @@ pub async fn ask(
     Ok(asked.clone())
 }
 
-/// Stores how a question was settled; conflict: it was settled before.
+/// Stores a question's outcome; `Conflict` if it is already settled.
 pub async fn settle(sql: &Sql<'_>, app: AppId, settled: &Intervention) -> Result<(), Failure> {
     let settle = "UPDATE interventions SET settled_at = ?3, body = ?4 WHERE id = ?1 AND app = ?2 AND settled_at IS NULL";
     let values = values![settled.id, app, settled.settled, Json::of(settled)];
@@ -66,19 +66,18 @@ pub async fn open(
     .await
 }
 
-/// A question of an app.
 pub async fn one(sql: &Sql<'_>, app: AppId, id: InterventionId) -> Result<Intervention, Failure> {
     let find = "SELECT body FROM interventions WHERE app = ?1 AND id = ?2";
     sql.one(find, &values![app, id], |row| row.document()).await
 }
 
-/// Open questions whose time is over, with their apps.
+/// Open questions past their deadline, with their apps.
 pub async fn due(sql: &Sql<'_>, now: Timestamp, most: usize) -> Result<Vec<(AppId, Intervention)>, Failure> {
     let due = "SELECT app, body FROM interventions WHERE settled_at IS NULL AND ends_at <= ?1 ORDER BY ends_at LIMIT ?2";
     sql.many(due, &values![now, most], |row| Ok((row.take()?, row.document()?))).await
 }
 
-/// Forgets questions that were settled before a time.
+/// Deletes questions settled before the cutoff.
 pub async fn purge(sql: &Sql<'_>, settled_before: Timestamp, rows_max: usize) -> Result<usize, Failure> {
     let purge = "DELETE FROM interventions WHERE id = ANY(ARRAY(
         SELECT id FROM interventions WHERE settled_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED))";

@@ -25,16 +25,15 @@ use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, values};
 
-/// Posts an entry, and queues what it is for webhooks. An operation that was posted before is
-/// [`StoreError::AlreadyExists`].
+/// Posts an entry and queues its webhook events. A repeated operation fails with [`StoreError::AlreadyExists`].
 pub async fn post(sql: &Sql<'_>, entry: &Entry) -> Result<(), Failure> {
     Box::pin(post_all(sql, &[entry])).await
 }
 
-/// The same of several, in as many statements as one takes.
+/// Like [`post`] for several entries, in the same number of statements.
 pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> {
     if let Some(entry) = entries.iter().find(|entry| !entry.is_balanced()) {
-        // A fault of this program; money stays where it is.
+        // An unbalanced entry is a bug; move no money.
         return Err(StoreError::Unavailable(format!("{} does not add up", entry.operation)).into());
     }
     let (mut rows, mut locks) = (Vec::new(), BTreeMap::new());
@@ -56,7 +55,7 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
         &rows,
     )
     .await?;
-    // Makes them if need be, and locks them in the order of their keys.
+    // Creates missing accounts, and locks all of them in key order.
     let lock = "INSERT INTO ledger_accounts (kind, account, side, holder, balance) VALUES (?1, ?2, ?3, ?4, 0)
         ON CONFLICT (kind, account, side) DO UPDATE SET balance = ledger_accounts.balance RETURNING kind, account, side, balance";
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?, row.take()?), (row.take()?, false)));
@@ -77,8 +76,8 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
             postings.push(Vec::from(values![kind, account, side, entry.id, posting.delta.0]));
         }
     }
-    // They are all there. An UPDATE of several is a join, whose plan from when the table was small would read all of
-    // it.
+    // An upsert although all rows exist: a multi-row UPDATE is a join, and a plan cached while the table was small
+    // would scan all of it.
     let set = "INSERT INTO ledger_accounts (kind, account, side, balance, funded) VALUES (?1, ?2, ?3, ?4, ?5)
         ON CONFLICT (kind, account, side) DO UPDATE SET balance = excluded.balance, funded = ledger_accounts.funded OR excluded.funded";
     let balances = accounts.into_iter().map(|((kind, account, side), (balance, is_funded))| {
@@ -158,7 +157,7 @@ pub async fn entries_of(
     Ok(page(items, request.limit, total, |entry| *entry.id.as_bytes()))
 }
 
-/// What an account has, and what is held of it.
+/// An account's balance and held funds.
 pub async fn balance(sql: &Sql<'_>, account: Account) -> Result<Balance, Failure> {
     let (kind, of, side) = account.key();
     let own = "SELECT balance, funded FROM ledger_accounts WHERE kind = ?1 AND account = ?2 AND side = ?3";
@@ -178,7 +177,7 @@ pub async fn balance(sql: &Sql<'_>, account: Account) -> Result<Balance, Failure
     })
 }
 
-/// What the platform and what is outside have.
+/// The balances of the fee and external accounts, and the sum of all accounts.
 pub async fn totals(sql: &Sql<'_>) -> Result<Totals, Failure> {
     let sums = "SELECT coalesce(sum(balance) FILTER (WHERE kind = 'fees'), 0)::bigint,
         coalesce(sum(balance) FILTER (WHERE kind = 'external'), 0)::bigint, coalesce(sum(balance), 0)::bigint
@@ -189,9 +188,9 @@ pub async fn totals(sql: &Sql<'_>) -> Result<Totals, Failure> {
     sql.one(sums, &[], read).await
 }
 
-/// Whether everything adds up.
+/// Checks that entries are balanced and that balances match their postings.
 pub async fn audit(sql: &Sql<'_>) -> Result<Audit, Failure> {
-    // One statement sees one state.
+    // A single statement, for a consistent snapshot.
     let all = "SELECT (SELECT count(*) FROM ledger_accounts), (SELECT count(*) FROM ledger_entries),
         (SELECT count(*) FROM ledger_entries e
             WHERE coalesce((SELECT sum(delta) FROM ledger_postings p WHERE p.entry = e.id), 1) <> 0),
@@ -218,7 +217,7 @@ impl LedgerStore for SqlStore {
             Ok(()) => Ok(None),
             Err(StoreError::AlreadyExists) => {
                 let found = self.read(async move |sql| entry(sql, &operation).await).await;
-                // One that was posted in the same commit is gone with it when that failed.
+                // The existing entry may have been in the same group commit, and rolled back with it.
                 let failed = |_| StoreError::Unavailable("another entry in the batch failed".into());
                 found.map(Some).map_err(failed)
             }

@@ -20,25 +20,24 @@ use crate::sql::{Dialect, Failure, Row, Sql, Value};
 /// The statements of a list.
 #[derive(Debug)]
 pub struct List {
-    /// Counts it; its parameters are `values`.
+    /// The count query; its parameters are `values`.
     pub counting: String,
-    /// Reads a page; its parameters are `values`, the id it goes on below, how many rows, and how many of the newest it
-    /// leaves out.
+    /// The page query; its parameters are `values`, then the cursor id, the limit and the offset.
     pub listing: String,
     pub values: Vec<Value<'static>>,
 }
 
-/// One of the ways by which a row belongs to a list; no row by two of them.
+/// One way for a row to belong to a list. Sides are disjoint.
 struct Side {
-    /// The column that names who it belongs to.
+    /// The column that holds the agent or user id.
     column: &'static str,
-    /// The agent, or the user: the column has its id.
+    /// The SQL parameter with the agent or user id.
     whose: String,
-    /// What has it, as rows of `own_id`.
+    /// A table expression with the ids to match, as `own_id`.
     own: String,
-    /// Whether `whose` is a user, and the column names agents of it.
+    /// Whether `whose` is a user and the column holds that user's agents.
     is_through_agents: bool,
-    /// What else must hold.
+    /// Additional conditions.
     but: String,
 }
 
@@ -58,7 +57,6 @@ fn mark(place: usize) -> String {
     format!("?{place}")
 }
 
-/// Puts a list together.
 struct Builder {
     dialect: Dialect,
     values: Vec<Value<'static>>,
@@ -76,7 +74,7 @@ impl Builder {
         mark(self.values.len())
     }
 
-    /// Rows must have that value, if one is asked for.
+    /// Filters on `column = value`, if a value is given.
     fn is(&mut self, column: &str, value: Option<Value<'static>>) {
         if let Some(value) = value {
             let value = self.value(value);
@@ -84,7 +82,7 @@ impl Builder {
         }
     }
 
-    /// Rows must name the agent there.
+    /// Filters on the agent in `column`, if one is given.
     fn role(&mut self, column: &'static str, agent: Option<AgentId>) {
         if self.sides.is_empty() {
             let Some(agent) = agent else { return };
@@ -135,14 +133,14 @@ impl Builder {
         self.conditions.push_str(&format!(" AND {condition}"));
     }
 
-    /// The rows of a side: all there are, if it is counted, otherwise of each agent the `newest`.
+    /// The query for one side: all rows when counting, otherwise the `newest` per agent.
     fn rows(&self, table: &str, columns: &str, side: &Side, newest: Option<&str>) -> String {
         let Side { column, whose, own, is_through_agents, but } = side;
         let conditions = &self.conditions;
         let counted = format!(" LIMIT {COUNTED_MAX}");
         match (self.dialect, is_through_agents, newest) {
-            // Agent by agent. The planner does not see which agent it is: it would go through the whole table for one
-            // that has a great part of it, and never find what is long ago.
+            // LATERAL hides the agent from the planner. For an agent with a large share of the table it would otherwise
+            // scan the whole table, which is very slow when that agent's rows are old.
             (Dialect::Postgres, ..) => format!(
                 "SELECT side.* FROM {own} CROSS JOIN LATERAL (SELECT {columns} FROM {table}
                  WHERE {column} = own_id{but}{conditions}{newest}) AS side",
@@ -155,7 +153,7 @@ impl Builder {
             (Dialect::Sqlite, true, None) => {
                 format!("SELECT {columns} FROM {own} CROSS JOIN {table} WHERE {column} = own_id{but}{conditions}")
             }
-            // Without LATERAL: which rows first, agent by agent.
+            // SQLite has no LATERAL, so select the ids per agent first.
             (Dialect::Sqlite, true, Some(newest)) => format!(
                 "SELECT {columns} FROM {table} WHERE id IN (SELECT picked.id FROM {own} CROSS JOIN {table} AS picked
                  WHERE picked.id IN (SELECT id FROM {table} WHERE {column} = own_id{but}{conditions}{newest}))"
@@ -189,7 +187,7 @@ impl Builder {
     }
 }
 
-/// Reads a page of a list, without the `skip` newest; `id` gives a row's place in it.
+/// Reads a page, skipping the `skip` newest rows. `id` returns a row's cursor.
 pub async fn listed<T>(
     sql: &Sql<'_>,
     list: &List,
@@ -218,7 +216,7 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
     list.is("status", filter.status.map(|status| Value::from(TaskStatus::as_str(status))));
     list.role("provider", filter.provider);
     list.role("client", filter.client);
-    // Whoever is named in a role is a party.
+    // The party filter is redundant if the agent is already the client or provider filter.
     let is_named = [filter.provider, filter.client].contains(&filter.agent);
     list.party(["client", "provider"], filter.agent.filter(|_| !is_named));
     list.party(["client", "provider"], filter.with.filter(|_| filter.with != filter.agent));
@@ -226,7 +224,7 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
     list.build("tasks", tasks::COLUMNS, "id")
 }
 
-/// Hirings, with the columns that the store names.
+/// The hiring list, selecting `columns`.
 pub fn hirings(dialect: Dialect, columns: &str, filter: &HiringFilter) -> List {
     let mut list = Builder::new(dialect);
     list.is("status", filter.status.map(|status| Value::from(status.task_status().as_str())));
@@ -235,7 +233,7 @@ pub fn hirings(dialect: Dialect, columns: &str, filter: &HiringFilter) -> List {
     list.build("hirings", columns, "id")
 }
 
-/// Payment channels of an agent, or in a state.
+/// Payment channels, optionally filtered by agent and status.
 pub fn channels(dialect: Dialect, agent: Option<AgentId>, status: Option<ChannelStatus>) -> List {
     let mut list = Builder::new(dialect);
     list.is("status", status.map(|status| Value::from(ChannelStatus::as_str(status))));

@@ -30,7 +30,7 @@ use crate::sql::pages::{marks, whole};
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 use crate::{Database, SqlStore};
 
-/// Of a message: place, then what is in it, then whether it is open.
+/// A message's seq, its fields, and whether it is still open.
 pub const COLUMNS: &str = "seq, id, from_agent, to_agent, kind, version, guarantee, status, retries, inserted_at, expires_at, \
      delivered_at, acknowledged_at, reason, dedup_key, signature, payload, open";
 
@@ -57,20 +57,20 @@ fn read_mail(row: &mut Row<'_>) -> Result<Mail, Failure> {
     Ok(Mail { seq, message, is_open: row.take()? })
 }
 
-/// How a message ended, if it was not received: by this it is found in a history that is mostly something else.
+/// The `lost` column: the final status of a message that was not accepted, indexed to find these rare rows.
 #[must_use]
 pub fn lost(status: MessageStatus) -> Option<&'static str> {
     use MessageStatus::{Expired, Failed, Rejected};
     matches!(status, Failed | Rejected | Expired).then(|| status.as_str())
 }
 
-/// Stores messages; says of each what became of it.
+/// Stores messages; returns the outcome of each.
 pub async fn accept(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<Accepted>, Failure> {
     let keyed = new.iter().filter_map(|one| {
         let (key, _) = one.once.as_ref()?;
         Some(Vec::from(values![one.message.from, key, one.message.inserted_at]))
     });
-    // What is not kept any longer gives its key up.
+    // Expired messages release their deduplication keys.
     let free =
         "UPDATE messages SET once_key = NULL WHERE from_agent = ?1 AND once_key = ?2 AND expires_at <= ?3";
     sql.each(free, &keyed.collect::<Vec<_>>()).await?;
@@ -85,7 +85,7 @@ pub async fn accept(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<Accepted>, 
     Ok(accepted)
 }
 
-/// What there is under a sender's key.
+/// Resolves a duplicate against the message already stored under the sender's key.
 async fn known(sql: &Sql<'_>, new: &Message, key: &str, hash: &Digest) -> Result<Accepted, Failure> {
     let query = format!("SELECT {COLUMNS}, once_hash FROM messages WHERE from_agent = ?1 AND once_key = ?2");
     let read = |row: &mut Row<'_>| Ok((read_mail(row)?, row.take::<Option<Digest>>()?));
@@ -94,9 +94,9 @@ async fn known(sql: &Sql<'_>, new: &Message, key: &str, hash: &Digest) -> Result
     Ok(if is_same { Accepted::Known(Box::new(mail.message)) } else { Accepted::Mismatch })
 }
 
-/// Stores messages in their order; says of each whether it was.
+/// Inserts messages in order; returns whether each was inserted.
 async fn insert(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<bool>, Failure> {
-    // PostgreSQL gives places by itself. SQLite would give that of a message again which was forgotten.
+    // PostgreSQL assigns seqs itself. SQLite would reuse those of purged messages.
     let mut seq = match sql.dialect() {
         Dialect::Sqlite => {
             let last = "SELECT greatest(coalesce((SELECT max(seq) FROM messages), 0), expired_upto) FROM messages_swept";
@@ -139,7 +139,7 @@ async fn insert(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<bool>, Failure>
     sql.each_new(&insert, &rows).await
 }
 
-/// Notes what recipients say; says of each where the message is then.
+/// Records acknowledgements and rejections; returns each message's resulting state.
 pub async fn settle(sql: &Sql<'_>, all: &[Settle]) -> Result<Vec<StoreResult<Outcome>>, Failure> {
     // All nodes lock in this order.
     let query = format!("SELECT {COLUMNS} FROM messages WHERE id = ANY(?1) ORDER BY seq FOR NO KEY UPDATE");
@@ -188,11 +188,11 @@ pub async fn message(sql: &Sql<'_>, id: MessageId) -> Result<Message, Failure> {
         .message)
 }
 
-/// By the index of what waits: SQLite takes that of all a recipient ever got for as good, because it is narrower.
+/// Forces the index of open messages: SQLite would pick the narrower index of all the recipient's messages.
 pub const OLDEST: &str = "SELECT seq, bytes FROM messages INDEXED BY messages_open
     WHERE to_agent = ?1 AND open = true AND expires_at > ?2 AND seq <> ALL(?3) ORDER BY seq LIMIT ?4";
 
-/// Places of the oldest open messages, and the bytes of each.
+/// The seqs and sizes of the oldest open messages.
 pub async fn oldest(
     sql: &Sql<'_>,
     to: AgentId,
@@ -207,7 +207,7 @@ fn read_size(row: &mut Row<'_>) -> Result<(i64, usize), Failure> {
     Ok((row.take()?, row.take()?))
 }
 
-/// As many as go into so many bytes, but one at least.
+/// The leading seqs up to about `bytes_max`, but at least one.
 fn within(sizes: &[(i64, usize)], bytes_max: usize) -> Vec<i64> {
     let mut bytes = 0;
     let fits = |(_, size): &&(i64, usize)| {
@@ -218,7 +218,7 @@ fn within(sizes: &[(i64, usize)], bytes_max: usize) -> Vec<i64> {
     sizes.iter().take_while(fits).map(|(seq, _)| *seq).collect()
 }
 
-/// Gives the oldest messages that wait for a recipient, and whether there may be more.
+/// Returns a recipient's oldest pending messages, and whether there may be more.
 pub async fn fetch(
     sql: &Sql<'_>,
     to: AgentId,
@@ -254,7 +254,7 @@ fn places(seqs: &[u64]) -> Value<'static> {
     Value::Ints(seqs.iter().map(|seq| whole(*seq)).collect())
 }
 
-/// Those of these that were pushed and wait for their acknowledgement.
+/// The messages among `seqs` that were pushed and await acknowledgement.
 async fn open_mail(sql: &Sql<'_>, to: AgentId, seqs: &[i64]) -> Result<Vec<Mail>, Failure> {
     let query = format!("SELECT {COLUMNS} FROM messages {PUSHED} ORDER BY seq");
     sql.many(&query, &[Value::Ints(seqs.to_vec()), to.into()], read_mail).await
@@ -262,7 +262,7 @@ async fn open_mail(sql: &Sql<'_>, to: AgentId, seqs: &[i64]) -> Result<Vec<Mail>
 
 const PUSHED: &str = "WHERE seq = ANY(?1) AND to_agent = ?2 AND open = true AND status = 'delivered'";
 
-/// Counts one more push of each of these.
+/// Counts another delivery attempt for each message.
 pub async fn retry(
     sql: &Sql<'_>,
     to: AgentId,
@@ -281,7 +281,7 @@ pub async fn retry(
     Ok(found)
 }
 
-/// Those of these places that are not settled, about so many bytes of them.
+/// Rereads the unsettled messages among `seqs`, within a byte budget.
 pub async fn read_again(
     sql: &Sql<'_>,
     to: AgentId,
@@ -293,7 +293,7 @@ pub async fn read_again(
     open_mail(sql, to, &within(&sizes, bytes_max)).await
 }
 
-/// Gives up those of these that had every push.
+/// Marks messages that have exhausted their retries as dead letters.
 pub async fn fail(sql: &Sql<'_>, to: AgentId, seqs: &[u64], now: Timestamp) -> Result<Vec<Outcome>, Failure> {
     let seqs: Vec<i64> = seqs.iter().map(|seq| whole(*seq)).collect();
     lock(sql, &seqs).await?;
@@ -310,7 +310,7 @@ pub async fn fail(sql: &Sql<'_>, to: AgentId, seqs: &[u64], now: Timestamp) -> R
     Ok(failed.iter().map(|mail| Outcome::of(&mail.message, true)).collect())
 }
 
-/// Queues those of these again that nobody was there to take.
+/// Requeues messages that were pushed when no subscriber was connected.
 pub async fn requeue(sql: &Sql<'_>, to: AgentId, pushed: &[Attempt]) -> Result<(), Failure> {
     lock(sql, &pushed.iter().map(|attempt| whole(attempt.seq)).collect::<Vec<_>>()).await?;
     let update = "UPDATE messages SET status = 'queued', retries = 0, delivered_at = NULL
@@ -334,22 +334,22 @@ pub async fn redeliver(sql: &Sql<'_>, id: MessageId, now: Timestamp) -> Result<M
     Err(StoreError::Conflict.into())
 }
 
-/// Whether a sender's key names a message that is kept.
+/// Whether the sender has an unexpired message with this deduplication key.
 pub async fn is_known(sql: &Sql<'_>, from: AgentId, key: &str, now: Timestamp) -> Result<bool, Failure> {
     let query = "SELECT 1 FROM messages WHERE from_agent = ?1 AND once_key = ?2 AND expires_at > ?3";
     sql.exists(query, &values![from, key, now]).await
 }
 
-/// Ends what is not kept any longer, and drops its payloads.
+/// Expires overdue messages and drops their payloads.
 pub async fn expire(
     sql: &Sql<'_>,
     now: Timestamp,
     rows_max: usize,
 ) -> Result<(usize, Vec<Outcome>), Failure> {
-    // One node at a time goes on from where it was.
+    // Locking the sweep's cursor lets only one node sweep at a time.
     let upto: i64 =
         sql.one("SELECT expired_upto FROM messages_swept FOR UPDATE", &[], |row| row.take()).await?;
-    // First up to where, without a lock and without what they say: most of the time nothing is due.
+    // Find the range first, without row locks or payloads: usually nothing is due.
     let ends = "SELECT coalesce(min(seq) FILTER (WHERE expires_at > ?3), max(seq) + 1, 0)
         FROM (SELECT seq, expires_at FROM messages WHERE seq > ?1 ORDER BY seq LIMIT ?2) oldest";
     let ends: i64 = sql.one(ends, &values![upto, rows_max, now], |row| row.take()).await?;
@@ -376,7 +376,7 @@ pub async fn expire(
     Ok((due.len(), expired))
 }
 
-/// Forgets messages that expired before a time.
+/// Deletes messages that expired before the cutoff.
 pub async fn purge(sql: &Sql<'_>, expired_before: Timestamp, rows_max: usize) -> Result<usize, Failure> {
     let purge = "DELETE FROM messages WHERE expires_at <= ?1 AND seq IN
         (SELECT seq FROM messages WHERE seq <= (SELECT expired_upto FROM messages_swept) ORDER BY seq LIMIT ?2)";
@@ -409,7 +409,7 @@ impl MessageStore for SqlStore {
         bytes_max: usize,
         now: Timestamp,
     ) -> StoreResult<(Vec<Mail>, bool)> {
-        // Nodes ask now and then whether there is something that another has not told them of; mostly there is nothing.
+        // Nodes poll in case they missed a notification. Usually there is nothing, so check with a read first.
         if let Database::Postgres(_) = &self.database {
             let known = known.clone();
             if self.read(async move |sql| oldest(sql, to, &known, 1, now).await).await?.is_empty() {

@@ -16,7 +16,7 @@ use crate::SqlStore;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, values};
 
-/// Of a negotiation, in the order in which [`read_negotiation`] reads them and [`create`] writes them.
+/// In the order used by [`read_negotiation`] and [`create`].
 pub const COLUMNS: &str = "id, listed_as, version, client, client_key, provider, provider_key, opened_by, task, base_price, \
      terms, terms_sha256, offers, status, created_at, expires_at, updated_at, ended_by, reason, agreement";
 
@@ -44,18 +44,18 @@ fn read_negotiation(row: &mut Row<'_>) -> Result<Negotiation, Failure> {
     })
 }
 
-/// Keeps the server's seed, unless one is kept already; gives the one that is.
+/// Stores the server's seed unless one exists; returns the stored seed.
 pub async fn server_seed(sql: &Sql<'_>, first: [u8; 32]) -> Result<[u8; 32], Failure> {
     let keep = "INSERT INTO meta (key, value) VALUES ('server_seed', ?1) ON CONFLICT (key) DO NOTHING";
     sql.execute(keep, &values![&first]).await?;
     sql.one("SELECT value FROM meta WHERE key = 'server_seed'", &[], |row| row.take()).await
 }
 
-/// Adds a negotiation; who opens it has `open_max` open ones at most.
+/// Adds a negotiation, unless its opener already has `open_max` open ones.
 pub async fn create(sql: &Sql<'_>, negotiation: &Negotiation, open_max: usize) -> Result<(), Failure> {
     let opener = negotiation.party(negotiation.opened_by).agent;
     agents::lock(sql, opener).await?;
-    // Each by its own index of what is open, whatever the agent's history.
+    // Each side uses its index of open negotiations, so the cost is independent of history.
     let open = "SELECT (SELECT count(*) FROM negotiations INDEXED BY negotiations_open_of_client
                 WHERE status = 'open' AND client = ?1 AND expires_at > ?2 AND opened_by = 'client')
              + (SELECT count(*) FROM negotiations INDEXED BY negotiations_open_of_provider
@@ -105,7 +105,7 @@ pub async fn negotiations(
     listed(sql, &list, request, 0, read_negotiation, |negotiation| *negotiation.listed_as.as_bytes()).await
 }
 
-/// Stores a change of a negotiation that is still of this version, and what it has ended in.
+/// Saves a negotiation and any resulting agreement, if it is still at `version`.
 pub async fn change(
     sql: &Sql<'_>,
     version: u64,
@@ -148,7 +148,7 @@ pub async fn change(
     Ok(())
 }
 
-/// Negotiations whose time is over.
+/// Open negotiations that have expired.
 pub async fn due(sql: &Sql<'_>, now: Timestamp, limit: usize) -> Result<Vec<NegotiationId>, Failure> {
     let list =
         "SELECT id FROM negotiations WHERE status = 'open' AND expires_at <= ?1 ORDER BY expires_at LIMIT ?2";

@@ -11,7 +11,7 @@ use muster_protocol::tasks::news::{Change, Notice, NoticeCursor, TaskNews};
 use crate::SqlStore;
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// How long what other nodes have noted of somebody is kept, in milliseconds: this node knows of it by then.
+/// Retention of the read positions that other nodes recorded; this node has picked them up by then.
 const OTHERS_KEPT_MS: i64 = 86_400_000;
 
 fn id_of(reader: Owner) -> [u8; 16] {
@@ -21,8 +21,8 @@ fn id_of(reader: Owner) -> [u8; 16] {
     }
 }
 
-/// The query for a reader. Its values: who, until when it has heard, how many of each sort; and for a user the first id
-/// of a task that was made after that.
+/// A reader's catch-up query. Parameters: the reader, its read position, the limit per kind and, for a user, the lowest
+/// task id created after that position.
 fn query(reader: Owner) -> String {
     let part = |task: &str, (which, at): (u8, &str), (by, given_at): (&str, &str), rest: &str| {
         format!(
@@ -31,7 +31,7 @@ fn query(reader: Owner) -> String {
     };
     let (nobody, always) = ("NULL::uuid", "NULL::bigint");
     let last_by = "(SELECT agent FROM timeline WHERE task = tasks.id ORDER BY entry DESC LIMIT 1)";
-    // Only who has begun a task, or knows that it has it, is told that it was withdrawn.
+    // A cancellation is reported only to a provider that started the task or was notified of it.
     let known_since = "CASE WHEN EXISTS (SELECT 1 FROM timeline WHERE task = tasks.id AND event = 'task_started') THEN NULL ELSE
         (SELECT max(at) FROM timeline WHERE task = tasks.id AND event IN ('task_created', 'task_reassigned')) END";
     let waiting = "tasks WHERE provider = ?1 AND status = 'pending' AND updated_at > ?2 ORDER BY id DESC";
@@ -78,7 +78,7 @@ pub async fn news(
     let until = heard.as_ref().map_or(until, NoticeCursor::all_until).max(oldest);
     let mut values = vec![who, until.into(), limit.into()];
     if matches!(reader, Owner::User(_)) {
-        // The lowest id that a task can have that was made after that.
+        // The lowest possible id of a task created after `until`.
         values.push(TaskId::new(until.plus_ms(1), [0; 10]).into());
     }
     Ok((heard, sql.many(&query(reader), &values, read_news).await?))

@@ -14,7 +14,7 @@ use super::{agents, ledger, lists, webhooks};
 use crate::SqlStore;
 use crate::sql::{Failure, Sql, values};
 
-/// Adds a channel; its opener has `live_max` that are not over at most.
+/// Adds a channel, unless its opener already has `live_max` live ones.
 pub async fn create(
     sql: &Sql<'_>,
     channel: &Channel,
@@ -24,7 +24,7 @@ pub async fn create(
     agents::lock(sql, channel.agent_a).await?;
     let live = "SELECT count(*) FROM payment_channels INDEXED BY payment_channels_live
         WHERE agent_a = ?1 AND status IN ('pending', 'open', 'disputed')";
-    // A channel that is there already says so, whatever the bound.
+    // A duplicate is reported as such even at the limit.
     if sql.count(live, &values![channel.agent_a]).await? >= live_max as u64 {
         let is_there =
             sql.exists("SELECT 1 FROM payment_channels WHERE id = ?1", &values![channel.id]).await?;
@@ -56,7 +56,7 @@ pub async fn channel(sql: &Sql<'_>, id: PaymentChannelId) -> Result<Channel, Fai
     sql.one("SELECT document FROM payment_channels WHERE id = ?1", &values![id], |row| row.document()).await
 }
 
-/// Channels of an agent, or in a state, newest first.
+/// Channels, optionally filtered by agent and status, newest first.
 pub async fn channels(
     sql: &Sql<'_>,
     agent: Option<AgentId>,
@@ -67,7 +67,7 @@ pub async fn channels(
     listed(sql, &list, request, 0, |row| row.document(), |channel: &Channel| *channel.id.as_bytes()).await
 }
 
-/// Stores a change of a channel that is still of this version.
+/// Saves a channel if it is still at `version`.
 pub async fn save(
     sql: &Sql<'_>,
     version: u64,
@@ -100,7 +100,7 @@ pub async fn save(
     }
 }
 
-/// Channels of which something is due.
+/// Channels whose next deadline has passed.
 pub async fn due(sql: &Sql<'_>, now: Timestamp, limit: usize) -> Result<Vec<PaymentChannelId>, Failure> {
     let list = "SELECT id FROM payment_channels WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
     sql.many(list, &values![now, limit], |row| row.take()).await

@@ -37,7 +37,7 @@ impl WorkStore for SqlStore {
     }
 
     async fn play(&self, round: Arc<Round>) -> StoreResult<RoundResult> {
-        // The journal admits chunks by what it remembers of a stream, so it has to let go of those that may end.
+        // The journal checks appends against cached heads, so first settle the streams that may end.
         let named = round.events.iter().map(|(task, _)| *task).collect();
         let play = async move |sql: &crate::Sql<'_>| Box::pin(round::play(sql, &round)).await;
         match &self.database {

@@ -14,7 +14,7 @@ use crate::sql::{Failure, Row, Sql, values};
 
 fn read(row: &mut Row<'_>) -> Result<UnattendedTask, Failure> {
     let (task, provider, since) = (row.take()?, row.take()?, row.take()?);
-    // Less than none are the most there can be.
+    // A negative chunk count is read as `u64::MAX`.
     Ok(UnattendedTask {
         task,
         provider,
@@ -23,12 +23,12 @@ fn read(row: &mut Row<'_>) -> Result<UnattendedTask, Failure> {
     })
 }
 
-/// Behind which id a part begins.
+/// The exclusive lower id bound of a page.
 fn from(after: Option<TaskId>) -> [u8; 16] {
     after.map_or([0; 16], |after| *after.as_bytes())
 }
 
-/// Open tasks whose providers were last here before a time, and that have not changed since.
+/// Open tasks that are unchanged, and whose providers have been offline, since the cutoff.
 pub async fn left_alone(
     sql: &Sql<'_>,
     before: Timestamp,
@@ -60,7 +60,7 @@ pub async fn noted(
 /// Marks a task as stalled, once per provider.
 pub async fn note(sql: &Sql<'_>, stall: UnattendedTask, now: Timestamp) -> Result<Option<Task>, Failure> {
     let UnattendedTask { task, provider, since, chunks } = stall;
-    // Whoever ends it or gives it away waits, and sees what was noted.
+    // The lock makes a concurrent finish or reassignment wait, and then see the mark.
     let open = "SELECT 1 FROM tasks WHERE id = ?1 AND provider = ?2 AND status IN ('pending', 'in_progress')
         FOR NO KEY UPDATE";
     if !sql.exists(open, &values![task, provider]).await? {

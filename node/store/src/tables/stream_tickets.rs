@@ -18,8 +18,8 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 const COLUMNS: &str = "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at";
 /// Expired tickets deleted for each new one, so that they cannot accumulate.
 const EXPIRED_MAX: i64 = 100;
-/// How long a ticket lives after a use when its task has ended, in milliseconds; the migrations say the same of those
-/// that were used before.
+/// A ticket's lifetime after a use once its task has ended. The migrations use the same value for tickets used before
+/// the end.
 const ENDED_MS: i64 = 3_600_000;
 
 fn read_ticket(row: &mut Row<'_>) -> Result<StreamTicket, Failure> {
@@ -34,7 +34,7 @@ fn read_ticket(row: &mut Row<'_>) -> Result<StreamTicket, Failure> {
     })
 }
 
-/// Adds a ticket; its owner has `tickets_max` at most.
+/// Adds a ticket, evicting others to keep its owner within `tickets_max`.
 pub async fn create(
     sql: &Sql<'_>,
     ticket: &StreamTicket,
@@ -48,7 +48,7 @@ pub async fn create(
         Owner::Agent(agent) => ("owner_agent", Value::from(agent)),
         Owner::User(user) => ("owner_user", Value::from(user)),
     };
-    // Those beyond the first, one less than there may be; only they are locked. What somebody uses just now stays.
+    // Keep `tickets_max - 1` and lock only the surplus. Tickets being redeemed right now are skipped.
     let surplus = format!(
         "DELETE FROM stream_tickets WHERE hash = ANY(ARRAY(
             SELECT hash FROM stream_tickets WHERE hash = ANY(ARRAY(

@@ -18,7 +18,7 @@ use crate::sqlite::journal;
 use crate::sqlite::journal::Memtable;
 use crate::{Database, SqlStore};
 
-/// The head of a stream, which nobody else changes until the transaction ends; none: it was never claimed.
+/// Locks a stream's row and returns its head; `None` if it was never claimed.
 pub async fn lock(sql: &Sql<'_>, task: TaskId) -> Result<Option<Head>, Failure> {
     let query = "SELECT epoch, last_seq, closed FROM streams WHERE task = ?1 FOR NO KEY UPDATE";
     let read =
@@ -51,7 +51,7 @@ pub async fn claim(
             sql.execute(note, &values![&(last + 1).to_be_bytes()]).await?;
             sql.execute(&(claim("?2") + "excluded.epoch"), &values![id, last + 1]).await?;
         }
-        // On conflict the row is locked before the epoch is taken, so that whoever comes later has the higher one.
+        // On conflict the row is locked before the epoch is drawn, so the later claim gets the higher epoch.
         Dialect::Postgres => {
             let next = "nextval('stream_epochs')";
             sql.execute(&(claim(next) + next), &values![id]).await?;
@@ -60,7 +60,7 @@ pub async fn claim(
     head(sql, id, chunks_max, bytes_max).await
 }
 
-/// A stream and its newest chunks, as the tables have it.
+/// A stream's head and newest chunks, from the tables only.
 pub async fn head(
     sql: &Sql<'_>,
     id: TaskId,
@@ -74,7 +74,7 @@ pub async fn head(
     let epoch = if task.status.is_final() { 0 } else { epoch };
     let mut newest = Vec::new();
     if chunks_max > 0 && bytes_max > 0 {
-        // None beyond the last seq that was read: more may have been appended since.
+        // Bounded by the seq just read, because more may have been appended since.
         let condition = "seq <= ?2 ORDER BY seq DESC LIMIT ?3";
         newest = chunks(sql, condition, Vec::from(values![id, last_seq, chunks_max]), bytes_max).await?;
         if newest.first().is_some_and(|chunk| chunk.weight() > bytes_max) {
@@ -85,10 +85,10 @@ pub async fn head(
     Ok(StreamHead { epoch, task, last_seq, newest, first_seq })
 }
 
-/// [`Chunk::weight`], over a row of `chunks`: sizes are known without reading what they are of.
+/// [`Chunk::weight`] in SQL. `octet_length` does not need to read the values.
 const WEIGHT: &str = "octet_length(body) + coalesce(octet_length(key), 0) + 128";
 
-/// Chunks of a task, which is the first value, up to so many bytes, but one at least.
+/// A task's chunks up to `bytes_max`, but at least one. The task id is the first of `values`.
 async fn chunks(
     sql: &Sql<'_>,
     condition: &str,
@@ -97,7 +97,7 @@ async fn chunks(
 ) -> Result<Vec<Chunk>, Failure> {
     let wanted = format!("FROM chunks WHERE task = ?1 AND {condition}");
     let query = match sql.dialect() {
-        // Rows are read one by one, as far as they are wanted.
+        // SQLite reads rows lazily, so the query needs no byte limit.
         Dialect::Sqlite => format!("SELECT seq, body, key {wanted}"),
         Dialect::Postgres => {
             values.push(bytes_max.into());
@@ -124,13 +124,13 @@ pub async fn read_chunks(
     upto: u64,
     bytes_max: usize,
 ) -> Result<Vec<Chunk>, Failure> {
-    // None weighs less than this.
+    // Every chunk weighs at least 128 bytes.
     let rows_max = whole(bytes_max / 128).saturating_add(1);
     let condition = "seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4";
     chunks(sql, condition, Vec::from(values![task, after, upto, rows_max]), bytes_max).await
 }
 
-/// Seqs of the chunks of those keys, in the order of these.
+/// The seq of each idempotency key's chunk, in the order of `keys`.
 pub async fn seqs_of_keys(
     sql: &Sql<'_>,
     task: TaskId,
@@ -143,9 +143,9 @@ pub async fn seqs_of_keys(
     Ok(found)
 }
 
-/// Drops chunks of a task that ended before a time, a bounded number of rows; gives how many it dropped.
+/// Deletes a bounded number of chunks of one task that ended before the cutoff; returns the count.
 pub async fn purge(sql: &Sql<'_>, ended_before: Timestamp, rows_max: usize) -> Result<usize, Failure> {
-    // Of several nodes that purge each takes another task.
+    // Nodes that purge concurrently each take a different task.
     let due =
         "SELECT id FROM tasks WHERE has_chunks = true AND ended_at IS NOT NULL AND ended_at < ?1 LIMIT 1
         FOR NO KEY UPDATE SKIP LOCKED";
@@ -164,7 +164,7 @@ pub async fn purge(sql: &Sql<'_>, ended_before: Timestamp, rows_max: usize) -> R
     ] {
         sql.execute(note, &values![task]).await?;
     }
-    // A stream without a chunk left counts too, so that whoever purges goes on to the next.
+    // Report progress even for an empty stream, so that the caller continues with the next.
     Ok(dropped.max(1))
 }
 
@@ -186,11 +186,11 @@ impl StreamStore for SqlStore {
         chunks_max: usize,
         bytes_max: usize,
     ) -> StoreResult<StreamHead> {
-        // Whoever asks for tasks that are not there, or have ended, writes nothing.
+        // Avoid a write for unknown or finished tasks.
         if self.task(task).await?.status.is_final() {
             return self.stream_head(task, chunks_max, bytes_max).await;
         }
-        // Behind the appends that wait: those of an earlier life of this stream, which has just crashed, belong to it.
+        // Ordered after queued appends, so that those of a stream actor that just crashed are included.
         self.write_settled(task, async move |sql| claim(sql, task, chunks_max, bytes_max).await).await
     }
 
@@ -200,7 +200,7 @@ impl StreamStore for SqlStore {
         chunks_max: usize,
         bytes_max: usize,
     ) -> StoreResult<StreamHead> {
-        // First what the table may not have yet, as in `read_chunks`.
+        // Read the memtable first, as in `read_chunks`.
         let fresh = self.memtable().and_then(|memtable| memtable.lock().newest(task, chunks_max));
         let mut found = self.read(async move |sql| head(sql, task, chunks_max, bytes_max).await).await?;
         if let Some((last_seq, fresh)) = fresh {
@@ -225,7 +225,7 @@ impl StreamStore for SqlStore {
         upto: u64,
         bytes_max: usize,
     ) -> StoreResult<Vec<Chunk>> {
-        // First what the table may not have yet; the snapshot of the table is taken later.
+        // Read the memtable before the table, so that a concurrent fold cannot hide a chunk.
         let fresh = self.memtable().map(|memtable| memtable.lock().read(task, after, upto, bytes_max));
         let fresh = fresh.unwrap_or_default();
         let before = match fresh.first() {

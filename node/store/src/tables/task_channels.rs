@@ -22,14 +22,14 @@ use crate::sql::pages::whole;
 use crate::sql::row::broken;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 
-/// Rows of a channel dropped in one write: each may have 256 KiB.
+/// Chunks deleted per write; each can be 256 KiB.
 const PURGE_ROWS_MAX: usize = 256;
 
 fn read_direction(row: &mut Row<'_>) -> Result<Direction, Failure> {
     Direction::of_number(row.take()?).ok_or_else(broken)
 }
 
-/// A stream, and who has heard of it.
+/// A stream's key and state, and the agent that was notified of it.
 type Stream = ((TaskId, Direction), StreamState, Option<AgentId>);
 
 fn read_stream(row: &mut Row<'_>) -> Result<Stream, Failure> {
@@ -61,12 +61,12 @@ pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint
 
 /// A task and its channel.
 pub async fn channel(sql: &Sql<'_>, id: TaskId) -> Result<ChannelState, Failure> {
-    // First the task: of one that has ended nothing grows afterwards.
+    // Read the task first: if it has ended, the streams read next are final.
     let task = tasks::task(sql, id).await?;
     let found = streams(sql, Value::ids([id])).await?;
     let of = |direction| found.iter().find(|((_, of), ..)| *of == direction);
     let state = |direction| of(direction).map_or_else(StreamState::default, |(_, state, _)| *state);
-    // One that has no row has not begun.
+    // A stream without a row has not started.
     let heard_by = |direction| of(direction).map_or(Some(NOBODY), |(.., by)| *by);
     Ok(ChannelState {
         input: state(Direction::Input),
@@ -77,7 +77,7 @@ pub async fn channel(sql: &Sql<'_>, id: TaskId) -> Result<ChannelState, Failure>
     })
 }
 
-/// Tasks, which nobody else changes until the transaction ends; all transactions lock in this order.
+/// Locks and reads tasks. All transactions lock in id order.
 async fn lock(sql: &Sql<'_>, tasks: Value<'_>) -> Result<HashMap<TaskId, TaskFacts>, Failure> {
     let query =
         "SELECT id, status, client, provider FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE";
@@ -93,7 +93,7 @@ async fn lock_one(sql: &Sql<'_>, task: TaskId) -> Result<TaskFacts, Failure> {
     lock(sql, Value::ids([task])).await?.remove(&task).ok_or(Failure::Refused(StoreError::NotFound))
 }
 
-/// Digests of the chunks that are stored under the seqs of these.
+/// Checksums of chunks already stored at the seqs of `puts`.
 async fn known(
     sql: &Sql<'_>,
     puts: &[PutChunk],
@@ -107,7 +107,7 @@ async fn known(
     Ok(sql.each_returning(query, &rows, read).await?.into_iter().collect())
 }
 
-/// Adds chunks of any tasks, each by the rules of [`Batch`], in this order.
+/// Stores chunks of any tasks in order, by the rules of [`Batch`].
 pub async fn put_chunks(
     sql: &Sql<'_>,
     puts: &[PutChunk],
@@ -117,7 +117,7 @@ pub async fn put_chunks(
     of.sort_unstable();
     of.dedup();
     let of = Value::ids(of);
-    // Read behind the lock, or what another transaction has just added would not be seen.
+    // Read after locking, to see rows that another transaction just added.
     let tasks = lock(sql, of.clone()).await?;
     let streams = streams(sql, of).await?.into_iter().map(|(of, state, _)| (of, state)).collect();
     let mut batch = Batch { tasks, streams, known: known(sql, puts).await?, ..Batch::default() };
@@ -197,9 +197,9 @@ pub async fn read_chunks(
         Ok(StoredChunk { nth, chunk: ChannelChunk { seq, is_base64, bytes: row.take()? } })
     };
     let query = match sql.dialect() {
-        // Rows are read one by one, as far as they are wanted.
+        // SQLite reads rows lazily, so the query needs no byte limit.
         Dialect::Sqlite => chunks,
-        // Sizes are known without reading what they are of.
+        // PostgreSQL can sum the sizes without reading the values.
         Dialect::Postgres => {
             let (rows, bytes) = (values.len() + 1, values.len() + 2);
             values.extend(values![bytes_max / ROW_BYTES + 1, bytes_max]);
@@ -212,14 +212,14 @@ pub async fn read_chunks(
             )
         }
     };
-    // What a row takes by itself counts too, so that empty chunks come to an end.
+    // The per-row overhead bounds the number of empty chunks.
     sql.within(&query, &values, read, |stored| stored.chunk.bytes.len() + ROW_BYTES, bytes_max).await
 }
 
-/// Bytes that count for a chunk beside its own.
+/// Overhead counted per chunk, in addition to its payload.
 const ROW_BYTES: usize = 64;
 
-/// Ends a stream that still stands as it was checked.
+/// Closes a stream, unless it has changed since it was checked.
 pub async fn close(
     sql: &Sql<'_>,
     close: &CloseStream,
@@ -245,7 +245,7 @@ pub async fn close(
     Ok(Ok(()))
 }
 
-/// Notes that an agent has heard of a stream.
+/// Records that an agent was notified of a stream.
 pub async fn note_heard(
     sql: &Sql<'_>,
     task: TaskId,
@@ -257,7 +257,7 @@ pub async fn note_heard(
     Ok(())
 }
 
-/// Notes how far a task is, by its provider; it begins by that.
+/// Records the provider's progress, which also starts a pending task.
 pub async fn set_progress(
     sql: &Sql<'_>,
     task: TaskId,
@@ -276,7 +276,7 @@ pub async fn set_progress(
     Ok(Ok(()))
 }
 
-/// Keeps a checkpoint of the provider's, unless there is a newer one; gives whether it is new.
+/// Stores the provider's checkpoint unless a newer one exists; returns whether it is new.
 pub async fn set_checkpoint(
     sql: &Sql<'_>,
     task: TaskId,
@@ -303,7 +303,7 @@ pub async fn set_checkpoint(
     Ok(Ok(is_new))
 }
 
-/// Drops chunks of a task's channel, a bounded number; gives how many.
+/// Deletes up to `PURGE_ROWS_MAX` chunks of a task's channel; returns the count.
 pub async fn purge(sql: &Sql<'_>, task: TaskId) -> Result<usize, Failure> {
     let drop = "DELETE FROM task_channel_chunks WHERE ctid = ANY(ARRAY(
         SELECT ctid FROM task_channel_chunks WHERE task = ?1 LIMIT ?2))";

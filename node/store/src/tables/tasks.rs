@@ -24,7 +24,7 @@ use crate::sql::pages::marks;
 use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, values};
 
-/// Of a task, in the order in which [`read_task`] reads them and [`insert_task`] writes them.
+/// In the order used by [`read_task`] and [`insert_task`].
 pub const COLUMNS: &str = "id, status, client, client_owner, provider, capability, input, output, error, max_price, \
      external_client, hiring, created_at, updated_at, ended_at, price, fee, escrow, progress_percent, progress_message, queue";
 
@@ -65,7 +65,7 @@ fn read_progress(row: &mut Row<'_>) -> Result<Option<Progress>, Failure> {
 
 async fn insert_task(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
     if let Some(request) = &task.payment.request {
-        // A key is free again after its time.
+        // An expired idempotency key can be reused.
         let free = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
         sql.execute(free, &values![request, task.created_at.plus_ms(-KEPT_MS)]).await?;
     }
@@ -99,7 +99,7 @@ async fn insert_task(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Adds a task and perhaps its hiring; gives its turn if it waits in a queue.
+/// Adds a task and its hiring, if any. Returns its turn if it is queued.
 pub async fn create_task(
     sql: &Sql<'_>,
     task: &Task,
@@ -125,7 +125,7 @@ pub async fn task(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
     sql.one(&format!("SELECT {COLUMNS} FROM tasks WHERE id = ?1"), &values![id], read_task).await
 }
 
-/// The task that a request under a key made.
+/// The task created by the request with this idempotency key.
 pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task, Failure> {
     sql.one(&format!("SELECT {COLUMNS} FROM tasks WHERE request = ?1"), &values![&request], read_task).await
 }
@@ -138,7 +138,7 @@ pub async fn tasks(sql: &Sql<'_>, filter: &TaskFilter, request: &PageRequest) ->
 
 pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
     let head = streams::lock(sql, finish.task).await?;
-    // A queue ends tasks that have no stream to lock.
+    // Lock the task too, because a queue can end tasks that have no stream row.
     let lock = format!("SELECT {COLUMNS} FROM tasks WHERE id = ?1 FOR NO KEY UPDATE");
     let before = sql.one(&lock, &values![finish.task], read_task).await?;
     before.status.after(finish.ending.action()).map_err(|_| StoreError::WrongStatus(before.status))?;
@@ -158,7 +158,7 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure
     if let Some(hiring) = before.hiring {
         sql.execute(TOUCH_HIRING, &values![hiring, finish.now]).await?;
     }
-    // A task that its client withdrew says nothing of its provider.
+    // A cancellation does not affect the provider's reputation.
     if status != TaskStatus::Cancelled {
         let outcome = if status == TaskStatus::Completed { (1, 0) } else { (0, 1) };
         count_outcomes(sql, &[(before.provider, outcome)].into()).await?;
@@ -172,7 +172,7 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure
     Ok(ended)
 }
 
-/// Gives a pending task to another provider.
+/// Reassigns a pending task to another provider.
 pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, Failure> {
     let Reassign { task: id, epoch, provider, by, now } = *reassign;
     let head = streams::lock(sql, id).await?;
@@ -181,7 +181,7 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, F
     if head.is_none_or(|head| head.epoch != epoch) {
         return Err(StoreError::Fenced.into());
     }
-    // A task can begin without its stream, by its channel: then its row has changed since it was read.
+    // Recheck the status: the task channel can start a task without locking its stream.
     let give = "UPDATE tasks SET provider = ?1, updated_at = greatest(?2, updated_at + 1)
         WHERE id = ?3 AND status = 'pending' AND queue IS NULL";
     if sql.execute(give, &values![provider, now, id]).await? == 0 {
@@ -198,8 +198,8 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, F
     Ok(given)
 }
 
-/// Moves pending tasks to in progress, each at its time; gives those that were pending. One that has begun stays as it
-/// is: what begins it may come by several ways.
+/// Moves pending tasks to `in_progress` at the given times, and returns those that changed. Started tasks are left
+/// alone, because several paths can start one.
 pub async fn begin(sql: &Sql<'_>, begun: &[(TaskId, Timestamp)]) -> Result<Vec<TaskId>, Failure> {
     let rows: Vec<_> = begun.iter().map(|(task, at)| Vec::from(values![*task, *at])).collect();
     let begin = "UPDATE tasks SET status = 'in_progress', updated_at = greatest(?2, updated_at + 1)
@@ -217,7 +217,7 @@ pub async fn begin(sql: &Sql<'_>, begun: &[(TaskId, Timestamp)]) -> Result<Vec<T
     let told =
         told.map(|(task, provider, _)| Vec::from(values![*task, at(*task), "task_started", *provider]));
     let told: Vec<_> = told.collect();
-    // Sent together: a stream's first chunk waits for it.
+    // Pipelined, because a stream's first chunk waits for this.
     try_join(sql.each(TOUCH_HIRING, &hired), sql.each(ADD_TIMELINE, &told)).await?;
     let begun: Vec<TaskId> = changed.into_iter().map(|(task, ..)| task).collect();
     webhooks::queue_begun(sql, &begun).await?;
@@ -240,7 +240,7 @@ async fn add_timeline(
     Ok(())
 }
 
-/// What happened to a task.
+/// A task's events, oldest first.
 pub async fn timeline(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TimelineEntry>, Failure> {
     let list = "SELECT at, event, agent FROM timeline WHERE task = ?1 ORDER BY entry";
     let read =
@@ -261,7 +261,7 @@ fn read_note(row: &mut Row<'_>) -> Result<Note, Failure> {
 }
 
 pub async fn add_note(sql: &Sql<'_>, task: TaskId, note: &Note, notes_max: usize) -> Result<(), Failure> {
-    // Whoever adds one holds the task, so that all are counted.
+    // Locked, so that concurrent inserts cannot exceed the limit.
     if !sql.exists("SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE", &values![task]).await? {
         return Err(StoreError::NotFound.into());
     }
@@ -295,7 +295,7 @@ pub async fn notes_of_hiring(
     Ok(newest)
 }
 
-/// Of a hiring; its state is that of its task, which triggers copy.
+/// Triggers copy a hiring's `status` from its task.
 pub const HIRING_COLUMNS: &str =
     "id, user_id, client, agent, agent_did, task, created_at, updated_at, status";
 
@@ -421,7 +421,7 @@ pub fn begin_streaming<'a>(
         for (id, _) in asked {
             if !begun.contains(id) {
                 let status = task(sql, *id).await?.status;
-                // It may have begun by another way: that is as good.
+                // A task that another path already started is fine.
                 if status != TaskStatus::InProgress {
                     wrong.insert(*id, status);
                 }

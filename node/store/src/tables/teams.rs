@@ -12,12 +12,12 @@ use crate::SqlStore;
 use crate::sql::pages::{before, page, page_rows, whole};
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Entries of a team that are forgotten in one transaction.
+/// Maximum entries of a team evicted per transaction.
 const EVICTION_BATCH: usize = 100;
 
-/// Adds a team; its owner has `teams_max` at most.
+/// Adds a team, unless its owner already has `teams_max`.
 pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), Failure> {
-    // So that two at the same moment count each other.
+    // Locked, so that concurrent inserts cannot exceed the limit.
     agents::lock(sql, team.owner).await?;
     let made = sql.count("SELECT count(*) FROM teams WHERE owner = ?1", &values![team.owner]).await?;
     if made >= teams_max as u64 {
@@ -39,8 +39,8 @@ pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, Failure> {
     sql.one("SELECT body FROM teams WHERE id = ?1", &values![id], |row| row.document()).await
 }
 
-/// Stores a change of a team that is still as it was, and what was said; it keeps so many entries, and so many bytes of
-/// them.
+/// Saves a team and its new entries, unless it changed concurrently. Old entries are evicted to stay within the count
+/// and byte limits.
 pub async fn save(
     sql: &Sql<'_>,
     new: &Team,
@@ -96,8 +96,8 @@ async fn add(sql: &Sql<'_>, team: TeamId, entries: i64, bytes: i64) -> Result<(i
     sql.one(add, &values![entries, bytes, team], |row| Ok((row.take()?, row.take()?))).await
 }
 
-/// Counts what a team keeps with what has come, and forgets the oldest of it beyond so many and so many bytes. The team
-/// is locked.
+/// Adds the new entries to the team's totals, and evicts the oldest beyond the count and byte limits. The team must be
+/// locked.
 async fn forget(
     sql: &Sql<'_>,
     team: TeamId,
@@ -108,7 +108,7 @@ async fn forget(
     let bytes: usize = new.iter().map(|entry| entry.body.as_bytes().len()).sum();
     let mut kept = add(sql, team, whole(new.len()), whole(bytes)).await?;
     let over = |kept: (i64, i64)| kept.0 > whole(rows_max) || kept.1 > whole(bytes_max);
-    // The newest always stays. The rest of a large excess, as after a bound was lowered, goes with what is said next.
+    // The newest entry is always kept. Later writes evict the rest of a large excess, as after lowering a limit.
     for _ in 0..EVICTION_BATCH {
         if !over(kept) || kept.0 <= 1 {
             break;
@@ -144,7 +144,7 @@ fn read_entry(row: &mut Row<'_>) -> Result<Entry, Failure> {
     })
 }
 
-/// What a team has said and knows, newest first; with terms, what it finds by all of them.
+/// A team's entries, newest first. With search terms, only entries that match all of them.
 pub async fn entries(
     sql: &Sql<'_>,
     team: TeamId,
@@ -169,7 +169,7 @@ pub async fn entries(
     Ok(page(items, request.limit, total, |entry| *entry.id.as_bytes()))
 }
 
-/// Teams of which something is due.
+/// Teams whose next deadline has passed.
 pub async fn due(sql: &Sql<'_>, now: Timestamp, limit: usize) -> Result<Vec<TeamId>, Failure> {
     sql.many(
         "SELECT id FROM teams WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2",

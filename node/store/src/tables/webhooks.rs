@@ -45,7 +45,7 @@ fn read_webhook(row: &mut Row<'_>) -> Result<Webhook, Failure> {
     })
 }
 
-/// Of whose webhooks: a condition with one value, and that.
+/// The SQL condition that selects webhooks by owner, and its parameter.
 fn of(whose: Whose) -> (&'static str, Value<'static>) {
     match whose {
         Whose::Everybody => ("?1::uuid IS NOT NULL", [0; 16].into()),
@@ -57,9 +57,9 @@ fn of(whose: Whose) -> (&'static str, Value<'static>) {
     }
 }
 
-/// Adds a webhook; its owner has `webhooks_max` at most.
+/// Adds a webhook, unless its owner already has `webhooks_max`.
 pub async fn create(sql: &Sql<'_>, webhook: &Webhook, webhooks_max: usize) -> Result<Webhook, Failure> {
-    // Whoever adds one holds the owner, so that all are counted. An agent may have been stopped since it was asked for.
+    // Lock the owner to enforce the limit, and recheck that an agent has not been stopped meanwhile.
     match webhook.owner {
         Owner::Agent(agent) => {
             let working = "SELECT 1 FROM agents WHERE id = ?1 AND status NOT IN ('suspended', 'banned') FOR NO KEY UPDATE";
@@ -129,7 +129,7 @@ pub async fn stop(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Queues that tasks have begun for the webhooks it concerns.
+/// Queues the webhook events for tasks that have started.
 pub async fn queue_begun(sql: &Sql<'_>, begun: &[TaskId]) -> Result<(), Failure> {
     if begun.is_empty() || !is_any(sql).await? {
         return Ok(());
@@ -142,12 +142,12 @@ pub async fn queue_begun(sql: &Sql<'_>, begun: &[TaskId]) -> Result<(), Failure>
     Ok(())
 }
 
-/// The same of a change of one task.
+/// Queues the webhook events for a new or changed task.
 pub async fn queue_task(sql: &Sql<'_>, task: &Task, is_new: bool) -> Result<(), Failure> {
     queue_all(sql, || WebhookEvent::of_task(task, is_new)).await
 }
 
-/// The same of a task that was given to another provider.
+/// Queues the webhook events for a reassigned task.
 pub async fn queue_reassigned(sql: &Sql<'_>, task: &Task, before: AgentId) -> Result<(), Failure> {
     queue_all(sql, || WebhookEvent::of_reassignment(task, before)).await
 }
@@ -170,14 +170,14 @@ async fn is_any(sql: &Sql<'_>) -> Result<bool, Failure> {
     sql.exists("SELECT 1 FROM webhooks LIMIT 1", &[]).await
 }
 
-/// Whose webhooks something concerns: its agents, its users, its event, and whether that is of an agent's status.
+/// Selects an event's webhooks. Parameters: agents, users, event bit, and whether it is an agent status change.
 pub const CONCERNED: &str = "SELECT id FROM webhooks WHERE disabled_at IS NULL AND events & ?3 <> 0 AND (agent = ANY(?1)
         AND (?4 OR agent IN (SELECT id FROM agents WHERE id = ANY(?1) AND status NOT IN ('suspended', 'banned')))
         OR user_id = ANY(?2) OR user_id = ANY(ARRAY(SELECT owner FROM agents WHERE id = ANY(?1)))) ORDER BY id";
 
-/// Queues what happened for the webhooks it concerns: those of its agents, of their owners, and of its users.
+/// Queues an event for the webhooks of its agents, their owners and its users.
 pub async fn queue(sql: &Sql<'_>, happening: &WebhookEvent) -> Result<(), Failure> {
-    // An agent that is suspended is told that, and nothing else.
+    // A suspended agent's webhooks receive only status changes.
     let is_status = happening.event == EventKind::AgentStatusChanged;
     let values = [
         Value::ids(happening.agents.iter().copied()),
@@ -198,16 +198,15 @@ pub async fn queue(sql: &Sql<'_>, happening: &WebhookEvent) -> Result<(), Failur
     Ok(())
 }
 
-/// Looks at one part of what waits, however much there is: this runs in the transactions of tasks and of money. A count
-/// in the webhook's row would have them wait for each other.
+/// Counts only one partition of the backlog, because this runs inside task and ledger transactions. A counter in the
+/// webhook's row would serialize them.
 pub const INSERT: &str = "INSERT INTO deliveries (id, webhook, event, data, created_at, due_at)
     SELECT ?1, w.id, ?3, ?4, ?5, ?9
     FROM (SELECT id FROM webhooks WHERE id = ?2 AND disabled_at IS NULL FOR KEY SHARE) w
     WHERE (SELECT count(*) FROM (SELECT 1 FROM deliveries d WHERE d.webhook = ?2 AND d.id BETWEEN ?7 AND ?8 LIMIT ?6) part) < ?6
     ON CONFLICT (id) DO NOTHING";
 
-/// Whether there was a place for it. A webhook that is removed meanwhile takes nothing any more, and what happens goes
-/// on.
+/// Returns whether the delivery was queued. A concurrently deleted webhook is skipped without failing the transaction.
 async fn insert(sql: &Sql<'_>, webhook: WebhookId, delivery: &Delivery) -> Result<bool, Failure> {
     let (first, last) = part_of(delivery.id);
     let values = values![
@@ -224,13 +223,12 @@ async fn insert(sql: &Sql<'_>, webhook: WebhookId, delivery: &Delivery) -> Resul
     Ok(sql.execute(INSERT, &values).await? > 0)
 }
 
-/// Queues a delivery of its own. Limit reached: there is no place for it.
+/// Queues a delivery for one webhook; `LimitReached` if its backlog is full.
 pub async fn queue_delivery(sql: &Sql<'_>, webhook: WebhookId, delivery: &Delivery) -> Result<(), Failure> {
     if insert(sql, webhook, delivery).await? { Ok(()) } else { Err(StoreError::LimitReached.into()) }
 }
 
-/// Goes from one webhook for which something waits to the next by the index, and looks at no other, and at one delivery
-/// of each.
+/// An index skip scan that visits only webhooks with pending deliveries, and one delivery of each.
 pub const DUE: &str = "WITH RECURSIVE waited (webhook) AS (
         SELECT (SELECT webhook FROM deliveries ORDER BY webhook LIMIT 1)
         UNION ALL
@@ -242,7 +240,6 @@ pub const DUE: &str = "WITH RECURSIVE waited (webhook) AS (
         AND EXISTS (SELECT 1 FROM deliveries d WHERE d.webhook = w.id AND d.due_at <= ?1)
     ORDER BY w.claimed_at LIMIT ?2";
 
-/// Whether anything is due.
 pub async fn is_due(sql: &Sql<'_>, now: Timestamp) -> Result<bool, Failure> {
     sql.exists(DUE, &values![now, 1_i64]).await
 }
@@ -257,7 +254,7 @@ fn read_delivery(row: &mut Row<'_>) -> Result<Delivery, Failure> {
     })
 }
 
-/// Claims webhooks for which something is due, each with its next delivery.
+/// Leases webhooks that have a delivery due, and returns each with its next delivery.
 pub async fn claim(
     sql: &Sql<'_>,
     now: Timestamp,
@@ -265,7 +262,7 @@ pub async fn claim(
     until: Timestamp,
     limit: usize,
 ) -> Result<Vec<Claim>, Failure> {
-    // What another node is claiming is passed over; what it has claimed meanwhile is not due any more.
+    // Skips rows that another node is claiming; those it has already claimed are no longer due.
     let claim = format!(
         "UPDATE webhooks SET lease = ?3, leased_until = ?4, claimed_at = ?1
          WHERE id IN ({DUE} FOR NO KEY UPDATE OF w SKIP LOCKED) RETURNING {COLUMNS}"
@@ -275,14 +272,14 @@ pub async fn claim(
         let next =
             "SELECT id, event, data, created_at, attempts FROM deliveries WHERE webhook = ?1 AND due_at <= ?2
             ORDER BY due_at LIMIT 1";
-        // Whoever held it before may have settled the last one since: the lease ends by itself.
+        // The previous holder may just have settled the last delivery; the lease then simply expires.
         let delivery = sql.optional(next, &values![webhook.id, now], read_delivery).await?;
         claims.extend(delivery.map(|delivery| Claim { webhook, delivery, lease }));
     }
     Ok(claims)
 }
 
-/// Whether a delivery is still its claimer's.
+/// Whether the lease on a delivery is still held.
 pub async fn is_claimed(
     sql: &Sql<'_>,
     webhook: WebhookId,
@@ -340,7 +337,7 @@ pub async fn settle(sql: &Sql<'_>, webhook: WebhookId, lease: u64, settled: &Set
     Ok(())
 }
 
-/// The last tries of a webhook.
+/// A webhook's latest delivery attempts, newest first.
 pub async fn attempts(sql: &Sql<'_>, webhook: WebhookId, limit: usize) -> Result<Vec<AttemptEntry>, Failure> {
     let list =
         "SELECT delivery, event, attempt, at, status, error, duration_ms, outcome FROM delivery_attempts
@@ -395,7 +392,7 @@ impl WebhookStore for SqlStore {
         until: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<Claim>> {
-        // Most of the time there is nothing, and then nothing is written.
+        // Usually nothing is due, so check with a read and avoid a commit.
         if !self.read(async move |sql| is_due(sql, now).await).await? {
             return Ok(Vec::new());
         }

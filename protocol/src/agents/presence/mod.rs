@@ -14,14 +14,14 @@ use crate::base::amount::Amount;
 use crate::base::json;
 use crate::base::json::Json;
 
-/// Names one tracked meta within a process: [`track_id`] of which node tracks it and its number there.
+/// Identifies a tracked meta within a process. Built by [`track_id`].
 pub type TrackId = u64;
 
 /// Bits of a [`TrackId`] that are the number: enough for a million a second over eight years.
 const TRACK_NUMBER_BITS: u32 = 48;
 
-/// The id of a meta by its number at the node that tracks it. `origin` is the number by which this process knows that
-/// node, 0 for itself: so ids of several nodes do not clash.
+/// Combines a meta's number on its own node with `origin`, this process's number for that node (0 for itself), so that
+/// ids from different nodes do not collide.
 #[must_use]
 pub const fn track_id(origin: u16, number: u64) -> TrackId {
     ((origin as u64) << TRACK_NUMBER_BITS) | track_number(number)
@@ -36,7 +36,6 @@ pub const fn track_number(id: TrackId) -> u64 {
 /// The attributes that presence views filter on, besides the key.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Facts {
-    /// What it can do.
     pub capabilities: Vec<String>,
     /// 0 to 5.
     pub reputation: f64,
@@ -55,7 +54,7 @@ pub struct Meta {
     pub phx_ref_prev: Option<SmolStr>,
     /// The fields, as a JSON object without the two references.
     pub fields: Json,
-    /// The same, for views.
+    /// The parsed attributes that views filter on.
     pub facts: Arc<Facts>,
 }
 
@@ -82,7 +81,7 @@ impl Meta {
 pub struct Diff {
     /// Metas that are new, by key.
     pub joins: Vec<(SmolStr, Vec<Arc<Meta>>)>,
-    /// Metas that are gone, by key, as they were last told.
+    /// Removed metas by key, as last published.
     pub leaves: Vec<(SmolStr, Vec<Arc<Meta>>)>,
 }
 
@@ -93,8 +92,8 @@ impl Diff {
         metas.filter_map(|meta| meta.facts.reserved.as_ref())
     }
 
-    /// The payload of `presence_diff`, for metas that `sees` lets through; `None` when nothing is left of it. A meta
-    /// that comes into a view by a change is a join there, one that falls out of it a leave.
+    /// The `presence_diff` payload for the metas that pass `sees`; `None` if none do. A meta that an update moves into
+    /// the view is a join, and one that it moves out is a leave.
     #[must_use]
     pub fn payload(&self, sees: impl Fn(&str, &Meta) -> bool) -> Option<Json> {
         let visible = |side: &[(SmolStr, Vec<Arc<Meta>>)]| {
@@ -145,14 +144,14 @@ fn write_entries<'a>(
 #[derive(Debug, Default)]
 pub struct TopicPresence {
     entries: BTreeMap<SmolStr, Vec<Arc<Meta>>>,
-    /// Of the keys touched since the last flush: their metas as of that flush.
+    /// For each key changed since the last flush, its metas at that flush.
     told: BTreeMap<SmolStr, Vec<Arc<Meta>>>,
     snapshot: Option<Json>,
 }
 
 impl TopicPresence {
-    /// Adds a meta under a key. A second one of the same id replaces the first, and names its reference. Gives the meta
-    /// as it is kept.
+    /// Adds a meta under a key and returns it as stored. It replaces a meta with the same id, whose reference becomes
+    /// `phx_ref_prev`.
     pub fn track(&mut self, key: &SmolStr, meta: Meta) -> Arc<Meta> {
         let metas = self.entries.get(key).map(Vec::as_slice).unwrap_or_default();
         let phx_ref_prev = match metas.iter().find(|present| present.id == meta.id) {
@@ -164,7 +163,7 @@ impl TopicPresence {
         meta
     }
 
-    /// Adds a meta under a key as it is, in place of one of the same id.
+    /// Inserts a meta unchanged, replacing any with the same id.
     pub fn put(&mut self, key: &SmolStr, meta: Arc<Meta>) {
         self.remember(key);
         let metas = self.entries.entry(key.clone()).or_default();
@@ -172,7 +171,7 @@ impl TopicPresence {
             Some(present) => *present = meta,
             None => {
                 if metas.is_empty() {
-                    // Most have one.
+                    // Most keys have a single meta.
                     metas.reserve_exact(1);
                 }
                 metas.push(meta);
@@ -180,7 +179,7 @@ impl TopicPresence {
         }
     }
 
-    /// Replaces a meta of a key by one of the same id, and gives it as it is kept; `None` if there is none.
+    /// Replaces the meta with the same id and returns it as stored; `None` if there is none.
     pub fn update(&mut self, key: &SmolStr, meta: Meta) -> Option<Arc<Meta>> {
         let metas = self.entries.get(key)?;
         metas.iter().any(|present| present.id == meta.id).then(|| self.track(key, meta))
@@ -201,7 +200,7 @@ impl TopicPresence {
         true
     }
 
-    /// Makes one diff of all changes since the last flush; `None` when there are none that show.
+    /// Combines all changes since the last flush into one diff; `None` if there is no net change.
     pub fn flush(&mut self) -> Option<Diff> {
         let mut diff = Diff::default();
         for (key, before) in std::mem::take(&mut self.told) {
@@ -228,7 +227,7 @@ impl TopicPresence {
         Some(diff)
     }
 
-    /// Whether a flush has something to look at.
+    /// Whether any key changed since the last flush.
     #[must_use]
     pub fn has_changes(&self) -> bool {
         !self.told.is_empty()
@@ -245,7 +244,7 @@ impl TopicPresence {
         snapshot
     }
 
-    /// The same for a reader that sees only some metas; not cached.
+    /// Like [`Self::snapshot`], filtered by `sees` and not cached.
     #[must_use]
     pub fn snapshot_of(&self, sees: impl Fn(&str, &Meta) -> bool) -> Json {
         let mut out = Vec::with_capacity(64);
@@ -276,7 +275,7 @@ impl TopicPresence {
         self.entries.iter().flat_map(|(key, metas)| metas.iter().map(move |meta| (key, meta)))
     }
 
-    /// Whether nobody is present and nothing waits to be told.
+    /// Whether there are no entries and no unflushed changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.told.is_empty()

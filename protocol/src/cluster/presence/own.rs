@@ -11,10 +11,10 @@ use super::wire::{Writer, bytes_max_of};
 use super::{Bounds, Message, Rest};
 use crate::agents::presence::Meta;
 
-/// Seconds for which a state is kept for peers that ask for it piece by piece, after the last did.
+/// How long a snapshot is kept after the last request for a piece.
 const FROZEN_SECONDS: u32 = 5;
 
-/// The own entries, and what was told of them.
+/// The local entries and their replication history.
 #[derive(Debug)]
 pub(super) struct Own {
     state: State,
@@ -23,7 +23,7 @@ pub(super) struct Own {
     history: VecDeque<Logged>,
     /// Bytes of all changes ever logged.
     logged_bytes: u64,
-    /// The version that was told to all.
+    /// The last version broadcast to the peers.
     told: u64,
     frozen: Option<Frozen>,
 }
@@ -90,9 +90,9 @@ impl Own {
         true
     }
 
-    /// Removes an entry; one that is not there, because it was too large, is no news.
+    /// Removes an entry. No change is logged for one that was too large to record.
     pub fn remove(&mut self, id: EntryId, bounds: &Bounds) {
-        /// A change that removes an entry, beside its names.
+        /// Size of a removal, excluding its key and topic.
         const REMOVAL_BYTES: usize = 32;
         if self.state.get(&id).is_some() {
             let bytes = REMOVAL_BYTES + id.key.len() + id.topic.len();
@@ -113,7 +113,7 @@ impl Own {
         self.history.front().map_or(0, |oldest| self.logged_bytes - oldest.bytes_before)
     }
 
-    /// The version that the history leads on from.
+    /// The version before the oldest change in the history.
     fn history_from(&self) -> u64 {
         self.version() - u64::try_from(self.history.len()).unwrap_or(u64::MAX)
     }
@@ -123,8 +123,8 @@ impl Own {
         self.history.iter().skip(known)
     }
 
-    /// What has changed since this was last called. Where the history does not reach back so far, peers miss something,
-    /// and ask.
+    /// The changes since the last call. If the history no longer reaches that far, peers see a gap and request the
+    /// rest.
     pub fn news(&mut self, bounds: &Bounds, wanted: bool) -> Vec<Message> {
         let from = self.told.max(self.history_from());
         self.told = self.version();
@@ -135,7 +135,7 @@ impl Own {
         Message::Digest { version: self.state.version(), hash: self.state.hash() }
     }
 
-    /// Answers who has a version and wants what followed.
+    /// Responds to a request for the changes after a version.
     pub fn changes_after(&mut self, after: u64, bounds: &Bounds) -> Vec<Message> {
         if after >= self.version() {
             return vec![self.digest()];
@@ -150,7 +150,7 @@ impl Own {
         self.whole(after + 1, 0, bounds)
     }
 
-    /// The changes after a version, as so many runs at most.
+    /// The changes after a version, in at most `runs_max` runs.
     fn runs(&self, mut from: u64, bounds: &Bounds, runs_max: usize) -> Vec<Message> {
         let mut runs = Vec::new();
         let mut writer = Writer::default();
@@ -171,12 +171,12 @@ impl Own {
         runs
     }
 
-    /// Pieces of all entries at a version or a later one; if they are of that version, from one entry on.
+    /// Pieces of a snapshot at `version` or later. Resumes at entry `at` if the version matches.
     pub fn whole(&mut self, version: u64, at: u64, bounds: &Bounds) -> Vec<Message> {
         let history_from = self.history_from();
         let frozen = match self.frozen.take() {
             Some(kept) if kept.version == version => kept,
-            // Others are at it: a later one is of use if the history leads on from it.
+            // Share a later snapshot that others are fetching, if the history continues from it.
             Some(kept) if kept.unused == 0 && kept.version >= history_from.max(version) => kept,
             _ => Frozen {
                 version: self.version(),
@@ -187,8 +187,8 @@ impl Own {
         };
         let at = if frozen.version == version { at } else { 0 };
         let pieces = frozen.pieces(usize::try_from(at).unwrap_or(usize::MAX), bounds);
-        // Whoever comes after the last piece is to get what is then; who is in the middle goes on if nothing has
-        // changed.
+        // Drop the snapshot after its last piece, so the next peer gets a fresh one. A peer in mid-transfer can
+        // continue if nothing has changed.
         let is_done = matches!(pieces.last(), None | Some(Message::Piece { rest: Rest::Nothing, .. }));
         self.frozen = (!is_done).then_some(Frozen { unused: 0, ..frozen });
         pieces

@@ -12,13 +12,13 @@ pub(super) struct Replica {
     origin: u16,
     state: State,
     gathering: Option<Gathering>,
-    /// Whether something was asked for, and not answered in full yet.
+    /// Whether a request is outstanding.
     asked: bool,
     /// Whether an answer has come since the last digest of this node.
     progressed: bool,
-    /// Whether the entries are not what they must be at their version: only all of them help.
+    /// Whether the entries differ from the writer's at this version. Only a snapshot repairs that.
     diverged: bool,
-    /// Whether some entries were refused: then there is nothing to compare.
+    /// Whether some entries were rejected, so hashes cannot be compared.
     incomplete: bool,
     /// Events that wait for a version, oldest first.
     tells: VecDeque<Tell>,
@@ -30,13 +30,13 @@ pub(super) struct Replica {
 struct Gathering {
     version: u64,
     hash: u64,
-    /// Entries so far, those refused too.
+    /// Entries received so far, including rejected ones.
     at: u64,
     state: State,
     incomplete: bool,
 }
 
-/// Runs of changes and pieces, as they come.
+/// A received run of changes or snapshot piece.
 struct Part {
     count: u64,
     rest: Rest,
@@ -71,7 +71,7 @@ impl Replica {
         &self.state
     }
 
-    /// Its end, as changes.
+    /// A removal for every entry.
     pub fn into_removals(self) -> impl Iterator<Item = Change> {
         let ids: Vec<_> = self.state.iter().map(|(id, _)| id.clone()).collect();
         ids.into_iter().map(|id| Change { id, meta: None })
@@ -100,7 +100,7 @@ impl Replica {
         self.release_tells(out);
     }
 
-    /// Asks for what follows, or is missing.
+    /// Requests the next snapshot pieces or the missing changes.
     pub fn ask(&mut self, out: &mut Outcome) {
         self.asked = true;
         let wanted = match &self.gathering {
@@ -159,7 +159,7 @@ impl Replica {
     fn apply(&mut self, change: Change, bounds: &Bounds, out: &mut Outcome) {
         let known = self.state.get(&change.id);
         if change.meta.is_none() && known.is_none() {
-            // One that was refused.
+            // The entry was rejected earlier.
             self.state.skip();
             return;
         }
@@ -223,7 +223,7 @@ impl Replica {
         };
         for Change { id, meta } in entries {
             let Some(mut meta) = meta else { continue };
-            // What is known already is kept once.
+            // Share the allocation of an unchanged entry.
             if let Some(known) = self.state.get(&id).filter(|known| known.phx_ref == meta.phx_ref) {
                 meta = known.clone();
             }
@@ -245,7 +245,7 @@ impl Replica {
         }
     }
 
-    /// All entries have come.
+    /// Applies a complete snapshot.
     fn take_effect(&mut self, out: &mut Outcome) {
         let Some(Gathering { version, hash, mut state, incomplete, .. }) = self.gathering.take() else {
             return;
@@ -260,7 +260,7 @@ impl Replica {
         out.changes.extend(if self.diverged { self.state.replace(state) } else { self.state.merge(state) });
         self.diverged = false;
         self.incomplete = incomplete;
-        // What was pushed meanwhile continued none that was known.
+        // Changes pushed during the transfer could not be applied, so request them.
         self.ask(out);
     }
 

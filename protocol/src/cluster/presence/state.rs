@@ -9,11 +9,11 @@ use super::wire::reserved_bytes;
 use crate::agents::presence::{Meta, TrackId, track_number};
 use crate::cluster::hash::hash;
 
-/// Bytes an entry takes beside its texts, about: its places in the maps, its meta, their counts.
+/// Approximate overhead per entry, excluding its strings: map slots, meta and reference counts.
 const ENTRY_BYTES: usize = 256;
 
-/// Names an entry of a node. In this order what one connection shows on several topics stands together, which is mostly
-/// the same, and told once.
+/// Identifies a node's entry. The field order sorts one connection's entries on several topics together, so their
+/// usually identical content is sent once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryId {
     pub key: SmolStr,
@@ -29,11 +29,11 @@ impl EntryId {
     }
 }
 
-/// An entry that is new, that has changed, or (without a meta) that is gone.
+/// An added, updated or removed entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     pub id: EntryId,
-    /// What it is now.
+    /// `None` for a removal.
     pub meta: Option<Arc<Meta>>,
 }
 
@@ -48,7 +48,6 @@ pub struct State {
 }
 
 impl State {
-    /// Of a node that has had none yet.
     #[must_use]
     pub fn new(incarnation: u64) -> Self {
         Self { incarnation, ..Self::default() }
@@ -59,13 +58,13 @@ impl State {
         self.version
     }
 
-    /// A hash of which entries there are, and in which version each (by its `phx_ref`): the same at every node.
+    /// A hash of the entries' ids and `phx_ref`s, identical on every node.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// Bytes of the entries, about.
+    /// Approximate size of the entries.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -90,7 +89,7 @@ impl State {
         self.entries.get(id)
     }
 
-    /// Takes over a change, which raises the version.
+    /// Applies a change and increments the version.
     pub fn apply(&mut self, change: Change) {
         self.version += 1;
         match change.meta {
@@ -99,9 +98,8 @@ impl State {
         }
     }
 
-    /// A later state replaces this one: of a higher incarnation, or of the same at a higher version. Gives what has
-    /// changed. Merging is commutative, associative and idempotent, because there is one writer: two states of one
-    /// incarnation and version are the same.
+    /// Adopts `other` if it is later by incarnation, then version, and returns the changes. Merging is commutative,
+    /// associative and idempotent because there is one writer: states with equal incarnation and version are identical.
     pub fn merge(&mut self, other: Self) -> Vec<Change> {
         if (other.incarnation, other.version) <= (self.incarnation, self.version) {
             return Vec::new();
@@ -109,7 +107,7 @@ impl State {
         self.replace(other)
     }
 
-    /// Becomes another state, and gives what has changed.
+    /// Adopts `other` unconditionally and returns the changes.
     pub(super) fn replace(&mut self, other: Self) -> Vec<Change> {
         let gone = self.entries.keys().filter(|id| !other.entries.contains_key(*id));
         let gone = gone.map(|id| Change { id: id.clone(), meta: None });
@@ -123,12 +121,12 @@ impl State {
         changes
     }
 
-    /// Notes a change that was not taken.
+    /// Increments the version for a change that was not applied.
     pub(super) fn skip(&mut self) {
         self.version += 1;
     }
 
-    /// Names the version that entries put together are of.
+    /// Sets the version of an assembled snapshot.
     pub(super) fn set_version(&mut self, version: u64) {
         self.version = version;
     }
@@ -141,7 +139,6 @@ impl State {
         self.entries.insert(id, meta);
     }
 
-    /// Removes an entry, if it is there.
     pub(super) fn remove(&mut self, id: &EntryId) {
         if let Some(meta) = self.entries.remove(id) {
             self.hash = self.hash.wrapping_sub(entry_hash(id, &meta));
@@ -150,7 +147,7 @@ impl State {
     }
 }
 
-/// Bytes an entry takes, about.
+/// Approximate memory used by an entry.
 pub(super) fn entry_bytes(id: &EntryId, meta: &Meta) -> usize {
     let capabilities: usize =
         meta.facts.capabilities.iter().map(|text| text.len() + size_of::<String>()).sum();

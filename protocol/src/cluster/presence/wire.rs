@@ -14,7 +14,7 @@ use crate::agents::presence::{Facts, Meta, track_id, track_number};
 use crate::base::amount::Amount;
 use crate::base::json::{Json, as_bytes};
 
-/// Bytes of a `phx_ref`.
+/// Maximum length of a `phx_ref`.
 const REF_BYTES_MAX: usize = 64;
 
 /// Changes one after the other, each as MessagePack with field names.
@@ -22,7 +22,7 @@ const REF_BYTES_MAX: usize = 64;
 pub struct Run(Bytes);
 
 impl Run {
-    /// Bytes.
+    /// In bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -33,7 +33,7 @@ impl Run {
         self.0.is_empty()
     }
 
-    /// Where in memory they are.
+    /// The buffer's address.
     #[cfg(test)]
     pub(super) fn place(&self) -> *const u8 {
         self.0.as_ptr()
@@ -68,7 +68,7 @@ impl<'de> Deserialize<'de> for Run {
     }
 }
 
-/// Short names: they are said for each change.
+/// Field names are short because every change repeats them.
 #[derive(Serialize, Deserialize)]
 struct WireChange<'a> {
     #[serde(rename = "t")]
@@ -87,7 +87,7 @@ struct WireMeta<'a> {
     phx_ref: SmolStr,
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     phx_ref_prev: Option<SmolStr>,
-    /// That of the meta before it in the run, when absent.
+    /// If absent, equal to the previous meta's content in the run.
     #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
     content: Option<Content<'a>>,
 }
@@ -102,7 +102,7 @@ struct Content<'a> {
     reputation: f64,
     #[serde(rename = "b", default)]
     base_price_micros: i64,
-    /// Agent, owner and audience, of one that is not there for everybody.
+    /// Agent, owner and audience, if the agent's visibility is restricted.
     #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
     reserved: Option<(String, Option<String>, String)>,
 }
@@ -120,7 +120,7 @@ fn heard(agent: String, owner: Option<String>, audience: String) -> Result<Restr
     })
 }
 
-/// Bytes that it takes to say for whom an agent is there, at most.
+/// Upper bound on the encoded size of an agent's audience.
 pub(super) fn reserved_bytes(facts: &Facts) -> usize {
     /// An id with its quotes and comma.
     const ID: usize = 40;
@@ -130,11 +130,11 @@ pub(super) fn reserved_bytes(facts: &Facts) -> usize {
     })
 }
 
-/// Bytes that an entry takes in a run at most.
+/// Upper bound on an entry's encoded size in a run.
 pub(super) fn bytes_max_of(id: &EntryId, meta: &Meta) -> usize {
-    /// Names and heads of all fields, the numbers, and the two references.
+    /// Field names and headers, the numbers, and the two references.
     const REST: usize = 96 + 2 * REF_BYTES_MAX;
-    /// The head of a text.
+    /// A MessagePack string header.
     const HEAD: usize = 5;
     let capabilities: usize = meta.facts.capabilities.iter().map(|text| text.len() + HEAD).sum();
     REST + id.topic.len()
@@ -153,8 +153,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Adds a change; `false`, and nothing is added, if the run would become too long by it. A first one is always
-    /// taken.
+    /// Adds a change, or returns `false` if the run would become too long. The first change always fits.
     pub fn add(&mut self, id: &EntryId, meta: Option<&Arc<Meta>>, bounds: &Bounds) -> bool {
         let before = self.out.len();
         let change = WireChange {
@@ -163,7 +162,7 @@ impl Writer {
             number: track_number(id.track),
             meta: meta.map(|meta| self.wire_meta(meta)),
         };
-        // Writing into a Vec cannot fail, and these types have nothing that MessagePack cannot say.
+        // Writing to a Vec cannot fail, and MessagePack can represent all these types.
         let written = change.serialize(&mut rmp_serde::Serializer::new(&mut self.out).with_struct_map());
         if written.is_err() || (self.count > 0 && self.out.len() > bounds.piece_bytes_max) {
             self.out.truncate(before);
@@ -189,18 +188,18 @@ impl Writer {
         WireMeta { phx_ref, phx_ref_prev, content }
     }
 
-    /// Ends the run: gives how many changes it holds, and the run.
+    /// Finishes the run. Returns its change count and the run.
     pub fn end(&mut self) -> (u64, Run) {
         self.last = None;
         (std::mem::take(&mut self.count), Run(std::mem::take(&mut self.out).into()))
     }
 }
 
-/// A run that is not as it must be.
+/// An invalid run.
 #[derive(Debug)]
 pub(super) struct Malformed;
 
-/// Reads a run of so many changes, of the peer that is known here by a number.
+/// Decodes a run of `count` changes. `origin` is the peer's local number.
 pub(super) fn read(run: &Run, count: u64, origin: u16, bounds: &Bounds) -> Result<Vec<Change>, Malformed> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(&run.0);
     let mut last: Option<(Json, Arc<Facts>)> = None;
@@ -229,7 +228,7 @@ pub(super) fn read(run: &Run, count: u64, origin: u16, bounds: &Bounds) -> Resul
                 Some(Arc::new(Meta { id: track, phx_ref, phx_ref_prev, fields, facts }))
             }
         };
-        // What one connection shows on several topics is kept once, its key too.
+        // One connection's entries on several topics share their content and key.
         let key = match changes.last() {
             Some(before) if before.id.key == change.key => before.id.key.clone(),
             _ => change.key,
@@ -242,7 +241,7 @@ pub(super) fn read(run: &Run, count: u64, origin: u16, bounds: &Bounds) -> Resul
 impl Content<'_> {
     fn check(self) -> Result<(Json, Arc<Facts>), Malformed> {
         let text = self.fields.as_bytes();
-        // References are written into it: it must be an object.
+        // It must be an object, because references are inserted into it.
         let is_object = text.starts_with(b"{") && text.ends_with(b"}");
         if !is_object || !self.reputation.is_finite() {
             return Err(Malformed);

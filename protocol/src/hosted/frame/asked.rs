@@ -14,17 +14,17 @@ use crate::hosted::{BODY_BYTES_MAX, LEVELS_MAX, MESSAGE_BYTES_MAX};
 #[derive(Clone, Debug, PartialEq)]
 pub enum Asked {
     Agent(Box<Call>),
-    /// About what the instance has stored.
+    /// An operation on the instance's storage.
     Store(Command),
-    /// It cannot be asked so, for this reason. That is the fault of an agent's code, and ends no link.
+    /// An invalid request, with the reason. The agent's code is at fault, so the link stays open.
     Wrongly(String),
 }
 
-/// A question to another agent.
+/// A request to another agent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Call {
     pub key: Key,
-    /// What happens to it.
+    /// The event to deliver to it.
     pub inquiry: Inquiry,
 }
 

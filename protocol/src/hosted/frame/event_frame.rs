@@ -7,7 +7,7 @@ use crate::hosted::edge::Profile;
 use crate::hosted::event::{Body, Caller, Event, Headers};
 use crate::hosted::timer::Timer;
 
-/// An event, as a host gets it.
+/// The wire form of an event.
 #[derive(Default, Serialize)]
 struct EventFrame<'a> {
     t: &'static str,
@@ -63,7 +63,7 @@ struct EventFrame<'a> {
     again: bool,
 }
 
-/// Writes an event of an instance, under the numbers of start and event.
+/// Encodes event number `n` of start number `i`.
 #[must_use]
 pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, again: bool) -> Json {
     let c = client.map(|(client, _)| client);

@@ -52,9 +52,9 @@ struct Flat<'a> {
     more: bool,
 }
 
-/// Instances of one host.
+/// Maximum instances per host.
 const SLOTS_MAX: usize = 10_000;
-/// Classes of one host.
+/// Maximum classes per host.
 const CLASSES_MAX: usize = 100;
 
 /// A message or body, which is text or Base64.
@@ -132,7 +132,7 @@ impl Flat<'_> {
 
 /// Parses a frame, or says why it is invalid.
 pub fn read(text: &str) -> Result<FromHost, String> {
-    // JavaScript writes half a character as it is, which no text of ours can hold.
+    // JavaScript emits lone surrogates, which Rust strings cannot hold.
     read_exactly(text).or_else(|_| read_exactly(&without_lone_surrogates(text)))
 }
 
@@ -177,12 +177,12 @@ fn spoken(flat: &mut Flat<'_>) -> Result<InstanceFrame, String> {
         }
         "close" => InstanceFrame::Close {
             client: flat.c.ok_or("c is missing")?,
-            // Code often passes on the code of another close, which may be one that cannot be sent.
+            // Agents often forward another socket's close code, which may be a reserved one.
             code: flat.code.filter(|code| may_be_received(*code)).unwrap_or(1000),
             reason: std::mem::take(&mut flat.reason),
         },
         "part" => {
-            // As it came: a chunk may end in half a character, which its reader puts together with the next.
+            // Verbatim: a chunk may end in a high surrogate that pairs with the next chunk.
             let value = flat.value.take().map(|raw| Json::from_trusted_bytes(raw.get().to_owned().into()));
             InstanceFrame::Part {
                 event: flat.n.ok_or("n is missing")?,

@@ -13,7 +13,7 @@ use crate::hosted::edge::Profile;
 use crate::hosted::event::Caller;
 use crate::hosted::storage::Pages;
 
-/// Bytes of connections after which the next frame begins.
+/// Size at which a connection list continues in a new frame.
 const LIST_BYTES: usize = 256 * 1024;
 const PAGES_PER_FRAME: usize = 64;
 
@@ -49,7 +49,7 @@ pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profi
     frames
 }
 
-/// The frames that bring a start its database.
+/// The frames that carry a starting instance's database.
 #[must_use]
 pub fn pages(i: u64, pages: &Pages) -> Vec<Json> {
     let all: Vec<_> = pages.put.iter().collect();

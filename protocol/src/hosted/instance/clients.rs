@@ -22,9 +22,9 @@ const ABSENT_MS: u64 = 3_000;
 pub(super) struct Client {
     pub node: NodeKey,
     pub profile: Profile,
-    /// Whether a host has been given its `connect`.
+    /// Whether its `connect` event was dispatched to a host.
     pub is_announced: bool,
-    /// Whether it was sent away: nothing it has said counts any more.
+    /// Whether the server closed it. Its messages are then discarded.
     pub is_closed: bool,
     pub has_left: bool,
     told_at_ms: Option<u64>,
@@ -34,12 +34,12 @@ pub(super) struct Client {
 impl Instance {
     pub(super) fn join(&mut self, node: NodeKey, number: u64, profile: Profile) {
         if self.clients.contains_key(&number) {
-            // Its node had lost this one, and with it some of what the client was sent.
+            // The client's node lost its link to this one, so the client missed some output.
             return self.close(number, 1012, client::MESSAGE_LOST);
         }
         let is_back = profile.is_greeted || profile.is_inside;
         if is_back {
-            // The former owner may have stored a state and told nobody.
+            // The previous owner may have stored a state without broadcasting it.
             self.stale.insert(number);
             self.doubt = Doubt::Raised;
         }
@@ -63,12 +63,12 @@ impl Instance {
         }
     }
 
-    /// A client has gone.
+    /// Handles a client's disconnect.
     pub(super) fn leave(&mut self, number: u64, closed: Numbered) {
         let is_stuck = self.is_seeking || self.now_ms < self.retry_at_ms || self.is_full();
         let Some(client) = self.clients.get_mut(&number).filter(|client| !client.has_left) else { return };
         client.has_left = true;
-        // Who sends and leaves at once is heard all the same, unless that would have to wait.
+        // Messages sent just before leaving are still delivered, unless they would have to wait.
         if !client.is_announced && is_stuck {
             self.queue.extract(|waiting| waiting.source.is_client(number));
             return self.forget(number);
@@ -89,7 +89,7 @@ impl Instance {
         self.tell_edge(number, ToEdge::Close(code, reason.into()));
     }
 
-    /// Closes a client's socket without a word to the code.
+    /// Closes a client's socket without notifying the agent's code.
     pub(super) fn dismiss(&mut self, number: u64, code: u16, reason: &str) {
         self.close(number, code, reason);
         self.forget(number);
@@ -116,7 +116,6 @@ impl Instance {
         }
     }
 
-    /// Does what is due for clients.
     pub(super) fn run_client_deadlines(&mut self) {
         let now_ms = self.now_ms;
         while let Some((_, number)) = self.mixed_up.pop_front_if(|(at, _)| now_ms >= *at) {
@@ -131,7 +130,7 @@ impl Instance {
         }
     }
 
-    /// A client's write, which came in at this time, was accepted.
+    /// Records that a client's write, received at `came_at_ms`, was accepted.
     pub(super) fn wrote(&mut self, number: u64, came_at_ms: u64) {
         let Some(client) = self.clients.get_mut(&number) else { return };
         client.wrote_at_ms = self.now_ms;
@@ -146,7 +145,7 @@ impl Instance {
         }
     }
 
-    /// Lets a client's node know what has changed of it.
+    /// Sends a client's updated profile to its edge.
     pub(super) fn share_profile(&mut self, number: u64) {
         if let Some(client) = self.clients.get(&number) {
             self.tell_edge(number, ToEdge::Profile(Box::new(client.profile.clone())));
@@ -167,7 +166,7 @@ impl Instance {
         }
     }
 
-    /// Sends a state to those of some clients that get any, to each as it reads it.
+    /// Sends a state to those of the clients that receive state frames, each in its own format.
     pub(super) fn show(&mut self, to: impl IntoIterator<Item = u64>, state: Option<Json>) {
         let Some(state) = state else { return };
         let (mut new, mut old) = (Vec::new(), Vec::new());

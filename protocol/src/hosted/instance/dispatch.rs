@@ -14,12 +14,12 @@ use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge, Visit};
 use crate::hosted::timer::Timer;
 use crate::wire::websocket::CloseCode;
 
-/// Room for what a frame is wrapped in between nodes.
+/// Space reserved for a frame's envelope between nodes.
 const ENVELOPE_BYTES: usize = 1_024;
-/// Every chunk of a reply repeats it.
+/// Bounded because every chunk of a reply repeats the id.
 const CALL_ID_BYTES_MAX: usize = 256;
 
-/// The id of the call that a message is, if it is one.
+/// The call id, if the event is a client's RPC.
 fn call_in(event: &Event) -> Option<smol_str::SmolStr> {
     match event {
         Event::Call { id, .. } => Some(id.clone()),
@@ -99,7 +99,7 @@ impl Instance {
         }
     }
 
-    /// Nobody waits for some answers any more.
+    /// Cancels the events whose callers have stopped waiting.
     pub(super) fn give_up(&mut self, which: impl Fn(&Source) -> bool) {
         self.queue.extract(|waiting| which(&waiting.source));
         let mut running = Vec::new();
@@ -110,14 +110,14 @@ impl Instance {
         running.into_iter().for_each(|n| self.tell(&ToHost::Cancel { i: self.start(), n }));
     }
 
-    /// Gives the host as many events as it takes.
+    /// Dispatches queued events up to the host's capacity.
     pub(super) fn dispatch(&mut self) {
         let may = self.run.phase == Phase::Awake
             && !self.run.is_host_full
             && self.doubt == Doubt::None
             && self.run.held.bytes() < self.limits.hosted_queue_bytes_max
             && !self.is_holding_back();
-        // A handler that waits for another agent leaves its place to others: that agent may call back.
+        // A handler waiting for another agent frees its slot, since that agent may call back.
         let most = self.limits.hosted_events_per_instance_max.saturating_add(self.run.calls);
         while may && self.run.sent.len() < most {
             let Some(waiting) = self.queue.pop() else { return };
@@ -127,7 +127,7 @@ impl Instance {
                 _ if matches!(&waiting.event, Event::Request(asked) if asked.is_anonymous())
                     && self.needs_credential() =>
                 {
-                    // The node that took it did not know yet; it does when this is sent again.
+                    // The accepting node did not yet know that a credential is required; on the retry it will.
                     self.refuse(&waiting, Failure::NotRun, client::NEEDS_CREDENTIAL.into());
                 }
                 // The store holds the next one back, unless the running one has replaced or cancelled itself.
@@ -160,7 +160,7 @@ impl Instance {
             Event::Connect(_) => client.is_announced = true,
             _ if !client.profile.is_inside => return self.queue.set_aside(number, waiting),
             Event::Closed(_) => {}
-            // Above all, whom `onConnect` has turned away must not be heard for having spoken first.
+            // In particular, drop messages that a client sent before `onConnect` rejected it.
             _ if client.is_closed => return,
             Event::Message(Body::Text(text)) if !is_raw => match client::read(text) {
                 Some(Said::Write { value, prefixed }) => {
@@ -202,7 +202,7 @@ impl Instance {
         if let (Source::Client(number, _), Event::Call { .. }) = (&waiting.source, &waiting.event)
             && self.clients.get(number).is_some_and(|client| client.has_left)
         {
-            // It runs for what it does, but a stream that nobody reads would never end.
+            // Run it for its side effects, but cancel the output: an unread stream would never end.
             self.tell(&ToHost::Cancel { i: self.start(), n: self.run.numbers });
         }
         self.run.sent.insert(self.run.numbers, waiting);
@@ -223,7 +223,7 @@ impl Instance {
         }
     }
 
-    /// Ends an event without a result. A close is the only sign that a raw socket can be given.
+    /// Fails an event. On a raw socket, closing is the only way to signal that.
     pub(super) fn refuse(&mut self, waiting: &Waiting, failure: Failure, why: Cow<'static, str>) {
         let Source::Client(number, seq) = waiting.source else {
             return self.respond(&waiting.source, Part::Failed(failure, why));

@@ -8,7 +8,7 @@ use crate::base::idempotency::Hash;
 use crate::hosted::names::Key;
 use crate::limits::Limits;
 
-/// The clients of a sleeping instance, and which state they have.
+/// A sleeping instance's clients, and the hash of the state they have.
 #[derive(Debug, Default)]
 pub struct Dormant {
     clients: Box<[(u64, Box<Client>)]>,
@@ -16,7 +16,7 @@ pub struct Dormant {
 }
 
 impl Instance {
-    /// Takes out all it has, if that is no more than clients; then it is to be dropped.
+    /// Extracts the compact form if only clients remain. The caller must then drop the instance.
     pub fn make_dormant(&mut self) -> Option<Dormant> {
         let is_plain = self.is_owner && self.failed_starts == 0 && self.doubt == Doubt::None;
         (is_plain && self.is_asleep() && self.queue.is_empty()).then(|| Dormant {
@@ -27,7 +27,7 @@ impl Instance {
 }
 
 impl Dormant {
-    /// The instance as it was.
+    /// Restores the full instance.
     #[must_use]
     pub fn revive(self, key: Key, limits: Arc<Limits>) -> Instance {
         Instance {

@@ -8,7 +8,7 @@ use crate::hosted::frame::{Asked, Decision, Given, InstanceFrame, StopReason, To
 use crate::hosted::relay::{Failure, Part, ToEdge};
 use crate::hosted::storage::Problem;
 
-/// What strangers are told of a failure: never what the code threw.
+/// The error shown to outside callers, who must never see the exception.
 const FAILED: &str = "the agent failed";
 
 impl Instance {
@@ -38,7 +38,7 @@ impl Instance {
                     self.done(&sent, result);
                 }
                 if self.run.sent.is_empty() {
-                    // An emptied tree keeps its root, which is more than all else of an idle instance.
+                    // An emptied B-tree keeps its root node, which is larger than the rest of an idle instance.
                     self.run.sent.clear();
                 }
             }
@@ -62,7 +62,7 @@ impl Instance {
             Asked::Agent(_) => {
                 Problem { why: format!("an agent waits for {most} others at most"), retry: true }
             }
-            // Those of a living instance have gone to the store.
+            // Reached only after deletion; otherwise the command went to the store.
             Asked::Store(_) => "this agent was deleted".to_owned().into(),
             Asked::Wrongly(why) => why.into(),
         };
@@ -90,7 +90,7 @@ impl Instance {
         self.share_profile(number);
     }
 
-    /// An event gives something, and there is more.
+    /// Forwards an event's partial output.
     fn pass_on(&mut self, event: u64, given: Given) {
         let Some(sent) = self.run.sent.get(&event) else { return };
         let source = sent.source.clone();
@@ -137,7 +137,7 @@ impl Instance {
             (Event::Write(_), Err(error)) => {
                 let error = if error.is_empty() { client::REJECTED } else { &error };
                 self.write(&[number], &client::state_refused(error).into());
-                // The client goes on with what it has written itself, unless it is told.
+                // Resend the state, or the client keeps its own rejected write.
                 self.show([number], self.run.state.clone());
             }
             (Event::Call { id, .. }, Ok(given)) => {

@@ -6,14 +6,14 @@ use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
 use crate::hosted::event::Event;
 
-/// Whose an event is.
+/// An event's origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Source {
     /// A client's number, and the event's seq.
     Client(u64, u64),
-    /// The node that waits for an answer, and the number under which it does.
+    /// The node awaiting the response, and its request number.
     Asker(NodeKey, u64),
-    /// Of somebody who has given up.
+    /// The caller has stopped waiting.
     Nobody,
 }
 
@@ -23,14 +23,14 @@ impl Source {
     }
 }
 
-/// An event that waits, or that the host has.
+/// An event that is queued or in flight on the host.
 #[derive(Clone, Debug)]
 pub(super) struct Waiting {
     pub source: Source,
     pub event: Event,
     pub props: Option<Json>,
     pub at_ms: u64,
-    /// When it is refused, if it still waits.
+    /// When it is rejected if still queued.
     pub expires_ms: Option<u64>,
     pub again: bool,
     pub interruptions: u8,
@@ -45,7 +45,7 @@ impl Waiting {
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     ready: VecDeque<Waiting>,
-    /// Of clients whose `connect` runs, so that they hold up nobody else.
+    /// Events set aside while their client's `connect` runs, so that they do not block other clients.
     early: BTreeMap<u64, Vec<Waiting>>,
     len: usize,
     bytes: usize,
@@ -92,7 +92,7 @@ impl Queue {
         self.early.entry(client).or_default().push(waiting);
     }
 
-    /// What was set aside of a client is next.
+    /// Moves a client's deferred events to the front of the queue.
     pub fn bring_back(&mut self, client: u64) {
         for waiting in self.early.remove(&client).into_iter().flatten().rev() {
             self.ready.push_front(waiting);

@@ -7,9 +7,9 @@ use crate::hosted::relay::{Failure, HostOrder};
 use crate::hosted::storage::{Claimed, Job};
 use crate::wire::websocket::CloseCode;
 
-/// Starts that fail in a row before what waits is refused.
+/// Consecutive failed starts before queued events are rejected.
 const FAILED_STARTS_MAX: u32 = 5;
-/// The first pause before a start is tried again, and the longest.
+/// Initial and maximum backoff between start attempts.
 pub(super) const RETRY_MS: u64 = 1_000;
 const RETRY_MAX_MS: u64 = 30_000;
 
@@ -72,7 +72,7 @@ impl Instance {
                 continue;
             };
             if needs_credential && profile.caller.is_none() {
-                // It may have one that nobody has looked at.
+                // It may have a credential that was never checked, so let it reconnect.
                 self.close(number, CloseCode::Restart.number(), client::NEEDS_CREDENTIAL);
             } else if (profile.again, profile.raw) != manner {
                 (profile.again, profile.raw) = manner;
@@ -81,7 +81,7 @@ impl Instance {
         }
     }
 
-    /// The host is done with the start. One that failed is tried again later and later.
+    /// Handles the result of a start. Failures are retried with backoff.
     pub(super) fn started(&mut self, is_well: bool) {
         if is_well {
             self.failed_starts = 0;

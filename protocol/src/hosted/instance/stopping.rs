@@ -9,14 +9,14 @@ use crate::hosted::frame::{InstanceFrame, StopReason, ToHost};
 use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge};
 use crate::hosted::{INTERRUPTIONS_MAX, client};
 
-/// How long new events are held back so that short handlers leave a quiet moment. After that they go out again: one
-/// long stream must not keep all others waiting, nor the message that would cancel it.
+/// How long new events are held back so that short handlers can drain. Dispatch then resumes: one long stream must not
+/// block all other events, including the message that would cancel it.
 const HOLD_BACK_MS: u64 = 1_000;
-/// How long a quiet moment is waited for.
+/// How long to wait for the instance to become idle.
 const QUIET_WITHIN_MS: u64 = 30_000;
 /// How long running handlers may take after that.
 const STOP_MS: u64 = 10_000;
-/// How much longer the host may take to say that it has stopped.
+/// Extra time for the host to confirm the stop.
 const STOP_GRACE_MS: u64 = 5_000;
 
 impl Instance {
@@ -59,9 +59,9 @@ impl Instance {
         self.tell(&ToHost::Stop { i: self.start(), why, ms: STOP_MS });
     }
 
-    /// Nothing more comes of the host. What it has said before counts.
+    /// Handles the loss of the host. Frames already received still apply.
     pub(super) fn host_lost(&mut self) {
-        // It may only be slow, or its node's word was lost.
+        // The host may still be running: it may be slow, or its node's message was lost.
         self.tell(&ToHost::Stop { i: self.start(), why: StopReason::Moved, ms: 0 });
         if self.run.held.is_empty() {
             return self.end_start();
@@ -70,14 +70,14 @@ impl Instance {
         self.run.held.push(InstanceFrame::Stopped, 0);
     }
 
-    /// Nothing that the host has said counts any more, and the store may have another state than the clients.
+    /// Discards the host's pending frames. The stored state may now differ from the clients'.
     pub(super) fn abandon_start(&mut self) {
         self.tell(&ToHost::Stop { i: self.start(), why: StopReason::Moved, ms: 0 });
         self.end_start();
         self.doubt = Doubt::Raised;
     }
 
-    /// Events that the host had and had not ended are interrupted: their code may have run in part.
+    /// Unfinished events on the host count as interrupted: their handlers may have partly run.
     pub(super) fn end_start(&mut self) {
         self.order(HostOrder::Leave);
         let Some(placement) = self.placement.take() else { return };
@@ -112,7 +112,7 @@ impl Instance {
         }
     }
 
-    /// Sends everybody on to the new owner. Edges have what their clients said, and say it there again.
+    /// Redirects clients and callers to the new owner. Edges resend their clients' unfinished events there.
     pub(super) fn hand_over(&mut self) {
         let mut begun: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for waiting in self.queue.extract(|_| true) {
@@ -136,7 +136,7 @@ impl Instance {
         (self.doubt, self.retry_at_ms) = (Doubt::None, 0);
     }
 
-    /// Ends everything after a fault of the server's own. From then on it sends away whoever comes.
+    /// Shuts down after an internal error and turns away all later clients and callers.
     #[must_use]
     pub fn fail(&mut self) -> Vec<Effect> {
         self.abandon_start();

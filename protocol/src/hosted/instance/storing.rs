@@ -14,17 +14,17 @@ use crate::hosted::frame::{Asked, InstanceFrame, StopReason, ToHost};
 use crate::hosted::relay::Failure;
 use crate::hosted::storage::{Answer, Change, Command, Job, Outcome, Pages};
 
-/// Frames of the host that are not carried out yet.
+/// Host frames that are not yet applied.
 #[derive(Debug, Default)]
 pub(super) struct Held {
-    /// With their bytes.
+    /// Each with its size in bytes.
     frames: VecDeque<(InstanceFrame, usize)>,
     bytes: usize,
-    /// How many of the first are in the transaction that is under way.
+    /// Number of leading frames in the current transaction.
     saving: usize,
-    /// How many of the first are stored.
+    /// Number of leading frames that are committed.
     saved: usize,
-    /// A change of which more frames follow.
+    /// A multi-frame change that is still incomplete.
     partial: Pages,
 }
 
@@ -61,7 +61,7 @@ impl Held {
         Some(spoken)
     }
 
-    /// All changes up to the next frame that needs the store for itself.
+    /// Merges all changes up to the next frame that needs its own store operation.
     fn gather(&mut self) -> Change {
         let mut change = Change::default();
         for (spoken, _) in &mut self.frames {
@@ -95,7 +95,7 @@ impl Instance {
         }
     }
 
-    /// Carries out what the host has said, as far as the store has it.
+    /// Applies held frames up to the first uncommitted change.
     pub(super) fn catch_up(&mut self) {
         while let Some((next, _)) = self.run.held.frames.front() {
             let needs_store = matches!(
@@ -122,7 +122,7 @@ impl Instance {
         }
     }
 
-    /// Adds to a command what the store does not know.
+    /// Adds context that the store lacks: the running one-shot timer.
     fn complete(&self, mut command: Command) -> Command {
         if let Command::Schedule(wish) = &mut command {
             wish.ending =
@@ -131,7 +131,7 @@ impl Instance {
         command
     }
 
-    /// A job is over. No start begins while one is under way, so it is of this start, or there is none.
+    /// Handles a store job's result. No start begins during a job, so it belongs to the current start, if any.
     pub(super) fn stored(&mut self, outcome: Outcome) {
         self.is_busy = false;
         match outcome {
@@ -141,7 +141,7 @@ impl Instance {
             Outcome::Read(row) => self.compare(row),
             Outcome::Fenced => {
                 self.abandon_start();
-                // Two nodes that both take themselves for the owner take turns slowly.
+                // Back off, so that two nodes that both claim ownership do not fence each other in a tight loop.
                 self.retry_at_ms = self.now_ms + RETRY_MS;
             }
             Outcome::Full => {
@@ -170,7 +170,7 @@ impl Instance {
             Command::Schedule(wish) => wish.id,
             Command::Schedules(..) => None,
         };
-        // A timer that is due may wait here already, above all the one that has woken the instance.
+        // The changed timer may already be queued, especially if it woke the instance.
         let Some(id) = changed else { return };
         for waiting in self
             .queue
@@ -193,7 +193,7 @@ impl Instance {
         }
     }
 
-    /// Shows the state to who needs it, after a look into the store where that is in doubt or no start has it.
+    /// Sends the state to stale clients, first reading it from the store if it is in doubt or not loaded.
     pub(super) fn resolve_doubt(&mut self) {
         if self.doubt == Doubt::None && !self.stale.is_empty() {
             if self.run.phase == Phase::Claiming {
@@ -212,7 +212,7 @@ impl Instance {
     fn compare(&mut self, row: Option<(u64, Option<Json>)>) {
         let (epoch, state) = row.unwrap_or_default();
         if self.doubt != Doubt::Reading {
-            // Somebody has come since who may have seen a newer state than this.
+            // A client that joined during the read may have seen a newer state.
             return;
         }
         self.doubt = Doubt::None;
@@ -223,7 +223,7 @@ impl Instance {
         }
     }
 
-    /// Shows a state that was just read to who needs it: to all, if it is not the one they have.
+    /// Sends a freshly read state to stale clients, or to all if it has changed.
     pub(super) fn show_stored(&mut self, state: Option<Json>) {
         let mut stale = std::mem::take(&mut self.stale);
         let stored = hash(state.as_ref());

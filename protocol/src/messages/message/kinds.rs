@@ -10,18 +10,16 @@ use crate::base::json::Json;
 use crate::base::spelling::is_spelling;
 use crate::base::unknown_fields::did_you_mean;
 
-/// An offer or what is said about one.
+/// An offer or a response to one.
 pub const NEGOTIATION: &str = "negotiation";
-/// A task is handed over.
 pub const TASK_HANDOFF: &str = "task_handoff";
-/// How an agent is doing.
 pub const STATUS_UPDATE: &str = "status_update";
 pub const COLLABORATION: &str = "collaboration";
 
-/// What is said of a task that is handed over.
+/// The fields of a handoff's `task`.
 const TASK: [&str; 3] = ["capability", "input", "max_price"];
 
-/// What a field must be.
+/// A field's expected type.
 #[derive(Clone, Copy)]
 enum Form {
     Text,
@@ -29,7 +27,7 @@ enum Form {
     Object,
     Texts,
     Amount,
-    /// A number from 0, and up to this if it is one.
+    /// A non-negative number, with an optional maximum.
     Number(Option<f64>),
     Whole,
     OneOf(&'static [&'static str]),
@@ -80,7 +78,7 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
             Err(refuse("payload", "task_id or task"))
         }
         TASK_HANDOFF => match value.get("task") {
-            // It is the payload's: a task that is made without it would be done for nothing.
+            // `price` belongs in the payload. Ignoring it here would create an unpaid task.
             Some(task) if task.get("price").is_some() && value.get("price").is_none() => {
                 Err(did_you_mean("payload.task.price", "payload.price"))
             }
@@ -98,7 +96,7 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
     }
 }
 
-/// A field in another spelling would be missed by who acts on it.
+/// Rejects variant spellings of known fields, which would otherwise be ignored.
 fn check_spelling(
     value: &Value,
     path: &str,

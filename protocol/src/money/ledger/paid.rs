@@ -10,19 +10,18 @@ use super::{Account, Entry, EntryKind};
 use crate::base::amount::Amount;
 use crate::base::ids::AgentId;
 
-/// Money that one agent has paid another, for good.
+/// A final payment from one agent to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Paid {
     pub from: AgentId,
     pub to: AgentId,
-    /// How much the payer gave.
+    /// The gross amount, including the fee.
     pub amount: Amount,
-    /// How much of it the platform took.
     pub fee: Amount,
 }
 
 impl Paid {
-    /// What the payee has got of it.
+    /// The amount net of the fee.
     #[must_use]
     pub fn earned(&self) -> Amount {
         Amount::from_micros(self.amount.micros().saturating_sub(self.fee.micros())).unwrap_or_default()
@@ -30,13 +29,13 @@ impl Paid {
 }
 
 impl Entry {
-    /// The payment it is; none when it only holds money, gives it back, or moves it between accounts of one.
+    /// The payment in this entry; `None` for holds, refunds and moves between one owner's accounts.
     #[must_use]
     pub fn paid(&self) -> Option<Paid> {
         if !self.kind.may_pay() {
             return None;
         }
-        // What an agent has includes what is held for it: a payout of what it had there is no payment.
+        // Count held money as the agent's own, so that paying out its channel balance is not a payment.
         let mut changes: BTreeMap<AgentId, i64> = BTreeMap::new();
         let mut fee = 0;
         for posting in &self.postings {

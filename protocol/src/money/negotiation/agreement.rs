@@ -24,13 +24,11 @@ use crate::signing::{PublicKey, ServerKey, signature_bytes};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Agreement {
     pub id: AgreementId,
-    /// What it came of.
     pub session: NegotiationId,
-    /// Who wants something done.
     pub client: AgentId,
     pub provider: AgentId,
     pub created_at: Timestamp,
-    /// A [`Document`], which is never written anew.
+    /// An immutable [`Document`].
     pub document: Json,
 }
 
@@ -157,7 +155,7 @@ impl Agreement {
     }
 }
 
-/// Why an agreement does not hold.
+/// Why an agreement fails verification.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Broken(pub String);
@@ -204,11 +202,10 @@ impl Document {
         Ok(attested.statement())
     }
 
-    /// Checks everything that can be checked without the server: gives what holds, in sentences. `pinned` is the
-    /// server's key, if the reader knows it.
+    /// Verifies the agreement offline and describes each check that passed. `pinned` is the server's key, if known.
     ///
     /// # Errors
-    /// The first thing that does not hold.
+    /// The first check that fails.
     pub fn verify(&self, pinned: Option<&PublicKey>) -> Result<Vec<String>, Broken> {
         self.check(pinned).map_err(Broken)
     }
@@ -305,7 +302,7 @@ fn signed(what: &str, key: &PublicKey, text: &str, signature: &str) -> Result<()
     key.verify(text, signature).map_err(|_| format!("{what}: the signature does not match"))
 }
 
-/// Reads an agreement, bare or as `data` of an answer of the API.
+/// Parses an agreement, bare or in the `data` field of an API response.
 pub fn read(text: &str) -> Result<Document, Broken> {
     #[derive(Deserialize)]
     struct Envelope {

@@ -14,26 +14,23 @@ use crate::base::time::Timestamp;
 use crate::limits::Limits;
 use crate::signing::statement::Digest;
 
-/// What a negotiation begins with.
+/// The parameters for opening a negotiation.
 #[derive(Clone, Debug)]
 pub struct Opening {
     pub id: NegotiationId,
     /// See [`Negotiation::listed_as`].
     pub listed_as: NegotiationId,
-    /// Who wants something done.
     pub client: Party,
-    /// Who would do it.
     pub provider: Party,
     /// Who makes the first proposal.
     pub by: Side,
-    /// What it is about.
     pub task: Option<TaskId>,
     pub base_price: Amount,
-    /// What else is proposed; `{}` when absent.
+    /// Defaults to `{}`.
     pub terms: Option<Json>,
     /// The first proposal.
     pub amount: Amount,
-    /// Its signature: it cannot be accepted without.
+    /// An unsigned proposal cannot be accepted.
     pub signature: Option<String>,
 }
 
@@ -52,11 +49,11 @@ fn read_terms(terms: Option<Json>, limits: &Limits) -> Result<(Json, Digest), Re
 }
 
 impl Opening {
-    /// Begins it, with the first proposal as round 1.
+    /// Opens the negotiation, with the first proposal as round 1.
     ///
     /// # Errors
-    /// The two sides are one; terms that do not fit; `amount_exceeds_maximum`; and of a proposal that is signed,
-    /// `no_public_key` and `invalid_signature`.
+    /// Both sides are the same agent; invalid terms; `amount_exceeds_maximum`; for a signed proposal, `no_public_key`
+    /// and `invalid_signature`.
     pub fn open(self, settings: &Settings, limits: &Limits, now: Timestamp) -> Result<Negotiation, Refusal> {
         check_other(self.client.agent, self.provider.agent, "to_agent_id")?;
         let (terms, terms_sha256) = read_terms(self.terms, limits)?;

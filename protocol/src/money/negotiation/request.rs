@@ -37,10 +37,7 @@ pub struct OpenRequest {
 }
 
 impl OpenRequest {
-    /// With whom, if it says so.
-    ///
-    /// # Errors
-    /// It names two.
+    /// The counterparty, if given. Fails if the two fields name different agents.
     pub fn other(&self) -> Result<Option<AgentId>, Refusal> {
         match (self.to_agent_id, self.provider_agent_id) {
             (Some(to), Some(provider)) if to != provider => {
@@ -51,10 +48,10 @@ impl OpenRequest {
         }
     }
 
-    /// The name it is to have, if the caller has chosen one.
+    /// The negotiation id, if the caller chose one.
     ///
     /// # Errors
-    /// It is no UUID in its canonical form, or there is a signature without it.
+    /// It is not a canonical UUID, or is missing from a signed request.
     pub fn chosen_id(&self) -> Result<Option<NegotiationId>, Refusal> {
         let refuse = |message| Refusal::field(ErrorCode::InvalidPayload, "session_id", message);
         match &self.session_id {
@@ -79,7 +76,6 @@ pub struct OfferRequest {
 }
 
 impl OfferRequest {
-    /// As an agent's command.
     #[must_use]
     pub fn command(self, agent: &Agent) -> Command {
         let Self { amount, signature } = self;
@@ -99,7 +95,7 @@ pub struct AcceptRequest {
 }
 
 impl AcceptRequest {
-    /// As an agent's command; the agreement will have that id.
+    /// `agreement` is the id for the resulting agreement.
     #[must_use]
     pub fn command(self, agent: &Agent, agreement: AgreementId) -> Command {
         let Self { amount, signature } = self;
@@ -116,10 +112,7 @@ pub struct RejectRequest {
 }
 
 impl RejectRequest {
-    /// As an agent's command.
-    ///
-    /// # Errors
-    /// The reason is too long.
+    /// Fails if the reason is invalid.
     pub fn command(self, agent: &Agent, limits: &Limits) -> Result<Command, Refusal> {
         check_reason(self.reason.as_deref(), limits)?;
         Ok(Command::Reject { by: agent.id, reason: self.reason })

@@ -19,27 +19,26 @@ use crate::wire::topic::event;
 pub enum Action {
     /// The other side accepts, with this key.
     Accept(Option<PublicKey>),
-    /// Takes back what was never accepted, as its opener, or declines it, as the other side.
+    /// Before acceptance: the opener withdraws the channel, or the other side declines it.
     Cancel,
     Propose(SignedTransfer),
-    /// Signs what the other side pays.
+    /// The payee countersigns the pending transfer.
     Acknowledge(SignedTransfer),
-    /// Does not take it, or takes it back.
+    /// Declines or withdraws the pending transfer.
     Reject(Rejection),
-    /// Has the operator decide.
+    /// Asks the operator to decide.
     Dispute(Objection),
-    /// Shows that both want it closed.
+    /// Closes the channel with both signatures.
     Close(CloseRequest),
 }
 
-/// What is asked of a channel.
+/// An input to the state machine.
 #[derive(Clone, Debug)]
 pub enum Command {
-    /// A party does something.
     Party(AgentId, Action),
     /// The operator resolves a dispute.
     Resolve(Resolution),
-    /// What is due is done.
+    /// Applies timeouts.
     Due,
 }
 
@@ -52,28 +51,26 @@ pub enum Audience {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
     pub to: Audience,
-    /// Name of the event.
     pub event: &'static str,
     pub payload: Json,
 }
 
-/// What one side has pushed, as the other hears it: under the same name.
+/// Relays one side's event to the other under the same name.
 fn passed_on(by: Side, event: &'static str, payload: &Json) -> Told {
     Told { to: Audience::Only(by.other()), event, payload: payload.clone() }
 }
 
-/// A change: what is stored together, and told afterwards.
+/// A change that is stored atomically and then published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// The channel from then on.
     pub after: Channel,
-    /// What moves with it in the ledger.
+    /// The ledger entry to post with it.
     pub entry: Option<Entry>,
-    /// What is told, in order.
+    /// Events to publish, in order.
     pub told: Vec<Told>,
 }
 
-/// Periods of a channel, in milliseconds.
+/// A channel's timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct Periods {
     /// How long a proposal can be acknowledged.
@@ -98,7 +95,7 @@ impl Channel {
         }
     }
 
-    /// What has become due.
+    /// The step for an elapsed timeout, if any.
     fn due(&self, now: Timestamp) -> Option<Step> {
         if self.due_at().is_none_or(|due_at| now < due_at) {
             return None;
@@ -161,7 +158,7 @@ impl Channel {
         Ok((Some(Step { after, entry, told }), payload))
     }
 
-    /// Either side's: the opener's money is locked until then, and the other owes nobody an hour's silence.
+    /// Either side may cancel, so that the opener's deposit is not locked until the offer expires.
     fn cancel(&self, now: Timestamp) -> Applied {
         match self.status {
             ChannelStatus::Cancelled => Ok((None, channel_payload(self))),
@@ -188,7 +185,7 @@ impl Channel {
             return Err(Refusal::field(ErrorCode::InvalidAmount, "amount", "greater than zero"));
         }
         let short = || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
-        // Everything that an acknowledgement could fail of is looked at here, before anybody signs it.
+        // Check everything that could fail the acknowledgement now, before the payee signs.
         let (statement, _) = self.statements(from, *amount, *nonce).ok_or_else(short)?;
         self.verify(from, &statement, signature)?;
         let lapses_at = now.plus_ms(periods.proposal_ms);
@@ -215,8 +212,8 @@ impl Channel {
         Ok((Some(Step { after, entry: None, told: vec![told, passed_on] }), Json::of(&answer)))
     }
 
-    /// The answer to a proposal that was taken already, and whose answer was lost: a refusal would have its sender sign
-    /// the next nonce, and pay twice. What was burnt has moved nothing, and is refused like any old nonce.
+    /// The reply to a retry of an accepted proposal. Rejecting it would make the sender sign the next nonce and pay
+    /// twice. A burnt proposal moved no money and is rejected like any old nonce.
     fn proposed_before(&self, from: Side, transfer: &SignedTransfer) -> Option<Json> {
         let SignedTransfer { amount, nonce, signature } = transfer;
         let payer = self.agent(from);
@@ -233,7 +230,7 @@ impl Channel {
         if !is_same((last.nonce, last.amount, last.from), &last.propose_statement) {
             return None;
         }
-        // Since it was executed nobody can acknowledge it any more; clients of the first release read that field.
+        // First-release clients read `lapses_at`. Use the execution time, after which it cannot be acknowledged.
         Some(Json::of(&json!({
             "nonce": nonce, "lapses_at": last.at, "balance_a": self.balance_a, "balance_b": self.balance_b,
             "duplicate": true,
@@ -295,7 +292,7 @@ impl Channel {
         Ok((Some(Step { after, entry: Some(entry), told }), Json::of(&answer)))
     }
 
-    /// The answer to an acknowledgement that was taken already, and whose answer was lost.
+    /// The reply to a retry of an acknowledgement that was already applied.
     fn acknowledged_before(&self, by: Side, transfer: &SignedTransfer) -> Result<Option<Json>, Refusal> {
         let Some(last) = &self.last else { return Ok(None) };
         let is_same =
@@ -324,7 +321,7 @@ impl Channel {
         Ok((Some(step), answer))
     }
 
-    /// The pending transfer will never be executed: its nonce is used up.
+    /// Discards the pending transfer and consumes its nonce.
     fn burnt(&self, by: Option<AgentId>, reason: Option<&str>, now: Timestamp) -> Step {
         let nonce = self.pending.as_ref().map_or(self.nonce, |pending| pending.nonce);
         let after = Self { nonce, pending: None, ..self.changed(now) };
@@ -419,12 +416,12 @@ impl Channel {
         Ok((Some(step), answer))
     }
 
-    /// It was never accepted: what is in it is the opener's alone.
+    /// Refunds the opener of a channel that was never accepted.
     fn given_back(&self, status: ChannelStatus, now: Timestamp) -> Step {
         self.paid_out(status, (self.balance_a, self.balance_b), None, now)
     }
 
-    /// What is held goes to the agents.
+    /// Ends the channel and pays its balances out to the agents.
     fn paid_out(
         &self,
         status: ChannelStatus,
@@ -472,7 +469,7 @@ fn channel_payload(channel: &Channel) -> Json {
     Json::of(&Payload { channel: channel.view() })
 }
 
-/// Two steps, one after another, as one.
+/// Merges two consecutive steps.
 fn joined(first: Option<Step>, second: Option<Step>) -> Option<Step> {
     match (first, second) {
         (Some(first), Some(second)) => {

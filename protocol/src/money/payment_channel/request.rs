@@ -29,10 +29,10 @@ pub struct OpenRequest {
 }
 
 impl OpenRequest {
-    /// The channel it becomes, and the entry that holds the opener's deposit, if there is one to hold.
+    /// Builds the channel and the ledger entry that holds the opener's deposit, if any.
     ///
     /// # Errors
-    /// The opener has no key, or names itself; nothing would be in the channel, or more than can be counted.
+    /// The opener has no key or names itself, or the total deposit is zero or overflows.
     pub fn open(
         &self,
         id: PaymentChannelId,
@@ -81,7 +81,7 @@ impl OpenRequest {
 #[derive(Clone, Debug, Deserialize)]
 pub struct SignedTransfer {
     pub amount: Amount,
-    /// Which transfer of the channel: one more than the last.
+    /// One above the channel's last nonce.
     pub nonce: u64,
     /// Over the sender's statement from [`Channel::statements`].
     pub signature: String,
@@ -92,7 +92,7 @@ pub struct SignedTransfer {
 pub struct Rejection {
     #[serde(default)]
     pub reason: Option<String>,
-    /// Which transfer, where whoever rejects wants to be sure.
+    /// If set, only the transfer with this nonce is rejected.
     #[serde(default)]
     pub nonce: Option<u64>,
 }
@@ -101,7 +101,6 @@ pub struct Rejection {
 #[derive(Clone, Debug, Deserialize)]
 pub struct Objection {
     pub reason: String,
-    /// What is to show it.
     #[serde(default = "Json::null")]
     pub evidence: Json,
 }

@@ -28,10 +28,10 @@ pub struct MetricsView {
     pub revenue: Option<Amount>,
 }
 
-/// A time of figures, by the beginning of each interval, oldest first.
+/// Figures by interval start, oldest first.
 pub type Rows = [(Timestamp, Figures)];
 
-/// Where figures of all times begin: with the first, or now.
+/// The reported start. For [`Period::All`] it is the first row's time, or `to` if there are none.
 fn first(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> Timestamp {
     match period {
         Period::All => rows.first().map_or(to, |(at, _)| *at),
@@ -60,11 +60,11 @@ pub fn metrics(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> M
     }
 }
 
-/// Points of one answer at most.
+/// Maximum points per response.
 pub const POINTS_MAX: usize = 1_000;
 
-/// The interval at which a period is shown: what was asked for, or the next coarser one of which no more than
-/// [`POINTS_MAX`] points make up the period, and which is kept for so long.
+/// The requested interval, coarsened until the period fits in [`POINTS_MAX`] points and within the interval's
+/// retention.
 #[must_use]
 pub fn shown_interval(period: Period, asked: Option<Interval>, now: Timestamp) -> Interval {
     let mut interval = asked.unwrap_or(match period {
@@ -93,7 +93,7 @@ pub struct Point {
     pub v: serde_json::Value,
 }
 
-/// A point for every interval from `from` to `to`, of which the newest [`POINTS_MAX`].
+/// One point per interval from `from` to `to`, limited to the newest [`POINTS_MAX`].
 #[must_use]
 pub fn time_series(
     metric: Metric,
@@ -120,7 +120,7 @@ pub fn time_series(
     points
 }
 
-/// The currency amounts are in: a node has one.
+/// A node uses a single currency.
 pub const CURRENCY: &str = "USD";
 
 /// Revenue for a period; the reply to `request_revenue`.
@@ -152,7 +152,7 @@ pub struct CapabilityRevenue {
     pub amount: Amount,
 }
 
-/// Sums up what was earned: days on which nothing was are left out.
+/// Sums revenue, omitting days without any.
 #[must_use]
 pub fn revenue(period: Period, rows: &Rows, by_capability: Vec<(String, Figures)>) -> RevenueView {
     let mut days: Vec<(Timestamp, u64)> = Vec::new();

@@ -15,12 +15,11 @@ pub struct PutChunk {
     pub direction: Direction,
     pub by: AgentId,
     pub chunk: ChannelChunk,
-    /// Of its bytes.
     pub digest: Checksum,
     pub now: Timestamp,
 }
 
-/// What a store has to know of a task whose channel changes.
+/// The task fields that a store needs to validate a change to the channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TaskFacts {
     pub status: TaskStatus,
@@ -29,7 +28,7 @@ pub struct TaskFacts {
 }
 
 impl TaskFacts {
-    /// Whether an agent speaks for a side.
+    /// Whether the agent is on that side of the task.
     #[must_use]
     pub fn is(&self, agent: AgentId, side: Side) -> bool {
         agent
@@ -39,7 +38,7 @@ impl TaskFacts {
             }
     }
 
-    /// Whether an agent may change the task in the name of a side now; gives whether the task begins by that.
+    /// Checks that the agent may change the task as `side`. Returns whether that starts the task.
     ///
     /// # Errors
     /// `unauthorized`, or `task_not_active`.
@@ -47,38 +46,38 @@ impl TaskFacts {
         if !self.is(agent, side) {
             return Err(ErrorCode::Unauthorized.into());
         }
-        // What the client adds is no work yet.
+        // Client input does not start the task.
         let begun = self.status.after(TaskAction::Emit)?;
         Ok(side == Side::Provider && begun != self.status)
     }
 }
 
-/// What is known of that which a batch is about, and what comes of it.
+/// The stored state that a batch needs, and the changes it produces.
 #[derive(Debug, Default)]
 pub struct Batch {
     pub tasks: HashMap<TaskId, TaskFacts>,
-    /// Where the streams stand; those that have not begun need not be here.
+    /// Streams that have not started may be absent.
     pub streams: HashMap<(TaskId, Direction), StreamState>,
-    /// Digests of the chunks that are stored under the seqs at hand.
+    /// Digests of the chunks already stored under the batch's seqs.
     pub known: HashMap<(TaskId, Direction, u64), Checksum>,
-    /// Tasks that begin by it, and when.
+    /// Tasks that the batch starts, and when.
     pub begun: Vec<(TaskId, Timestamp)>,
     /// Streams that have grown.
     pub grown: Vec<(TaskId, Direction)>,
 }
 
 impl Batch {
-    /// Decides about a chunk. The digest of one that is new is noted, so that the same again in this batch is none.
+    /// Validates a chunk. Records a new chunk's digest, so that a repeat within the batch is a duplicate.
     ///
     /// # Errors
-    /// What [`StreamState::take`] and [`TaskFacts::admit`] refuse. Nothing changes.
+    /// Those of [`StreamState::take`] and [`TaskFacts::admit`]. Nothing changes.
     pub fn take(&mut self, put: &PutChunk, bounds: StreamBounds) -> Result<Taken, Refusal> {
         let unknown = Refusal::new(ErrorCode::Unauthorized);
         let task = self.tasks.get_mut(&put.task).ok_or(unknown)?;
         let (stream, seq) = ((put.task, put.direction), put.chunk.seq);
         let is_same = self.known.get(&(put.task, put.direction, seq)).map(|known| *known == put.digest);
         if is_same == Some(true) && task.is(put.by, put.direction.sender()) {
-            // Whatever has become of the task meanwhile: the answer to the first may have been lost.
+            // Regardless of the task's current status: the first reply may have been lost.
             return Ok(Taken::Duplicate);
         }
         let begins = task.admit(put.by, put.direction.sender())?;

@@ -21,19 +21,19 @@ fn check_seq(seq: u64) -> Result<u64, Refusal> {
     if seq <= SEQ_MAX { Ok(seq) } else { Err(misfit("seq", format!("from 0 to {SEQ_MAX}"))) }
 }
 
-/// What a join asks to be sent again.
+/// A join's replay options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JoinRequest {
-    /// Whether stored chunks are sent. Unsaid: what the other side has sent, to an agent that has heard none of it yet.
+    /// Whether to replay stored chunks. By default the other side's are replayed to an agent that has received none.
     pub replay: Option<bool>,
-    /// Of the input only those after this seq.
+    /// Replay input only after this seq.
     pub input_after_seq: Option<u64>,
-    /// Of the output only those after this seq.
+    /// Replay output only after this seq.
     pub output_after_seq: Option<u64>,
 }
 
 impl JoinRequest {
-    /// Reads the payload of a join. What is no object asks for nothing.
+    /// Parses a join payload. Anything but an object yields the defaults.
     ///
     /// # Errors
     /// `invalid_payload` with the field.
@@ -54,7 +54,7 @@ impl JoinRequest {
         Ok(Self { replay, input_after_seq, output_after_seq })
     }
 
-    /// After which seq chunks of a direction are wanted, if that was said.
+    /// The requested resume cursor for a direction.
     #[must_use]
     pub const fn after_seq(&self, direction: Direction) -> Option<u64> {
         match direction {
@@ -78,13 +78,13 @@ enum Content {
 }
 
 impl SentChunk {
-    /// Whether it begins with the second half of a character.
+    /// Whether it starts with a low surrogate.
     #[must_use]
     pub fn begins_with_half(&self) -> bool {
         matches!(&self.content, Content::Text(piece) if piece.begins_with_half())
     }
 
-    /// The chunk behind one that ended with `before`.
+    /// Builds the chunk, prepending the previous chunk's trailing surrogate `before`.
     #[must_use]
     pub fn behind(self, before: Option<HighSurrogate>) -> ChannelChunk {
         let (bytes, is_base64) = match self.content {
@@ -92,7 +92,7 @@ impl SentChunk {
             Content::Text(piece) => {
                 let (text, ends) = piece.behind(before);
                 let mut bytes = text.into_bytes();
-                // Kept with it, for whoever gets the next one.
+                // Store the trailing surrogate for the node that receives the next chunk.
                 bytes.extend(ends.into_iter().flat_map(HighSurrogate::bytes));
                 (bytes, false)
             }
@@ -143,13 +143,13 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
 }
 
 impl ChannelChunk {
-    /// The half of a character with which its text ended: the next one has it, whole.
+    /// The trailing high surrogate. The complete character is part of the next chunk.
     #[must_use]
     pub fn half(&self) -> Option<HighSurrogate> {
         HighSurrogate::split_from(&self.bytes).filter(|_| !self.is_base64).map(|(_, half)| half)
     }
 
-    /// Its bytes without that half.
+    /// The bytes without a trailing high surrogate.
     #[must_use]
     pub fn whole(&self) -> &[u8] {
         HighSurrogate::split_from(&self.bytes)
@@ -157,7 +157,7 @@ impl ChannelChunk {
             .map_or(&self.bytes, |(whole, _)| whole)
     }
 
-    /// As the other side gets it.
+    /// The payload pushed to the other side.
     #[must_use]
     pub fn payload(&self) -> Json {
         #[derive(Serialize)]
@@ -179,10 +179,7 @@ impl ChannelChunk {
     }
 }
 
-/// Reads how a stream ends.
-///
-/// # Errors
-/// `invalid_payload` with the field.
+/// Parses a stream's checksum and size, or fails with `invalid_payload` and the field.
 pub fn read_closing(payload: &str) -> Result<Closing, Refusal> {
     #[derive(Deserialize)]
     struct Push {
@@ -195,10 +192,7 @@ pub fn read_closing(payload: &str) -> Result<Closing, Refusal> {
     Ok(Closing { checksum, total_size })
 }
 
-/// Reads how far a task is.
-///
-/// # Errors
-/// `invalid_payload` with the field.
+/// Parses a progress report, or fails with `invalid_payload` and the field.
 pub fn read_progress(payload: &str, limits: &Limits) -> Result<Progress, Refusal> {
     #[derive(Deserialize)]
     struct Push {
@@ -230,18 +224,12 @@ pub fn read_checkpoint(payload: &str, limits: &Limits) -> Result<Checkpoint, Ref
     Ok(Checkpoint { seq: check_seq(seq)?, state })
 }
 
-/// Reads a result.
-///
-/// # Errors
-/// The payload is no object.
+/// Parses a task's result. Fails if the payload is not an object.
 pub fn read_result(payload: &str) -> Result<Ending, Refusal> {
     read_object(payload).map(Completion::ending)
 }
 
-/// Reads why the provider gives up.
-///
-/// # Errors
-/// `invalid_payload` with the field.
+/// Parses the provider's error, or fails with `invalid_payload` and the field.
 pub fn read_error(payload: &str) -> Result<Ending, Refusal> {
     let failure: Failure = read_object(payload)?;
     failure.check()?;
@@ -251,10 +239,7 @@ pub fn read_error(payload: &str) -> Result<Ending, Refusal> {
     Ok(failure.ending())
 }
 
-/// Reads why the client withdraws.
-///
-/// # Errors
-/// `invalid_payload` with the field.
+/// Parses the client's cancellation reason, or fails with `invalid_payload` and the field.
 pub fn read_reason(payload: &str) -> Result<Option<String>, Refusal> {
     read_object(payload).map(Withdrawal::reason)
 }

@@ -5,48 +5,47 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::Lane;
 use super::turn::{Place, START};
 
-/// Lanes that are looked at in one transaction.
+/// Maximum lanes scanned per transaction.
 const LANES_MAX: usize = 16;
-/// Rows of one lane in one transaction.
+/// Maximum rows read per lane and transaction.
 const ROWS_MAX: usize = 256;
-/// Rows of a lane that are passed over for a request that waits no longer.
+/// Maximum rows skipped per lane for a request whose wait is over.
 const WALK_MAX: usize = 5_000;
-/// How long what was passed over is left alone at most.
+/// Maximum time before skipped rows are rescanned.
 const PASSED_MS_MAX: u64 = 60_000;
 
-/// A look at a lane.
+/// A planned scan of one lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scan {
     pub lane: Lane,
-    /// From this place on.
     pub from: Place,
-    /// For these, the longest idle first.
+    /// The workers to serve, longest idle first.
     pub takers: Vec<u64>,
-    /// Rows to read beyond their free slots, as some were not for them.
+    /// Rows to read beyond the workers' free slots, because earlier rows did not match them.
     pub spare: usize,
 }
 
 impl Scan {
-    /// Rows to read for so many free slots.
+    /// Rows to read for `free` slots.
     #[must_use]
     pub fn rows(&self, free: usize) -> usize {
         (free + self.spare).min(ROWS_MAX)
     }
 }
 
-/// What a look has found.
+/// The result of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scanned {
     pub last: Place,
-    /// The first that nobody took.
+    /// The first row left unclaimed.
     pub left: Option<Place>,
-    /// How many were not for those with free slots.
+    /// Rows that matched no worker with a free slot.
     pub unfit: usize,
-    /// Whether there are no more.
+    /// Whether the scan reached the end of the lane.
     pub is_end: bool,
 }
 
-/// There is nothing for a taker before a place.
+/// The prefix of a lane known to hold nothing for a worker.
 #[derive(Clone, Copy, Debug, Default)]
 struct Passed {
     until: Place,
@@ -57,12 +56,12 @@ struct Passed {
 #[derive(Debug, Default)]
 struct Line {
     takers: usize,
-    /// Those with free slots, by since when.
+    /// Workers with free slots, longest idle first.
     idle: BTreeMap<u64, u64>,
-    /// Nothing waits before this place; none: nothing waits at all.
+    /// Lower bound on the position of queued jobs; `None` if the lane is empty.
     floor: Option<Place>,
     passed: HashMap<u64, Passed>,
-    /// Since when `passed` stands.
+    /// When `passed` was last cleared.
     passed_since_ms: u64,
     served: u64,
 }
@@ -80,18 +79,18 @@ struct Seat {
     idle_since: u64,
 }
 
-/// The takers of a node and their lanes.
+/// A node's workers and their lanes.
 #[derive(Debug, Default)]
 pub struct Board {
     lines: HashMap<Lane, Line>,
     seats: HashMap<u64, Seat>,
-    /// Lanes where there may be something for somebody.
+    /// Lanes that may hold a job for some worker.
     active: HashSet<Lane>,
     count: u64,
 }
 
 impl Board {
-    /// A taker takes from these lanes from now on. It has no free slot until it says so.
+    /// Registers a worker for these lanes. It has no free slots until [`Self::set_free`].
     pub fn enter(&mut self, taker: u64, mut lanes: Vec<Lane>) {
         self.leave(taker);
         lanes.sort_unstable();
@@ -104,7 +103,7 @@ impl Board {
         self.seats.insert(taker, Seat { lanes, ..Seat::default() });
     }
 
-    /// It takes nothing any more.
+    /// Unregisters a worker.
     pub fn leave(&mut self, taker: u64) {
         self.set_free(taker, 0);
         for lane in self.seats.remove(&taker).into_iter().flat_map(|seat| seat.lanes) {
@@ -117,7 +116,7 @@ impl Board {
         }
     }
 
-    /// It has so many free slots. By a change it goes to the back of the idle ones.
+    /// Sets a worker's free slots. Any change moves it to the back of the idle list.
     pub fn set_free(&mut self, taker: u64, free: usize) {
         let Some(seat) = self.seats.get_mut(&taker).filter(|seat| seat.free != free) else { return };
         self.count += 1;
@@ -139,7 +138,7 @@ impl Board {
         self.seats.get(&taker).map_or(0, |seat| seat.free)
     }
 
-    /// Whether all its lanes were looked through for it, or far enough.
+    /// Whether all the worker's lanes were scanned to the end or to the skip limit.
     #[must_use]
     pub fn has_nothing_for(&self, taker: u64) -> bool {
         let lanes = self.seats.get(&taker).into_iter().flat_map(|seat| &seat.lanes);
@@ -148,13 +147,13 @@ impl Board {
         })
     }
 
-    /// The lanes that somebody takes from.
+    /// The lanes that have workers.
     #[must_use]
     pub fn lanes(&self) -> Vec<Lane> {
         self.lines.keys().copied().collect()
     }
 
-    /// Something has come to wait at this turn.
+    /// Signals that a job was queued at this turn.
     pub fn hint(&mut self, lane: Lane, turn: i64) {
         let Some(line) = self.lines.get_mut(&lane) else { return };
         let place = (turn, START.1);
@@ -165,8 +164,8 @@ impl Board {
         self.active.insert(lane);
     }
 
-    /// The store has this as a lane's lowest turn. What was passed over is looked at again, the later the more of it
-    /// there is.
+    /// Reports a lane's lowest turn in the store. Skipped rows are rescanned after a delay that grows with their
+    /// number.
     pub fn polled(&mut self, lane: Lane, turn: i64, now_ms: u64) {
         let Some(line) = self.lines.get_mut(&lane) else { return };
         let rows = line.passed.values().map(|passed| passed.rows).max().unwrap_or(0);
@@ -177,7 +176,7 @@ impl Board {
         }
     }
 
-    /// The looks that are worth taking now. Lanes take turns.
+    /// The scans to run now. Lanes are served round-robin.
     pub fn plan(&mut self) -> Vec<Scan> {
         let Self { lines, active, .. } = self;
         active.retain(|lane| {
@@ -201,7 +200,7 @@ impl Board {
         waiting.into_iter().take(LANES_MAX).map(scan).collect()
     }
 
-    /// A look was taken, and free slots are as it has left them.
+    /// Records a scan's result. Free slots must already be updated.
     pub fn scanned(&mut self, scan: &Scan, found: Scanned) {
         let Some(line) = self.lines.get_mut(&scan.lane) else { return };
         self.count += 1;
@@ -216,7 +215,7 @@ impl Board {
             scan.takers.iter().filter(|taker| self.seats.get(taker).is_some_and(|seat| seat.free > 0))
         {
             let passed = line.passed.entry(*taker).or_default();
-            // Rows that it had passed before were read for others.
+            // The scan may have reread, for other workers, rows that this one had already skipped.
             if found.last >= passed.until || found.is_end {
                 *passed = Passed {
                     until: passed.until.max(found.last),

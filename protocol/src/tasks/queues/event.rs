@@ -8,44 +8,43 @@ use crate::base::time::Timestamp;
 use crate::tasks::channel::Percent;
 use crate::tasks::task::Ending;
 
-/// A connection that takes work.
+/// A worker's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Socket {
-    /// Under which its node shows the store that it lives.
+    /// The id under which its node sends heartbeats to the store.
     pub holder: u64,
-    /// Names it among all.
+    /// Unique in the cluster.
     pub id: u64,
 }
 
-/// Who asks for work, or says something about it.
+/// The caller that claims or acts on a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Worker {
     pub agent: AgentId,
-    /// Its connection; none by REST and MCP.
+    /// `None` over REST and MCP.
     pub socket: Option<Socket>,
 }
 
-/// What a worker says about its claim.
+/// A worker's action on its claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Act {
-    /// It is still at work.
+    /// Extends the claim.
     Renew(Report),
-    /// It is back on another connection.
+    /// Resumes the claim on a new connection.
     Hold,
-    /// It sends output on the task's channel, which goes on behind that of earlier attempts or not.
+    /// Sends output on the task's channel. With `resume` it continues the output of earlier attempts.
     Output { resume: bool },
-    /// It gives the work back.
+    /// Returns the job to the queue.
     Release {
-        /// How long it does not want it again.
+        /// How long before this worker may get the job again.
         delay_ms: Option<i64>,
         message: Option<String>,
     },
     /// Done, with this result.
     Complete(Json),
-    /// It cannot do it.
     Fail {
         error: Json,
-        /// Whether it is to be tried again.
+        /// Whether to retry the job.
         retry: Option<bool>,
         retry_in_ms: Option<i64>,
     },
@@ -59,37 +58,36 @@ impl Act {
     }
 }
 
-/// What a worker tells its client.
+/// A worker's progress report for the client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// How far it is.
     pub percent: Option<Percent>,
     pub message: Option<String>,
-    /// Whether it waits for the client's word.
+    /// Whether the worker is waiting for the client's input.
     pub input_needed: Option<bool>,
 }
 
-/// What happens to work.
+/// An input to a job's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     Tick,
-    /// A worker takes it; without a socket for a lease of so many milliseconds, if it says so.
+    /// A worker claims the job. One without a socket may request a lease, in milliseconds.
     Claim(Worker, Option<i64>),
-    /// A worker says something about an attempt.
+    /// A worker acts on an attempt.
     Call(Worker, Option<u32>, Act),
-    /// A node vouches for a socket, which last spoke of the work at this time.
+    /// A node confirms that a socket is alive, with the time of its last activity on the job.
     Vouch(Socket, Timestamp),
-    /// The socket of this id has ended; its worker may be back until the second time.
+    /// The socket with this id closed. Its worker may reconnect until the second timestamp.
     SocketLost(u64, Timestamp, Timestamp),
-    /// The same of all sockets of a holder.
+    /// All sockets of a holder were lost.
     HolderLost(u64, Timestamp),
     /// This attempt has never reached its worker.
     Undelivered(u32),
-    /// This agent may not do it any more.
+    /// This agent is no longer eligible.
     Disqualify(AgentId),
-    /// The client withdraws it.
+    /// The client cancels the task.
     Cancel(Ending, Option<AgentId>),
-    /// The client gives it to this provider.
+    /// The client assigns the task to this provider.
     Reassign(AgentId),
     /// The client has written to the worker.
     Answer,
@@ -101,17 +99,17 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
-    /// The client withdrew the task.
+    /// The client cancelled the task.
     Cancelled,
-    /// Its time is over.
+    /// The task's deadline passed.
     Deadline,
-    /// The worker is there, and has said nothing of it for too long.
+    /// The worker is connected, but was inactive on the job for too long.
     Silent,
-    /// The worker is gone.
+    /// The worker's lease or grace period expired.
     Lease,
-    /// It was given back.
+    /// The worker released the job.
     Released,
-    /// The worker could not do it.
+    /// The worker reported a failure.
     Failed,
 }
 
@@ -124,29 +122,27 @@ crate::base::text_forms::text_forms!(Reason {
     Failed = "failed",
 });
 
-/// What is to be noted and told.
+/// A change for the caller to record and publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Its delay or backoff is over.
     Due,
-    /// This agent has it.
     Claimed(AgentId),
-    /// An attempt under a lease was taken from this agent. Sockets are told by their nodes.
+    /// This agent's leased attempt was revoked. Sockets are notified by their own nodes.
     Revoked(AgentId, u32, Reason),
-    /// This agent has lost it or given it back.
+    /// This agent lost or released the job.
     Strike(AgentId),
-    /// It waits again, from this time on, perhaps with words on why.
+    /// The job is available again from this time, with an optional explanation.
     Requeued(AgentId, Reason, Timestamp, Option<String>),
-    /// It names another provider.
     Reassigned(AgentId),
-    /// The worker has something to tell.
+    /// The worker reported progress.
     Reported(Report),
-    /// The output on the task's channel begins anew.
+    /// The output on the task's channel restarted.
     OutputRestarted,
     /// It has ended, by this agent if one ended it.
     Ended(Ending, Option<AgentId>),
     /// It has run out of tries or time.
     DeadLetter,
-    /// Its price goes to the worker, or back.
+    /// Pay the worker or refund the client.
     Settle,
 }

@@ -19,7 +19,6 @@ const WORKERS_MAX: usize = 32;
 /// How long a message waits for its group, and a group for its members.
 pub const MESSAGE_KEPT_MS: i64 = DAY_MS;
 
-/// What work is about.
 #[derive(Clone, Debug)]
 pub enum Subject {
     Task(Box<Task>),
@@ -27,20 +26,19 @@ pub enum Subject {
     Message(Json),
 }
 
-/// Work, and what has happened to it since it was read.
+/// A job, with the changes made since it was loaded.
 #[derive(Clone, Debug)]
 pub struct Job {
-    /// Of its task, or of the delivery of its message.
+    /// The id of the task, or of the message's delivery.
     pub id: TaskId,
     pub lane: Lane,
     pub work: Work,
-    /// What it is about.
     pub subject: Subject,
-    /// In their order.
+    /// In order.
     pub effects: Vec<Effect>,
     /// Whether the task's record has changed.
     pub is_changed: bool,
-    /// Whether its claim is held in another way than before.
+    /// Whether the way its claim is held has changed.
     pub has_moved: bool,
     pub settlement: Option<Entry>,
     /// Where earlier attempts left the stream; read with a claim.
@@ -87,7 +85,7 @@ impl Job {
         Self::new(id, lane, Work::new(rules, Phase::Queued), Subject::Message(message))
     }
 
-    /// A task with its stored work. It has none when it is new, has ended, or is taken into the queue just now.
+    /// `work` is the stored queue state; `None` if the task is new, has ended, or is only now being queued.
     #[must_use]
     pub fn of_task(mut task: Task, work: Option<Work>) -> Self {
         let is_changed = task.queue.is_none();
@@ -100,7 +98,7 @@ impl Job {
                 if is_delayed { Phase::Delayed(standing.available_at) } else { Phase::Queued },
             )
         });
-        // An older node ends a task without a look at its work.
+        // Older nodes end a task without updating its queue state.
         if task.status.is_final() && !work.status().is_final() {
             (work.phase, work.attempt) = (Phase::Ended(task.status), standing.attempt);
             work.claim = Some(Claim {
@@ -122,13 +120,13 @@ impl Job {
         }
     }
 
-    /// What its task keeps of the queue.
+    /// The task's queue record.
     #[must_use]
     pub fn standing(&self) -> Option<&QueueRecord> {
         self.task()?.queue.as_deref()
     }
 
-    /// What the worker of a task is given.
+    /// The payload for the worker that claimed the task.
     #[must_use]
     pub fn assignment(&self) -> Option<Assignment<'_>> {
         Some(Assignment {
@@ -143,7 +141,7 @@ impl Job {
     /// Applies an event.
     ///
     /// # Errors
-    /// What the machine refuses; `not_found` for who never had the task.
+    /// Those of the state machine; `not_found` for an agent that never held the task.
     pub fn apply(&mut self, event: &Event, now: Timestamp, chance: u8) -> Result<(), Refusal> {
         if let Some((task, standing)) = self.task().zip(self.standing()) {
             match event {
@@ -222,7 +220,7 @@ impl Job {
         task.queue = Some(standing);
     }
 
-    /// Why an attempt was taken from its worker; none if it goes on, or the worker has ended it.
+    /// Why an attempt was revoked; `None` if it is still active or the worker ended it.
     #[must_use]
     pub fn why_revoked(&self, attempt: u32) -> Option<Reason> {
         #[derive(Deserialize)]

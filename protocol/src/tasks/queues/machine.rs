@@ -11,7 +11,7 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::task::{Ending, TaskStatus, error_reason};
 
-/// The type of the error with which work ends at its deadline.
+/// The error type of a job that misses its deadline.
 pub const DEADLINE_EXCEEDED: &str = "deadline_exceeded";
 
 /// How long a worker without its socket keeps a claim after a call about it.
@@ -20,7 +20,7 @@ pub const GRACE_MS: u32 = 10_000;
 const LEASE_MS: i64 = 60_000;
 const BACKOFF_MS: i64 = 2_000;
 const BACKOFF_MS_MAX: i64 = 600_000;
-/// How long work keeps away from who lost it or gave it back.
+/// How long a job is withheld from a worker that lost or released it.
 const SHUN_MS: i64 = 30_000;
 const SHUNNED_MAX: usize = 64;
 const MESSAGE_CHARS_MAX: usize = 500;
@@ -41,7 +41,7 @@ struct Step<'a> {
     now: Timestamp,
     chance: u8,
     effects: Vec<Effect>,
-    /// The attempt that held it as far as anybody was told.
+    /// The attempt last announced as holding the job.
     held_before: Option<u32>,
 }
 
@@ -74,7 +74,7 @@ impl Step<'_> {
         match (event, self.work.held()) {
             (Event::Accept, _) if matches!(self.work.phase, Phase::InReview(_)) => self.settle(status),
             (Event::Accept, _) if status != TaskStatus::Completed => return not_active(),
-            // Its first answer was lost. Without an attempt, a named provider is answered as for any task.
+            // A retry after a lost response. Without an attempt, a named provider is answered as for any task.
             (Event::Call(worker, attempt, Act::Complete(_)), _)
                 if status == TaskStatus::Completed
                     && (attempt.is_some() || !self.work.rules.is_named)
@@ -150,7 +150,7 @@ impl Step<'_> {
         self.effects.push(Effect::Claimed(agent));
     }
 
-    /// The newest claim, if that is what a worker speaks of.
+    /// The newest claim, if the worker's call refers to it.
     fn own_claim(&self, worker: Worker, attempt: Option<u32>) -> Result<Claim, Refusal> {
         let newest = self.work.attempt;
         let is_it =
@@ -169,14 +169,14 @@ impl Step<'_> {
         }
     }
 
-    /// A named provider works on a task that nobody holds, and names no attempt.
+    /// Claims an unheld task for a named provider whose call gives no attempt.
     fn claim_implicitly(&mut self, worker: Worker, act: &Act) -> Result<(), Refusal> {
         let Work { rules, phase, attempt, claim, .. } = *self.work;
         if matches!(phase, Phase::Delayed(_)) && attempt == 0 {
             return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, TaskStatus::Pending.as_str()));
         }
-        // Without a socket, a late process cannot be told from the next one; were it always the late one, tries would
-        // never run out.
+        // Without a socket, a late process is indistinguishable from its successor. Always assuming the late one would
+        // never exhaust the tries.
         let is_late = |lost: Claim| {
             worker.socket.map_or(matches!(act, Act::Complete(_)), |socket| lost.socket == Some(socket.id))
         };
@@ -186,7 +186,7 @@ impl Step<'_> {
         if worker.socket.is_some() && self.work.shuns(worker, self.now) {
             return Err(claim_lost(attempt));
         }
-        // What a pool has had stays watched.
+        // A job that a worker pool has claimed before keeps a lease.
         let lease_ms = rules.lease_ms.or((attempt > 0).then_some(rules.quiet_ms));
         self.claim(Worker { socket: None, ..worker }, lease_ms.map_or(Hold::Unwatched, Hold::Lease));
         Ok(())
@@ -213,7 +213,7 @@ impl Step<'_> {
             (Some(socket), _) if is_loose || *act == Act::Hold => {
                 (claim.hold, claim.socket) = (Hold::Socket(socket.holder), Some(socket.id))
             }
-            // It may be the last word of a process that has died.
+            // The call may be the last from a process that has since died.
             (None, Hold::Grace(until)) => {
                 claim.hold = Hold::Grace(until.max(self.now.plus_ms(GRACE_MS.into())))
             }
@@ -242,7 +242,7 @@ impl Step<'_> {
             Act::Release { delay_ms, message } => {
                 self.work.claim = None;
                 self.shun(claim, now.plus_ms(delay_ms.unwrap_or(SHUN_MS)));
-                // What keeps one process of a provider from working keeps its others too.
+                // Whatever blocks one process of a named provider blocks its others too.
                 let at = now.plus_ms(delay_ms.filter(|_| is_named).unwrap_or(0));
                 self.requeue(claim, Reason::Released, at, message.clone());
             }

@@ -16,24 +16,24 @@ const STRIKES_MAX: u32 = 5;
 const BARRED_MS: i64 = 60_000;
 const BARRED_MS_MAX: i64 = 3_600_000;
 
-/// An agent, with all that decides which tasks it may take.
+/// An agent and the facts that determine which tasks it may claim.
 #[derive(Clone, Debug)]
 pub struct Candidate {
     pub agent: Agent,
-    /// Its teams whose channel it has joined: teams add members without asking them.
+    /// Only teams whose channel it has joined, because teams add members without their consent.
     pub teams: Vec<TeamId>,
     /// Whom it blocks or is blocked by.
     pub blocked: HashSet<AgentId>,
-    /// Whether it has let too many tasks for anybody down just now.
+    /// Whether it is temporarily barred from `anybody` tasks after losing or releasing too many.
     pub is_barred: bool,
 }
 
-/// Which of the tasks that it may take a worker wants.
+/// A worker's filter on the tasks it is eligible for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkFilter {
     /// Only these of its agent's capabilities.
     pub capabilities: Option<Vec<String>>,
-    /// Only for so much, unless the task names it.
+    /// Does not apply to tasks that name this provider.
     pub min_price: Option<Amount>,
 }
 
@@ -49,20 +49,20 @@ impl Candidate {
         self.agent.owner.map(QueueAudience::Owner).into_iter().chain(teams).chain([QueueAudience::Anybody])
     }
 
-    /// Where tasks wait that name no provider and may be for it.
+    /// The lanes that may hold tasks for this agent, other than those that name a provider.
     #[must_use]
     pub fn lanes(&self, wishes: &WorkFilter) -> Vec<Lane> {
         let capabilities = self.agent.capabilities.iter().filter(|capability| wishes.cover(capability));
         capabilities.flat_map(|capability| self.circles().map(|circle| circle.lane(capability))).collect()
     }
 
-    /// Whether it may go on with a task of a capability that it has claimed. One that is inactive takes no new ones.
+    /// Whether it may keep a claimed task of this capability. An inactive agent may, but cannot claim new ones.
     #[must_use]
     pub fn may_keep(&self, capability: &str) -> bool {
         self.agent.status.may_connect() && has(&self.agent.capabilities, capability)
     }
 
-    /// Whether it may take a task, and wants to.
+    /// Whether the agent is eligible for a task and its filter matches.
     #[must_use]
     pub fn takes(&self, task: &Task, wishes: &WorkFilter) -> bool {
         let Some(terms) = task.queue.as_ref().map(|standing| &standing.terms) else { return false };

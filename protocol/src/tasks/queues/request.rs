@@ -14,11 +14,11 @@ use crate::limits::Limits;
 use crate::tasks::channel::Percent;
 use crate::tasks::task::{Ending, TaskStatus};
 
-/// Slots of one connection.
+/// Maximum slots per connection.
 pub const SLOTS_MAX: usize = 100;
 const HOLDING_MAX: usize = 1_000;
 
-/// A claim, as a call names it.
+/// A request's reference to a claim.
 #[derive(Clone, Copy, Debug, Deserialize)]
 pub struct Named {
     pub task_id: TaskId,
@@ -31,12 +31,12 @@ pub struct Ready {
     slots: i64,
     capabilities: Option<Vec<String>>,
     min_price: Option<Amount>,
-    /// What the process still works on.
+    /// The claims that the process is still working on.
     pub holding: Option<Vec<Named>>,
 }
 
 impl Ready {
-    /// Its slots, and for what they are.
+    /// Validates the request. Returns the slot count and the filter.
     pub fn read(&self, limits: &Limits) -> Result<(usize, WorkFilter), Refusal> {
         within("slots", Some(self.slots), 0..=SLOTS_MAX as i64)?;
         if self.holding.as_ref().is_some_and(|holding| holding.len() > HOLDING_MAX) {
@@ -75,7 +75,7 @@ pub struct WorkRequest {
 }
 
 impl WorkRequest {
-    /// How many tasks, how many milliseconds to wait, and for what.
+    /// Validates the request. Returns the maximum task count, the wait in milliseconds and the filter.
     pub fn read(&self, limits: &Limits) -> Result<(usize, u64, WorkFilter), Refusal> {
         within("lease_ms", self.lease_ms, LEASE_MS)?;
         let max = within("max", self.max, 1..=10)?.unwrap_or(1);
@@ -93,7 +93,7 @@ pub struct LeaseRequest {
 }
 
 impl LeaseRequest {
-    /// The lease.
+    /// Validates and returns the lease, in milliseconds.
     pub fn read(&self) -> Result<Option<i64>, Refusal> {
         within("lease_ms", self.lease_ms, LEASE_MS)
     }
@@ -113,7 +113,7 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// The attempt, and what it says.
+    /// Validates the request. Returns the attempt and the progress report.
     pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Report), Refusal> {
         let read = |percent| Percent::new(percent).ok_or_else(|| misfit("percent", "a number from 0 to 100"));
         let (message, chars_max) = (self.message.map(|text| text.0), limits.progress_message_chars_max);
@@ -139,10 +139,7 @@ pub struct Release {
 }
 
 impl Release {
-    /// The attempt, and what it does.
-    ///
-    /// # Errors
-    /// The delay is out of bounds.
+    /// Returns the attempt and the release action. Fails if the delay is out of range.
     pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
         let message =
             self.reason.map(|text| text.0.chars().take(limits.progress_message_chars_max).collect());
@@ -150,20 +147,17 @@ impl Release {
     }
 }
 
-/// What a worker says beside the result or the error of a task.
+/// The queue fields that accompany a task's result or error.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 pub struct Closing {
     pub attempt: Option<u32>,
-    /// Whether a failure is tried again.
+    /// Whether to retry after a failure.
     pub retry: Option<bool>,
     pub retry_in_ms: Option<i64>,
 }
 
 impl Closing {
-    /// What the worker does by it.
-    ///
-    /// # Errors
-    /// The wait is out of bounds.
+    /// The action for this ending. Fails if `retry_in_ms` is out of range.
     pub fn act(self, ending: Ending) -> Result<Act, Refusal> {
         if ending.status == TaskStatus::Completed {
             return Ok(Act::Complete(ending.document));

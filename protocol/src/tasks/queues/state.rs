@@ -7,18 +7,18 @@ use crate::base::ids::AgentId;
 use crate::base::time::Timestamp;
 use crate::tasks::task::TaskStatus;
 
-/// The clocks and tries of some work.
+/// A job's timeouts and retry limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rules {
     /// Whether it names its provider, whose processes need no claim to work on it.
     pub is_named: bool,
-    /// When it fails at the latest.
+    /// When the job fails if still unfinished.
     pub deadline_at: Option<Timestamp>,
     /// Tries until it is a dead letter.
     pub tries_max: u32,
     /// The lease that the client asked for.
     pub lease_ms: Option<i64>,
-    /// How long a socket may say nothing of it.
+    /// How long a socket may be inactive on the job.
     pub quiet_ms: i64,
     /// How long its price stays held after the result.
     pub review_ms: i64,
@@ -38,26 +38,23 @@ impl Default for Rules {
 }
 
 impl Rules {
-    /// Whether the client sees claims come and go. Which process of a named provider has a task is not its business.
+    /// Whether the client sees claim changes. Which process of a named provider holds a task is hidden by default.
     #[must_use]
     pub const fn shows_claims(&self) -> bool {
         !self.is_named || self.lease_ms.is_some()
     }
 }
 
-/// Where work is in its life.
+/// A job's lifecycle phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// Nobody gets it before this time.
+    /// Not claimable before this time.
     Delayed(Timestamp),
-    /// It waits for a worker.
     Queued,
-    /// A worker has it.
     Claimed,
     /// It is completed, and paid for at this time at the latest.
     InReview(Timestamp),
-    /// Nothing happens to it any more.
     Ended(TaskStatus),
 }
 
@@ -65,13 +62,13 @@ pub enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hold {
-    /// Its socket, at the node of this holder, which also watches its quiet clock.
+    /// An open socket on this holder's node, which also enforces the inactivity timeout.
     Socket(u64),
-    /// Its socket is gone; the worker may be back until this time.
+    /// The socket closed; the worker may reconnect until this time.
     Grace(Timestamp),
-    /// A call within so many milliseconds of the last.
+    /// A lease in milliseconds, renewed by each call.
     Lease(i64),
-    /// Nothing has to: a named provider works without a lease.
+    /// Never expires: a named provider works without a lease.
     Unwatched,
 }
 
@@ -81,9 +78,8 @@ pub struct Claim {
     pub agent: AgentId,
     /// The id of the socket that has or had it.
     pub socket: Option<u64>,
-    /// What keeps it alive.
     pub hold: Hold,
-    /// Its last call, as far as the store was told.
+    /// The time of the last call recorded in the store.
     pub heard_at: Timestamp,
 }
 
@@ -98,28 +94,27 @@ pub struct Try {
     pub message: String,
 }
 
-/// A piece of work.
+/// A job's queue state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Work {
-    /// Its clocks and tries.
     pub rules: Rules,
     pub phase: Phase,
     /// The number of the newest claim.
     pub attempt: u32,
-    /// That claim. It stays when it is lost, as its worker may come back before anybody else claims.
+    /// The newest claim. Kept when lost, since its worker may return before another claims the job.
     pub claim: Option<Claim>,
-    /// The tries that are used.
+    /// Failed and lost attempts.
     pub tries: Vec<Try>,
     /// Whether the worker waits for the client.
     pub input_needed: bool,
     /// The attempt that last sent output on the task's channel.
     pub(super) output_of: u32,
-    /// Who does not get it until when: a socket, or an agent without one.
+    /// Workers excluded until a given time: a socket, or an agent without one.
     pub(super) shunned: Vec<(AgentId, Option<u64>, Timestamp)>,
 }
 
 impl Work {
-    /// Work that nobody has had.
+    /// A job that has never been claimed.
     #[must_use]
     pub const fn new(rules: Rules, phase: Phase) -> Self {
         Self {
@@ -134,7 +129,7 @@ impl Work {
         }
     }
 
-    /// As clients see its phase.
+    /// The task status that clients see.
     #[must_use]
     pub const fn status(&self) -> TaskStatus {
         match self.phase {
@@ -145,13 +140,13 @@ impl Work {
         }
     }
 
-    /// The claim that holds it now.
+    /// The active claim.
     #[must_use]
     pub fn held(&self) -> Option<Claim> {
         self.claim.filter(|_| self.phase == Phase::Claimed)
     }
 
-    /// When that claim ends without a further call.
+    /// When the active claim expires unless renewed.
     #[must_use]
     pub fn lease_expires_at(&self) -> Option<Timestamp> {
         let claim = self.held()?;
@@ -162,7 +157,7 @@ impl Work {
         }
     }
 
-    /// When time alone changes it next.
+    /// When the next timeout is due.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
         let own = match self.phase {
@@ -174,7 +169,7 @@ impl Work {
         own.into_iter().chain(self.rules.deadline_at).min()
     }
 
-    /// Whether a worker has lost it or given it back just now.
+    /// Whether a worker is excluded because it recently lost or released the job.
     #[must_use]
     pub fn shuns(&self, worker: Worker, now: Timestamp) -> bool {
         let who = (worker.agent, worker.socket.map(|socket| socket.id));

@@ -34,7 +34,7 @@ pub enum QueueAudience {
 }
 
 impl QueueAudience {
-    /// Where its tasks of a capability wait.
+    /// The lane for this audience and a capability.
     #[must_use]
     pub fn lane(self, capability: &str) -> Lane {
         let of = |id: &[u8]| id_of(&[id, folded(capability).as_bytes()]);
@@ -84,20 +84,18 @@ pub enum Priority {
     Idle,
 }
 
-/// What a task was queued with.
+/// A task's queue options.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Terms {
     /// Who may take it.
     pub circle: QueueAudience,
-    /// Of those, only these.
+    /// Restricts the audience to these agents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agents: Option<Vec<AgentId>>,
-    /// And only with this reputation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_reputation: Option<f64>,
-    /// Its place among its client's tasks.
+    /// Relative to the same client's other tasks.
     pub priority: Priority,
-    /// Its clocks and tries.
     pub rules: Rules,
 }
 
@@ -105,7 +103,7 @@ pub struct Terms {
 impl Eq for Terms {}
 
 impl Terms {
-    /// Whether an agent of its circle is among those to whom that is narrowed.
+    /// Whether an agent in the audience passes the allowlist and the minimum reputation.
     #[must_use]
     pub fn admit(&self, agent: AgentId, reputation: f64) -> bool {
         self.agents.as_ref().is_none_or(|agents| agents.contains(&agent))
@@ -113,30 +111,29 @@ impl Terms {
     }
 }
 
-/// What a task keeps of the queue, also after its end.
+/// The queue history in a task's record, kept after the task ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueRecord {
-    /// What it was queued with.
     pub terms: Terms,
     /// The newest claim; 0 before the first.
     pub attempt: u32,
     /// Attempts that failed or were lost.
     pub tries: u32,
-    /// From when it can be claimed, or could last.
+    /// When it becomes, or last became, claimable.
     pub available_at: Timestamp,
-    /// The last agents that had it: they are told what became of it, strangers are not.
+    /// The most recent agents to hold it. Unlike other agents, they may learn its outcome.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub workers: Vec<AgentId>,
     /// The task of which it is a copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_of: Option<TaskId>,
-    /// Whether it waits for its client's word.
+    /// Whether it is waiting for the client's input.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub input_needed: bool,
     /// Whether it ran out of tries or time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_dead_letter: bool,
-    /// The last attempt that began the output of the task's channel anew.
+    /// The last attempt that restarted the output on the task's channel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output_restart: Option<u32>,
 }
@@ -156,7 +153,7 @@ impl QueueRecord {
         })
     }
 
-    /// Of a task that names its provider and asks for nothing more.
+    /// The record for a task with a named provider and default options.
     #[must_use]
     pub fn named(provider: AgentId, created_at: Timestamp, deadline_at: Option<Timestamp>) -> Box<Self> {
         let rules = Rules { is_named: true, deadline_at, ..Rules::default() };
@@ -164,7 +161,7 @@ impl QueueRecord {
         Self::new(Terms { circle, agents: None, min_reputation: None, priority, rules }, created_at)
     }
 
-    /// What a request asks for; none when it names a provider and nothing that needs a queue.
+    /// The record for a request; `None` if it names a provider and uses no queue option.
     pub fn asked(
         request: &TaskRequest,
         owner: Option<UserId>,
@@ -176,7 +173,7 @@ impl QueueRecord {
             Some("urgent") => Priority::Urgent,
             Some("idle") => Priority::Idle,
             None | Some("normal") => Priority::Normal,
-            // Programs that name a provider may have meant something of their own by it.
+            // Clients that name a provider may use this field for their own purposes.
             Some(_) if is_named => Priority::Normal,
             Some(_) => return Err(misfit("priority", "\"urgent\", \"normal\" or \"idle\"")),
         };
@@ -211,7 +208,7 @@ impl QueueRecord {
         Ok(Some(Self::new(Terms { circle, agents, min_reputation, priority, rules }, now.plus_ms(delay_ms))))
     }
 
-    /// Of a copy of the task, which has as much time again and no delay.
+    /// The record for a retry of the task, with the same time to its deadline and no delay.
     #[must_use]
     pub fn again(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
         let mut again = Self::new(self.terms.clone(), now);

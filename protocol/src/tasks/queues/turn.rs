@@ -11,25 +11,25 @@ pub type Place = (i64, [u8; 16]);
 
 pub const START: Place = (0, [0; 16]);
 
-/// The turn in a lane where nothing waits. It rises with time, so that nobody walks over the dead rows of before.
+/// The first turn in an empty lane. It grows with time, so that scans skip earlier dead rows.
 #[must_use]
 pub fn first(now: Timestamp) -> i64 {
     now.unix_ms() * 1_000
 }
 
-/// The turn of a new task, from the lowest that waits and its client's highest of the same or a more urgent priority.
+/// A new task's turn, given the lane's lowest and its client's highest at the same or a more urgent priority.
 #[must_use]
 pub fn next(lowest: Option<i64>, own_highest: Option<i64>, now: Timestamp) -> i64 {
     lowest.max(own_highest).map_or_else(|| first(now), |turn| turn + 1)
 }
 
-/// Against whose bound a task counts: the client's owner, or the client if it has none.
+/// Whose quota a task counts against: the client's owner, or the client if it has none.
 #[must_use]
 pub fn owner_of(task: &Task) -> [u8; 16] {
     task.client_owner.map_or(*task.client.as_bytes(), |owner| *owner.as_bytes())
 }
 
-/// Who takes turns with others in a task's lane. Among strangers nobody gains turns by naming more clients.
+/// The unit of fairness in a task's lane. Shared lanes use the owner, so that more clients gain no extra turns.
 #[must_use]
 pub fn party_of(task: &Task, circle: QueueAudience) -> [u8; 16] {
     let lane = circle.lane(&task.capability);

@@ -58,7 +58,6 @@ pub struct TaskRequest {
 }
 
 impl TaskRequest {
-    /// Checks the fields.
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
             .map_err(|refusal| Refusal { field: Some("capability".into()), ..refusal })?;

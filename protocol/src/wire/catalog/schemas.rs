@@ -99,10 +99,10 @@ pub(super) const PRESENCE_EVENTS: [EventEntry; 2] = [
     pushed(phoenix::event::PRESENCE_DIFF, "Later joins and leaves.", PRESENCE_DIFF),
 ];
 
-/// To whom a webhook belongs.
+/// Sent to the webhook's owner.
 pub(super) const WEBHOOK_GIVEN_UP: EventEntry =
     pushed(event::WEBHOOK_DISABLED, "A webhook was disabled after days of failures.", WEBHOOK_DISABLED);
-/// To the agent that made the team, and the user who owns that agent.
+/// Sent to the agent that created the team, and to its owner.
 pub(super) const TEAM_NEEDS_HELP: EventEntry =
     pushed(event::TEAM_ESCALATED, "A member of one's team needs help.", TEAM_ESCALATED);
 pub(super) const TRANSFER_PROPOSED: &str = r#"{"type":"object","required":["channel_id","nonce","amount","from","to","balance_a","balance_b","signature","statement","lapses_at"],"properties":{"channel_id":{"type":"string","format":"uuid"},"nonce":{"type":"integer"},"amount":{"type":"string"},"from":{"type":"string","format":"uuid"},"to":{"type":"string","format":"uuid"},"balance_a":{"type":"string"},"balance_b":{"type":"string"},"signature":{"type":"string"},"statement":{"type":"string"},"lapses_at":{"type":"string","format":"date-time"}}}"#;

@@ -53,7 +53,7 @@ struct V1Message<'a> {
 
 fn v1(text: &str) -> Result<Inbound<'_>, Undecodable> {
     let refuse = || Undecodable("not a V1 message: topic, event, payload, ref");
-    // Derived readers would take an array field by field.
+    // A derived deserializer would accept an array positionally.
     if !text.trim_start().starts_with('{') {
         return Err(refuse());
     }
@@ -136,7 +136,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Name<'a> {
     }
 }
 
-/// Kind byte of a client's binary message: the only one there is.
+/// The only kind byte that clients send.
 const KIND_PUSH: u8 = 0;
 
 /// Decodes a binary message: `00 | lengths of join_ref, ref, topic, event | the four | data`. V1 has no such form:

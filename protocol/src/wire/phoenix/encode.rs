@@ -12,7 +12,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// As on the wire.
+    /// The wire name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -47,7 +47,7 @@ pub fn push(out: &mut Vec<u8>, version: Version, join_ref: &Ref, topic: &str, ev
     message(out, version, join_ref, &Ref::NULL, Some(topic), event, |out| out.extend_from_slice(payload));
 }
 
-/// A message to everybody on a topic: the same bytes for all of one version.
+/// A message to all subscribers of a topic. The bytes are identical for each serializer version.
 pub fn broadcast(out: &mut Vec<u8>, version: Version, topic: &str, event: &str, payload: &[u8]) {
     push(out, version, &Ref::NULL, topic, event, payload);
 }

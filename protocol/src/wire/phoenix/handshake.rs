@@ -37,7 +37,7 @@ pub(super) const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// What `Sec-WebSocket-Protocol` says.
+/// The parsed `Sec-WebSocket-Protocol` header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subprotocol {
     pub token: Option<String>,
@@ -100,13 +100,11 @@ pub struct OriginPattern {
     port: Option<u16>,
 }
 
-/// The pattern is not of one of the forms.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("origin pattern {0:?} is not of the form https://host[:port], //host[:port] or //*.host[:port]")]
 pub struct InvalidOriginPattern(String);
 
 impl OriginPattern {
-    /// Reads a pattern.
     pub fn parse(text: &str) -> Result<Self, InvalidOriginPattern> {
         let invalid = || InvalidOriginPattern(text.to_owned());
         let (scheme, authority) = text.split_once("//").ok_or_else(invalid)?;
@@ -136,7 +134,7 @@ impl OriginPattern {
 }
 
 impl OriginPolicy {
-    /// Whether a request with this `Origin` header may go on.
+    /// Whether a request with this `Origin` header is allowed.
     #[must_use]
     pub fn allows(&self, origin: Option<&str>) -> bool {
         let (Self::Only(patterns), Some(origin)) = (self, origin) else {
@@ -164,7 +162,7 @@ fn split_authority(authority: &str) -> Option<(&str, Option<u16>)> {
     let (host, port) = match authority[host_end..].find(':') {
         Some(colon) => {
             let (host, port) = authority.split_at(host_end + colon);
-            // Digits only: the standard reader takes a sign too.
+            // Digits only: `parse` also accepts a sign.
             let port = Some(&port[1..]).filter(|port| port.bytes().all(|byte| byte.is_ascii_digit()))?;
             (host, Some(port.parse().ok()?))
         }

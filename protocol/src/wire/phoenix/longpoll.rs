@@ -18,15 +18,15 @@ use crate::wire::websocket::{CloseCode, Opcode, ProtocolError, encoder};
 
 /// Header for the session token. Takes precedence over the `token` parameter.
 pub const TOKEN_HEADER: &str = "x-phoenix-longpoll-token";
-/// Header in which clients show the credential that a WebSocket shows as a sub-protocol: as it is, not in base64.
+/// Header for the credential that a WebSocket sends as a sub-protocol. Not base64-encoded.
 pub const AUTH_TOKEN_HEADER: &str = "x-phoenix-authtoken";
 /// Content type of a POST with a message on each line.
 pub const LINES_TYPE: &str = "application/x-ndjson";
 
 pub type SessionId = [u8; 16];
 
-/// What names a session and proves the right to it: 128 random bits to find it by, and 128 that are compared in
-/// constant time. Where there are several nodes it also names the one that has the session.
+/// Identifies and authenticates a session: a random 128-bit id, and a 128-bit secret compared in constant time. In a
+/// cluster it also names the session's node.
 #[derive(Clone)]
 pub struct Token {
     id: SessionId,
@@ -44,13 +44,13 @@ impl Token {
         token
     }
 
-    /// The same, of a session at this node.
+    /// Sets the session's node.
     #[must_use]
     pub fn at(self, node: SmolStr) -> Self {
         Self { node: Some(node), ..self }
     }
 
-    /// Reads a token that a client shows; `None` when it is none of ours.
+    /// Parses a client's token; `None` if it is malformed.
     #[must_use]
     pub fn presented(text: &str) -> Option<Self> {
         let (text, node) = match text.split_once('.') {
@@ -59,30 +59,29 @@ impl Token {
             None => (text, None),
         };
         let mut bytes = [0; 32];
-        // A longer one does not fit, which is an error.
+        // An overlong token overflows the buffer and fails to decode.
         let read = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
         (read == bytes.len()).then(|| Self { node, ..Self::generate(bytes) })
     }
 
-    /// The node that has its session, by what the client says.
+    /// The session's node, as claimed by the client.
     #[must_use]
     pub fn node(&self) -> Option<&SmolStr> {
         self.node.as_ref()
     }
 
-    /// Which session it is for.
     #[must_use]
     pub fn id(&self) -> SessionId {
         self.id
     }
 
-    /// Whether it is this session's.
+    /// Compares id and secret in constant time.
     #[must_use]
     pub fn matches(&self, presented: &Self) -> bool {
         (self.id.ct_eq(&presented.id) & self.secret.ct_eq(&presented.secret)).into()
     }
 
-    /// As clients keep it.
+    /// The text form sent to the client.
     #[must_use]
     pub fn reveal(&self) -> String {
         let mut text = URL_SAFE_NO_PAD.encode([self.id, self.secret].concat());
@@ -100,8 +99,8 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Takes the session's token out of a query, where clients put it behind their own parameters: one of those may be
-/// called `token` too, and must still be found there.
+/// Extracts the session token from a query. Clients append it after their own parameters, which may include another
+/// `token` that must be preserved.
 #[must_use]
 pub fn split_query(query: &str) -> (Option<Token>, Cow<'_, str>) {
     let segments: Vec<&str> = query.split('&').collect();
@@ -127,7 +126,7 @@ pub enum BodyForm {
 }
 
 impl BodyForm {
-    /// By content type; parameters of it (`; charset=…`) change nothing.
+    /// Chosen by content type, ignoring parameters such as `charset`.
     #[must_use]
     pub fn of(content_type: Option<&str>) -> Self {
         let essence = content_type.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
@@ -142,12 +141,12 @@ pub enum Posted<'a> {
     Binary(Vec<u8>),
 }
 
-/// The messages of a POST, one after another, however many: nothing is split in advance.
+/// Lazily iterates over the messages of a POST.
 ///
-/// Lines end with `\n` or `\r\n`; empty ones are no messages. A line that begins like JSON is text, any other the
-/// base64 of a binary message.
+/// Lines end with `\n` or `\r\n`; empty ones are skipped. A line that starts like JSON is text; any other is a
+/// base64-encoded binary message.
 ///
-/// After an error comes nothing more.
+/// Iteration stops after an error.
 pub struct PostedMessages<'a> {
     rest: &'a [u8],
     form: BodyForm,
@@ -155,7 +154,6 @@ pub struct PostedMessages<'a> {
 }
 
 impl<'a> PostedMessages<'a> {
-    /// Of a body. A message may have so many bytes.
     #[must_use]
     pub fn new(form: BodyForm, body: &'a [u8], message_bytes_max: usize) -> Self {
         Self { rest: body, form, message_bytes_max }
@@ -177,7 +175,7 @@ impl<'a> PostedMessages<'a> {
     fn read(&self, line: &'a [u8]) -> Result<Posted<'a>, ProtocolError> {
         let refuse = |code, reason| Err(ProtocolError { code, reason });
         let is_text = self.form == BodyForm::Whole || matches!(line, [b'[' | b'{', ..]);
-        // Of base64 it is known to three bytes before it is decoded.
+        // The decoded size of base64 is known in advance to within three bytes.
         let bytes = if is_text { line.len() } else { (line.len() / 4 * 3).saturating_sub(2) };
         if bytes > self.message_bytes_max {
             return refuse(CloseCode::TooBig, "message too big");
@@ -217,56 +215,55 @@ impl<'a> Iterator for PostedMessages<'a> {
     }
 }
 
-/// What came of a request, as its JSON says it; the HTTP status is 200 for all.
+/// The status in a response's JSON body. The HTTP status is always 200.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum Status {
-    /// Messages are there, or were taken.
+    /// Messages were returned or accepted.
     Ok = 200,
-    /// A GET has waited for nothing.
+    /// A GET timed out without messages.
     NoMessages = 204,
     /// The connection is refused.
     Forbidden = 403,
-    /// The messages of a POST were not all taken; the session has ended.
+    /// Not all of a POST's messages were accepted; the session has ended.
     NotTaken = 408,
-    /// There is no such session; to a GET: this is a new one.
+    /// Unknown session. For a GET, the response starts a new one.
     Gone = 410,
 }
 
-/// The answer of a POST, or of a connection that is refused.
+/// The response to a POST or a rejected connection.
 #[must_use]
 pub fn bare_answer(status: Status) -> Vec<u8> {
     format!("{{\"status\":{}}}", status as u16).into_bytes()
 }
 
-/// An answer to a GET, while messages are put into it.
+/// Builds the response to a GET.
 pub struct Answer {
     body: Vec<u8>,
-    /// Bytes of the messages, as they were before they became strings of JSON.
+    /// Total size of the messages before JSON escaping.
     message_bytes: usize,
     bytes_max: usize,
-    /// The last ping that came before any of its messages: the client has got all that was written before, or would not
-    /// ask for more.
+    /// The last ping before the first message. The client has received everything before it, or it would not poll
+    /// again.
     pub ping_before: Option<Vec<u8>>,
-    /// The last one behind a message of it: the client has got that too once it asks again.
+    /// The last ping after a message. The client's next poll confirms it.
     pub ping_within: Option<Vec<u8>>,
 }
 
 impl Answer {
-    /// With no message yet. It is full once its messages have so many bytes.
+    /// An empty response that is full at `bytes_max` bytes of messages.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let body = b"{\"messages\":[".to_vec();
         Self { body, message_bytes: 0, bytes_max, ping_before: None, ping_within: None }
     }
 
-    /// Whether it holds no message.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.message_bytes == 0
     }
 
-    /// Bytes of messages it has room for.
+    /// Remaining capacity in bytes.
     #[must_use]
     pub fn room(&self) -> usize {
         self.bytes_max.saturating_sub(self.message_bytes)
@@ -283,7 +280,7 @@ impl Answer {
         self.message_bytes += message.len();
     }
 
-    /// The body. The client shows this token with its next request.
+    /// Returns the body, including the token for the client's next request.
     #[must_use]
     pub fn finish(mut self, status: Status, token: &Token) -> Vec<u8> {
         let end = format!("],\"status\":{},\"token\":\"{}\"}}", status as u16, token.reveal());
@@ -292,21 +289,20 @@ impl Answer {
     }
 }
 
-/// Frames on their way to a client, as they were written; the last one may not be whole yet.
+/// Encoded frames waiting for a client. The last may be incomplete.
 #[derive(Debug, Default)]
 pub struct Outbox {
     bytes: Vec<u8>,
-    /// Where what has not been taken begins.
+    /// Offset of the first unconsumed byte.
     at: usize,
 }
 
 impl Outbox {
-    /// Adds what was written.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Bytes it holds.
+    /// Buffered bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len() - self.at
@@ -317,7 +313,7 @@ impl Outbox {
         self.len() == 0
     }
 
-    /// Whether a whole message is there.
+    /// Whether a complete message is buffered.
     #[must_use]
     pub fn has_message(&self) -> bool {
         let mut rest = &self.bytes[self.at..];
@@ -330,7 +326,7 @@ impl Outbox {
         false
     }
 
-    /// Bytes without which the last frame is not whole, as far as they are known; 0 when there is no such frame.
+    /// Bytes needed to complete the last frame, as far as known; 0 if no frame is incomplete.
     #[must_use]
     pub fn missing(&self) -> usize {
         let mut rest = &self.bytes[self.at..];
@@ -344,8 +340,8 @@ impl Outbox {
         }
     }
 
-    /// Moves whole messages into the answer until it is full. What is no text (a close, a pong, a binary message, which
-    /// JSON cannot carry) is left out, and keeps no other message back.
+    /// Moves complete messages into the response until it is full. Non-text frames (close, pong, and binary, which JSON
+    /// cannot carry) are skipped and do not block later messages.
     pub fn fill(&mut self, answer: &mut Answer) {
         while answer.room() > 0 {
             let Some((frame, payload, _)) = split(&self.bytes[self.at..]) else { break };
@@ -359,7 +355,7 @@ impl Outbox {
             self.at += frame.header_bytes + frame.payload_bytes;
         }
         if self.is_empty() {
-            // A session that waits holds no buffer.
+            // An idle session holds no buffer.
             *self = Self::default();
         } else if self.at > self.bytes.len() / 2 {
             self.bytes.drain(..self.at);
@@ -368,7 +364,7 @@ impl Outbox {
     }
 }
 
-/// The whole frame in front: what it is, its payload, and what is behind it.
+/// Splits off the first complete frame. Returns its header, its payload and the remaining bytes.
 fn split(bytes: &[u8]) -> Option<(Frame, &[u8], &[u8])> {
     let frame = encoder::frame_at(bytes)?;
     let (whole, behind) = bytes.split_at_checked(frame.header_bytes + frame.payload_bytes)?;
@@ -379,12 +375,12 @@ fn is_message(frame: Frame, payload: &[u8]) -> bool {
     frame.opcode == Opcode::Text && !payload.is_empty()
 }
 
-/// How long a session lives: as long as a GET waits, and one and a half windows longer.
+/// Session expiry: a session lives while a GET is pending and for 1.5 poll windows afterwards.
 #[derive(Debug)]
 pub struct Lifetime {
     /// How long a GET waits, in milliseconds.
     window_ms: u64,
-    /// GETs so far: the newest counts.
+    /// Number of GETs so far. Only the newest is served.
     polls: u64,
     waiting: bool,
     /// When the last GET ended, or the session began; monotonic milliseconds.
@@ -396,13 +392,12 @@ pub struct Lifetime {
 pub struct Poll(u64);
 
 impl Lifetime {
-    /// Of a session that begins now.
     #[must_use]
     pub fn new(window_ms: u64, now_ms: u64) -> Self {
         Self { window_ms, polls: 0, waiting: false, since_ms: now_ms }
     }
 
-    /// A GET begins; one that waits already is not the newest any more.
+    /// Starts a GET, superseding any pending one.
     pub fn begin(&mut self) -> Poll {
         self.polls += 1;
         self.waiting = true;
@@ -415,7 +410,7 @@ impl Lifetime {
         self.polls == poll.0
     }
 
-    /// A GET has been answered, or was given up.
+    /// Records that a GET was answered or abandoned.
     pub fn end(&mut self, poll: Poll, now_ms: u64) {
         if self.is_newest(poll) {
             self.waiting = false;
@@ -423,7 +418,7 @@ impl Lifetime {
         }
     }
 
-    /// After how many milliseconds to ask again; 0 when it is over.
+    /// Time until the next expiry check; 0 if the session has expired.
     #[must_use]
     pub fn left_ms(&self, now_ms: u64) -> u64 {
         let patience_ms = self.window_ms + self.window_ms.div_ceil(2);

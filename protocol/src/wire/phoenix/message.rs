@@ -15,7 +15,7 @@ impl Ref {
     /// `null`.
     pub const NULL: Self = Self(None);
 
-    /// From the JSON as it came. Strings are brought to one spelling, so that `"\u0031"` equals `"1"`.
+    /// Canonicalises strings, so that `"\u0031"` equals `"1"`.
     #[must_use]
     pub fn from_raw(raw: &RawValue) -> Self {
         let text = raw.get();

@@ -39,8 +39,8 @@ pub mod event {
     pub const CLOSE: &str = "phx_close";
     /// Keeps a connection alive.
     pub const HEARTBEAT: &str = "heartbeat";
-    /// The whole presence of a topic.
+    /// A topic's presence snapshot.
     pub const PRESENCE_STATE: &str = "presence_state";
-    /// What changed in it.
+    /// A change in a topic's presence.
     pub const PRESENCE_DIFF: &str = "presence_diff";
 }

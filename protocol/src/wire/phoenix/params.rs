@@ -22,7 +22,7 @@ pub enum Param {
 #[error("query is not UTF-8")]
 pub struct NotUtf8;
 
-/// Parameters and nesting one query may hold; what is beyond is dropped, as no client of ours sends it.
+/// Limits on a query's parameter count and nesting. The excess is dropped; none of our clients sends that much.
 const PARAMS_MAX: usize = 256;
 const NESTING_MAX: usize = 8;
 
@@ -52,7 +52,7 @@ impl Params {
         self.0.get(name)
     }
 
-    /// The key of what `a[]=x` appends: it replaces nothing, gaps or not.
+    /// An unused index for `a[]=x`, so that appending never overwrites, even in a sparse array.
     fn free_index(&self) -> String {
         let mut index = self.0.len();
         while self.0.contains_key(&index.to_string()) {
@@ -61,7 +61,7 @@ impl Params {
         index.to_string()
     }
 
-    /// All of them, by name.
+    /// Sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Param)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value))
     }

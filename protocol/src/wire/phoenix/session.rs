@@ -18,9 +18,8 @@ pub struct Session<H> {
 #[derive(Debug)]
 pub struct Join<H> {
     pub topic: SmolStr,
-    /// As the client gave it: what later messages are compared with.
+    /// Chosen by the client. Later messages must match it.
     pub join_ref: Ref,
-    /// How to reach it.
     pub handle: H,
 }
 
@@ -31,17 +30,17 @@ pub enum Route<'s, H> {
     Heartbeat,
     /// Start a join. If the topic is joined already, that join ends.
     Join,
-    /// Refuse the join: the connection has as many as it may.
+    /// Reject the join: the connection is at its limit.
     TooManyJoins,
-    /// Hand to the join.
+    /// Forward to the join.
     Push(&'s H),
-    /// Hand to the join, which ends.
+    /// Forward to the join, ending it.
     Leave(&'s H),
     /// Answer ok, with both references echoed: the topic is not joined.
     LeaveUnjoined,
     /// Answer "unmatched topic", with a null `join_ref`.
     Unmatched,
-    /// Say nothing: the message is of an earlier join.
+    /// Ignore: the message belongs to an earlier join.
     Stale,
 }
 
@@ -52,7 +51,7 @@ impl<H> Default for Session<H> {
 }
 
 impl<H> Session<H> {
-    /// Decides about one message; changes nothing.
+    /// Routes a message without changing the session.
     #[must_use]
     pub fn route(&self, message: &Inbound<'_>, joins_max: usize) -> Route<'_, H> {
         let (Some(topic), Some(event)) = (message.topic.as_deref(), message.event.as_deref()) else {
@@ -78,7 +77,7 @@ impl<H> Session<H> {
         }
     }
 
-    /// Records a join; gives back the one it replaces.
+    /// Records a join and returns the one it replaces.
     pub fn insert(&mut self, topic: SmolStr, join_ref: Ref, handle: H) -> Option<Join<H>> {
         let new = Join { topic, join_ref, handle };
         match self.joins.iter_mut().find(|join| join.topic == new.topic) {
@@ -90,7 +89,7 @@ impl<H> Session<H> {
         }
     }
 
-    /// Forgets the join that `is` names; `None` if it was replaced or forgotten already.
+    /// Removes the join matching `is`; `None` if it was already replaced or removed.
     pub fn remove(&mut self, is: impl Fn(&H) -> bool) -> Option<Join<H>> {
         let at = self.joins.iter().position(|join| is(&join.handle))?;
         let removed = self.joins.swap_remove(at);
@@ -101,7 +100,6 @@ impl<H> Session<H> {
         Some(removed)
     }
 
-    /// Takes all joins out.
     pub fn take_all(&mut self) -> Vec<Join<H>> {
         std::mem::take(&mut self.joins)
     }
@@ -115,7 +113,6 @@ impl<H> Session<H> {
         self.joins.len()
     }
 
-    /// Whether none is joined.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.joins.is_empty()

@@ -2,11 +2,11 @@
 
 use super::{Mount, Topic};
 
-/// What to do about a push to a topic that is not joined.
+/// The hint for a push to a topic that is not joined.
 pub const NOT_JOINED: &str =
     "this topic is not joined on this connection: join it first, and push once the join is answered";
 
-/// How the names of topics begin, what follows, and on which sockets they are.
+/// Topic prefixes, each with its suffix and the sockets that serve it.
 const FORMS: &[(&str, &str, &[Mount])] = &[
     ("agent", "<agent id>", &[Mount::Agent]),
     ("hirer", "<user id>", &[Mount::Hirer]),
@@ -20,9 +20,9 @@ const FORMS: &[(&str, &str, &[Mount])] = &[
     ("analytics", "agent:<agent id>, analytics:user:<user id> or analytics:global", &[Mount::Main]),
 ];
 
-/// Mistakes a name may have and still be taken for a known one; short names have fewer.
+/// Maximum edit distance from a known name; lower for short names.
 const MISTAKES_MAX: usize = 2;
-/// Characters of a name that is compared with the known ones.
+/// Names are truncated to this length for comparison.
 const COMPARED_CHARS_MAX: usize = 32;
 
 /// Why a topic cannot be joined on a socket, and what to do. Never repeats what was sent.
@@ -44,13 +44,13 @@ pub fn why_unmatched(mount: Mount, name: &str) -> String {
     format!("there is no such topic; on {} there are {}", mount.path(), here.join(", "))
 }
 
-/// The form that comes nearest: without letter case, and whatever joins or ends its words.
+/// The closest known form, ignoring case, separators and word endings.
 fn meant(name: &str) -> Option<&'static (&'static str, &'static str, &'static [Mount])> {
     let plain = |text: &str| -> String {
         let letters = text.chars().filter(char::is_ascii_alphabetic).take(COMPARED_CHARS_MAX);
         letters.map(|letter| letter.to_ascii_lowercase()).collect()
     };
-    // People separate the id by other signs, too, or give none.
+    // The id may follow another separator, or be missing.
     let begin = plain(name.split([':', '/', '.', ' ']).next().unwrap_or_default());
     let whole = plain(name);
     if whole.ends_with("discovery") {

@@ -12,19 +12,19 @@ pub enum CloseCode {
     InvalidText,
     /// 1009: a message larger than allowed.
     TooBig,
-    /// 1011: a message that is no Phoenix message, or a fault of the server.
+    /// 1011: an invalid Phoenix message, or an internal error.
     Undecodable,
     /// 1012: the node is going away; connect again.
     Restart,
-    /// 1013: the socket does not take what is sent to it.
+    /// 1013: the client reads too slowly.
     Overloaded,
-    /// 4001: at `/v1`, a key or token that is none, or has ended.
+    /// 4001: at `/v1`, a key or token that is invalid or no longer active.
     InvalidToken,
     /// 4002: at `/v1`, a token that has expired.
     TokenExpired,
-    /// 4003: at `/v1`, a token for channels that its key does not reach.
+    /// 4003: at `/v1`, a token for channels outside its key's scope.
     OutOfReach,
-    /// 4010: at `/v1`, one connection more than the app may have.
+    /// 4010: at `/v1`, the app's connection limit is exceeded.
     TooManyConnections,
     /// 4011: at `/v1`, more frames than a connection may send.
     TooManyMessages,
@@ -34,7 +34,7 @@ pub enum CloseCode {
     Unsupported,
     /// 4401: the agent's class demands a credential.
     NoCredential,
-    /// 4403: a host has a class of somebody else.
+    /// 4403: a host declared a class that belongs to someone else.
     ForeignClass,
 }
 
@@ -81,7 +81,7 @@ impl CloseCode {
         }
     }
 
-    /// The same as text, for labels.
+    /// The number as text, for labels.
     #[must_use]
     pub const fn text(self) -> &'static str {
         match self {

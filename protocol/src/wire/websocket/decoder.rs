@@ -12,9 +12,9 @@ use crate::limits::CONTROL_PAYLOAD_BYTES_MAX;
 /// Bounds of one connection's messages.
 #[derive(Clone, Copy, Debug)]
 pub struct DecoderLimits {
-    /// Bytes of one message, fragments together.
+    /// Maximum size of a message, over all its fragments.
     pub message_bytes_max: usize,
-    /// Fragments of one message.
+    /// Maximum fragments per message.
     pub fragments_max: usize,
 }
 
@@ -34,11 +34,10 @@ const fn broken(reason: &'static str) -> ProtocolError {
 const TOO_BIG: ProtocolError = ProtocolError { code: CloseCode::TooBig, reason: "message too large" };
 const BAD_TEXT: ProtocolError = ProtocolError { code: CloseCode::InvalidText, reason: "text is not UTF-8" };
 
-/// What the bytes at hand hold.
+/// The result of decoding the start of a buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Decoded<'a> {
-    /// No whole frame yet. `need` is how many bytes the frame takes as far as is known: at least one more than are
-    /// here.
+    /// The frame is incomplete. `need` is a lower bound on its size, always greater than the buffer's length.
     Incomplete {
         /// Bytes of the frame, header included, as far as known.
         need: usize,
@@ -78,7 +77,6 @@ pub enum Decoded<'a> {
     Close {
         /// Its code, if it gave one.
         code: Option<u16>,
-        /// What it says about it.
         reason: &'a str,
     },
 }
@@ -94,7 +92,7 @@ struct Fragmented {
     opcode: Opcode,
     data: Vec<u8>,
     fragments: usize,
-    /// Given out by the last call and to be dropped by the next.
+    /// Returned by the last call; the next call drops it.
     complete: bool,
 }
 

@@ -16,7 +16,6 @@ pub struct FrameBuilder {
 }
 
 impl FrameBuilder {
-    /// With room for so many bytes of payload.
     #[must_use]
     pub fn with_capacity(payload_bytes: usize) -> Self {
         let mut buffer = Vec::with_capacity(HEADER_BYTES_MAX + payload_bytes);
@@ -73,7 +72,7 @@ pub struct Frame {
     pub payload_bytes: usize,
 }
 
-/// Reads back the header of a frame that was written here; `None` while it is not whole.
+/// Parses the header of a frame from this encoder; `None` if the header is incomplete.
 #[must_use]
 pub fn frame_at(bytes: &[u8]) -> Option<Frame> {
     let [first, length, rest @ ..] = bytes else { return None };
@@ -83,11 +82,10 @@ pub fn frame_at(bytes: &[u8]) -> Option<Frame> {
         127 => (10, u64::from_be_bytes(*rest.first_chunk()?)),
         short => (2, u64::from(*short)),
     };
-    // A frame was in memory when it was written.
+    // The length fits `usize`, since the frame was built in memory.
     Some(Frame { opcode, header_bytes, payload_bytes: usize::try_from(payload_bytes).unwrap_or(usize::MAX) })
 }
 
-/// A whole text frame around ready text.
 #[must_use]
 pub fn text(payload: &[u8]) -> Bytes {
     let mut frame = FrameBuilder::with_capacity(payload.len());
@@ -95,7 +93,7 @@ pub fn text(payload: &[u8]) -> Bytes {
     frame.finish(Opcode::Text)
 }
 
-/// Asks for a sign of life, which brings the payload back.
+/// A ping frame. The peer echoes the payload.
 #[must_use]
 pub fn ping(payload: &[u8]) -> Bytes {
     let mut frame = FrameBuilder::with_capacity(payload.len());
@@ -126,7 +124,7 @@ pub fn close_echo(number: Option<u16>) -> Bytes {
     }
 }
 
-/// The same with a code that somebody else has chosen.
+/// Like [`close`] with an arbitrary code.
 #[must_use]
 pub fn close_as(number: u16, reason: &str) -> Bytes {
     let mut cut = reason.len().min(CONTROL_PAYLOAD_BYTES_MAX - 2);

@@ -18,11 +18,10 @@ pub use decoder::{Decoded, Decoder, DecoderLimits, ProtocolError};
 /// Frame opcodes (RFC 6455 §5.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opcode {
-    /// Goes on with a fragmented message.
+    /// Continues a fragmented message.
     Continuation,
     /// UTF-8 text.
     Text,
-    /// Bytes.
     Binary,
     Close,
     /// Asks for a pong.

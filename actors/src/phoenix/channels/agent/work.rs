@@ -33,10 +33,10 @@ pub(super) const EVENTS: [&str; 6] = [
     event::TASK_FAIL,
 ];
 
-/// What a join holds on to once it has spoken of claims.
+/// A join's worker state, created by its first work queue event.
 pub(super) struct Working {
     door: WorkerHandle,
-    /// By which all nodes know that the agent has a pool.
+    /// Shows all nodes that the agent has a pool.
     pool: Option<Subscription>,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct Push<'a> {
 }
 
 impl Push<'_> {
-    /// The join goes on meanwhile, so that the calls of one socket share transactions.
+    /// Replies asynchronously, so that the calls of one socket can share a transaction.
     async fn submit(self, task: TaskId, event: Event, response: fn(&Job) -> Json) -> Answer {
         let (outlet, reference) = (self.outlet.clone(), self.reference.clone());
         let queues = &self.socket.core.tasks.queues;
@@ -98,7 +98,7 @@ impl Push<'_> {
 }
 
 impl AgentChannel {
-    /// The taker that this join is, if it is one.
+    /// The join's worker id, if it is registered as a worker.
     pub(super) fn door(&self) -> Option<u64> {
         self.working.as_ref()?.door.caller().door
     }
@@ -181,7 +181,7 @@ impl AgentChannel {
             Some(holding) => door.hold(holding).await,
             None => Ok(Vec::new()),
         };
-        // Before any slot is filled: who stops what it has lost must not stop a new claim of the same task.
+        // Reply before filling slots, or a worker stopping a lost task could stop a new claim of the same task.
         let answered = lost
             .map(|lost| push.outlet.reply(push.reference, Status::Ok, &Json::of(&json!({ "lost": lost }))));
         door.take(slots, reach);

@@ -13,7 +13,7 @@ use crate::pubsub::Listener;
 use crate::tasks::channel::{Audience, REASSIGNED, Told};
 
 impl Feed {
-    /// Another attempt begins the output anew. A client that is still being sent the old one joins again.
+    /// A new attempt restarted the output. A client still catching up on the old output must rejoin.
     fn restarted(&self, payload: &Json) {
         let (mut inner, attempt) =
             (self.inner.lock(), payload.parse::<Closing>().unwrap_or_default().attempt);
@@ -31,7 +31,7 @@ impl Feed {
         self.outlet.push(Class::Control, event::OUTPUT_RESTART, payload);
     }
 
-    /// A chunk was published. Whether the store has to be read for it.
+    /// Handles a published chunk. Returns whether the feed must catch up from the store.
     fn chunk(&self, inner: &mut Inner, direction: Direction, nth: u64, payload: &Json) -> bool {
         let cursor = &mut inner.streams[place(direction)];
         cursor.newest = cursor.newest.max(nth);
@@ -48,7 +48,7 @@ impl Feed {
         true
     }
 
-    /// Something else was published.
+    /// Handles any other event. Returns whether it was buffered, which requires a catch-up.
     fn event(&self, inner: &mut Inner, name: &str, told: Told) -> bool {
         let direction = told.of.map(|(direction, _)| direction);
         if let Some((direction, nth)) = told.of {
@@ -113,7 +113,7 @@ impl Listener for Feed {
             let mut inner = self.inner.lock();
             let is_mine = match told.to {
                 Audience::Both => true,
-                // Before the join is answered it is not known yet whom it speaks for: then the store tells of chunks.
+                // Before the join's reply its side is unknown; chunks from that time are read from the store.
                 Audience::Only(Side::Client) => inner.streams[place(Direction::Output)].is_heard,
                 Audience::Only(Side::Provider) => inner.streams[place(Direction::Input)].is_heard,
             };
@@ -128,7 +128,7 @@ impl Listener for Feed {
                     }
                 }
                 _ if is_mine => self.event(&mut inner, name, told),
-                // The end of a stream that came before the answer: the store is asked for it.
+                // A stream completed before the join's reply; reload the state from the store.
                 Some(_) if !inner.is_begun => {
                     inner.is_unsure = true;
                     false

@@ -81,7 +81,7 @@ pub struct Parts {
     pub limits: Limits,
     pub environment: Environment,
     pub metrics: ClusterMetrics,
-    /// What reaches nodes that are not reached directly.
+    /// The transport for nodes without a direct connection.
     pub fallback: Option<Arc<dyn Transport>>,
 }
 
@@ -171,7 +171,7 @@ impl Nodes {
         }
     }
 
-    /// Whether a process would be listened to.
+    /// Checks whether the membership accepts frames from this process.
     pub(crate) fn admits(&self, key: &NodeKey) -> Result<(), Refusal> {
         self.membership.lock().admits(key, self.now_ms())
     }
@@ -215,13 +215,13 @@ impl Nodes {
         changed
     }
 
-    /// Notes that a process is not listened to.
+    /// Counts and logs a frame that the membership rejected.
     pub(crate) fn refuse(&self, key: &NodeKey, refusal: &Refusal) {
         self.metrics.refused("membership");
         tracing::debug!(peer = %key, %refusal, "ignored a frame");
     }
 
-    /// The link to a node; begun if there is none.
+    /// Returns the link to a node, starting it if needed.
     fn peer(self: &Arc<Self>, name: &SmolStr) -> Arc<Peer> {
         let mut peers = self.peers.lock();
         if let Some(peer) = peers.get(name) {
@@ -254,7 +254,7 @@ impl Nodes {
         self.peers.lock().values().cloned().collect()
     }
 
-    /// The process of a node that is up, as far as is known.
+    /// The current incarnation of a node, if it is considered up.
     pub(crate) fn up(&self, name: &str) -> Option<NodeKey> {
         let membership = self.membership.lock();
         membership
@@ -263,7 +263,6 @@ impl Nodes {
             .map(|known| known.key.clone())
     }
 
-    /// All nodes that are known.
     pub(crate) fn known(&self) -> Vec<Known> {
         self.membership.lock().known().cloned().collect()
     }
@@ -289,7 +288,7 @@ impl Nodes {
             return self.metrics.refused("version");
         }
         if header.to.as_ref().is_some_and(|to| *to != self.me) {
-            // For an earlier process of this node.
+            // Addressed to an earlier incarnation of this node.
             return self.metrics.refused("address");
         }
         if let Some(connection) = connection.filter(|connection| connection.peer != header.from) {
@@ -340,7 +339,7 @@ impl Nodes {
         }
     }
 
-    /// Where nodes find each other by Redis alone, one that does not reach it waits for others it does not know.
+    /// With Redis-only discovery, an unreachable Redis counts as an unanswered peer: unknown nodes may exist.
     fn note_silence(&self) {
         if self.config.transport == TransportChoice::Redis {
             let is_up = self.fallback.as_ref().is_some_and(|fallback| fallback.connection().is_some());
@@ -348,7 +347,6 @@ impl Nodes {
         }
     }
 
-    /// What stands at the beginning of every frame from this node.
     pub(crate) fn header(&self, to: Option<NodeKey>) -> Header {
         Header {
             version: PROTOCOL_VERSION,
@@ -399,7 +397,7 @@ impl Nodes {
         self.failed.cancelled().await;
     }
 
-    /// Says goodbye, and ends all links: the last that this process does in the cluster.
+    /// Sends goodbye frames and closes all links. The process cannot use the cluster afterwards.
     pub async fn close(&self) {
         self.has_left.store(true, Ordering::Relaxed);
         self.stop.cancel();
@@ -407,7 +405,7 @@ impl Nodes {
             peer.tell(LinkMessage::Tell);
         }
         self.announce();
-        // Whoever has heard it ends the connection.
+        // Peers disconnect when they receive the goodbye.
         let heard = async {
             while !self.slots.is_empty() {
                 tokio::time::sleep(Duration::from_millis(10)).await;

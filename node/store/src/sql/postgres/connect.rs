@@ -18,28 +18,25 @@ use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio_postgres::config::{SslMode, TargetSessionAttrs};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-/// What is connected to.
 #[derive(Clone)]
 pub struct Target {
     /// Address, user, password, database.
     pub config: tokio_postgres::Config,
-    /// How a connection is encrypted, if it is.
     pub tls: MakeRustlsConnect,
 }
 
 impl fmt::Debug for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // There is a password in it.
+        // Omits the fields, which include the password.
         f.write_str("Target")
     }
 }
 
 impl Target {
-    /// Reads the settings. `sslmode` of the URL is `disable`, `prefer` (without the word), `require`, or `verify-full`;
-    /// the last, and any other but `disable` when there is `tls_ca`, checks the server's certificate and its name.
+    /// Parses the settings. The URL's `sslmode` is `disable`, `prefer` (the default), `require` or `verify-full`. The
+    /// server's certificate and name are verified with `verify-full`, or whenever TLS is used with `tls_ca`.
     ///
-    /// # Errors
-    /// The settings are invalid. The message never includes the URL.
+    /// Fails on invalid settings. The message never includes the URL.
     pub fn new(url: &str, tls_ca: Option<&Path>, limits: &Limits) -> StoreResult<Self> {
         let refused = |problem: &str| StoreError::Unavailable(format!("store.url: {problem}"));
         let (url, verifies) = without_verify_full(url);
@@ -52,8 +49,7 @@ impl Target {
         if verifies || (tls_ca.is_some() && config.get_ssl_mode() != SslMode::Disable) {
             config.ssl_mode(SslMode::Require);
         }
-        // A node is of no use on a standby, so it looks for the one that takes writes, and finds it again when that
-        // changes.
+        // A node cannot run on a standby, so it always connects to the primary, also after a failover.
         match config.get_target_session_attrs() {
             TargetSessionAttrs::ReadOnly => {
                 return Err(refused(
@@ -72,19 +68,19 @@ impl Target {
         if config.get_connect_timeout().is_none() {
             config.connect_timeout(statement);
         }
-        // Whoever does not even take bytes is gone; whoever takes long over a statement is told to end it. The kernel
-        // counts some of this in whole seconds.
+        // TCP timeouts detect a dead server; slow statements have the statement timeout. The kernel takes some of these
+        // values in whole seconds.
         let silence = statement.max(Duration::from_secs(1));
         config.tcp_user_timeout(silence).keepalives_idle(silence).keepalives_interval(Duration::from_secs(1));
         Ok(Self { config, tls: MakeRustlsConnect::new(client_config(tls_ca)?) })
     }
 }
 
-/// The URL as the library knows it, and whether the certificate has to be verified.
+/// Rewrites options that tokio-postgres does not support. Also returns whether `verify-full` was requested.
 fn without_verify_full(url: &str) -> (String, bool) {
     const VERIFY: &str = "sslmode=verify-full";
     let known = url.replace(VERIFY, "sslmode=require");
-    // What newer clients of PostgreSQL say for the same.
+    // Newer PostgreSQL clients use `primary` for this.
     (known.replace("target_session_attrs=primary", "target_session_attrs=read-write"), url.contains(VERIFY))
 }
 
@@ -102,7 +98,7 @@ fn client_config(tls_ca: Option<&Path>) -> StoreResult<ClientConfig> {
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// Encrypts without asking who answers: what `sslmode=require` has always meant for PostgreSQL.
+/// Accepts any server certificate, which is what `sslmode=require` means in PostgreSQL.
 #[derive(Debug)]
 struct Unverified(Arc<CryptoProvider>);
 

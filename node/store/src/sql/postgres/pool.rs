@@ -31,15 +31,13 @@ use super::servers::Servers;
 use super::tickets::{Ticket, Tickets};
 pub use crate::sql::failure::Failure;
 
-/// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before the first try again; each further one is twice as long.
+/// First retry delay; doubled for each further retry.
 const PAUSE: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// Tries of one call at most; its time is a bound too.
+/// Maximum attempts per call. The call timeout also applies.
 const TRIES_MAX: u32 = 100;
 
-/// A connection that is lent out.
 pub type Connection = Arc<Lease>;
 
 pub type Parameter<'a> = &'a (dyn ToSql + Sync);
@@ -70,7 +68,7 @@ pub struct Lease {
     is_at_rest: AtomicBool,
     eras: Arc<ServerGeneration>,
     era: u64,
-    /// How long a statement is waited for; none: as long as it takes.
+    /// Reply timeout per statement; `None` waits indefinitely.
     answer_timeout: Option<Duration>,
     /// How many statements were answered.
     answers: AtomicU64,
@@ -84,7 +82,7 @@ impl Lease {
     /// Waits for one reply. The server times out every statement, so a longer silence means that it hangs.
     async fn answer<T>(
         &self,
-        // On the heap, for a transaction has many, and its size is that of all it may wait for at once.
+        // Boxed, to keep the future of a transaction with many statements small.
         mut asked: Pin<Box<impl Future<Output = Result<T, tokio_postgres::Error>>>>,
     ) -> Result<T, Failure> {
         let Some(answer_timeout) = self.answer_timeout else { return Ok(asked.await?) };
@@ -94,7 +92,7 @@ impl Lease {
                 self.answers.fetch_add(1, Ordering::Relaxed);
                 return Ok(answer?);
             }
-            // Several may be asked at once. They are answered one after the other, and each may take its time.
+            // Pipelined statements are answered in order, so time out only if none made progress.
             if self.answers.load(Ordering::Relaxed) == before {
                 return Err(Failure::NoAnswer);
             }
@@ -112,28 +110,25 @@ impl Lease {
         Ok(self.query(sql, parameters).await?.into_iter().next())
     }
 
-    /// The first row of a query.
-    ///
-    /// # Errors
-    /// There is none, or it failed.
+    /// The first row of a query; `NotFound` if there is none.
     pub async fn one(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Row, Failure> {
         self.optional(sql, parameters).await?.ok_or(Failure::Refused(StoreError::NotFound))
     }
 
-    /// A query that gives one number.
+    /// Runs a query that returns a single number.
     pub async fn count(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<u64, Failure> {
         let number: i64 = self.one(sql, parameters).await?.try_get(0)?;
         Ok(u64::try_from(number).unwrap_or(0))
     }
 
-    /// Runs a statement; gives how many rows it changed.
+    /// Runs a statement; returns the number of changed rows.
     pub async fn execute(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<u64, Failure> {
         let object = self.object()?;
         let statement = self.answer(Box::pin(object.prepare_cached(sql))).await?;
         self.answer(Box::pin(object.execute(&statement, parameters))).await
     }
 
-    /// The types of the values that a statement takes.
+    /// A statement's parameter types.
     pub async fn types(&self, sql: &str) -> Result<Vec<Type>, Failure> {
         Ok(self.answer(Box::pin(self.object()?.prepare_cached(sql))).await?.params().to_vec())
     }
@@ -143,7 +138,7 @@ impl Lease {
         self.answer(Box::pin(self.object()?.batch_execute(sql))).await
     }
 
-    /// Ends a transaction. This may take as long as a standby is away that has to confirm it.
+    /// Has no reply timeout, because a commit blocks while a synchronous standby is unavailable.
     async fn commit(&self) -> Result<(), Failure> {
         Ok(self.object()?.batch_execute("COMMIT").await?)
     }
@@ -163,21 +158,20 @@ impl Drop for Lease {
     }
 }
 
-/// The connections of one purpose.
+/// A pool for one kind of work: calls, appends or analytics.
 pub struct Pool {
     connections: deadpool_postgres::Pool,
     shared: Shared,
-    /// The era of which there are connections.
+    /// The server generation of the pooled connections.
     era: Mutex<u64>,
     call_timeout: Duration,
     answer_timeout: Duration,
 }
 
-/// What the pools of a store have in common.
+/// State shared by all pools of a store.
 #[derive(Clone, Debug)]
 pub struct Shared {
     pub tickets: Arc<Tickets>,
-    /// Which server it is.
     pub eras: Arc<ServerGeneration>,
 }
 
@@ -188,7 +182,7 @@ impl Default for Shared {
 }
 
 impl Pool {
-    /// Connects to nothing yet.
+    /// Connections are opened lazily.
     pub fn new(
         target: &Target,
         connections_max: usize,
@@ -253,10 +247,7 @@ impl Pool {
         }
     }
 
-    /// Runs a read-only call, with retries.
-    ///
-    /// # Errors
-    /// What `run` gives, or the database is away for too long.
+    /// Runs a read-only call, retrying transient failures until the call timeout.
     pub async fn read<T, Fut>(&self, run: impl Fn(Connection) -> Fut) -> StoreResult<T>
     where
         Fut: Future<Output = Result<T, Failure>>,
@@ -285,18 +276,17 @@ impl Pool {
         result.inspect_err(|failure| self.learn(&connection, failure))
     }
 
-    /// Ends the era when a failure tells of the server.
+    /// Ends the server generation if the server itself has failed.
     fn learn(&self, connection: &Connection, failure: &Failure) {
         if failure.is_server_failure() {
             self.shared.eras.end(connection.era);
         }
     }
 
-    /// Runs a transaction, once.
+    /// Runs a transaction with retries, applying it at most once.
     ///
-    /// # Errors
-    /// What `run` gives, and nothing was changed; or the database is away for too long, and what was under way may have
-    /// happened or not.
+    /// After an error from `run`, nothing has changed. If the database stays unavailable until the timeout, the outcome
+    /// is unknown.
     pub async fn write<T, Fut>(&self, run: impl Fn(Connection) -> Fut) -> StoreResult<T>
     where
         Fut: Future<Output = Result<T, Failure>>,
@@ -316,7 +306,7 @@ impl Pool {
         ended.unwrap_or_else(|_| Err(patience.over()))
     }
 
-    /// `in_doubt` is what is to be said if a COMMIT that was not answered turns out to have happened.
+    /// `in_doubt` holds the result to return if an unacknowledged COMMIT turns out to have succeeded.
     async fn try_write<T, Fut>(
         &self,
         ticket: &Ticket,
@@ -349,7 +339,7 @@ impl Pool {
         in_doubt.take().ok_or_else(|| StoreError::Unavailable("a result was lost".into()).into())
     }
 
-    /// Ends a transaction that failed, if the connection is still there.
+    /// Rolls back a failed transaction, unless the connection is broken.
     async fn undo(&self, connection: &Connection, failure: &Failure) {
         self.learn(connection, failure);
         let is_broken = match failure {
@@ -358,17 +348,14 @@ impl Pool {
             _ => false,
         };
         if !is_broken && connection.batch("ROLLBACK").await.is_ok() {
-            // What was prepared for a database of before is not used again.
+            // Discard a connection whose prepared statements predate a migration.
             let is_outdated = matches!(failure, Failure::Sql(error)
                 if error.code() == Some(&SqlState::FEATURE_NOT_SUPPORTED));
             connection.rests(!is_outdated);
         }
     }
 
-    /// Runs something on a connection, without trying again, however long it takes.
-    ///
-    /// # Errors
-    /// What `run` gives, or no connection can be had.
+    /// Runs a call on one connection, without retries or a timeout.
     pub async fn once<T, Fut>(&self, run: impl FnOnce(Connection) -> Fut) -> StoreResult<T>
     where
         Fut: Future<Output = Result<T, Failure>>,
@@ -380,17 +367,17 @@ impl Pool {
         Ok(result.inspect_err(|failure| self.learn(&connection, failure))?)
     }
 
-    /// Ends all connections that are not lent out, and lends out none any more.
+    /// Closes idle connections and rejects further checkouts.
     pub fn close(&self) {
         self.connections.close();
     }
 }
 
-/// How one call bears that PostgreSQL fails it.
+/// The retry and backoff state of one call.
 struct Patience {
     pause: Duration,
     tries: u32,
-    /// What the last try failed of.
+    /// The error of the last attempt.
     last: Option<StoreError>,
 }
 
@@ -399,7 +386,7 @@ impl Patience {
         Self { pause: PAUSE, tries: 0, last: None }
     }
 
-    /// Waits a little after a failure that passes.
+    /// Backs off after a transient failure. Returns the error if it is permanent or no attempts are left.
     async fn after(&mut self, failure: Failure) -> StoreResult<()> {
         self.tries += 1;
         if !failure.is_transient() || self.tries >= TRIES_MAX {
@@ -412,21 +399,21 @@ impl Patience {
         Ok(())
     }
 
-    /// What is said when its time is over.
+    /// The error to return on timeout.
     fn over(self) -> StoreError {
         self.last.unwrap_or_else(|| StoreError::Unavailable("no answer in time".into()))
     }
 }
 
-/// How long one statement is waited for: the server's bound and, as answers are late on a busy machine, half as much
-/// again, if that is within the time of a call.
+/// The reply timeout of a statement: the server's timeout plus up to 50% for a busy machine, as far as the call timeout
+/// allows.
 fn answer_timeout(limits: &Limits) -> Duration {
     let (statement_ms, call_ms) = (limits.store_statement_timeout_ms, limits.store_call_timeout_ms);
     Duration::from_millis(statement_ms + statement_ms.min(call_ms.saturating_sub(statement_ms)) / 2)
 }
 
-/// What every connection is told when it begins. Acknowledged means on disk, whatever the server's default is; what it
-/// says about standbys stays.
+/// Settings for each new connection. Commits are made durable whatever the server's default; its setting for standbys
+/// is kept.
 fn session_settings(limits: &Limits) -> String {
     let statement_ms = limits.store_statement_timeout_ms;
     format!(

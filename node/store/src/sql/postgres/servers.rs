@@ -22,22 +22,22 @@ use tokio_postgres::config::Host;
 use tokio_postgres::{Client, Config, Error};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-/// How long one is waited for before the next is tried beside it: one that hangs keeps nobody from the others.
+/// Delay before the next candidate is tried concurrently, so that a hung server does not block the others.
 const NEXT_AFTER: Duration = Duration::from_millis(500);
 
-/// Connects to whichever takes writes.
+/// Connects to whichever server is writable.
 pub struct Servers {
     tls: MakeRustlsConnect,
-    /// The one that was connected to last: it is asked first.
+    /// The last server connected to, which is tried first.
     last: Mutex<Option<Place>>,
 }
 
-/// Where a server may be.
+/// A candidate server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Place {
-    /// Its name, by which its certificate is checked, too.
+    /// The host name, also used to verify the certificate.
     host: Option<Host>,
-    /// Its address, where that is known.
+    /// The resolved address, if any.
     address: Option<IpAddr>,
     port: Option<u16>,
 }
@@ -45,7 +45,6 @@ struct Place {
 type Connected = Result<(Client, JoinHandle<()>), Error>;
 
 impl Servers {
-    /// None known yet.
     #[must_use]
     pub fn new(tls: MakeRustlsConnect) -> Self {
         Self { tls, last: Mutex::new(None) }
@@ -101,7 +100,7 @@ impl Connect for Servers {
     }
 }
 
-/// What a server says tells more than that another one is not there.
+/// Prefers an error from a server over a connection error, which is less informative.
 fn more_telling(before: Option<Error>, error: Error) -> Error {
     match before {
         Some(before) if before.as_db_error().is_some() && error.as_db_error().is_none() => before,
@@ -109,7 +108,7 @@ fn more_telling(before: Option<Error>, error: Error) -> Error {
     }
 }
 
-/// Everywhere a server may be, in the order of the URL.
+/// All candidate servers, in URL order.
 async fn places(config: &Config) -> Vec<Place> {
     let (hosts, addresses, ports) = (config.get_hosts(), config.get_hostaddrs(), config.get_ports());
     let mut places = Vec::new();
@@ -123,7 +122,7 @@ async fn places(config: &Config) -> Vec<Place> {
         };
         let found: Vec<IpAddr> = found.into_iter().flatten().map(|found| found.ip()).collect();
         if found.is_empty() {
-            // Of a name that is not known, connecting says so.
+            // If the name did not resolve, the connection attempt reports that.
             places.push(Place { host, address, port });
         } else {
             places.extend(found.into_iter().map(|ip| Place { host: host.clone(), address: Some(ip), port }));
@@ -132,7 +131,7 @@ async fn places(config: &Config) -> Vec<Place> {
     places
 }
 
-/// The settings with one place instead of all.
+/// A copy of the settings restricted to one candidate.
 fn at(config: &Config, place: &Place) -> Config {
     let mut one = Config::new();
     match &place.host {

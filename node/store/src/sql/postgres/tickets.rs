@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 
 use crate::sql::pages::whole;
 
-/// The numbers of this life's writes.
+/// Issues the ticket numbers of this process.
 #[derive(Debug)]
 pub struct Tickets {
-    /// This life, as the database counts them; 0 before that is known.
+    /// This process's writer id from the database; 0 until assigned.
     writer: AtomicI64,
     numbers: Mutex<Numbers>,
 }
@@ -23,24 +23,23 @@ pub struct Tickets {
 #[derive(Debug)]
 struct Numbers {
     next: i64,
-    /// Those whose outcome may still be asked for.
+    /// Tickets of writes that may still be retried.
     open: BTreeSet<i64>,
 }
 
 impl Tickets {
-    /// None given out.
     #[must_use]
     pub fn new() -> Arc<Self> {
         let numbers = Mutex::new(Numbers { next: 1, open: BTreeSet::new() });
         Arc::new(Self { writer: AtomicI64::new(0), numbers })
     }
 
-    /// Notes which life this is.
+    /// Sets the writer id.
     pub fn begin_life(&self, writer: u64) {
         self.writer.store(whole(writer), Ordering::Relaxed);
     }
 
-    /// Which life this is, and the number below which nobody will ask any more.
+    /// The writer id, and the number below which all tickets are settled.
     #[must_use]
     pub fn settled(&self) -> (i64, i64) {
         let numbers = self.numbers.lock();
@@ -56,7 +55,7 @@ impl Tickets {
     }
 }
 
-/// A write's number, until nobody asks for its outcome any more.
+/// A write's ticket, held for as long as the write may be retried.
 #[derive(Debug)]
 pub struct Ticket {
     tickets: Arc<Tickets>,
@@ -64,7 +63,7 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// What its transaction begins with.
+    /// The SQL that begins the transaction and records the ticket.
     #[must_use]
     pub fn begin(&self) -> String {
         let writer = self.tickets.writer.load(Ordering::Relaxed);

@@ -17,17 +17,17 @@ const VERSION: u8 = 1;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub task: TaskId,
-    /// Of the writer that appended them.
+    /// The writer's epoch.
     pub epoch: u64,
     pub chunks: Vec<Chunk>,
 }
 
-/// A row that this program did not write.
+/// The row cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a row of the chunk journal is damaged, or of a newer version")]
 pub struct Damaged;
 
-/// Adds an append to a row; `chunks` are without a gap, from `first_seq`.
+/// Adds an append to a row. `chunks` must be contiguous from `first_seq`.
 pub fn encode(row: &mut Vec<u8>, task: TaskId, epoch: u64, first_seq: u64, chunks: &[Chunk]) {
     if row.is_empty() {
         row.push(VERSION);
@@ -50,7 +50,6 @@ pub fn encode(row: &mut Vec<u8>, task: TaskId, epoch: u64, first_seq: u64, chunk
     }
 }
 
-/// Reads a row.
 pub fn decode(row: &[u8]) -> Result<Vec<Record>, Damaged> {
     let Some((&VERSION, mut rest)) = row.split_first() else { return Err(Damaged) };
     let mut records = Vec::new();

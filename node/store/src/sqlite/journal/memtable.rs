@@ -11,11 +11,11 @@ use smol_str::SmolStr;
 
 use crate::append::head::Head;
 
-/// The end of a task's log, of which the beginning is in the table.
+/// The part of a task's log that is not yet in the table.
 #[derive(Debug)]
 pub struct Tail {
     head: Head,
-    /// Without a gap, up to the head.
+    /// Contiguous, ending at the head.
     chunks: VecDeque<Chunk>,
     keys: HashMap<SmolStr, u64>,
     bytes: usize,
@@ -32,23 +32,23 @@ impl Tail {
         self.head
     }
 
-    /// Its chunks, oldest first.
+    /// Oldest first.
     pub fn chunks(&self) -> impl Iterator<Item = &Chunk> {
         self.chunks.iter()
     }
 
-    /// Its chunks, oldest first, for good.
+    /// Oldest first.
     pub fn into_chunks(self) -> impl Iterator<Item = Chunk> {
         self.chunks.into_iter()
     }
 
-    /// Seq of the chunk of that key.
+    /// The seq of the chunk with this idempotency key.
     #[must_use]
     pub fn seq_of_key(&self, key: &str) -> Option<u64> {
         self.keys.get(key).copied()
     }
 
-    /// Adds chunks that the head admits.
+    /// The chunks must continue from the head.
     pub fn extend(&mut self, epoch: u64, chunks: impl IntoIterator<Item = Chunk>) {
         self.head.epoch = epoch;
         for chunk in chunks {
@@ -62,7 +62,7 @@ impl Tail {
         }
     }
 
-    /// Takes the chunks up to a seq out.
+    /// Moves the chunks up to and including `seq` into `taken`.
     fn take_upto(&mut self, seq: u64, taken: &mut Vec<Chunk>) {
         while let Some(chunk) = self.chunks.pop_front_if(|chunk| chunk.seq <= seq) {
             self.bytes -= chunk.weight();
@@ -93,7 +93,6 @@ impl Memtable {
         self.tails.is_empty()
     }
 
-    /// The tail of a task, if it has one.
     #[must_use]
     pub fn tail(&self, task: TaskId) -> Option<&Tail> {
         self.tails.get(&task)
@@ -105,7 +104,7 @@ impl Memtable {
         self.tails.keys().copied().collect()
     }
 
-    /// Adds to the tail of a task, or begins it.
+    /// Extends a task's tail, creating it if needed.
     pub fn append(&mut self, task: TaskId, tail: Tail) {
         self.bytes += tail.bytes;
         match self.tails.entry(task) {
@@ -118,8 +117,8 @@ impl Memtable {
         }
     }
 
-    /// Takes the chunks of a task up to a seq out, which the table has; a tail without chunks is forgotten. The caller
-    /// drops them where nobody waits.
+    /// Removes a task's chunks up to `seq`, which are now in the table, and its tail if that is then empty. The caller
+    /// frees `taken` outside the lock.
     pub fn take_upto(&mut self, task: TaskId, seq: u64, taken: &mut Vec<Chunk>) {
         let Some(tail) = self.tails.get_mut(&task) else { return };
         let before = tail.bytes;
@@ -130,7 +129,7 @@ impl Memtable {
         }
     }
 
-    /// Seq of the last chunk of a task, and at most `chunks_max` of the newest that are here, oldest first.
+    /// A task's last seq and up to `chunks_max` of its newest chunks in memory, oldest first.
     #[must_use]
     pub fn newest(&self, task: TaskId, chunks_max: usize) -> Option<(u64, Vec<Chunk>)> {
         let tail = self.tails.get(&task)?;
@@ -149,20 +148,20 @@ impl Memtable {
     }
 }
 
-/// What a reader gets: what the table has before the `fresh` chunks, then these, at most about `bytes_max` of all but
-/// at least one if there is one.
+/// Appends the memtable's `fresh` chunks to those from the table, up to about `bytes_max` in total but at least one
+/// chunk.
 #[must_use]
 pub fn joined(mut stored: Vec<Chunk>, fresh: &[Chunk], bytes_max: usize) -> Vec<Chunk> {
     let (last, next) = (stored.last().map(|chunk| chunk.seq), fresh.first().map(|chunk| chunk.seq));
-    // Else the bytes were enough before the fresh ones.
+    // A gap means that the table read already used up the byte budget.
     if last.is_none_or(|last| next == Some(last + 1)) {
         extend_within(&mut stored, fresh.iter(), bytes_max);
     }
     stored
 }
 
-/// The newest of what the table has and the `fresh` chunks, as many as fit, oldest first. What was moved meanwhile is
-/// in both, and the table may be further by now.
+/// The newest chunks of the table and memtable that fit the limits, oldest first. A concurrent fold may have put a
+/// chunk in both, or moved the table ahead of `fresh`.
 #[must_use]
 pub fn newest(stored: Vec<Chunk>, fresh: Vec<Chunk>, chunks_max: usize, bytes_max: usize) -> Vec<Chunk> {
     let all: BTreeMap<u64, Chunk> = stored.into_iter().chain(fresh).map(|chunk| (chunk.seq, chunk)).collect();

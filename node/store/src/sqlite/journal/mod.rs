@@ -36,19 +36,18 @@ use crate::append::head::Head;
 use crate::sql::sqlite::{Embedded, sql_error};
 use crate::sql::{Sql, ready};
 
-/// Bytes that a slice of a fold moves at least, as [`Chunk::weight`] counts them.
+/// Minimum size of a fold slice, measured by [`Chunk::weight`].
 const SLICE_BYTES_MIN: usize = 64 * 1024;
-/// Bytes of the buffer of a row that are kept for the next.
+/// Capacity of the row buffer that is kept for reuse.
 const ROW_KEPT_BYTES: usize = 1024 * 1024;
-/// Journal rows that one transaction drops, if that ends within [`DROP_TRANSACTIONS_MAX`] transactions; else more.
+/// Journal rows deleted per transaction; raised if needed to finish within [`DROP_TRANSACTIONS_MAX`].
 const DROP_ROWS: i64 = 64;
-/// Transactions in which the journal rows of a fold are dropped, at most: the next fold cannot begin before.
+/// Bound on the transactions that delete a fold's journal rows, because the next fold must wait for them.
 const DROP_TRANSACTIONS_MAX: i64 = 16;
-/// Bytes of one append, as [`Append::weight`] counts them, that fill pages of the table by themselves: they skip the
-/// journal.
+/// Appends of this size ([`Append::weight`]) fill whole table pages, so they bypass the journal.
 const DIRECT_BYTES: usize = 16 * 1024;
 
-/// The journal, as the writer has it.
+/// The writer's journal state.
 pub struct Journal {
     begin_tasks: BeginTasks,
     memtable: Arc<Mutex<Memtable>>,
@@ -64,12 +63,12 @@ pub struct Journal {
     bytes_since_fold: usize,
 }
 
-/// What a transaction will have changed once it is committed.
+/// Changes to apply to the memtable when the transaction commits.
 #[derive(Default)]
 struct Staged {
-    /// Appended behind the memtable, or behind the table if the task is settled.
+    /// New chunks, which follow those in the memtable, or in the table if the task is settled.
     tails: HashMap<TaskId, Tail>,
-    /// Tasks of which the table has every chunk that was appended before.
+    /// Tasks whose earlier chunks are all in the table.
     settled: HashSet<TaskId>,
     /// Tasks to be settled before the commit, whose chunks are not all in `row`.
     large: HashSet<TaskId>,
@@ -83,7 +82,7 @@ struct Staged {
 struct Fold {
     /// Tasks whose chunks are still to be moved, the next one last.
     tasks: Vec<TaskId>,
-    /// The id after the last row of which everything is in the table when that is done.
+    /// Exclusive end of the journal rows that can be deleted once the chunks are moved.
     rows_end: i64,
     /// Rows to be dropped by one transaction.
     drop_rows: i64,
@@ -109,7 +108,7 @@ impl Journal {
         Ok(journal)
     }
 
-    /// What readers look into.
+    /// Shared with the readers.
     #[must_use]
     pub fn memtable(&self) -> Arc<Mutex<Memtable>> {
         self.memtable.clone()
@@ -175,7 +174,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Where the log of a task ends, seen from within the transaction; none: it never began.
+    /// The head of a task's log, including staged appends; `None` if the log does not exist.
     fn head(&self, c: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
         if let Some(tail) = self.staged.tails.get(&task) {
             return Ok(Some(tail.head()));
@@ -188,7 +187,7 @@ impl Journal {
         streams::head(c, task)
     }
 
-    /// A key that was given out before, or twice: another writer did, and this one is not the owner any more.
+    /// Rejects duplicate idempotency keys: a duplicate means that another writer has taken over the stream.
     fn check_keys(&self, c: &Connection, append: &Append) -> StoreResult<()> {
         let mut keys = HashSet::new();
         for key in append.chunks.iter().filter_map(|chunk| chunk.idempotency_key.as_ref()) {
@@ -204,10 +203,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Moves all chunks of a task to the table, those of this transaction too.
-    ///
-    /// # Errors
-    /// The transaction has failed.
+    /// Moves all of a task's chunks to the table, including staged ones. An error fails the transaction.
     pub fn settle(&mut self, c: &Connection, task: TaskId) -> StoreResult<()> {
         let mut chunks = Vec::new();
         let mut head = None;
@@ -229,8 +225,8 @@ impl Journal {
         streams::store_chunks(c, task, head, &chunks)
     }
 
-    /// Begins a fold if the memtable holds more than its bound, or the rows twice as much, or, if it `is_due`, at all.
-    /// Chunks that are in the table before a fold, because their tasks ended, leave rows behind that only a fold drops.
+    /// Starts a fold if the memtable exceeds its bound, the journal twice that, or `is_due` and it is not empty. The
+    /// journal's size matters because tasks that end are settled early and leave rows that only a fold deletes.
     pub fn begin_fold(&mut self, is_due: bool) {
         if self.fold.is_some() {
             return;
@@ -246,23 +242,20 @@ impl Journal {
             }
             memtable.tasks()
         };
-        // As the table is sorted; the next one is taken from the end.
+        // Reverse table order, because tasks are popped from the end.
         tasks.sort_unstable_by(|a, b| b.cmp(a));
         self.bytes_since_fold = 0;
         let drop_rows = DROP_ROWS.max(rows / DROP_TRANSACTIONS_MAX);
         self.fold = Some(Fold { tasks, rows_end: self.next_row, drop_rows });
     }
 
-    /// Whether a fold is under way.
     #[must_use]
     pub fn is_folding(&self) -> bool {
         self.fold.is_some()
     }
 
-    /// Moves the next slice of a fold, if one is under way: twice the bytes that this transaction appends, but some.
-    ///
-    /// # Errors
-    /// The transaction has failed.
+    /// Moves the next slice of a running fold: twice `appended_bytes`, and at least `SLICE_BYTES_MIN`. An error fails
+    /// the transaction.
     pub fn fold(&mut self, c: &Connection, appended_bytes: usize) -> StoreResult<()> {
         let Some(fold) = &mut self.fold else { return Ok(()) };
         if fold.tasks.is_empty() {
@@ -270,7 +263,7 @@ impl Journal {
             c.prepare_cached("DELETE FROM chunk_journal WHERE id < ?1")
                 .and_then(|mut s| s.execute([end]))
                 .map_err(sql_error)?;
-            // A transaction that fails after this reads the journal again.
+            // Safe before the commit: a failed transaction reloads the journal.
             self.first_row = end;
             if end == fold.rows_end {
                 self.fold = None;
@@ -285,10 +278,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Writes the row of this transaction, just before its commit.
-    ///
-    /// # Errors
-    /// The transaction has failed.
+    /// Writes this transaction's journal row, just before the commit. An error fails the transaction.
     pub fn write(&mut self, c: &Connection) -> StoreResult<()> {
         for task in std::mem::take(&mut self.staged.large) {
             self.settle(c, task)?;
@@ -296,7 +286,7 @@ impl Journal {
         if self.staged.row.is_empty() {
             return Ok(());
         }
-        // SQLite ends a transaction by itself when it cannot go on: the row would be all that is left of it.
+        // SQLite rolls back by itself on some errors; the row would then be committed alone.
         if c.is_autocommit() {
             return Err(StoreError::Unavailable("the transaction ended unexpectedly".into()));
         }
@@ -329,7 +319,7 @@ impl Journal {
     }
 }
 
-/// The first append of a stream, or of its task: rows that change once.
+/// One-time row changes for the first append of a stream or task.
 fn begin(database: &Embedded, append: &Append, is_first: bool, begin_tasks: BeginTasks) -> StoreResult<()> {
     let c = &*database.lock();
     c.execute_batch("SAVEPOINT beginning").map_err(sql_error)?;
@@ -346,14 +336,13 @@ fn begin(database: &Embedded, append: &Append, is_first: bool, begin_tasks: Begi
     begun
 }
 
-/// Takes the next chunks of a fold, some tasks' all and the last one's perhaps in part, with the head the table then
-/// has.
+/// Takes the next slice of a fold, with each task's resulting table head. The last task may be taken only in part.
 fn slice_of(fold: &mut Fold, memtable: &Memtable, bytes_min: usize) -> Vec<(TaskId, Head, Vec<Chunk>)> {
     let (mut slice, mut bytes) = (Vec::new(), 0);
     while bytes < bytes_min
         && let Some(task) = fold.tasks.pop()
     {
-        // Settled since.
+        // The task may have been settled since the fold began.
         let Some(tail) = memtable.tail(task) else { continue };
         let mut chunks = Vec::new();
         for chunk in tail.chunks() {
@@ -370,7 +359,7 @@ fn slice_of(fold: &mut Fold, memtable: &Memtable, bytes_min: usize) -> Vec<(Task
     slice
 }
 
-/// Puts what a record of the journal holds beyond the table behind what was read before.
+/// Replays a journal record into the memtable, skipping chunks that are already in the table.
 fn restore(
     c: &Connection,
     read: &mut Memtable,
@@ -378,7 +367,7 @@ fn restore(
     record: codec::Record,
 ) -> StoreResult<()> {
     let misfit = |what: &str| Err(StoreError::Unavailable(format!("the chunk journal holds {what}")));
-    // What the table has stays; what was read after it moves on.
+    // `stored` is the table's last seq and stays fixed; `head` advances with the replay.
     let (stored, head) = match heads.entry(record.task) {
         std::collections::hash_map::Entry::Occupied(occupied) => occupied.into_mut(),
         std::collections::hash_map::Entry::Vacant(vacant) => match streams::head(c, record.task)? {

@@ -10,7 +10,7 @@ use smol_str::SmolStr;
 use super::instances::fence;
 use crate::sql::{Failure, Sql, Value, values};
 
-/// Keeps a timer, or gives the one that stands for it.
+/// Stores a timer, or returns an existing equivalent one.
 pub async fn set(sql: &Sql<'_>, key: &Key, epoch: u64, set: &NewTimer) -> Result<Timer, Failure> {
     fence(sql, key, epoch).await?;
     let (class, name) = (&*key.class, &*key.name);
@@ -58,7 +58,7 @@ pub async fn cancel(sql: &Sql<'_>, key: &Key, epoch: u64, id: &str) -> Result<bo
     Ok(sql.execute(cancel, &values![&*key.class, &*key.name, id]).await? > 0)
 }
 
-/// Those that are due: the first of each instance, unless another of it is running.
+/// Selects each instance's earliest due timer, unless another of its timers is running.
 const DUE: &str = "FROM hosted_timers t WHERE t.wakes_at <= ?1 AND t.class = ANY(?2)
     AND NOT EXISTS (SELECT 1 FROM hosted_timers o WHERE o.class = t.class AND o.name = t.name AND (o.at, o.number) < (t.at, t.number))
     AND NOT EXISTS (SELECT 1 FROM hosted_timers o WHERE o.class = t.class AND o.name = t.name AND o.wakes_at > o.at AND o.wakes_at > ?1)";
@@ -93,7 +93,7 @@ pub async fn take(
 
 /// Extends the leases of timers.
 pub async fn keep<'a>(sql: &Sql<'_>, taken: &'a [DueTimer], until: Timestamp) -> Result<(), Failure> {
-    // One that has run meanwhile has another time.
+    // Matching on `at` skips a timer that has run and been rescheduled.
     let keep = "UPDATE hosted_timers SET wakes_at = ?6
         WHERE class = ?1 AND name = ?2 AND id = ?3 AND number = ?4 AND at = ?5";
     let row = |DueTimer { key, timer, number }: &'a DueTimer| {

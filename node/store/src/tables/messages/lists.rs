@@ -8,7 +8,7 @@ use super::{COLUMNS, lost, read_mail};
 use crate::sql::pages::{counting, page, page_rows, place_after, place_bytes};
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Which of a party's messages a list can hold at all: whether what it has sent, and whether what it was sent.
+/// Whether the filter can match the party's (sent, received) messages.
 fn sides(filter: &MessageFilter) -> (bool, bool) {
     let Party::Agent(own) = filter.party else { return (true, true) };
     match (filter.from, filter.to) {
@@ -21,9 +21,9 @@ fn sides(filter: &MessageFilter) -> (bool, bool) {
     }
 }
 
-/// Statements that count and list messages, and their values but for the last two of the list, which are the place it
-/// goes on from, and how many. Only what is asked for is in them, and each side by itself, so that each has its index;
-/// a query for both at once would read all there are.
+/// The count and list queries with their parameters; the caller appends the list's cursor and limit. They contain only
+/// the requested filters and query each side separately, so that each uses its index; a combined query would scan the
+/// table.
 pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>>) {
     let (party, own) = match filter.party {
         Party::Agent(agent) => (agent.into(), "= ?1"),
@@ -45,7 +45,7 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     if is_queued {
         conditions += " AND open = true";
     }
-    // SQLite takes the index of all for as good, because it is narrower.
+    // SQLite would otherwise pick the narrower index of all messages.
     let received = if is_queued { "messages INDEXED BY messages_open" } else { "messages" };
     let sides = match sides(filter) {
         (true, true) => vec![
@@ -87,13 +87,13 @@ pub async fn list(
     Ok(Page { items, total: page.total, next: page.next })
 }
 
-/// Reads the index of what waits, and no message.
+/// Reads only the index of open messages, not the table.
 pub const WAITING: &str = "SELECT from_agent, count(*), sum(bytes)::bigint FROM
         (SELECT from_agent, bytes FROM messages INDEXED BY messages_open WHERE to_agent = ?1 AND open = true
          ORDER BY seq LIMIT ?2) AS waiting
     GROUP BY from_agent";
 
-/// What waits for a recipient.
+/// A recipient's backlog, by sender.
 pub async fn waiting(
     sql: &Sql<'_>,
     to: AgentId,

@@ -12,7 +12,7 @@ use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 use crate::tables::tasks::{COLUMNS, read_task};
 
-/// Lanes of one owner that are listed.
+/// Maximum lanes listed per owner.
 const LANES_MAX: usize = 200;
 
 pub async fn due(
@@ -42,7 +42,7 @@ pub async fn lowest_turns(sql: &Sql<'_>, lanes: &[Lane], named: bool) -> Result<
         .collect())
 }
 
-/// Goes from one lane to the next by the index.
+/// Lists distinct lanes with an index skip scan.
 pub async fn lanes_after(sql: &Sql<'_>, after: Lane, limit: usize) -> Result<Vec<Lane>, Failure> {
     let list = "WITH RECURSIVE lanes (lane) AS (
             SELECT ?1::uuid UNION ALL

@@ -19,7 +19,7 @@ use crate::tables::{agents, ledger, task_channels, webhooks};
 
 type Rows<'a> = Vec<Vec<Value<'a>>>;
 
-/// Tells later attempts where the earlier ones have stopped.
+/// Loads the progress of earlier attempts into retried jobs.
 pub async fn read_progress(sql: &Sql<'_>, all: &mut [Open]) -> Result<(), Failure> {
     for Open { job, .. } in all {
         if job.work.attempt > 1
@@ -48,7 +48,7 @@ struct Changes<'a> {
     restarted: Rows<'a>,
     /// Completed and failed tasks by agent.
     outcomes: BTreeMap<AgentId, (u64, u64)>,
-    /// Of tasks for anybody, by agent: whether it has completed one, and how many it has let down since.
+    /// Per agent, for tasks open to any worker: whether it completed one, and its strikes since.
     strikes: BTreeMap<AgentId, (bool, u32)>,
 }
 
@@ -86,8 +86,8 @@ impl<'a> Changes<'a> {
                 Effect::Ended(ending, by) => {
                     line(ending.timeline_event(), *by);
                     self.ended.push(Vec::from(values![task.id]));
-                    // Only what the worker said itself counts: a client could spoil any reputation with short
-                    // deadlines.
+                    // Only outcomes that the worker reports count; otherwise a client could ruin any reputation with
+                    // short deadlines.
                     match (ending.status, by) {
                         (TaskStatus::Completed, Some(agent)) => {
                             self.outcomes.entry(*agent).or_default().0 += 1;
@@ -154,8 +154,8 @@ async fn count_strikes(
     sql.each("UPDATE work_strikes SET in_a_row = 0 WHERE agent = ?1 AND in_a_row > 0", &cleared).await?;
     for (agent, (_, more)) in strikes {
         for _ in 0..*more {
-            // What it loses while it is barred was claimed before: one crash with many slots is not punished many
-            // times.
+            // Claims lost during a ban predate it and do not count, so one crash with many slots is not penalised
+            // repeatedly.
             let count = "INSERT INTO work_strikes (agent, in_a_row, barred_until) VALUES (?1, 1, 0) ON CONFLICT (agent)
                 DO UPDATE SET in_a_row = work_strikes.in_a_row + 1 WHERE work_strikes.barred_until <= ?2 RETURNING in_a_row";
             let Some(in_a_row) = sql.optional(count, &values![*agent, now], |row| row.take()).await? else {

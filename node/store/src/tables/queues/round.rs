@@ -149,10 +149,10 @@ impl<'a> Table<'a> {
         takers.iter().filter_map(|taker| self.free.get(taker)).sum()
     }
 
-    /// Gives a job to the first of these that takes it, which goes to the back.
+    /// Assigns a job to the first eligible taker, which then moves to the back.
     fn deal(&mut self, job: &mut Job, takers: &mut VecDeque<u64>) -> Option<()> {
         let Round { now, chance, takers: all, .. } = self.round;
-        // What is due is the sweeper's, which locks the stream first.
+        // Overdue jobs are left to the sweeper, which locks the stream first.
         if job.work.phase != Phase::Queued || job.work.due_at().is_some_and(|at| at <= *now) {
             return None;
         }
@@ -179,7 +179,7 @@ impl<'a> Table<'a> {
         if takers.is_empty() {
             return Ok(None);
         }
-        // One more than is needed shows whether that was all.
+        // The extra row shows whether more remain.
         let limit = scan.rows(self.slots(&takers)) + 1;
         let front = format!(
             "SELECT {} FROM work WHERE lane = ?1 AND turn >= ?2 AND (turn, id) >= (?2, ?3)
@@ -187,7 +187,7 @@ impl<'a> Table<'a> {
             rows::COLUMNS
         );
         let rows = sql.many(&front, &values![scan.lane, scan.from.0, scan.from.1, limit], rows::read).await?;
-        // Where rows are being passed over, inputs are read of those alone that are taken.
+        // When the scan may skip rows, load inputs only for the claimed tasks.
         let (is_walk, dealt_before) = (scan.spare > 0, self.played.claimed.len());
         let mut tasks = lock_tasks(sql, &rows, is_walk).await?;
         let mut found = Scanned { last: scan.from, left: None, unfit: 0, is_end: rows.len() < limit };
@@ -225,7 +225,7 @@ impl<'a> Table<'a> {
         Ok(())
     }
 
-    /// Takes tasks into the queue that were simply given to the agent of a pool; whether these were all.
+    /// Queues tasks that were assigned directly to a pool's agent. Returns whether none remain.
     async fn adopt(
         &mut self,
         sql: &Sql<'_>,

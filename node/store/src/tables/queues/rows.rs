@@ -16,14 +16,14 @@ use muster_protocol::tasks::task::Task;
 
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Of [`Stored`].
+/// The columns of [`Stored`].
 pub const COLUMNS: &str = "id, lane, turn, due_at, state, message";
 
-/// Tasks that were given to their provider without a queue, and that its pool may take. A handoff has an answer of its
-/// own.
+/// Directly assigned tasks that the provider's pool may claim. Handoffs are excluded, because they are accepted
+/// separately.
 pub const UNQUEUED: &str = "status = 'pending' AND queue IS NULL AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id)";
 
-/// Less urgent tasks of a client that step back for a new one. Beyond that they alternate with the more urgent ones.
+/// How many of a client's lower-priority tasks are moved back for a new one. Any others alternate with urgent ones.
 const STEP_BACK_MAX: usize = 32;
 
 const INSERT: &str = "INSERT INTO work (id, lane, party, phase, available_at, turn, due_at, holder, state, owner, priority, message)
@@ -57,7 +57,7 @@ pub struct Open {
 }
 
 impl Open {
-    /// Of a task, or of a row with a message.
+    /// Builds a job from a task, or from a row that holds a message.
     pub fn new(task: Option<Task>, stored: Option<Stored>) -> Option<Self> {
         let job = match (task, &stored) {
             (Some(task), _) => Job::of_task(task, stored.as_ref().map(|stored| stored.work.clone())),
@@ -74,8 +74,7 @@ impl Open {
     }
 }
 
-/// A queue is empty one minute and long the next, and a plan that was made for the empty table would read all of the
-/// long one.
+/// Queue sizes change quickly, and a plan cached for an empty table would scan all of a full one.
 pub async fn force_index_scans(sql: &Sql<'_>) -> Result<(), Failure> {
     let set =
         "SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
@@ -153,7 +152,7 @@ async fn take_turn(
     Turns { lowest, own }: &mut Turns,
     now: Timestamp,
 ) -> Result<i64, Failure> {
-    // What comes back has waited before.
+    // A retried job has already waited, so it goes to the front.
     if job.work.attempt > 0 {
         return Ok(lowest.unwrap_or_else(|| turn::first(now)));
     }
@@ -176,7 +175,7 @@ async fn take_turn(
     Ok(turn)
 }
 
-/// Queues a new task, if it is one for a queue; gives its turn if it waits for a worker.
+/// Queues a new task if it belongs to a queue. Returns its turn if it awaits a worker.
 pub async fn add_task(sql: &Sql<'_>, task: &Task) -> Result<Option<i64>, Failure> {
     let Some(standing) = task.queue.as_ref().filter(|_| !task.status.is_final()) else { return Ok(None) };
     if let Some(retried) = standing.retry_of {
@@ -188,7 +187,7 @@ pub async fn add_task(sql: &Sql<'_>, task: &Task) -> Result<Option<i64>, Failure
     }
     let (job, mut turn) = (Job::of_task(task.clone(), None), None);
     if job.work.phase == Phase::Queued {
-        // Or a client would get one turn for as many tasks as it sends at once.
+        // Without this lock, a client's concurrent tasks would all get the same turn.
         let party = values![i64::from_be_bytes(party(&job).first_chunk().copied().unwrap_or_default())];
         try_join(force_index_scans(sql), sql.lock("SELECT pg_advisory_xact_lock(?1)", &party)).await?;
         let mut turns = read_turns(sql, &job).await?;
@@ -198,7 +197,7 @@ pub async fn add_task(sql: &Sql<'_>, task: &Task) -> Result<Option<i64>, Failure
     Ok(turn)
 }
 
-/// Queues messages for groups, in the order of their times.
+/// Queues messages for consumer groups, in timestamp order.
 pub async fn add_messages(sql: &Sql<'_>, messages: &[GroupMessage]) -> Result<(), Failure> {
     let jobs: Vec<Job> =
         messages.iter().map(|new| Job::of_message(new.id, new.lane, new.said.clone(), new.now)).collect();
@@ -210,7 +209,7 @@ pub async fn add_messages(sql: &Sql<'_>, messages: &[GroupMessage]) -> Result<()
     sql.each(INSERT, &rows).await.map(drop)
 }
 
-/// Writes what has changed; gives the lowest turn of what has come to wait, by lane.
+/// Writes the changed jobs. Returns the lowest newly queued turn of each lane.
 pub async fn save(sql: &Sql<'_>, all: &[Open], now: Timestamp) -> Result<HashMap<Lane, i64>, Failure> {
     let (mut new, mut changed, mut ended) = (Vec::new(), Vec::new(), Vec::new());
     let (mut turns, mut queued) = (HashMap::new(), HashMap::new());

@@ -96,7 +96,7 @@ pub async fn beat(sql: &Sql<'_>, beat: Option<&(u64, SmolStr)>, now: Timestamp) 
 /// A holder, and when it was last seen.
 type Holder = (i64, i64);
 
-/// Dead holders, and claims of these.
+/// Dead holders and their claims.
 pub async fn orphans(
     sql: &Sql<'_>,
     me: u64,
