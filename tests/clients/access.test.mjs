@@ -149,7 +149,9 @@ describe("who is let in", () => {
         return "yes";
       }
       if (mayName(kind) && isIn(await request(row, subject, who, who.as.id))) return "named";
-      if (subject.in && !["owner", "other"].includes(kind)) {
+      // A user still knows what is theirs when their agents are suspended.
+      const knowsOfIt = ["owner", "other"].includes(kind) || (kind === "suspended" && row.whose === "owner");
+      if (subject.in && !knowsOfIt) {
         const nothing = await request(row, { ...subject, in: withUnknown(subject.in) }, who);
         if (!isDeepStrictEqual(answer.error, nothing.error)) complain(`${answer.error.message}, but of what there is not: ${nothing.error?.message}`);
       }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
+use http::HeaderName;
 use http::request::Parts;
 use muster_protocol::agents::account::{
     CredentialKind, OPERATOR_CREDENTIAL, Principal, Scope, Scopes, Secret,
@@ -12,10 +13,11 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
 
 use crate::app::App;
-use crate::auth::Caller;
+use crate::auth::{Caller, chosen};
 use crate::http::answer::Refused;
 use crate::http::credentials::presented_secret;
 use crate::http::peer::Origin;
+use crate::http::upgrade::header;
 use crate::rest::extract::scope_of;
 
 #[derive(Clone)]
@@ -86,6 +88,13 @@ impl FromRequestParts<Arc<App>> for Administrator {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         let from = Origin::from_request_parts(parts, app).await?.address;
-        Ok(Self::authenticate(app, presented_secret(&parts.headers).as_ref(), from, scope_of(parts)).await?)
+        let who =
+            Self::authenticate(app, presented_secret(&parts.headers).as_ref(), from, scope_of(parts)).await?;
+        if chosen(header(&parts.headers, &HeaderName::from_static("x-agent-id"))).is_some() {
+            let message =
+                "nobody acts as an agent here; leave out X-Agent-ID, and filter lists with agent_id";
+            return Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() }.into());
+        }
+        Ok(who)
     }
 }
