@@ -127,6 +127,7 @@ onNode("fleet commands", [], (world) => {
       [["agents", "--token", ""], /401.*\n.*MUSTER_ADMIN_TOKEN/],
       [["top", "--url", `127.0.0.1:${await freePort()}`], /muster serve/],
       [["keys", "--url", `${world.server.url}/elsewhere`], /Check that --url/],
+      [["keys", "--url", `${world.server.url}/console`], /Check that --url/],
       [["tasks", "--status", "sleepy"], /status.*\n.*--help/],
       [["task", "watch", "7"], /an id from `muster tasks`/],
       [["task", "watch", randomUUID()], /Check the id/],
@@ -149,6 +150,23 @@ onNode("fleet commands", [], (world) => {
     assert.equal(await run.code(), 0, run.stdout + run.stderr);
     assert.equal(await readFile(run.files.file("answer.txt"), "utf8"), "the answer");
     assert.match(run.stdout, /\ndelivered +[1-9].*\nmuster \d.*\noffers watch\n$/);
+  });
+
+  test("watch says that a task is pending, and never joins two attempts in a file", async (t) => {
+    const { server } = world;
+    const { user, client } = await cast(server);
+    const worker = await server.agent({ owner: user });
+    const task = await world.ok("POST", "/tasks", client, { capability: "code" });
+    const watch = await shell(t, `exec muster task watch ${task.id}`, { env: env() });
+    await until("it says so", () => watch.stderr.includes("pending"));
+    for (const [content, method, end] of [["wrong", "POST", "release"], ["right", "PUT", "complete"]]) {
+      const { attempt } = await until("it can be claimed", async () => (await world.ok("POST", "/tasks/claim", worker, {}))[0]);
+      await server.emit(task, worker, content, { attempt });
+      await world.ok(method, `/tasks/${task.id}/${end}`, worker, { attempt });
+    }
+    assert.deepEqual([await watch.code(), watch.stdout], [1, "wrong"]);
+    assert.equal(await text(["task", "watch", task.id, ...watch.stderr.match(/--after \d+/)[0].split(" ")]), "right");
+    assert.match((await muster(["task", "cancel", task.id], { env: env() })).stderr, /status: completed/);
   });
 
   test("watch resumes after a cut connection and a killed node, without gap or repeat", async (t) => {
@@ -176,7 +194,7 @@ onNode("fleet commands", [], (world) => {
 const SERVE = "muster serve --listen 127.0.0.1:0";
 
 async function assertSignsIn(run) {
-  const [, address, token] = await run.says(/^Console: (\S+)\r?\nSign in with the operator token.*: (op_\w+)\r?\n/m);
+  const [, address, token] = await run.says(/^Console: (\S+).*\r?\n(?:Sign in with the )?operator token.*: (op_\w+)\r?\n/m);
   assert.match((await fetch(address)).headers.get("content-type"), /html/);
   assert.equal((await muster(["agents", "--url", new URL(address).origin, "--token", token])).code, 0);
 }

@@ -36,7 +36,7 @@ async function signIn(t, url, token, options = { viewport: { width: 1280, height
     await context.close();
     assert.deepEqual(errors, []);
   });
-  await page.goto("/console");
+  await page.goto("/");
   await page.getByLabel("Token").fill(token);
   await page.keyboard.press("Enter");
   await isLive(page);
@@ -90,7 +90,7 @@ onNode("the console", HASTY, (world) => {
   test("a stuck task is found, watched, cancelled, retried and reassigned", async (t) => {
     const page = await asOperator(t);
     await page.getByRole("link", { name: "Stuck tasks 2" }).click();
-    await row(page, "Translator").getByTitle(fleet.stuck.id).click();
+    await row(page, "Translator").getByText(fleet.stuck.id).click();
     const stream = page.getByRole("log", { name: "Stream" });
     await stream.getByText("Die neue Version").waitFor();
     await press(page, "Pause");

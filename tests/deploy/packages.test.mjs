@@ -17,7 +17,6 @@ const PACKAGE = path.join(root, "scripts/package");
 const NODE = "http://127.0.0.1:4000";
 const UNIT = "/lib/systemd/system/muster.service";
 const DEMO_DONE = /chunks by three paths, in order/;
-const AS_ROOT = { skip: process.getuid() !== 0 && "a temporary root needs root" };
 
 const documented = async (heading) => (await codeBlocks("docs/install.md", heading)).map(({ code }) => code);
 const lastLine = (output) => output.split("\n").at(-1);
@@ -36,7 +35,7 @@ const ENTER_ROOT = `
   mount -t cgroup2 -o ro cgroup2 sys/fs/cgroup
   for folder in run tmp home "./$CHECKOUT"; do mkdir -p "$folder"; mount -t tmpfs tmpfs "$folder"; done
   mkdir home/user old
-  cp "$PACKAGES"/* home/user
+  cp -r "$PACKAGES"/. home/user
   pivot_root . old
   umount --lazy /old
   ip link set lo up
@@ -98,10 +97,15 @@ async function systemCalls(names) {
   return [...names, ...(await systemCalls(stdout.match(/(?<=^ +)[@\w-]+$/gm)))];
 }
 
-let files, printed;
+const files = await scratch();
+for (const folder of ["mount", "the packages"]) await mkdir(files.file(folder));
+const AS_ROOT = await temporaryRoot().then(
+  (machine) => machine.end().then(() => ({})),
+  (error) => ({ skip: `this user or container cannot make a temporary root: ${error.message}` }),
+);
+
+let printed;
 before(async () => {
-  files = await scratch();
-  await mkdir(files.file("mount"));
   // xz is slow on a debug build.
   const env = { ...process.env, DPKG_DEB_COMPRESSOR_TYPE: "none" };
   const { stdout } = await run(PACKAGE, ["--binary", path.resolve(binary()), "--output=the packages", "tar", " DEB\r", "oci"], { cwd: files.folder, env });
@@ -114,6 +118,20 @@ describe("scripts/package", () => {
     const written = await readdir(files.file("the packages"));
     assert.deepEqual(printed.toSorted(), written.map((name) => files.file(`the packages/${name}`)).sort());
     assert.equal(written.length, 3);
+  });
+
+  test("each package runs the demo when it is merely unpacked, which needs no privileges", async () => {
+    const script = `
+      mkdir tar image
+      tar -xzf "$1" -C tar --strip-components=1
+      dpkg-deb --extract "$2" deb
+      tar -xf "$3" -C image
+      umoci unpack --rootless --image "image:$(umoci list --layout image)" oci`;
+    await run("bash", ["-ec", script, "unpack", ...printed], { cwd: files.folder });
+    for (const prefix of ["tar", "deb/usr", "oci/rootfs/usr/local"]) {
+      const demo = await run(files.file(`${prefix}/bin/muster`), ["demo", "--exit", "--listen", "127.0.0.1:0"], { cwd: files.folder });
+      assert.match(demo.stdout, DEMO_DONE);
+    }
   });
 
   test("explains bad arguments", async () => {

@@ -1,6 +1,6 @@
 //! What to do about a failed request. It is printed below the server's own message.
 
-use crate::client::rest::ClientError;
+use crate::client::rest::{ClientError, NOT_MUSTER};
 
 pub fn advice(error: &ClientError) -> Option<&'static str> {
     Some(match error {
@@ -15,7 +15,7 @@ pub fn advice(error: &ClientError) -> Option<&'static str> {
             "Start a node with `muster serve`, or set --url or MUSTER_URL to a running one; check http:// against https://."
         }
         ClientError::Refused { status, message } => match status {
-            401 => {
+            401 if message != NOT_MUSTER => {
                 "Pass a valid token with --token or MUSTER_ADMIN_TOKEN. The node's first start printed the operator's, or \
                  wrote it to operator-token in the data directory."
             }
@@ -23,10 +23,10 @@ pub fn advice(error: &ClientError) -> Option<&'static str> {
                 "Check the id, and pass the operator's token, or the owner's with the needed scope, with --token."
             }
             404 if message.starts_with("NOT_FOUND") => {
-                "Check the id: `muster agents`, `muster tasks` and `muster keys` list what this token can see."
+                "Check the id: `muster agents`, `muster tasks`, `muster keys` and `muster user list` show what this token can see."
             }
-            ..=399 | 404 | 405 => {
-                "Check that --url or MUSTER_URL is the address of a Muster node of this version."
+            ..=399 | 401 | 404 | 405 => {
+                "Check that --url or MUSTER_URL is the address of a Muster node of this version, without a path."
             }
             409 => {
                 "Look up the current state with `muster tasks` or `muster agents`; --help says what the command needs."

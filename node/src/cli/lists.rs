@@ -92,7 +92,7 @@ const AGENTS: &[Column] = &[
     ("NAME", "/name", Text),
     ("STATUS", "/status", Text),
     ("ONLINE", "/online", Text),
-    ("FOR", "/online_since", Age),
+    ("UPTIME", "/online_since", Age),
     ("OPEN", "/open_tasks", Text),
     ("DONE", "/tasks_completed", Text),
     ("FAILED", "/tasks_failed", Text),

@@ -359,7 +359,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
         Command::Agent(command) => agents::run(command).await,
         Command::App(command) => apps::run(command).await,
         Command::Agreement(AgreementCommand::Verify { file, server_key }) => {
-            print(&agreement::verify(&file, server_key.as_deref())?);
+            print(&output::printable(&agreement::verify(&file, server_key.as_deref())?));
             Ok(())
         }
         Command::Cluster(ClusterCommand::Cert(arguments)) => {
@@ -421,7 +421,7 @@ async fn show(server: &Server, method: Method, path: &str, body: Option<Value>) 
 
 async fn show_from(client: &Client, method: Method, path: &str, body: Option<Value>) -> Result<(), RunError> {
     let data = client.send(method, path, body.as_ref()).await?;
-    print(&serde_json::to_string_pretty(&data)?);
+    print(&output::printable(&serde_json::to_string_pretty(&data)?));
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use crate::logging;
 use crate::run::{self, Node};
 
 pub(super) async fn run(config: Config) -> Result<(), RunError> {
-    let has_banner = std::io::stdout().is_terminal() && config.log.format != LogFormat::Json;
+    let has_banner = std::io::stdout().is_terminal() && config.log.format == LogFormat::Auto;
     // In a terminal the banner replaces the log lines that would repeat it.
     let banner_only = has_banner && std::io::stderr().is_terminal();
     let data_dir = config.store.data_dir.clone();
@@ -56,7 +56,7 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
 fn banner(node: &Node, low_limit: Option<u64>, token: &str) -> String {
     let limit = low_limit.map(|limit| format!(" (limited to {limit} open files: see `muster doctor`)"));
     format!(
-        "Muster {} is serving at {}{}\nConsole: {}\nSign in with the {token}",
+        "Muster {} is serving at {}{}\nConsole: {} (sign in with the token below)\n{token}",
         env!("CARGO_PKG_VERSION"),
         node.url,
         limit.unwrap_or_default(),

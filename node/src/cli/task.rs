@@ -19,7 +19,7 @@ pub(super) enum TaskCommand {
     },
     /// Cancel an open task.
     Cancel(Target),
-    /// Submit a dead letter again, as a new task.
+    /// Submit a failed or cancelled task again, as a new task.
     Retry(Target),
     /// Give a pending task to another agent.
     Reassign {

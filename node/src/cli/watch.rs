@@ -20,23 +20,22 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 struct Printer {
     json: bool,
     is_terminal: bool,
-    /// Whether the JSON array has been opened.
-    is_open: bool,
-    /// Whether the terminal's cursor is in the middle of a line.
+    has_written: bool,
+    /// Whether the output ends in the middle of a line.
     mid_line: bool,
 }
 
 pub(super) async fn run(client: &Client, task: TaskId, after: u64, json: bool) -> Result<(), RunError> {
     let mut printer =
-        Printer { json, is_terminal: std::io::stdout().is_terminal(), is_open: false, mid_line: false };
+        Printer { json, is_terminal: std::io::stdout().is_terminal(), has_written: false, mid_line: false };
     let mut position = after.to_string();
     let ended = tokio::select! {
         ended = Box::pin(follow(client, task, &mut position, &mut printer)) => Some(ended),
         () = asked_to_stop() => None,
     };
     printer.end_line();
-    if printer.is_open {
-        output::write("\n]\n");
+    if json && (printer.has_written || ended.is_none()) {
+        output::write(if printer.has_written { "\n]\n" } else { "[]\n" });
     }
     ended.unwrap_or_else(|| Err(format!("stopped watching; continue with --after {position}").into()))
 }
@@ -59,7 +58,19 @@ async fn follow(
                         return Ok(());
                     }
                     if event.name == STREAM_ERROR {
-                        return Err(format!("the task did not complete: {}", event.data["error"]).into());
+                        let error = &event.data["error"];
+                        let why = output::text(
+                            error.get("message").filter(|message| message.is_string()).unwrap_or(error),
+                        );
+                        return Err(format!("the task did not complete: {why}").into());
+                    }
+                    if event.name == STREAM_RESTART
+                        && printer.has_written
+                        && !printer.json
+                        && !printer.is_terminal
+                    {
+                        // A file would hold both attempts, with nothing to tell them apart.
+                        return Err(format!("a new attempt started over; discard this output, and get the new one with --after {position}").into());
                     }
                     if let Some(id) = event.id {
                         *position = id;
@@ -86,17 +97,21 @@ impl Printer {
     /// Returns false if standard output is closed.
     fn show(&mut self, Event { name, data, .. }: &Event) -> bool {
         if self.json {
-            let separator = if std::mem::replace(&mut self.is_open, true) { "," } else { "[" };
+            let separator = if std::mem::replace(&mut self.has_written, true) { "," } else { "[" };
             let item = json!({ "event": name, "data": data });
             return output::write(&output::printable(&format!("{separator}\n{item}")));
         }
         match name.as_str() {
             STREAM_CHUNK => {
                 let content = output::text(data.get("content").unwrap_or(data));
-                self.mid_line = self.is_terminal && !content.ends_with('\n');
+                self.has_written = true;
+                self.mid_line = !content.ends_with('\n');
                 return output::write(&if self.is_terminal { output::printable(&content) } else { content });
             }
             "stream.joined" if data["truncated"] == true => self.note("Earlier output is no longer stored."),
+            "stream.joined" if data["status"] == "pending" => {
+                self.note("The task is pending. `muster agents --status online` shows who could take it.")
+            }
             STREAM_RESTART => self.note("A new attempt starts over; disregard the output above."),
             "task.stalled" => self.note("The provider is offline. Wait, or use `muster task cancel`."),
             "task.resumed" => self.note("The provider is back."),
@@ -113,7 +128,8 @@ impl Printer {
 
     fn end_line(&mut self) {
         if std::mem::take(&mut self.mid_line) {
-            output::write("\n");
+            // On standard error, so that redirected output stays exact.
+            output::note("");
         }
     }
 }

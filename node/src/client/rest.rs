@@ -25,7 +25,7 @@ use super::events::Events;
 
 /// Time for a response's head, and again for its body. A node answers sooner even while its store is down.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const NOT_MUSTER: &str = "not a response of Muster's API";
+pub const NOT_MUSTER: &str = "not a response of Muster's API";
 /// Bytes of an answer.
 const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Connection attempts, and the pause between them, while waiting for a server that is starting.
@@ -281,7 +281,9 @@ fn refusal(status: u16, bytes: &[u8]) -> ClientError {
     };
     let text = |field: &str| first[field].as_str().unwrap_or_default();
     let place = if text("field").is_empty() { String::new() } else { format!(" ({})", text("field")) };
-    ClientError::Refused { status, message: format!("{}{place}: {}", text("code"), text("message")) }
+    let state =
+        first["details"]["status"].as_str().map(|state| format!(" (status: {state})")).unwrap_or_default();
+    ClientError::Refused { status, message: format!("{}{place}: {}{state}", text("code"), text("message")) }
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@ mod templates;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::response::{Html, IntoResponse, Response};
-use axum::routing::get;
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::routing::{any, get};
 use http::StatusCode;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
@@ -26,6 +26,7 @@ use self::session::Session;
 use crate::app::App;
 use crate::http::answer::Refused;
 use crate::http::peer::Origin;
+use crate::http::upgrade::header;
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::extract::{Id, Params, State};
 use crate::rest::realtime::answer::OwnForm;
@@ -45,9 +46,19 @@ pub fn router(app: Arc<App>) -> Router {
         .route("/console/try.js", asset("text/javascript; charset=utf-8", TRY_SCRIPT))
         .route("/console/console.css", asset("text/css; charset=utf-8", STYLE))
         .route("/console/tasks/{id}/stream", get(stream))
+        .route("/", any(root))
         .route("/console", get(page))
         .route("/console/{*page}", get(page).post(forms::submit))
         .with_state(app)
+}
+
+/// Leads browsers to the console. Programs get a 404, as for any other unknown path.
+async fn root(head: Parts) -> Response {
+    if header(&head.headers, &header::ACCEPT).is_some_and(|accepted| accepted.starts_with("text/html")) {
+        return Redirect::to("/console").into_response();
+    }
+    let message = "the console is at /console, and the API is described at /api/v1/openapi.json";
+    Refused(Refusal { message: Some(message.into()), ..ErrorCode::RouteNotFound.into() }).into_response()
 }
 
 async fn page(app: State, origin: Origin, head: Parts) -> Response {

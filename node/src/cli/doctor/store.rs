@@ -99,7 +99,7 @@ fn embedded(folder: &Path, report: &mut Report) {
         Err(error) => report.fail(
             CHECK,
             format!("{name}: {}", problem(error)),
-            "Use the version of Muster that wrote it, or restore a backup with `muster restore`.",
+            "If it is busy, try again. If it is newer, upgrade Muster. If it is damaged, use `muster restore`.",
         ),
     }
     if existing.mode() & 0o077 != 0 {
