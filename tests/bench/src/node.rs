@@ -1,17 +1,18 @@
-//! The processes under test: a node with what a scenario needs, or the floor.
+//! A node under test, with the agents and tasks that a scenario needs.
 
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use http::Method;
 use muster_node::client::rest::Client;
-use muster_tests::{free_port, siege};
-use rustix::process::{Pid, Signal};
 use rustls::RootCertStore;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
+
+use crate::process::{Process, free_address};
 
 /// The operator's token of every node.
 const OPERATOR: &str = "op_benchmark_operator";
@@ -20,76 +21,9 @@ const POSTS_AT_ONCE: usize = 32;
 /// No rate stands in the way of a measurement.
 const UNBOUNDED: &str = "{tokens=100000000,period_ms=1000,burst=100000000}";
 
-/// A process, killed when this is dropped.
-pub struct Process {
-    child: Child,
-    pub address: SocketAddr,
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _gone = self.child.kill();
-        let _gone = self.child.wait();
-    }
-}
-
-impl Process {
-    /// Ends it at once, as a crash would.
-    pub fn kill(&mut self) {
-        self.child.kill().unwrap();
-        let _status = self.child.wait().unwrap();
-    }
-
-    /// Asks it to end.
-    pub fn terminate(&self) {
-        let pid = Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, Signal::TERM).unwrap();
-    }
-
-    /// Seconds of CPU so far.
-    pub fn cpu(&self) -> f64 {
-        cpu_of(&self.child.id().to_string())
-    }
-
-    /// Resident bytes.
-    pub fn resident(&self) -> u64 {
-        siege::resident(self.child.id())
-    }
-
-    /// The most resident bytes it ever had.
-    pub fn peak(&self) -> u64 {
-        siege::peak(self.child.id())
-    }
-
-    /// Files and sockets it has open.
-    pub fn descriptors(&self) -> usize {
-        siege::descriptors(self.child.id())
-    }
-}
-
-/// Seconds of CPU of a process, `self` for this one.
-pub fn cpu_of(process: &str) -> f64 {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap();
-    let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
-    let ticks = |at: usize| fields[at].parse::<f64>().unwrap();
-    // User and system time, in hundredths of a second.
-    (ticks(11) + ticks(12)) / 100.0
-}
-
-/// An address of loopback that nobody listens on.
-pub fn free_address() -> SocketAddr {
-    ([127, 0, 0, 1], free_port()).into()
-}
-
-pub fn floor() -> Process {
-    let address = free_address();
-    let child =
-        Command::new(std::env::current_exe().unwrap()).args(["floor", &address.to_string()]).spawn().unwrap();
-    let process = Process { child, address };
-    while std::net::TcpStream::connect(address).is_err() {
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    process
+/// The build that lies beside this program.
+pub fn own_binary() -> PathBuf {
+    std::env::current_exe().unwrap().with_file_name("muster")
 }
 
 /// A node, and who works with it.
@@ -114,10 +48,14 @@ impl Node {
 
     /// Starts one with settings and variables of the environment; it may not be ready yet.
     pub fn launch(settings: &[&str], variables: &[(&str, &str)]) -> Self {
+        Self::launch_build(&own_binary(), settings, variables)
+    }
+
+    /// The same, for any build of Muster.
+    pub fn launch_build(binary: &Path, settings: &[&str], variables: &[(&str, &str)]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let address = free_address();
-        let binary = std::env::current_exe().unwrap().with_file_name("muster");
-        let mut command = Command::new(&binary);
+        let mut command = Command::new(binary);
         command.args(["serve", "--listen", &address.to_string(), "--data-dir"]).arg(folder.path());
         for rate in [
             "chunks_per_stream",
@@ -136,11 +74,11 @@ impl Node {
         }
         command.args(["--set", "log.level=\"warn\""]);
         command.env("MUSTER_ADMIN_TOKEN", OPERATOR).envs(variables.iter().copied()).stdout(Stdio::null());
-        let child = command.spawn().unwrap_or_else(|error| panic!("{}: {error}", binary.display()));
+        let process = Process::spawn(&mut command, address);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let operator =
             Client::new(&format!("http://{address}"), Some(OPERATOR.into()), RootCertStore::empty());
-        Self { process: Process { child, address }, runtime, operator, made: 0, _folder: folder }
+        Self { process, runtime, operator, made: 0, _folder: folder }
     }
 
     /// Waits until it serves.
@@ -152,7 +90,7 @@ impl Node {
     pub fn wait_until_ready_or_ended(mut self) -> Option<Self> {
         let end = Instant::now() + Duration::from_secs(20);
         while self.get("/ready").is_none() {
-            if self.process.child.try_wait().unwrap().is_some() {
+            if self.process.has_ended() {
                 return None;
             }
             assert!(Instant::now() < end, "the node did not start");

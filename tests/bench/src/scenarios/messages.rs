@@ -9,7 +9,8 @@ use rusqlite::{Connection, params};
 use super::{CONTENT, Measured, Sample, Scale, drive, measure};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};
-use crate::node::{Agent, Node, cpu_of};
+use crate::node::{Agent, Node};
+use crate::process::own_cpu;
 use crate::wire::{AnswerCounter, ReplyCounter};
 
 /// Sockets that send, each an agent's.
@@ -51,7 +52,7 @@ fn plain(time: Duration, together: u64) -> Measured {
         )
         .unwrap();
     let payload = format!(r#"{{"text":"{CONTENT}"}}"#);
-    let (cpu, begun, mut latencies) = (cpu_of("self"), Instant::now(), Latencies::new());
+    let (cpu, begun, mut latencies) = (own_cpu(), Instant::now(), Latencies::new());
     let mut stored = 0_u64;
     while begun.elapsed() < time {
         let commit = Instant::now();
@@ -80,7 +81,7 @@ fn plain(time: Duration, together: u64) -> Measured {
     }
     let took = begun.elapsed();
     let name = format!("a bare SQLite loop, {together} of these rows a commit");
-    let row = measure(name, Sample { deliveries: stored, took, latencies }, cpu_of("self") - cpu, 0.0);
+    let row = measure(name, Sample { deliveries: stored, took, latencies }, own_cpu() - cpu, 0.0);
     Measured { generator_cpu: None, ..row }
 }
 
@@ -103,7 +104,7 @@ fn by_sockets(scale: &Scale) -> Measured {
     let streams = door::open(node.address(), 0..SENDERS, entry);
     let mut fleet = Fleet::with(streams.into_iter().map(|stream| (stream, ReplyCounter::default())));
     fleet.settle(Duration::from_millis(300));
-    let (server, own) = (node.process.cpu(), cpu_of("self"));
+    let (server, own) = (node.process.cpu(), own_cpu());
     let (each, window) = (1, UNDER_WAY * SENDERS as u64);
     let sample = drive(&mut fleet, each, window, scale.time, |fleet, n| {
         let n = usize::try_from(n).unwrap();
@@ -117,7 +118,7 @@ fn by_sockets(scale: &Scale) -> Measured {
         );
     });
     let server_cpu = node.process.cpu() - server;
-    let own_cpu = cpu_of("self") - own;
+    let own_cpu = own_cpu() - own;
     measure(format!("messages by send_message on {SENDERS} sockets, durable"), sample, server_cpu, own_cpu)
 }
 
@@ -144,7 +145,7 @@ fn by_batches(scale: &Scale) -> Measured {
         .collect();
     let connections = (0..CONNECTIONS).map(|at| (door::connect(address, at), AnswerCounter::default()));
     let mut fleet = Fleet::with(connections);
-    let (server, own) = (node.process.cpu(), cpu_of("self"));
+    let (server, own) = (node.process.cpu(), own_cpu());
     let (begun, mut latencies) = (Instant::now(), Latencies::new());
     let mut sent_at = [begun; CONNECTIONS];
     let mut free: Vec<usize> = (0..CONNECTIONS).collect();
@@ -166,7 +167,7 @@ fn by_batches(scale: &Scale) -> Measured {
     }
     let took = begun.elapsed();
     let server_cpu = node.process.cpu() - server;
-    let own_cpu = cpu_of("self") - own;
+    let own_cpu = own_cpu() - own;
     let name = format!("messages by REST, {CONNECTIONS} connections, {BATCH} a request, durable");
     measure(name, Sample { deliveries: answered * BATCH as u64, took, latencies }, server_cpu, own_cpu)
 }

@@ -1,7 +1,7 @@
 //! What is measured. Each scenario gives figures and judges none of them; that nothing is missing or wrong it asserts.
 //!
 //! # Layout
-//! * this file: which there are, and what they share
+//! * this file: which there are, and what they share; [`turns`]: a server beside its baseline
 //! * [`fan_out`], [`streams`], [`rest`], [`slow_reader`]: chunks
 //! * [`messages`]: messages between agents
 //! * [`realtime`]: the channels at `/v1`, beside the others
@@ -19,12 +19,14 @@ mod rest;
 mod slow_reader;
 mod sockets;
 mod streams;
+mod turns;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use muster_tests::raw;
 
+use crate::contender::{Contender, Server};
 use crate::fleet::{Fleet, Latencies};
 use crate::wire::Counts;
 
@@ -38,12 +40,34 @@ pub struct Scale {
     pub pause: Duration,
     /// Which part of what is done a number of times is done.
     pub part: f64,
+    /// This build first, then whoever is measured beside it.
+    pub contenders: Vec<Contender>,
 }
 
 impl Scale {
     /// That part of a number.
     pub fn of(&self, count: usize) -> usize {
         (count as f64 * self.part) as usize
+    }
+
+    /// How long one turn of a load lasts.
+    fn turn(&self) -> Duration {
+        self.time / 3
+    }
+
+    /// Starts each contender, one at a time and once for each `stream.ack`, and names its row.
+    fn by_acknowledgement(&self, load: &str) -> impl Iterator<Item = (String, Server)> {
+        self.contenders.iter().flat_map(move |contender| {
+            let acks = match contender.has_settings() {
+                true => {
+                    &[("memory", ", acknowledged from memory"), ("durable", ", acknowledged from disk")][..]
+                }
+                false => &[("", "")],
+            };
+            acks.iter().map(move |(ack, name)| {
+                (contender.row(&format!("{load}{name}")), contender.start(&[&format!("stream.ack={ack}")]))
+            })
+        })
     }
 }
 
@@ -56,6 +80,8 @@ pub struct Measured {
     /// Of the deliveries a second with all clients on one node.
     pub of_local: Option<f64>,
     pub cpu_per_million: Option<f64>,
+    /// CPU per delivery, divided by that of the floor or of one node.
+    pub cpu_of_floor: Option<f64>,
     pub p50_ms: Option<f64>,
     pub p99_ms: Option<f64>,
     /// Share of one processor that the generator took: near 100 % it was the bottleneck.
@@ -72,7 +98,8 @@ pub const ALL: &[Scenario] = &[
     ("fan-out-9000", |scale| fan_out::fan_out(scale, 9_000.min(scale.many / 2))),
     ("streams", streams::streams),
     ("ping", streams::ping),
-    ("rest", rest::rest),
+    ("rest-chunk", rest::rest),
+    ("rest-lines", rest::lines),
     ("messages", messages::messages),
     ("slow-reader", slow_reader::slow_reader),
     ("presence-1000", |scale| presence::everybody(scale, 1_000)),
@@ -87,6 +114,7 @@ pub const ALL: &[Scenario] = &[
     ("leak", leak::leak),
     ("cluster-fan-out", cluster::fan_out::fan_out),
     ("cluster-streams", cluster::streams::streams),
+    ("cluster-equal-load", cluster::streams::at_equal_load),
     ("cluster-relay", cluster::relay::direct),
     ("cluster-redis", cluster::relay::by_redis),
     ("cluster-growth", cluster::growth::growth),

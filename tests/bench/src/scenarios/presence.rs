@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use super::{Measured, Scale, mib};
 use crate::door::{self, Entry};
 use crate::fleet::Fleet;
-use crate::node::{Agent, Node, cpu_of};
+use crate::node::{Agent, Node};
+use crate::process::own_cpu;
 use crate::roster::Roster;
 
 /// Joins a second.
@@ -107,9 +108,9 @@ impl Crowd {
 pub fn everybody(scale: &Scale, members: usize) -> Vec<Measured> {
     let members = scale.of(members).max(members.min(400));
     let mut crowd = Crowd::new(members, members);
-    let (server, own) = (crowd.node.process.cpu(), cpu_of("self"));
+    let (server, own) = (crowd.node.process.cpu(), own_cpu());
     let (joining, informing) = crowd.gather();
-    let (server, own) = (crowd.node.process.cpu() - server, cpu_of("self") - own);
+    let (server, own) = (crowd.node.process.cpu() - server, own_cpu() - own);
     let told = crowd.told();
     let states: u64 = crowd.fleet.counters().map(|roster| roster.states).sum();
     let peak = crowd.node.process.peak();

@@ -6,59 +6,47 @@ use std::time::Duration;
 
 use muster_tests::raw;
 
-use super::{CONTENT, Measured, Scale, chunk_frame, drive, measure};
+use super::fan_out::Audience;
+use super::turns::{Load, in_turns};
+use super::{CONTENT, Measured, Scale, drive};
+use crate::contender::Server;
 use crate::door::{self, Entry};
 use crate::fleet::Fleet;
-use crate::node::{Node, cpu_of};
+use crate::node::Node;
 
 /// Subscribers of the channel, and readers of the topic.
 const READERS: usize = 1_000;
 
 /// What is published to a channel, and chunks of a stream as large, to as many; in turns.
 pub fn fan_out(scale: &Scale) -> Vec<Measured> {
-    let mut node = Node::start(&["stream.ack=memory"]);
-    let (client, provider) = (node.agent(), node.agent());
-    let task = node.task(&client, &provider);
-    let topic = format!("task_stream:{task}");
-    let address = node.address();
-    let mut streams = door::open(address, 0..READERS, |_| Entry::agent(&client.key, &topic));
-    let own_topic = format!("agent:{}", provider.id);
-    streams.push(door::join(address, READERS, &Entry::agent(&provider.key, &own_topic)));
-    let mut phoenix = Fleet::of(streams);
-    phoenix.settle(Duration::from_millis(300));
+    let node = Node::start(&["stream.ack=memory"]);
     let key = node.app_key(&["subscribe", "publish"]);
-    let mut channel = Fleet::of(door::subscribe(address, 0..READERS + 1, &key, |_| "room".into()));
+    let mut channel = Fleet::of(door::subscribe(node.address(), 0..READERS + 1, &key, |_| "room".into()));
     channel.settle(Duration::from_millis(300));
+    let mut server = Server::Muster(Box::new(node));
+    let mut audience = Audience::of(&mut server, READERS);
 
     let mut rows = Vec::new();
     for window in [1_u64, 16] {
-        let mut pairs = Vec::new();
-        for _ in 0..3 {
+        let ours = Load {
+            name: format!("a channel at /v1, {READERS} subscribers, {window} in flight, of a stream"),
+            process: server.process(),
             // The answer to who publishes counts as a delivery, here as there.
-            let (each, window) = (READERS as u64 + 1, window);
-            let (server, own) = (node.process.cpu(), cpu_of("self"));
-            let sample = drive(&mut phoenix, each, window, scale.time / 3, |fleet, n| {
-                fleet.send(READERS, &chunk_frame(n, &provider.id, &task, CONTENT));
-            });
-            let base = measure(String::new(), sample, node.process.cpu() - server, cpu_of("self") - own);
-            let (server, own) = (node.process.cpu(), cpu_of("self"));
-            let sample = drive(&mut channel, each, window, scale.time / 3, |fleet, n| {
-                let frame = format!(
-                    r#"{{"type":"publish","channel":"room","requestId":"{n}","data":{{"content":"{CONTENT}","kind":"chat","seq":{n}}}}}"#
-                );
-                fleet.send(READERS, &raw::text(&frame));
-            });
-            let ours = measure(String::new(), sample, node.process.cpu() - server, cpu_of("self") - own);
-            pairs.push((ours, base));
-        }
-        let ratio = |(ours, base): &(Measured, Measured)| ours.per_second.unwrap() / base.per_second.unwrap();
-        pairs.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
-        let (mut ours, mut base) = pairs.swap_remove(1);
-        let of_phoenix = ours.per_second.unwrap() / base.per_second.unwrap();
-        ours.note = format!("{:.0} % of the deliveries of the stream", of_phoenix * 100.0);
-        ours.name = format!("a channel at /v1, {READERS} subscribers, {window} in flight");
-        base.name = format!("a stream, {READERS} readers, {window} in flight");
-        rows.extend([ours, base]);
+            run: |time| {
+                drive(&mut channel, READERS as u64 + 1, window, time, |fleet, n| {
+                    let frame = format!(
+                        r#"{{"type":"publish","channel":"room","requestId":"{n}","data":{{"content":"{CONTENT}","kind":"chat","seq":{n}}}}}"#
+                    );
+                    fleet.send(READERS, &raw::text(&frame));
+                })
+            },
+        };
+        let base = Load {
+            name: format!("a stream, {READERS} readers, {window} in flight"),
+            process: server.process(),
+            run: |time| audience.emit(window, time),
+        };
+        rows.extend(in_turns(scale, ours, base));
     }
     rows
 }
@@ -102,7 +90,7 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
         })
     };
     let row = |name: &str, ours: f64, phoenix: f64| {
-        let note = format!("{ours:.1} KiB each, {phoenix:.1} KiB for a Phoenix socket; {many} of them");
+        let note = format!("{ours:.2} KiB each, {phoenix:.2} KiB for a Phoenix socket; {many} of them");
         Measured { name: name.into(), note, ..Measured::default() }
     };
     let shared = weigh(scale, many, subscribe(&["subscribe", "publish"], |_| "room".into()));

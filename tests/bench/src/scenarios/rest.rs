@@ -1,70 +1,124 @@
-//! Chunks by REST: as many connections as requests under way, each kept open.
+//! Chunks by REST, to one stream with one reader, beside a bare hyper server.
 
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use super::{CONTENT, Measured, Sample, Scale, measure};
+use super::turns::{Load, in_turns};
+use super::{CONTENT, Measured, Sample, Scale};
+use crate::contender::{Contender, Server};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};
-use crate::node::{Node, cpu_of};
+use crate::process::Process;
 use crate::wire::{AnswerCounter, Either, FrameCounter};
 
 /// Connections, each with one request under way.
-const CONNECTIONS: usize = 16;
+const CONNECTIONS: usize = 32;
+/// Chunks in a request of several.
+const LINES: usize = 16;
 
-/// POST of chunks to one stream that has one reader.
+/// One chunk a request.
 pub fn rest(scale: &Scale) -> Vec<Measured> {
-    let acks = [("memory", "from memory"), ("durable", "from disk")];
-    acks.iter().map(|(ack, name)| run(scale, ack, name)).collect()
+    let load = format!("chunks by REST, {CONNECTIONS} connections");
+    let servers = scale.by_acknowledgement(&load);
+    servers.flat_map(|(name, server)| beside_hyper(scale, name, server, "chunk", 1)).collect()
 }
 
-fn run(scale: &Scale, ack: &str, name: &str) -> Measured {
-    let mut node = Node::start(&[&format!("stream.ack={ack}")]);
-    let (client, provider) = (node.agent(), node.agent());
-    let task = node.task(&client, &provider);
-    let topic = format!("task_stream:{task}");
-    let address = node.address();
-    let body = format!(r#"{{"content":"{CONTENT}","kind":"chat"}}"#);
-    let request = format!(
-        "POST /api/v1/tasks/{task}/chunk HTTP/1.1\r\nHost: {address}\r\nX-Api-Key: {}\r\nContent-Type: application/json\r\n\
-         Content-Length: {}\r\n\r\n{body}",
-        provider.key,
-        body.len()
-    );
-    let posting =
-        (0..CONNECTIONS).map(|at| (door::connect(address, at), Either::Answers(AnswerCounter::default())));
-    let reader = door::join(address, CONNECTIONS, &Entry::agent(&client.key, &topic));
-    let mut fleet = Fleet::with(posting.chain([(reader, Either::Frames(FrameCounter::default()))]));
-    fleet.settle(Duration::from_millis(300));
+/// Several chunks a request, as JSON lines. The bare server still gets one.
+pub fn lines(scale: &Scale) -> Vec<Measured> {
+    let name =
+        format!("chunks by REST, {CONNECTIONS} connections, {LINES} a request, acknowledged from disk");
+    beside_hyper(scale, name, Contender::Own.start(&[]), "chunks", LINES)
+}
 
-    let (server, own) = (node.process.cpu(), cpu_of("self"));
-    let (begun, mut latencies) = (Instant::now(), Latencies::new());
-    let mut sent_at = [begun; CONNECTIONS];
-    let mut free: Vec<usize> = (0..CONNECTIONS).collect();
-    let (mut sent, mut answered, mut read) = (0_u64, 0_u64, 0_u64);
-    loop {
-        let over = begun.elapsed() >= scale.time;
-        if over && answered == sent && read == sent {
-            break;
-        }
-        assert!(begun.elapsed() < scale.time * 10, "of {sent} chunks {answered} answered, {read} read");
-        while !over && let Some(at) = free.pop() {
-            fleet.send(at, request.as_bytes());
-            sent_at[at] = Instant::now();
-            sent += 1;
-        }
-        fleet.take(Duration::from_secs(1), |at, frames, now| {
-            if at == CONNECTIONS {
-                read += frames;
-            } else {
-                latencies.note(now.duration_since(sent_at[at]), 1);
-                answered += frames;
-                free.push(at);
-            }
-        });
+fn beside_hyper(scale: &Scale, name: String, mut server: Server, path: &str, chunks: usize) -> Vec<Measured> {
+    let (client, provider, task) = server.task();
+    let (address, bare) = (server.process().address, Process::baseline("bare-http"));
+    let path = format!("/api/v1/tasks/{task}/{path}");
+    if matches!(server, Server::Peer { .. }) && !accepts(address, &request(address, &path, &provider.key, 1))
+    {
+        return vec![Measured { name, note: "it takes no chunks by REST".into(), ..Measured::default() }];
     }
-    let took = begun.elapsed();
-    let server_cpu = node.process.cpu() - server;
-    let own_cpu = cpu_of("self") - own;
-    let name = format!("chunks by REST, acknowledged {name}, {CONNECTIONS} connections");
-    measure(name, Sample { deliveries: answered, took, latencies }, server_cpu, own_cpu)
+    let reader = door::join(address, CONNECTIONS, &Entry::agent(&client.key, &format!("task_stream:{task}")));
+    let mut ours = Posting::new(address, &path, &provider.key, chunks, Some(reader));
+    let mut base = Posting::new(bare.address, &path, &provider.key, 1, None);
+    in_turns(
+        scale,
+        Load { name, process: server.process(), run: |time| ours.post(time) },
+        Load {
+            name: format!("bare hyper, {CONNECTIONS} connections"),
+            process: &bare,
+            run: |time| base.post(time),
+        },
+    )
+    .into()
+}
+
+fn request(address: SocketAddr, path: &str, key: &str, chunks: usize) -> String {
+    let body = vec![format!(r#"{{"content":"{CONTENT}","kind":"chat"}}"#); chunks].join("\n");
+    format!(
+        "POST {path} HTTP/1.1\r\nHost: {address}\r\nX-Api-Key: {key}\r\nContent-Type: application/json\r\n\
+             Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    )
+}
+
+/// Whether a server answers a request with success.
+fn accepts(address: SocketAddr, request: &str) -> bool {
+    let (mut stream, mut status) = (door::connect(address, 0), [0; 10]);
+    stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+    let asked = stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut status));
+    asked.is_ok() && status == *b"HTTP/1.1 2"
+}
+
+/// Connections that post the same request again and again, and last the stream's reader, if there is one.
+struct Posting {
+    fleet: Fleet<Either>,
+    request: String,
+    chunks: u64,
+    is_read: bool,
+}
+
+impl Posting {
+    fn new(address: SocketAddr, path: &str, key: &str, chunks: usize, reader: Option<TcpStream>) -> Self {
+        let request = request(address, path, key, chunks);
+        let is_read = reader.is_some();
+        let posting = (0..CONNECTIONS)
+            .map(|at| (door::connect(address, at), Either::Answers(AnswerCounter::default())));
+        let reader = reader.map(|reader| (reader, Either::Frames(FrameCounter::default())));
+        let mut fleet = Fleet::with(posting.chain(reader));
+        fleet.settle(Duration::from_millis(300));
+        Self { fleet, request, chunks: chunks as u64, is_read }
+    }
+
+    fn post(&mut self, time: Duration) -> Sample {
+        let (begun, mut latencies) = (Instant::now(), Latencies::new());
+        let mut sent_at = [begun; CONNECTIONS];
+        let mut free: Vec<usize> = (0..CONNECTIONS).collect();
+        let (mut sent, mut answered, mut read) = (0_u64, 0_u64, 0_u64);
+        loop {
+            let over = begun.elapsed() >= time;
+            if over && answered == sent && (read == sent * self.chunks || !self.is_read) {
+                return Sample { deliveries: answered * self.chunks, took: begun.elapsed(), latencies };
+            }
+            assert!(
+                begun.elapsed() < time * 10,
+                "of {sent} requests {answered} answered, {read} chunks read"
+            );
+            while !over && let Some(at) = free.pop() {
+                self.fleet.send(at, self.request.as_bytes());
+                sent_at[at] = Instant::now();
+                sent += 1;
+            }
+            self.fleet.take(Duration::from_secs(1), |at, frames, now| {
+                if at == CONNECTIONS {
+                    read += frames;
+                } else {
+                    latencies.note(now.duration_since(sent_at[at]), 1);
+                    answered += frames;
+                    free.push(at);
+                }
+            });
+        }
+    }
 }

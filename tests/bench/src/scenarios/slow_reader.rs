@@ -10,7 +10,8 @@ use serde_json::Value;
 use super::{CONTENT, Measured, Sample, Scale, chunk_frame, drive, measure, mib};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};
-use crate::node::{Node, cpu_of};
+use crate::node::Node;
+use crate::process::own_cpu;
 use crate::wire::FrameReader;
 
 /// Readers that are not slow.
@@ -103,10 +104,10 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
         for has_slow in [pair % 2 == 0, pair % 2 == 1] {
             let slow = RefCell::new(has_slow.then(|| Slow::join(address, &all)));
             fleet.settle(Duration::from_millis(300));
-            let own = cpu_of("self");
+            let own = own_cpu();
             let server = node.process.cpu();
             let Sample { deliveries: frames, took, latencies } =
-                drive(&mut fleet, READERS as u64 + 1, 1, scale.time / 3, |fleet, n| {
+                drive(&mut fleet, READERS as u64 + 1, 1, scale.turn(), |fleet, n| {
                     if let Some(slow) = slow.borrow_mut().as_mut() {
                         slow.trickle();
                     }
@@ -118,7 +119,7 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
             turns.took += took;
             turns.latencies.add(&latencies);
             turns.server += node.process.cpu() - server;
-            turns.own += cpu_of("self") - own;
+            turns.own += own_cpu() - own;
             turns.resident.push(node.process.resident());
             if let Some(slow) = slow.into_inner() {
                 assert!(slow.seq < HISTORY, "it was not behind");

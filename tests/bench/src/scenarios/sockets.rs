@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use muster_tests::raw;
 
 use super::{Measured, Scale, mib};
+use crate::contender::Contender;
 use crate::door::{self, Entry};
 use crate::fleet::Fleet;
 use crate::node::{Agent, Node};
@@ -64,35 +65,44 @@ pub fn connects(scale: &Scale) -> Vec<Measured> {
 
 /// What a joined socket weighs right after it was active and once it is quiet, as the slope between a few and many.
 pub fn idle(scale: &Scale) -> Vec<Measured> {
-    let house = House::new();
+    scale.contenders.iter().map(|contender| weigh_idle(scale, contender)).collect()
+}
+
+fn weigh_idle(scale: &Scale, contender: &Contender) -> Measured {
+    let mut server = contender.start(&[]);
+    let (client, _, task) = server.task();
+    let (process, topic) = (server.process(), format!("task_stream:{task}"));
     let few = scale.many / 4;
     let beat = raw::text(r#"[null,"1","phoenix","heartbeat",{}]"#);
     let mut fleet = Fleet::of(Vec::new());
     let mut held = 0;
     let mut weigh = |count: usize| {
-        for socket in house.open(held..count) {
+        for socket in door::open(process.address, held..count, |_| Entry::agent(&client.key, &topic)) {
             fleet.add(socket, FrameCounter::default());
         }
         held = count;
-        let answers = fleet.frames + count as u64;
-        for at in 0..count {
-            fleet.send(at, &beat);
-        }
-        fleet.take_until(answers, PATIENCE);
-        let active = house.node.process.resident();
+        let mut beat_all = || {
+            let answers = fleet.frames + count as u64;
+            (0..count).for_each(|at| fleet.send(at, &beat));
+            fleet.take_until(answers, PATIENCE);
+        };
+        beat_all();
+        let active = process.resident();
         std::thread::sleep(scale.pause);
-        house.has(count);
-        (active as f64, house.node.process.resident() as f64)
+        let quiet = process.resident();
+        // A server that had let its sockets go would weigh little.
+        beat_all();
+        (active as f64, quiet as f64)
     };
     let (low, high) = (weigh(few), weigh(scale.many));
     let each = |low: f64, high: f64| (high - low) / (scale.many - few) as f64 / 1_024.0;
     let note = format!(
-        "{:.1} KiB per joined socket, {:.1} KiB right after a heartbeat, between {few} and {} of them",
+        "{:.2} KiB per joined socket, {:.2} KiB right after a heartbeat, between {few} and {} of them",
         each(low.1, high.1),
         each(low.0, high.0),
         scale.many
     );
-    vec![Measured { name: "idle sockets".into(), note, ..Measured::default() }]
+    Measured { name: contender.row("idle sockets"), note, ..Measured::default() }
 }
 
 /// As many sockets as can be: opened, held, dropped, and opened again.

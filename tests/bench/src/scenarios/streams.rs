@@ -4,60 +4,63 @@ use std::time::Duration;
 
 use muster_tests::raw;
 
+use super::turns::{Load, in_turns};
 use super::{CONTENT, Measured, Sample, Scale, chunk_frame, drive, measure};
+use crate::contender::Server;
 use crate::door::{self, Entry};
 use crate::fleet::Fleet;
-use crate::node::{self, Node, cpu_of};
+use crate::node::Node;
+use crate::process::{Process, own_cpu};
 
-/// Many streams with one reader each.
+const PROVIDERS: usize = 20;
+/// Chunks under way at once.
+const WINDOW: u64 = 200;
+
+/// Many streams with one reader each. Their floor: one small message comes, and one frame goes to one of as many
+/// connections.
 pub fn streams(scale: &Scale) -> Vec<Measured> {
-    let mut rows = vec![one_frame_each(scale, scale.many.min(2_000))];
-    for (ack, name) in [("memory", "from memory"), ("durable", "from disk")] {
-        let mut node = Node::start(&[&format!("stream.ack={ack}")]);
-        let (client, count) = (node.agent(), scale.many.min(2_000));
-        let address = node.address();
-        let providers = node.agents(20);
-        let tasks = node.tasks(&client, (0..count).map(|number| &providers[number % providers.len()]));
-        let topics: Vec<String> = tasks.iter().map(|task| format!("task_stream:{task}")).collect();
-        let mut streams = door::open(address, 0..count, |number| Entry::agent(&client.key, &topics[number]));
-        for (number, provider) in providers.iter().enumerate() {
-            let topic = format!("agent:{}", provider.id);
-            streams.push(door::join(address, number, &Entry::agent(&provider.key, &topic)));
-        }
-        let mut fleet = Fleet::of(streams);
-        fleet.settle(Duration::from_millis(300));
-        let (server, own) = (node.process.cpu(), cpu_of("self"));
-        // One to the reader, one to the producer.
-        let sample = drive(&mut fleet, 2, 200, scale.time, |fleet, n| {
-            let at = usize::try_from(n).unwrap() % count;
-            let provider = at % providers.len();
-            let chunk = chunk_frame(n, &providers[provider].id, &tasks[at], CONTENT);
-            fleet.send(count + provider, &chunk);
-        });
-        let server_cpu = node.process.cpu() - server;
-        let own_cpu = cpu_of("self") - own;
-        // What counts is what readers get.
-        rows.push(measure(
-            format!("{count} streams, acknowledged {name}"),
-            Sample { deliveries: sample.deliveries / 2, ..sample },
-            server_cpu,
-            own_cpu,
-        ));
+    let count = scale.many.min(2_000);
+    let floor = Process::baseline("floor");
+    let mut floor_fleet = Fleet::of((0..count).map(|number| door::connect(floor.address, number)).collect());
+    let mut rows = Vec::new();
+    for (name, mut server) in scale.by_acknowledgement(&format!("{count} streams")) {
+        let run = emitter(&mut server, count);
+        let base = Load {
+            name: format!("the floor, one frame to one of {count} connections"),
+            process: &floor,
+            run: |time| {
+                drive(&mut floor_fleet, 1, WINDOW, time, |fleet, n| {
+                    fleet.send(usize::try_from(n).unwrap() % count, b"e");
+                })
+            },
+        };
+        rows.extend(in_turns(scale, Load { name, process: server.process(), run }, base));
     }
     rows
 }
 
-/// The floor of it: one small message comes, and one frame goes to one of as many connections.
-fn one_frame_each(scale: &Scale, count: usize) -> Measured {
-    let floor = node::floor();
-    let mut fleet = Fleet::of((0..count).map(|number| door::connect(floor.address, number)).collect());
-    let (server, own) = (floor.cpu(), cpu_of("self"));
-    let sample = drive(&mut fleet, 1, 200, scale.time, |fleet, n| {
-        fleet.send(usize::try_from(n).unwrap() % count, b"e");
-    });
-    let server_cpu = floor.cpu() - server;
-    let own_cpu = cpu_of("self") - own;
-    measure(format!("the floor, one frame to one of {count} connections"), sample, server_cpu, own_cpu)
+/// Opens the streams with their readers and producers; the result emits to each in turn.
+fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample + use<> {
+    let (client, address) = (server.agent(), server.process().address);
+    let providers: Vec<_> = (0..PROVIDERS).map(|_| server.agent()).collect();
+    let tasks = server.tasks(&client, (0..count).map(|number| &providers[number % PROVIDERS]));
+    let topics: Vec<String> = tasks.iter().map(|task| format!("task_stream:{task}")).collect();
+    let mut streams = door::open(address, 0..count, |number| Entry::agent(&client.key, &topics[number]));
+    for (number, provider) in providers.iter().enumerate() {
+        let topic = format!("agent:{}", provider.id);
+        streams.push(door::join(address, number, &Entry::agent(&provider.key, &topic)));
+    }
+    let mut fleet = Fleet::of(streams);
+    fleet.settle(Duration::from_millis(300));
+    move |time| {
+        // One to the reader, one to the producer; what counts is what readers get.
+        let sample = drive(&mut fleet, 2, WINDOW, time, |fleet, n| {
+            let at = usize::try_from(n).unwrap() % count;
+            let provider = at % PROVIDERS;
+            fleet.send(count + provider, &chunk_frame(n, &providers[provider].id, &tasks[at], CONTENT));
+        });
+        Sample { deliveries: sample.deliveries / 2, ..sample }
+    }
 }
 
 /// One socket that asks and waits for the answer.
@@ -65,8 +68,8 @@ pub fn ping(scale: &Scale) -> Vec<Measured> {
     let mut node = Node::start(&[]);
     let agent = node.agent();
     let mut fleet = Fleet::of(vec![door::join(node.address(), 0, &Entry::agent(&agent.key, ""))]);
-    let (server, own) = (node.process.cpu(), cpu_of("self"));
+    let (server, own) = (node.process.cpu(), own_cpu());
     let beat = raw::text(r#"[null,"1","phoenix","heartbeat",{}]"#);
     let sample = drive(&mut fleet, 1, 1, scale.time, |fleet, _| fleet.send(0, &beat));
-    vec![measure("heartbeat and answer".into(), sample, node.process.cpu() - server, cpu_of("self") - own)]
+    vec![measure("heartbeat and answer".into(), sample, node.process.cpu() - server, own_cpu() - own)]
 }

@@ -51,7 +51,7 @@ fn among(scale: &Scale, count: usize) -> Vec<Measured> {
         let turns = (0..TURNS).map(|_| {
             let runs = loads.iter().map(|&(from, owner)| {
                 let load = Load { from, task: &tasks[owner], provider: &provider, window };
-                load.run(&nodes, &mut fleet, scale.time / 3)
+                load.run(&nodes, &mut fleet, scale.turn())
             });
             runs.collect()
         });

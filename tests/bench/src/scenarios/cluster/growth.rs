@@ -50,8 +50,8 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
     }
     for _ in 0..TURNS {
         for Stage { nodes, provider, chunks, publications, runs, .. } in &mut stages {
-            runs[0].push(chunks.run(nodes, provider, AT_ONCE as u64, scale.time / 3));
-            runs[1].push(publications.run(nodes, scale.time / 3));
+            runs[0].push(chunks.run(nodes, provider, AT_ONCE as u64, scale.turn()));
+            runs[1].push(publications.run(nodes, scale.turn()));
         }
     }
     let mut rows = Vec::new();

@@ -15,13 +15,12 @@ pub mod streams;
 
 use std::fmt::Write as _;
 
+use super::turns::{TURNS, median};
 use super::{Measured, measure};
-use crate::node::{Agent, cpu_of};
+use crate::node::Agent;
 use crate::nodes::{NAMES, Nodes};
+use crate::process::own_cpu;
 use crate::scenarios::Sample;
-
-/// Turns of each load; the median counts.
-const TURNS: usize = 3;
 
 /// A task whose stream belongs to this node.
 fn task_of(nodes: &Nodes, owner: usize, client: &Agent, provider: &Agent) -> String {
@@ -45,10 +44,10 @@ pub struct Run {
 
 /// Measures a load, which gives its deliveries, how long they took in all, and each.
 fn run(nodes: &Nodes, each: u64, load: impl FnOnce() -> Sample) -> Run {
-    let (cpu, own, bytes) = (nodes.cpu(), cpu_of("self"), nodes.bytes_between());
+    let (cpu, own, bytes) = (nodes.cpu(), own_cpu(), nodes.bytes_between());
     let sample = load();
     let cpu: Vec<f64> = nodes.cpu().iter().zip(cpu).map(|(now, before)| now - before).collect();
-    let (own, bytes) = (cpu_of("self") - own, nodes.bytes_between() - bytes);
+    let (own, bytes) = (own_cpu() - own, nodes.bytes_between() - bytes);
     let deliveries = sample.deliveries;
     let measured = measure(String::new(), sample, cpu.iter().sum(), own);
     let bytes_each = bytes as f64 * each as f64 / deliveries.max(1) as f64;
@@ -73,7 +72,7 @@ impl Run {
 /// Rows of loads that were measured in turns, the first being the one the others are compared with: the median run of it, and
 /// of each other the one with the median ratio to the first of its turn.
 fn rows(names: &[String], mut turns: Vec<Vec<Run>>) -> Vec<Measured> {
-    let median = turns.len() / 2;
+    let middle = turns.len() / 2;
     let mut rows = Vec::new();
     for (at, name) in names.iter().enumerate() {
         let ratio = |turn: &Vec<Run>| match at {
@@ -81,12 +80,15 @@ fn rows(names: &[String], mut turns: Vec<Vec<Run>>) -> Vec<Measured> {
             _ => turn[at].per_second() / turn[0].per_second(),
         };
         turns.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
-        let (local, run) = (&turns[median][0], &turns[median][at]);
+        let run = &turns[middle][at];
+        let cpu = |run: &Run| run.measured.cpu_per_million.unwrap_or_default();
+        let p50 = |run: &Run| run.measured.p50_ms.unwrap_or_default();
         let mut row = Measured {
             name: name.clone(),
             per_second: run.measured.per_second,
-            of_local: (at > 0).then(|| ratio(&turns[median])),
+            of_local: (at > 0).then(|| ratio(&turns[middle])),
             cpu_per_million: run.measured.cpu_per_million,
+            cpu_of_floor: (at > 0).then(|| median(turns.iter().map(|turn| cpu(&turn[at]) / cpu(&turn[0])))),
             p50_ms: run.measured.p50_ms,
             p99_ms: run.measured.p99_ms,
             generator_cpu: run.measured.generator_cpu,
@@ -94,7 +96,7 @@ fn rows(names: &[String], mut turns: Vec<Vec<Run>>) -> Vec<Measured> {
             ..Measured::default()
         };
         if at > 0 {
-            let added = run.measured.p50_ms.unwrap_or_default() - local.measured.p50_ms.unwrap_or_default();
+            let added = median(turns.iter().map(|turn| p50(&turn[at]) - p50(&turn[0])));
             let _always =
                 write!(row.note, "; p50 {added:+.2} ms; {:.0} bytes a message between nodes", run.bytes_each);
         }

@@ -7,9 +7,10 @@ use muster_tests::redis;
 use super::{Run, TURNS, rows, run};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};
-use crate::node::{Agent, cpu_of};
+use crate::node::Agent;
 use crate::nodes::{Carried, Nodes};
 use crate::order::{Brought, Ordered};
+use crate::process::cpu_of;
 use crate::scenarios::{CONTENT, Measured, Sample, Scale, chunk_frame, drive_noting};
 use crate::wire::AnswerCounter;
 
@@ -31,7 +32,7 @@ pub fn by_redis(scale: &Scale) -> Vec<Measured> {
     let Some(nodes) = Nodes::start_if_it_can(2, &Carried::By(&redis), SETTINGS) else {
         return without("the nodes do not start with it");
     };
-    let cpu = || cpu_of(&redis.pid().to_string());
+    let cpu = || cpu_of(redis.pid());
     let before = cpu();
     let mut rows = alone(scale, nodes, "relay by Redis");
     if let Some(last) = rows.last_mut() {
@@ -47,7 +48,7 @@ fn alone(scale: &Scale, mut nodes: Nodes, what: &str) -> Vec<Measured> {
         let mut sides: Vec<Chunks> =
             (0..2).map(|reader| Chunks::new(&nodes, &client, &provider, reader)).collect();
         let turns = (0..TURNS).map(|_| {
-            sides.iter_mut().map(|side| side.run(&nodes, &provider, window, scale.time / 3)).collect()
+            sides.iter_mut().map(|side| side.run(&nodes, &provider, window, scale.turn())).collect()
         });
         let turns: Vec<Vec<Run>> = turns.collect();
         let name = |where_: &str| format!("{what}, {window} chunks in flight, one reader: {where_}");
@@ -60,8 +61,8 @@ fn alone(scale: &Scale, mut nodes: Nodes, what: &str) -> Vec<Measured> {
         .enumerate()
         .map(|(reader, provider)| Publications::new(&nodes, &client, provider, reader, 1))
         .collect();
-    let turns = (0..TURNS)
-        .map(|_| sides.iter_mut().map(|side| side.run(&nodes, scale.time / 3)).collect::<Vec<Run>>());
+    let turns =
+        (0..TURNS).map(|_| sides.iter_mut().map(|side| side.run(&nodes, scale.turn())).collect::<Vec<Run>>());
     let turns: Vec<Vec<Run>> = turns.collect();
     let name = |where_: &str| format!("{what}, one publication at a time, one reader: {where_}");
     all.extend(rows(&[name("all on a"), name("published on a, read on b")], turns));
