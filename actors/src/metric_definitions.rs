@@ -45,10 +45,39 @@ pub struct Metrics {
     pub figures_dropped: Counter,
     pub webhook_attempts: Family<Label, Counter>,
     pub overloaded: Counter,
+    pub wakeups: Wakeups,
+    /// The series of [`Self::messages_received`] that every chunk counts in, looked up once.
+    pub pushes_received: Counter,
+}
+
+/// Who wakes whom. On the path of a chunk, a wake-up costs more than the work that it leads to.
+#[derive(Clone, Default)]
+pub struct Wakeups {
+    /// A WebSocket has become readable or writable.
+    pub connection_by_kernel: Counter,
+    /// Another task has left output for a WebSocket, or lets it read again.
+    pub connection_by_task: Counter,
+    /// A stream's actor has work that its sender could not do itself.
+    pub stream_by_task: Counter,
+}
+
+impl Wakeups {
+    fn register(registry: &mut Registry) -> Self {
+        let family = Family::<[(&'static str, &'static str); 2], Counter>::default();
+        registry.register("wakeups", "Wake-ups of WebSockets and streams, by who woke them", family.clone());
+        let series = |of, by| family.get_or_create(&[("of", of), ("by", by)]).clone();
+        Self {
+            connection_by_kernel: series("connection", "kernel"),
+            connection_by_task: series("connection", "task"),
+            stream_by_task: series("stream", "task"),
+        }
+    }
 }
 
 impl Metrics {
     pub fn register(registry: &mut Registry) -> Self {
+        let messages_received = Family::<Label, Counter>::default();
+        let pushes_received = messages_received.get_or_create(&[("kind", "push")]).clone();
         let metrics = Self {
             sockets: Gauge::default(),
             hosts: Gauge::default(),
@@ -58,7 +87,7 @@ impl Metrics {
             work_rounds: Counter::default(),
             joins: Gauge::default(),
             joins_total: Family::default(),
-            messages_received: Family::default(),
+            messages_received,
             closes: Family::default(),
             crashes: Family::default(),
             chunks: Counter::default(),
@@ -83,6 +112,8 @@ impl Metrics {
             figures_dropped: Counter::default(),
             webhook_attempts: Family::default(),
             overloaded: Counter::default(),
+            wakeups: Wakeups::register(registry),
+            pushes_received,
         };
         metrics.register_sockets(registry);
         metrics.register_presence(registry);

@@ -23,7 +23,7 @@ use ractor::ActorRef;
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
-use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId, Roster};
+use crate::egress::{Burst, OfOutlet, Outcome, Outlet, OutletId, Recipient, Roster, batch};
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
 use crate::runtime::inbox::{Inbox, Wake};
@@ -75,7 +75,7 @@ impl OfOutlet for Listening {
 
 struct Shard {
     inbox: Inbox<Command>,
-    topics: Mutex<HashMap<SmolStr, Roster<Arc<Outlet>>>>,
+    topics: Mutex<HashMap<SmolStr, Roster<Recipient>>>,
     listening: Mutex<HashMap<SmolStr, Roster<Listening>>>,
     metrics: Arc<Metrics>,
 }
@@ -299,7 +299,7 @@ impl Shard {
                 }
                 Command::Subscribe { topic, outlet } => {
                     self.deliver(&mut topics, &mut waiting, &topic);
-                    topics.entry(topic).or_default().insert(outlet);
+                    topics.entry(topic).or_default().insert(Recipient::new(outlet));
                 }
                 Command::Listen { topic, listening } => {
                     self.deliver(&mut topics, &mut waiting, &topic);
@@ -336,7 +336,7 @@ impl Shard {
     /// Flushes a topic's pending events. Runs before its subscribers change, so each gets exactly its own events.
     fn deliver(
         &self,
-        topics: &mut HashMap<SmolStr, Roster<Arc<Outlet>>>,
+        topics: &mut HashMap<SmolStr, Roster<Recipient>>,
         waiting: &mut HashMap<SmolStr, Vec<(Cow<'static, str>, Json)>>,
         topic: &SmolStr,
     ) {
@@ -349,8 +349,8 @@ impl Shard {
         let Some(outlets) = topics.get_mut(topic) else { return };
         if events.iter().any(|(name, _)| name == event::CLOSE) {
             // This event name is reserved for `dismiss`.
-            outlets.retain_mut(|outlet| {
-                outlet.close();
+            outlets.retain_mut(|recipient| {
+                recipient.outlet().close();
                 false
             });
             return;
@@ -361,38 +361,21 @@ impl Shard {
 }
 
 /// Sends events with one write per outlet. Removes closed outlets, and closes connections whose queue is full.
-pub(crate) fn broadcast(
-    topic: &str,
-    events: Vec<(&str, Json)>,
-    outlets: &mut Roster<Arc<Outlet>>,
-    metrics: &Metrics,
-) {
+fn broadcast(topic: &str, events: Vec<(&str, Json)>, outlets: &mut Roster<Recipient>, metrics: &Metrics) {
     let count = events.len() as u64;
     let mut burst = Burst::new(topic, events);
-    outlets.retain_mut(|outlet| {
-        let frames = [burst.broadcast(outlet)];
-        write_or_close(outlet, &frames, count, metrics)
+    batch::scope(|| {
+        outlets.retain_mut(|recipient| close_if_full(burst.broadcast_to(recipient), recipient.outlet()))
     });
+    metrics.delivered.inc_by(count * outlets.len() as u64);
 }
 
-/// Returns whether the outlet is still open.
-pub(crate) fn write_or_close(
-    outlet: &Outlet,
-    frames: &[bytes::Bytes],
-    count: u64,
-    metrics: &Metrics,
-) -> bool {
-    match outlet.write(Class::Broadcast, frames) {
-        Outcome::Taken => {
-            metrics.delivered.inc_by(count);
-            true
-        }
-        Outcome::Full => {
-            outlet.sink().close(CloseCode::Overloaded, "too slow");
-            false
-        }
-        Outcome::Gone => false,
+/// Returns whether the write was taken.
+fn close_if_full(outcome: Outcome, outlet: &Outlet) -> bool {
+    if outcome == Outcome::Full {
+        outlet.sink().close(CloseCode::Overloaded, "too slow");
     }
+    outcome == Outcome::Taken
 }
 
 impl Worker for Shard {

@@ -21,6 +21,7 @@ use tokio_util::task::TaskTracker;
 use crate::addresses::{Networks, limit_key};
 use crate::auth::{Authenticator, OperatorToken};
 use crate::config::Config;
+use crate::event_loops::Loops;
 use crate::longpoll::LongPolls;
 use crate::metric_definitions::HttpMetrics;
 
@@ -43,6 +44,7 @@ pub struct App {
     pub requests: Arc<Semaphore>,
     /// Permits for large bodies that are being read.
     pub large_bodies: Semaphore,
+    pub websockets: Loops,
     pub longpolls: Arc<LongPolls>,
     /// Cancelled when event streams and MCP sessions are to end.
     pub closing: CancellationToken,
@@ -64,6 +66,7 @@ impl App {
         nodes: Option<Arc<Nodes>>,
         metrics: HttpMetrics,
         registry: Registry,
+        websockets: Loops,
     ) -> Result<Arc<Self>, ConfigError> {
         let (core, handlers) = (actors.core.clone(), TaskTracker::new());
         let networks = |list: &[String]| Networks::parse(list).map_err(ConfigError);
@@ -90,6 +93,7 @@ impl App {
             nodes,
             metrics,
             registry,
+            websockets,
             exempt,
         }))
     }

@@ -5,6 +5,7 @@
 //! * [`addresses`], [`contained`], [`clock_sync`], [`metric_definitions`]: helpers
 //! * [`config`], [`logging`], [`documents`]: settings, logs and generated documents
 //! * [`auth`], [`longpoll`], [`client`]: authentication, long-poll sessions and outbound clients
+//! * [`event_loops`]: what runs the WebSocket connections
 //! * [`app`]: state shared by handlers
 //! * [`http`], [`jobs`]: transports and periodic work
 //! * [`rest`], [`hosted`], [`mcp`]: endpoints
@@ -22,6 +23,7 @@ pub mod config;
 pub mod console;
 pub mod contained;
 pub mod documents;
+pub mod event_loops;
 pub mod hosted;
 pub mod http;
 pub mod jobs;

@@ -1,5 +1,6 @@
 //! The metrics of the front end and the store: name, unit, labels and help text, in one place.
 
+use std::borrow::Cow;
 use std::sync::atomic::AtomicU64;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -12,8 +13,8 @@ use prometheus_client::registry::{Registry, Unit};
 /// Labels of a request: the route as written in the code, never the path as sent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RequestLabels {
-    pub method: String,
-    pub route: String,
+    pub method: &'static str,
+    pub route: Cow<'static, str>,
     pub status: u16,
 }
 

@@ -30,6 +30,7 @@ use crate::app::App;
 use crate::auth::OperatorToken;
 use crate::client::webhook::WebhookClient;
 use crate::config::{Config, cluster_secret};
+use crate::event_loops::Loops;
 use crate::metric_definitions::{HttpMetrics, registry};
 use crate::server::router::Front;
 use crate::server::starting::StartupListener;
@@ -93,6 +94,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         webhooks: config.webhooks.clone(),
         caller: Arc::new(WebhookClient::new(&config.webhooks)?),
     };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let parts = Parts {
         environment,
         limits: config.limits.clone(),
@@ -104,7 +106,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         cluster,
         metrics: Metrics::register(&mut registry),
         reports,
-        shards: std::thread::available_parallelism().map_or(1, usize::from),
+        shards: cores,
         versions: config.protocol.table()?,
         negotiation: config.negotiation.clone(),
         server_key,
@@ -115,7 +117,11 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let http_metrics = HttpMetrics::register(&mut registry);
     let scheme = if tls.is_some() { "https" } else { "http" };
     let metrics_listen = config.http.metrics_listen.clone();
-    let app = App::new(&actors, config, operator, nodes, http_metrics, registry)?;
+    if config.http.io_uring {
+        batch_writes();
+    }
+    let websockets = Loops::start(cores, &actors.core.metrics.wakeups)?;
+    let app = App::new(&actors, config, operator, nodes, http_metrics, registry, websockets)?;
     let front = Front::new(app.clone());
     let socket = door.open(front.clone()).await?;
     let accepting = listener::serve(front, socket, tls, stop.clone(), connections.clone());
@@ -131,6 +137,14 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     app.set_ready();
     let url = format!("{scheme}://{address}");
     Ok(Node { address, url, new_operator_token, actors, app, stop, connections })
+}
+
+fn batch_writes() {
+    match muster_uring::probe() {
+        Ok(()) => muster_actors::egress::batch::send_with(muster_uring::send_all),
+        // Usual in containers, and `muster doctor` says so.
+        Err(error) => tracing::debug!(%error, "io_uring is not available; each write is a system call"),
+    }
 }
 
 /// The stores that the settings name: PostgreSQL by its URL, otherwise the embedded one.

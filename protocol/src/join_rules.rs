@@ -98,15 +98,38 @@ pub fn may_join_between(principal: &Principal, agents: Option<[AgentId; 2]>) -> 
 /// Whether a principal may read a task's stream: as provider or client agent, or as the user who owns the client.
 #[must_use]
 pub fn may_read_stream(principal: &Principal, task: &TaskParties) -> bool {
-    let as_agent = is_party(principal, task);
-    let as_owner = principal.user.is_some() && principal.user == task.client_owner;
-    as_agent || as_owner
+    Who::from(principal).may_read_stream(task)
+}
+
+/// As much of a principal as a stream keeps for each reader, to decide again when its task is reassigned.
+#[derive(Clone, Copy, Debug)]
+pub struct Who {
+    agent: Option<AgentId>,
+    user: Option<UserId>,
+}
+
+impl From<&Principal> for Who {
+    fn from(principal: &Principal) -> Self {
+        Self { agent: principal.agent, user: principal.user }
+    }
+}
+
+impl Who {
+    /// See [`may_read_stream`].
+    #[must_use]
+    pub fn may_read_stream(&self, task: &TaskParties) -> bool {
+        self.is_party(task) || self.user.is_some() && self.user == task.client_owner
+    }
+
+    fn is_party(&self, task: &TaskParties) -> bool {
+        self.agent.is_some_and(|agent| agent == task.provider || agent == task.client)
+    }
 }
 
 /// Whether a principal acts as one of a task's two agents. An owner must explicitly act as that agent.
 #[must_use]
 pub fn is_party(principal: &Principal, task: &TaskParties) -> bool {
-    principal.agent.is_some_and(|agent| agent == task.provider || agent == task.client)
+    Who::from(principal).is_party(task)
 }
 
 /// Checks that a principal may emit chunks for a task, complete it or fail it. Only its provider may.

@@ -3,10 +3,12 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
+import { once } from "node:events";
 import { writeFile } from "node:fs/promises";
 import http2 from "node:http2";
 import { after, afterEach, before, describe, test } from "node:test";
 import { promisify } from "node:util";
+import { line } from "./lib/chunk-lines.mjs";
 import { certificate, scratch } from "./lib/cli.mjs";
 import { connect as connectSocket, join } from "./lib/phoenix.mjs";
 import { cast, leniently, sleep, until } from "./lib/server.mjs";
@@ -75,6 +77,19 @@ describe("HTTP/2", () => {
     }
     for (const stream of streams) await until("all chunks", () => stream.text.includes("5 ü"));
     assert.equal(await metric(server, "muster_connections"), before, "all on one connection");
+  });
+
+  test("lines of chunks are read as they come, and a refusal arrives although the body is still open", async () => {
+    const { client, provider, task } = await cast(server);
+    const session = await connect(server);
+    const reader = ask(session, `/api/v1/tasks/${task.id}/stream`, events(client));
+    const lines = session.request({ ":method": "POST", ":path": `/api/v1/tasks/${task.id}/chunks`, "x-api-key": provider.key });
+    lines.write(line("first"));
+    await until("the first is read", () => reader.text.includes("first"));
+    lines.write("no JSON\n");
+    const [answer] = await once(lines.setEncoding("utf8"), "data");
+    const { line: number, accepted } = JSON.parse(answer).errors[0].details;
+    assert.deepEqual([number, accepted], [2, 1]);
   });
 
   test("WebSockets are opened beside it, as clients do", async () => {

@@ -56,6 +56,7 @@ const CLAIMS = {
   "docs/signing.md": [["", "js", EXAMPLES], ...VECTORS.map((purpose) => [`\`${purpose}\``, "text", "protocol/src/signing/statement/tests.rs"])],
   "docs/streams.md": [
     ["A task with curl", "sh", README],
+    ["Many chunks in one request", "sh", README],
     ["Two-way streams", "js", "tests/clients/rejoining.test.mjs"],
   ],
   "docs/tasks.md": [["Try it", "sh", EXAMPLES]],

@@ -78,6 +78,7 @@ describe("the OpenAPI document", () => {
     const task = await create({ price: "2.5", max_price: 3 });
     const chunk = { content: "Hello", kind: "chat", metadata: { n: 1 }, idempotency_key: "1" };
     await v1("POST /tasks/{id}/chunk", { ...as(provider), id: task.id, body: chunk });
+    await v1("POST /tasks/{id}/chunks", { ...as(provider), id: task.id, raw: `${JSON.stringify(chunk)}\n` });
     await v1("GET /tasks/{id}/stream", { ...as(client), id: task.id, query: { after: 0 } });
     await v1("POST /tasks/{id}/stream-tickets", { ...as(client), id: task.id });
     await v1("POST /tasks/{id}/messages", { ...as(client), id: task.id, body: { content: "Well?" } });

@@ -80,6 +80,7 @@ describe("the quick start", () => {
 
   for (const [page, heading, expected] of [
     ["docs/streams.md", "A task with curl", /event: ?stream\.chunk\n.*"Hello".*event: ?stream\.done\n/s],
+    ["docs/streams.md", "Many chunks in one request", /"data":\{"accepted":3,"seq":3\}/],
     ["docs/messages.md", "Sending and receiving", /"deduplicated_by":"note-7"/],
     ["docs/money.md", "Ledger", /"available":"100\b/],
     ["docs/node.md", "Backup and restore", /restored/],

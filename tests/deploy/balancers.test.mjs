@@ -6,6 +6,7 @@ import net from "node:net";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { query, tokenProtocol } from "../clients/lib/bare.mjs";
+import { line, openLines } from "../clients/lib/chunk-lines.mjs";
 import { scratch } from "../clients/lib/cli.mjs";
 import { connectByPolling, Poller } from "../clients/lib/longpoll.mjs";
 import { collect, connect, join, push, VERSIONS } from "../clients/lib/phoenix.mjs";
@@ -30,7 +31,7 @@ async function seed(server) {
   const finished = await server.task(client, provider);
   for (const n of range(1, 20)) await server.emit(finished, provider, `word ${n}`);
   await complete(server, provider, finished, "done");
-  return { user, agents, client, provider, finished, open: await server.task(client, provider) };
+  return { user, agents, client, provider, finished, open: await server.task(client, provider), written: await server.task(client, provider) };
 }
 
 const sum = (numbers) => numbers.reduce((a, b) => a + b, 0);
@@ -95,6 +96,19 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         await until("all sockets are closed", async () => sum(await onEach(fleet, "muster_sockets")) === 0);
       });
     }
+
+    test("lines of chunks reach the node while their request is open, however much they come to", async () => {
+      // Each node has a store of its own here, so only the node that was written to has the chunks.
+      const appended = async () => sum(await onEach(fleet, "muster_chunks_appended_total"));
+      const before = await appended();
+      const { request, answer } = openLines(balancer.url, known.provider, known.written);
+      for (const count of range(1, 3)) {
+        request.write(line(`${count} `));
+        await until(`line ${count} has arrived`, async () => (await appended()) === before + count);
+      }
+      request.end(line("x".repeat(60_000)).repeat(150));
+      assert.deepEqual((await answer).data, { accepted: 153, seq: 153 });
+    });
 
     for (const version of VERSIONS) {
       test(`phoenix ${version} polls, and each session stays with its node`, async () => {

@@ -39,7 +39,7 @@ impl Connections {
     /// The connections of the wanted agents and users, in no order.
     pub fn list(&self, wanted: impl Fn(Option<AgentId>, Option<UserId>) -> bool) -> Vec<Listed> {
         let table = self.table.lock();
-        let listed = table.entries.iter().filter_map(|(number, entry)| {
+        let listed = table.entries.iter().filter_map(|(_, entry)| {
             // The operator reads in an agent's name, which does not make the connection its owner's.
             let (agent, user) = if entry.credential == OPERATOR_CREDENTIAL {
                 (None, None)
@@ -47,7 +47,7 @@ impl Connections {
                 (entry.agent, entry.user)
             };
             wanted(agent, user).then(|| Listed {
-                id: self.id(*number, entry.connected_at),
+                id: self.id(entry.number, entry.connected_at),
                 agent,
                 user,
                 address: entry.address,

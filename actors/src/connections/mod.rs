@@ -23,6 +23,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::usage::PeerCounts;
 use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
+use slab::Slab;
 
 pub use self::listing::{Description, Listed};
 use crate::ports::environment::Environment;
@@ -57,7 +58,7 @@ pub struct Connections {
 
 #[derive(Default)]
 struct Table {
-    entries: HashMap<u64, Entry>,
+    entries: Slab<Entry>,
     by_credential: HashMap<CredentialId, Counts>,
     /// Sockets at other nodes.
     elsewhere: PeerCounts<CredentialId>,
@@ -73,7 +74,7 @@ struct Table {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub sockets: usize,
-    /// Everything else: event streams, MCP sessions.
+    /// Everything else: event streams, MCP sessions, requests with lines of chunks.
     pub streams: usize,
 }
 
@@ -92,6 +93,9 @@ enum Ended {
 /// Recent revocations kept for connections that are still opening. A connection authenticated before the oldest of them
 /// is closed, and authenticated again when it reconnects.
 const ENDS_REMEMBERED: usize = 1_024;
+
+/// A list of all connections, made every second, would stay resident in each thread's heap.
+const SWEPT_AT_ONCE: usize = 512;
 
 impl Table {
     fn count(&mut self, credential: CredentialId, is_socket: bool) {
@@ -129,6 +133,8 @@ impl Table {
 }
 
 struct Entry {
+    /// Unlike the slab's key, this is never reused.
+    number: u64,
     credential: CredentialId,
     agent: Option<AgentId>,
     user: Option<UserId>,
@@ -142,13 +148,13 @@ struct Entry {
 /// A connection's registration, removed on drop.
 pub struct Registered {
     connections: Arc<Connections>,
-    id: u64,
+    key: usize,
 }
 
 impl Drop for Registered {
     fn drop(&mut self) {
         let mut table = self.connections.table.lock();
-        let Some(entry) = table.entries.remove(&self.id) else { return };
+        let Some(entry) = table.entries.try_remove(self.key) else { return };
         table.discount(entry.credential, entry.is_socket);
     }
 }
@@ -200,8 +206,8 @@ impl Connections {
         principal: &Principal,
         connection: Weak<dyn Connection>,
     ) -> Registered {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
         let entry = Entry {
+            number: self.next.fetch_add(1, Ordering::Relaxed),
             credential: principal.credential,
             agent: principal.agent,
             user: principal.user,
@@ -219,12 +225,12 @@ impl Connections {
             Some(mut place) => place.is_taken = true,
             None => table.count(entry.credential, entry.is_socket),
         }
-        table.entries.insert(id, entry);
+        let key = table.entries.insert(entry);
         drop(table);
         if let Some(connection) = ended {
             connection.end(CloseCode::Disconnected, "credential ended");
         }
-        Registered { connections: self.clone(), id }
+        Registered { connections: self.clone(), key }
     }
 
     /// Closes all connections of a credential. Returns their number.
@@ -244,8 +250,13 @@ impl Connections {
         self.end_where(CloseCode::Disconnected, "credential expired", |entry| {
             entry.expires_at.is_some_and(|end| end <= now)
         });
-        for connection in self.matching(|_| true) {
-            connection.end_if_idle(now_ms);
+        let keys = self.table.lock().entries.capacity();
+        for first in (0..keys).step_by(SWEPT_AT_ONCE) {
+            let table = self.table.lock();
+            let entries = (first..first + SWEPT_AT_ONCE).filter_map(|key| table.entries.get(key));
+            let connections: Vec<_> = entries.filter_map(|entry| entry.connection.upgrade()).collect();
+            drop(table);
+            connections.iter().for_each(|connection| connection.end_if_idle(now_ms));
         }
     }
 
@@ -338,9 +349,9 @@ impl Connections {
         let table = self.table.lock();
         table
             .entries
-            .values()
-            .filter(|entry| wanted(entry))
-            .filter_map(|entry| entry.connection.upgrade())
+            .iter()
+            .filter(|(_, entry)| wanted(entry))
+            .filter_map(|(_, entry)| entry.connection.upgrade())
             .collect()
     }
 }

@@ -1,18 +1,21 @@
 //! Sends the same events to many outlets, with one write per outlet.
 
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 use muster_protocol::base::json::Json;
 use muster_protocol::wire::phoenix::{Ref, Version, encode};
 use muster_protocol::wire::websocket::Opcode;
-use muster_protocol::wire::websocket::encoder::{FrameBuilder, push_header};
+use muster_protocol::wire::websocket::encoder::{push_header, push_text};
 
-use super::outlet::Outlet;
+use super::{Class, Outcome, Outlet, Recipient};
 
 /// A batch of one topic's events, encoded lazily and cached per wire form.
 pub struct Burst<'a> {
     topic: &'a str,
     events: Vec<(&'a str, Json)>,
     forms: Vec<(Form, Bytes)>,
+    keyed: Vec<(FormKey, Bytes)>,
 }
 
 /// The properties of an outlet that affect the encoded bytes.
@@ -28,6 +31,38 @@ impl Form {
     fn new(outlet: &Outlet, join_ref: Ref) -> Self {
         Self { version: outlet.version(), join_ref, written: outlet.other_name().map(Into::into) }
     }
+
+    fn of_pushes(outlet: &Outlet) -> Self {
+        let join_ref = match outlet.version() {
+            Version::V1 => Ref::NULL,
+            Version::V2 => outlet.push_ref().clone(),
+        };
+        Self::new(outlet, join_ref)
+    }
+}
+
+/// A common [`Form`] in one word: the version in the lowest byte, and above it the text of a short `join_ref`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FormKey(NonZeroU64);
+
+impl FormKey {
+    /// The key of an outlet's pushes, unless its reference is long or its topic is spelt unusually.
+    pub fn of(outlet: &Outlet) -> Option<Self> {
+        let (version, join_ref) = match outlet.version() {
+            Version::V1 => (1, ""),
+            Version::V2 if outlet.push_ref().is_null() => (2, ""),
+            Version::V2 => (2, outlet.push_ref().as_json()),
+        };
+        // JSON text has no zero bytes, so the padding is unambiguous.
+        let mut bytes = [version, 0, 0, 0, 0, 0, 0, 0];
+        bytes.get_mut(1..=join_ref.len())?.copy_from_slice(join_ref.as_bytes());
+        NonZeroU64::new(u64::from_le_bytes(bytes)).filter(|_| outlet.other_name().is_none()).map(Self)
+    }
+
+    /// The key of the same outlet's broadcasts.
+    fn without_ref(self) -> Option<Self> {
+        NonZeroU64::new(self.0.get() & 0xFF).map(Self)
+    }
 }
 
 /// Encodings cached per burst. Clients of one library number their joins alike, so few are needed. Further forms are
@@ -37,7 +72,7 @@ const FORMS_MAX: usize = 16;
 impl<'a> Burst<'a> {
     #[must_use]
     pub fn new(topic: &'a str, events: Vec<(&'a str, Json)>) -> Self {
-        Self { topic, events, forms: Vec::new() }
+        Self { topic, events, forms: Vec::new(), keyed: Vec::new() }
     }
 
     /// Encodes the events as broadcasts, which carry no `join_ref`.
@@ -48,11 +83,38 @@ impl<'a> Burst<'a> {
     /// Encodes the events as pushes with the outlet's `join_ref`, so a client that has rejoined ignores those meant for
     /// an earlier join.
     pub fn pushes(&mut self, outlet: &Outlet) -> Bytes {
-        let join_ref = match outlet.version() {
-            Version::V1 => Ref::NULL,
-            Version::V2 => outlet.push_ref().clone(),
+        self.encoded(Form::of_pushes(outlet))
+    }
+
+    /// Writes [`Self::broadcast`] to a recipient.
+    pub fn broadcast_to(&mut self, recipient: &mut Recipient) -> Outcome {
+        let key = recipient.form.and_then(FormKey::without_ref);
+        self.write(recipient, Class::Broadcast, key, |outlet| Form::new(outlet, Ref::NULL))
+    }
+
+    /// Writes [`Self::pushes`] to a stream's reader.
+    pub fn push_to(&mut self, recipient: &mut Recipient) -> Outcome {
+        self.write(recipient, Class::Stream, recipient.form, Form::of_pushes)
+    }
+
+    fn write(
+        &mut self,
+        recipient: &mut Recipient,
+        class: Class,
+        key: Option<FormKey>,
+        form: impl FnOnce(&Outlet) -> Form,
+    ) -> Outcome {
+        if let Some((_, bytes)) = self.keyed.iter().find(|(known, _)| Some(*known) == key) {
+            return recipient.write(class, std::slice::from_ref(bytes));
+        }
+        let form = form(recipient.outlet());
+        let Some(key) = key.filter(|_| self.keyed.len() < FORMS_MAX) else {
+            return recipient.write(class, &[self.encoded(form)]);
         };
-        self.encoded(Form::new(outlet, join_ref))
+        let bytes = self.encode(&form);
+        let outcome = recipient.write(class, std::slice::from_ref(&bytes));
+        self.keyed.push((key, bytes));
+        outcome
     }
 
     fn encoded(&mut self, form: Form) -> Bytes {
@@ -68,20 +130,13 @@ impl<'a> Burst<'a> {
 
     fn encode(&self, form: &Form) -> Bytes {
         let topic = form.written.as_deref().unwrap_or(self.topic);
-        if let [(event, payload)] = self.events.as_slice() {
-            let mut frame = FrameBuilder::with_capacity(payload.as_bytes().len() + 128);
-            encode::push(frame.payload(), form.version, &form.join_ref, topic, event, payload.as_bytes());
-            return frame.finish(Opcode::Text);
-        }
         let payload_bytes: usize =
             self.events.iter().map(|(_, payload)| payload.as_bytes().len() + 128).sum();
         let mut out = Vec::with_capacity(payload_bytes);
-        let mut text = Vec::new();
         for (event, payload) in &self.events {
-            text.clear();
-            encode::push(&mut text, form.version, &form.join_ref, topic, event, payload.as_bytes());
-            push_header(&mut out, Opcode::Text, text.len());
-            out.extend_from_slice(&text);
+            push_text(&mut out, |out| {
+                encode::push(out, form.version, &form.join_ref, topic, event, payload.as_bytes());
+            });
         }
         out.into()
     }
@@ -107,10 +162,7 @@ pub fn around_shared_payload(outlet: &Outlet, event: &str, payload: &Json) -> [B
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::super::outlet::tests::{messages, outlet};
-    use super::super::sink::Class;
     use super::super::sink::tests::{Pipe, sink};
     use super::*;
     use crate::egress::outlet::JoinRefs;
@@ -122,10 +174,30 @@ mod tests {
     }
 
     #[test]
+    fn each_recipient_gets_its_own_reference_however_many_there_are() {
+        let pipe = Pipe::default();
+        pipe.allow(100_000);
+        let sink = sink(&pipe, 100_000);
+        let mut refs: Vec<String> = (0..40).map(|number| (number % 20).to_string()).collect();
+        refs.extend(["12345", "123456", "123457", "a long reference"].map(String::from));
+        let mut burst = Burst::new("t", vec![("a", Json::null())]);
+        for (id, join_ref) in (1..).zip(&refs) {
+            let mut recipient = Recipient::new(outlet(&sink, id, join_ref, None));
+            recipient.outlet().open(&Ref::from_text(join_ref), &Json::empty_object());
+            assert_eq!(
+                [burst.push_to(&mut recipient), burst.broadcast_to(&mut recipient)],
+                [Outcome::Taken; 2]
+            );
+            let pushed = format!(r#"["{join_ref}",null,"t","a",null]"#);
+            assert_eq!(messages(&pipe)[1..], [&pushed, r#"[null,null,"t","a",null]"#]);
+        }
+    }
+
+    #[test]
     fn readers_of_one_form_share_the_bytes() {
         let pipe = Pipe::default();
         pipe.allow(100_000);
-        let sink = Arc::new(sink(&pipe, 100_000));
+        let sink = sink(&pipe, 100_000);
         let readers = [outlet(&sink, 1, "1", None), outlet(&sink, 2, "1", None), outlet(&sink, 3, "7", None)];
         for reader in &readers {
             reader.open(&Ref::from_text("1"), &Json::empty_object());

@@ -21,30 +21,37 @@ const PINGS_MAX: usize = 8;
 
 /// A peer's last activity and pending read confirmations.
 pub struct PeerLiveness {
-    heard_at_ms: Arc<AtomicU64>,
+    heard_at_ms: AtomicU64,
     /// When the last keepalive ping was sent.
     asked_at_ms: AtomicU64,
-    questions: Mutex<Questions>,
-    /// Whether `listeners` is non-empty. Avoids locking on every message, as listeners are rare.
+    /// Confirmations requested so far. Changed under the lock of `questions`.
+    asked: AtomicU64,
+    /// `None` while nothing waits.
+    questions: Mutex<Option<Box<Questions>>>,
+    /// Whether there are listeners. Avoids locking on every message, as they are rare.
     is_awaited: AtomicBool,
-    listeners: Mutex<Vec<Call>>,
 }
 
 #[derive(Default)]
 struct Questions {
-    asked: u64,
     waiting: VecDeque<(u64, Call)>,
     /// Numbers of the unanswered pings.
     pings: VecDeque<u64>,
+    /// Calls that wait for the peer's next message.
+    listeners: Vec<Call>,
 }
 
 impl Questions {
     /// Sends one ping covering all confirmations requested so far, unless too many pings are in flight.
-    fn ping(&mut self, sink: &Sink) {
-        if self.pings.len() < PINGS_MAX {
-            self.pings.push_back(self.asked);
-            sink.write(Class::Control, &[encoder::ping(&self.asked.to_be_bytes())]);
+    fn ping(&mut self, sink: &Arc<Sink>) {
+        if let (true, Some((asked, _))) = (self.pings.len() < PINGS_MAX, self.waiting.back()) {
+            self.pings.push_back(*asked);
+            sink.write(Class::Control, &[encoder::ping(&asked.to_be_bytes())]);
         }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.listeners.is_empty()
     }
 }
 
@@ -52,17 +59,17 @@ impl PeerLiveness {
     #[must_use]
     pub fn new(now_ms: u64) -> Self {
         Self {
-            heard_at_ms: Arc::new(AtomicU64::new(now_ms)),
+            heard_at_ms: AtomicU64::new(now_ms),
             asked_at_ms: AtomicU64::new(now_ms),
+            asked: AtomicU64::new(0),
             questions: Mutex::default(),
             is_awaited: AtomicBool::new(false),
-            listeners: Mutex::default(),
         }
     }
 
     /// Whether the peer has been silent for `timeout_ms`. Sends keepalive pings before then, for protocols without
     /// their own heartbeat.
-    pub fn is_idle(&self, sink: &Sink, now_ms: u64, timeout_ms: u64) -> bool {
+    pub fn is_idle(&self, sink: &Arc<Sink>, now_ms: u64, timeout_ms: u64) -> bool {
         let silent_ms = now_ms.saturating_sub(self.heard_at_ms.load(Ordering::Relaxed));
         let asked_ms = now_ms.saturating_sub(self.asked_at_ms.load(Ordering::Relaxed));
         if silent_ms < timeout_ms && silent_ms.min(asked_ms) >= timeout_ms / ASKED_IN {
@@ -79,10 +86,10 @@ impl PeerLiveness {
 
     /// Runs `call` once the peer has read everything written so far. This is confirmed by a ping, which clients answer
     /// automatically on reaching it; other traffic from the peer is no proof.
-    pub fn when_read(&self, sink: &Sink, call: Call) {
+    pub fn when_read(&self, sink: &Arc<Sink>, call: Call) {
         let mut questions = self.questions.lock();
-        questions.asked += 1;
-        let number = questions.asked;
+        let questions = questions.get_or_insert_default();
+        let number = self.asked.fetch_add(1, Ordering::Relaxed) + 1;
         if questions.waiting.len() == WAITING_MAX {
             questions.waiting.pop_front();
         }
@@ -92,21 +99,19 @@ impl PeerLiveness {
     }
 
     /// Handles a pong, which also confirms all earlier pings.
-    pub fn answered(&self, sink: &Sink, payload: &[u8]) {
+    pub fn answered(&self, sink: &Arc<Sink>, payload: &[u8]) {
         let Ok(number) = payload.try_into().map(u64::from_be_bytes) else { return };
         let calls: Vec<_> = {
-            let mut questions = self.questions.lock();
+            let mut slot = self.questions.lock();
+            let Some(questions) = slot.as_mut() else { return };
             let count = questions.waiting.partition_point(|(asked, _)| *asked <= number);
             let answered = questions.waiting.drain(..count).collect();
             questions.pings.retain(|ping| *ping > number);
-            if questions.waiting.is_empty() {
-                // A quiet connection holds no buffer.
-                *questions = Questions { asked: questions.asked, ..Questions::default() };
-            }
             let last_pinged = questions.pings.back().copied().unwrap_or(number);
             if questions.waiting.back().is_some_and(|(asked, _)| *asked > last_pinged) {
                 questions.ping(sink);
             }
+            slot.take_if(|questions| questions.is_empty());
             answered
         };
         calls.into_iter().for_each(|(_, call)| call());
@@ -114,11 +119,12 @@ impl PeerLiveness {
 
     /// Runs `call` once the peer has read everything written so far and then sent a message. Reading alone is not
     /// enough: the process may be killed before it acts on the data.
-    pub fn when_acted(self: &Arc<Self>, sink: &Sink, call: Call) {
+    pub fn when_acted(self: &Arc<Self>, sink: &Arc<Sink>, call: Call) {
         let life = Arc::downgrade(self);
         let listen = move || {
             let Some(life) = life.upgrade() else { return };
-            let mut listeners = life.listeners.lock();
+            let mut questions = life.questions.lock();
+            let listeners = &mut questions.get_or_insert_default().listeners;
             if listeners.len() < WAITING_MAX {
                 listeners.push(call);
                 life.is_awaited.store(true, Ordering::Release);
@@ -131,9 +137,11 @@ impl PeerLiveness {
     pub fn acted(&self) {
         if self.is_awaited.load(Ordering::Acquire) {
             let calls = {
-                let mut listeners = self.listeners.lock();
+                let mut questions = self.questions.lock();
                 self.is_awaited.store(false, Ordering::Release);
-                std::mem::take(&mut *listeners)
+                let calls = std::mem::take(&mut questions.get_or_insert_default().listeners);
+                questions.take_if(|questions| questions.is_empty());
+                calls
             };
             calls.into_iter().for_each(|call| call());
         }
@@ -141,8 +149,8 @@ impl PeerLiveness {
 
     /// Time of the peer's last activity, by the node's clock.
     #[must_use]
-    pub fn heard_at_ms(&self) -> &Arc<AtomicU64> {
-        &self.heard_at_ms
+    pub fn heard_at_ms(&self) -> u64 {
+        self.heard_at_ms.load(Ordering::Relaxed)
     }
 }
 
@@ -165,7 +173,7 @@ mod tests {
 
     #[test]
     fn what_was_read_is_what_a_ping_followed() {
-        let sink = Sink::new(Box::new(Nowhere), SinkLimits::from(&Limits::default()));
+        let sink: Arc<Sink> = Sink::new(Nowhere, SinkLimits::from(&Limits::default()));
         let (life, calls) = (PeerLiveness::new(1), Arc::new(AtomicU64::new(0)));
         let ask = || {
             let calls = calls.clone();
@@ -186,21 +194,21 @@ mod tests {
         assert_eq!(calls.load(Ordering::Relaxed), 3);
         // Of many at once few have a ping of their own, and yet all are answered.
         (0..100).for_each(|_| ask());
-        assert_eq!(life.questions.lock().pings.len(), PINGS_MAX);
+        assert_eq!(life.questions.lock().as_ref().unwrap().pings.len(), PINGS_MAX);
         life.answered(&sink, &11_u64.to_be_bytes());
         assert_eq!(
-            (calls.load(Ordering::Relaxed), life.questions.lock().pings.back().copied()),
+            (calls.load(Ordering::Relaxed), life.questions.lock().as_ref().unwrap().pings.back().copied()),
             (11, Some(103))
         );
         life.answered(&sink, &103_u64.to_be_bytes());
-        assert_eq!((calls.load(Ordering::Relaxed), life.questions.lock().pings.len()), (103, 0));
+        assert_eq!((calls.load(Ordering::Relaxed), life.questions.lock().is_none()), (103, true));
         (0..2 * WAITING_MAX).for_each(|_| ask());
-        assert_eq!(life.questions.lock().waiting.len(), WAITING_MAX);
+        assert_eq!(life.questions.lock().as_ref().unwrap().waiting.len(), WAITING_MAX);
     }
 
     #[test]
     fn who_has_acted_sent_something_after_it_had_read() {
-        let sink = Sink::new(Box::new(Nowhere), SinkLimits::from(&Limits::default()));
+        let sink: Arc<Sink> = Sink::new(Nowhere, SinkLimits::from(&Limits::default()));
         let (life, acted) = (Arc::new(PeerLiveness::new(1)), Arc::new(AtomicBool::new(false)));
         let note = acted.clone();
         life.when_acted(&sink, Box::new(move || note.store(true, Ordering::Relaxed)));

@@ -7,19 +7,29 @@
 //! * A burst of frames leaves as one write per reader.
 //! * The replies to all messages of one read leave as one write; the sink is corked meanwhile.
 //! * Acknowledgements from many streams to one producer leave as one write (`Sink::write_soon`).
+//! * The writes to many sockets share a system call where the kernel allows ([`batch`]).
 //!
 //! # Layout
-//! * [`sink`]: the bounded write side of a connection; [`liveness`]: its pings and idle detection
+//! * [`sink`]: the bounded write side of a connection, with its `transport`, `queue` and `bounds`
+//! * [`liveness`]: a connection's pings and idle detection
 //! * [`outlet`]: the write side of one join, open from the join reply to the join's end
-//! * [`fan_out`]: sends the same events to many outlets; [`roster`]: a set of subscribers
+//! * [`fan_out`]: sends the same events to many outlets; [`roster`]: a set of subscribers; `recipient`: one of them
 
+pub mod batch;
+mod bounds;
 pub mod fan_out;
 pub mod liveness;
 pub mod outlet;
+mod queue;
+mod recipient;
 pub mod roster;
 pub mod sink;
+mod transport;
 
+pub use bounds::{Class, SinkLimits};
 pub use fan_out::Burst;
 pub use outlet::{Outlet, OutletId};
+pub use recipient::Recipient;
 pub use roster::{OfOutlet, Roster};
-pub use sink::{Class, Outcome, Sink, SinkLimits, Transport};
+pub use sink::{Outcome, Sink};
+pub use transport::Transport;

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
-use super::sink::{Class, Outcome, Sink};
+use super::{Class, Outcome, Sink};
 
 /// Unique within the process.
 pub type OutletId = u64;
@@ -45,16 +45,14 @@ pub struct Outlet {
     topic: SmolStr,
     /// The client's spelling of the topic, if not canonical. The client ignores any other spelling.
     written: Option<Box<str>>,
-    /// As sent by the client.
-    join_ref: Ref,
+    /// Whether the client sent a `join_ref`.
+    has_join_ref: bool,
     /// The `join_ref` of pushes: the join's own, or its `ref` if it had none.
     push_ref: Ref,
-    /// The join this one replaced: its `phx_close` follows this one's reply.
-    replaces: Option<Ref>,
     state: AtomicU8,
     /// Whether the final event has been sent.
     is_over: AtomicBool,
-    held: Mutex<Held>,
+    held: Mutex<Option<Box<Held>>>,
 }
 
 /// Held until the join reply is sent.
@@ -63,15 +61,15 @@ struct Held {
     frames: Vec<Bytes>,
     /// Wakes the join that replaces this one.
     answered: Option<oneshot::Sender<()>>,
+    /// The join this one replaced: its `phx_close` follows this one's reply.
+    replaces: Option<Ref>,
 }
 
-impl Held {
-    /// Returns the held frames and lets the replacing join begin.
-    fn release(&mut self) -> Vec<Bytes> {
+impl Drop for Held {
+    fn drop(&mut self) {
         if let Some(answered) = self.answered.take() {
             let _nobody_waits = answered.send(());
         }
-        std::mem::take(&mut self.frames)
     }
 }
 
@@ -102,12 +100,14 @@ impl Outlet {
             version,
             topic,
             written: None,
-            join_ref: join_ref.clone(),
+            has_join_ref: !join_ref.is_null(),
             push_ref: push_ref.clone(),
-            replaces,
             state: AtomicU8::new(PENDING),
             is_over: AtomicBool::new(false),
-            held: Mutex::default(),
+            held: Mutex::new(
+                replaces
+                    .map(|old| Box::new(Held { frames: Vec::new(), answered: None, replaces: Some(old) })),
+            ),
         }
     }
 
@@ -163,6 +163,11 @@ impl Outlet {
         self.state.load(Ordering::Acquire) == CLOSED
     }
 
+    /// Whether the join has been accepted and has not ended.
+    pub(super) fn is_open(&self) -> bool {
+        self.state.load(Ordering::Acquire) == OPEN
+    }
+
     /// Whether the join has not been answered yet.
     #[must_use]
     pub fn is_pending(&self) -> bool {
@@ -176,7 +181,7 @@ impl Outlet {
             return None;
         }
         let (sender, receiver) = oneshot::channel();
-        held.answered = Some(sender);
+        held.get_or_insert_default().answered = Some(sender);
         Some(receiver)
     }
 
@@ -186,9 +191,7 @@ impl Outlet {
             if self.state.compare_exchange(PENDING, OPEN, Ordering::AcqRel, Ordering::Acquire).is_err() {
                 return Vec::new();
             }
-            let mut parts = self.join_answer(reference, Status::Ok, response);
-            parts.append(&mut self.held.lock().release());
-            parts
+            self.join_answer(reference, Status::Ok, response)
         })
     }
 
@@ -198,17 +201,22 @@ impl Outlet {
             if self.state.swap(CLOSED, Ordering::AcqRel) != PENDING {
                 return Vec::new();
             }
-            drop(self.held.lock().release());
             self.join_answer(reference, Status::Error, response)
         })
     }
 
+    /// The reply, followed by the held frames if it is ok. Lets a replacing join begin.
     fn join_answer(&self, reference: &Ref, status: Status, response: &Json) -> Vec<Bytes> {
-        let refs = (&self.join_ref, reference);
+        let held = self.held.lock().take();
+        let refs = (self.join_ref(), reference);
         let mut parts = vec![reply_frame(self.version, refs, Some(self.name()), status, response)];
+        let Some(mut held) = held else { return parts };
         // V1 messages carry no join_ref, so this would close the new join at the client: it is left out.
-        if let (Version::V2, Some(replaced)) = (self.version, &self.replaces) {
+        if let (Version::V2, Some(replaced)) = (self.version, &held.replaces) {
             parts.push(end_frame(self.version, replaced, self.name(), event::CLOSE, &Json::empty_object()));
+        }
+        if status == Status::Ok {
+            parts.append(&mut held.frames);
         }
         parts
     }
@@ -220,7 +228,13 @@ impl Outlet {
 
     /// Like [`Self::reply`], but batched with the connection's other pending writes.
     pub fn reply_soon(&self, reference: &Ref, status: Status, response: &Json) -> Outcome {
-        self.sink.write_soon(Class::Control, &[self.reply_frame(reference, status, response)])
+        self.reply_soon_with(reference, status, response.as_bytes())
+    }
+
+    /// Like [`Self::reply_soon`], for a response that is JSON text.
+    pub(crate) fn reply_soon_with(&self, reference: &Ref, status: Status, response: &[u8]) -> Outcome {
+        let (refs, topic) = ((&self.push_ref, reference), Some(self.name()));
+        self.sink.write_soon(|out| encode::reply(out, self.version, refs, topic, status, response))
     }
 
     #[must_use]
@@ -294,6 +308,7 @@ impl Outlet {
 
     fn hold(&self, frames: &[Bytes]) -> Outcome {
         let mut held = self.held.lock();
+        let held = held.get_or_insert_default();
         if held.frames.len() + frames.len() > HELD_FRAMES_MAX {
             return Outcome::Full;
         }
@@ -344,7 +359,13 @@ impl Outlet {
 
     /// The reference in the join's final frame. On V1 this is the client's `join_ref`, if any.
     fn end_ref(&self) -> &Ref {
-        if self.version == Version::V1 { &self.join_ref } else { &self.push_ref }
+        if self.version == Version::V1 { self.join_ref() } else { &self.push_ref }
+    }
+
+    /// As sent by the client.
+    fn join_ref(&self) -> &Ref {
+        static NULL: Ref = Ref::NULL;
+        if self.has_join_ref { &self.push_ref } else { &NULL }
     }
 
     fn end(&self, frames: impl FnOnce() -> Vec<Bytes>) -> bool {
@@ -354,7 +375,7 @@ impl Outlet {
                 return Vec::new();
             }
             ended = true;
-            drop(self.held.lock().release());
+            drop(self.held.lock().take());
             frames()
         });
         ended

@@ -1,19 +1,12 @@
 //! A set of subscribers, with fast iteration for fan-out and constant-time lookup by outlet.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
-use super::{Outlet, OutletId};
+use super::OutletId;
 
 /// Something that belongs to one outlet.
 pub trait OfOutlet {
     fn outlet_id(&self) -> OutletId;
-}
-
-impl OfOutlet for Arc<Outlet> {
-    fn outlet_id(&self) -> OutletId {
-        self.id()
-    }
 }
 
 /// Up to this size lookup is linear; a larger roster has an index.

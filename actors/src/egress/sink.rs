@@ -2,45 +2,23 @@
 //!
 //! Any task may write here directly, without passing through a mailbox. Order is preserved because no write bypasses a
 //! non-empty queue. The connection's own loop drains the queue when the socket becomes writable.
+//!
+//! The transport lies inside the sink, so a write to a connection that keeps up touches one allocation.
 
-use std::collections::VecDeque;
+mod closing;
+
 use std::io::{self, IoSlice};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use bytes::{Buf, Bytes};
-use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
+use bytes::Bytes;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-/// Non-blocking writes to a connection.
-pub trait Transport: Send + Sync + 'static {
-    /// Writes what is possible without waiting.
-    ///
-    /// # Errors
-    /// `WouldBlock` when nothing can be written now; anything else means that the connection is dead.
-    fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize>;
-
-    /// Whether accepted bytes are still buffered, as with TLS. The connection's loop flushes them.
-    fn holds_back(&self) -> bool {
-        false
-    }
-}
-
-/// Selects the queue limit that applies to a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
-    /// Stream chunks. Rejected early, since the reader can catch up from the log.
-    Stream,
-    /// Broadcasts, which cannot be replayed.
-    Broadcast,
-    /// A full state, shared by its recipients: one at a time, of any size. It does not count against the limit for
-    /// later writes, so a peer that reads it steadily is not treated as too slow.
-    Snapshot,
-    /// Replies and closes, which may exceed the limit by a reserve.
-    Control,
-}
+use super::queue::Queue;
+use super::{Class, SinkLimits, Transport, batch};
 
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,73 +31,80 @@ pub enum Outcome {
     Gone,
 }
 
-/// Bounds of one sink, in bytes.
-#[derive(Clone, Copy, Debug)]
-pub struct SinkLimits {
-    stream_max: usize,
-    broadcast_max: usize,
-    control_max: usize,
-}
-
-impl From<&Limits> for SinkLimits {
-    fn from(limits: &Limits) -> Self {
-        Self {
-            stream_max: limits.reader_lag_bytes_max.min(limits.outbound_queue_bytes_max),
-            broadcast_max: limits.outbound_queue_bytes_max,
-            control_max: limits.outbound_queue_bytes_max + OUTBOUND_RESERVE_BYTES,
-        }
-    }
-}
-
-impl SinkLimits {
-    /// Adds `bytes` to the reserve for replies and closes.
-    #[must_use]
-    pub const fn with_reserve(self, bytes: usize) -> Self {
-        Self { control_max: self.control_max + bytes, ..self }
-    }
-}
-
 /// Called when the queue has room again.
 pub type Drained = Box<dyn FnOnce() + Send>;
 
 /// The write side of one connection.
-pub struct Sink {
+pub struct Sink<T: ?Sized = dyn Transport> {
     inner: Mutex<Inner>,
-    transport: Box<dyn Transport>,
     limits: SinkLimits,
-    /// Total bytes accepted by the kernel. Distinguishes a stalled reader from a slow one.
-    taken: AtomicU64,
+    transport: T,
 }
 
 #[derive(Default)]
 struct Inner {
-    queue: VecDeque<Bytes>,
-    queued_bytes: usize,
-    /// Bytes ever put into the queue.
-    enqueued_bytes: u64,
-    /// The value of `enqueued_bytes` at the end of the last snapshot.
-    snapshot_end: u64,
-    state: State,
+    /// `None` while nothing is queued: an idle connection holds no buffer.
+    waiting: Option<Box<Waiting>>,
+    /// Total bytes accepted by the kernel. Distinguishes a stalled reader from a slow one.
+    taken: u64,
     waker: Option<Waker>,
-    drained: Vec<Drained>,
+    /// Counts [`Sink::write_with`], by which joins open and end.
+    changes: u32,
+    state: State,
     /// Whether the connection's loop is busy and will flush when done.
     corked: bool,
+    /// Whether a write that precedes the queue is in a [`batch`].
+    is_batched: bool,
     /// Whether the queued data was deferred for batching.
     unhurried: bool,
     /// Why we closed, if we did.
     close_code: Option<CloseCode>,
 }
 
+#[derive(Default)]
+struct Waiting {
+    queue: Queue,
+    drained: Vec<Drained>,
+}
+
 impl Inner {
     /// Whether a write may bypass the queue.
     fn may_write_now(&self) -> bool {
-        self.queue.is_empty() && !self.corked
+        self.waiting.is_none() && !self.corked && !self.is_batched
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.waiting.as_ref().map_or(0, |waiting| waiting.queue.bytes())
     }
 
     /// Bytes queued after the last snapshot.
     fn backlog(&self) -> usize {
-        let behind_snapshot = self.enqueued_bytes - self.snapshot_end;
-        usize::try_from(behind_snapshot).map_or(self.queued_bytes, |behind| behind.min(self.queued_bytes))
+        self.waiting.as_ref().map_or(0, |waiting| waiting.queue.backlog())
+    }
+
+    /// The queue, for adding to it. Wakes the connection's loop if it was empty.
+    fn queue(&mut self) -> &mut Queue {
+        if self.may_write_now() {
+            self.wake();
+        }
+        &mut self.waiting.get_or_insert_default().queue
+    }
+
+    /// Queues what is left of `parts` after `written` bytes.
+    fn enqueue(&mut self, parts: &[Bytes], mut written: usize) {
+        for part in parts {
+            let skip = written.min(part.len());
+            written -= skip;
+            if skip < part.len() {
+                self.queue().push(part.slice(skip..));
+            }
+        }
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
     }
 }
 
@@ -135,29 +120,43 @@ enum State {
 /// Maximum slices per vectored write.
 const PARTS_MAX: usize = 64;
 
-impl Sink {
+impl<T: Transport> Sink<T> {
+    /// The result coerces to `Arc<Sink>`.
     #[must_use]
-    pub fn new(transport: Box<dyn Transport>, limits: SinkLimits) -> Self {
-        Self { inner: Mutex::default(), transport, limits, taken: AtomicU64::new(0) }
+    pub fn new(transport: T, limits: SinkLimits) -> Arc<Self> {
+        Arc::new(Self { inner: Mutex::default(), limits, transport })
     }
 
+    /// For the connection's loop, which also reads from it.
+    pub fn transport(&self) -> &T {
+        &self.transport
+    }
+}
+
+impl Sink {
     /// Writes all of `parts` or none.
-    pub fn write(&self, class: Class, parts: &[Bytes]) -> Outcome {
+    pub fn write(self: &Arc<Self>, class: Class, parts: &[Bytes]) -> Outcome {
         self.write_if(class, parts, || true)
     }
 
     /// Like [`Self::write`], but only if `still_wanted`, which runs under the same lock as the write.
-    pub fn write_if(&self, class: Class, parts: &[Bytes], still_wanted: impl FnOnce() -> bool) -> Outcome {
-        let mut inner = self.inner.lock();
+    pub fn write_if(
+        self: &Arc<Self>,
+        class: Class,
+        parts: &[Bytes],
+        still_wanted: impl FnOnce() -> bool,
+    ) -> Outcome {
+        let inner = self.inner.lock();
         if inner.state != State::Open || !still_wanted() {
             return Outcome::Gone;
         }
-        self.write_locked(&mut inner, class, parts)
+        self.write_or_batch(inner, class, parts)
     }
 
     /// Runs `change` and writes the parts it returns under one lock, so no other write comes between them.
     pub fn write_with(&self, class: Class, change: impl FnOnce() -> Vec<Bytes>) -> Outcome {
         let mut inner = self.inner.lock();
+        inner.changes = inner.changes.wrapping_add(1);
         let parts = change();
         if inner.state != State::Open {
             return Outcome::Gone;
@@ -165,18 +164,38 @@ impl Sink {
         self.write_locked(&mut inner, class, &parts)
     }
 
-    /// Queues `parts` for the connection's loop to write after other ready tasks have run. This batches output from
-    /// many tasks, such as the acknowledgements of one producer's streams, into one write.
-    pub fn write_soon(&self, class: Class, parts: &[Bytes]) -> Outcome {
+    /// A number that changes with every [`Self::write_with`].
+    pub(super) fn changes(&self) -> u32 {
+        self.inner.lock().changes
+    }
+
+    /// Like [`Self::write`], unless [`Self::changes`] has moved on from `seen`.
+    pub(super) fn write_unchanged(
+        self: &Arc<Self>,
+        class: Class,
+        parts: &[Bytes],
+        seen: u32,
+    ) -> Option<Outcome> {
+        let inner = self.inner.lock();
+        if inner.state != State::Open {
+            return Some(Outcome::Gone);
+        }
+        (inner.changes == seen).then(|| self.write_or_batch(inner, class, parts))
+    }
+
+    /// Queues a reply, as one text frame, for the connection's loop to write after other ready tasks have run. This
+    /// batches output from many tasks, such as the acknowledgements of one producer's streams, into one write. `payload`
+    /// runs under the sink's lock.
+    pub fn write_soon(&self, payload: impl FnOnce(&mut Vec<u8>)) -> Outcome {
         let mut inner = self.inner.lock();
         if inner.state != State::Open {
             return Outcome::Gone;
         }
-        if let Err(refused) = self.admit(&mut inner, class) {
+        if let Err(refused) = self.admit(&mut inner, Class::Control) {
             return refused;
         }
-        inner.unhurried |= inner.queue.is_empty();
-        enqueue(&mut inner, parts, 0);
+        inner.unhurried |= inner.may_write_now();
+        inner.queue().encode(|out| encoder::push_text(out, payload));
         Outcome::Taken
     }
 
@@ -189,11 +208,50 @@ impl Sink {
     pub fn uncork(&self) -> bool {
         let mut inner = self.inner.lock();
         inner.corked = false;
-        !inner.queue.is_empty() || inner.state != State::Open || self.transport.holds_back()
+        inner.waiting.is_some() || inner.state != State::Open || self.transport.holds_back()
     }
 
     fn has_room(&self, inner: &Inner) -> bool {
-        inner.queued_bytes <= self.limits.stream_max / 2
+        inner.queued_bytes() <= self.limits.stream_max / 2
+    }
+
+    fn write_or_batch(
+        self: &Arc<Self>,
+        mut inner: MutexGuard<'_, Inner>,
+        class: Class,
+        parts: &[Bytes],
+    ) -> Outcome {
+        if let (Class::Stream | Class::Broadcast, [frames]) = (class, parts)
+            && inner.may_write_now()
+            && batch::is_open()
+            && self.descriptor().is_some()
+        {
+            inner.is_batched = true;
+            drop(inner);
+            batch::add(self.clone(), frames.clone());
+            return Outcome::Taken;
+        }
+        self.write_locked(&mut inner, class, parts)
+    }
+
+    pub(super) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        self.transport.descriptor()
+    }
+
+    /// Ends this sink's part in a batch. `sent` is the result of its write, or `None` if that was not tried.
+    pub(super) fn end_batched(&self, frames: &Bytes, sent: Option<io::Result<usize>>) {
+        let mut inner = self.inner.lock();
+        inner.is_batched = false;
+        let written = match sent {
+            Some(sent) => self.note_written(&mut inner, sent),
+            None => self.write_now(&mut inner, std::slice::from_ref(frames)),
+        };
+        if written < frames.len() && inner.state != State::Dead {
+            inner.queue().push_front(frames.slice(written..));
+        }
+        if inner.waiting.is_some() {
+            inner.wake();
+        }
     }
 
     fn write_locked(&self, inner: &mut Inner, class: Class, parts: &[Bytes]) -> Outcome {
@@ -201,9 +259,9 @@ impl Sink {
             return refused;
         }
         let written = if inner.may_write_now() { self.write_now(inner, parts) } else { 0 };
-        enqueue(inner, parts, written);
-        if class == Class::Snapshot {
-            inner.snapshot_end = inner.enqueued_bytes;
+        inner.enqueue(parts, written);
+        if let (Class::Snapshot, Some(waiting)) = (class, &mut inner.waiting) {
+            waiting.queue.end_snapshot();
         }
         Outcome::Taken
     }
@@ -211,9 +269,9 @@ impl Sink {
     /// Checks a write against the queue limit of its class.
     fn admit(&self, inner: &mut Inner, class: Class) -> Result<(), Outcome> {
         let (waiting, queue_max) = match class {
-            Class::Stream => (inner.queued_bytes, self.limits.stream_max),
+            Class::Stream => (inner.queued_bytes(), self.limits.stream_max),
             // Same threshold as `when_drained`, so a writer that waits for it is then admitted.
-            Class::Snapshot if inner.backlog() < inner.queued_bytes && !self.has_room(inner) => {
+            Class::Snapshot if inner.backlog() < inner.queued_bytes() && !self.has_room(inner) => {
                 return Err(Outcome::Full);
             }
             Class::Snapshot | Class::Broadcast => (inner.backlog(), self.limits.broadcast_max),
@@ -229,20 +287,29 @@ impl Sink {
         Ok(())
     }
 
-    /// Writes directly to the transport; the queue must be empty. Returns the bytes written.
+    /// Writes directly to the transport, ahead of the queue. Returns the bytes written.
     fn write_now(&self, inner: &mut Inner, parts: &[Bytes]) -> usize {
-        if parts.len() > PARTS_MAX {
-            return 0;
-        }
-        let mut slices = [IoSlice::new(&[]); PARTS_MAX];
-        for (slice, part) in slices.iter_mut().zip(parts) {
-            *slice = IoSlice::new(part);
-        }
-        match self.transport.try_write(&slices[..parts.len()]) {
+        let written = match parts {
+            [] => return 0,
+            [one] => self.transport.try_write(&[IoSlice::new(one)]),
+            many if many.len() > PARTS_MAX => return 0,
+            many => {
+                let mut slices = [IoSlice::new(&[]); PARTS_MAX];
+                for (slice, part) in slices.iter_mut().zip(many) {
+                    *slice = IoSlice::new(part);
+                }
+                self.transport.try_write(&slices[..many.len()])
+            }
+        };
+        self.note_written(inner, written)
+    }
+
+    fn note_written(&self, inner: &mut Inner, written: io::Result<usize>) -> usize {
+        match written {
             Ok(written) => {
-                self.taken.fetch_add(written as u64, Ordering::Relaxed);
+                inner.taken += written as u64;
                 if self.transport.holds_back() {
-                    wake(inner);
+                    inner.wake();
                 }
                 written
             }
@@ -250,6 +317,7 @@ impl Sink {
             Err(_) => {
                 // The loop sees the error on its next read; it only needs waking.
                 inner.state = State::Dead;
+                inner.wake();
                 0
             }
         }
@@ -263,7 +331,10 @@ impl Sink {
         let (result, drained) = {
             let mut inner = self.inner.lock();
             let result = self.flush_locked(&mut inner);
-            let drained = if self.has_room(&inner) { std::mem::take(&mut inner.drained) } else { Vec::new() };
+            let has_room = self.has_room(&inner);
+            let waiting = inner.waiting.as_mut().filter(|_| has_room);
+            let drained = waiting.map(|waiting| std::mem::take(&mut waiting.drained)).unwrap_or_default();
+            inner.waiting.take_if(|waiting| waiting.queue.bytes() == 0);
             (result, drained)
         };
         for call in drained {
@@ -273,17 +344,21 @@ impl Sink {
     }
 
     fn flush_locked(&self, inner: &mut Inner) -> io::Result<Flushed> {
-        while !inner.queue.is_empty() {
+        if inner.state == State::Dead {
+            // A write has failed, so whatever is queued would follow a gap.
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        if inner.is_batched {
+            return Ok(Flushed::Blocked);
+        }
+        while let Some(waiting) = inner.waiting.as_mut().filter(|waiting| waiting.queue.bytes() > 0) {
             let mut slices = [IoSlice::new(&[]); PARTS_MAX];
-            let parts = inner.queue.len().min(PARTS_MAX);
-            for (slice, part) in slices.iter_mut().zip(&inner.queue) {
-                *slice = IoSlice::new(part);
-            }
+            let parts = waiting.queue.front(&mut slices);
             match self.transport.try_write(&slices[..parts]) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
-                    self.taken.fetch_add(written as u64, Ordering::Relaxed);
-                    dequeue(inner, written);
+                    waiting.queue.advance(written);
+                    inner.taken += written as u64;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Flushed::Blocked),
                 Err(error) => {
@@ -292,68 +367,7 @@ impl Sink {
                 }
             }
         }
-        match inner.state {
-            State::Open => Ok(Flushed::Empty),
-            State::Closing => Ok(Flushed::Closed),
-            State::Dead => Err(io::ErrorKind::BrokenPipe.into()),
-        }
-    }
-
-    /// Closes the WebSocket: a close frame follows what is queued, and nothing follows it.
-    pub fn close(&self, code: CloseCode, reason: &str) {
-        self.close_locked(&mut self.inner.lock(), code, reason);
-    }
-
-    fn close_locked(&self, inner: &mut Inner, code: CloseCode, reason: &str) {
-        if inner.state == State::Open {
-            inner.close_code = Some(code);
-        }
-        self.close_with(inner, encoder::close(code, reason));
-    }
-
-    /// The close code, if the server initiated the close.
-    #[must_use]
-    pub fn close_code(&self) -> Option<CloseCode> {
-        self.inner.lock().close_code
-    }
-
-    /// Like [`Self::close`], with an arbitrary numeric code.
-    pub fn close_as(&self, number: u16, reason: &str) {
-        self.close_with(&mut self.inner.lock(), encoder::close_as(number, reason));
-    }
-
-    /// Answers the peer's close with its own code.
-    pub fn close_echo(&self, number: Option<u16>) {
-        self.close_with(&mut self.inner.lock(), encoder::close_echo(number));
-    }
-
-    fn close_with(&self, inner: &mut Inner, frame: Bytes) {
-        if inner.state != State::Open {
-            return;
-        }
-        let parts = [frame];
-        let written = if inner.may_write_now() { self.write_now(inner, &parts) } else { 0 };
-        enqueue(inner, &parts, written);
-        if inner.state == State::Open {
-            inner.state = State::Closing;
-        }
-        wake(inner);
-    }
-
-    /// Closes without a close frame, dropping queued data and rejecting further writes.
-    pub fn kill(&self) {
-        let mut inner = self.inner.lock();
-        inner.state = State::Dead;
-        inner.queue = VecDeque::new();
-        inner.queued_bytes = 0;
-        inner.drained = Vec::new();
-        wake(&mut inner);
-    }
-
-    /// Whether it is closing or dead.
-    #[must_use]
-    pub fn is_closed(&self) -> bool {
-        self.inner.lock().state != State::Open
+        Ok(if inner.state == State::Open { Flushed::Empty } else { Flushed::Closed })
     }
 
     /// Bytes in the queue that count against its bound.
@@ -365,13 +379,13 @@ impl Sink {
     /// Bytes in the queue.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
-        self.inner.lock().queued_bytes
+        self.inner.lock().queued_bytes()
     }
 
     /// Bytes the kernel has taken since the start.
     #[must_use]
     pub fn taken_bytes(&self) -> u64 {
-        self.taken.load(Ordering::Relaxed)
+        self.inner.lock().taken
     }
 
     /// Whether the queue has room for a stream.
@@ -383,8 +397,9 @@ impl Sink {
     /// Calls back once the queue has room for a stream again: at once if it has.
     pub fn when_drained(&self, call: Drained) {
         let mut inner = self.inner.lock();
-        if inner.state == State::Open && !self.has_room(&inner) {
-            inner.drained.push(call);
+        let is_full = inner.state == State::Open && !self.has_room(&inner);
+        if let Some(waiting) = inner.waiting.as_mut().filter(|_| is_full) {
+            waiting.drained.push(call);
             return;
         }
         drop(inner);
@@ -409,7 +424,7 @@ impl Sink {
             return Work::Now;
         }
         let unhurried = std::mem::take(&mut inner.unhurried);
-        match inner.queue.is_empty() {
+        match inner.waiting.is_none() {
             true => Work::Nothing,
             false if unhurried => Work::Soon,
             false => Work::Now,
@@ -418,7 +433,7 @@ impl Sink {
 
     /// Wakes the connection's loop.
     pub fn wake(&self) {
-        wake(&mut self.inner.lock());
+        self.inner.lock().wake();
     }
 }
 
@@ -436,46 +451,10 @@ pub enum Work {
 pub enum Flushed {
     /// The queue is empty.
     Empty,
-    /// The socket would block.
+    /// The socket would block, or a batch has the turn. Either wakes the loop again.
     Blocked,
     /// The queue is empty and the close frame has gone out.
     Closed,
-}
-
-fn wake(inner: &mut Inner) {
-    if let Some(waker) = inner.waker.take() {
-        waker.wake();
-    }
-}
-
-fn enqueue(inner: &mut Inner, parts: &[Bytes], mut written: usize) {
-    let was_empty = inner.queue.is_empty();
-    for part in parts {
-        let skip = written.min(part.len());
-        written -= skip;
-        if skip < part.len() {
-            inner.queued_bytes += part.len() - skip;
-            inner.enqueued_bytes += (part.len() - skip) as u64;
-            inner.queue.push_back(part.slice(skip..));
-        }
-    }
-    if was_empty && !inner.corked && (!inner.queue.is_empty() || inner.state == State::Dead) {
-        wake(inner);
-    }
-}
-
-fn dequeue(inner: &mut Inner, mut written: usize) {
-    inner.queued_bytes -= written;
-    while let Some(front) = inner.queue.front_mut() {
-        if written < front.len() {
-            front.advance(written);
-            return;
-        }
-        written -= front.len();
-        inner.queue.pop_front();
-    }
-    // An idle connection holds no buffer.
-    inner.queue = VecDeque::new();
 }
 
 #[cfg(test)]

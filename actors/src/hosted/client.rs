@@ -16,7 +16,7 @@ use super::Hosted;
 use super::seats::Seat;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Class, Outcome, Sink, SinkLimits, Transport};
+use crate::egress::{Class, Outcome, Sink};
 
 /// The close code of a peer that gave none.
 const NO_STATUS: u16 = 1005;
@@ -43,11 +43,11 @@ pub struct Newcomer {
 
 impl Client {
     #[must_use]
-    pub fn start(hosted: &Arc<Hosted>, newcomer: Newcomer, transport: Box<dyn Transport>) -> Arc<Self> {
+    pub fn start(hosted: &Arc<Hosted>, newcomer: Newcomer, sink: Arc<Sink>) -> Arc<Self> {
         let Newcomer { key, profile, headers, address, credential } = newcomer;
         let client = Arc::new_cyclic(|myself| Self {
             seat: Seat::new(hosted.number(), key, profile, myself.clone()),
-            sink: Arc::new(Sink::new(transport, SinkLimits::from(hosted.context.limits.as_ref()))),
+            sink,
             life: Arc::new(PeerLiveness::new(hosted.context.environment.monotonic_ms())),
             goodbye: OnceLock::new(),
             registered: OnceLock::new(),

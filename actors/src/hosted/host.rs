@@ -12,14 +12,13 @@ use muster_protocol::hosted::link::Link;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{HostNews, HostOrder, Offer, Relayed};
 use muster_protocol::hosted::storage::Problem;
-use muster_protocol::wire::websocket::{CloseCode, encoder};
+use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::{Mutex, MutexGuard};
 use smol_str::{SmolStr, format_smolstr};
 
 use super::Hosted;
 use super::calls::CallOrder;
 use super::host_connection::{Identity, Line};
-use crate::egress::Class as Importance;
 
 /// Grace period for a disconnected host to reconnect.
 const BACK_WITHIN: Duration = Duration::from_secs(2);
@@ -238,7 +237,7 @@ impl Host {
             && let Some(frame) = state.link.next_frame()
         {
             // Coalesces the frames of many instances into one write.
-            sink.write_soon(Importance::Control, &[encoder::text(frame.as_bytes())]);
+            sink.write_soon(|out| out.extend_from_slice(frame.as_bytes()));
         }
         if !state.link.has_more() {
             if let Some(code) = state.drains_with.filter(|_| state.starts.is_empty() && state.calls == 0) {

@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AgentId, UserId};
-use muster_protocol::hosted::FRAME_BYTES_MAX;
 use muster_protocol::hosted::frame::{self, FromHost, Hello, ToHost};
 use muster_protocol::wire::websocket::{CloseCode, encoder};
 
@@ -13,7 +12,7 @@ use super::Hosted;
 use super::host::Host;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Class, Sink, SinkLimits, Transport};
+use crate::egress::{Class, Sink};
 use crate::ports::store::{ClassOwner, StoreError};
 
 #[derive(Clone)]
@@ -44,16 +43,9 @@ pub struct Line {
 impl Line {
     /// Registers a new connection in its reserved `place`.
     #[must_use]
-    pub fn start(
-        hosted: &Arc<Hosted>,
-        identity: Identity,
-        place: Place,
-        transport: Box<dyn Transport>,
-    ) -> Arc<Self> {
-        // Leave room for acknowledgements behind a frame of maximum size.
-        let bounds = SinkLimits::from(hosted.context.limits.as_ref()).with_reserve(2 * FRAME_BYTES_MAX);
+    pub fn start(hosted: &Arc<Hosted>, identity: Identity, place: Place, sink: Arc<Sink>) -> Arc<Self> {
         let line = Arc::new(Self {
-            sink: Arc::new(Sink::new(transport, bounds)),
+            sink,
             life: Arc::new(PeerLiveness::new(hosted.context.environment.monotonic_ms())),
             has_said_hello: AtomicBool::new(false),
             host: OnceLock::new(),
@@ -83,7 +75,7 @@ impl Line {
     }
 
     pub(super) fn silent_ms(&self, now_ms: u64) -> u64 {
-        now_ms.saturating_sub(self.life.heard_at_ms().load(Ordering::Relaxed))
+        now_ms.saturating_sub(self.life.heard_at_ms())
     }
 
     /// Records inbound activity for the idle timeout.

@@ -89,7 +89,7 @@ fn told(pipe: &Pipe) -> (usize, usize, usize) {
 fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
     let mut world = World::new();
     let pipe = Pipe::default();
-    let sink = Arc::new(sink(&pipe, 1_000));
+    let sink = sink(&pipe, 1_000);
     let outlet = outlet(&sink, 1, "1", None);
     for _ in 0..20 {
         world.come(200);
@@ -131,7 +131,7 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
 fn a_watcher_that_takes_nothing_is_closed() {
     let mut world = World::new();
     let pipe = Pipe::default();
-    let sink = Arc::new(sink(&pipe, 1_000));
+    let sink = sink(&pipe, 1_000);
     let outlet = outlet(&sink, 1, "1", None);
     outlet.open(&muster_protocol::wire::phoenix::Ref::from_text("1"), &Json::empty_object());
     let _watching = world.presence.watch("t", &outlet, Viewer::default(), View::Full, None);

@@ -16,7 +16,7 @@ use smol_str::SmolStr;
 use super::observing::Observed;
 use super::{Command, Hidden, Presence};
 use crate::egress::fan_out::around_shared_payload;
-use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId, Roster};
+use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId, Roster, batch};
 
 /// How long a watcher with a full connection may read nothing before it is closed with 1013.
 pub(super) const STALL_MS: u64 = 3_000;
@@ -237,7 +237,7 @@ impl Topic {
         mut frame: impl FnMut(&Watcher) -> Option<Bytes>,
     ) {
         let mut full = Vec::new();
-        self.watchers.retain_mut(|watcher| {
+        let write = |watcher: &mut Watcher| {
             let outcome = match frame(watcher) {
                 Some(bytes) => watcher.outlet.write(Class::Broadcast, &[bytes]),
                 None if watcher.outlet.is_closed() => Outcome::Gone,
@@ -252,7 +252,8 @@ impl Topic {
                 Outcome::Gone => return false,
             };
             true
-        });
+        };
+        batch::scope(|| self.watchers.retain_mut(write));
         for outlet in full {
             if let Some(watcher) = self.watchers.remove(outlet) {
                 self.behind.insert(watcher.fall_behind(name, node));

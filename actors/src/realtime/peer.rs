@@ -28,7 +28,7 @@ use super::usage::Meter;
 use super::{DIRECT, Destination, FRAME, PeerMessage, Realtime, peer_topic};
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
-use crate::egress::{Class, Sink, SinkLimits, Transport};
+use crate::egress::{Class, Sink};
 use crate::pubsub::{Listener, Subscription};
 
 /// Frame rate limit per connection, unless the app overrides it.
@@ -54,7 +54,7 @@ pub struct Peer {
     /// Counts towards the app's connection limit.
     _place: Place,
     /// Subscription to the peer's topic, through which other nodes reach it.
-    heard_of: Mutex<Option<Subscription>>,
+    heard_of: Mutex<Option<Box<Subscription>>>,
     /// Set if the app is bound to agents.
     pub(super) bridge: Option<Box<Bridge>>,
     pub(super) myself: Weak<Self>,
@@ -74,7 +74,7 @@ pub struct PeerParts {
     pub place: Place,
     /// The peer's identity outside its app, if the app is bound to agents.
     pub principal: Option<Principal>,
-    pub transport: Box<dyn Transport>,
+    pub sink: Arc<Sink>,
 }
 
 /// Receives direct messages sent to the peer from other nodes.
@@ -100,13 +100,13 @@ impl Listener for Away {
 impl Peer {
     /// Registers a new connection and sends the welcome frame once all nodes know of it.
     pub async fn start(parts: PeerParts, metadata: Option<Json>) -> Arc<Self> {
-        let PeerParts { realtime, grant, as_of, owner, address, rate, place, principal, transport } = parts;
+        let PeerParts { realtime, grant, as_of, owner, address, rate, place, principal, sink } = parts;
         let now_ms = realtime.context.environment.monotonic_ms();
         // 0 means no connection.
         let id = u64::from_be_bytes(realtime.context.environment.random()).max(1);
         let peer = Arc::new_cyclic(|myself| Self {
             id,
-            sink: Arc::new(Sink::new(transport, SinkLimits::from(realtime.context.limits.as_ref()))),
+            sink,
             life: Arc::new(PeerLiveness::new(now_ms)),
             channels: Mutex::default(),
             bucket: Mutex::new(TokenBucket::new(rate, now_ms)),
@@ -166,7 +166,7 @@ impl Peer {
         if !self.realtime.context.cluster.is_alone() {
             let away = Arc::new(Away(self.myself.clone()));
             let heard_of = realtime.context.pubsub.listen(topic, self.id, away).await;
-            *self.heard_of.lock() = Some(heard_of);
+            *self.heard_of.lock() = Some(Box::new(heard_of));
         }
     }
 
@@ -340,7 +340,7 @@ impl Peer {
 
     /// Like `write`, but batched with the connection's other output.
     fn write_soon(&self, text: &[u8]) {
-        self.sink.write_soon(Class::Control, &[encoder::text(text)]);
+        self.sink.write_soon(|out| out.extend_from_slice(text));
     }
 
     /// Writes a direct message, after any pending member list that introduces its sender.

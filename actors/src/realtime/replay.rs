@@ -211,7 +211,7 @@ impl Room {
 }
 
 /// Writes frames, waiting while the sink is full. Returns `false` if the connection has closed.
-pub(super) async fn write_patiently(sink: &Sink, frames: Bytes) -> bool {
+pub(super) async fn write_patiently(sink: &Arc<Sink>, frames: Bytes) -> bool {
     while !frames.is_empty() {
         match sink.write(Class::Stream, std::slice::from_ref(&frames)) {
             Outcome::Taken => return true,

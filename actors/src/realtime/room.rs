@@ -19,7 +19,7 @@ use tokio::sync::OnceCell;
 use super::Realtime;
 use super::member::{Member, State, WAITING_BYTES_MAX};
 use super::replay::Replay;
-use crate::egress::{Class, Outcome, Roster, Sink};
+use crate::egress::{Class, Outcome, Roster, Sink, batch};
 use crate::presence::{Observer, Observing};
 use crate::pubsub::{Listener, Subscription};
 
@@ -147,7 +147,7 @@ impl Room {
         let kept = seqs().min().flatten().zip(seqs().max().flatten());
         let kept = kept.map(|(first, last)| Replay { behind: first - 1, up_to: last });
         let mut forms: [Option<Bytes>; 2] = [None, None];
-        members.retain_mut(|member| {
+        let give = |member: &mut Member| {
             if member.shares() {
                 return true;
             }
@@ -168,7 +168,8 @@ impl Room {
                 Outcome::Gone => return false,
             }
             true
-        });
+        };
+        batch::scope(|| members.retain_mut(give));
     }
 
     /// Offers a message to a group member. Returns whether it was accepted.
@@ -254,7 +255,7 @@ impl Room {
     }
 
     /// Calls `then` once the subscriber's sink has drained. Must not be called under the room's lock.
-    fn when_drained(&self, sink: &Sink, id: u64, then: fn(&Self, u64)) {
+    fn when_drained(&self, sink: &Arc<Sink>, id: u64, then: fn(&Self, u64)) {
         let room = self.myself.clone();
         let go_on = move || {
             if let Some(room) = room.upgrade() {
@@ -331,7 +332,7 @@ impl Room {
 }
 
 /// Writes frames one after another, until the connection is full.
-fn write_all(sink: &Sink, frames: &[Bytes]) -> Outcome {
+fn write_all(sink: &Arc<Sink>, frames: &[Bytes]) -> Outcome {
     let mut outcomes = frames.iter().map(|frame| sink.write(Class::Broadcast, std::slice::from_ref(frame)));
     outcomes.find(|outcome| *outcome != Outcome::Taken).unwrap_or(Outcome::Taken)
 }

@@ -31,11 +31,13 @@ pub enum Whose {
 }
 
 type Key = (AgentId, SmolStr, Timestamp);
+/// Every chunk is counted here, hence the fast hash. Keys begin with an id that the server chose.
+type Pending = HashMap<Key, Figures, foldhash::fast::RandomState>;
 
 pub struct Analytics {
     context: Arc<Context>,
     figures: Arc<dyn FigureStore>,
-    pending: Mutex<HashMap<Key, Figures>>,
+    pending: Mutex<Pending>,
     /// Entries that may wait for the store.
     entries_max: usize,
     agents_per_user_max: usize,
@@ -96,7 +98,7 @@ impl Analytics {
         }
     }
 
-    fn add(&self, pending: &mut HashMap<Key, Figures>, key: Key, figures: &Figures) {
+    fn add(&self, pending: &mut Pending, key: Key, figures: &Figures) {
         if pending.len() >= self.entries_max && !pending.contains_key(&key) {
             self.context.metrics.figures_dropped.inc();
             return;

@@ -32,7 +32,7 @@ pub struct Inbox<T> {
 struct Inner<T> {
     items: Vec<T>,
     actor: Option<ActorRef<Wake>>,
-    /// Whether a wake-up was already sent for the pending items.
+    /// Whether a wake-up was already sent for the pending items, or they are claimed.
     woken: bool,
     closed: bool,
 }
@@ -60,7 +60,7 @@ impl<T> Inbox<T> {
     }
 
     pub fn push(&self, item: T) -> Result<(), Refused<T>> {
-        self.push_within(item, self.items_max, true)
+        self.push_within(item, self.items_max, Inner::wake)
     }
 
     /// Pushes regardless of capacity. For items that free resources or are bounded elsewhere.
@@ -68,7 +68,7 @@ impl<T> Inbox<T> {
     /// # Errors
     /// Only [`Refused::Closed`].
     pub fn push_always(&self, item: T) -> Result<(), Refused<T>> {
-        self.push_within(item, usize::MAX, true)
+        self.push_within(item, usize::MAX, Inner::wake)
     }
 
     /// Like [`Self::push_always`], but does not wake the actor.
@@ -76,10 +76,33 @@ impl<T> Inbox<T> {
     /// # Errors
     /// Only [`Refused::Closed`].
     pub fn push_quietly(&self, item: T) -> Result<(), Refused<T>> {
-        self.push_within(item, usize::MAX, false)
+        self.push_within(item, usize::MAX, |_| ())
     }
 
-    fn push_within(&self, item: T, items_max: usize, wakes: bool) -> Result<(), Refused<T>> {
+    /// Like [`Self::push`], followed by [`Self::claim`] instead of a wake-up.
+    pub fn push_and_claim(&self, item: T) -> Result<bool, Refused<T>> {
+        self.push_within(item, self.items_max, Inner::claim)
+    }
+
+    /// Takes over the duty to see the pending items handled, unless there are none or somebody has it. Whoever gets
+    /// `true` must call [`Self::take`] or [`Self::hand_over`].
+    pub fn claim(&self) -> bool {
+        self.inner.lock().claim()
+    }
+
+    /// Leaves claimed items to the actor.
+    pub fn hand_over(&self) {
+        let mut inner = self.inner.lock();
+        inner.woken = false;
+        inner.wake();
+    }
+
+    fn push_within<R>(
+        &self,
+        item: T,
+        items_max: usize,
+        then: impl FnOnce(&mut Inner<T>) -> R,
+    ) -> Result<R, Refused<T>> {
         let mut inner = self.inner.lock();
         if inner.closed {
             return Err(Refused::Closed(item));
@@ -88,15 +111,19 @@ impl<T> Inbox<T> {
             return Err(Refused::Full(item));
         }
         inner.items.push(item);
-        if wakes {
-            inner.wake();
-        }
-        Ok(())
+        Ok(then(&mut inner))
     }
 
     /// Wakes the actor if items are pending and no wake-up is outstanding.
     pub fn wake(&self) {
         self.inner.lock().wake();
+    }
+
+    /// Wakes the actor even if nothing is pending.
+    pub fn wake_anyway(&self) {
+        if let Some(actor) = &self.inner.lock().actor {
+            let _gone = actor.send_message(Wake::Work);
+        }
     }
 
     #[must_use]
@@ -133,6 +160,10 @@ impl<T> Inbox<T> {
 }
 
 impl<T> Inner<T> {
+    fn claim(&mut self) -> bool {
+        !self.items.is_empty() && !std::mem::replace(&mut self.woken, true)
+    }
+
     fn wake(&mut self) {
         if !self.woken
             && !self.items.is_empty()

@@ -1,6 +1,7 @@
 //! Building blocks for actors: supervisors, bounded inboxes, batch workers, per-record actors and rate limits.
 
 pub mod inbox;
+pub mod inline;
 pub mod rate_limits;
 pub mod session;
 pub mod supervisor;

@@ -3,10 +3,8 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
 use muster_protocol::cluster::stream::{Answer, StreamMessage, StreamPeerMessage, WireRefusal};
@@ -14,7 +12,7 @@ use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::phoenix::encode::Status;
 use tokio::sync::oneshot;
 
-use crate::egress::{Class, Outlet, Sink};
+use crate::egress::Outlet;
 use crate::ports::cluster::Cluster;
 
 /// Where the answer goes.
@@ -109,11 +107,10 @@ impl Ack {
                 let _given_up = sender.send(result);
             }
             To::Push { outlet, reference } => {
-                let (status, response) = match result {
-                    Ok(seq) => (Status::Ok, seq_response(seq)),
-                    Err(refusal) => (Status::Error, refusal.response()),
+                match result {
+                    Ok(seq) => outlet.reply_soon_with(&reference, Status::Ok, &seq_response(seq)),
+                    Err(refusal) => outlet.reply_soon(&reference, Status::Error, &refusal.response()),
                 };
-                outlet.reply_soon(&reference, status, &response);
             }
             To::Peer { peer, number } => {
                 let answer = match result {
@@ -130,30 +127,30 @@ impl Ack {
 
 impl Drop for Ack {
     fn drop(&mut self) {
-        self.answer(Err(ErrorCode::Internal.into()));
+        if !matches!(self.to, To::Nobody) {
+            self.answer(Err(ErrorCode::Internal.into()));
+        }
     }
 }
 
-fn seq_response(seq: u64) -> Json {
-    Json::from_trusted_bytes(format!("{{\"seq\":{seq}}}").into())
+fn seq_response(seq: u64) -> Vec<u8> {
+    [br#"{"seq":"#, itoa::Buffer::new().format(seq).as_bytes(), b"}"].concat()
 }
 
-/// Batches acknowledgements into one write per connection or one message per node. Flushes on drop.
+/// Batches a stream's acknowledgements to another node into one message. Flushes on drop.
 #[derive(Default)]
 pub struct AckBatch {
-    sink: Option<Arc<Sink>>,
-    frames: Vec<Bytes>,
     peer: Option<Peer>,
     answers: Vec<(u64, Answer)>,
 }
 
-/// Maximum acknowledgements per write or peer message.
-const FRAMES_MAX: usize = 64;
+/// Maximum acknowledgements per message.
+const ANSWERS_MAX: usize = 64;
 
 impl AckBatch {
     pub fn ok(&mut self, mut ack: Ack, seq: u64) {
         if let To::Peer { peer, number } = &ack.to {
-            if !self.peer.as_ref().is_some_and(|known| known.is(peer)) || self.answers.len() == FRAMES_MAX {
+            if !self.peer.as_ref().is_some_and(|known| known.is(peer)) || self.answers.len() == ANSWERS_MAX {
                 self.tell();
                 self.peer = Some(peer.clone());
             }
@@ -161,17 +158,7 @@ impl AckBatch {
             ack.to = To::Nobody;
             return;
         }
-        let To::Push { outlet, reference } = &ack.to else {
-            ack.answer(Ok(seq));
-            return;
-        };
-        let same = self.sink.as_ref().is_some_and(|sink| Arc::ptr_eq(sink, outlet.sink()));
-        if !same || self.frames.len() == FRAMES_MAX {
-            self.write();
-            self.sink = Some(outlet.sink().clone());
-        }
-        self.frames.push(outlet.reply_frame(reference, Status::Ok, &seq_response(seq)));
-        ack.to = To::Nobody;
+        ack.answer(Ok(seq));
     }
 
     fn tell(&mut self) {
@@ -179,18 +166,10 @@ impl AckBatch {
             let _gone = peer.tell(StreamPeerMessage::Answers(std::mem::take(&mut self.answers)));
         }
     }
-
-    fn write(&mut self) {
-        if let Some(sink) = self.sink.take() {
-            sink.write_soon(Class::Control, &self.frames);
-            self.frames.clear();
-        }
-    }
 }
 
 impl Drop for AckBatch {
     fn drop(&mut self) {
-        self.write();
         self.tell();
     }
 }

@@ -21,6 +21,7 @@ mod owning;
 mod stalling;
 mod storing;
 mod taking_over;
+mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,10 +32,11 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::streams::log::{Chunk, Retain, StreamLog};
 use muster_protocol::tasks::task::{Ending, Task};
-use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
+use ractor::ActorRef;
 
 use self::linger::Gathering;
 pub use self::stalling::told as told_of_absence;
+pub(super) use self::turns::{Parked, StreamActor};
 use super::ack::Ack;
 use super::command::Command;
 use super::reader::Reader;
@@ -50,8 +52,6 @@ enum Role {
     /// Another node is the owner, or the owner is not known yet.
     Follower(following::Following),
 }
-
-pub(super) struct StreamActor;
 
 /// State of one stream.
 pub(super) struct State {
@@ -102,23 +102,30 @@ pub(super) struct Arguments {
     pub is_owner: bool,
 }
 
-impl Actor for StreamActor {
-    type Msg = Wake;
-    type State = State;
-    type Arguments = Arguments;
+/// Merges a command into the one before it, if possible: the owner's chunks then reach each local reader in one write.
+fn merges(command: &mut Command, before: &mut Command) -> bool {
+    match (before, command) {
+        (
+            Command::Peer { node, follow, what: StreamPeerMessage::Chunks { chunks } },
+            Command::Peer { node: from, follow: its, what: StreamPeerMessage::Chunks { chunks: more } },
+        ) if node == from && follow == its => {
+            chunks.append(more);
+            true
+        }
+        (Command::Changed, Command::Changed) => true,
+        _ => false,
+    }
+}
 
-    async fn pre_start(
-        &self,
-        _myself: ActorRef<Wake>,
-        Arguments { handle, registry, head, is_owner }: Arguments,
-    ) -> Result<State, ActorProcessingErr> {
+impl State {
+    fn new(Arguments { handle, registry, head, is_owner }: Arguments) -> Self {
         let active_at_ms = registry.context.environment.monotonic_ms();
         let role = if is_owner {
             Role::Owner(owning::Owning::default())
         } else {
             Role::Follower(following::Following::new(false, active_at_ms))
         };
-        let mut state = State {
+        let mut state = Self {
             role,
             held: Vec::new(),
             run_held_again: false,
@@ -147,61 +154,9 @@ impl Actor for StreamActor {
         };
         state.registry.context.metrics.streams.inc();
         state.count_bytes();
-        Ok(state)
+        state
     }
 
-    async fn post_start(&self, myself: ActorRef<Wake>, state: &mut State) -> Result<(), ActorProcessingErr> {
-        state.handle.inbox.attach(myself.clone());
-        state.schedule_tick(&myself);
-        state.read_stall();
-        state.settle(&myself);
-        Ok(())
-    }
-
-    async fn handle(
-        &self,
-        myself: ActorRef<Wake>,
-        wake: Wake,
-        state: &mut State,
-    ) -> Result<(), ActorProcessingErr> {
-        match wake {
-            Wake::Work => state.work(&myself).await,
-            Wake::Tick => {
-                // Process commands queued without a wake-up.
-                state.work(&myself).await;
-                state.tick(&myself);
-            }
-        }
-        Ok(())
-    }
-
-    async fn handle_supervisor_evt(
-        &self,
-        _myself: ActorRef<Wake>,
-        _event: SupervisionEvent,
-        _state: &mut State,
-    ) -> Result<(), ActorProcessingErr> {
-        Ok(())
-    }
-}
-
-/// Merges consecutive chunk messages from the owner, so each local reader gets them in one write.
-fn joined(commands: impl Iterator<Item = Command>) -> Vec<Command> {
-    let mut joined: Vec<Command> = Vec::new();
-    for command in commands {
-        match (joined.last_mut(), command) {
-            (
-                Some(Command::Peer { node, follow, what: StreamPeerMessage::Chunks { chunks } }),
-                Command::Peer { node: from, follow: its, what: StreamPeerMessage::Chunks { chunks: more } },
-            ) if *node == from && *follow == its => chunks.extend(more),
-            (Some(Command::Changed), Command::Changed) => {}
-            (_, command) => joined.push(command),
-        }
-    }
-    joined
-}
-
-impl State {
     async fn work(&mut self, myself: &ActorRef<Wake>) {
         self.gather().await;
         let mut commands = self.handle.inbox.take();
@@ -233,8 +188,11 @@ impl State {
         self.note_waiting(myself);
     }
 
-    async fn run(&mut self, myself: &ActorRef<Wake>, commands: Vec<Command>) {
-        let commands = joined(commands.into_iter().map(|command| self.as_chunk(command)));
+    async fn run(&mut self, myself: &ActorRef<Wake>, mut commands: Vec<Command>) {
+        if !self.registry.context.cluster.is_alone() {
+            commands = commands.into_iter().map(|command| self.as_chunk(command)).collect();
+        }
+        commands.dedup_by(merges);
         if commands.iter().any(|command| self.doubts(command)) {
             self.read_again().await;
         }
@@ -250,10 +208,17 @@ impl State {
             match (command, &self.role) {
                 (Command::Emit { by, chunk, ack }, Role::Owner(_)) => self.emit(by, chunk, ack, &known),
                 (Command::Emit { by, chunk, ack }, Role::Follower(_)) => self.forward_chunk(by, chunk, ack),
+                (Command::Stored { upto, epoch, result: Ok(()) }, _) => {
+                    self.stored(myself, upto, epoch, Ok(()))
+                }
+                (Command::Peer { node, follow, what }, Role::Follower(_)) => {
+                    self.hear_owner(myself, node, follow, what)
+                }
                 (other, _) => {
                     // Flush earlier chunks first, to preserve order.
                     self.send_out().await;
-                    self.handle_command(myself, other).await;
+                    // Boxed, because every turn would otherwise copy the largest of these futures.
+                    Box::pin(self.handle_command(myself, other)).await;
                 }
             }
         }
@@ -267,7 +232,7 @@ impl State {
             Command::Emit { .. } => {}
             Command::Attach { joining, after } => {
                 self.show();
-                self.attach(joining, after);
+                self.attach(*joining, after);
             }
             Command::Detach(id) => self.detach(id),
             Command::Drained(id) => self.advance(id),
@@ -297,10 +262,10 @@ impl State {
             }
             Command::Examine => self.examine(myself),
             Command::Gone(node) => self.gone(myself, &node),
-            Command::Claimed { follow, result } => self.claimed(myself, follow, result),
+            Command::Claimed { follow, result } => self.claimed(myself, follow, result.map(|head| *head)),
             Command::Stalled(since) => self.stalled(since),
             Command::Verified(epoch) => self.verified(myself, epoch),
-            Command::TaskRead(read) => self.task_read(read),
+            Command::TaskRead(read) => self.task_read(read.map(|task| *task)),
             Command::EndRead(head) => self.end_read(*head),
         }
     }
@@ -315,7 +280,7 @@ impl State {
         }
         for mut reader in self.readers.take() {
             reader.released = true;
-            reader.outlet.fail(refusal.code.reason());
+            reader.outlet().fail(refusal.code.reason());
         }
         self.refuse_waiting(&refusal);
         self.registry.forget(&self.handle);
@@ -346,8 +311,10 @@ impl State {
     }
 
     fn count_bytes(&mut self) {
-        self.registry.count_bytes(self.bytes_counted, self.log.bytes());
-        self.bytes_counted = self.log.bytes();
+        let before = std::mem::replace(&mut self.bytes_counted, self.log.bytes());
+        if before != self.bytes_counted {
+            self.registry.count_bytes(before, self.bytes_counted);
+        }
     }
 
     fn schedule_tick(&mut self, myself: &ActorRef<Wake>) {
@@ -367,7 +334,7 @@ impl State {
             }
             metrics.readers_stalled.inc();
             reader.released = true;
-            reader.outlet.fail(ErrorCode::ReaderStalled.reason());
+            reader.outlet().fail(ErrorCode::ReaderStalled.reason());
             false
         });
         let idle_ms = now_ms.saturating_sub(self.active_at_ms);

@@ -15,6 +15,7 @@ use super::reader::Joining;
 use crate::egress::OutletId;
 use crate::ports::store::{StoreError, StreamHead};
 
+/// Rare variants are boxed: every chunk is moved several times as a command.
 pub(super) enum Command {
     Emit {
         by: AgentId,
@@ -23,7 +24,7 @@ pub(super) enum Command {
     },
     /// Answer a join, and send it everything after a seq.
     Attach {
-        joining: Joining,
+        joining: Box<Joining>,
         after: Option<u64>,
     },
     /// A reader has left.
@@ -75,7 +76,7 @@ pub(super) enum Command {
     /// The result of this node's claim.
     Claimed {
         follow: u64,
-        result: Result<StreamHead, StoreError>,
+        result: Result<Box<StreamHead>, StoreError>,
     },
     /// The stream's current epoch, read from the store.
     Verified(u64),
@@ -84,7 +85,7 @@ pub(super) enum Command {
     /// The work queue may have changed the task's record.
     Changed,
     /// The task's record, read from the store.
-    TaskRead(Result<Task, StoreError>),
+    TaskRead(Result<Box<Task>, StoreError>),
     /// An ended task's record and last chunks, read from the store.
     EndRead(Box<StreamHead>),
 }

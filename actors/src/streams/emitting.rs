@@ -46,14 +46,14 @@ impl Streams {
         };
         let mut command = Command::Emit { by, chunk, ack };
         loop {
-            match handle.inbox.push(command) {
+            match handle.feed(command) {
                 Err(Refused::Full(Command::Emit { ack, .. })) => {
                     return self.refuse_chunk(ack, &ErrorCode::Overloaded.into());
                 }
                 // The stream was unloaded meanwhile: reopen it.
                 Err(Refused::Closed(Command::Emit { chunk, ack, .. })) => {
                     self.registry.forget(&handle);
-                    handle = match self.open(task).await {
+                    handle = match Box::pin(self.open(task)).await {
                         Ok(handle) => handle,
                         Err(refusal) => return self.refuse_chunk(ack, &refusal),
                     };
@@ -99,7 +99,8 @@ impl Streams {
                 let parties = *handle.parties.read();
                 (Some(handle), Some(parties))
             }
-            None => (None, self.parties(task).await?),
+            // Boxed like all that is rare here, to keep the future of each chunk small.
+            None => (None, Box::pin(self.parties(task)).await?),
         };
         let chunk = if parties.is_some_and(|parties| parties.is_queued) {
             let attempt = Box::pin(self.renew(principal, door, task, chunk.attempt)).await?;
@@ -111,7 +112,7 @@ impl Streams {
         };
         let handle = match live {
             Some(handle) => handle,
-            None => self.open(task).await?,
+            None => Box::pin(self.open(task)).await?,
         };
         let rate = registry.context.limits.chunks_per_stream;
         handle.bucket.lock().take(rate, 1, now_ms).map_err(Refusal::rate_limited)?;

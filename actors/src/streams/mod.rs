@@ -28,6 +28,7 @@ use parking_lot::{Mutex, RwLock};
 use ractor::{Actor, ActorCell};
 use tokio::sync::{OnceCell, oneshot, watch};
 
+use self::actor::Parked;
 pub use self::actor::told_of_absence;
 use self::command::Command;
 pub use self::command::Reading;
@@ -61,6 +62,7 @@ struct Handle {
     task: TaskId,
     parties: RwLock<TaskParties>,
     inbox: Inbox<Command>,
+    parked: Mutex<Parked>,
     /// Whether a commit must wake the actor.
     awaits_store: AtomicBool,
     bucket: Mutex<TokenBucket>,
@@ -167,7 +169,7 @@ impl Streams {
         after: Option<u64>,
     ) -> Result<Attachment, Refusal> {
         let mut handle = self.open(task).await?;
-        let joining = Joining::new(principal.clone(), outlet.clone(), reference.clone());
+        let joining = Box::new(Joining::new(principal, outlet.clone(), reference.clone()));
         let mut command = Command::Attach { joining, after };
         while let Err(Refused::Closed(back) | Refused::Full(back)) = handle.inbox.push_always(command) {
             self.registry.forget(&handle);

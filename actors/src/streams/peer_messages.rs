@@ -42,9 +42,9 @@ impl Streams {
             return;
         }
         let (node, what) = match self.live_handle(task) {
-            Some(handle) => match handle.inbox.push_always(Command::Peer { node, follow, what }) {
+            Some(handle) => match handle.inbox.push_quietly(Command::Peer { node, follow, what }) {
                 Err(Refused::Closed(Command::Peer { node, what, .. })) => (node, what),
-                _ => return,
+                _ => return handle.prompt(),
             },
             None => (node, what),
         };

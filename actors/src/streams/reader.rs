@@ -9,38 +9,43 @@ use std::sync::Arc;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
+use muster_protocol::join_rules::Who;
 use muster_protocol::streams::log::events_of;
 use muster_protocol::wire::phoenix::Ref;
 
-use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId};
+use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId, Recipient};
 
 /// A reader's delivery state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     /// Caught up: receives chunks as they arrive.
     Live,
     /// Paused until its connection drains.
-    WaitsForRoom {
-        /// Monotonic time of the last progress.
-        since_ms: u64,
-        /// The sink's byte count at that time.
-        taken_bytes: u64,
-    },
+    WaitsForRoom(Box<Progress>),
     /// A store read is in progress.
     WaitsForStore,
 }
 
+/// When a paused reader's connection last took bytes.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Progress {
+    /// Monotonic.
+    since_ms: u64,
+    /// The sink's byte count at that time.
+    taken_bytes: u64,
+}
+
 /// A pending join. Dropping it unanswered, as when the stream crashes, sends an error.
 pub(super) struct Joining {
-    principal: Principal,
+    who: Who,
     outlet: Arc<Outlet>,
     reference: Ref,
     answered: bool,
 }
 
 impl Joining {
-    pub fn new(principal: Principal, outlet: Arc<Outlet>, reference: Ref) -> Self {
-        Self { principal, outlet, reference, answered: false }
+    pub fn new(principal: &Principal, outlet: Arc<Outlet>, reference: Ref) -> Self {
+        Self { who: Who::from(principal), outlet, reference, answered: false }
     }
 
     /// Accepts the join, and returns a reader that starts after `cursor`.
@@ -48,9 +53,8 @@ impl Joining {
         self.answered = true;
         self.outlet.open(&self.reference, response);
         Reader {
-            principal: self.principal.clone(),
-            outlet: self.outlet.clone(),
-            id: self.outlet.id(),
+            who: self.who,
+            to: Recipient::new(self.outlet.clone()),
             cursor,
             mode: Mode::Live,
             told_end: false,
@@ -76,9 +80,8 @@ impl Drop for Joining {
 }
 
 pub(super) struct Reader {
-    pub principal: Principal,
-    pub outlet: Arc<Outlet>,
-    id: OutletId,
+    pub who: Who,
+    pub to: Recipient,
     /// Last seq it has been sent.
     pub cursor: u64,
     pub mode: Mode,
@@ -90,16 +93,20 @@ pub(super) struct Reader {
 
 impl OfOutlet for Reader {
     fn outlet_id(&self) -> OutletId {
-        self.id
+        self.to.outlet_id()
     }
 }
 
 impl Reader {
+    pub fn outlet(&self) -> &Arc<Outlet> {
+        self.to.outlet()
+    }
+
     /// Writes chunks, and advances the cursor on success.
     pub fn send_chunks(&mut self, chunks: &[(u64, Json)]) -> Outcome {
         let events = events_of(chunks.iter().map(|(seq, body)| (*seq, body)));
-        let bytes = Burst::new(self.outlet.topic(), events).pushes(&self.outlet);
-        let outcome = self.outlet.write(Class::Stream, &[bytes]);
+        let bytes = Burst::new(self.outlet().topic(), events).pushes(self.outlet());
+        let outcome = self.outlet().write(Class::Stream, &[bytes]);
         if let (Outcome::Taken, Some((seq, _))) = (outcome, chunks.last()) {
             self.cursor = *seq;
         }
@@ -108,15 +115,17 @@ impl Reader {
 
     /// Pauses the reader because its connection is full.
     pub fn fall_behind(&mut self, now_ms: u64) {
-        self.mode = Mode::WaitsForRoom { since_ms: now_ms, taken_bytes: self.outlet.sink().taken_bytes() };
+        self.mode = Mode::WaitsForRoom(Box::new(Progress {
+            since_ms: now_ms,
+            taken_bytes: self.outlet().sink().taken_bytes(),
+        }));
     }
 
     /// Whether its connection is full and has made no progress for `stall_ms`.
     pub fn is_stalled(&mut self, now_ms: u64, stall_ms: u64) -> bool {
-        let Mode::WaitsForRoom { since_ms, taken_bytes } = self.mode else {
-            return false;
-        };
-        if self.outlet.sink().taken_bytes() > taken_bytes {
+        let Mode::WaitsForRoom(progress) = &self.mode else { return false };
+        let Progress { since_ms, taken_bytes } = **progress;
+        if self.outlet().sink().taken_bytes() > taken_bytes {
             self.fall_behind(now_ms);
             return false;
         }
@@ -127,7 +136,7 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         if !self.released {
-            self.outlet.fail(ErrorCode::ChannelCrash.reason());
+            self.outlet().fail(ErrorCode::ChannelCrash.reason());
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use foldhash::fast::RandomState;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::node_key::NodeKey;
@@ -31,7 +32,8 @@ use crate::settings::StreamSettings;
 /// The live streams and their shared dependencies.
 pub(super) struct Registry {
     pub context: Arc<Context>,
-    pub live: Mutex<HashMap<TaskId, Arc<Slot>>>,
+    /// Task ids are chosen by the server, so a fast hash is safe.
+    pub live: Mutex<HashMap<TaskId, Arc<Slot>, RandomState>>,
     pub supervisor: RwLock<Option<ActorCell>>,
     /// Set later, because the queues are built after the streams.
     pub queues: OnceLock<Arc<dyn WorkClaims>>,
@@ -84,7 +86,8 @@ impl Registry {
             }
             let (chunks_max, bytes_max) = self.head_bounds();
             let result = self.context.store.claim_stream(handle.task, chunks_max, bytes_max).await;
-            let _stream_gone = handle.inbox.push_always(Command::Claimed { follow, result });
+            let _stream_gone =
+                handle.inbox.push_always(Command::Claimed { follow, result: result.map(Box::new) });
         });
     }
 
@@ -175,7 +178,7 @@ impl Registry {
                         Err(error) => Command::TaskRead(Err(error)),
                     }
                 }
-                read => Command::TaskRead(read),
+                read => Command::TaskRead(read.map(Box::new)),
             };
             let _stream_gone = handle.inbox.push_always(command);
         });
@@ -267,6 +270,7 @@ impl Registry {
             tail: watch::Sender::new(tail),
             is_held: AtomicBool::new(false),
             actor: RwLock::default(),
+            parked: Mutex::default(),
         });
         let supervisor = self.supervisor.read().clone().ok_or(ErrorCode::Draining)?;
         let arguments = Arguments { handle: handle.clone(), registry: self.clone(), head, is_owner };

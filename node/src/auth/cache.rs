@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use muster_protocol::agents::account::{Credential, CredentialKind, SecretHash};
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::base::ids::CredentialId;
+use muster_protocol::base::ids::{AgentId, CredentialId};
 use muster_protocol::base::time::Timestamp;
 use parking_lot::Mutex;
 
@@ -24,6 +24,9 @@ pub(super) struct Checked {
     /// Lookup time, on the monotonic clock.
     pub at_ms: u64,
 }
+
+/// Tells lookups of one credential apart: their [`Checked::at_ms`] and [`Checked::as_of`].
+pub(super) type Lookup = (u64, u64);
 
 /// Why a credential is no longer valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +69,8 @@ pub(super) struct Memory {
     known: Mutex<HashMap<[u8; 32], Known>>,
     /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real credentials.
     strangers: Mutex<HashMap<[u8; 32], u64>>,
+    /// The agents that users' tokens were found to own, and the token's lookup that this followed.
+    acting: Mutex<HashMap<(CredentialId, AgentId), Lookup>>,
 }
 
 /// The cache is cleared when it exceeds this.
@@ -86,6 +91,19 @@ impl Memory {
             *known = HashMap::new();
         }
         known.insert(*hash.as_bytes(), what);
+    }
+
+    /// Whether the agent was read after this lookup. It is thus remembered as long as that lookup is.
+    pub fn has_acted(&self, acting: (CredentialId, AgentId), after: Lookup) -> bool {
+        self.acting.lock().get(&acting) == Some(&after)
+    }
+
+    pub fn note_acting(&self, acting: (CredentialId, AgentId), after: Lookup) {
+        let mut all = self.acting.lock();
+        if all.len() >= KNOWN_MAX {
+            *all = HashMap::new();
+        }
+        all.insert(acting, after);
     }
 
     pub fn is_stranger(&self, hash: &SecretHash, now_ms: u64) -> bool {

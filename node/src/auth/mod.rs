@@ -3,8 +3,8 @@
 //! The credential is checked before the address, so a lockout slows only guesses. A missing secret, or one that was
 //! once valid, is not a guess.
 //!
-//! A successful check is cached for a second, for new connections and for every request from a locked-out address. A
-//! fleet that connects at once thus costs one read and no further thread hops. Revocations are consulted every time, so
+//! A successful check is cached for a second, for new connections, for chunks and for every request from a
+//! locked-out address. A fleet that connects at once thus costs one read and no further thread hops. Revocations are consulted every time, so
 //! the cache never admits a revoked credential.
 
 mod cache;
@@ -62,7 +62,7 @@ enum Found {
     Nobodys,
 }
 
-/// How long a cached check is trusted, for new sockets and for locked-out addresses. Revocations are always consulted.
+/// How long a cached check is trusted, for new sockets, chunks and locked-out addresses. Revocations are always consulted.
 const RECENT_MS: u64 = 1_000;
 /// Log rate per address, credential and reason.
 const REJECTION_LOG_RATE: Rate = Rate { tokens: 1, period_ms: 60_000, burst: 5 };
@@ -114,14 +114,9 @@ impl Authenticator {
             self.tell(from, Some(checked.credential.id), "agent stopped");
             return Err(refused(REFUSED));
         }
-        let credential = checked.credential.clone();
-        let connecting = match credential.owner {
-            Owner::Agent(id) => {
-                check_choice(choice, id).map(|()| principal(&credential, Some(id), checked.as_of, Some(from)))
-            }
-            Owner::User(_) => self.as_agent(checked, choice, from).await.map(|caller| caller.principal),
-        };
-        connecting.inspect_err(|_| self.tell(from, Some(credential.id), "not the agent it names"))
+        let credential = checked.credential.id;
+        let connecting = self.principal_of(checked, choice, from).await;
+        connecting.inspect_err(|_| self.tell(from, Some(credential), "not the agent it names"))
     }
 
     /// Authenticates a secret. `choice` names the agent a user wants to act as.
@@ -137,6 +132,46 @@ impl Authenticator {
     ) -> Result<Caller, Refusal> {
         let checked = self.identify(secret, from, true).await?;
         self.as_agent(checked, choice, from).await
+    }
+
+    /// Like [`Self::caller`] without the agent's record, so that the whole check is remembered.
+    pub async fn principal(
+        &self,
+        secret: Option<&Secret>,
+        choice: Option<&str>,
+        from: IpAddr,
+    ) -> Result<Principal, Refusal> {
+        let checked = self.identify(secret, from, false).await?;
+        self.principal_of(checked, choice, from).await
+    }
+
+    async fn principal_of(
+        &self,
+        checked: Checked,
+        choice: Option<&str>,
+        from: IpAddr,
+    ) -> Result<Principal, Refusal> {
+        let credential = checked.credential.clone();
+        if let Owner::Agent(id) = credential.owner {
+            check_choice(choice, id)?;
+            let principal = principal(&credential, Some(id), checked.as_of, Some(from));
+            return if checked.may_act { Ok(principal) } else { Err(ErrorCode::Forbidden.into()) };
+        }
+        let (agent, lookup) =
+            (chosen(choice).and_then(|choice| choice.parse().ok()), (checked.at_ms, checked.as_of));
+        // The credential was checked before the agent was read, so a stop since then is among the ends that count.
+        let remembered = principal(&credential, agent, checked.as_of, Some(from));
+        let acting = agent.map(|agent| (credential.id, agent));
+        if acting.is_some_and(|acting| self.memory.has_acted(acting, lookup))
+            && !self.core.connections.has_ended(&remembered)
+        {
+            return Ok(remembered);
+        }
+        let caller = Box::pin(self.as_agent(checked, choice, from)).await?;
+        if let Some(acting) = acting {
+            self.memory.note_acting(acting, lookup);
+        }
+        Ok(caller.principal)
     }
 
     /// Builds the caller for a checked credential and the chosen agent.
@@ -260,7 +295,7 @@ impl Authenticator {
         let now_ms = self.now_ms();
         // Taken before the read, so that a concurrent revocation also closes the connection being opened.
         let (as_of, changes) = (self.core.connections.ends(), self.core.online.changes());
-        let (credential, agent) = match self.core.accounts.caller_by_hash(hash).await {
+        let (credential, agent) = match Box::pin(self.core.accounts.caller_by_hash(hash)).await {
             Ok(found) => found,
             Err(StoreError::NotFound) => {
                 self.memory.note_stranger(&hash, now_ms);

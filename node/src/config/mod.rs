@@ -124,6 +124,8 @@ pub struct HttpConfig {
     pub trusted_proxies: Vec<String>,
     /// Where metrics are served instead of on `listen`.
     pub metrics_listen: Option<String>,
+    /// Send to many WebSockets with one system call, where io_uring is allowed (Linux 6.1 or newer).
+    pub io_uring: bool,
 }
 
 impl Default for HttpConfig {
@@ -136,6 +138,7 @@ impl Default for HttpConfig {
             origins: Vec::new(),
             trusted_proxies: Vec::new(),
             metrics_listen: None,
+            io_uring: true,
         }
     }
 }

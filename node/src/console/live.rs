@@ -10,7 +10,7 @@ use axum::body::Body;
 use http::{Request, Response, Uri};
 use muster_actors::connections::{Connection, Description, Place};
 use muster_actors::egress::liveness::PeerLiveness;
-use muster_actors::egress::{Class, Sink, SinkLimits};
+use muster_actors::egress::{Class, Sink};
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::CredentialId;
@@ -66,9 +66,9 @@ pub async fn connect<B>(
     // Counted under an id of their own, apart from the token's other sockets.
     let pages_of_token = CredentialId::from_bytes(principal.credential.as_bytes().map(|byte| !byte));
     let place = app.core.connections.place(pages_of_token, PAGES_MAX).ok_or(ErrorCode::LimitReached)?;
-    Ok(open_for(&mut request, peer, async move |transport| {
+    Ok(open_for(&app.clone(), &mut request, peer, async move |sink| {
         let live = Arc::new(LivePage {
-            sink: Arc::new(Sink::new(transport, SinkLimits::from(&app.config.limits))),
+            sink,
             life: Arc::new(PeerLiveness::new(app.core.environment.monotonic_ms())),
             closed: CancellationToken::new(),
             _place: place,

@@ -38,7 +38,7 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: Peer) 
         return refused(&Refusal::rate_limited(1_000));
     };
     let mut response =
-        open_for(&mut request, peer, async move |transport| Line::start(&hosted, identity, place, transport));
+        open_for(&app, &mut request, peer, async move |sink| Line::start(&hosted, identity, place, sink));
     if request.headers().contains_key(SEC_WEBSOCKET_PROTOCOL) {
         response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(SUBPROTOCOL));
     }

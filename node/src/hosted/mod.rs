@@ -159,12 +159,12 @@ async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Ke
     };
     let (app, mut request) = (app.clone(), Request::from_parts(head, body));
     let mut response = match newcomer {
-        Ok(newcomer) => open_for(&mut request, peer, async move |transport| {
-            Client::start(&app.hosted, newcomer, transport)
+        Ok(newcomer) => open_for(&app.clone(), &mut request, peer, async move |sink| {
+            Client::start(&app.hosted, newcomer, sink)
         }),
-        Err((code, why)) => open_for(&mut request, peer, async move |transport| {
-            RejectedSocket::new(&app.core.limits, transport, code, why)
-        }),
+        Err((code, why)) => {
+            open_for(&app, &mut request, peer, async move |sink| RejectedSocket::new(sink, code, why))
+        }
     };
     // Browsers fail the handshake unless one of the offered subprotocols is selected.
     let offered = request.headers().get(SEC_WEBSOCKET_PROTOCOL).and_then(|offered| offered.to_str().ok());

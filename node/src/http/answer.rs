@@ -2,6 +2,7 @@
 //!
 //! Handlers return an [`Answer`]; the router, which knows the request id, serializes it.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use axum::body::Body;
@@ -189,35 +190,28 @@ impl Answer {
             field: Option<&'a str>,
             details: Json,
         }
-        #[derive(Serialize)]
-        struct Envelope<'a> {
-            data: Json,
-            meta: Meta<'a>,
-            errors: Vec<Problem<'a>>,
-            #[serde(flatten)]
-            beside: &'a BTreeMap<&'static str, Json>,
-        }
         let retry_after_ms = self.content.as_ref().err().and_then(|refusal| refusal.retry_after_ms);
-        let ignored = &self.ignored[..];
-        let meta = |pagination| Meta { request_id, timestamp: now, pagination, ignored };
-        let body = match &self.content {
-            Ok(content) => {
-                let meta = meta(content.pagination.clone());
-                let (data, beside) = (content.data.clone(), &content.beside);
-                Json::of(&Envelope { data, meta, errors: Vec::new(), beside })
-            }
-            Err(refusal) => {
-                let problem = Problem {
-                    code: refusal.code.rest_code(),
-                    message: refusal.message.as_deref().unwrap_or(refusal.code.meaning()),
-                    field: refusal.field.as_deref(),
-                    details: refusal.response(),
-                };
-                let (errors, beside) = (vec![problem], &BTreeMap::new());
-                Json::of(&Envelope { data: Json::null(), meta: meta(None), errors, beside })
-            }
-        };
-        let mut response = Response::new(Body::from(body.bytes()));
+        let (content, null) = (self.content.as_ref().ok(), Json::null());
+        let pagination = content.and_then(|content| content.pagination.clone());
+        let meta = Meta { request_id, timestamp: now, pagination, ignored: &self.ignored };
+        let problem = self.content.as_ref().err().map(|refusal| Problem {
+            code: refusal.code.rest_code(),
+            message: refusal.message.as_deref().unwrap_or(refusal.code.meaning()),
+            field: refusal.field.as_deref(),
+            details: refusal.response(),
+        });
+        // Put together here, because serde would parse the data once more to pass it on.
+        let data = content.map_or(&null, |content| &content.data).as_bytes();
+        let mut body = Vec::with_capacity(data.len() + 128);
+        body.extend_from_slice(b"{\"data\":");
+        body.extend_from_slice(data);
+        push_field(&mut body, "meta", &meta);
+        push_field(&mut body, "errors", problem.as_slice());
+        for (name, value) in content.into_iter().flat_map(|content| &content.beside) {
+            push_field(&mut body, name, value);
+        }
+        body.push(b'}');
+        let mut response = Response::new(Body::from(body));
         *response.status_mut() = self.status;
         if let Err(refusal) = &self.content {
             // For transports that must report the error in another form, such as event streams.
@@ -242,6 +236,13 @@ impl Answer {
     }
 }
 
+/// Appends a field to an object that already has one.
+fn push_field(body: &mut Vec<u8>, name: &'static str, value: &(impl Serialize + ?Sized)) {
+    body.extend([b",\"", name.as_bytes(), b"\":"].into_iter().flatten());
+    // Neither a `Vec` nor the envelope's types have an error to give.
+    let _infallible = serde_json::to_writer(body, value);
+}
+
 impl IntoResponse for Answer {
     fn into_response(self) -> Response<Body> {
         let mut response = Response::new(Body::empty());
@@ -258,8 +259,18 @@ impl IntoResponse for Refused {
 }
 
 pub fn request_id(app: &App) -> String {
-    let bytes: [u8; 12] = app.core.environment.random();
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    const ID_BYTES: usize = 12;
+    thread_local! {
+        /// Drawn ahead, to spare most requests a system call. These ids are no secrets.
+        static RANDOM: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    }
+    RANDOM.with_borrow_mut(|random| {
+        if random.is_empty() {
+            random.extend(app.core.environment.random::<{ 64 * ID_BYTES }>());
+        }
+        let digits = random.drain(random.len() - ID_BYTES..).flat_map(|byte| [byte >> 4, byte & 0xF]);
+        digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
+    })
 }
 
 /// Encodes a cursor for clients.

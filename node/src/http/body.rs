@@ -18,6 +18,13 @@ const KNOWN_PACKINGS: [&str; 7] = ["gzip", "x-gzip", "deflate", "br", "zstd", "c
 /// Maximum number of stacked encodings.
 const LAYERS_MAX: usize = 2;
 
+/// Whether the headers say that the body is compressed.
+pub fn claims_packing(headers: &HeaderMap) -> bool {
+    packings(headers)
+        .iter()
+        .any(|packing| KNOWN_PACKINGS.iter().any(|known| packing.eq_ignore_ascii_case(known)))
+}
+
 /// Whether a body needs decompressing.
 pub fn is_packed(headers: &HeaderMap, body: &[u8]) -> bool {
     packings(headers).last().is_some_and(|packing| !is_plain(packing, body, content_type(headers)))
@@ -129,20 +136,27 @@ fn read_within(unpacked: impl Read, packing: &str, bytes_max: usize) -> Result<V
 }
 
 /// Transcodes to UTF-8 and strips any byte-order mark. Text in an unknown encoding is left unchanged.
-fn in_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> {
+pub fn in_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> {
     if let Some((encoding, mark)) = Encoding::for_bom(body) {
         return decoded(encoding, &body[mark..]);
     }
-    // JSON starts with ASCII, so one zero in the first two bytes identifies UTF-16 without a BOM.
-    match body {
-        [0, first, ..] if *first != 0 => return decoded(UTF_16BE, body),
-        [first, 0, ..] if *first != 0 => return decoded(UTF_16LE, body),
-        _ => {}
+    if let Some(encoding) = utf16(body) {
+        return decoded(encoding, body);
     }
     if std::str::from_utf8(body).is_ok() {
         return Cow::Borrowed(body);
     }
     charset(content_type).map_or(Cow::Borrowed(body), |encoding| decoded(encoding, body))
+}
+
+/// Which UTF-16 a body is in, if any.
+pub(super) fn utf16(body: &[u8]) -> Option<&'static Encoding> {
+    // JSON starts with ASCII, so one zero in the first two bytes identifies UTF-16 without a BOM.
+    match body {
+        [0xFE, 0xFF, ..] | [0, 1..=255, ..] => Some(UTF_16BE),
+        [0xFF, 0xFE, ..] | [1..=255, 0, ..] => Some(UTF_16LE),
+        _ => None,
+    }
 }
 
 /// Transcodes to UTF-8. Text that is invalid in `encoding` is left unchanged.

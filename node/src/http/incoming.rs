@@ -18,7 +18,7 @@ use super::body::{is_packed, plain};
 use crate::app::App;
 
 /// Largest body that is read before its request holds a permit.
-const SMALL_BODY_BYTES: u32 = 64 * 1024;
+pub const SMALL_BODY_BYTES: u32 = 64 * 1024;
 /// Per-connection budget for small bodies read without a permit. It matches the six HTTP/1.1 connections that a browser
 /// would use.
 const CONNECTION_BYTES: usize = 6 * SMALL_BODY_BYTES as usize;
@@ -49,7 +49,8 @@ pub async fn read(
     plain(&mut head.headers, body, app.config.limits.http_body_bytes_max)
 }
 
-fn large_place(app: &App) -> Result<SemaphorePermit<'_>, Refusal> {
+/// A permit to hold a large body in memory.
+pub fn large_place(app: &App) -> Result<SemaphorePermit<'_>, Refusal> {
     app.large_bodies.try_acquire().map_err(|_| Refusal::new(ErrorCode::Overloaded))
 }
 
@@ -62,13 +63,20 @@ pub async fn read_as_sent(
     small_bodies: &SmallBodies,
 ) -> Result<Bytes, Refusal> {
     let read = within_bounds(app, &mut body, small_bodies).await;
-    if read.is_err() && head.version == Version::HTTP_2 && !body.is_end_stream() {
+    if read.is_err() {
+        abandon(body, head.version);
+    }
+    read
+}
+
+/// Gives up the rest of a rejected body.
+pub(super) fn abandon(mut body: Incoming, version: Version) {
+    if version == Version::HTTP_2 && !body.is_end_stream() {
         // Some clients lose the error response if the stream is reset while they are still sending.
         tokio::spawn(tokio::time::timeout(READ_ON, async move {
             while let Some(Ok(_thrown_away)) = body.frame().await {}
         }));
     }
-    read
 }
 
 async fn within_bounds(

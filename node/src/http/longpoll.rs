@@ -147,14 +147,7 @@ async fn open(app: &Arc<App>, asked: &Asked, address: IpAddr) -> Result<Arc<Sess
     }
     let (core, mount) = (app.core.clone(), asked.mount);
     let opening = Opening {
-        parts: Box::new(move |transport| SocketParts {
-            core,
-            mount,
-            principal,
-            place: kept,
-            version,
-            transport,
-        }),
+        parts: Box::new(move |sink| SocketParts { core, mount, principal, place: kept, version, sink }),
         opened_by: shown.hash(),
         place,
     };

@@ -14,6 +14,7 @@ pub mod event_stream;
 pub(crate) mod handshake;
 pub mod incoming;
 pub mod longpoll;
+pub mod open_body;
 pub mod peer;
 pub mod read_timeout;
 pub mod unread;

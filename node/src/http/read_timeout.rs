@@ -128,7 +128,8 @@ impl Future for ReadTimeout {
                 // More bytes of the same head do not restart its timeout.
                 if self.turn.is_none() || phase != self.phase || phase != Phase::Head {
                     let patience = if phase == Phase::Head { self.head } else { self.idle };
-                    self.sleep.set(tokio::time::sleep(patience));
+                    // Moving a timer to a later time takes no lock, unlike replacing it.
+                    self.sleep.as_mut().reset(tokio::time::sleep(patience).deadline());
                 }
                 (self.turn, self.phase) = (Some(turn), phase);
             }

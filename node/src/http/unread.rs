@@ -44,7 +44,12 @@ impl IgnoredFields {
         let mut noted = self.0.lock();
         noted.body = Some(sent_name::<T>);
         // The idempotency layer has used the key field.
-        noted.names.extend(names.into_iter().filter(|name| !is_key_field(name)));
+        for name in names.into_iter().filter(|name| !is_key_field(name)) {
+            // A body of many lines is noted line by line.
+            if noted.names.len() < LISTED_MAX && !noted.names.contains(&name) {
+                noted.names.push(name);
+            }
+        }
     }
 
     /// The alias under which the client sent `field`, if any.

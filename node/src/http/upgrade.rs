@@ -12,6 +12,7 @@ use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use muster_actors::connections::Place;
+use muster_actors::egress::Sink;
 use muster_actors::phoenix::socket::{Socket, SocketParts};
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -26,7 +27,7 @@ use super::handshake::{self, not_let_in, refusal, refused};
 use super::peer::Peer;
 use super::websocket::Connection;
 use super::websocket::handler::SocketHandler;
-use super::websocket::io::{Io, Plain, Tls, WayOut};
+use super::websocket::io::Io;
 use super::write_timeout::WriteTimeoutStream;
 use crate::addresses::client_address;
 use crate::app::App;
@@ -67,8 +68,8 @@ pub async fn handle(
     }
     let Opening { mount, version, principal, place, answer_subprotocol } = opening;
     let core = app.core.clone();
-    let mut response = open_for(&mut request, peer, async move |transport| {
-        Socket::start(SocketParts { core, mount, principal, place, version, transport })
+    let mut response = open_for(&app, &mut request, peer, async move |sink| {
+        Socket::start(SocketParts { core, mount, principal, place, version, sink })
     });
     response
         .headers_mut()
@@ -183,11 +184,12 @@ pub(crate) fn check_opening<B>(
     Ok(address)
 }
 
-/// Completes the upgrade. `begin` creates the protocol handler once the transport exists.
+/// Completes the upgrade. `begin` creates the protocol handler once the connection's sink exists.
 pub(crate) fn open_for<S: SocketHandler, F, B>(
+    app: &Arc<App>,
     request: &mut Request<B>,
     peer: Peer,
-    begin: impl FnOnce(Box<WayOut>) -> F + Send + 'static,
+    begin: impl FnOnce(Arc<Sink>) -> F + Send + 'static,
 ) -> Response<Body>
 where
     F: Future<Output = Arc<S>> + Send,
@@ -195,29 +197,26 @@ where
     let Ok((response, upgraded)) = upgrade(request) else {
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
-    // Boxed, so that handshake state is freed and the long-lived future stays small.
-    let opened = Box::pin(async move {
-        let (io, early) = take_apart(upgraded).await?;
-        let speaker = begin(Box::new(WayOut(io.clone()))).await;
-        Some(Connection::new(speaker, io, &early, (peer.place, peer.open)))
-    });
+    let app = app.clone();
     tokio::spawn(async move {
-        if let Some(connection) = opened.await {
-            connection.await;
-        }
+        let Some((io, early)) = take_apart(upgraded).await else { return };
+        let wire = Sink::new(io, S::sink_limits(&app.config.limits));
+        let handler = begin(wire.clone()).await;
+        app.websockets.add(Box::new(Connection::new(handler, wire, &early, (peer.place, peer.open))));
     });
     response.map(|_| Body::empty())
 }
 
 /// The socket of an upgraded connection, and any bytes that arrived right after the handshake.
-async fn take_apart(upgraded: UpgradeFut) -> Option<(Arc<dyn Io>, Bytes)> {
+async fn take_apart(upgraded: UpgradeFut) -> Option<(Io, Bytes)> {
     let upgraded = upgraded.await.ok()?.into_inner().into_inner();
-    match upgraded.downcast::<TokioIo<WriteTimeoutStream<TcpStream>>>() {
-        Ok(parts) => Some((Arc::new(Plain(parts.io.into_inner().into_inner())), parts.read_buf)),
+    let (tcp, session, early) = match upgraded.downcast::<TokioIo<WriteTimeoutStream<TcpStream>>>() {
+        Ok(parts) => (parts.io.into_inner().into_inner(), None, parts.read_buf),
         Err(upgraded) => {
             let parts = upgraded.downcast::<TokioIo<WriteTimeoutStream<TlsStream<TcpStream>>>>().ok()?;
             let (tcp, session) = parts.io.into_inner().into_inner().into_inner();
-            Some((Arc::new(Tls::new(tcp, session)), parts.read_buf))
+            (tcp, Some(session), parts.read_buf)
         }
-    }
+    };
+    Some((Io::new(tcp.into_std().ok()?, session), early))
 }

@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use muster_actors::egress::Transport;
 use muster_actors::egress::sink::Flushed;
+use muster_actors::egress::{Sink, SinkLimits, Transport};
 use muster_actors::phoenix::socket::{Socket, SocketParts};
 use muster_actors::ports::environment::Environment;
 use muster_actors::runtime::rate_limits::Buckets;
@@ -133,9 +133,9 @@ impl LongPolls {
     #[must_use]
     pub fn open(self: &Arc<Self>, opening: Opening) -> Arc<Session> {
         let way_out = Arc::new(WayOut::default());
-        let transport = Box::new(Exit(way_out.clone()));
-        let socket = Socket::start((opening.parts)(transport));
-        let limits = &self.core.limits;
+        let limits = &*self.core.limits;
+        let socket =
+            Socket::start((opening.parts)(Sink::new(Exit(way_out.clone()), SinkLimits::from(limits))));
         let window_ms = limits.longpoll_window_ms.min(limits.socket_idle_timeout_ms / 2);
         let environment = &self.core.environment;
         self.open_sessions.inc();
@@ -168,8 +168,8 @@ pub struct Full;
 
 /// Parameters of a new session.
 pub struct Opening {
-    /// Builds the socket's parts around a transport.
-    pub parts: Box<dyn FnOnce(Box<dyn Transport>) -> SocketParts + Send>,
+    /// Builds the socket's parts around its sink.
+    pub parts: Box<dyn FnOnce(Arc<Sink>) -> SocketParts + Send>,
     /// Hash of the credential that opened it.
     pub opened_by: SecretHash,
     /// Counts against the session limit.

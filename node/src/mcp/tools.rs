@@ -33,7 +33,7 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::contained::contained;
 use crate::http::answer::Refused;
-use crate::rest::streams::emit;
+use crate::rest::chunk::emit;
 use crate::rest::tasks::{provider_of, shown, visible};
 
 /// The tools, for one session or, without sessions, for one request.
@@ -227,7 +227,7 @@ impl AgentTools {
     async fn emit_chunk(&self, caller: &Caller, arguments: &str) -> Outcome {
         let chunk: ChunkRequest = read(arguments)?;
         let task = chunk.task()?;
-        let seq = emit(&self.app, caller, task, chunk, None).await?;
+        let seq = emit(&self.app, caller.principal.clone(), task, chunk, None).await?;
         Ok(Json::of(&json!({ "seq": seq })))
     }
 

@@ -9,9 +9,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
-use http::{HeaderMap, Method, Request, Uri};
+use http::{HeaderMap, HeaderValue, Method, Request, Uri};
 use muster_actors::ports::store::PageRequest;
-use muster_protocol::agents::account::Scope;
+use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -73,17 +73,47 @@ pub(super) async fn caller(parts: &Parts, app: &App, scope: Scope) -> Result<Cal
         return Ok(operator);
     }
     let secret = presented_secret(&parts.headers);
-    // A non-text header matches none of the caller's agents.
-    let choice = parts.headers.get("x-agent-id").map(|value| value.to_str().unwrap_or("?"));
-    let caller = app.auth.caller(secret.as_ref(), choice, origin.address).await?;
-    caller.principal.require(scope)?;
-    let now_ms = app.core.environment.monotonic_ms();
-    let credential = caller.principal.credential;
-    let buckets = &app.core.usage.requests;
-    let taken = buckets.take(credential, now_ms);
-    let _once = origin.allowance.set((buckets.burst(), buckets.remaining(&credential, now_ms)));
-    taken.map_err(Refusal::rate_limited)?;
+    let caller = app.auth.caller(secret.as_ref(), choice(&parts.headers), origin.address).await?;
+    admit(app, &caller.principal, scope, &origin)?;
     Ok(caller)
+}
+
+/// The agent that a user wants to act as. A non-text header matches none.
+fn choice(headers: &HeaderMap) -> Option<&str> {
+    headers.get("x-agent-id").map(|value| value.to_str().unwrap_or("?"))
+}
+
+/// Requires `scope` and applies the rate limit.
+fn admit(app: &App, principal: &Principal, scope: Scope, origin: &Origin) -> Result<(), Refusal> {
+    principal.require(scope)?;
+    let now_ms = app.core.environment.monotonic_ms();
+    let buckets = &app.core.usage.requests;
+    let taken = buckets.take(principal.credential, now_ms);
+    let _once = origin.allowance.set((buckets.burst(), buckets.remaining(&principal.credential, now_ms)));
+    taken.map_err(Refusal::rate_limited)
+}
+
+/// Whoever emits chunks. Unlike a [`Caller`] it has no agent record, so it usually takes no read of the store.
+pub struct Producer(pub Principal);
+
+impl Producer {
+    pub(super) async fn of(app: &App, headers: &HeaderMap, origin: &Origin) -> Result<Self, Refused> {
+        let secret = presented_secret(headers);
+        if app.auth.is_operator(secret.as_ref(), origin.address) {
+            return Err(super::operator::changes_nothing());
+        }
+        let principal = app.auth.principal(secret.as_ref(), choice(headers), origin.address).await?;
+        admit(app, &principal, Scope::Write, origin)?;
+        Ok(Self(principal))
+    }
+}
+
+impl FromRequestParts<Arc<App>> for Producer {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        Self::of(app, &parts.headers, &origin(parts)?).await
+    }
 }
 
 impl Caller {
@@ -114,13 +144,24 @@ impl<T: DeserializeOwned> FromRequest<Arc<App>> for Body<T> {
 
     async fn from_request(request: Request<axum::body::Body>, app: &Arc<App>) -> Result<Self, Refused> {
         let left = request.extensions().get::<IgnoredFields>().cloned().unwrap_or_default();
-        let content_type = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let content_type = essence(content_type);
+        let content_type = request.headers().get(CONTENT_TYPE).cloned();
         let bytes = Bytes::from_request(request, app)
             .await
             .map_err(|_| Refused(ErrorCode::MalformedRequest.into()))?;
-        let read = read_known(&bytes, app.config.limits.json_depth_max);
-        let (body, unread) = read.map_err(|refusal| no_json(refusal, &content_type, &bytes))?;
+        Ok(Self::read(app, content_type.as_ref(), &bytes, &left)?)
+    }
+}
+
+impl<T: DeserializeOwned> Body<T> {
+    pub(super) fn read(
+        app: &App,
+        content_type: Option<&HeaderValue>,
+        bytes: &[u8],
+        left: &IgnoredFields,
+    ) -> Result<Self, Refusal> {
+        let read = read_known(bytes, app.config.limits.json_depth_max);
+        let content_type = content_type.and_then(|value| value.to_str().ok());
+        let (body, unread) = read.map_err(|refusal| no_json(refusal, &essence(content_type), bytes))?;
         left.of_body::<T>(unread);
         Ok(Self(body))
     }

@@ -145,7 +145,8 @@ fn has_its_own_keys(request: &Request<Bytes>) -> bool {
 
 /// Whether a path takes chunks, whose bodies have keys of their own.
 fn is_chunk(path: &str) -> bool {
-    path.starts_with("/api/v1/tasks/") && path.trim_end_matches('/').ends_with("/chunk")
+    let path = path.trim_end_matches('/');
+    path.starts_with("/api/v1/tasks/") && (path.ends_with("/chunk") || path.ends_with("/chunks"))
 }
 
 /// The owner that an idempotency key is scoped to.
@@ -191,6 +192,7 @@ mod tests {
     fn endpoints_with_keys_of_their_own_keep_them() {
         for (path, body, own) in [
             ("/api/v1/tasks/1/chunk", "{}", true),
+            ("/api/v1/tasks/1/chunks", "{}", true),
             ("/api/v1/tasks", "{}", false),
             ("/api/v1/messages", r#"{"delivery_guarantee":"exactly_once"}"#, true),
             ("/api/v1/messages", r#"{"delivery_guarantee":"at_least_once"}"#, false),

@@ -15,6 +15,8 @@ pub mod apps;
 pub mod auth;
 pub mod backlog_metrics;
 pub mod blocks;
+pub mod chunk;
+pub mod chunk_lines;
 pub mod description;
 pub mod discovery;
 pub mod extract;
@@ -138,7 +140,8 @@ fn work() -> OpenApiRouter<Arc<App>> {
         .merge(area(
             "streams",
             OpenApiRouter::new()
-                .routes(routes!(streams::emit_chunk))
+                .routes(routes!(chunk::emit_chunk))
+                .routes(routes!(chunk_lines::emit_chunks))
                 .routes(routes!(streams::read))
                 .routes(routes!(stream_tickets::create)),
         ))

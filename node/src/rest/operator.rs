@@ -27,6 +27,13 @@ impl Caller {
     }
 }
 
+/// The answer to a write with the operator's token.
+pub(super) fn changes_nothing() -> Refused {
+    let message =
+        "the operator's token reads here and changes nothing: show a user's token, or an agent's key";
+    refused(ErrorCode::Unauthenticated, message)
+}
+
 /// The caller, if the request has the operator's token. Rejects writes, and requests that need an agent or user but
 /// name none.
 pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Caller>, Refused> {
@@ -36,9 +43,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
     }
     app.auth.operator(secret.as_ref(), from).await?;
     if parts.method != Method::GET && parts.method != Method::HEAD {
-        let message =
-            "the operator's token reads here and changes nothing: show a user's token, or an agent's key";
-        return Err(refused(ErrorCode::Unauthenticated, message));
+        return Err(changes_nothing());
     }
     let named = |name: &str| chosen(parts.headers.get(name).map(|value| value.to_str().unwrap_or("?")));
     let (agent, user) = match (named("x-agent-id"), named("x-user-id")) {

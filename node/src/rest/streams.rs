@@ -1,4 +1,4 @@
-//! Task streams over REST: emitting a chunk, and reading in one response or as an event stream.
+//! Reading a task's stream over REST, in one response or as an event stream.
 //!
 //! When a reader resumes with the id of the final event, that id is checked against the store and not this node's copy
 //! of the stream: another node may have delivered the end first.
@@ -7,62 +7,23 @@ use axum::response::IntoResponse;
 use http::StatusCode;
 use http::header::HeaderMap;
 use muster_actors::streams::Reading;
-use muster_actors::streams::ack::Ack;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules::may_read_stream;
-use muster_protocol::tasks::task::{ChunkRequest, Ending};
+use muster_protocol::tasks::task::Ending;
 use muster_protocol::wire::event_stream::Place;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Body, Id, Params, State, key_text};
+use super::extract::{Id, Params, State};
 use super::stream_tickets::Reader;
 use super::views::{Envelope, Refusals};
 use crate::app::App;
-use crate::auth::Caller;
-use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::answer::{Answer, Refused};
 use crate::http::event_stream;
 use crate::http::peer::Origin;
-
-/// Acknowledges a chunk.
-#[derive(Serialize, ToSchema)]
-pub struct Emitted {
-    /// Its sequence number: consecutive, starting at 1.
-    seq: u64,
-}
-
-/// Emits a chunk, as the task's provider. Answered when the chunk is durable; the same idempotency key (in the body, or
-/// as `Idempotency-Key`) is the same chunk and has the same seq.
-#[utoipa::path(post, path = "/api/v1/tasks/{id}/chunk", request_body = ChunkRequest,
-    params(("id" = TaskId, Path, description = "The task."), ("x-idempotency-key" = Option<String>, Header, description = "Names the chunk.")),
-    responses((status = 202, body = Envelope<Emitted>, description = "The chunk is on disk."), Refusals))]
-pub async fn emit_chunk(
-    app: State,
-    caller: Caller,
-    headers: HeaderMap,
-    Id(task): Id<TaskId>,
-    Body(chunk): Body<ChunkRequest>,
-) -> Handled {
-    let key = key_text(&app, &headers)?;
-    let seq = emit(&app, &caller, task, chunk, key.as_deref()).await?;
-    Answer::accepted(&Emitted { seq })
-}
-
-/// Emits a chunk and waits for its acknowledgement. Fails if it is rejected, or the stream fails before it is durable.
-pub async fn emit(
-    app: &App,
-    caller: &Caller,
-    task: TaskId,
-    chunk: ChunkRequest,
-    key: Option<&str>,
-) -> Result<u64, Refused> {
-    let (ack, answer) = Ack::request(app.core.environment.monotonic_ms());
-    app.core.streams.emit(&caller.principal, task, chunk, key, ack).await;
-    Ok(answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?)
-}
 
 /// Where to start: a seq or an event `id`. The first valid one applies.
 #[derive(Default, Deserialize, IntoParams)]

@@ -33,6 +33,9 @@ const RESETS_WAITING_MAX: usize = 20;
 /// Bound on streams reset for the peer's protocol errors; exceeding it closes the connection.
 const RESETS_FOR_ERRORS_MAX: usize = 256;
 
+/// An eighth of the connection's window, so that lines of chunks that wait for their rate do not hold up other bodies.
+const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
+
 #[must_use]
 pub fn builder(limits: &Limits, tasks: Tasks) -> http2::Builder<Tasks> {
     let mut builder = http2::Builder::new(tasks);
@@ -40,6 +43,7 @@ pub fn builder(limits: &Limits, tasks: Tasks) -> http2::Builder<Tasks> {
         .timer(TokioTimer::new())
         .max_concurrent_streams(u32::try_from(limits.http2_requests_max).unwrap_or(u32::MAX))
         .max_header_list_size(u32::try_from(limits.http_head_bytes_max).unwrap_or(u32::MAX))
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .max_pending_accept_reset_streams(RESETS_WAITING_MAX)
         .max_local_error_reset_streams(RESETS_FOR_ERRORS_MAX);

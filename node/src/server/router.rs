@@ -1,7 +1,8 @@
 //! Routes each request to a WebSocket or long-poll mount, MCP, REST or the console, and adds what all responses share: request id,
 //! envelope, CORS headers and metrics.
 
-use std::sync::{Arc, OnceLock};
+use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -9,11 +10,12 @@ use axum::body::Body;
 use axum::extract::{MatchedPath, Request as AxumRequest};
 use axum::middleware::Next;
 use bytes::Bytes;
-use http::header::{ALLOW, HOST, HeaderMap, HeaderValue, ORIGIN};
+use http::header::{ALLOW, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
 use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::topic::Mount;
+use tokio::sync::OwnedSemaphorePermit;
 use tower::ServiceExt;
 
 use super::paths;
@@ -23,13 +25,14 @@ use crate::contained::contained;
 use crate::http::answer::{Answer, request_id};
 use crate::http::cors::{allow_origin, is_preflight, preflight};
 use crate::http::handshake::{CredentialRejected, refused};
+use crate::http::open_body::Handover;
 use crate::http::peer::{HungUp, Origin, Peer};
 use crate::http::unread::{IgnoredFields, Sent};
 use crate::http::{event_stream, incoming, longpoll, upgrade};
 use crate::mcp::Mcp;
 use crate::metric_definitions::RequestLabels;
-use crate::rest::realtime;
 use crate::rest::realtime::answer::{OwnForm, in_its_form};
+use crate::rest::{chunk, chunk_lines, realtime};
 use crate::{console, hosted, rest};
 
 pub struct Front {
@@ -83,32 +86,34 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
     let started_ms = app.core.environment.monotonic_ms();
     let method = request.method().clone();
     let request_origin = request.headers().get(ORIGIN).cloned();
-    let draining_status = draining_status(request.headers());
+    // A balancer must not send lines again, since some may have been accepted. They take as long as their sender likes.
+    let has_lines = chunk_lines::is_requested(request.method(), request.uri());
+    let draining_status = draining_status(request.headers()).filter(|_| !has_lines);
     let path = request.uri().path();
     let open = peer.open.clone();
-    let mut waits = path == "/api/v1/tasks/claim";
+    let mut waits = has_lines || path == "/api/v1/tasks/claim";
     let (mut response, route) = match (Mount::of_websocket_path(path), Mount::of_longpoll_path(path)) {
         _ if path == realtime::PATH => {
-            (Box::pin(realtime::connect(app.clone(), request, peer)).await, "realtime".to_owned())
+            (Box::pin(realtime::connect(app.clone(), request, peer)).await, "realtime".into())
         }
         _ if path == console::live::PATH => {
             let opened = Box::pin(console::live::connect(app.clone(), request, peer)).await;
-            (opened.unwrap_or_else(|refusal| refused(&refusal)), "console".to_owned())
+            (opened.unwrap_or_else(|refusal| refused(&refusal)), "console".into())
         }
         _ if path == hosted::hosts::PATH => {
-            (Box::pin(hosted::hosts::connect(app.clone(), request, peer)).await, "host".to_owned())
+            (Box::pin(hosted::hosts::connect(app.clone(), request, peer)).await, "host".into())
         }
         _ if hosted::serves(path) && !is_preflight(&request) => {
             // The duration depends on hosted code, so it is left out of the latency metric.
             waits = true;
-            (Box::pin(hosted::serve(app.clone(), request, peer)).await, "hosted".to_owned())
+            (Box::pin(hosted::serve(app.clone(), request, peer)).await, "hosted".into())
         }
         (Some(mount), _) => {
-            (Box::pin(upgrade::handle(app.clone(), request, mount, peer)).await, "websocket".to_owned())
+            (Box::pin(upgrade::handle(app.clone(), request, mount, peer)).await, "websocket".into())
         }
         (None, Some(mount)) => {
             waits = true;
-            (Box::pin(longpoll::handle(app.clone(), request, mount, peer)).await, "longpoll".to_owned())
+            (Box::pin(longpoll::handle(app.clone(), request, mount, peer)).await, "longpoll".into())
         }
         (None, None) => Box::pin(answer(&front, request, peer)).await,
     };
@@ -142,54 +147,44 @@ fn draining_status(headers: &HeaderMap) -> Option<StatusCode> {
 }
 
 /// Nonstandard methods get no label of their own, which bounds cardinality.
-fn method_label(method: &Method) -> String {
-    let known = [
-        Method::GET,
-        Method::POST,
-        Method::PUT,
-        Method::DELETE,
-        Method::OPTIONS,
-        Method::HEAD,
-        Method::PATCH,
-    ];
-    if known.contains(method) { method.to_string() } else { "other".to_owned() }
+fn method_label(method: &Method) -> &'static str {
+    let known = ["GET", "POST", "PUT", "DELETE", "OPTIONS", "HEAD", "PATCH"];
+    known.into_iter().find(|name| *name == method.as_str()).unwrap_or("other")
 }
 
-async fn answer(front: &Arc<Front>, request: Request<Incoming>, peer: Peer) -> (Response<Body>, String) {
+/// The route of a request, as the metrics name it.
+type Route = Cow<'static, str>;
+
+async fn answer(front: &Arc<Front>, request: Request<Incoming>, peer: Peer) -> (Response<Body>, Route) {
     let app = &front.app;
     let request_id = request_id(app);
     let is_mcp = Mcp::serves(request.uri().path());
     let is_realtime = request.uri().path().starts_with("/v1/");
     let event_stream = event_stream::Asked::by(&request);
-    let mut route = if is_mcp { "mcp" } else { "none" }.to_owned();
+    let mut route = Route::from(if is_mcp { "mcp" } else { "none" });
+    let render = |answer: Answer| answer.render(&request_id, app.core.environment.now());
     let mut response = match prepare(app, request, &peer).await {
-        Err(refusal) => Answer::refused(refusal).render(&request_id, app.core.environment.now()),
+        Err(refusal) => render(Answer::refused(refusal)),
         Ok(Prepared::Preflight(response)) => response,
-        Ok(Prepared::Request(mut request, allowance)) => {
-            let hung_up = HungUp::default();
-            request.extensions_mut().insert(hung_up.clone());
-            let _until_answered = hung_up.0.drop_guard();
-            let handler = front.clone();
-            // Spawned, so that a disconnect cannot cancel a request between storing a change and sending its
-            // notifications.
-            let id = request_id.clone();
-            let handled = app.handlers.spawn(async move {
-                let app = &handler.app;
-                let run = async |request| match Box::pin(contained(handler.handle(request, is_mcp))).await {
-                    Ok(response) => in_envelope(app, response, &id, is_mcp),
-                    Err(refusal) => Answer::refused(refusal).render(&id, app.core.environment.now()),
-                };
-                Box::pin(rest::idempotency::once(app, request, &id, run)).await
-            });
-            let mut response = handled.await.unwrap_or_else(|_panicked| {
-                Answer::refused(ErrorCode::Internal.into()).render(&request_id, app.core.environment.now())
-            });
+        Ok(Prepared::Request(request, origin, permit)) => {
+            let allowance = origin.allowance.clone();
+            let mut response = match chunk::plain_request(&request) {
+                Some(task) => {
+                    route = chunk::ROUTE.into();
+                    render(
+                        contained(chunk::answer(app, &request, &origin, task))
+                            .await
+                            .unwrap_or_else(Answer::refused),
+                    )
+                }
+                None => Box::pin(in_a_task(front, request, origin, permit, &request_id)).await,
+            };
             if let Some(matched) = response.extensions().get::<MatchedPath>() {
-                matched.as_str().clone_into(&mut route);
+                route = matched.as_str().to_owned().into();
             }
             if let Some((limit, remaining)) = allowance.get() {
-                response.headers_mut().insert("x-ratelimit-limit", HeaderValue::from(*limit));
-                response.headers_mut().insert("x-ratelimit-remaining", HeaderValue::from(*remaining));
+                response.headers_mut().insert(RATE_LIMIT, HeaderValue::from(*limit));
+                response.headers_mut().insert(RATE_REMAINING, HeaderValue::from(*remaining));
             }
             response
         }
@@ -200,18 +195,51 @@ async fn answer(front: &Arc<Front>, request: Request<Incoming>, peer: Peer) -> (
     if is_realtime {
         response = in_its_form(response);
     }
-    if let Ok(value) = HeaderValue::from_str(&request_id) {
-        response.headers_mut().insert("x-request-id", value);
+    if let Ok(value) = HeaderValue::try_from(request_id) {
+        response.headers_mut().insert(REQUEST_ID, value);
     }
     (response, route)
 }
 
-enum Prepared {
-    Preflight(Response<Body>),
-    Request(Request<Bytes>, Arc<OnceLock<(u32, u32)>>),
+const RATE_LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
+const RATE_REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+
+/// Runs a request's handler in a task of its own, so that a disconnect cannot cancel it between storing a change and
+/// sending its notifications.
+async fn in_a_task(
+    front: &Arc<Front>,
+    mut request: Request<Bytes>,
+    origin: Origin,
+    permit: OwnedSemaphorePermit,
+    request_id: &str,
+) -> Response<Body> {
+    let hung_up = HungUp::default();
+    request.extensions_mut().insert(hung_up.clone());
+    request.extensions_mut().insert(origin);
+    // The permit is released when the handler finishes, not when the response has been read.
+    request.extensions_mut().insert(Arc::new(permit));
+    let _until_answered = hung_up.0.drop_guard();
+    let (handler, id, is_mcp) = (front.clone(), request_id.to_owned(), Mcp::serves(request.uri().path()));
+    let handled = front.app.handlers.spawn(async move {
+        let app = &handler.app;
+        let run = async |request| match Box::pin(contained(handler.handle(request, is_mcp))).await {
+            Ok(response) => in_envelope(app, response, &id, is_mcp),
+            Err(refusal) => Answer::refused(refusal).render(&id, app.core.environment.now()),
+        };
+        Box::pin(rest::idempotency::once(app, request, &id, run)).await
+    });
+    handled.await.unwrap_or_else(|_panicked| {
+        Answer::refused(ErrorCode::Internal.into()).render(request_id, front.app.core.environment.now())
+    })
 }
 
-/// Reads the body, within its size and time limits, before any handler runs.
+enum Prepared {
+    Preflight(Response<Body>),
+    Request(Request<Bytes>, Origin, OwnedSemaphorePermit),
+}
+
+/// Reads the body, within its size and time limits, before any handler runs. Only lines of chunks are left to theirs.
 async fn prepare(app: &Arc<App>, request: Request<Incoming>, peer: &Peer) -> Result<Prepared, Refusal> {
     if is_preflight(&request) {
         let methods = HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE, OPTIONS");
@@ -222,7 +250,13 @@ async fn prepare(app: &Arc<App>, request: Request<Incoming>, peer: &Peer) -> Res
     if !names_its_host(&head) {
         return Err(ErrorCode::MalformedRequest.into());
     }
-    let body = incoming::read(app, &mut head, body, &peer.small_bodies).await?;
+    let body = if chunk_lines::reads_its_body(&head) {
+        let body = Handover::new(&head, body);
+        head.extensions.insert(body);
+        Bytes::new()
+    } else {
+        incoming::read(app, &mut head, body, &peer.small_bodies).await?
+    };
     let permit = app.requests.clone().try_acquire_owned();
     let permit = permit.map_err(|_| Refusal::new(ErrorCode::Overloaded))?;
     let origin = Origin {
@@ -230,11 +264,7 @@ async fn prepare(app: &Arc<App>, request: Request<Incoming>, peer: &Peer) -> Res
         allowance: Arc::default(),
         cut: peer.cut.clone(),
     };
-    let allowance = origin.allowance.clone();
-    head.extensions.insert(origin);
-    // The permit is released when the handler finishes, not when the response has been read.
-    head.extensions.insert(Arc::new(permit));
-    Ok(Prepared::Request(Request::from_parts(head, body), allowance))
+    Ok(Prepared::Request(Request::from_parts(head, body), origin, permit))
 }
 
 /// HTTP/1.1 requires exactly one `Host` header.

@@ -75,7 +75,7 @@ pub enum LiveRow {
 pub struct ConnectionRow {
     pub id: ConnectionId,
     pub node: String,
-    /// `phoenix`, `v1`, `hosted`, `host`, `events`, `mcp`, `claim` or `console`.
+    /// `phoenix`, `v1`, `hosted`, `host`, `events`, `chunks`, `mcp`, `claim` or `console`.
     pub protocol: String,
     pub agent_id: Option<AgentId>,
     /// The user whose token or app it uses.

@@ -44,7 +44,7 @@ impl Json {
     #[must_use]
     pub fn from_raw(raw: &RawValue) -> Self {
         let text = raw.get();
-        if memchr::memchr3(b'\\', b'\n', b'\r', text.as_bytes()).is_none() {
+        if is_normal(text) {
             return Self(Bytes::copy_from_slice(text.as_bytes()));
         }
         // Valid JSON has its line breaks between tokens only.
@@ -80,6 +80,11 @@ impl Json {
     }
 }
 
+/// Whether [`Json::from_raw`] has nothing to replace.
+fn is_normal(text: &str) -> bool {
+    memchr::memchr3(b'\\', b'\n', b'\r', text.as_bytes()).is_none()
+}
+
 impl fmt::Debug for Json {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
@@ -95,7 +100,12 @@ impl Serialize for Json {
 
 impl<'de> Deserialize<'de> for Json {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Box::<RawValue>::deserialize(deserializer).map(|raw| Self::from_raw(&raw))
+        let raw = Box::<RawValue>::deserialize(deserializer)?;
+        Ok(if is_normal(raw.get()) {
+            Self(Box::<str>::from(raw).into_boxed_bytes().into())
+        } else {
+            Self::from_raw(&raw)
+        })
     }
 }
 
@@ -208,7 +218,7 @@ pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
 #[must_use]
 pub fn deeper_than(text: &[u8], depth_max: usize) -> bool {
     // Nesting costs at least one opening bracket per level: most messages end here.
-    if text.len() <= depth_max {
+    if text.len() <= depth_max || memchr::memchr2_iter(b'{', b'[', text).nth(depth_max).is_none() {
         return false;
     }
     let mut depth = 0_usize;

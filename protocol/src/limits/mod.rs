@@ -50,7 +50,7 @@ pub struct Limits {
     pub auth_lockout_ms: u64,
     /// Sockets of one credential at once; a further connect answers 429.
     pub sockets_per_credential_max: usize,
-    /// Event streams (SSE) and MCP sessions of one credential at once.
+    /// Event streams (SSE), requests with lines of chunks, and MCP sessions of one credential at once.
     pub streams_per_credential_max: usize,
     /// An MCP session without a request or a server stream ends after this, in milliseconds.
     pub mcp_session_idle_ms: u64,

@@ -135,7 +135,7 @@ impl Chunk {
             out.push(b'{');
         }
         out.extend_from_slice(b"\"seq\":");
-        out.extend_from_slice(seq.to_string().as_bytes());
+        out.extend_from_slice(itoa::Buffer::new().format(seq).as_bytes());
         out.extend_from_slice(b",\"content\":");
         json::write_string(&mut out, &content);
         out.extend_from_slice(b",\"kind\":\"");

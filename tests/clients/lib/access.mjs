@@ -360,6 +360,7 @@ export const REQUESTS = {
   "POST /tasks/{id}/retry": async (cast) => ({ in: await cast.ok(`POST /tasks/${(await cast.task()).id}/cancel`, cast.client, {}) }),
   "POST /tasks/{id}/cancel": onTask({}),
   "POST /tasks/{id}/chunk": onTask({ content: "…" }),
+  "POST /tasks/{id}/chunks": onTask({ content: "…" }),
   "PUT /tasks/{id}/complete": onTask({ output: 1 }),
   "PUT /tasks/{id}/fail": onTask({}),
   "GET /tasks/{id}/messages": onTask(),

@@ -7,7 +7,7 @@
 //! # Layout
 //! * [`frames`]: WebSocket; [`phoenix`]: messages; [`connection`]: what opens a connection
 //! * [`longpoll`]: what clients that poll post; [`realtime`]: frames at `/v1`; [`hosted`]: at `/agents`, and of hosts
-//! * [`values`]: JSON, and what is written as text; [`payloads`]: what channels take
+//! * [`values`]: JSON, and what is written as text; [`payloads`]: what channels take; [`lines`]: many chunks
 //! * [`cluster_frames`], [`cluster_presence`]: what nodes tell each other
 //! * `node`: REST, MCP, configuration
 //! * [`echo`]: that refusals do not repeat what was sent
@@ -24,6 +24,7 @@ pub mod connection;
 pub mod echo;
 pub mod frames;
 pub mod hosted;
+pub mod lines;
 pub mod longpoll;
 #[cfg(feature = "node")]
 pub mod node;
@@ -37,6 +38,7 @@ pub use cluster_presence::presence_messages;
 pub use connection::connection;
 pub use frames::websocket_frames;
 pub use hosted::hosted;
+pub use lines::chunk_lines;
 pub use longpoll::longpoll;
 #[cfg(feature = "node")]
 pub use node::{config, mcp_messages, request_bodies};
@@ -55,6 +57,7 @@ pub const TARGETS: &[Target] = &[
     ("phoenix_binary", phoenix_binary),
     ("connection", connection),
     ("longpoll", longpoll),
+    ("chunk_lines", chunk_lines),
     ("realtime", realtime),
     ("hosted", hosted),
     ("cluster_frames", cluster_frames),

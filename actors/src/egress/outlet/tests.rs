@@ -43,10 +43,10 @@ pub(crate) fn messages(pipe: &Pipe) -> Vec<String> {
     out
 }
 
-fn open_pipe() -> (Pipe, Arc<Sink>) {
+pub(crate) fn open_pipe() -> (Pipe, Arc<Sink>) {
     let pipe = Pipe::default();
     pipe.allow(100_000);
-    let sink = Arc::new(sink(&pipe, 100_000));
+    let sink = sink(&pipe, 100_000);
     (pipe, sink)
 }
 

@@ -1,6 +1,8 @@
 //! Tests the sink against a transport that accepts a limited number of bytes.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
 
 use super::*;
 
@@ -36,13 +38,13 @@ impl Transport for Pipe {
     }
 }
 
-pub(crate) fn sink(pipe: &Pipe, queue_max: usize) -> Sink {
+pub(crate) fn sink(pipe: &Pipe, queue_max: usize) -> Arc<Sink> {
     let limits = Limits {
         outbound_queue_bytes_max: queue_max,
         reader_lag_bytes_max: queue_max / 2,
         ..Limits::default()
     };
-    Sink::new(Box::new(pipe.clone()), SinkLimits::from(&limits))
+    Sink::new(pipe.clone(), SinkLimits::from(&limits))
 }
 
 #[test]
@@ -159,12 +161,12 @@ fn the_loop_is_woken_for_what_the_transport_holds_back_and_for_what_is_written_s
     pipe.1.store(false, Ordering::Relaxed);
     pipe.taken();
     assert_eq!(sink.poll_work(&context), Work::Nothing);
-    sink.write_soon(Class::Control, &part);
-    sink.write_soon(Class::Control, &part);
+    sink.write_soon(|out| out.push(b'x'));
+    sink.write_soon(|out| out.push(b'y'));
     assert_eq!((wakes(), sink.poll_work(&context)), (1, Work::Soon));
     assert_eq!((pipe.taken(), sink.poll_work(&context)), (vec![], Work::Now));
     assert_eq!(sink.flush().unwrap(), Flushed::Empty);
-    assert_eq!(pipe.taken(), b"xx");
+    assert_eq!(pipe.taken(), b"\x81\x01x\x81\x01y");
     sink.cork();
     sink.write(Class::Control, &part);
     assert_eq!((wakes(), pipe.taken()), (0, vec![]), "its own loop knows");

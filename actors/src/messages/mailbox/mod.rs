@@ -13,7 +13,6 @@ mod listening;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId};
@@ -29,6 +28,7 @@ use self::listening::Listeners;
 pub use self::listening::Listening;
 pub(crate) use self::listening::Notice;
 use crate::context::Context;
+use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Burst, Class, Outcome, Outlet, OutletId};
 use crate::ports::store::Mail;
 use crate::reports::analytics::Analytics;
@@ -68,7 +68,7 @@ struct Inner {
 struct Seat {
     outlet: Arc<Outlet>,
     /// The connection's last inbound activity, in monotonic milliseconds.
-    heard_at_ms: Arc<AtomicU64>,
+    life: Arc<PeerLiveness>,
     /// In-flight messages up to this seq have been pushed to it.
     upto: u64,
     /// Whether it must catch up on in-flight messages before it gets new ones.
@@ -122,7 +122,7 @@ impl Mailboxes {
         self.0.dynamic_supervisor.child()
     }
 
-    /// Delivers an agent's messages to a connection: in-flight ones first, then queued ones. `heard_at_ms` tracks the
+    /// Delivers an agent's messages to a connection: in-flight ones first, then queued ones. `life` tracks the
     /// connection's last activity.
     ///
     /// # Errors
@@ -131,9 +131,9 @@ impl Mailboxes {
         &self,
         agent: AgentId,
         outlet: &Arc<Outlet>,
-        heard_at_ms: Arc<AtomicU64>,
+        life: Arc<PeerLiveness>,
     ) -> Result<Membership, Refusal> {
-        let seat = Seat { outlet: outlet.clone(), heard_at_ms, upto: 0, is_behind: true, is_full: false };
+        let seat = Seat { outlet: outlet.clone(), life, upto: 0, is_behind: true, is_full: false };
         let (live, is_new) = {
             let mut all = self.0.live.lock();
             let known = all.get(&agent).cloned();
@@ -269,7 +269,7 @@ impl Inner {
 
     /// Records the recipient's latest activity on any of its connections.
     fn hear(&mut self) {
-        let heard = self.seats.iter().map(|seat| seat.heard_at_ms.load(Ordering::Relaxed)).max();
+        let heard = self.seats.iter().map(|seat| seat.life.heard_at_ms()).max();
         heard.into_iter().for_each(|at_ms| self.mailbox.heard(at_ms));
     }
 

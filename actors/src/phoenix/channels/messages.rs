@@ -48,7 +48,7 @@ impl MessagesChannel {
         // Subscribe before fetching, so that other nodes already send their hints here.
         let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
         let (membership, listening) = if socket.principal.scopes.allows(Scope::Write) {
-            (Some(core.mailboxes.join(agent, outlet, socket.life().heard_at_ms().clone()).await?), None)
+            (Some(core.mailboxes.join(agent, outlet, socket.life().clone()).await?), None)
         } else {
             (None, Some(core.mailboxes.listen(agent, outlet).await))
         };

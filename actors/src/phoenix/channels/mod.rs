@@ -30,28 +30,28 @@ use crate::egress::Outlet;
 use crate::presence::online::OnlineGuard;
 use crate::services::Core;
 
-/// The resources of a joined topic. Dropping it leaves the topic.
+/// The resources of a joined topic. Dropping it leaves the topic. Boxed, so that each join takes only its own size.
 pub enum Channel {
     /// `agent:<id>`
-    Agent(agent::AgentChannel),
+    Agent(Box<agent::AgentChannel>),
     /// `hirer:<id>`
-    Hirer(hirer::HirerChannel),
+    Hirer(Box<hirer::HirerChannel>),
     /// `task_stream:<id>`
     TaskStream(task_stream::TaskStreamChannel),
     /// `payment:<id>`
-    Payment(payment::PaymentChannel),
+    Payment(Box<payment::PaymentChannel>),
     /// `task:<id>`
     Task(Box<task::TaskChannel>),
     /// `messages:<id>`
-    Messages(messages::MessagesChannel),
+    Messages(Box<messages::MessagesChannel>),
     /// `negotiation:<id>`
-    Negotiation(negotiation::NegotiationChannel),
+    Negotiation(Box<negotiation::NegotiationChannel>),
     /// `agents:discovery`
-    Discovery(discovery::DiscoveryChannel),
+    Discovery(Box<discovery::DiscoveryChannel>),
     /// `analytics:…`
-    Analytics(analytics::AnalyticsChannel),
+    Analytics(Box<analytics::AnalyticsChannel>),
     /// `team:<id>`
-    Team(team::TeamChannel),
+    Team(Box<team::TeamChannel>),
 }
 
 /// When a push is answered.
@@ -84,14 +84,16 @@ impl Channel {
         if let Topic::Analytics(scope) = topic {
             // The channel authorises this itself, because it depends on who owns the agent.
             let channel = analytics::AnalyticsChannel::join(socket, outlet, scope, reference).await?;
-            return Ok(Self::Analytics(channel));
+            return Ok(Self::Analytics(Box::new(channel)));
         }
         join_rules::may_join(&socket.principal, topic, task.as_ref())?;
         match topic {
-            Topic::Agent(_) => agent::AgentChannel::join(socket, outlet, reference).await.map(Self::Agent),
+            Topic::Agent(_) => {
+                agent::AgentChannel::join(socket, outlet, reference).await.map(Box::new).map(Self::Agent)
+            }
             Topic::Hirer(user) => {
                 let user = user.ok_or(ErrorCode::Unauthorized)?;
-                Ok(Self::Hirer(hirer::HirerChannel::join(socket, outlet, user, reference).await))
+                Ok(Self::Hirer(Box::new(hirer::HirerChannel::join(socket, outlet, user, reference).await)))
             }
             Topic::TaskStream(task) => {
                 let task = task.ok_or(ErrorCode::Unauthorized)?;
@@ -108,24 +110,32 @@ impl Channel {
             }
             Topic::Messages(agent) => {
                 let agent = agent.ok_or(ErrorCode::Unauthorized)?;
-                messages::MessagesChannel::join(socket, outlet, agent, reference).await.map(Self::Messages)
+                messages::MessagesChannel::join(socket, outlet, agent, reference)
+                    .await
+                    .map(Box::new)
+                    .map(Self::Messages)
             }
             Topic::Negotiation(id) => {
                 let id = id.ok_or(ErrorCode::Unauthorized)?;
                 negotiation::NegotiationChannel::join(socket, outlet, id, reference)
                     .await
+                    .map(Box::new)
                     .map(Self::Negotiation)
             }
             Topic::Payment(id) => {
                 let id = id.ok_or(ErrorCode::Unauthorized)?;
-                payment::PaymentChannel::join(socket, outlet, id, reference).await.map(Self::Payment)
+                payment::PaymentChannel::join(socket, outlet, id, reference)
+                    .await
+                    .map(Box::new)
+                    .map(Self::Payment)
             }
             Topic::Team(team) => {
                 let team = team.ok_or(ErrorCode::Unauthorized)?;
-                team::TeamChannel::join(socket, outlet, team, reference).await.map(Self::Team)
+                team::TeamChannel::join(socket, outlet, team, reference).await.map(Box::new).map(Self::Team)
             }
             Topic::Discovery => discovery::DiscoveryChannel::join(socket, outlet, payload, reference)
                 .await
+                .map(Box::new)
                 .map(Self::Discovery),
             Topic::Analytics(_) => Err(ErrorCode::Unauthorized.into()),
         }
@@ -149,15 +159,18 @@ impl Channel {
                 panic!("crash drill");
             }
         }
+        // The others are boxed, or each chunk's future would be as large as the largest of theirs.
         match self {
             Self::Agent(channel) => channel.push(socket, outlet, event, &payload, reference).await,
-            Self::Task(channel) => channel.push(socket, outlet, event, &payload, reference).await,
-            Self::Discovery(channel) => channel.push(socket, event, &payload).await,
-            Self::Messages(channel) => channel.push(socket, outlet, event, &payload, reference).await,
-            Self::Analytics(channel) => channel.push(socket, outlet, event, &payload).await,
-            Self::Payment(channel) => channel.push(socket, event, &payload).await,
-            Self::Negotiation(channel) => channel.push(socket, event, &payload).await,
-            Self::Team(channel) => channel.push(socket, event, &payload).await,
+            Self::Task(channel) => Box::pin(channel.push(socket, outlet, event, &payload, reference)).await,
+            Self::Discovery(channel) => Box::pin(channel.push(socket, event, &payload)).await,
+            Self::Messages(channel) => {
+                Box::pin(channel.push(socket, outlet, event, &payload, reference)).await
+            }
+            Self::Analytics(channel) => Box::pin(channel.push(socket, outlet, event, &payload)).await,
+            Self::Payment(channel) => Box::pin(channel.push(socket, event, &payload)).await,
+            Self::Negotiation(channel) => Box::pin(channel.push(socket, event, &payload)).await,
+            Self::Team(channel) => Box::pin(channel.push(socket, event, &payload)).await,
             Self::Hirer(_) | Self::TaskStream(_) => Err(ErrorCode::UnknownEvent.into()),
         }
     }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::{Socket, SocketParts};
 use crate::egress::sink::{Flushed, Work};
-use crate::egress::{Sink, Transport};
+use crate::egress::{Sink, SinkLimits, Transport};
 use crate::services::Core;
 
 /// Retry delay while the listener is full.
@@ -46,18 +46,15 @@ impl InnerSocket {
     ) -> Option<Self> {
         let place = core.connections.place(principal.credential, core.limits.sockets_per_credential_max)?;
         let known = Arc::new(OnceLock::new());
-        let transport = Box::new(InProcessTransport {
-            listener: listener.clone(),
-            socket: known.clone(),
-            rest: Mutex::default(),
-        });
+        let transport =
+            InProcessTransport { listener: listener.clone(), socket: known.clone(), rest: Mutex::default() };
         let socket = Socket::start(SocketParts {
             core: core.clone(),
             mount,
             principal,
             place,
             version: Version::V2,
-            transport,
+            sink: Sink::new(transport, SinkLimits::from(core.limits.as_ref())),
         });
         known.get_or_init(|| Arc::downgrade(&socket));
         // In-process sockets are excluded from the socket gauge.

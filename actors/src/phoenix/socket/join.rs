@@ -5,7 +5,7 @@
 //! take further messages in order until none is left. Whoever wakes the join has the channel until then, and no lock is
 //! held while a handler runs. A panic is caught inline or by supervision; the client sees `phx_error` either way.
 //!
-//! A resident actor costs 8 to 10 KiB, and a joined socket would need two. Asleep, it takes a little over 2 KiB in all
+//! A resident actor costs 8 to 10 KiB, and a joined socket would need two. Asleep, it takes under 1.5 KiB in all
 //! (`scripts/bench idle`), and a message that need not wait costs no hop between tasks.
 //!
 //! Consecutive joins of one topic are each answered: the new one waits for the old one's reply.
@@ -31,6 +31,7 @@ use crate::phoenix::channels::{Answer, Channel};
 
 pub(super) enum JoinMessage {
     Join {
+        topic: Topic,
         payload: OwnedPayload,
         /// What the reply must echo.
         reference: Ref,
@@ -54,15 +55,15 @@ pub(super) type Turn = Pin<Box<dyn Future<Output = Option<Channel>> + Send>>;
 
 pub(super) struct JoinActor {
     pub outlet: Arc<Outlet>,
-    topic: Topic,
     inner: Mutex<Inner>,
     metrics: Arc<Metrics>,
 }
 
 struct Inner {
     phase: Phase,
-    /// Bounded by the socket's in-flight permits, one of which each message holds.
-    queue: VecDeque<JoinMessage>,
+    /// Bounded by the socket's in-flight permits, one of which each message holds. `None` while it is empty.
+    #[allow(clippy::box_collection, reason = "idle joins are many, and this is a quarter of the size")]
+    queue: Option<Box<VecDeque<JoinMessage>>>,
     /// Whether to end once the queue is empty.
     ending: bool,
 }
@@ -75,10 +76,10 @@ enum Phase {
 
 impl JoinActor {
     /// Asleep, and not joined yet.
-    pub fn new(outlet: Arc<Outlet>, topic: Topic, metrics: Arc<Metrics>) -> Arc<Self> {
+    pub fn new(outlet: Arc<Outlet>, metrics: Arc<Metrics>) -> Arc<Self> {
         metrics.joins.inc();
-        let inner = Inner { phase: Phase::Asleep(None), queue: VecDeque::new(), ending: false };
-        Arc::new(Self { outlet, topic, inner: Mutex::new(inner), metrics })
+        let inner = Inner { phase: Phase::Asleep(None), queue: None, ending: false };
+        Arc::new(Self { outlet, inner: Mutex::new(inner), metrics })
     }
 
     /// Handles or queues a message. Returns `false` if the join has ended.
@@ -88,7 +89,7 @@ impl JoinActor {
             match std::mem::replace(&mut inner.phase, Phase::Awake) {
                 Phase::Asleep(channel) => channel,
                 Phase::Awake => {
-                    inner.queue.push_back(message);
+                    inner.queue.get_or_insert_default().push_back(message);
                     return true;
                 }
                 Phase::Ended => {
@@ -122,12 +123,11 @@ impl JoinActor {
     /// Returns the handler for the next queued message; without one, the join sleeps or ends.
     pub fn next_turn(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>) -> Option<Turn> {
         let mut inner = self.inner.lock();
-        if let Some(message) = inner.queue.pop_front() {
+        if let Some(message) = inner.queue.as_mut().and_then(|queue| queue.pop_front()) {
             drop(inner);
             return Some(self.turn(socket, channel, message));
         }
-        // An idle join holds no buffer.
-        inner.queue = VecDeque::new();
+        inner.queue = None;
         if inner.ending {
             inner.phase = Phase::Ended;
             // Drop the channel outside the lock.
@@ -154,7 +154,7 @@ impl JoinActor {
     pub fn crash(&self) -> VecDeque<JoinMessage> {
         let mut inner = self.inner.lock();
         let phase = std::mem::replace(&mut inner.phase, Phase::Ended);
-        let queue = std::mem::take(&mut inner.queue);
+        let queue = inner.queue.take().map(|queue| *queue).unwrap_or_default();
         drop(inner);
         drop(phase);
         queue
@@ -163,7 +163,7 @@ impl JoinActor {
     fn turn(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>, message: JoinMessage) -> Turn {
         let (this, socket) = (self.clone(), socket.clone());
         match message {
-            JoinMessage::Join { payload, reference, before, fare, permit } => Box::pin(async move {
+            JoinMessage::Join { topic, payload, reference, before, fare, permit } => Box::pin(async move {
                 let _until_answered = permit;
                 let old = match before {
                     Some((old, answered)) => {
@@ -174,7 +174,7 @@ impl JoinActor {
                     }
                     None => None,
                 };
-                let channel = this.join(&socket, &payload, &reference, &fare).await;
+                let channel = this.join(&socket, topic, &payload, &reference, &fare).await;
                 drop(old);
                 channel
             }),
@@ -200,13 +200,14 @@ impl JoinActor {
     async fn join(
         &self,
         socket: &Arc<Socket>,
+        topic: Topic,
         payload: &OwnedPayload,
         reference: &Ref,
         fare: &JoinCost,
     ) -> Option<Channel> {
         let joined = match socket.pay(fare).await {
             Ok(()) => {
-                let joined = Channel::join(socket, &self.outlet, self.topic, payload, reference).await;
+                let joined = Channel::join(socket, &self.outlet, topic, payload, reference).await;
                 socket.settle(fare, self.outlet.topic(), joined.is_ok());
                 joined
             }

@@ -12,7 +12,7 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::join_rules::is_party;
 use muster_protocol::wire::topic::{Mount, Topic, task_topic};
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::Socket;
 use crate::connections::rejoins::{FREE_TOPICS_MAX, Topics, hash};
@@ -39,21 +39,20 @@ const REFUSED_FREE: u32 = 60;
 /// The topics requested on one connection. Only a topic's first join can be free.
 #[derive(Default)]
 pub(super) struct AskedFor {
-    topics: Mutex<Topics>,
+    topics: Topics,
     /// Per rejected topic: when it was charged, and the number of retries since.
-    refused: Mutex<HashMap<u64, (u64, u32)>>,
+    refused: HashMap<u64, (u64, u32)>,
 }
 
 impl AskedFor {
     /// Records a topic and returns whether this is its first join.
-    fn is_first(&self, topic: u64) -> bool {
-        let mut topics = self.topics.lock();
-        topics.len() < FREE_TOPICS_MAX && topics.insert(topic)
+    fn is_first(&mut self, topic: u64) -> bool {
+        self.topics.len() < FREE_TOPICS_MAX && self.topics.insert(topic)
     }
 
     /// Records a join that was rejected and charged.
-    fn note_refused(&self, topic: u64, now_ms: u64) {
-        let mut refused = self.refused.lock();
+    fn note_refused(&mut self, topic: u64, now_ms: u64) {
+        let refused = &mut self.refused;
         refused.retain(|_, (at_ms, _)| now_ms.saturating_sub(*at_ms) < REFUSED_MS);
         if refused.len() < FREE_TOPICS_MAX {
             refused.entry(topic).or_insert((now_ms, 0));
@@ -61,21 +60,24 @@ impl AskedFor {
     }
 
     /// Counts a retry of a recently rejected topic, and returns whether it is still free.
-    fn is_refused(&self, topic: u64, now_ms: u64) -> bool {
-        let mut refused = self.refused.lock();
-        let Some((at_ms, again)) = refused.get_mut(&topic) else { return false };
+    fn is_refused(&mut self, topic: u64, now_ms: u64) -> bool {
+        let Some((at_ms, again)) = self.refused.get_mut(&topic) else { return false };
         *again = again.saturating_add(1);
         now_ms.saturating_sub(*at_ms) < REFUSED_MS && *again <= REFUSED_FREE
     }
 
     /// Forgets a first join that was rate-limited. The connection that had the topic may still be open; once it closes,
     /// the retry is free.
-    fn not_yet(&self, topic: u64) {
-        self.topics.lock().remove(&topic);
+    fn not_yet(&mut self, topic: u64) {
+        self.topics.remove(&topic);
     }
 }
 
 impl Socket {
+    fn asked_for(&self) -> MappedMutexGuard<'_, AskedFor> {
+        MutexGuard::map(self.asked_for.lock(), |asked_for| &mut **asked_for.get_or_insert_default())
+    }
+
     /// Classifies a join, and charges it now unless it may be free.
     ///
     /// # Errors
@@ -85,10 +87,10 @@ impl Socket {
             return Ok(JoinCost::Paid);
         };
         let topic_hash = hash(topic.name().as_deref().unwrap_or(name));
-        if self.asked_for.is_refused(topic_hash, self.core.environment.monotonic_ms()) {
+        if self.asked_for().is_refused(topic_hash, self.core.environment.monotonic_ms()) {
             return Ok(JoinCost::Refused);
         }
-        let is_first = self.asked_for.is_first(topic_hash);
+        let is_first = self.asked_for().is_first(topic_hash);
         if is_first && self.core.left_behind.holds(agent, topic_hash, self.core.environment.monotonic_ms()) {
             return Ok(JoinCost::CameBack);
         }
@@ -97,7 +99,7 @@ impl Socket {
         }
         let paid = self.take_signed_event().map(|()| JoinCost::Paid);
         if is_first && paid.is_err() {
-            self.asked_for.not_yet(topic_hash);
+            self.asked_for().not_yet(topic_hash);
         }
         paid
     }
@@ -116,7 +118,7 @@ impl Socket {
         if is_free {
             return Ok(());
         }
-        self.take_signed_event().inspect_err(|_| self.asked_for.not_yet(hash(&task_topic(*task))))
+        self.take_signed_event().inspect_err(|_| self.asked_for().not_yet(hash(&task_topic(*task))))
     }
 
     /// Accounts for a join's outcome. A rejected rejoin is charged after all, and a rejection's token covers its
@@ -126,14 +128,14 @@ impl Socket {
         let now_ms = self.core.environment.monotonic_ms();
         match (was_taken, fare) {
             (true, JoinCost::Refused) => {
-                self.asked_for.refused.lock().remove(&hash(topic));
+                self.asked_for().refused.remove(&hash(topic));
             }
             (true, _) | (false, JoinCost::Refused) => {}
             (false, _) => {
                 if matches!(fare, JoinCost::CameBack) {
                     self.core.join_buckets.charge(agent, 1, now_ms);
                 }
-                self.asked_for.note_refused(hash(topic), now_ms);
+                self.asked_for().note_refused(hash(topic), now_ms);
             }
         }
     }

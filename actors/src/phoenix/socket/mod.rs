@@ -35,7 +35,7 @@ use self::throttle::Turn;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::outlet::{JoinOwner, JoinRefs, reply_frame};
-use crate::egress::{Class, Outlet, OutletId, Sink, SinkLimits, Transport};
+use crate::egress::{Class, Outlet, OutletId, Sink};
 use crate::services::Core;
 
 /// One connection that speaks Phoenix.
@@ -46,8 +46,8 @@ pub struct Socket {
     version: Version,
     sink: Arc<Sink>,
     session: Mutex<Session<Arc<JoinActor>>>,
-    /// Join history on the main socket, for rate limiting.
-    asked_for: AskedFor,
+    /// Join history on the main socket, for rate limiting. Other mounts never allocate it.
+    asked_for: Mutex<Option<Box<AskedFor>>>,
     bucket: Mutex<TokenBucket>,
     in_flight: AtomicUsize,
     life: Arc<PeerLiveness>,
@@ -65,7 +65,7 @@ pub struct SocketParts {
     pub place: Place,
     /// The Phoenix wire format version.
     pub version: Version,
-    pub transport: Box<dyn Transport>,
+    pub sink: Arc<Sink>,
 }
 
 /// The permit of a message being handled, released on drop.
@@ -97,12 +97,12 @@ impl Socket {
     /// A new connection. Its actors sleep until there is something to do.
     #[must_use]
     pub fn start(parts: SocketParts) -> Arc<Self> {
-        let SocketParts { core, mount, principal, place, version, transport } = parts;
+        let SocketParts { core, mount, principal, place, version, sink } = parts;
         let now_ms = core.environment.monotonic_ms();
         let socket = Arc::new_cyclic(|myself| Self {
-            sink: Arc::new(Sink::new(transport, SinkLimits::from(core.limits.as_ref()))),
+            sink,
             session: Mutex::default(),
-            asked_for: AskedFor::default(),
+            asked_for: Mutex::default(),
             bucket: Mutex::new(TokenBucket::new(core.limits.messages_per_socket, now_ms)),
             in_flight: AtomicUsize::new(0),
             life: Arc::new(PeerLiveness::new(now_ms)),
@@ -238,7 +238,7 @@ impl Socket {
     }
 
     fn push(&self, message: &Inbound<'_>, join: &Arc<JoinActor>) {
-        self.count("push");
+        self.core.metrics.pushes_received.inc();
         let Some((socket, permit)) = self.permit() else { return };
         let rate = self.core.limits.messages_per_socket;
         let now_ms = self.core.environment.monotonic_ms();
@@ -282,12 +282,13 @@ impl Socket {
             owner,
             self.sink.clone(),
             self.version,
-            topic.name().map_or_else(|| name.clone(), SmolStr::from),
+            // The usual, canonical spelling is shared with the session.
+            topic.name().filter(|canonical| *canonical != name).map_or_else(|| name.clone(), SmolStr::from),
             JoinRefs { join_ref: &message.join_ref, reference: &message.reference },
             replaced,
         );
         let outlet = Arc::new(outlet.written(&name));
-        let join = JoinActor::new(outlet, topic, self.core.metrics.clone());
+        let join = JoinActor::new(outlet, self.core.metrics.clone());
         session.insert(name, message.join_ref.clone(), join.clone());
         // The join is registered before it starts, so its removal cannot precede its insertion.
         drop(session);
@@ -301,7 +302,7 @@ impl Socket {
         }
         let payload = OwnedPayload::from(message.payload);
         let reference = message.reference.clone();
-        join.tell(&socket, JoinMessage::Join { payload, reference, before, fare, permit });
+        join.tell(&socket, JoinMessage::Join { topic, payload, reference, before, fare, permit });
     }
 
     fn admit_join(&self, name: &str, topic: Topic) -> Result<JoinCost, Refusal> {
@@ -396,7 +397,7 @@ impl Connection for Socket {
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        let silent_ms = now_ms.saturating_sub(self.life.heard_at_ms().load(Ordering::Relaxed));
+        let silent_ms = now_ms.saturating_sub(self.life.heard_at_ms());
         if silent_ms >= self.core.limits.socket_idle_timeout_ms {
             self.close(CloseCode::ProtocolError, "idle timeout");
         }

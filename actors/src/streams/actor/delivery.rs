@@ -2,13 +2,13 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
-use muster_protocol::join_rules::may_read_stream;
 use muster_protocol::streams::log::{Chunk, Read, events_of};
+use muster_protocol::wire::topic::task_stream_topic;
 use serde::Serialize;
 use tokio::sync::oneshot;
 
 use super::State;
-use crate::egress::{Burst, Class, OfOutlet, Outcome, OutletId};
+use crate::egress::{Burst, Class, OfOutlet, Outcome, OutletId, batch};
 use crate::ports::store::StoreError;
 use crate::streams::command::Reading;
 use crate::streams::reader::{Joining, Mode};
@@ -43,23 +43,22 @@ impl State {
     pub(super) fn show_chunks(&mut self, chunks: &[Chunk]) {
         let Some(last) = chunks.last() else { return };
         self.shown_seq = last.seq;
-        let begun_us = self.registry.context.environment.monotonic_us();
         self.tell_followers(chunks);
-        self.fan_out(chunks);
-        self.gathering.fanned_out(self.registry.context.environment.monotonic_us() - begun_us);
+        self.timed(|state| batch::scope(|| state.fan_out(chunks)));
         self.tell_tail();
     }
 
     fn fan_out(&mut self, fresh: &[Chunk]) {
-        let Some(first) = fresh.first().map(|chunk| chunk.seq) else { return };
+        let Some(first) = fresh.first().filter(|_| !self.readers.is_empty()).map(|chunk| chunk.seq) else {
+            return;
+        };
         let bytes: usize = fresh.iter().map(Chunk::weight).sum();
         let small = bytes <= self.registry.context.limits.stream_read_bytes_max;
         let events = events_of(fresh.iter().map(|chunk| (chunk.seq, &chunk.body)));
-        let topic =
-            self.readers.iter().next().map(|reader| reader.outlet.topic().clone()).unwrap_or_default();
+        let topic = task_stream_topic(self.task.id);
         let mut burst = Burst::new(&topic, events);
         let now_ms = self.active_at_ms;
-        let mut slow = Vec::new();
+        let (mut slow, mut delivered) = (Vec::new(), 0);
         let metrics = &self.registry.context.metrics;
         self.readers.retain_mut(|reader| {
             if reader.mode != Mode::Live {
@@ -69,16 +68,16 @@ impl State {
                 slow.push(reader.outlet_id());
                 return true;
             }
-            match reader.outlet.write(Class::Stream, &[burst.pushes(&reader.outlet)]) {
+            match burst.push_to(&mut reader.to) {
                 Outcome::Taken => {
                     reader.cursor += fresh.len() as u64;
-                    metrics.chunks_delivered.inc_by(fresh.len() as u64);
+                    delivered += fresh.len() as u64;
                     true
                 }
                 Outcome::Full => {
                     metrics.readers_lagged.inc();
                     reader.fall_behind(now_ms);
-                    self.handle.wake_when_drained(&reader.outlet);
+                    self.handle.wake_when_drained(reader.outlet());
                     true
                 }
                 Outcome::Gone => {
@@ -87,6 +86,7 @@ impl State {
                 }
             }
         });
+        metrics.chunks_delivered.inc_by(delivered);
         for id in slow {
             self.advance(id);
         }
@@ -109,8 +109,8 @@ impl State {
         };
         let reader = joining.answer(&Json::of(&response), cursor);
         // The task may have been reassigned since the reader was authorised.
-        if !may_read_stream(&reader.principal, &self.task.parties()) {
-            reader.outlet.close();
+        if !reader.who.may_read_stream(&self.task.parties()) {
+            reader.outlet().close();
         }
         let id = reader.outlet_id();
         self.readers.insert(reader);
@@ -175,10 +175,10 @@ impl State {
                 Read::End => match &self.ending {
                     Some(ending) if !reader.told_end => {
                         let (event, payload) = ending.event();
-                        let outcome = reader.outlet.push(Class::Stream, event, &payload);
+                        let outcome = reader.outlet().push(Class::Stream, event, &payload);
                         reader.told_end = outcome == Outcome::Taken;
                         if reader.told_end {
-                            reader.outlet.note_over();
+                            reader.outlet().note_over();
                         }
                         outcome
                     }
@@ -195,7 +195,7 @@ impl State {
                         self.registry.context.metrics.readers_lagged.inc();
                     }
                     reader.fall_behind(self.active_at_ms);
-                    self.handle.wake_when_drained(&reader.outlet);
+                    self.handle.wake_when_drained(reader.outlet());
                     return;
                 }
                 Outcome::Gone => {
@@ -212,7 +212,7 @@ impl State {
             Ok(chunks) => chunks,
             Err(error) => {
                 tracing::error!(%error, "cannot read a stream from the store");
-                reader.outlet.fail(ErrorCode::StoreUnavailable.reason());
+                reader.outlet().fail(ErrorCode::StoreUnavailable.reason());
                 self.detach(id);
                 return;
             }
@@ -227,7 +227,7 @@ impl State {
             self.registry.context.metrics.chunks_delivered.inc_by(chunks.len() as u64);
             if reader.send_chunks(&chunks) == Outcome::Full {
                 reader.fall_behind(self.active_at_ms);
-                self.handle.wake_when_drained(&reader.outlet);
+                self.handle.wake_when_drained(reader.outlet());
                 return;
             }
         }

@@ -4,7 +4,6 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::join_rules::may_read_stream;
 use muster_protocol::tasks::channel::Side;
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::task::{Ending, Task, TaskAction};
@@ -128,10 +127,10 @@ impl State {
         let parties = self.task.parties();
         *self.handle.parties.write() = parties;
         self.readers.retain_mut(|reader| {
-            let stays = may_read_stream(&reader.principal, &parties);
+            let stays = reader.who.may_read_stream(&parties);
             if !stays {
                 reader.released = true;
-                reader.outlet.close();
+                reader.outlet().close();
             }
             stays
         });

@@ -43,6 +43,16 @@ impl Gathering {
 }
 
 impl State {
+    /// Runs a fan-out, and records its duration if it is large enough to linger for.
+    pub(super) fn timed(&mut self, fan_out: impl FnOnce(&mut Self)) {
+        let now_us = |state: &Self| state.registry.context.environment.monotonic_us();
+        let begun_us = (self.readers.len() >= READERS_MIN).then(|| now_us(self));
+        fan_out(self);
+        if let Some(begun_us) = begun_us {
+            self.gathering.fanned_out(now_us(self) - begun_us);
+        }
+    }
+
     /// Lingers for more chunks, stopping early if nothing arrives for half the linger time.
     pub(super) async fn gather(&self) {
         let Some(patience_us) = self.gathering.patience_us(self.readers.len()) else { return };

@@ -44,7 +44,7 @@ impl State {
             // Acknowledge after the push, so an acknowledged chunk is always readable.
             drop(batch);
             if told.is_ok() && handle.awaits_store.load(Ordering::Acquire) {
-                handle.inbox.wake();
+                handle.prompt();
             }
         })
     }

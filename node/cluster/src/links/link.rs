@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use muster_actors::ports::cluster::Event;
+use muster_actors::runtime::inline;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
 use muster_protocol::cluster::frame::{Frame, Header};
@@ -182,9 +183,7 @@ impl Link {
                 tracing::warn!(peer = %key, "the session with a node was reset");
                 self.raise_reset(key.clone());
             }
-            for item in received.items {
-                self.take_message(&key, &item);
-            }
+            inline::scope(|| received.items.for_each(|item| self.take_message(&key, &item)));
         }
         self.pump();
     }

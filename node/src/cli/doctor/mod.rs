@@ -113,6 +113,7 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
                 Err(error) => report.fail("configuration", error, advice),
             }
             descriptors(&config, &mut report);
+            io_uring(&config, &mut report);
             Box::pin(store::check(&config, &mut report)).await;
             certificates::check(&config, &mut report);
             balancer::check_settings(&config, &mut report);
@@ -150,6 +151,16 @@ fn descriptors(config: &Config, report: &mut Report) {
         "Raise the hard limit to {needed} (ulimit -Hn, LimitNOFILE=), or lower limits.connections_max."
     );
     report.warn("descriptors", detail, &advice);
+}
+
+fn io_uring(config: &Config, report: &mut Report) {
+    match config.http.io_uring.then(muster_uring::probe) {
+        Some(Ok(())) => report.ok("io_uring", "a fan-out shares its system calls"),
+        Some(Err(error)) => {
+            report.skip("io_uring", &format!("not available, so fan-outs take more CPU: {error}"))
+        }
+        None => report.skip("io_uring", "turned off by http.io_uring"),
+    }
 }
 
 fn clock(report: &mut Report) {

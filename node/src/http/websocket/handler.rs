@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use muster_actors::egress::liveness::PeerLiveness;
-use muster_actors::egress::{Sink, SinkLimits, Transport};
+use muster_actors::egress::{Sink, SinkLimits};
 use muster_actors::hosted::client::Client;
 use muster_actors::hosted::host_connection::Line;
 use muster_actors::phoenix::socket::Socket;
@@ -18,6 +18,10 @@ use muster_protocol::wire::websocket::decoder::DecoderLimits;
 
 /// The protocol handler of a connection.
 pub trait SocketHandler: Send + Sync + 'static {
+    /// The bounds of its sink.
+    fn sink_limits(limits: &Limits) -> SinkLimits {
+        SinkLimits::from(limits)
+    }
     fn sink(&self) -> &Arc<Sink>;
     /// Tracks when the peer was last active.
     fn life(&self) -> &Arc<PeerLiveness>;
@@ -174,6 +178,11 @@ impl SocketHandler for Client {
 }
 
 impl SocketHandler for Line {
+    /// Leaves room for acknowledgements behind a frame of maximum size.
+    fn sink_limits(limits: &Limits) -> SinkLimits {
+        SinkLimits::from(limits).with_reserve(2 * hosted::FRAME_BYTES_MAX)
+    }
+
     fn sink(&self) -> &Arc<Sink> {
         self.sink()
     }
@@ -221,10 +230,9 @@ pub struct RejectedSocket {
 impl RejectedSocket {
     /// Closes a connection that has just been opened.
     #[must_use]
-    pub fn new(limits: &Limits, transport: Box<dyn Transport>, code: CloseCode, reason: &str) -> Arc<Self> {
-        let sink = Sink::new(transport, SinkLimits::from(limits));
+    pub fn new(sink: Arc<Sink>, code: CloseCode, reason: &str) -> Arc<Self> {
         sink.close(code, reason);
-        Arc::new(Self { sink: Arc::new(sink), life: Arc::new(PeerLiveness::new(0)) })
+        Arc::new(Self { sink, life: Arc::new(PeerLiveness::new(0)) })
     }
 }
 

@@ -1,71 +1,83 @@
 //! Non-blocking reads and writes on a plain or TLS connection, callable from any task.
 
 use std::io::{self, IoSlice, Read, Write};
-use std::sync::Arc;
+use std::net::TcpStream;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_actors::egress::Transport;
 use parking_lot::Mutex;
 use rustls::ServerConnection;
-use tokio::net::TcpStream;
 
-pub trait Io: Send + Sync + 'static {
-    /// Returns `WouldBlock` if no data is available, and `Ok(0)` at end of stream.
-    fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize>;
-
-    /// Writes as much as the kernel accepts; returns `WouldBlock` if that is nothing.
-    fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize>;
-
-    /// Flushes buffered output; returns whether none is left.
-    fn flush(&self) -> io::Result<bool> {
-        Ok(true)
-    }
-
-    /// Whether output is buffered.
-    fn holds_back(&self) -> bool {
-        false
-    }
-
-    /// Shuts down the write side.
-    fn shut(&self);
-
-    /// The underlying socket, for readiness polling.
-    fn tcp(&self) -> &TcpStream;
+/// A non-blocking socket, with its TLS session if it has one.
+pub struct Io {
+    tcp: TcpStream,
+    tls: Option<Box<Tls>>,
 }
 
-/// A connection without TLS.
-pub struct Plain(pub TcpStream);
-
-impl Io for Plain {
-    fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.try_read(buffer)
+impl Io {
+    /// A session must have completed its handshake.
+    #[must_use]
+    pub fn new(tcp: TcpStream, session: Option<ServerConnection>) -> Self {
+        let tls = session.map(|mut session| {
+            session.set_buffer_limit(Some(TLS_BUFFER_BYTES_MAX));
+            Box::new(Tls { session: Mutex::new(session), holds_back: AtomicBool::new(false) })
+        });
+        Self { tcp, tls }
     }
 
-    fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        match parts {
-            [one] => self.0.try_write(one),
-            many => self.0.try_write_vectored(many),
+    pub fn tcp(&self) -> &TcpStream {
+        &self.tcp
+    }
+
+    /// Returns `WouldBlock` if no data is available, and `Ok(0)` at end of stream.
+    pub fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        match &self.tls {
+            None => (&self.tcp).read(buffer),
+            Some(tls) => tls.try_read(&self.tcp, buffer),
         }
     }
 
-    fn shut(&self) {
-        shut_write(&self.0);
+    pub fn is_encrypted(&self) -> bool {
+        self.tls.is_some()
     }
 
-    fn tcp(&self) -> &TcpStream {
-        &self.0
+    /// Flushes buffered output; returns whether none is left.
+    pub fn flush(&self) -> io::Result<bool> {
+        self.tls.as_ref().map_or(Ok(true), |tls| tls.push_out(&self.tcp, &mut tls.session.lock()))
+    }
+
+    /// Shuts down the write side. The peer may already have disconnected.
+    pub fn shut(&self) {
+        if let Some(tls) = &self.tls {
+            tls.session.lock().send_close_notify();
+        }
+        let _gone = self.flush();
+        let _gone = self.tcp.shutdown(std::net::Shutdown::Write);
     }
 }
 
-fn shut_write(tcp: &TcpStream) {
-    // The peer may already have disconnected.
-    let _gone = socket2::SockRef::from(tcp).shutdown(std::net::Shutdown::Write);
+impl Transport for Io {
+    fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        match (&self.tls, parts) {
+            (None, [one]) => (&self.tcp).write(one),
+            (None, many) => (&self.tcp).write_vectored(many),
+            (Some(tls), parts) => tls.try_write(&self.tcp, parts),
+        }
+    }
+
+    fn holds_back(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.holds_back.load(Ordering::Acquire))
+    }
+
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        self.tls.is_none().then(|| self.tcp.as_fd())
+    }
 }
 
-/// A TLS connection. The session is driven here rather than by a stream type, so that any task can write a frame, as on
-/// a plain connection.
-pub struct Tls {
-    tcp: TcpStream,
+/// The session is driven here rather than by a stream type, so that any task can write a frame, as on a plain
+/// connection.
+struct Tls {
     session: Mutex<ServerConnection>,
     /// Whether the session holds bytes that the kernel did not take.
     holds_back: AtomicBool,
@@ -75,33 +87,13 @@ pub struct Tls {
 const TLS_BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 impl Tls {
-    /// The session must have completed its handshake.
-    #[must_use]
-    pub fn new(tcp: TcpStream, mut session: ServerConnection) -> Self {
-        session.set_buffer_limit(Some(TLS_BUFFER_BYTES_MAX));
-        Self { tcp, session: Mutex::new(session), holds_back: AtomicBool::new(false) }
-    }
-
-    fn push_out(&self, session: &mut ServerConnection) -> io::Result<bool> {
-        let out = self.push_while_taken(session);
+    fn push_out(&self, tcp: &TcpStream, session: &mut ServerConnection) -> io::Result<bool> {
+        let out = push_while_taken(tcp, session);
         self.holds_back.store(matches!(out, Ok(false)), Ordering::Release);
         out
     }
 
-    fn push_while_taken(&self, session: &mut ServerConnection) -> io::Result<bool> {
-        while session.wants_write() {
-            match session.write_tls(&mut Nonblocking(&self.tcp)) {
-                Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(true)
-    }
-}
-
-impl Io for Tls {
-    fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+    fn try_read(&self, mut tcp: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
         let mut session = self.session.lock();
         loop {
             match session.reader().read(buffer) {
@@ -110,7 +102,7 @@ impl Io for Tls {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
                 done => return done,
             }
-            if session.read_tls(&mut Nonblocking(&self.tcp))? == 0 {
+            if session.read_tls(&mut tcp)? == 0 {
                 return Ok(0);
             }
             session
@@ -119,68 +111,30 @@ impl Io for Tls {
         }
     }
 
-    fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+    fn try_write(&self, tcp: &TcpStream, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut session = self.session.lock();
-        self.push_out(&mut session)?;
+        self.push_out(tcp, &mut session)?;
         let written = session.writer().write_vectored(parts)?;
-        self.push_out(&mut session)?;
+        self.push_out(tcp, &mut session)?;
         if written == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(written) }
     }
-
-    fn flush(&self) -> io::Result<bool> {
-        self.push_out(&mut self.session.lock())
-    }
-
-    fn holds_back(&self) -> bool {
-        self.holds_back.load(Ordering::Acquire)
-    }
-
-    fn shut(&self) {
-        let mut session = self.session.lock();
-        session.send_close_notify();
-        // The peer may already have disconnected.
-        let _gone = self.push_out(&mut session);
-        shut_write(&self.tcp);
-    }
-
-    fn tcp(&self) -> &TcpStream {
-        &self.tcp
-    }
 }
 
-struct Nonblocking<'a>(&'a TcpStream);
-
-impl Read for Nonblocking<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.try_read(buffer)
+fn push_while_taken(mut tcp: &TcpStream, session: &mut ServerConnection) -> io::Result<bool> {
+    while session.wants_write() {
+        match session.write_tls(&mut tcp) {
+            Ok(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
+            Err(error) => return Err(error),
+        }
     }
-}
-
-impl Write for Nonblocking<'_> {
-    fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
-        self.0.try_write(buffer)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// The transport that a connection's sink writes to.
-pub struct WayOut(pub Arc<dyn Io>);
-
-impl Transport for WayOut {
-    fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.0.try_write(parts)
-    }
-
-    fn holds_back(&self) -> bool {
-        self.0.holds_back()
-    }
+    Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
     use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -207,13 +161,13 @@ mod tests {
             .with_root_certificates(roots)
             .with_no_client_auth();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let tcp = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let connecting = TlsConnector::from(Arc::new(client)).connect("localhost".try_into().unwrap(), tcp);
         let acceptor = TlsAcceptor::from(Arc::new(server));
         let accepting = async { acceptor.accept(listener.accept().await.unwrap().0).await };
         let (peer, accepted) = tokio::join!(connecting, accepting);
         let (mut peer, (tcp, session)) = (peer.unwrap(), accepted.unwrap().into_inner());
-        let tls = Tls::new(tcp, session);
+        let tls = Io::new(tcp.into_std().unwrap(), Some(session));
         assert!(!tls.holds_back());
         let mut written = 0;
         while !tls.holds_back() {
@@ -224,7 +178,7 @@ mod tests {
             peer.read_exact(&mut read).await.map(|count| (count, peer))
         });
         while !tls.flush().unwrap() {
-            tls.tcp().writable().await.unwrap();
+            tokio::task::yield_now().await;
         }
         assert!(!tls.holds_back());
         assert_eq!(reading.await.unwrap().unwrap().0, written);

@@ -1,22 +1,25 @@
-//! The loop of one WebSocket connection: waits for readiness, then reads and writes all it can. An idle connection
+//! One WebSocket connection: on each turn that its loop gives it, it reads and writes all it can. An idle connection
 //! holds no buffer, which keeps it cheap.
 
 pub mod handler;
 pub mod io;
 
 use std::cell::RefCell;
+use std::net::TcpStream;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use muster_actors::egress::Class;
 use muster_actors::egress::sink::{Flushed, Work};
+use muster_actors::egress::{Class, Sink};
+use muster_actors::runtime::inline;
 use muster_protocol::wire::websocket::{CloseCode, Decoded, Decoder, encoder};
 use tokio::time::Sleep;
 
 use self::handler::SocketHandler;
 use self::io::Io;
+use crate::event_loops::Driven;
 use crate::http::peer::{OpenConnection, Place};
 
 /// Bytes read at a time, into a buffer that all connections of a thread share.
@@ -30,10 +33,12 @@ thread_local! {
     static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
 }
 
-/// A future that runs one connection. Dropping it for any reason ends its channel joins.
+/// Dropping it for any reason ends its channel joins.
 pub struct Connection<S: SocketHandler> {
     socket: Arc<S>,
-    io: Arc<dyn Io>,
+    /// The socket's sink, which holds the transport.
+    wire: Arc<Sink<Io>>,
+    input: Input,
     decoder: Decoder,
     /// Bytes of an incomplete frame.
     pending: Vec<u8>,
@@ -46,6 +51,15 @@ pub struct Connection<S: SocketHandler> {
     shut: bool,
     linger: Option<Pin<Box<Sleep>>>,
     _peer: (Place, Arc<OpenConnection>),
+}
+
+/// What the kernel has for this connection. It reports only changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Input {
+    Nothing,
+    Bytes,
+    /// Perhaps bytes, and then the end of the stream.
+    End,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,36 +78,15 @@ impl<S: SocketHandler> Drop for Connection<S> {
     }
 }
 
-impl<S: SocketHandler> Future for Connection<S> {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        self.turn(context)
-    }
-}
-
-impl<S: SocketHandler> Connection<S> {
-    /// `early` holds bytes that arrived right after the handshake. The guards in `peer` are held until the connection
-    /// closes.
-    #[must_use]
-    pub fn new(socket: Arc<S>, io: Arc<dyn Io>, early: &[u8], peer: (Place, Arc<OpenConnection>)) -> Self {
-        let mut connection = Self {
-            socket,
-            io,
-            decoder: Decoder::default(),
-            pending: Vec::new(),
-            held_up: false,
-            choked: false,
-            phase: Phase::Open,
-            shut: false,
-            linger: None,
-            _peer: peer,
-        };
-        connection.take(&mut early.to_vec());
-        connection
+impl<S: SocketHandler> Driven for Connection<S> {
+    fn tcp(&self) -> &TcpStream {
+        self.io().tcp()
     }
 
-    /// Writes and reads as much as possible. Ready when the connection has ended.
+    fn note_readable(&mut self, has_end: bool) {
+        self.input = if has_end || self.input == Input::End { Input::End } else { Input::Bytes };
+    }
+
     fn turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let work = self.socket.sink().poll_work(context);
         match work {
@@ -101,17 +94,17 @@ impl<S: SocketHandler> Connection<S> {
             // Yield, and write after the other runnable tasks have run.
             Work::Soon => context.waker().wake_by_ref(),
             Work::Now => {
-                if self.write(context).is_ready() {
+                if self.write().is_ready() {
                     return Poll::Ready(());
                 }
             }
         }
-        // Batch the replies to this read into one write.
+        // Batch the replies to this read, and those of the streams that it feeds, into one write.
         self.socket.sink().cork();
-        let over = self.read(context).is_ready();
+        let over = inline::scope(|| self.read(context)).is_ready();
         let answered = self.socket.sink().uncork();
         let writes = answered && (over || work != Work::Soon);
-        if writes && self.write(context).is_ready() || over {
+        if writes && self.write().is_ready() || over {
             return Poll::Ready(());
         }
         if self.choked && self.socket.may_read() {
@@ -127,40 +120,60 @@ impl<S: SocketHandler> Connection<S> {
         }
         Poll::Pending
     }
+}
 
-    /// Ready when the connection is over.
-    fn write(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        loop {
-            let flushed = match self.socket.sink().flush() {
-                Ok(flushed) => flushed,
-                Err(_) => return Poll::Ready(()),
-            };
-            let out = match self.io.flush() {
-                Ok(out) => out,
-                Err(_) => return Poll::Ready(()),
-            };
-            match flushed {
-                Flushed::Empty if out => return Poll::Pending,
-                Flushed::Closed if out => return self.said_goodbye(),
-                _ => {}
-            }
-            match self.io.tcp().poll_write_ready(context) {
-                Poll::Ready(Ok(())) => {}
-                Poll::Ready(Err(_)) => return Poll::Ready(()),
-                Poll::Pending => return Poll::Pending,
-            }
+impl<S: SocketHandler> Connection<S> {
+    /// `early` holds bytes that arrived right after the handshake. The guards in `peer` are held until the connection
+    /// closes.
+    #[must_use]
+    pub fn new(
+        socket: Arc<S>,
+        wire: Arc<Sink<Io>>,
+        early: &[u8],
+        peer: (Place, Arc<OpenConnection>),
+    ) -> Self {
+        let mut connection = Self {
+            socket,
+            wire,
+            // A TLS session may hold bytes that the kernel knows nothing of.
+            input: Input::Bytes,
+            decoder: Decoder::default(),
+            pending: Vec::new(),
+            held_up: false,
+            choked: false,
+            phase: Phase::Open,
+            shut: false,
+            linger: None,
+            _peer: peer,
+        };
+        connection.take(&mut early.to_vec());
+        connection
+    }
+
+    fn io(&self) -> &Io {
+        self.wire.transport()
+    }
+
+    /// Ready when the connection is over. If the kernel takes no more, it reports when it does.
+    fn write(&mut self) -> Poll<()> {
+        match self.socket.sink().flush().and_then(|flushed| Ok((flushed, self.io().flush()?))) {
+            Ok((Flushed::Closed, true)) => self.said_goodbye(),
+            // The session has just been emptied, so the sink can go on.
+            Ok((Flushed::Blocked, true)) if self.io().is_encrypted() => self.write(),
+            Ok(_) => Poll::Pending,
+            Err(_) => Poll::Ready(()),
         }
     }
 
     fn said_goodbye(&mut self) -> Poll<()> {
         if self.phase == Phase::PeerClosed {
-            self.io.shut();
+            self.io().shut();
             return Poll::Ready(());
         }
         if !self.shut {
             self.shut = true;
             self.phase = Phase::Closing;
-            self.io.shut();
+            self.io().shut();
         }
         Poll::Pending
     }
@@ -181,28 +194,33 @@ impl<S: SocketHandler> Connection<S> {
                 self.take(&mut []);
                 continue;
             }
-            let read = READ_BUFFER.with_borrow_mut(|buffer| match self.io.try_read(buffer) {
-                Ok(0) => Some(Poll::Ready(())),
-                Ok(count) => {
-                    self.socket.heard();
-                    self.take(&mut buffer[..count]);
-                    None
-                }
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => Some(Poll::Pending),
-                Err(_) => Some(Poll::Ready(())),
-            });
-            match read {
-                None => {}
-                Some(Poll::Ready(())) => return Poll::Ready(()),
-                Some(Poll::Pending) => match self.io.tcp().poll_read_ready(context) {
-                    Poll::Ready(Ok(())) => {}
-                    Poll::Ready(Err(_)) => return Poll::Ready(()),
-                    Poll::Pending => return Poll::Pending,
-                },
+            if self.input == Input::Nothing {
+                return Poll::Pending;
+            }
+            match READ_BUFFER.with_borrow_mut(|buffer| self.read_once(buffer)) {
+                Ok(0) => return Poll::Ready(()),
+                Ok(_) => {}
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => self.input = Input::Nothing,
+                Err(_) => return Poll::Ready(()),
             }
         }
-        context.waker().wake_by_ref();
+        if self.held_up || self.input != Input::Nothing {
+            context.waker().wake_by_ref();
+        }
         Poll::Pending
+    }
+
+    fn read_once(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let count = self.io().try_read(buffer)?;
+        // A short read has taken all there is, which saves asking again. TLS returns a record at a time.
+        if count < buffer.len() && self.input == Input::Bytes && !self.io().is_encrypted() {
+            self.input = Input::Nothing;
+        }
+        if count > 0 {
+            self.socket.heard();
+            self.take(&mut buffer[..count]);
+        }
+        Ok(count)
     }
 
     /// Handles all complete messages and buffers the remainder.

@@ -90,20 +90,20 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: peer::
         }
         Ok(entry) => Ok(entry),
     };
-    let (core, realtime) = (app.core.clone(), app.realtime.clone());
+    let realtime = app.realtime.clone();
     match entry {
         Ok(Entry { grant, as_of, owner, rate, place, metadata, principal }) => {
-            open_for(&mut request, peer, async move |transport| {
+            open_for(&app, &mut request, peer, async move |sink| {
                 Peer::start(
-                    PeerParts { realtime, grant, as_of, owner, address, rate, place, principal, transport },
+                    PeerParts { realtime, grant, as_of, owner, address, rate, place, principal, sink },
                     metadata,
                 )
                 .await
             })
         }
-        Err((code, reason)) => open_for(&mut request, peer, async move |transport| {
-            RejectedSocket::new(&core.limits, transport, code, reason)
-        }),
+        Err((code, reason)) => {
+            open_for(&app, &mut request, peer, async move |sink| RejectedSocket::new(sink, code, reason))
+        }
     }
 }
 

@@ -83,6 +83,10 @@ impl<H> Session<H> {
         match self.joins.iter_mut().find(|join| join.topic == new.topic) {
             Some(slot) => Some(std::mem::replace(slot, new)),
             None => {
+                if self.joins.is_empty() {
+                    // Most connections have one join.
+                    self.joins.reserve_exact(1);
+                }
                 self.joins.push(new);
                 None
             }

@@ -46,6 +46,22 @@ pub fn push_header(out: &mut Vec<u8>, opcode: Opcode, payload_bytes: usize) {
     out.extend_from_slice(&header[..header_bytes]);
 }
 
+/// Appends a text frame whose payload is whatever `payload` appends.
+pub fn push_text(out: &mut Vec<u8>, payload: impl FnOnce(&mut Vec<u8>)) {
+    const SHORTEST: usize = 2;
+    let start = out.len();
+    out.extend_from_slice(&[0; SHORTEST]);
+    payload(out);
+    let mut header = [0; HEADER_BYTES_MAX];
+    let header_bytes = write_header(&mut header, Opcode::Text, out.len() - start - SHORTEST);
+    if header_bytes > SHORTEST {
+        let end = out.len();
+        out.extend_from_slice(&header[SHORTEST..header_bytes]);
+        out.copy_within(start + SHORTEST..end, start + header_bytes);
+    }
+    out[start..start + header_bytes].copy_from_slice(&header[..header_bytes]);
+}
+
 fn write_header(header: &mut [u8; HEADER_BYTES_MAX], opcode: Opcode, payload_bytes: usize) -> usize {
     header[0] = FIN | opcode.bits();
     if let Ok(short @ ..126) = u8::try_from(payload_bytes) {
@@ -140,6 +156,16 @@ pub fn close_as(number: u16, reason: &str) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_frame_encoded_in_place_equals_one_built_alone() {
+        for bytes in [0, 1, 125, 126, 65_535, 65_536] {
+            let payload: Vec<u8> = (0..=u8::MAX).cycle().take(bytes).collect();
+            let mut out = b"before".to_vec();
+            push_text(&mut out, |out| out.extend_from_slice(&payload));
+            assert_eq!(out, [b"before", &text(&payload)[..]].concat(), "{bytes} bytes");
+        }
+    }
 
     #[test]
     fn header_length_follows_payload_length() {

@@ -1,0 +1,146 @@
+//! Collects the writes of a fan-out, so that they reach the kernel in one system call.
+//!
+//! A sink whose write waits here queues later ones behind it, as if the kernel had not taken it yet. No lock is held in
+//! between. Without a [`Sender`], every write is its own call.
+
+use std::cell::RefCell;
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+
+use super::Sink;
+
+/// Sends each buffer to its socket without waiting. Returns the results of the first ones; the others were not tried.
+pub type Sender = fn(&[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>>;
+
+/// Fewer writes than this are cheaper one by one.
+const WRITES_MIN: usize = 3;
+/// Bounds how long the first write of a batch waits for the last, and how long other writers wait for the batch.
+const WRITES_MAX: usize = 128;
+
+static SENDER: OnceLock<Sender> = OnceLock::new();
+
+type Writes = Vec<(Arc<Sink>, Bytes)>;
+
+thread_local! {
+    /// `Some` within a scope.
+    static WRITES: RefCell<Option<Writes>> = const { RefCell::new(None) };
+}
+
+/// Turns batching on for this process.
+pub fn send_with(sender: Sender) {
+    let _once = SENDER.set(sender);
+}
+
+/// Runs `fan_out` and batches its writes. They have been made when the outermost scope returns.
+pub fn scope<T>(fan_out: impl FnOnce() -> T) -> T {
+    /// Also sends after a panic, or the sinks would wait for ever.
+    struct Open;
+    impl Drop for Open {
+        fn drop(&mut self) {
+            send(&WRITES.take().unwrap_or_default());
+        }
+    }
+    if SENDER.get().is_none() || is_open() {
+        return fan_out();
+    }
+    WRITES.set(Some(Vec::new()));
+    let _open = Open;
+    fan_out()
+}
+
+pub(super) fn is_open() -> bool {
+    WRITES.with_borrow(Option::is_some)
+}
+
+/// Adds a write to the open batch. The sink must not be locked.
+pub(super) fn add(sink: Arc<Sink>, frames: Bytes) {
+    let full = WRITES.with_borrow_mut(|writes| {
+        let writes = writes.get_or_insert_default();
+        writes.push((sink, frames));
+        (writes.len() == WRITES_MAX).then(|| std::mem::replace(writes, Vec::with_capacity(WRITES_MAX)))
+    });
+    if let Some(writes) = full {
+        send(&writes);
+    }
+}
+
+fn send(writes: &Writes) {
+    let sender = SENDER.get().filter(|_| writes.len() >= WRITES_MIN);
+    let results = sender.map(|sender| {
+        let sends = writes.iter().map_while(|(sink, frames)| Some((sink.descriptor()?, &**frames)));
+        sender(&sends.collect::<Vec<_>>())
+    });
+    let mut results = results.into_iter().flatten();
+    for (sink, frames) in writes {
+        sink.end_batched(frames, results.next());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{IoSlice, Read, Write};
+    use std::os::fd::AsFd;
+    use std::os::unix::net::UnixStream;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use muster_protocol::limits::Limits;
+    use muster_protocol::wire::websocket::CloseCode;
+
+    use super::super::sink::Flushed;
+    use super::super::{Class, SinkLimits, Transport};
+    use super::*;
+
+    impl Transport for UnixStream {
+        fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+            (&*self).write_vectored(parts)
+        }
+
+        fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+            Some(self.as_fd())
+        }
+    }
+
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+
+    /// Takes all of the first write, two bytes of the second and nothing of the third, fails the fourth, and does not try
+    /// the rest.
+    fn uneven(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
+        CALLS.fetch_add(1, Ordering::Relaxed);
+        let write =
+            |at: usize, bytes: &[u8]| UnixStream::from(sends[at].0.try_clone_to_owned()?).write(bytes);
+        let (full, dead) = (io::ErrorKind::WouldBlock, io::ErrorKind::BrokenPipe);
+        vec![write(0, sends[0].1), write(1, &sends[1].1[..2]), Err(full.into()), Err(dead.into())]
+    }
+
+    #[test]
+    fn whatever_the_kernel_takes_of_a_batch_each_socket_gets_its_bytes_in_order() {
+        send_with(uneven);
+        let connection = |_| {
+            let (ours, theirs) = UnixStream::pair().unwrap();
+            (Sink::new(ours, SinkLimits::from(&Limits::default())) as Arc<Sink>, theirs)
+        };
+        let connections: Vec<_> = (0..5).map(connection).collect();
+        scope(|| {
+            for (sink, _) in &connections {
+                scope(|| sink.write(Class::Stream, &[Bytes::from_static(b"first ")]));
+                sink.write(Class::Stream, &[Bytes::from_static(b"second ")]);
+                sink.close(CloseCode::Restart, "");
+                assert_eq!(sink.flush().unwrap(), Flushed::Blocked, "nothing overtakes the batch");
+            }
+        });
+        assert_eq!(CALLS.load(Ordering::Relaxed), 1);
+        for (at, (sink, mut theirs)) in connections.into_iter().enumerate() {
+            let (flushed, taken) = (sink.flush().ok(), sink.taken_bytes());
+            drop(sink);
+            let mut read = Vec::new();
+            theirs.read_to_end(&mut read).unwrap();
+            let expected: (_, &[u8]) =
+                if at == 3 { (None, b"") } else { (Some(Flushed::Closed), b"first second \x88\x02\x03\xF4") };
+            assert_eq!((flushed, &*read), expected, "socket {at}");
+            assert_eq!(taken, read.len() as u64);
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! The bytes that wait for one connection.
+
+use std::collections::VecDeque;
+use std::io::IoSlice;
+
+use bytes::{Buf, Bytes};
+
+/// Room for the replies to a typical read, so that appending them rarely reallocates.
+const TAIL_BYTES: usize = 1_024;
+
+/// Shared frames in order, followed by small ones that were encoded in place.
+#[derive(Default)]
+pub(super) struct Queue {
+    frames: VecDeque<Bytes>,
+    tail: Vec<u8>,
+    bytes: usize,
+    /// Bytes from the front through the end of the last snapshot.
+    snapshot_bytes: usize,
+}
+
+impl Queue {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Bytes behind the last snapshot.
+    pub fn backlog(&self) -> usize {
+        self.bytes - self.snapshot_bytes
+    }
+
+    /// Notes that what is queued ends with a snapshot.
+    pub fn end_snapshot(&mut self) {
+        self.snapshot_bytes = self.bytes;
+    }
+
+    pub fn push(&mut self, frames: Bytes) {
+        self.seal_tail();
+        self.bytes += frames.len();
+        self.frames.push_back(frames);
+    }
+
+    /// Puts back what was on its way to the kernel and was not taken.
+    pub fn push_front(&mut self, frames: Bytes) {
+        self.bytes += frames.len();
+        if self.snapshot_bytes > 0 {
+            self.snapshot_bytes += frames.len();
+        }
+        self.frames.push_front(frames);
+    }
+
+    /// Appends whatever `encode` appends to its argument.
+    pub fn encode(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+        if self.tail.capacity() == 0 {
+            self.tail.reserve(TAIL_BYTES);
+        }
+        let before = self.tail.len();
+        encode(&mut self.tail);
+        self.bytes += self.tail.len() - before;
+    }
+
+    fn seal_tail(&mut self) {
+        if !self.tail.is_empty() {
+            // Spare capacity would be memory that no limit counts.
+            self.frames.push_back(std::mem::take(&mut self.tail).into_boxed_slice().into());
+        }
+    }
+
+    /// Fills `slices` from the front, and returns how many it filled.
+    pub fn front<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
+        let parts = self.frames.iter().map(|frames| &**frames).chain(Some(&*self.tail));
+        let filled = slices.iter_mut().zip(parts.filter(|part| !part.is_empty()));
+        filled.map(|(slice, part)| *slice = IoSlice::new(part)).count()
+    }
+
+    /// Removes bytes from the front.
+    pub fn advance(&mut self, mut written: usize) {
+        self.bytes -= written;
+        self.snapshot_bytes = self.snapshot_bytes.saturating_sub(written);
+        if self.bytes == 0 {
+            self.frames.clear();
+            self.tail.clear();
+            return;
+        }
+        self.seal_tail();
+        while let Some(front) = self.frames.front_mut() {
+            if written < front.len() {
+                front.advance(written);
+                return;
+            }
+            written -= front.len();
+            self.frames.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn bytes_leave_in_the_order_they_came(steps in prop::collection::vec((0..3_u8, 1..40_usize), 0..200)) {
+            let (mut queue, mut model) = (Queue::default(), Vec::new());
+            for (number, (step, bytes)) in (0..=u8::MAX).zip(steps) {
+                let part = vec![number; bytes];
+                match step {
+                    0 => queue.push(part.clone().into()),
+                    1 => queue.encode(|out| out.extend_from_slice(&part)),
+                    _ => queue.advance(model.drain(..bytes.min(model.len())).count()),
+                }
+                if step < 2 {
+                    model.extend(part);
+                }
+                let mut slices = [IoSlice::new(&[]); 201];
+                let filled = queue.front(&mut slices);
+                let front: Vec<u8> = slices[..filled].iter().flat_map(|slice| slice.to_vec()).collect();
+                prop_assert_eq!(&front, &model);
+                prop_assert_eq!(queue.bytes(), model.len());
+            }
+        }
+    }
+}

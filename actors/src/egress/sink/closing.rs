@@ -1,0 +1,63 @@
+//! The ways in which a sink ends.
+
+use bytes::Bytes;
+use muster_protocol::wire::websocket::{CloseCode, encoder};
+
+use super::{Inner, Sink, State};
+
+impl Sink {
+    /// Closes the WebSocket: a close frame follows what is queued, and nothing follows it.
+    pub fn close(&self, code: CloseCode, reason: &str) {
+        self.close_locked(&mut self.inner.lock(), code, reason);
+    }
+
+    pub(super) fn close_locked(&self, inner: &mut Inner, code: CloseCode, reason: &str) {
+        if inner.state == State::Open {
+            inner.close_code = Some(code);
+        }
+        self.close_with(inner, encoder::close(code, reason));
+    }
+
+    /// The close code, if the server initiated the close.
+    #[must_use]
+    pub fn close_code(&self) -> Option<CloseCode> {
+        self.inner.lock().close_code
+    }
+
+    /// Like [`Self::close`], with an arbitrary numeric code.
+    pub fn close_as(&self, number: u16, reason: &str) {
+        self.close_with(&mut self.inner.lock(), encoder::close_as(number, reason));
+    }
+
+    /// Answers the peer's close with its own code.
+    pub fn close_echo(&self, number: Option<u16>) {
+        self.close_with(&mut self.inner.lock(), encoder::close_echo(number));
+    }
+
+    fn close_with(&self, inner: &mut Inner, frame: Bytes) {
+        if inner.state != State::Open {
+            return;
+        }
+        let parts = [frame];
+        let written = if inner.may_write_now() { self.write_now(inner, &parts) } else { 0 };
+        inner.enqueue(&parts, written);
+        if inner.state == State::Open {
+            inner.state = State::Closing;
+        }
+        inner.wake();
+    }
+
+    /// Closes without a close frame, dropping queued data and rejecting further writes.
+    pub fn kill(&self) {
+        let mut inner = self.inner.lock();
+        inner.state = State::Dead;
+        inner.waiting = None;
+        inner.wake();
+    }
+
+    /// Whether it is closing or dead.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.inner.lock().state != State::Open
+    }
+}

@@ -1,0 +1,192 @@
+//! Who takes a stream's turn: its actor, or whoever has just fed it.
+//!
+//! Between turns the state is parked in the stream's handle. Within an [`inline`] scope the feeder takes it and polls the
+//! turn once, which is enough for nearly every chunk. The actor keeps the timers, finishes a turn that has to wait,
+//! takes the large fan-outs, and is what crashes: a panic in a feeder's turn is passed on to it.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
+
+use super::{Arguments, State};
+use crate::runtime::inbox::{Refused, Wake};
+use crate::runtime::inline::{self, Deferred};
+use crate::streams::Handle;
+use crate::streams::command::Command;
+
+/// A larger fan-out would hold up the feeder, which may serve many connections.
+const INLINE_READERS_MAX: usize = 16;
+
+/// A stream's state between turns.
+#[derive(Default)]
+pub(in crate::streams) enum Parked {
+    /// The actor has it, or has ended.
+    #[default]
+    Away,
+    Idle(Box<Stream>),
+    /// A feeder's turn that has to wait.
+    Waiting(Pin<Box<dyn Future<Output = Box<Stream>> + Send>>),
+    /// What a feeder's turn panicked with.
+    Crashed(Box<dyn Any + Send>),
+}
+
+pub(in crate::streams) struct Stream {
+    state: State,
+    actor: ActorRef<Wake>,
+}
+
+impl Handle {
+    /// Queues a producer's chunk.
+    #[allow(
+        clippy::result_large_err,
+        reason = "the command is handed back, and boxing it would cost every chunk"
+    )]
+    pub(in crate::streams) fn feed(self: &Arc<Self>, command: Command) -> Result<(), Refused<Command>> {
+        if !inline::is_open() {
+            return self.inbox.push(command);
+        }
+        if self.inbox.push_and_claim(command)? {
+            inline::defer(self.clone());
+        }
+        Ok(())
+    }
+
+    /// Has the commands handled that were queued quietly.
+    pub(in crate::streams) fn prompt(self: &Arc<Self>) {
+        if !inline::is_open() {
+            self.inbox.wake();
+        } else if self.inbox.claim() {
+            inline::defer(self.clone());
+        }
+    }
+}
+
+impl Deferred for Handle {
+    fn run(self: Arc<Self>) {
+        let Some(mut parked) = self.parked.try_lock() else { return self.inbox.hand_over() };
+        let mut stream = match std::mem::take(&mut *parked) {
+            Parked::Idle(stream) if stream.state.readers.len() <= INLINE_READERS_MAX => stream,
+            other => {
+                *parked = other;
+                return self.inbox.hand_over();
+            }
+        };
+        let mut turn = Box::pin(async move {
+            stream.state.work(&stream.actor).await;
+            stream
+        });
+        *parked = match catch_unwind(AssertUnwindSafe(|| {
+            turn.as_mut().poll(&mut Context::from_waker(Waker::noop()))
+        })) {
+            Ok(Poll::Ready(stream)) => Parked::Idle(stream),
+            Ok(Poll::Pending) => Parked::Waiting(turn),
+            Err(panic) => Parked::Crashed(panic),
+        };
+        if !matches!(*parked, Parked::Idle(_)) {
+            drop(parked);
+            self.inbox.wake_anyway();
+        }
+    }
+}
+
+pub(in crate::streams) struct StreamActor;
+
+/// The actor's hold on its stream. The state ends with the actor, however that ends.
+pub(in crate::streams) struct Keeper {
+    handle: Arc<Handle>,
+    /// The state until it is first parked.
+    starting: Option<Box<Stream>>,
+}
+
+impl Keeper {
+    /// Takes the state, after finishing a feeder's turn. Blocks while one is being polled.
+    async fn take(&self) -> Option<Box<Stream>> {
+        let parked = std::mem::take(&mut *self.handle.parked.lock());
+        match parked {
+            Parked::Away => None,
+            Parked::Idle(stream) => Some(stream),
+            Parked::Waiting(turn) => Some(turn.await),
+            Parked::Crashed(panic) => resume_unwind(panic),
+        }
+    }
+
+    fn park(&self, stream: Box<Stream>) {
+        *self.handle.parked.lock() = Parked::Idle(stream);
+    }
+}
+
+impl Drop for Keeper {
+    fn drop(&mut self) {
+        let parked = std::mem::take(&mut *self.handle.parked.lock());
+        drop(parked);
+    }
+}
+
+impl Actor for StreamActor {
+    type Msg = Wake;
+    type State = Keeper;
+    type Arguments = Arguments;
+
+    async fn pre_start(
+        &self,
+        actor: ActorRef<Wake>,
+        arguments: Arguments,
+    ) -> Result<Keeper, ActorProcessingErr> {
+        let handle = arguments.handle.clone();
+        Ok(Keeper { handle, starting: Some(Box::new(Stream { state: State::new(arguments), actor })) })
+    }
+
+    async fn post_start(
+        &self,
+        myself: ActorRef<Wake>,
+        keeper: &mut Keeper,
+    ) -> Result<(), ActorProcessingErr> {
+        let Some(mut stream) = keeper.starting.take() else { return Ok(()) };
+        keeper.handle.inbox.attach(myself.clone());
+        stream.state.schedule_tick(&myself);
+        stream.state.read_stall();
+        stream.state.settle(&myself);
+        keeper.park(stream);
+        Ok(())
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<Wake>,
+        wake: Wake,
+        keeper: &mut Keeper,
+    ) -> Result<(), ActorProcessingErr> {
+        let Some(mut stream) = keeper.take().await else { return Ok(()) };
+        // Also on a tick, for the commands that were queued quietly.
+        stream.state.work(&myself).await;
+        match wake {
+            Wake::Work => drop(stream.state.registry.context.metrics.wakeups.stream_by_task.inc()),
+            Wake::Tick => stream.state.tick(&myself),
+        }
+        keeper.park(stream);
+        Ok(())
+    }
+
+    /// A feeder's turn that stopped the actor still runs to its end.
+    async fn post_stop(
+        &self,
+        _myself: ActorRef<Wake>,
+        keeper: &mut Keeper,
+    ) -> Result<(), ActorProcessingErr> {
+        drop(keeper.take().await);
+        Ok(())
+    }
+
+    async fn handle_supervisor_evt(
+        &self,
+        _myself: ActorRef<Wake>,
+        _event: SupervisionEvent,
+        _keeper: &mut Keeper,
+    ) -> Result<(), ActorProcessingErr> {
+        Ok(())
+    }
+}

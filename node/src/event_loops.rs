@@ -1,0 +1,305 @@
+//! The event loops that run all WebSocket connections: one task and one epoll per core.
+//!
+//! A task and a registration with tokio would take 640 bytes of each idle connection, and a task switch for each read.
+//! Here a connection is an entry of a slab, and one round serves all that are ready. Writes need no loop: whoever has a
+//! frame sends it, and wakes the loop only for what the kernel did not take.
+
+use std::io;
+use std::net::TcpStream;
+use std::os::fd::AsRawFd;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use mio::unix::SourceFd;
+use mio::{Events, Interest, Token};
+use muster_actors::metric_definitions::Wakeups;
+use parking_lot::Mutex;
+use slab::Slab;
+use tokio::io::unix::AsyncFd;
+
+/// Connections that the kernel reports per round.
+const EVENTS_MAX: usize = 256;
+
+/// A connection, as its loop sees it.
+pub trait Driven: Send {
+    fn tcp(&self) -> &TcpStream;
+
+    /// There is something to read; `has_end` if that includes the end of the stream or an error.
+    fn note_readable(&mut self, has_end: bool);
+
+    /// Writes and reads as much as possible. Ready when the connection has ended.
+    fn turn(&mut self, context: &mut Context<'_>) -> Poll<()>;
+}
+
+/// The loops of a node. They end when this is dropped.
+pub struct Loops {
+    inboxes: Vec<Arc<Inbox>>,
+    next: AtomicUsize,
+}
+
+/// What other tasks leave for a loop.
+#[derive(Default)]
+struct Inbox(Mutex<Waiting>);
+
+#[derive(Default)]
+struct Waiting {
+    arrived: Vec<Box<dyn Driven>>,
+    /// Keys of connections. Each is here at most once.
+    woken: Vec<usize>,
+    /// Set while the loop sleeps.
+    waker: Option<Waker>,
+    is_closed: bool,
+}
+
+impl Inbox {
+    fn leave(&self, change: impl FnOnce(&mut Waiting)) {
+        let mut waiting = self.0.lock();
+        change(&mut waiting);
+        let waker = waiting.waker.take();
+        drop(waiting);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+impl Loops {
+    /// # Errors
+    /// The process is out of descriptors.
+    pub fn start(count: usize, wakeups: &Wakeups) -> io::Result<Self> {
+        let start = |_| {
+            let inbox = Arc::<Inbox>::default();
+            #[allow(
+                deprecated,
+                reason = "for types that can close their descriptor early, which a `Poll` cannot"
+            )]
+            let epoll = AsyncFd::with_interest(mio::Poll::new()?, tokio::io::Interest::READABLE)?;
+            let (events, wakeups) = (Events::with_capacity(EVENTS_MAX), wakeups.clone());
+            tokio::spawn(Loop { inbox: inbox.clone(), epoll, events, entries: Slab::new(), wakeups }.run());
+            Ok(inbox)
+        };
+        Ok(Self {
+            inboxes: (0..count.max(1)).map(start).collect::<io::Result<_>>()?,
+            next: AtomicUsize::new(0),
+        })
+    }
+
+    /// Runs a connection until it ends, and then drops it.
+    pub fn add(&self, connection: Box<dyn Driven>) {
+        let turn = self.next.fetch_add(1, Ordering::Relaxed);
+        self.inboxes[turn % self.inboxes.len()].leave(|waiting| waiting.arrived.push(connection));
+    }
+}
+
+impl Drop for Loops {
+    fn drop(&mut self) {
+        self.inboxes.iter().for_each(|inbox| inbox.leave(|waiting| waiting.is_closed = true));
+    }
+}
+
+/// A connection's waker. One that outlives its connection gives the key's next holder a needless turn.
+struct Bell {
+    inbox: Arc<Inbox>,
+    key: u32,
+    /// Whether a turn is coming anyway.
+    is_due: AtomicBool,
+}
+
+impl Wake for Bell {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if !self.is_due.swap(true, Ordering::AcqRel) {
+            self.inbox.leave(|waiting| waiting.woken.push(self.key as usize));
+        }
+    }
+}
+
+struct Entry {
+    connection: Box<dyn Driven>,
+    bell: Arc<Bell>,
+}
+
+struct Loop {
+    inbox: Arc<Inbox>,
+    epoll: AsyncFd<mio::Poll>,
+    events: Events,
+    entries: Slab<Entry>,
+    wakeups: Wakeups,
+}
+
+impl Loop {
+    async fn run(mut self) {
+        loop {
+            let mut has_slept = false;
+            let next = std::future::poll_fn(|context| {
+                let next = self.poll_work(context);
+                has_slept |= next.is_pending();
+                next
+            });
+            if !next.await {
+                return;
+            }
+            if !has_slept {
+                // A busy loop shares its thread with the actors that it has woken.
+                tokio::task::yield_now().await;
+            }
+            // Handlers that run inline would otherwise use up the task's budget, and each get an actor to wait in.
+            tokio::task::unconstrained(async { self.round() }).await;
+        }
+    }
+
+    /// Ready with `true` if there is work, and with `false` if the node has ended.
+    fn poll_work(&mut self, context: &mut Context<'_>) -> Poll<bool> {
+        if let Poll::Ready(ready) = self.epoll.poll_read_ready(context) {
+            // Fails only while the runtime shuts down.
+            return Poll::Ready(ready.is_ok());
+        }
+        let mut waiting = self.inbox.0.lock();
+        if waiting.is_closed || !waiting.woken.is_empty() || !waiting.arrived.is_empty() {
+            return Poll::Ready(!waiting.is_closed);
+        }
+        waiting.waker = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    fn round(&mut self) {
+        let (arrived, mut due) = {
+            let mut waiting = self.inbox.0.lock();
+            waiting.waker = None;
+            (std::mem::take(&mut waiting.arrived), std::mem::take(&mut waiting.woken))
+        };
+        self.wakeups.connection_by_task.inc_by(due.len() as u64);
+        self.take_events(&mut due);
+        due.extend(arrived.into_iter().filter_map(|connection| self.insert(connection)));
+        for key in due {
+            self.turn(key);
+        }
+    }
+
+    /// Adds the connections that the kernel reports to `due`.
+    fn take_events(&mut self, due: &mut Vec<usize>) {
+        self.events.clear();
+        let _drained = self.epoll.try_io_mut(tokio::io::Interest::READABLE, |epoll| {
+            epoll.poll(&mut self.events, Some(Duration::ZERO))?;
+            // A list that is not full held all there was, so the loop may sleep without asking again.
+            if self.events.iter().count() < EVENTS_MAX {
+                Err(io::ErrorKind::WouldBlock.into())
+            } else {
+                Ok(())
+            }
+        });
+        let before = due.len();
+        for event in &self.events {
+            let Token(key) = event.token();
+            let Some(entry) = self.entries.get_mut(key) else { continue };
+            let has_end = event.is_read_closed() || event.is_error();
+            if has_end || event.is_readable() {
+                entry.connection.note_readable(has_end);
+            }
+            if !entry.bell.is_due.swap(true, Ordering::AcqRel) {
+                due.push(key);
+            }
+        }
+        self.wakeups.connection_by_kernel.inc_by((due.len() - before) as u64);
+    }
+
+    fn insert(&mut self, connection: Box<dyn Driven>) -> Option<usize> {
+        let key = self.entries.vacant_key();
+        let (source, interest) = (connection.tcp().as_raw_fd(), Interest::READABLE | Interest::WRITABLE);
+        if let Err(error) =
+            self.epoll.get_ref().registry().register(&mut SourceFd(&source), Token(key), interest)
+        {
+            tracing::warn!(%error, "cannot watch a WebSocket; closing it");
+            end(connection);
+            return None;
+        }
+        // Descriptors are fewer than 2^31.
+        let short_key = u32::try_from(key).unwrap_or(u32::MAX);
+        let bell =
+            Arc::new(Bell { inbox: self.inbox.clone(), key: short_key, is_due: AtomicBool::new(true) });
+        Some(self.entries.insert(Entry { connection, bell }))
+    }
+
+    fn turn(&mut self, key: usize) {
+        let Some(Entry { connection, bell }) = self.entries.get_mut(key) else { return };
+        bell.is_due.store(false, Ordering::SeqCst);
+        let waker = Waker::from(bell.clone());
+        match catch_unwind(AssertUnwindSafe(|| connection.turn(&mut Context::from_waker(&waker)))) {
+            Ok(Poll::Pending) => return,
+            Ok(Poll::Ready(())) => {}
+            Err(_panicked) => tracing::error!("a WebSocket connection crashed"),
+        }
+        let Entry { connection, bell } = self.entries.remove(key);
+        bell.is_due.store(true, Ordering::Relaxed);
+        // The descriptor stays open until the last writer has let go of the sink.
+        let _gone = self.epoll.get_ref().registry().deregister(&mut SourceFd(&connection.tcp().as_raw_fd()));
+        end(connection);
+    }
+}
+
+/// Drops a connection, which runs its protocol's cleanup. A panic there must not reach the other connections.
+fn end(connection: Box<dyn Driven>) {
+    if catch_unwind(AssertUnwindSafe(|| drop(connection))).is_err() {
+        tracing::error!("a WebSocket connection crashed while closing");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Echoes bytes, and panics at a `!`.
+    struct Echo(TcpStream);
+
+    impl Driven for Echo {
+        fn tcp(&self) -> &TcpStream {
+            &self.0
+        }
+
+        fn note_readable(&mut self, _has_end: bool) {}
+
+        fn turn(&mut self, _context: &mut Context<'_>) -> Poll<()> {
+            let mut byte = [0];
+            while let Ok(count) = self.0.read(&mut byte) {
+                assert_ne!(&byte, b"!", "on purpose");
+                if count == 0 {
+                    return Poll::Ready(());
+                }
+                self.0.write_all(&byte).unwrap();
+            }
+            Poll::Pending
+        }
+    }
+
+    #[tokio::test]
+    async fn more_connections_than_one_round_takes_are_served_and_a_panic_ends_only_its_own() {
+        let loops = Loops::start(1, &Wakeups::default()).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut clients = Vec::new();
+        for _ in 0..EVENTS_MAX + 50 {
+            clients.push(tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+            loops.add(Box::new(Echo(listener.accept().await.unwrap().0.into_std().unwrap())));
+        }
+        let mut crashing = clients.remove(0);
+        crashing.write_all(b"!").await.unwrap();
+        assert_eq!(crashing.read(&mut [0]).await.unwrap(), 0);
+        for client in &clients {
+            // Without yielding, so that all are ready before the loop's next round.
+            socket2::SockRef::from(client).send(b"x").unwrap();
+        }
+        for client in &mut clients {
+            assert_eq!(client.read_u8().await.unwrap(), b'x');
+        }
+    }
+}

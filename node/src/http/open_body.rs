@@ -1,0 +1,117 @@
+//! A request body that its handler reads as it arrives, because it may stay open for as long as a model writes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use encoding_rs::Decoder;
+use http::Version;
+use http::request::Parts;
+use http_body_util::BodyExt;
+use hyper::body::{Body as _, Incoming};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use parking_lot::Mutex;
+
+use super::{body, incoming};
+
+pub struct OpenBody {
+    source: Source,
+    text: Text,
+}
+
+enum Source {
+    Arriving(Incoming, Version),
+    /// One that had to be read whole, to be decompressed.
+    Whole(Bytes),
+}
+
+/// How the bytes become UTF-8.
+enum Text {
+    /// The first two bytes tell, and so far there are these.
+    Unknown(Vec<u8>),
+    AsTheyAre,
+    Utf16(Box<Decoder>),
+}
+
+/// Carries an [`OpenBody`] to its handler in the request's extensions, which must be cloneable.
+#[derive(Clone)]
+pub struct Handover(Arc<Mutex<Option<OpenBody>>>);
+
+impl Handover {
+    pub fn new(head: &Parts, body: Incoming) -> Self {
+        let body = OpenBody { source: Source::Arriving(body, head.version), text: Text::Unknown(Vec::new()) };
+        Self(Arc::new(Mutex::new(Some(body))))
+    }
+
+    #[must_use]
+    pub fn take(&self) -> Option<OpenBody> {
+        self.0.lock().take()
+    }
+}
+
+impl OpenBody {
+    #[must_use]
+    pub fn whole(text: Bytes) -> Self {
+        Self { source: Source::Whole(text), text: Text::AsTheyAre }
+    }
+
+    /// Whether the sender has said how much is coming.
+    #[must_use]
+    pub fn has_length(&self) -> bool {
+        match &self.source {
+            Source::Arriving(body, _) => body.size_hint().upper().is_some(),
+            Source::Whole(_) => true,
+        }
+    }
+
+    /// The next bytes, with UTF-16 transcoded; `None` at the end. Loses nothing when cancelled.
+    ///
+    /// # Errors
+    /// The body was cut off.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
+        let bytes = match &mut self.source {
+            Source::Whole(text) => Some(std::mem::take(text)).filter(|text| !text.is_empty()),
+            Source::Arriving(body, _) => {
+                let message = || Some("the body was cut off".to_owned());
+                let frame = body.frame().await.transpose();
+                let frame = frame
+                    .map_err(|_| Refusal { message: message(), ..ErrorCode::MalformedRequest.into() })?;
+                // Trailers carry no text.
+                frame.map(|frame| frame.into_data().unwrap_or_default())
+            }
+        };
+        Ok(match (bytes, &mut self.text) {
+            (Some(bytes), _) => Some(self.in_utf8(bytes)),
+            (None, Text::Unknown(first)) => {
+                Some(Bytes::from(std::mem::take(first))).filter(|first| !first.is_empty())
+            }
+            (None, _) => None,
+        })
+    }
+
+    fn in_utf8(&mut self, mut bytes: Bytes) -> Bytes {
+        if let Text::Unknown(first) = &mut self.text {
+            first.extend_from_slice(&bytes);
+            if first.len() < 2 {
+                return Bytes::new();
+            }
+            bytes = std::mem::take(first).into();
+            let decoder =
+                body::utf16(&bytes).map(|encoding| Box::new(encoding.new_decoder_with_bom_removal()));
+            self.text = decoder.map_or(Text::AsTheyAre, Text::Utf16);
+        }
+        let Text::Utf16(decoder) = &mut self.text else { return bytes };
+        let mut text = String::with_capacity(decoder.max_utf8_buffer_length(bytes.len()).unwrap_or_default());
+        let _all_fits = decoder.decode_to_string(&bytes, &mut text, false);
+        text.into()
+    }
+}
+
+impl Drop for OpenBody {
+    fn drop(&mut self) {
+        if let Source::Arriving(body, version) =
+            std::mem::replace(&mut self.source, Source::Whole(Bytes::new()))
+        {
+            incoming::abandon(body, version);
+        }
+    }
+}

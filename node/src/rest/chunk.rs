@@ -1,0 +1,101 @@
+//! Emitting one chunk over REST.
+//!
+//! Most agents emit this way, a request for every few tokens. So the front end passes plain requests straight to
+//! [`answer`]: without axum's router and extractors, and without a task of their own.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use http::header::{CONTENT_TYPE, HeaderMap};
+use http::{Method, Request};
+use muster_actors::runtime::inline;
+use muster_actors::streams::ack::Ack;
+use muster_protocol::agents::account::Principal;
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::task::ChunkRequest;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::extract::{Body, Id, Producer, State, key_text};
+use super::views::{Envelope, Refusals};
+use crate::app::App;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::peer::Origin;
+use crate::http::unread::{IgnoredFields, Sent};
+
+/// The route, as the metrics name it.
+pub const ROUTE: &str = "/api/v1/tasks/{id}/chunk";
+
+/// Acknowledges a chunk.
+#[derive(Serialize, ToSchema)]
+pub struct Emitted {
+    /// Its sequence number: consecutive, starting at 1.
+    seq: u64,
+}
+
+/// Emits a chunk, as the task's provider. Answered when the chunk is durable; the same idempotency key (in the body, or
+/// as `Idempotency-Key`) is the same chunk and has the same seq.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/chunk", request_body = ChunkRequest,
+    params(("id" = TaskId, Path, description = "The task."), ("x-idempotency-key" = Option<String>, Header, description = "Names the chunk.")),
+    responses((status = 202, body = Envelope<Emitted>, description = "The chunk is on disk."), Refusals))]
+pub async fn emit_chunk(
+    app: State,
+    Producer(principal): Producer,
+    headers: HeaderMap,
+    Id(task): Id<TaskId>,
+    Body(chunk): Body<ChunkRequest>,
+) -> Handled {
+    accept(&app, principal, &headers, task, chunk).await
+}
+
+/// The task of a request that [`answer`] can take. Any other, such as one with a query, goes through the router.
+pub fn plain_request<B>(request: &Request<B>) -> Option<TaskId> {
+    let id = request.uri().path().strip_prefix("/api/v1/tasks/")?.strip_suffix("/chunk")?;
+    id.parse().ok().filter(|_| request.method() == Method::POST && request.uri().query().is_none())
+}
+
+/// Answers as [`emit_chunk`] does.
+pub async fn answer(app: &Arc<App>, request: &Request<Bytes>, origin: &Origin, task: TaskId) -> Answer {
+    let (headers, unread) = (request.headers(), IgnoredFields::default());
+    let handled = async {
+        let Producer(principal) = Producer::of(app, headers, origin).await?;
+        let Body(chunk) = Body::read(app, headers.get(CONTENT_TYPE), request.body(), &unread)?;
+        accept(app, principal, headers, task, chunk).await
+    };
+    let mut answer = handled.await.unwrap_or_else(|Refused(refusal)| Answer::refused(refusal));
+    answer.compare(&Sent::of(request), &unread);
+    answer
+}
+
+async fn accept(
+    app: &Arc<App>,
+    principal: Principal,
+    headers: &HeaderMap,
+    task: TaskId,
+    chunk: ChunkRequest,
+) -> Handled {
+    let seq = emit(app, principal, task, chunk, key_text(app, headers)?).await?;
+    Answer::accepted(&Emitted { seq })
+}
+
+/// Emits a chunk and waits for its acknowledgement. Fails if it is rejected, or the stream fails before it is durable.
+/// The caller may be cancelled.
+pub async fn emit(
+    app: &Arc<App>,
+    principal: Principal,
+    task: TaskId,
+    chunk: ChunkRequest,
+    key: Option<String>,
+) -> Result<u64, Refused> {
+    let (ack, answer) = Ack::request(app.core.environment.monotonic_ms());
+    let core = app.core.clone();
+    let mut emitting =
+        Box::pin(async move { core.streams.emit(&principal, task, chunk, key.as_deref(), ack).await });
+    // One that has to wait, as for its stream to open, gets a task, so that a disconnect cannot leave that half done.
+    if inline::scope(|| emitting.as_mut().now_or_never()).is_none() {
+        app.handlers.spawn(emitting);
+    }
+    Ok(answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?)
+}

@@ -1,0 +1,70 @@
+//! Sends to many sockets with one system call, through io_uring.
+//!
+//! Only sends go this way, and none of them waits: readiness still comes from epoll. A ring is therefore empty between
+//! calls, and no buffer or descriptor is lent to the kernel for longer than one call.
+
+use std::io;
+use std::os::fd::BorrowedFd;
+
+#[cfg(target_os = "linux")]
+mod ring;
+
+/// Checks that this process may use io_uring.
+///
+/// # Errors
+/// The kernel is older than Linux 6.1, or a sysctl or seccomp filter forbids it, as Docker's default one does.
+pub fn probe() -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    return ring::open().map(drop);
+    #[cfg(not(target_os = "linux"))]
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Sends each buffer to its socket without waiting, and returns what `send` would have for the first ones. The others
+/// were not tried: this thread has no ring, or the kernel is short of memory.
+#[must_use]
+pub fn send_all(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
+    #[cfg(target_os = "linux")]
+    return ring::send_all(sends);
+    #[cfg(not(target_os = "linux"))]
+    Vec::with_capacity(sends.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{Shutdown, TcpListener, TcpStream};
+    use std::os::fd::AsFd;
+
+    use super::*;
+
+    #[test]
+    fn each_socket_gets_its_own_bytes_and_its_own_result() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let pair =
+            |_| (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0);
+        let mut pairs: Vec<(TcpStream, TcpStream)> = (0..300).map(pair).collect();
+        let (full, closed) = (7, 200);
+        pairs[closed].0.shutdown(Shutdown::Write).unwrap();
+        pairs[full].0.set_nonblocking(true).unwrap();
+        // The buffers grow for a while after they first fill.
+        while (0..).take_while(|_| pairs[full].0.write(&[0; 65_536]).is_ok()).count() > 0 {
+            std::thread::sleep(std::time::Duration::from_millis(300));
+        }
+        let texts: Vec<String> = (0..pairs.len()).map(|number| format!("to {number}")).collect();
+        let sends: Vec<_> =
+            pairs.iter().zip(&texts).map(|(pair, text)| (pair.0.as_fd(), text.as_bytes())).collect();
+        let results = send_all(&sends);
+        assert_eq!(results.len(), if probe().is_ok() { pairs.len() } else { 0 });
+        for (number, result) in results.into_iter().enumerate() {
+            if number == full || number == closed {
+                let kind = if number == full { io::ErrorKind::WouldBlock } else { io::ErrorKind::BrokenPipe };
+                assert_eq!(result.unwrap_err().kind(), kind);
+                continue;
+            }
+            let mut read = vec![0; result.unwrap()];
+            pairs[number].1.read_exact(&mut read).unwrap();
+            assert_eq!(read, texts[number].as_bytes());
+        }
+    }
+}

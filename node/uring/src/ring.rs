@@ -1,0 +1,76 @@
+//! The ring of each thread.
+
+use std::cell::RefCell;
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use io_uring::{IoUring, opcode, types};
+
+const ENTRIES: u32 = 256;
+
+thread_local! {
+    /// `None` if it could not be opened, or has failed.
+    static RING: RefCell<Option<IoUring>> = RefCell::new(open().ok());
+}
+
+pub fn open() -> io::Result<IoUring> {
+    // Kernels before 6.1 refuse these flags. With them, completions take no lock and interrupt nobody.
+    IoUring::builder().setup_single_issuer().setup_defer_taskrun().setup_submit_all().build(ENTRIES)
+}
+
+pub fn send_all(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
+    let mut results = Vec::with_capacity(sends.len());
+    RING.with_borrow_mut(|slot| {
+        for part in sends.chunks(ENTRIES as usize) {
+            // Taken, so that a ring with entries left in it is closed and never submits them.
+            let Some(mut ring) = slot.take() else { return };
+            if submit(&mut ring, part, &mut results) == part.len() {
+                *slot = Some(ring);
+            }
+        }
+    });
+    results
+}
+
+/// Submits sends to an empty ring and appends their results. Returns how many the kernel took, all of which have
+/// completed by then.
+fn submit(
+    ring: &mut IoUring,
+    sends: &[(BorrowedFd<'_>, &[u8])],
+    results: &mut Vec<io::Result<usize>>,
+) -> usize {
+    let first = results.len();
+    results.resize_with(first + sends.len(), || Ok(0));
+    let mut queued = 0;
+    for (socket, bytes) in sends {
+        // A longer buffer is a partial write.
+        let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+        let send = opcode::Send::new(types::Fd(socket.as_raw_fd()), bytes.as_ptr(), length);
+        let entry = send.flags(libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL).build().user_data(queued as u64);
+        #[allow(unsafe_code)]
+        // SAFETY: the socket and its bytes are borrowed until this function returns. It does so only after every entry
+        // that the kernel took has completed, and the caller closes a ring that still holds any other.
+        let pushed = unsafe { ring.submission().push(&entry) };
+        if pushed.is_err() {
+            break;
+        }
+        queued += 1;
+    }
+    let mut completed = 0;
+    while completed < queued {
+        let entered = ring.submit_and_wait(queued - completed);
+        for completion in ring.completion() {
+            let sent = usize::try_from(completion.result());
+            results[first + completion.user_data() as usize] =
+                sent.map_err(|_| io::Error::from_raw_os_error(-completion.result()));
+            completed += 1;
+        }
+        let has_failed = entered.is_err_and(|error| error.kind() != io::ErrorKind::Interrupted);
+        if has_failed && completed == queued - ring.submission().len() {
+            break;
+        }
+    }
+    // The kernel takes entries in order.
+    results.truncate(first + completed);
+    completed
+}

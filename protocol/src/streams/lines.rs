@@ -1,0 +1,125 @@
+//! Splits a body into lines as its bytes arrive, for chunks that are sent as JSON lines.
+//!
+//! A line ends with LF, CR LF or CR; JSON has none of them within a string. Blank lines are counted and skipped, so a
+//! sender can use them to keep its request alive.
+
+/// A line is longer than its bound.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TooLong;
+
+#[derive(Debug, Default)]
+pub struct Lines {
+    bytes: Vec<u8>,
+    /// Where the current line begins.
+    start: usize,
+    /// How far that line is known to go on, so that no byte is searched twice.
+    searched: usize,
+    /// Lines before the current one.
+    ended: u64,
+    /// Whether the last line ended with a CR, which an LF may still follow.
+    is_after_return: bool,
+}
+
+impl Lines {
+    pub fn push(&mut self, bytes: &[u8]) {
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    /// Frees the lines that were read once they are most of the buffer, so that it stays in proportion to the rest.
+    fn compact(&mut self) {
+        if self.start > self.unread_bytes() {
+            self.bytes = self.bytes[self.start..].to_vec();
+            (self.start, self.searched) = (0, self.searched - self.start);
+        }
+    }
+
+    /// Ends the last line, which needs no line end of its own.
+    pub fn end(&mut self) {
+        if self.unread_bytes() > 0 {
+            self.push(b"\n");
+        }
+    }
+
+    /// The next complete line that is not blank, with its number from 1.
+    ///
+    /// # Errors
+    /// The line has more than `bytes_max` bytes, whether or not it is complete.
+    pub fn next(&mut self, bytes_max: usize) -> Result<Option<(u64, &[u8])>, TooLong> {
+        loop {
+            self.compact();
+            if let (true, Some(first)) = (self.is_after_return, self.bytes.get(self.start)) {
+                self.is_after_return = false;
+                self.start += usize::from(*first == b'\n');
+                self.searched = self.start;
+            }
+            let found = memchr::memchr2(b'\n', b'\r', &self.bytes[self.searched..]);
+            let (start, end) = (self.start, found.map_or(self.bytes.len(), |at| self.searched + at));
+            if end - start > bytes_max {
+                return Err(TooLong);
+            }
+            if found.is_none() {
+                self.searched = end;
+                return Ok(None);
+            }
+            (self.start, self.searched, self.is_after_return) = (end + 1, end + 1, self.bytes[end] == b'\r');
+            self.ended += 1;
+            if !self.bytes[start..end].trim_ascii().is_empty() {
+                return Ok(Some((self.ended, &self.bytes[start..end])));
+            }
+        }
+    }
+
+    /// The number of the line that [`Self::next`] has not returned yet.
+    #[must_use]
+    pub fn number(&self) -> u64 {
+        self.ended + 1
+    }
+
+    #[must_use]
+    pub fn unread_bytes(&self) -> usize {
+        self.bytes.len() - self.start
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str, part_bytes: usize, bytes_max: usize) -> Result<Vec<(u64, String)>, u64> {
+        let (mut lines, mut found) = (Lines::default(), Vec::new());
+        for part in text.as_bytes().chunks(part_bytes).map(Some).chain([None]) {
+            match part {
+                Some(part) => lines.push(part),
+                None => lines.end(),
+            }
+            loop {
+                match lines.next(bytes_max) {
+                    Ok(Some((number, line))) => {
+                        found.push((number, String::from_utf8(line.to_vec()).unwrap()))
+                    }
+                    Ok(None) => break,
+                    Err(TooLong) => return Err(lines.number()),
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    #[test]
+    fn a_long_line_leaves_no_large_buffer_behind() {
+        let mut lines = Lines::default();
+        lines.push(&[&[b' '; 100_000][..], b"\n{"].concat());
+        assert_eq!(lines.next(100_000), Ok(None));
+        assert_eq!((lines.unread_bytes(), lines.bytes.capacity()), (1, 1));
+    }
+
+    #[test]
+    fn lines_and_their_numbers_do_not_depend_on_how_the_bytes_arrive() {
+        let text = "one\r\n\r\n two \rthree\n \t\n\nfour";
+        let expected = [(1, "one"), (3, " two "), (4, "three"), (7, "four")];
+        for part_bytes in 1..=text.len() {
+            assert_eq!(read(text, part_bytes, 5), Ok(expected.map(|(n, line)| (n, line.into())).into()));
+            assert_eq!(read(text, part_bytes, 4), Err(3));
+        }
+    }
+}
