@@ -1,341 +1,250 @@
-//! Group commit of chunks. Streams are sharded over a few appender tasks. Each stores its queued appends, across
-//! streams, in one transaction of a few statements.
+//! Group commit of chunks, across all streams.
+//!
+//! A transaction costs both sides far more than a chunk does, so it takes everything that waits, and the next begins when
+//! it has ended. If it takes longer than [`BATCH_LINGER`], the next begins beside it, with the streams that it does not
+//! have. Streams whose rows are locked, as by a paused node, are skipped and wait in a transaction of their own.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use futures_util::future::try_join;
+use foldhash::fast::RandomState;
 use muster_actors::ports::store::{Append, StoreError, StoreResult};
+use muster_actors::runtime::inline;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
-use muster_protocol::streams::log::Chunk;
-use muster_protocol::tasks::task::TaskStatus;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
+use tokio::task::{JoinHandle, JoinSet};
 
+use super::append_transaction::{Locked, Results, append_all};
 use crate::append::BeginTasks;
 use crate::append::answer::AppendAnswer;
-use crate::append::head::Head;
-use crate::append::queue::{BATCH_LINGER, Queue};
-use crate::sql::postgres::pool::Pool;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::append::queue::{BATCH_LINGER, Queue, Taker};
+use crate::sql::Sql;
+use crate::sql::postgres::pool::{Connection, Pool};
 
-/// Number of appender tasks, each with its own connection.
+/// Transactions of appends at once, each on its own connection.
 pub const APPENDERS: usize = 4;
 /// Bytes per transaction, measured by [`Append::weight`]; a single append may exceed it.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// An entry in an appender's queue.
+/// An entry in the queue.
 enum Waiting {
     Append(Append, AppendAnswer),
-    /// A barrier: signalled when all earlier entries are done.
-    Settled(oneshot::Sender<()>),
+    /// A barrier: signalled when the task's earlier entries are done.
+    Settled(TaskId, oneshot::Sender<()>),
 }
 
 impl Waiting {
-    fn rows(&self) -> usize {
+    fn task(&self) -> TaskId {
         match self {
-            Self::Append(append, _) => append.chunks.len(),
-            Self::Settled(_) => 0,
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Append(append, _) => append.weight(),
-            Self::Settled(_) => 0,
+            Self::Append(append, _) => append.task,
+            Self::Settled(task, _) => *task,
         }
     }
 
     fn is_awaited(&self) -> bool {
         match self {
             Self::Append(append, _) => append.is_awaited,
-            Self::Settled(_) => true,
+            Self::Settled(..) => true,
         }
     }
 }
 
-/// Handles to the appenders.
+/// Handle to the task that starts the transactions.
 pub struct Appends {
-    queues: Vec<Queue<Waiting>>,
-    workers: Mutex<Vec<JoinHandle<()>>>,
+    queue: Queue<Waiting>,
+    dispatcher: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Appends {
     #[must_use]
     pub fn start(pool: &Arc<Pool>, limits: &Limits, begin_tasks: BeginTasks) -> Self {
-        let places = (limits.store_queue_writes_max / APPENDERS).max(1);
-        let (mut queues, mut workers) = (Vec::new(), Vec::new());
-        for _ in 0..APPENDERS {
-            let (queue, waiting) = Queue::new(places);
-            queues.push(queue);
-            let appender =
-                Appender { pool: pool.clone(), begin_tasks, waiting, rows_max: limits.store_batch_rows_max };
-            workers.push(tokio::spawn(appender.run()));
-        }
-        Self { queues, workers: Mutex::new(workers) }
+        // Half of the places are the dispatcher's own.
+        let places = limits.store_queue_writes_max.div_ceil(2).max(1);
+        let (queue, taker) = Queue::new(places);
+        let dispatcher = Dispatcher {
+            pool: pool.clone(),
+            begin_tasks,
+            taker,
+            waiting: VecDeque::new(),
+            places,
+            rows_max: limits.store_batch_rows_max,
+            running: JoinSet::new(),
+            busy: Vec::new(),
+        };
+        Self { queue, dispatcher: Mutex::new(Some(tokio::spawn(dispatcher.run()))) }
     }
 
     /// Queues an append, waiting for capacity.
     pub async fn append(&self, append: Append, done: AppendAnswer) {
-        self.queue(append.task).submit(Waiting::Append(append, done)).await;
+        let is_awaited = append.is_awaited;
+        self.queue.submit(Waiting::Append(append, done), is_awaited).await;
     }
 
     /// Waits for all appends already queued for the task. Fails if the store is closed.
     pub async fn settle(&self, task: TaskId) -> StoreResult<()> {
         let (tell, told) = oneshot::channel();
-        self.queue(task).submit(Waiting::Settled(tell)).await;
+        self.queue.submit(Waiting::Settled(task, tell), true).await;
         told.await.map_err(|_| StoreError::Unavailable("closed".into()))
     }
 
-    fn queue(&self, task: TaskId) -> &Queue<Waiting> {
-        // The last byte of an id is random.
-        &self.queues[usize::from(task.as_bytes()[15]) % APPENDERS]
-    }
-
-    /// Finishes what is queued and ends the appenders.
+    /// Finishes what is queued and ends the dispatcher.
     pub async fn close(&self) {
-        self.queues.iter().for_each(Queue::close);
-        let workers = std::mem::take(&mut *self.workers.lock());
-        for worker in workers {
-            if worker.await.is_err() {
-                tracing::error!("a store appender did not shut down cleanly");
-            }
+        self.queue.close();
+        let dispatcher = self.dispatcher.lock().take();
+        if let Some(dispatcher) = dispatcher
+            && dispatcher.await.is_err()
+        {
+            tracing::error!("the store's appender did not shut down cleanly");
         }
     }
 }
 
-struct Appender {
-    begin_tasks: BeginTasks,
-    pool: Arc<Pool>,
-    waiting: mpsc::Receiver<Waiting>,
-    rows_max: usize,
+type Streams = HashSet<TaskId, RandomState>;
+
+/// What one transaction stores, and who waits for it.
+#[derive(Default)]
+struct Batch {
+    appends: Vec<Append>,
+    answers: Vec<AppendAnswer>,
+    barriers: Vec<(TaskId, oneshot::Sender<()>)>,
+    streams: Streams,
 }
 
-impl Appender {
-    async fn run(mut self) {
-        while let Some(first) = self.waiting.recv().await {
-            let batch = self.gather(first).await;
-            self.store(batch).await;
-        }
+impl Batch {
+    fn add(&mut self, append: Append, answer: AppendAnswer) {
+        self.streams.insert(append.task);
+        self.appends.push(append);
+        self.answers.push(answer);
     }
 
-    /// Collects one transaction's batch, lingering briefly if nobody awaits any of it.
-    async fn gather(&mut self, first: Waiting) -> Vec<Waiting> {
-        let (mut rows, mut bytes) = (first.rows(), first.bytes());
-        let mut is_awaited = first.is_awaited();
-        let mut batch = vec![first];
-        let until = tokio::time::sleep(BATCH_LINGER);
-        tokio::pin!(until);
-        while rows < self.rows_max && bytes < BATCH_BYTES_MAX {
-            let next = match self.waiting.try_recv() {
-                Ok(next) => next,
-                Err(_) if is_awaited => break,
-                Err(_) => {
-                    let next = tokio::select! {
-                        biased;
-                        next = self.waiting.recv() => next,
-                        () = &mut until => None,
-                    };
-                    let Some(next) = next else { break };
-                    next
-                }
-            };
-            rows += next.rows();
-            bytes += next.bytes();
-            is_awaited |= next.is_awaited();
-            batch.push(next);
-        }
-        batch
-    }
-
-    async fn store(&self, batch: Vec<Waiting>) {
-        let (mut appends, mut answers, mut settled) = (Vec::new(), Vec::new(), Vec::new());
-        for waiting in batch {
-            match waiting {
-                Waiting::Append(append, answer) => {
-                    appends.push(append);
-                    answers.push(answer);
-                }
-                Waiting::Settled(tell) => settled.push(tell),
-            }
-        }
-        let results = if appends.is_empty() {
-            Ok(Vec::new())
+    /// Keeps a barrier until its stream's appends are done; without any, it is passed at once.
+    fn add_barrier(&mut self, task: TaskId, tell: oneshot::Sender<()>) {
+        if self.streams.contains(&task) {
+            self.barriers.push((task, tell));
         } else {
-            let appends = &appends;
-            self.pool
-                .write(|c| async move { append_all(&Sql::Postgres(&c), appends, self.begin_tasks).await })
-                .await
-        };
-        if let Err(error) = &results {
-            tracing::error!(%error, appends = appends.len(), "store transaction failed");
+            let _gone = tell.send(());
         }
-        let mut results = results.map(Vec::into_iter);
-        for answer in answers {
-            let result = match &mut results {
-                Ok(results) => {
-                    results.next().unwrap_or_else(|| Err(StoreError::Unavailable("no answer".into())))
-                }
-                Err(error) => Err(error.clone()),
+    }
+
+    /// Gives the answers, and returns what was skipped.
+    fn answer(self, results: StoreResult<Results>) -> Self {
+        let results = results.unwrap_or_else(|error| {
+            tracing::error!(%error, appends = self.appends.len(), "store transaction failed");
+            vec![Some(Err(error)); self.appends.len()]
+        });
+        let mut skipped = Self::default();
+        for ((append, answer), result) in self.appends.into_iter().zip(self.answers).zip(results) {
+            let Some(result) = result else {
+                skipped.add(append, answer);
+                continue;
             };
-            // A panicking callback must not affect the other callbacks or the appender.
+            // A panicking callback must not affect the other callbacks.
             if catch_unwind(AssertUnwindSafe(|| answer.give(result))).is_err() {
                 tracing::error!("an append's completion callback panicked");
             }
         }
-        for tell in settled {
-            let _gone = tell.send(());
-        }
+        self.barriers.into_iter().for_each(|(task, tell)| skipped.add_barrier(task, tell));
+        skipped
     }
 }
 
-/// Appends to many streams in one transaction. A rejected append does not affect the others.
-async fn append_all(
-    sql: &Sql<'_>,
-    appends: &[Append],
+struct Dispatcher {
+    pool: Arc<Pool>,
     begin_tasks: BeginTasks,
-) -> Result<Vec<StoreResult<()>>, Failure> {
-    let streams: BTreeSet<TaskId> = appends.iter().map(|append| append.task).collect();
-    // All nodes lock in this order, to avoid deadlocks.
-    let lock = "SELECT task, epoch, last_seq, closed FROM streams WHERE task = ANY(?1) ORDER BY task FOR NO KEY UPDATE";
-    let read = |row: &mut Row<'_>| {
-        Ok((row.take()?, Head { epoch: row.take()?, last_seq: row.take()?, closed: row.take()? }))
-    };
-    let streams = [Value::ids(streams)];
-    // Pipelined. Reading keys before the lock is held is safe, because the previous owner's writes were all committed
-    // by the time of the claim.
-    let (heads, taken) = try_join(sql.many(lock, &streams, read), taken_keys(sql, appends)).await?;
-    let heads: HashMap<TaskId, Head> = heads.into_iter().collect();
-    let mut verdict = AppendPlan::of(appends, &heads, &taken, &HashMap::new());
-    if !verdict.begun.is_empty() {
-        let asked: Vec<_> =
-            verdict.begun.iter().map(|place| (appends[*place].task, appends[*place].now)).collect();
-        let wrong = begin_tasks(sql, &asked).await?;
-        if !wrong.is_empty() {
-            verdict = AppendPlan::of(appends, &heads, &taken, &wrong);
-        }
-    }
-    let accepted: Vec<&Append> = appends
-        .iter()
-        .zip(&verdict.results)
-        .filter(|(_, result)| result.is_ok())
-        .map(|(append, _)| append)
-        .collect();
-    insert(sql, &accepted, &verdict).await?;
-    Ok(verdict.results)
+    taker: Taker<Waiting>,
+    /// Taken from the queue, in its order.
+    waiting: VecDeque<Waiting>,
+    places: usize,
+    rows_max: usize,
+    /// Each ends with what it skipped.
+    running: JoinSet<Batch>,
+    /// The streams of each running transaction. A stream is in one at a time, which keeps its chunks in order.
+    busy: Vec<(tokio::task::Id, Streams)>,
 }
 
-/// The keys of these appends that stored chunks already use.
-async fn taken_keys(sql: &Sql<'_>, appends: &[Append]) -> Result<HashSet<(TaskId, String)>, Failure> {
-    let (mut of, mut keys) = (Vec::new(), Vec::new());
-    for append in appends {
-        for key in append.chunks.iter().filter_map(|chunk| chunk.idempotency_key.as_deref()) {
-            of.push(append.task);
-            keys.push(key);
+impl Dispatcher {
+    async fn run(mut self) {
+        loop {
+            if self.waiting.is_empty() && self.running.is_empty() {
+                let Some(first) = self.taker.writes.recv().await else { return };
+                self.waiting.push_back(first);
+            }
+            self.take_queued();
+            let is_few = (1..self.rows_max.min(self.places)).contains(&self.waiting.len());
+            if is_few && !self.waiting.iter().any(Waiting::is_awaited) {
+                self.taker.linger().await;
+                self.take_queued();
+            }
+            let batch = self.next_batch();
+            self.begin(batch, Locked::Skip);
+            self.pause().await;
         }
     }
-    if keys.is_empty() {
-        return Ok(HashSet::new());
-    }
-    let taken = "SELECT chunks.task, chunks.key FROM unnest(?1::uuid[], ?2::text[]) x (task, key)
-        JOIN chunks ON chunks.task = x.task AND chunks.key = x.key";
-    let asked = [Value::ids(of), Value::Texts(keys)];
-    let found = sql.many(taken, &asked, |row| Ok((row.take()?, row.take()?))).await?;
-    Ok(found.into_iter().collect())
-}
 
-/// Which appends of a batch are accepted, and the resulting changes.
-struct AppendPlan {
-    results: Vec<StoreResult<()>>,
-    /// Indexes of the appends that start their task.
-    begun: Vec<usize>,
-    /// The new last seq of each stream that grows.
-    ends: HashMap<TaskId, u64>,
-    /// Streams that get their first chunk.
-    firsts: Vec<TaskId>,
-}
-
-impl AppendPlan {
-    fn of(
-        appends: &[Append],
-        heads: &HashMap<TaskId, Head>,
-        taken: &HashSet<(TaskId, String)>,
-        wrong: &HashMap<TaskId, TaskStatus>,
-    ) -> Self {
-        let mut verdict =
-            Self { results: Vec::new(), begun: Vec::new(), ends: HashMap::new(), firsts: Vec::new() };
-        let mut keys: HashSet<(TaskId, &str)> = HashSet::new();
-        for (place, append) in appends.iter().enumerate() {
-            let result = match (heads.get(&append.task), wrong.get(&append.task)) {
-                _ if append.chunks.is_empty() => Ok(()),
-                (Some(_), Some(status)) if append.begins_task => Err(StoreError::WrongStatus(*status)),
-                (Some(head), _) => verdict.admit(place, append, head, taken, &mut keys),
-                (None, _) => Err(StoreError::Fenced),
-            };
-            verdict.results.push(result);
+    fn take_queued(&mut self) {
+        while self.waiting.len() < self.places
+            && let Ok(next) = self.taker.writes.try_recv()
+        {
+            self.waiting.push_back(next);
         }
-        verdict
     }
 
-    fn admit<'a>(
-        &mut self,
-        place: usize,
-        append: &'a Append,
-        head: &Head,
-        taken: &HashSet<(TaskId, String)>,
-        keys: &mut HashSet<(TaskId, &'a str)>,
-    ) -> StoreResult<()> {
-        let last_seq = self.ends.get(&append.task).copied().unwrap_or(head.last_seq);
-        // A claim is stored before any write under it, so any other epoch is invalid.
-        if append.epoch != head.epoch || !(Head { last_seq, ..*head }).admits(append) {
-            return Err(StoreError::Fenced);
-        }
-        let mut own = HashSet::new();
-        for key in append.chunks.iter().filter_map(|chunk| chunk.idempotency_key.as_deref()) {
-            let known = keys.contains(&(append.task, key)) || taken.contains(&(append.task, key.to_owned()));
-            // Another writer used the key, so this one has lost ownership.
-            if known || !own.insert((append.task, key)) {
-                return Err(StoreError::Fenced);
+    /// Takes the waiting entries of streams that are in no transaction.
+    fn next_batch(&mut self) -> Batch {
+        let (mut batch, mut rows, mut bytes) = (Batch::default(), 0, 0);
+        for waiting in std::mem::take(&mut self.waiting) {
+            let is_full = rows >= self.rows_max || bytes >= BATCH_BYTES_MAX;
+            if is_full || self.busy.iter().any(|(_, streams)| streams.contains(&waiting.task())) {
+                self.waiting.push_back(waiting);
+                continue;
+            }
+            match waiting {
+                Waiting::Settled(task, tell) => batch.add_barrier(task, tell),
+                Waiting::Append(append, answer) => {
+                    (rows, bytes) = (rows + append.chunks.len(), bytes + append.weight());
+                    batch.add(append, answer);
+                }
             }
         }
-        keys.extend(own);
-        if append.begins_task {
-            self.begun.push(place);
-        }
-        if last_seq == 0 {
-            self.firsts.push(append.task);
-        }
-        self.ends.insert(append.task, last_seq + append.chunks.len() as u64);
-        Ok(())
+        batch
     }
-}
 
-/// Writes the rows, all statements in one round trip.
-async fn insert<'a>(sql: &Sql<'_>, accepted: &[&'a Append], verdict: &AppendPlan) -> Result<(), Failure> {
-    let of_append = |append: &&'a Append| {
-        let task = append.task;
-        let row = move |chunk: &'a Chunk| {
-            Vec::from(values![task, chunk.seq, chunk.idempotency_key.as_deref(), &chunk.body])
-        };
-        append.chunks.iter().map(row)
-    };
-    let rows: Vec<_> = accepted.iter().flat_map(of_append).collect();
-    if rows.is_empty() {
-        return Ok(());
-    }
-    let ends: Vec<_> = verdict.ends.iter().map(|(task, seq)| Vec::from(values![*task, *seq])).collect();
-    let chunks = sql.each("INSERT INTO chunks (task, seq, key, body) VALUES (?1, ?2, ?3, ?4)", &rows);
-    let heads = sql.each("UPDATE streams SET last_seq = ?2 WHERE task = ?1", &ends);
-    let firsts = async {
-        if verdict.firsts.is_empty() {
-            return Ok(0);
+    fn begin(&mut self, mut batch: Batch, locked: Locked) {
+        if batch.appends.is_empty() {
+            return;
         }
-        let firsts = [Value::ids(verdict.firsts.iter().copied())];
-        sql.execute("UPDATE tasks SET has_chunks = true WHERE id = ANY(?1)", &firsts).await
-    };
-    try_join(chunks, try_join(heads, firsts)).await?;
-    Ok(())
+        let (pool, begin_tasks, streams) =
+            (self.pool.clone(), self.begin_tasks, std::mem::take(&mut batch.streams));
+        let transaction = self.running.spawn(async move {
+            let appends = &batch.appends;
+            let run = |connection: Connection| async move {
+                append_all(&Sql::Postgres(&connection), appends, locked, begin_tasks).await
+            };
+            let results = pool.write_pipelined(run).await;
+            inline::scope(|| batch.answer(results))
+        });
+        self.busy.push((transaction.id(), streams));
+    }
+
+    /// Waits until no transaction runs, or another may begin beside those that do.
+    async fn pause(&mut self) {
+        let linger = tokio::time::sleep(BATCH_LINGER);
+        tokio::pin!(linger);
+        loop {
+            let has_connection = self.running.len() < APPENDERS;
+            tokio::select! {
+                biased;
+                ended = self.running.join_next_with_id() => {
+                    let Some(ended) = ended else { return };
+                    let (id, skipped) = ended.unwrap_or_else(|crashed| (crashed.id(), Batch::default()));
+                    self.busy.retain(|(transaction, _)| *transaction != id);
+                    self.begin(skipped, Locked::Wait);
+                }
+                () = &mut linger, if has_connection => return,
+            }
+        }
+    }
 }

@@ -9,6 +9,7 @@ use muster_protocol::limits::Limits;
 use super::{clocks, privileges};
 use crate::sql::postgres::connect::Target;
 use crate::sql::postgres::pool::{Connection, Failure, Pool, Shared};
+use crate::sql::postgres::session::Plans;
 
 /// The properties of a server that a node depends on.
 pub struct Inspection {
@@ -34,7 +35,7 @@ pub async fn inspect(
     clock: fn() -> Timestamp,
 ) -> StoreResult<Inspection> {
     let target = Target::new(url, tls_ca, limits)?;
-    let pool = Pool::new(&target, 1, Shared::default(), limits)?;
+    let pool = Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics)?;
     let found = pool.once(|c| async move { read(&c, clock).await }).await;
     pool.close();
     found.map_err(|error| privileges::explained(error, &target.config))

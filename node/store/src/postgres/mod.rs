@@ -8,6 +8,7 @@
 //! Acknowledged means durable, so connections turn `synchronous_commit` on where it is `off`. Other values, which
 //! concern standbys, are kept.
 
+mod append_transaction;
 pub mod appends;
 mod clocks;
 pub mod inspect;
@@ -28,6 +29,7 @@ use crate::append::BeginTasks;
 use crate::migrations;
 use crate::sql::postgres::connect::Target;
 use crate::sql::postgres::pool::{Pool, Shared};
+use crate::sql::postgres::session::Plans;
 use crate::sql::{Failure, Sql};
 
 pub struct Database {
@@ -68,7 +70,7 @@ impl Database {
     ) -> StoreResult<Self> {
         let target = Target::new(url, tls_ca, limits)?;
         let (shared, shares) = (Shared::default(), PoolSizes::of(limits));
-        let pool = Arc::new(Pool::new(&target, shares.calls, shared.clone(), limits)?);
+        let pool = Arc::new(Pool::new(&target, shares.calls, shared.clone(), limits, Plans::ByStatistics)?);
         // The database may be starting too.
         let reached = pool.read(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await;
         reached.map_err(|error| privileges::explained(error, &target.config))?;
@@ -77,14 +79,21 @@ impl Database {
         // Partly random, because a promoted standby may have missed the last sequence value.
         let life = "SELECT nextval('writers') << 20 | floor(random() * 1048576)::bigint";
         shared.tickets.begin_life(pool.read(|c| async move { c.count(life, &[]).await }).await?);
-        let append_pool = Arc::new(Pool::new(&target, shares.appends, shared.clone(), limits)?);
+        let append_pool = Arc::new(Pool::new(&target, shares.appends, shared.clone(), limits, Plans::ByKey)?);
         let appends = Appends::start(&append_pool, limits, begin_tasks);
         Ok(Self { pool, append_pool, appends, shared, target })
     }
 
     /// Creates the analytics connection pool.
     pub(crate) fn figures(&self, limits: &Limits) -> StoreResult<Arc<Pool>> {
-        Pool::new(&self.target, PoolSizes::of(limits).figures, self.shared.clone(), limits).map(Arc::new)
+        Pool::new(
+            &self.target,
+            PoolSizes::of(limits).figures,
+            self.shared.clone(),
+            limits,
+            Plans::ByStatistics,
+        )
+        .map(Arc::new)
     }
 
     pub(crate) async fn read<T, F>(&self, run: F) -> StoreResult<T>

@@ -1,6 +1,7 @@
 //! Tests specific to PostgreSQL: lost replies, server restarts, and several nodes on one database.
 
 mod answers;
+mod appends;
 mod discovery;
 mod failover;
 mod locks;

@@ -1,5 +1,5 @@
 //! The statements with which the journal moves chunks into their table. PostgreSQL's counterpart is
-//! [`crate::postgres::appends`].
+//! `postgres::append_transaction`.
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;

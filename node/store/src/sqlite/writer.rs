@@ -14,12 +14,11 @@ use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::runtime::Runtime;
-use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
 use super::journal::Journal;
 use crate::append::answer::AppendAnswer;
-use crate::append::queue::{BATCH_LINGER, Queue};
+use crate::append::queue::{Queue, Taker};
 use crate::sql::sqlite::{Embedded, sql_error};
 
 /// Replies to a write; the argument is the commit's error, if any.
@@ -111,7 +110,8 @@ impl Writer {
 
     /// Queues a write, waiting for capacity. If the writer is closed, the write's caller gets an error.
     pub async fn submit(&self, write: Write) {
-        self.queue.submit(write).await;
+        let is_awaited = write.is_awaited();
+        self.queue.submit(write, is_awaited).await;
     }
 
     /// Finishes what is queued and ends the thread.
@@ -141,7 +141,7 @@ struct Work {
 }
 
 impl Work {
-    fn run(mut self, timer: &Runtime, mut writes: mpsc::Receiver<Write>) {
+    fn run(mut self, timer: &Runtime, mut queue: Taker<Write>) {
         let mut due = {
             let _timers = timer.enter();
             tokio::time::interval(FOLD_EVERY)
@@ -151,7 +151,7 @@ impl Work {
         loop {
             folds_alone &= self.journal.is_folding();
             let mut batch = Vec::new();
-            match writes.try_recv() {
+            match queue.writes.try_recv() {
                 Ok(write) => batch.push(write),
                 Err(TryRecvError::Disconnected) => break,
                 Err(TryRecvError::Empty) if folds_alone => {}
@@ -159,7 +159,7 @@ impl Work {
                     let arrived = timer.block_on(async {
                         tokio::select! {
                             biased;
-                            write = writes.recv() => Some(write),
+                            write = queue.writes.recv() => Some(write),
                             _ = due.tick() => None,
                         }
                     });
@@ -174,20 +174,27 @@ impl Work {
                     }
                 }
             }
-            let mut rows: usize = batch.iter().map(Write::rows).sum();
-            while rows < self.rows_max {
-                let Ok(write) = writes.try_recv() else { break };
-                rows += write.rows();
-                batch.push(write);
-            }
-            if !batch.is_empty() && !batch.iter().any(Write::is_awaited) {
-                timer.block_on(linger(&mut writes, &mut batch, self.rows_max - rows.min(self.rows_max)));
+            let has_room = self.fill(&mut batch, &mut queue);
+            if has_room && !batch.is_empty() && !batch.iter().any(Write::is_awaited) {
+                timer.block_on(queue.linger());
+                self.fill(&mut batch, &mut queue);
             }
             // A failed fold is retried when next due, not immediately.
             folds_alone &= self.commit(batch);
             self.journal.begin_fold(false);
         }
         self.end();
+    }
+
+    /// Adds queued writes to a batch. Returns whether it has room for more.
+    fn fill(&self, batch: &mut Vec<Write>, queue: &mut Taker<Write>) -> bool {
+        let mut rows: usize = batch.iter().map(Write::rows).sum();
+        while rows < self.rows_max {
+            let Ok(write) = queue.writes.try_recv() else { return true };
+            rows += write.rows();
+            batch.push(write);
+        }
+        false
     }
 
     /// Folds the whole journal, so that the next start has nothing to recover.
@@ -259,26 +266,6 @@ impl Work {
         execute(connection, "COMMIT")?;
         journal.committed();
         Ok(())
-    }
-}
-
-/// Extends a batch that nobody awaits, until it is full or an awaited write arrives.
-async fn linger(writes: &mut mpsc::Receiver<Write>, batch: &mut Vec<Write>, mut rows_left: usize) {
-    let until = tokio::time::sleep(BATCH_LINGER);
-    tokio::pin!(until);
-    while rows_left > 0 {
-        let write = tokio::select! {
-            biased;
-            write = writes.recv() => write,
-            () = &mut until => return,
-        };
-        let Some(write) = write else { return };
-        rows_left = rows_left.saturating_sub(write.rows());
-        let is_awaited = write.is_awaited();
-        batch.push(write);
-        if is_awaited {
-            return;
-        }
     }
 }
 

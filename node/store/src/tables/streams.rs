@@ -136,9 +136,9 @@ pub async fn seqs_of_keys(
     task: TaskId,
     keys: &[SmolStr],
 ) -> Result<Vec<(SmolStr, u64)>, Failure> {
-    let rows: Vec<_> = keys.iter().map(|key| Vec::from(values![task, key.as_str()])).collect();
-    let query = "SELECT key, seq FROM chunks WHERE task = ?1 AND key = ?2";
-    let mut found = sql.each_returning(query, &rows, |row| Ok((row.take()?, row.take()?))).await?;
+    let asked = [task.into(), Value::Texts(keys.iter().map(SmolStr::as_str).collect())];
+    let query = "SELECT key, seq FROM chunks WHERE task = ?1 AND key = ANY(?2) AND key IS NOT NULL";
+    let mut found = sql.many(query, &asked, |row| Ok((row.take()?, row.take()?))).await?;
     found.sort_by_key(|(found, _): &(SmolStr, u64)| keys.iter().position(|key| key == found));
     Ok(found)
 }

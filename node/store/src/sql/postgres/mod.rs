@@ -1,6 +1,8 @@
 //! The PostgreSQL driver: connection pools, failover, and retries that apply each write at most once.
 
 pub mod connect;
+mod patience;
 pub mod pool;
 pub mod servers;
+pub mod session;
 pub mod tickets;

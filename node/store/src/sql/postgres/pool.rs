@@ -10,7 +10,7 @@
 //! reused. A timeout of a whole call says nothing about the server.
 
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,6 +19,8 @@ use deadpool_postgres::{
     Hook, HookError, Manager, ManagerConfig, Object, PoolError, RecyclingMethod, Runtime, TimeoutType,
     Timeouts,
 };
+use futures_util::TryFutureExt;
+use futures_util::future::try_join;
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
@@ -27,20 +29,31 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 
 use super::connect::Target;
+use super::patience::Patience;
 use super::servers::Servers;
+use super::session::{Plans, answer_timeout, session_settings};
 use super::tickets::{Ticket, Tickets};
 pub use crate::sql::failure::Failure;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// First retry delay; doubled for each further retry.
-const PAUSE: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// Maximum attempts per call. The call timeout also applies.
-const TRIES_MAX: u32 = 100;
 
 pub type Connection = Arc<Lease>;
 
 pub type Parameter<'a> = &'a (dyn ToSql + Sync);
+
+/// A transaction's last statement, which travels with its COMMIT.
+pub struct LastStatement<'a> {
+    pub sql: &'static str,
+    pub parameters: Vec<Box<dyn ToSql + Send + Sync + 'a>>,
+}
+
+/// When a transaction's first statements are sent.
+#[derive(Clone, Copy)]
+enum Start {
+    AfterBegin,
+    /// They must only read: should BEGIN itself fail, they run outside a transaction.
+    WithBegin,
+}
 
 /// A counter that advances whenever the current server is abandoned.
 #[derive(Debug, Default)]
@@ -139,8 +152,16 @@ impl Lease {
     }
 
     /// Has no reply timeout, because a commit blocks while a synchronous standby is unavailable.
-    async fn commit(&self) -> Result<(), Failure> {
-        Ok(self.object()?.batch_execute("COMMIT").await?)
+    async fn commit(&self, last: Option<LastStatement<'_>>) -> Result<(), Failure> {
+        let object = self.object()?;
+        let commit = async { Ok(object.batch_execute("COMMIT").await?) };
+        let Some(last) = last else { return commit.await };
+        // Prepared beforehand: requests leave in the order of their first poll, and COMMIT must not overtake it.
+        let statement = self.answer(Box::pin(object.prepare_cached(last.sql))).await?;
+        let parameters: Vec<Parameter<'_>> =
+            last.parameters.iter().map(|value| &**value as Parameter<'_>).collect();
+        // If the statement fails, COMMIT rolls back.
+        try_join(self.answer(Box::pin(object.execute(&statement, &parameters))), commit).await.map(drop)
     }
 
     fn rests(&self, is_at_rest: bool) {
@@ -188,12 +209,13 @@ impl Pool {
         connections_max: usize,
         shared: Shared,
         limits: &Limits,
+        plans: Plans,
     ) -> StoreResult<Self> {
         let call_timeout = Duration::from_millis(limits.store_call_timeout_ms);
         let config = ManagerConfig { recycling_method: RecyclingMethod::Fast };
         let servers = Servers::new(target.tls.clone());
         let manager = Manager::from_connect(target.config.clone(), servers, config);
-        let session = session_settings(limits);
+        let session = session_settings(limits, plans);
         let prepared = Hook::async_fn(move |client: &mut deadpool_postgres::ClientWrapper, _| {
             let session = session.clone();
             Box::pin(async move { client.batch_execute(&session).await.map_err(HookError::Backend) })
@@ -291,12 +313,29 @@ impl Pool {
     where
         Fut: Future<Output = Result<T, Failure>>,
     {
+        let run = |connection| run(connection).map_ok(|result| (result, None));
+        self.write_from(Start::AfterBegin, run).await
+    }
+
+    /// Like [`Self::write`], in two round trips: BEGIN travels with the reads that `run` starts with, and COMMIT with the
+    /// statement that it returns.
+    pub async fn write_pipelined<'a, T, Fut>(&self, run: impl Fn(Connection) -> Fut) -> StoreResult<T>
+    where
+        Fut: Future<Output = Result<(T, Option<LastStatement<'a>>), Failure>>,
+    {
+        self.write_from(Start::WithBegin, run).await
+    }
+
+    async fn write_from<'a, T, Fut>(&self, start: Start, run: impl Fn(Connection) -> Fut) -> StoreResult<T>
+    where
+        Fut: Future<Output = Result<(T, Option<LastStatement<'a>>), Failure>>,
+    {
         let ticket = self.shared.tickets.take();
         let mut in_doubt = None;
         let mut patience = Patience::new();
         let trying = async {
             loop {
-                match self.try_write(&ticket, &mut in_doubt, &run).await {
+                match self.try_write(start, &ticket, &mut in_doubt, &run).await {
                     Ok(result) => return Ok(result),
                     Err(failure) => patience.after(failure).await?,
                 }
@@ -307,34 +346,45 @@ impl Pool {
     }
 
     /// `in_doubt` holds the result to return if an unacknowledged COMMIT turns out to have succeeded.
-    async fn try_write<T, Fut>(
+    async fn try_write<'a, T, Fut>(
         &self,
+        start: Start,
         ticket: &Ticket,
         in_doubt: &mut Option<T>,
         run: &impl Fn(Connection) -> Fut,
     ) -> Result<T, Failure>
     where
-        Fut: Future<Output = Result<T, Failure>>,
+        Fut: Future<Output = Result<(T, Option<LastStatement<'a>>), Failure>>,
     {
         let connection = self.connect(Some(self.answer_timeout)).await?;
         connection.rests(false);
-        if let Err(failure) = connection.batch(&ticket.begin()).await {
-            self.undo(&connection, &failure).await;
-            if failure.is_unique_violation()
-                && let Some(result) = in_doubt.take()
-            {
-                return Ok(result);
+        let begin = ticket.begin();
+        let running = pin!(run(connection.clone()));
+        let begun = match start {
+            Start::AfterBegin => match connection.batch(&begin).await {
+                Ok(()) => Ok(running.await),
+                Err(failure) => Err(failure),
+            },
+            // Only BEGIN's failure cuts the other short, and it is the one that counts: the other's follows from it.
+            Start::WithBegin => {
+                try_join(connection.batch(&begin), async { Ok(running.await) }).await.map(|((), ran)| ran)
             }
+        };
+        let ended = match begun {
+            Ok(Ok((result, last))) => {
+                *in_doubt = Some(result);
+                connection.commit(last).await
+            }
+            Err(failure) if failure.is_unique_violation() && in_doubt.is_some() => {
+                self.undo(&connection, &failure).await;
+                return in_doubt.take().ok_or(failure);
+            }
+            Err(failure) | Ok(Err(failure)) => Err(failure),
+        };
+        if let Err(failure) = ended {
+            self.undo(&connection, &failure).await;
             return Err(failure);
         }
-        match run(connection.clone()).await {
-            Ok(result) => *in_doubt = Some(result),
-            Err(failure) => {
-                self.undo(&connection, &failure).await;
-                return Err(failure);
-            }
-        }
-        connection.commit().await.inspect_err(|failure| self.learn(&connection, failure))?;
         connection.rests(true);
         in_doubt.take().ok_or_else(|| StoreError::Unavailable("a result was lost".into()).into())
     }
@@ -371,55 +421,4 @@ impl Pool {
     pub fn close(&self) {
         self.connections.close();
     }
-}
-
-/// The retry and backoff state of one call.
-struct Patience {
-    pause: Duration,
-    tries: u32,
-    /// The error of the last attempt.
-    last: Option<StoreError>,
-}
-
-impl Patience {
-    fn new() -> Self {
-        Self { pause: PAUSE, tries: 0, last: None }
-    }
-
-    /// Backs off after a transient failure. Returns the error if it is permanent or no attempts are left.
-    async fn after(&mut self, failure: Failure) -> StoreResult<()> {
-        self.tries += 1;
-        if !failure.is_transient() || self.tries >= TRIES_MAX {
-            return Err(failure.into());
-        }
-        tracing::debug!(?failure, tries = self.tries, "retrying a store call");
-        self.last = Some(failure.into());
-        tokio::time::sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
-        Ok(())
-    }
-
-    /// The error to return on timeout.
-    fn over(self) -> StoreError {
-        self.last.unwrap_or_else(|| StoreError::Unavailable("no answer in time".into()))
-    }
-}
-
-/// The reply timeout of a statement: the server's timeout plus up to 50% for a busy machine, as far as the call timeout
-/// allows.
-fn answer_timeout(limits: &Limits) -> Duration {
-    let (statement_ms, call_ms) = (limits.store_statement_timeout_ms, limits.store_call_timeout_ms);
-    Duration::from_millis(statement_ms + statement_ms.min(call_ms.saturating_sub(statement_ms)) / 2)
-}
-
-/// Settings for each new connection. Commits are made durable whatever the server's default; its setting for standbys
-/// is kept.
-fn session_settings(limits: &Limits) -> String {
-    let statement_ms = limits.store_statement_timeout_ms;
-    format!(
-        "SET statement_timeout = {statement_ms}; SET lock_timeout = {statement_ms}; \
-         SET idle_in_transaction_session_timeout = {statement_ms}; \
-         SET default_transaction_isolation = 'read committed'; \
-         SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"
-    )
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
+use foldhash::fast::RandomState;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::log::Chunk;
 use smol_str::SmolStr;
@@ -76,7 +77,8 @@ impl Tail {
 
 #[derive(Debug, Default)]
 pub struct Memtable {
-    tails: HashMap<TaskId, Tail>,
+    /// Task ids are chosen by the server, so a fast hash is safe.
+    tails: HashMap<TaskId, Tail, RandomState>,
     bytes: usize,
 }
 

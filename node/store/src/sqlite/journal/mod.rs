@@ -22,6 +22,7 @@ mod tests;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use foldhash::fast::RandomState;
 use muster_actors::ports::store::{Append, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::log::Chunk;
@@ -67,9 +68,9 @@ pub struct Journal {
 #[derive(Default)]
 struct Staged {
     /// New chunks, which follow those in the memtable, or in the table if the task is settled.
-    tails: HashMap<TaskId, Tail>,
+    tails: HashMap<TaskId, Tail, RandomState>,
     /// Tasks whose earlier chunks are all in the table.
-    settled: HashSet<TaskId>,
+    settled: HashSet<TaskId, RandomState>,
     /// Tasks to be settled before the commit, whose chunks are not all in `row`.
     large: HashSet<TaskId>,
     /// Tasks and the last seq the table now has.

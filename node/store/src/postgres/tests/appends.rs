@@ -1,0 +1,116 @@
+//! What appending costs, and whom a slow transaction delays.
+
+use super::*;
+
+/// A store with so many claimed streams, each with its first chunk.
+async fn with_streams(url: &str, count: u8) -> (SqlStore, Vec<(TaskId, u64)>) {
+    let store = open(url).await;
+    let (client, provider) = (add_agent(&store, 201, None).await, add_agent(&store, 202, None).await);
+    let mut streams = Vec::new();
+    for n in 1..=count {
+        let order = task(n, &client, &provider);
+        store.create_task(order.clone(), None).await.unwrap();
+        let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
+        append(&store, append_of(order.id, epoch, 1..=1)).await.unwrap();
+        streams.push((order.id, epoch));
+    }
+    (store, streams)
+}
+
+/// Passes everything on, but the server's answers only once the client has stopped sending. Counts how often.
+async fn counting_round_trips(server_port: u16) -> (Proxy, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (port, trips) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
+    let counter = trips.clone();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let (mut server, trips) =
+                (TcpStream::connect(("127.0.0.1", server_port)).await.unwrap(), counter.clone());
+            tokio::spawn(async move {
+                let (mut asked, mut answered, mut has_asked) = (vec![0; 65_536], vec![0; 65_536], false);
+                loop {
+                    tokio::select! {
+                        biased;
+                        read = client.read(&mut asked) => {
+                            let Ok(count @ 1..) = read else { return };
+                            server.write_all(&asked[..count]).await.unwrap();
+                            trips.fetch_add(usize::from(!std::mem::replace(&mut has_asked, true)), Ordering::SeqCst);
+                            tokio::time::sleep(Duration::from_millis(5)).await;
+                        }
+                        read = server.read(&mut answered) => {
+                            let Ok(count @ 1..) = read else { return };
+                            has_asked = false;
+                            client.write_all(&answered[..count]).await.unwrap();
+                        }
+                    }
+                }
+            });
+        }
+    });
+    (Proxy { port, is_cutting: Arc::default(), cuts: Arc::default() }, trips)
+}
+
+#[tokio::test]
+async fn the_chunks_of_many_streams_take_two_round_trips() {
+    let server = Server::start();
+    let _url = server.database("trips");
+    let (proxy, trips) = counting_round_trips(server.port).await;
+    let (store, streams) = with_streams(&proxy.url(&server, "trips"), 8).await;
+    trips.store(0, Ordering::SeqCst);
+    let appends = streams.iter().map(|(id, epoch)| append(&store, append_of(*id, *epoch, 2..=3)));
+    assert!(join_all(appends).await.iter().all(Result::is_ok));
+    assert_eq!(trips.load(Ordering::SeqCst), 2);
+    assert_eq!(server.query("trips", "SELECT count(*) FROM chunks").trim(), "24");
+    store.close().await;
+}
+
+#[tokio::test]
+async fn plans_made_for_an_empty_table_do_not_read_it_whole_as_it_grows() {
+    let server = Server::start();
+    let (store, streams) = with_streams(&server.database("growing"), 4).await;
+    let _nothing = server.query("growing", "ANALYZE");
+    for round in 0..30 {
+        let seqs = 2 + round * 50..=1 + (round + 1) * 50;
+        let appends = streams.iter().map(|(id, epoch)| append(&store, append_of(*id, *epoch, seqs.clone())));
+        assert!(join_all(appends).await.iter().all(Result::is_ok));
+    }
+    // A connection reports its counts when it ends, at the latest.
+    store.close().await;
+    let counted = "SELECT n_tup_ins, seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes i
+        WHERE i.relid = t.relid) < 100 FROM pg_stat_user_tables t WHERE relname = 'chunks'";
+    let begun = monotonic_ms();
+    while !server.query("growing", counted).starts_with("6004|") && monotonic_ms() - begun < 10_000 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(server.query("growing", counted).trim(), "6004|t");
+}
+
+#[tokio::test]
+async fn a_locked_stream_delays_only_its_own_chunks_and_keeps_their_order() {
+    let server = Server::start();
+    let (store, streams) = with_streams(&server.database("locked"), 2).await;
+    let [(locked, locked_epoch), (free, free_epoch)] = streams[..] else { panic!("two streams") };
+    let has_passed = AtomicBool::new(false);
+    let holding = pool(&store).once(async |connection| {
+        connection.batch(&format!("BEGIN; SELECT FROM streams WHERE task = '{locked}' FOR UPDATE")).await?;
+        let waiting = async |seq: u64| {
+            if seq > 2 {
+                tokio::time::sleep(Duration::from_millis(seq * 20)).await;
+            }
+            append(&store, append_of(locked, locked_epoch, seq..=seq)).await.unwrap();
+            assert!(has_passed.load(Ordering::SeqCst));
+        };
+        let passing = async {
+            // The first shares its transaction with the locked stream's first.
+            append(&store, append_of(free, free_epoch, 2..=2)).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(150)).await;
+            append(&store, append_of(free, free_epoch, 3..=3)).await.unwrap();
+            has_passed.store(true, Ordering::SeqCst);
+            connection.batch("ROLLBACK").await
+        };
+        tokio::join!(join_all((2..=5).map(waiting)), passing).1
+    });
+    holding.await.unwrap();
+    assert_eq!(store.stream_head(locked, 0, 0).await.unwrap().last_seq, 5);
+    store.close().await;
+}
