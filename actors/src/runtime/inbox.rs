@@ -126,6 +126,11 @@ impl<T> Inbox<T> {
         }
     }
 
+    /// How many pending items pass the test.
+    pub fn count(&self, test: impl Fn(&T) -> bool) -> usize {
+        self.inner.lock().items.iter().filter(|item| test(item)).count()
+    }
+
     #[must_use]
     pub fn len(&self) -> usize {
         self.inner.lock().items.len()

@@ -1,33 +1,41 @@
 //! Lingers before a large fan-out when the producer pipelines chunks, so that those in flight join the batch.
 //! Consecutive bursts would otherwise never merge, doubling the writes to each reader.
+//!
+//! The largest recent batch stands for the producer's window. Once that many chunks wait, no more are expected; a linger
+//! that went on would leave the readers idle.
 
 use super::State;
+use crate::streams::command::Command;
 
 /// Minimum number of readers for lingering.
 const READERS_MIN: usize = 64;
 /// Divides the duration of a fan-out to give the linger before the next.
-const PART: u64 = 6;
+const PART: u64 = 2;
 /// Upper bound on the linger.
-const WAIT_US_MAX: u64 = 3_000;
-/// Rounds that linger after one with several chunks.
+const WAIT_US_MAX: u64 = 5_000;
+/// Smaller batches in a row, after which the producer's window is taken to have shrunk.
 const ROUNDS: u8 = 8;
 
-/// Tracks whether the producer pipelines chunks.
+/// Tracks how many chunks the producer keeps in flight.
 #[derive(Debug, Default)]
 pub(super) struct Gathering {
     /// How long the last fan-out took, in microseconds.
     fan_out_us: u64,
-    /// Rounds left in which the producer is assumed to be pipelining.
+    /// Chunks in the largest recent batch.
+    window: usize,
+    /// Batches since that one.
     rounds: u8,
 }
 
 impl Gathering {
     /// Records the number of chunks in a batch.
     pub fn took(&mut self, chunks: usize) {
-        match chunks {
-            0 => {}
-            1 => self.rounds = self.rounds.saturating_sub(1),
-            _ => self.rounds = ROUNDS,
+        if chunks == 0 {
+            return;
+        }
+        self.rounds += 1;
+        if chunks >= self.window || self.rounds >= ROUNDS {
+            (self.window, self.rounds) = (chunks, 0);
         }
     }
 
@@ -36,9 +44,14 @@ impl Gathering {
         self.fan_out_us = us;
     }
 
-    /// How long to wait for more, in microseconds, if at all.
-    fn patience_us(&self, readers: usize) -> Option<u64> {
-        (self.rounds > 0 && readers >= READERS_MIN).then(|| (self.fan_out_us / PART).min(WAIT_US_MAX))
+    /// Whether more chunks should follow those that wait.
+    fn expects_more(&self, waiting: usize) -> bool {
+        (1..self.window).contains(&waiting)
+    }
+
+    /// How long to wait for them, in microseconds.
+    fn patience_us(&self) -> u64 {
+        (self.fan_out_us / PART).min(WAIT_US_MAX)
     }
 }
 
@@ -53,15 +66,18 @@ impl State {
         }
     }
 
-    /// Lingers for more chunks, stopping early if nothing arrives for half the linger time.
+    /// Lingers for more chunks, stopping early if none arrives for half the linger time.
     pub(super) async fn gather(&self) {
-        let Some(patience_us) = self.gathering.patience_us(self.readers.len()) else { return };
+        if self.readers.len() < READERS_MIN {
+            return;
+        }
+        let chunks = || self.handle.inbox.count(|command| matches!(command, Command::Emit { .. }));
         let environment = &self.registry.context.environment;
-        let begun_us = environment.monotonic_us();
-        let (mut waiting, mut changed_us) = (self.handle.inbox.len(), begun_us);
-        loop {
+        let (begun_us, patience_us) = (environment.monotonic_us(), self.gathering.patience_us());
+        let (mut waiting, mut changed_us) = (chunks(), begun_us);
+        while self.gathering.expects_more(waiting) {
             tokio::task::yield_now().await;
-            let (now_us, more) = (environment.monotonic_us(), self.handle.inbox.len());
+            let (now_us, more) = (environment.monotonic_us(), chunks());
             if more != waiting {
                 (waiting, changed_us) = (more, now_us);
             }
@@ -77,19 +93,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_producer_that_does_not_wait_is_waited_for() {
+    fn a_producer_is_waited_for_until_its_window_is_full() {
         let mut gathering = Gathering::default();
-        gathering.fanned_out(1_200);
-        assert_eq!(gathering.patience_us(1_000), None);
-        gathering.took(2);
-        assert_eq!(gathering.patience_us(READERS_MIN - 1), None);
+        gathering.took(1);
+        assert!(!gathering.expects_more(1));
+        gathering.took(16);
+        let expected = [0, 1, 15, 16, 17].map(|waiting| gathering.expects_more(waiting));
+        assert_eq!(expected, [false, true, true, false, false]);
+    }
+
+    #[test]
+    fn a_producer_that_stops_pipelining_is_soon_no_longer_waited_for() {
+        let mut gathering = Gathering::default();
+        gathering.took(16);
         for _ in 0..ROUNDS {
-            assert_eq!(gathering.patience_us(1_000), Some(200));
+            assert!(gathering.expects_more(1));
+            gathering.took(0);
             gathering.took(1);
         }
-        assert_eq!(gathering.patience_us(1_000), None);
-        gathering.took(16);
+        assert!(!gathering.expects_more(1));
+    }
+
+    #[test]
+    fn the_linger_is_half_a_fan_out_within_a_bound() {
+        let mut gathering = Gathering::default();
+        gathering.fanned_out(1_200);
+        assert_eq!(gathering.patience_us(), 600);
         gathering.fanned_out(10_000_000);
-        assert_eq!(gathering.patience_us(READERS_MIN), Some(WAIT_US_MAX));
+        assert_eq!(gathering.patience_us(), WAIT_US_MAX);
     }
 }
