@@ -174,7 +174,7 @@ impl State {
         {
             self.active_at_ms = self.registry.context.environment.monotonic_ms();
         }
-        let emitted = commands.iter().filter(|command| matches!(command, Command::Emit { .. })).count();
+        let emitted = commands.iter().filter(|command| command.is_emit()).count();
         self.gathering.took(emitted);
         loop {
             self.run(myself, commands).await;

@@ -91,6 +91,11 @@ pub(super) enum Command {
 }
 
 impl Command {
+    /// Whether it is a chunk from a producer on this node.
+    pub fn is_emit(&self) -> bool {
+        matches!(self, Self::Emit { .. })
+    }
+
     /// Sends `refusal` to the command's caller, if it has one.
     pub fn refuse(self, refusal: &Refusal) {
         match self {

@@ -44,6 +44,11 @@ impl Gathering {
         self.fan_out_us = us;
     }
 
+    /// Whether a linger can pay: the fan-out is large and the producer pipelines.
+    fn applies(&self, readers: usize) -> bool {
+        readers >= READERS_MIN && self.window > 1
+    }
+
     /// Whether more chunks should follow those that wait.
     fn expects_more(&self, waiting: usize) -> bool {
         (1..self.window).contains(&waiting)
@@ -68,10 +73,10 @@ impl State {
 
     /// Lingers for more chunks, stopping early if none arrives for half the linger time.
     pub(super) async fn gather(&self) {
-        if self.readers.len() < READERS_MIN {
+        if !self.gathering.applies(self.readers.len()) {
             return;
         }
-        let chunks = || self.handle.inbox.count(|command| matches!(command, Command::Emit { .. }));
+        let chunks = || self.handle.inbox.count(Command::is_emit);
         let environment = &self.registry.context.environment;
         let (begun_us, patience_us) = (environment.monotonic_us(), self.gathering.patience_us());
         let (mut waiting, mut changed_us) = (chunks(), begun_us);
@@ -91,6 +96,15 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_many_readers_of_a_pipelining_producer_are_lingered_for() {
+        let mut gathering = Gathering::default();
+        gathering.took(1);
+        assert!(!gathering.applies(READERS_MIN));
+        gathering.took(2);
+        assert_eq!([READERS_MIN - 1, READERS_MIN].map(|readers| gathering.applies(readers)), [false, true]);
+    }
 
     #[test]
     fn a_producer_is_waited_for_until_its_window_is_full() {
