@@ -220,7 +220,7 @@ impl Realtime {
     fn tell_peer(&self, app: AppId, peer: &str, frame: &Json) {
         let topic = peer_topic(app, peer);
         let text = encoder::text(frame.as_bytes());
-        self.peers_here(&topic).iter().for_each(|peer| peer.tell(&text));
+        self.directory.find(&topic).iter().for_each(|peer| peer.tell(&text));
         self.context.pubsub.publish_elsewhere(&topic, FRAME, frame);
     }
 }

@@ -11,6 +11,7 @@ use smol_str::SmolStr;
 use super::peer::Peer;
 use super::replay::Replay;
 use crate::egress::{Class, OfOutlet, Outcome, OutletId, Sink};
+use crate::presence::Tracked;
 
 /// Bytes of live messages buffered while a subscriber catches up.
 pub(super) const WAITING_BYTES_MAX: usize = 1024 * 1024;
@@ -18,11 +19,15 @@ pub(super) const WAITING_BYTES_MAX: usize = 1024 * 1024;
 /// A subscribed connection.
 pub(super) struct Member {
     pub id: u64,
-    pub peer: SmolStr,
+    pub peer: Arc<Peer>,
+    /// The peer's sink, held here to save a fan-out one memory access.
     pub sink: Arc<Sink>,
     pub with_metadata: bool,
     pub sees_others: bool,
     pub state: State,
+    /// Its position among those that have entered the room.
+    pub number: u32,
+    pub tracked: Option<Box<Tracked>>,
     more: Option<Box<More>>,
 }
 
@@ -66,9 +71,22 @@ impl OfOutlet for Member {
 }
 
 impl Member {
-    pub fn new(peer: &Peer, with_metadata: bool, sees_others: bool) -> Self {
-        let (id, name, sink) = (peer.id, peer.grant.peer.clone(), peer.sink.clone());
-        Self { id, peer: name, sink, with_metadata, sees_others, state: State::New(Vec::new()), more: None }
+    pub fn new(peer: &Arc<Peer>, with_metadata: bool, sees_others: bool) -> Self {
+        Self {
+            id: peer.id,
+            peer: peer.clone(),
+            sink: peer.sink.clone(),
+            with_metadata,
+            sees_others,
+            state: State::New(Vec::new()),
+            number: 0,
+            tracked: None,
+            more: None,
+        }
+    }
+
+    pub fn peer_id(&self) -> &SmolStr {
+        &self.peer.grant.peer
     }
 
     /// Sets a separate member id and a channel alias. `shares` makes it a group member.

@@ -5,8 +5,8 @@
 //! newcomer before that.
 //!
 //! # Layout
-//! * `peer`: a connection; `subscribing`: its subscriptions; `patterns`: wildcard subscriptions
-//! * `room`: a channel's subscribers on this node, each a `member`
+//! * `peer`: a connection; `directory`: finds it; `subscribing`: its subscriptions; `patterns`: wildcard subscriptions
+//! * `room`: a channel's subscribers on this node, each a `member`; `tracking`: their presence
 //! * `history`: stores messages; `replay`: delivers them in order and fills gaps
 //! * `groups`: subscribers that share messages; `slots`: group members that acknowledge each
 //! * `interventions`: questions to people; `bridge`: maps peers to agents and channels to Phoenix topics
@@ -15,6 +15,7 @@
 
 mod apps;
 mod bridge;
+mod directory;
 mod groups;
 mod history;
 mod interventions;
@@ -27,6 +28,7 @@ mod replay;
 mod room;
 mod slots;
 mod subscribing;
+mod tracking;
 mod usage;
 
 use std::collections::{BTreeMap, HashMap};
@@ -42,6 +44,7 @@ use muster_protocol::wire::websocket::encoder;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
+use self::directory::Directory;
 use self::groups::Turns;
 pub use self::history::Destination;
 use self::history::History;
@@ -78,7 +81,7 @@ pub struct Realtime {
     rooms: Mutex<HashMap<SmolStr, Weak<Room>>>,
     /// Number of local connections with pattern subscriptions.
     patterns: AtomicUsize,
-    peers: Mutex<HashMap<SmolStr, Vec<Arc<Peer>>>>,
+    directory: Directory,
     /// Connections with expiring tokens, keyed by expiry (Unix ms) and connection id.
     ends: Mutex<BTreeMap<(i64, u64), Weak<Peer>>>,
     asking: Asking,
@@ -105,6 +108,12 @@ fn peer_topic(app: AppId, peer: &str) -> SmolStr {
     smol_str::format_smolstr!("v1-peer:{app}/{peer}")
 }
 
+/// Whether `topic` is this peer's, without allocating.
+fn is_peer_topic(topic: &str, app: AppId, peer: &str) -> bool {
+    let parts = topic.strip_prefix("v1-peer:").and_then(|rest| rest.split_once('/'));
+    parts.is_some_and(|(of, name)| name == peer && of.parse().is_ok_and(|of: AppId| of == app))
+}
+
 /// The topic for an app's pattern subscribers.
 fn patterns_topic(app: AppId) -> SmolStr {
     smol_str::format_smolstr!("v1-patterns:{app}")
@@ -129,7 +138,7 @@ impl Realtime {
             meters: Meters::default(),
             rooms: Mutex::default(),
             patterns: AtomicUsize::new(0),
-            peers: Mutex::default(),
+            directory: Directory::default(),
             ends: Mutex::default(),
             asking: Asking::default(),
             history: History::default(),
@@ -206,19 +215,6 @@ impl Realtime {
         self.context.pubsub.publish(&topic, MESSAGE, message);
     }
 
-    /// The distinct peers in a channel, on all nodes.
-    #[must_use]
-    pub fn peers_in(&self, app: AppId, channel: &str) -> BTreeMap<SmolStr, Json> {
-        // Reversed so that a peer's oldest connection wins.
-        self.presence.entries(&channel_topic(app, channel)).into_iter().rev().collect()
-    }
-
-    /// How many connections subscribe to a channel, on all nodes.
-    #[must_use]
-    pub fn subscriptions(&self, app: AppId, channel: &str) -> usize {
-        self.presence.count(&channel_topic(app, channel))
-    }
-
     /// Sends to every connection of a peer, on all nodes, with the sender's `requestId`. Returns whether the peer is
     /// connected.
     pub fn send(&self, app: AppId, to: &str, outgoing: PeerMessage<'_>, request: Option<&str>) -> bool {
@@ -226,7 +222,7 @@ impl Realtime {
         let topic = peer_topic(app, to);
         let said = say(by, from, metadata, data, None);
         let message = request.map_or(said.clone(), |request| with_request(&said, request));
-        let here = self.peers_here(&topic);
+        let here = self.directory.find(&topic);
         let Some(said) = Said::read(&message) else { return false };
         if !here.is_empty() {
             let mut frame = Vec::with_capacity(message.as_bytes().len());
@@ -237,15 +233,9 @@ impl Realtime {
         self.context.pubsub.publish_elsewhere(&topic, DIRECT, &message) > 0 || !here.is_empty()
     }
 
-    /// Connections of a peer at this node.
-    fn peers_here(&self, topic: &str) -> Vec<Arc<Peer>> {
-        let peers = self.peers.lock();
-        peers.get(topic).into_iter().flatten().filter(|peer| peer.is_there()).cloned().collect()
-    }
-
     /// Closes a peer's connections on this node and returns their number.
     fn remove_here(&self, topic: &str) -> usize {
-        let here = self.peers_here(topic);
+        let here = self.directory.find(topic);
         here.iter().for_each(|peer| peer.remove());
         here.len()
     }

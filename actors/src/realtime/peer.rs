@@ -17,7 +17,6 @@ use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::log::Stored;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{self, Asked, Request};
-use muster_protocol::realtime::room::entry;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
@@ -29,32 +28,29 @@ use super::{DIRECT, Destination, FRAME, PeerMessage, Realtime, peer_topic};
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Sink};
-use crate::pubsub::{Listener, Subscription};
+use crate::pubsub::Listener;
 
 /// Frame rate limit per connection, unless the app overrides it.
 pub const RATE: Rate = Rate::per_second(100, 200);
 /// Reconnect delay suggested to clients when the node shuts down.
 const RETRY_AFTER_MS: u64 = 1_000;
 
+/// Every connection holds one for life, so what few need is boxed.
 pub struct Peer {
     pub(super) realtime: Arc<Realtime>,
     /// Connection id, unique across the cluster.
     pub(super) id: u64,
     pub(super) grant: Grant,
     pub(super) sink: Arc<Sink>,
-    pub(super) life: Arc<PeerLiveness>,
+    pub(super) life: PeerLiveness,
     pub(super) channels: Mutex<Channels>,
     rate: Rate,
     bucket: Mutex<TokenBucket>,
     pub(super) meter: Arc<Meter>,
-    /// The peer's presence entry, the same in every channel.
-    pub(super) entry: Json,
     is_over: AtomicBool,
     registered: OnceLock<Registered>,
     /// Counts towards the app's connection limit.
     _place: Place,
-    /// Subscription to the peer's topic, through which other nodes reach it.
-    heard_of: Mutex<Option<Box<Subscription>>>,
     /// Set if the app is bound to agents.
     pub(super) bridge: Option<Box<Bridge>>,
     pub(super) myself: Weak<Self>,
@@ -107,16 +103,14 @@ impl Peer {
         let peer = Arc::new_cyclic(|myself| Self {
             id,
             sink,
-            life: Arc::new(PeerLiveness::new(now_ms)),
+            life: PeerLiveness::new(now_ms),
             channels: Mutex::default(),
             bucket: Mutex::new(TokenBucket::new(rate, now_ms)),
             rate,
             meter: realtime.meters.of(grant.key.app),
-            entry: entry(&grant.peer, grant.metadata.as_ref()),
             is_over: AtomicBool::new(false),
             registered: OnceLock::new(),
             _place: place,
-            heard_of: Mutex::default(),
             bridge: principal.map(|principal| Box::new(Bridge::new(principal))),
             myself: myself.clone(),
             realtime,
@@ -125,9 +119,8 @@ impl Peer {
         // Hold direct messages until the welcome frame is written.
         let greeted = Due::new(&peer);
         peer.register(as_of, owner, address).await;
-        let Grant { peer: name, expires_at, .. } = &peer.grant;
-        let welcome =
-            frame::welcome(name, *expires_at, peer.realtime.context.environment.now(), metadata.as_ref());
+        let now = peer.realtime.context.environment.now();
+        let welcome = frame::welcome(&peer.grant.peer, peer.grant.expires_at(), now, metadata.as_ref());
         peer.write(welcome.as_bytes());
         drop(greeted);
         peer.hear_questions();
@@ -140,14 +133,8 @@ impl Peer {
     async fn register(self: &Arc<Self>, as_of: u64, owner: UserId, address: IpAddr) {
         let realtime = &self.realtime;
         self.realtime.context.metrics.sockets.inc();
-        let topic = peer_topic(self.app(), &self.grant.peer);
-        realtime
-            .peers
-            .lock()
-            .entry(topic.clone())
-            .or_insert_with(|| Vec::with_capacity(1))
-            .push(self.clone());
-        if let Some(end) = self.grant.expires_at {
+        realtime.directory.add(self);
+        if let Some(end) = self.grant.expires_at() {
             realtime.ends.lock().insert((end * 1_000, self.id), Arc::downgrade(self));
         }
         // Registered under its key, so that revoking the key closes it.
@@ -165,8 +152,8 @@ impl Peer {
         let _once = self.registered.set(self.realtime.core.connections.register(&principal, weak));
         if !self.realtime.context.cluster.is_alone() {
             let away = Arc::new(Away(self.myself.clone()));
-            let heard_of = realtime.context.pubsub.listen(topic, self.id, away).await;
-            *self.heard_of.lock() = Some(Box::new(heard_of));
+            let topic = peer_topic(self.app(), &self.grant.peer);
+            realtime.directory.hold(self, realtime.context.pubsub.listen(topic, self.id, away).await);
         }
     }
 
@@ -181,7 +168,7 @@ impl Peer {
     }
 
     #[must_use]
-    pub fn life(&self) -> &Arc<PeerLiveness> {
+    pub fn life(&self) -> &PeerLiveness {
         &self.life
     }
 
@@ -257,7 +244,7 @@ impl Peer {
     }
 
     fn outgoing<'a>(&'a self, data: &'a Json) -> PeerMessage<'a> {
-        PeerMessage { by: self.id, from: &self.grant.peer, metadata: self.grant.metadata.as_ref(), data }
+        PeerMessage { by: self.id, from: &self.grant.peer, metadata: self.grant.metadata(), data }
     }
 
     /// Publishes and replies. On a channel with history, the reply waits until the message is stored.
@@ -376,25 +363,16 @@ impl Peer {
         self.is_over.store(true, Ordering::Relaxed);
         self.sink.kill();
         let realtime = &self.realtime;
-        let topic = peer_topic(self.app(), &self.grant.peer);
-        {
-            let mut peers = realtime.peers.lock();
-            if let Some(others) = peers.get_mut(&topic) {
-                others.retain(|other| other.id != self.id);
-                if others.is_empty() {
-                    peers.remove(&topic);
-                }
-            }
-        }
-        if let Some(end) = self.grant.expires_at {
+        realtime.directory.remove(self);
+        if let Some(end) = self.grant.expires_at() {
             realtime.ends.lock().remove(&(end * 1_000, self.id));
         }
         for socket in self.inner_sockets() {
             socket.finish();
         }
-        let (channels, heard_of) = (self.channels.lock().end(), self.heard_of.lock().take());
-        // Dropped outside the locks.
-        drop((channels, heard_of));
+        let channels = self.channels.lock().end();
+        // Dropped outside the lock.
+        drop(channels);
     }
 }
 

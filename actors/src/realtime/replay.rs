@@ -83,20 +83,21 @@ impl Room {
     /// history, then everything published from now on.
     pub fn enter(
         &self,
+        realtime: &Realtime,
         member: Option<Member>,
         span: Option<ChannelSpan>,
         from: Option<Start>,
     ) -> Option<Standing> {
         let mut inner = self.inner.lock();
         let Some(span) = span else {
-            member.into_iter().for_each(|member| inner.members.insert(member));
+            member.into_iter().for_each(|member| self.admit(realtime, &mut inner, member));
             return from.is_some().then_some(Standing { seq: 0, recovered: Some(false) });
         };
         let position = inner.order.as_ref().map_or(span.last, |order| order.position());
         let (behind, recovered) = begin(from, position, span);
         if let Some(mut member) = member {
             member.replay(Replay { behind, up_to: position });
-            inner.members.insert(member);
+            self.admit(realtime, &mut inner, member);
         }
         Some(Standing { seq: position, recovered })
     }

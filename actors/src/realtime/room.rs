@@ -29,14 +29,19 @@ pub(super) struct Room {
     pub(super) channel: SmolStr,
     pub(super) realtime: Weak<Realtime>,
     pub(super) inner: Mutex<Inner>,
-    heard: OnceCell<(Subscription, Observing)>,
+    heard: OnceCell<Subscription>,
     pub(super) myself: Weak<Self>,
 }
 
 #[derive(Default)]
 pub(super) struct Inner {
+    /// Who is in the channel, on all nodes. Empty unless `observing`.
     peers: room::Room,
+    /// From the first member that sees the others until the room ends.
+    pub observing: Option<Observing>,
     pub members: Roster<Member>,
+    /// How many have entered.
+    pub entered: u32,
     /// Reorder buffer, on channels with history.
     pub order: Option<Box<InOrder<Json>>>,
     /// Whether a task is filling a gap from the store.
@@ -44,7 +49,7 @@ pub(super) struct Inner {
 }
 
 /// Subscribes for a room without keeping it alive.
-struct TopicListener(Weak<Room>);
+pub(super) struct TopicListener(pub Weak<Room>);
 
 impl Listener for TopicListener {
     fn hear(&self, event: &str, payload: &Json) {
@@ -84,13 +89,12 @@ impl Room {
         &self.topic
     }
 
-    /// Subscribes to the channel's publications and presence on all nodes. Idempotent.
+    /// Subscribes to the channel's publications on all nodes. Idempotent.
     pub async fn open(&self, realtime: &Arc<Realtime>) {
         let hear = async || {
             let ears = Arc::new(TopicListener(self.myself.clone()));
-            let observing = realtime.presence.observe(self.topic.clone(), ears.clone());
             let id = u64::from_be_bytes(realtime.context.environment.random());
-            (realtime.context.pubsub.listen(self.topic.clone(), id, ears).await, observing)
+            realtime.context.pubsub.listen(self.topic.clone(), id, ears).await
         };
         self.heard.get_or_init(hear).await;
     }
@@ -235,8 +239,8 @@ impl Room {
                     State::Live => {}
                 }
                 let channel = member.label().unwrap_or(&self.channel);
-                let is_alone = member.label().is_some() || news.are_of(&member.peer);
-                let own = is_alone.then(|| frames_to(&member.peer, channel));
+                let is_alone = member.label().is_some() || news.are_of(member.peer_id());
+                let own = is_alone.then(|| frames_to(member.peer_id(), channel));
                 let frames = own
                     .as_ref()
                     .unwrap_or_else(|| common.get_or_insert_with(|| frames_to("", &self.channel)));
@@ -280,7 +284,7 @@ impl Room {
                     None => news.left.push((peer.clone(), entry(peer, None))),
                 }
             }
-            let frames = news.frames(member.label().unwrap_or(&self.channel), &member.peer);
+            let frames = news.frames(member.label().unwrap_or(&self.channel), member.peer_id());
             let frames: Vec<Bytes> = frames.iter().map(|frame| encoder::text(frame)).collect();
             match write_all(&member.sink, &frames) {
                 Outcome::Full => full = Some(member.sink.clone()),
@@ -300,7 +304,7 @@ impl Room {
             let Inner { peers, members, .. } = &mut *inner;
             let Some(member) = members.get_mut(id) else { return };
             let outcome = if member.sees_others {
-                let mut parts = peers.snapshot(member.label().unwrap_or(&self.channel), &member.peer);
+                let mut parts = peers.snapshot(member.label().unwrap_or(&self.channel), member.peer_id());
                 let mut header = Vec::with_capacity(encoder::HEADER_BYTES_MAX);
                 push_header(&mut header, Opcode::Text, parts.iter().map(Bytes::len).sum());
                 parts.insert(0, header.into());

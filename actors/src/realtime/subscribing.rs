@@ -8,11 +8,10 @@
 //! loses the list. Channel messages and direct messages to the peer wait until then. A silent node prolongs that by up
 //! to two seconds; a newcomer for whom over 1 MiB arrives meanwhile is closed as too slow, and reconnects.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_protocol::agents::presence::Facts;
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::topic_of;
@@ -32,9 +31,10 @@ use super::peer::Peer;
 use super::replay::Standing;
 use super::room::Room;
 use super::slots::Slots;
+use super::tracking::shown;
 use super::usage::Features;
 use crate::egress::{Class, Outcome};
-use crate::presence::{Shown, Tracked};
+use crate::presence::Tracked;
 use crate::tasks::queues::Caller;
 
 /// Subscriptions per connection.
@@ -44,27 +44,28 @@ const READ_WITHIN: Duration = Duration::from_millis(500);
 /// Bytes of direct messages held back until the peer has the member list.
 const HELD_BYTES_MAX: usize = 256 * 1024;
 
-/// Peers have no presence facts.
-static NO_FACTS: LazyLock<Arc<Facts>> = LazyLock::new(Arc::default);
-
 /// A connection's subscriptions and held direct messages.
 #[derive(Default)]
 pub(super) struct Channels {
     list: Vec<Subscribed>,
-    turns: u64,
+    turns: u32,
     /// Lives from the first pattern subscription until the connection ends.
     listening: Option<Arc<OnceCell<Listening>>>,
     /// Number of live `Due` guards: member lists, or the welcome frame, not yet sent.
-    due: usize,
-    held: Vec<Bytes>,
-    held_bytes: usize,
-    is_over: bool,
+    due: u32,
+    held: Option<Box<Held>>,
+}
+
+#[derive(Default)]
+struct Held {
+    frames: Vec<Bytes>,
+    bytes: usize,
 }
 
 struct Subscribed {
     name: SmolStr,
     /// Generation number that tells repeated subscriptions to one name apart.
-    turn: u64,
+    turn: u32,
     kept: Kept,
 }
 
@@ -79,7 +80,6 @@ enum Kept {
 struct InRoom {
     room: Arc<Room>,
     id: u64,
-    _tracked: Tracked,
     /// The group's name and the membership in it.
     shares: Option<Box<(String, Share)>>,
 }
@@ -107,7 +107,7 @@ impl Drop for InRoom {
 }
 
 enum Begun {
-    New(u64),
+    New(u32),
     /// Already subscribed, with this member id.
     Again(Arc<Room>, u64),
 }
@@ -126,14 +126,17 @@ pub(super) struct Asked {
 impl Channels {
     /// Holds a direct message while the peer may not know its sender yet. Returns the frames to write now.
     pub fn hold(&mut self, frame: &Bytes) -> Vec<Bytes> {
-        self.held_bytes += frame.len();
-        self.held.push(frame.clone());
-        if self.due > 0 && self.held_bytes <= HELD_BYTES_MAX { Vec::new() } else { self.release() }
+        if self.due == 0 {
+            return vec![frame.clone()];
+        }
+        let held = self.held.get_or_insert_default();
+        held.bytes += frame.len();
+        held.frames.push(frame.clone());
+        if held.bytes <= HELD_BYTES_MAX { Vec::new() } else { self.release() }
     }
 
     fn release(&mut self) -> Vec<Bytes> {
-        self.held_bytes = 0;
-        std::mem::take(&mut self.held)
+        self.held.take().map(|held| held.frames).unwrap_or_default()
     }
 
     /// Returns `Some(with_metadata)` if a pattern matches the channel, unless the peer already receives its messages
@@ -175,7 +178,7 @@ impl Channels {
 
     /// Starts a subscription. Also returns the membership it replaces, for example when the group changes.
     fn begin(&mut self, name: &SmolStr, wishes: &SubscribeOptions) -> Result<(Begun, Kept), Problem> {
-        self.turns += 1;
+        self.turns = self.turns.wrapping_add(1);
         let turn = self.turns;
         if let Some(subscribed) = self.find(name) {
             if let Kept::Room(place) = &subscribed.kept
@@ -203,14 +206,13 @@ impl Channels {
     }
 
     /// Returns a pending subscription unless it was cancelled or superseded.
-    fn wanted(&mut self, name: &str, turn: u64) -> Option<&mut Subscribed> {
-        let is_over = self.is_over;
-        self.find(name).filter(|subscribed| subscribed.turn == turn && !is_over)
+    fn wanted(&mut self, name: &str, turn: u32) -> Option<&mut Subscribed> {
+        self.find(name).filter(|subscribed| subscribed.turn == turn)
     }
 
+    /// Takes all subscriptions, which cancels those in progress. No frame is read after this, so none begins.
     pub fn end(&mut self) -> impl Sized + use<> {
-        self.is_over = true;
-        self.held = Vec::new();
+        self.held = None;
         (std::mem::take(&mut self.list), self.listening.take())
     }
 }
@@ -304,7 +306,7 @@ impl Peer {
         }
     }
 
-    async fn enter(self: &Arc<Self>, asked: &Asked, turn: u64, request: Option<&str>) {
+    async fn enter(self: &Arc<Self>, asked: &Asked, turn: u32, request: Option<&str>) {
         let Asked { name, channel, with_metadata, wishes, features } = asked;
         let slots = match self.open_slots(asked).await {
             Ok(slots) => slots,
@@ -340,16 +342,13 @@ impl Peer {
             let mut channels = self.channels.lock();
             let wanted = channels.wanted(name, turn);
             let member = wanted.is_some().then_some(member);
-            let standing = room.enter(member, span, wishes.from);
+            let standing = room.enter(realtime, member, span, wishes.from);
             if let Some(subscribed) = wanted {
                 let shares = wishes.group.as_ref().map(|group| {
                     let by_turns = || Share::ByTurns { _tracked: self.share(&room, id, group) };
                     Box::new((group.clone(), slots.map_or_else(by_turns, Share::BySlots)))
                 });
-                // Only now, so that a message published on seeing the peer reaches it.
-                let shown = Shown { fields: self.entry.clone(), facts: NO_FACTS.clone() };
-                let tracked = realtime.presence.track(room.topic().clone(), self.grant.peer.clone(), shown);
-                subscribed.kept = Kept::Room(InRoom { room: room.clone(), id, _tracked: tracked, shares });
+                subscribed.kept = Kept::Room(InRoom { room: room.clone(), id, shares });
             }
             standing
         };
@@ -366,8 +365,7 @@ impl Peer {
         let realtime = &self.realtime;
         let node = realtime.context.cluster.me().name.as_str().into();
         let member = Place { id, by: self.id, node, group: group.into() };
-        let shown = Shown { fields: Json::empty_object(), facts: NO_FACTS.clone() };
-        realtime.presence.track(groups_topic(room.topic()), member.key(), shown)
+        realtime.presence.track(groups_topic(room.topic()), member.key(), shown(Json::empty_object()))
     }
 
     async fn enter_again(&self, room: &Arc<Room>, id: u64, asked: &Asked, request: Option<&str>) {
@@ -396,7 +394,7 @@ impl Peer {
         }
     }
 
-    async fn listen(self: &Arc<Self>, name: &SmolStr, turn: u64, wanted: Wanted, request: Option<&str>) {
+    async fn listen(self: &Arc<Self>, name: &SmolStr, turn: u32, wanted: Wanted, request: Option<&str>) {
         let listening = self.channels.lock().listening.get_or_insert_default().clone();
         listening.get_or_init(|| self.realtime.listen(self)).await;
         if let Some(subscribed) = self.channels.lock().wanted(name, turn) {

@@ -180,8 +180,7 @@ impl Realtime {
             Some(agent) => !agents.contains(&agent),
             None => app.is_bound && agent_of(&peer.grant.peer).is_some(),
         };
-        let all: Vec<_> = self.peers.lock().values().flatten().cloned().collect();
-        for peer in all.iter().filter(|peer| peer.app() == app.id && is_other(peer)) {
+        for peer in self.directory.all().iter().filter(|peer| peer.app() == app.id && is_other(peer)) {
             peer.close(CloseCode::InvalidToken, "the peer id is an agent's, who is bound to the app or was");
         }
     }

@@ -135,7 +135,7 @@ impl SocketHandler for LivePage {
         &self.sink
     }
 
-    fn life(&self) -> &Arc<PeerLiveness> {
+    fn life(&self) -> &PeerLiveness {
         &self.life
     }
 

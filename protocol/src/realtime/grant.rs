@@ -9,6 +9,7 @@ use super::app::{Action, Actions, App, AppKey, KeyKind, PATTERNS_MAX, Patterns};
 use super::names::check_peer;
 use super::pattern::Pattern;
 use super::problem::Problem;
+use super::room::entry;
 use crate::agents::account::Principal;
 use crate::base::ids::AppKeyId;
 use crate::base::json::Json;
@@ -68,12 +69,31 @@ pub struct Grant {
     pub key: Arc<AppKey>,
     pub peer: SmolStr,
     pub actions: Actions,
-    /// Peer metadata, shown to others.
-    pub metadata: Option<Json>,
+    /// Boxed, because a publishable key has none and every connection holds a grant.
+    terms: Option<Box<Terms>>,
+}
+
+/// What a token, or an agent's credential, adds to the key.
+#[derive(Clone, Debug)]
+struct Terms {
     /// In Unix seconds.
-    pub expires_at: Option<i64>,
+    expires_at: Option<i64>,
     /// Further restricts the key's channels.
-    channels: Option<Arc<Patterns>>,
+    channels: Option<Box<Patterns>>,
+    described: Option<Box<Described>>,
+}
+
+/// Peer metadata, and the presence entry that holds it. All channels of the connection share that entry.
+#[derive(Clone, Debug)]
+struct Described {
+    metadata: Json,
+    entry: Json,
+}
+
+impl Described {
+    fn new(peer: &str, metadata: Json) -> Box<Self> {
+        Box::new(Self { entry: entry(peer, Some(&metadata)), metadata })
+    }
 }
 
 /// Checks that a token's metadata, if present, is an object of at most `bytes_max` bytes.
@@ -113,14 +133,9 @@ impl Claims {
         };
         #[allow(clippy::cast_possible_truncation, reason = "it is within a day of now")]
         let expires_at = Some(exp.floor() as i64);
-        Ok(Grant {
-            key,
-            peer: peer.into(),
-            actions,
-            metadata: self.peer_metadata,
-            expires_at,
-            channels: channels.map(Arc::new),
-        })
+        let described = self.peer_metadata.map(|metadata| Described::new(&peer, metadata));
+        let terms = Terms { expires_at, channels: channels.map(Box::new), described };
+        Ok(Grant { key, peer: peer.into(), actions, terms: Some(Box::new(terms)) })
     }
 }
 
@@ -130,7 +145,7 @@ impl Grant {
     pub fn of_publishable_key(key: Arc<AppKey>, entropy: [u8; 16]) -> Self {
         let peer = uuid::Builder::from_random_bytes(entropy).into_uuid();
         let peer = smol_str::format_smolstr!("{peer}");
-        Self { actions: key.actions, key, peer, metadata: None, expires_at: None, channels: None }
+        Self { actions: key.actions, key, peer, terms: None }
     }
 
     /// An agent's permissions as a peer of the bound app.
@@ -149,14 +164,41 @@ impl Grant {
             revoked_at: None,
         };
         let expires_at = principal.expires_at.map(|end| end.unix_ms().div_euclid(1_000));
-        Self { key: Arc::new(key), peer, actions: Actions::ALL, metadata, expires_at, channels: None }
+        let described = metadata.map(|metadata| Described::new(&peer, metadata));
+        let terms = Terms { expires_at, channels: None, described };
+        Self { key: Arc::new(key), peer, actions: Actions::ALL, terms: Some(Box::new(terms)) }
+    }
+
+    /// In Unix seconds.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<i64> {
+        self.terms.as_ref()?.expires_at
+    }
+
+    /// Peer metadata, shown to others.
+    #[must_use]
+    pub fn metadata(&self) -> Option<&Json> {
+        self.described().map(|described| &described.metadata)
+    }
+
+    /// The peer as presence lists it.
+    #[must_use]
+    pub fn entry(&self) -> Json {
+        self.described().map_or_else(|| entry(&self.peer, None), |described| described.entry.clone())
+    }
+
+    fn described(&self) -> Option<&Described> {
+        self.terms.as_ref()?.described.as_deref()
+    }
+
+    fn channels(&self) -> Option<&Patterns> {
+        self.terms.as_ref()?.channels.as_deref()
     }
 
     /// Whether the token itself names a channel, and not only by a pattern.
     #[must_use]
     pub fn names(&self, channel: &str) -> bool {
-        let channels = self.channels.iter().flat_map(|channels| channels.written());
-        channels.into_iter().any(|written| written == channel)
+        self.channels().is_some_and(|channels| channels.written().iter().any(|written| written == channel))
     }
 
     /// Checks an action that has no channel.
@@ -167,7 +209,7 @@ impl Grant {
     /// Checks that the action is permitted, and that both key and token cover the channel.
     pub fn may_on(&self, action: Action, channel: &str) -> Result<(), Problem> {
         self.may(action)?;
-        let is_named = self.channels.as_ref().is_none_or(|channels| channels.match_name(channel));
+        let is_named = self.channels().is_none_or(|channels| channels.match_name(channel));
         if is_named && self.key.channel_patterns.match_name(channel) {
             Ok(())
         } else {
@@ -178,7 +220,7 @@ impl Grant {
     /// Checks that subscribing is permitted on every channel that the pattern matches.
     pub fn may_listen(&self, pattern: &Pattern) -> Result<(), Problem> {
         self.may(Action::Subscribe)?;
-        let is_named = self.channels.as_ref().is_none_or(|channels| channels.cover(pattern));
+        let is_named = self.channels().is_none_or(|channels| channels.cover(pattern));
         if is_named && self.key.channel_patterns.cover(pattern) {
             Ok(())
         } else {

@@ -24,7 +24,7 @@ pub trait SocketHandler: Send + Sync + 'static {
     }
     fn sink(&self) -> &Arc<Sink>;
     /// Tracks when the peer was last active.
-    fn life(&self) -> &Arc<PeerLiveness>;
+    fn life(&self) -> &PeerLiveness;
     /// Size limits for incoming messages.
     fn limits(&self) -> DecoderLimits;
     /// False while backpressure pauses reading.
@@ -47,7 +47,7 @@ impl SocketHandler for Socket {
         self.sink()
     }
 
-    fn life(&self) -> &Arc<PeerLiveness> {
+    fn life(&self) -> &PeerLiveness {
         self.life()
     }
 
@@ -93,7 +93,7 @@ impl SocketHandler for Peer {
         self.sink()
     }
 
-    fn life(&self) -> &Arc<PeerLiveness> {
+    fn life(&self) -> &PeerLiveness {
         self.life()
     }
 
@@ -137,7 +137,7 @@ impl SocketHandler for Client {
         self.sink()
     }
 
-    fn life(&self) -> &Arc<PeerLiveness> {
+    fn life(&self) -> &PeerLiveness {
         self.life()
     }
 
@@ -187,7 +187,7 @@ impl SocketHandler for Line {
         self.sink()
     }
 
-    fn life(&self) -> &Arc<PeerLiveness> {
+    fn life(&self) -> &PeerLiveness {
         self.life()
     }
 
@@ -224,7 +224,7 @@ impl SocketHandler for Line {
 /// A connection opened only to send a close reason, because browsers cannot read a failed handshake's response.
 pub struct RejectedSocket {
     sink: Arc<Sink>,
-    life: Arc<PeerLiveness>,
+    life: PeerLiveness,
 }
 
 impl RejectedSocket {
@@ -232,7 +232,7 @@ impl RejectedSocket {
     #[must_use]
     pub fn new(sink: Arc<Sink>, code: CloseCode, reason: &str) -> Arc<Self> {
         sink.close(code, reason);
-        Arc::new(Self { sink, life: Arc::new(PeerLiveness::new(0)) })
+        Arc::new(Self { sink, life: PeerLiveness::new(0) })
     }
 }
 
@@ -241,7 +241,7 @@ impl SocketHandler for RejectedSocket {
         &self.sink
     }
 
-    fn life(&self) -> &Arc<PeerLiveness> {
+    fn life(&self) -> &PeerLiveness {
         &self.life
     }
 

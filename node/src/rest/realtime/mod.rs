@@ -159,7 +159,7 @@ fn as_owner(known: &KnownKey, grant: &Grant) -> Principal {
         agent: None,
         user: Some(known.app.owner),
         scopes: Scopes::of(&[Scope::Connect, Scope::Read]),
-        expires_at: grant.expires_at.map(|end| Timestamp::from_unix_ms(end.saturating_mul(1_000))),
+        expires_at: grant.expires_at().map(|end| Timestamp::from_unix_ms(end.saturating_mul(1_000))),
         as_of: known.as_of,
         address: None,
     }
