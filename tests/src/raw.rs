@@ -17,6 +17,8 @@ pub const TEXT: u8 = 1;
 pub const CLOSE: u8 = 8;
 /// Opcode of a ping.
 pub const PING: u8 = 9;
+/// Opcode of a pong.
+pub const PONG: u8 = 10;
 
 /// A frame as a client sends it, masked with zeroes; it announces `length`, whatever the payload is.
 #[must_use]

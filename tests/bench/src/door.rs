@@ -105,7 +105,18 @@ pub fn subscribe(
         let channel = channel(number);
         Some(raw::text(&format!(r#"{{"type":"subscribe","channel":"{channel}","requestId":"1"}}"#)))
     };
-    open_asking(to, numbers, |_| handshake(to, &format!("/v1?key={key}")), subscribe, br#""type":"ack""#)
+    // A ping follows the ack. Every client answers it, and until then the node keeps what waits for the answer.
+    let first = 1_u64.to_be_bytes();
+    let ping = [&[0x80 | raw::PING, 8], &first[..]].concat();
+    let pong = raw::frame(true, raw::PONG, first.len(), &first);
+    let open = |from: usize| {
+        let batch = from..numbers.end.min(from + AT_ONCE);
+        let mut opened =
+            open_asking(to, batch, |_| handshake(to, &format!("/v1?key={key}")), subscribe, &ping);
+        opened.iter_mut().for_each(|stream| stream.write_all(&pong).unwrap());
+        opened
+    };
+    numbers.clone().step_by(AT_ONCE).flat_map(open).collect()
 }
 
 /// Opens WebSockets, each with a first question, if it has one, that is answered so.
