@@ -34,6 +34,15 @@ impl Contender {
         !matches!(self, Self::Peer(_))
     }
 
+    /// Its binary, if it is a build of Muster.
+    pub fn binary(&self) -> Option<PathBuf> {
+        match self {
+            Self::Own => Some(own_binary()),
+            Self::Build(binary) => Some(binary.clone()),
+            Self::Peer(_) => None,
+        }
+    }
+
     pub fn start(&self, settings: &[&str]) -> Server {
         let binary = match self {
             Self::Own => own_binary(),
@@ -45,7 +54,7 @@ impl Contender {
                 return Server::Peer { process: Process::spawn(&mut command, address).listening(), made: 0 };
             }
         };
-        Server::Muster(Box::new(Node::launch_build(&binary, settings, &[]).wait_until_ready()))
+        Server::Muster(Box::new(Node::start_build(&binary, settings)))
     }
 }
 

@@ -46,13 +46,18 @@ impl Node {
         Self::launch(settings, &[]).wait_until_ready()
     }
 
+    /// The same, for any build of Muster.
+    pub fn start_build(binary: &Path, settings: &[&str]) -> Self {
+        Self::launch_build(binary, settings, &[]).wait_until_ready()
+    }
+
     /// Starts one with settings and variables of the environment; it may not be ready yet.
     pub fn launch(settings: &[&str], variables: &[(&str, &str)]) -> Self {
         Self::launch_build(&own_binary(), settings, variables)
     }
 
     /// The same, for any build of Muster.
-    pub fn launch_build(binary: &Path, settings: &[&str], variables: &[(&str, &str)]) -> Self {
+    fn launch_build(binary: &Path, settings: &[&str], variables: &[(&str, &str)]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let address = free_address();
         let mut command = Command::new(binary);

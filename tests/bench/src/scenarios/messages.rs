@@ -1,11 +1,13 @@
 //! Messages between agents that are accepted, each answered when it is durable; beside a bare loop that stores the same rows
 //! and does nothing else.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use muster_tests::raw;
 use rusqlite::{Connection, params};
 
+use super::turns::on_each_build;
 use super::{CONTENT, Measured, Sample, Scale, drive, measure};
 use crate::door::{self, Entry};
 use crate::fleet::{Fleet, Latencies};
@@ -29,8 +31,8 @@ const WAL_PAGES: u32 = 8_192;
 /// Durable messages a second.
 pub fn messages(scale: &Scale) -> Vec<Measured> {
     let mut rows = vec![plain(scale.time, 100), plain(scale.time, 1_000)];
-    rows.push(by_sockets(scale));
-    rows.push(by_batches(scale));
+    rows.extend(on_each_build(scale, |build| vec![by_sockets(scale, build)]));
+    rows.extend(on_each_build(scale, |build| vec![by_batches(scale, build)]));
     rows
 }
 
@@ -85,19 +87,22 @@ fn plain(time: Duration, together: u64) -> Measured {
     Measured { generator_cpu: None, ..row }
 }
 
-fn node() -> (Node, Vec<Agent>, Vec<Agent>) {
-    let mut node = Node::start(&[
-        "limits.mailbox_messages_max=100000000",
-        "limits.mailbox_bytes_max=100000000000",
-        "limits.mailbox_sender_percent=100",
-    ]);
+fn node(build: &Path) -> (Node, Vec<Agent>, Vec<Agent>) {
+    let mut node = Node::start_build(
+        build,
+        &[
+            "limits.mailbox_messages_max=100000000",
+            "limits.mailbox_bytes_max=100000000000",
+            "limits.mailbox_sender_percent=100",
+        ],
+    );
     let (senders, recipients) = (node.agents(SENDERS), node.agents(RECIPIENTS));
     (node, senders, recipients)
 }
 
 /// `send_message` on a few sockets.
-fn by_sockets(scale: &Scale) -> Measured {
-    let (node, senders, recipients) = node();
+fn by_sockets(scale: &Scale, build: &Path) -> Measured {
+    let (node, senders, recipients) = node(build);
     let topics: Vec<String> = senders.iter().map(|sender| format!("messages:{}", sender.id)).collect();
     let entry =
         |at: usize| Entry { mount: "/socket", key: &senders[at].key, topic: &topics[at], payload: "{}" };
@@ -122,8 +127,8 @@ fn by_sockets(scale: &Scale) -> Measured {
     measure(format!("messages by send_message on {SENDERS} sockets, durable"), sample, server_cpu, own_cpu)
 }
 
-fn by_batches(scale: &Scale) -> Measured {
-    let (node, senders, recipients) = node();
+fn by_batches(scale: &Scale, build: &Path) -> Measured {
+    let (node, senders, recipients) = node(build);
     let address = node.address();
     let requests: Vec<Vec<u8>> = (0..CONNECTIONS)
         .map(|at| {

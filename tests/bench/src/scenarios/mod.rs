@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use muster_tests::raw;
 
+use self::turns::on_each_build;
 use crate::contender::{Contender, Server};
 use crate::fleet::{Fleet, Latencies};
 use crate::wire::Counts;
@@ -97,20 +98,20 @@ pub const ALL: &[Scenario] = &[
     // As many as a generator with both fleets, and a limit of 20,000 descriptors, can hold.
     ("fan-out-9000", |scale| fan_out::fan_out(scale, 9_000.min(scale.many / 2))),
     ("streams", streams::streams),
-    ("ping", streams::ping),
+    ("ping", |scale| on_each_build(scale, |build| streams::ping(scale, build))),
     ("rest-chunk", rest::rest),
     ("rest-lines", rest::lines),
     ("messages", messages::messages),
     ("slow-reader", slow_reader::slow_reader),
-    ("presence-1000", |scale| presence::everybody(scale, 1_000)),
-    ("presence-5000", |scale| presence::everybody(scale, 5_000)),
-    ("presence-watchers", presence::watchers),
+    ("presence-1000", |scale| on_each_build(scale, |build| presence::everybody(scale, build, 1_000))),
+    ("presence-5000", |scale| on_each_build(scale, |build| presence::everybody(scale, build, 5_000))),
+    ("presence-watchers", |scale| on_each_build(scale, |build| presence::watchers(scale, build))),
     ("realtime-fan-out", realtime::fan_out),
     ("realtime-idle", realtime::idle),
-    ("connect", sockets::connects),
+    ("connect", |scale| on_each_build(scale, |build| sockets::connects(scale, build))),
     ("idle", sockets::idle),
     ("storm", sockets::storm),
-    ("reconnect", sockets::reconnect),
+    ("reconnect", |scale| on_each_build(scale, |build| sockets::reconnect(scale, build))),
     ("leak", leak::leak),
     ("cluster-fan-out", cluster::fan_out::fan_out),
     ("cluster-streams", cluster::streams::streams),

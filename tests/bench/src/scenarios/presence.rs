@@ -1,6 +1,7 @@
 //! A crowd on `agents:discovery`: how soon everybody knows everybody, and what that costs.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::{Measured, Scale, mib};
@@ -31,8 +32,8 @@ struct Crowd {
 }
 
 impl Crowd {
-    fn new(members: usize, watchers: usize) -> Self {
-        let mut node = Node::start(&[]);
+    fn new(build: &Path, members: usize, watchers: usize) -> Self {
+        let mut node = Node::start_build(build, &[]);
         let agents = node.agents(members);
         let streams = door::open(node.address(), 0..members, |number| Entry {
             mount: "/socket",
@@ -105,9 +106,9 @@ impl Crowd {
 }
 
 /// Everybody watches everybody; then some leave at once.
-pub fn everybody(scale: &Scale, members: usize) -> Vec<Measured> {
+pub fn everybody(scale: &Scale, build: &Path, members: usize) -> Vec<Measured> {
     let members = scale.of(members).max(members.min(400));
-    let mut crowd = Crowd::new(members, members);
+    let mut crowd = Crowd::new(build, members, members);
     let (server, own) = (crowd.node.process.cpu(), own_cpu());
     let (joining, informing) = crowd.gather();
     let (server, own) = (crowd.node.process.cpu() - server, own_cpu() - own);
@@ -159,9 +160,9 @@ pub fn everybody(scale: &Scale, members: usize) -> Vec<Measured> {
 }
 
 /// Many members of whom few watch.
-pub fn watchers(scale: &Scale) -> Vec<Measured> {
+pub fn watchers(scale: &Scale, build: &Path) -> Vec<Measured> {
     let members = scale.of(5_000).max(1_000);
-    let mut crowd = Crowd::new(members, CHECKED);
+    let mut crowd = Crowd::new(build, members, CHECKED);
     let (resident, server) = (crowd.node.process.resident(), crowd.node.process.cpu());
     let (joining, informing) = crowd.gather();
     let server = crowd.node.process.cpu() - server;
@@ -170,6 +171,7 @@ pub fn watchers(scale: &Scale) -> Vec<Measured> {
     let rate = members as f64 / joining.as_secs_f64();
     vec![Measured {
         name: format!("presence, {members} members of whom {CHECKED} watch"),
+        cpu_per_million: Some(server * 1e6 / crowd.told() as f64),
         note: format!(
             "{:.1} MiB grown, from all connected to all joined; {server:.2} s of CPU; all is known {} ms after the last \
              join ({rate:.0} joins a second)",

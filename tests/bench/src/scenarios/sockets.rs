@@ -1,5 +1,6 @@
 //! Sockets as such: opening them, having them, losing them all.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use muster_tests::raw;
@@ -8,7 +9,7 @@ use super::{Measured, Scale, mib};
 use crate::contender::Contender;
 use crate::door::{self, Entry};
 use crate::fleet::Fleet;
-use crate::node::{Agent, Node};
+use crate::node::{Agent, Node, own_binary};
 use crate::wire::FrameCounter;
 
 /// How long the node may take to notice what its clients did.
@@ -22,8 +23,8 @@ struct House {
 }
 
 impl House {
-    fn new() -> Self {
-        let mut node = Node::start(&[]);
+    fn new(build: &Path) -> Self {
+        let mut node = Node::start_build(build, &[]);
         let (client, provider) = (node.agent(), node.agent());
         let topic = format!("task_stream:{}", node.task(&client, &provider));
         Self { node, client, topic }
@@ -47,8 +48,8 @@ impl House {
 const CROWD: usize = 64;
 
 /// Sockets that connect and join, a crowd at a time.
-pub fn connects(scale: &Scale) -> Vec<Measured> {
-    let house = House::new();
+pub fn connects(scale: &Scale, build: &Path) -> Vec<Measured> {
+    let house = House::new(build);
     let count = scale.many.min(5_000);
     let (begun, server) = (Instant::now(), house.node.process.cpu());
     let mut sockets = Vec::new();
@@ -60,7 +61,8 @@ pub fn connects(scale: &Scale) -> Vec<Measured> {
     let cpu_ms = (house.node.process.cpu() - server) * 1_000.0 / sockets.len() as f64;
     let per_second = sockets.len() as f64 / begun.elapsed().as_secs_f64();
     let note = format!("{cpu_ms:.3} ms of CPU per socket; {per_second:.0} a second, {CROWD} at a time");
-    vec![Measured { name: format!("connect and join, {count} sockets"), note, ..Measured::default() }]
+    let name = format!("connect and join, {count} sockets");
+    vec![Measured { name, cpu_per_million: Some(cpu_ms * 1_000.0), note, ..Measured::default() }]
 }
 
 /// What a joined socket weighs right after it was active and once it is quiet, as the slope between a few and many.
@@ -107,7 +109,7 @@ fn weigh_idle(scale: &Scale, contender: &Contender) -> Measured {
 
 /// As many sockets as can be: opened, held, dropped, and opened again.
 pub fn storm(scale: &Scale) -> Vec<Measured> {
-    let house = House::new();
+    let house = House::new(&own_binary());
     let mut rounds = Vec::new();
     for _ in 0..2 {
         let begun = Instant::now();
@@ -130,8 +132,8 @@ pub fn storm(scale: &Scale) -> Vec<Measured> {
 }
 
 /// All clients lose their connections at once and come back at once.
-pub fn reconnect(scale: &Scale) -> Vec<Measured> {
-    let house = House::new();
+pub fn reconnect(scale: &Scale, build: &Path) -> Vec<Measured> {
+    let house = House::new(build);
     let count = scale.many.min(10_000);
     let sockets = house.open(0..count);
     std::thread::sleep(scale.pause);
@@ -153,5 +155,6 @@ pub fn reconnect(scale: &Scale) -> Vec<Measured> {
         after as f64 / before as f64,
         mib(before as f64)
     );
-    vec![Measured { name: format!("reconnect of {count} clients"), note, ..Measured::default() }]
+    let name = format!("reconnect of {count} clients");
+    vec![Measured { name, cpu_per_million: Some(cpu * 1e6 / count as f64), note, ..Measured::default() }]
 }

@@ -1,5 +1,6 @@
 //! Many streams with few readers each, and none at all.
 
+use std::path::Path;
 use std::time::Duration;
 
 use muster_tests::raw;
@@ -64,8 +65,8 @@ fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample 
 }
 
 /// One socket that asks and waits for the answer.
-pub fn ping(scale: &Scale) -> Vec<Measured> {
-    let mut node = Node::start(&[]);
+pub fn ping(scale: &Scale, build: &Path) -> Vec<Measured> {
+    let mut node = Node::start_build(build, &[]);
     let agent = node.agent();
     let mut fleet = Fleet::of(vec![door::join(node.address(), 0, &Entry::agent(&agent.key, ""))]);
     let (server, own) = (node.process.cpu(), own_cpu());

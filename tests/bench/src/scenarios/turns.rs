@@ -1,8 +1,10 @@
 //! Measures a server and its baseline in turns, so that whatever else the machine does meets both.
 
+use std::path::Path;
 use std::time::Duration;
 
 use super::{Measured, Sample, Scale, measure};
+use crate::contender::Contender;
 use crate::process::{Process, own_cpu};
 
 /// Turns of each load; the median counts.
@@ -48,6 +50,38 @@ pub fn in_turns(
     let [ours, base] = pairs.swap_remove(TURNS / 2);
     let note = format!("{}; turns from {:.0} to {:.0} %", ours.note, least * 100.0, most * 100.0);
     [Measured { of_floor, cpu_of_floor: Some(cpu_of_floor), note, ..ours }, base]
+}
+
+/// Runs a load, which starts its own node, on this build and on those of `--against`, in turns. Gives each build's turn
+/// with the median CPU in its first row; that of another build also says what this one takes of it.
+pub fn on_each_build(scale: &Scale, run: impl Fn(&Path) -> Vec<Measured>) -> Vec<Measured> {
+    let builds = scale.contenders.iter().filter_map(|contender| Some((contender, contender.binary()?)));
+    let mut builds: Vec<_> = builds.map(|(contender, binary)| (contender, binary, Vec::new())).collect();
+    if let [(_, own, _)] = builds.as_slice() {
+        return run(own);
+    }
+    for _ in 0..TURNS {
+        builds.iter_mut().for_each(|(_, binary, turns)| turns.push(run(binary)));
+        // Whoever always came second would meet what the first left in the kernel.
+        builds.reverse();
+    }
+    builds.sort_by_key(|(contender, ..)| !matches!(contender, Contender::Own));
+    let cpu = |rows: &Vec<Measured>| rows[0].cpu_per_million.unwrap();
+    let own: Vec<f64> = builds[0].2.iter().map(cpu).collect();
+    let rows = builds.into_iter().flat_map(|(contender, _, mut turns)| {
+        let mut ratios: Vec<f64> = own.iter().zip(&turns).map(|(own, rows)| own / cpu(rows)).collect();
+        ratios.sort_by(f64::total_cmp);
+        turns.sort_by(|a, b| cpu(a).total_cmp(&cpu(b)));
+        let mut rows = turns.swap_remove(TURNS / 2);
+        if !matches!(contender, Contender::Own) {
+            let [least, middle, most] = [0, TURNS / 2, TURNS - 1].map(|at| ratios[at]);
+            let ratio =
+                format!("this build takes {middle:.2} of its CPU, turns from {least:.2} to {most:.2}");
+            rows[0].note = [ratio.as_str(), &rows[0].note].join("; ").trim_end_matches("; ").to_owned();
+        }
+        rows.into_iter().map(|row| Measured { name: contender.row(&row.name), ..row })
+    });
+    rows.collect()
 }
 
 pub fn median(values: impl Iterator<Item = f64>) -> f64 {
