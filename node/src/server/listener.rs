@@ -8,7 +8,7 @@
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,32 +72,32 @@ pub async fn serve(
         let open = Arc::new(OpenConnection::new(app.clone(), counted));
         let cut = Arc::new(ConnectionAbort::new(app.core.metrics.readers_stalled.clone()));
         let peer = Peer { address: from, place, open, cut, small_bodies: SmallBodies::default() };
-        connections.spawn(connection(front.clone(), stream, tls.clone(), peer, stop.clone()));
+        let (front, stop) = (front.clone(), stop.clone());
+        // Two kinds of task: the state of TLS and HTTP/2 is several times that of plain HTTP/1.1, and a task's state is
+        // copied on its way to the runtime.
+        match &tls {
+            None => connections.spawn(http1(front, stream, peer, stop)),
+            Some(acceptor) => connections.spawn(over_tls(front, stream, acceptor.clone(), peer, stop)),
+        };
     }
 }
 
-async fn connection(
+async fn over_tls(
     front: Arc<Front>,
     stream: TcpStream,
-    tls: Option<TlsAcceptor>,
+    acceptor: TlsAcceptor,
     peer: Peer,
     stop: CancellationToken,
 ) {
-    match tls {
-        None => http1(front, stream, peer, stop).await,
-        Some(acceptor) => {
-            let app = front.app.clone();
-            let timeout = Duration::from_millis(app.config.limits.handshake_timeout_ms);
-            if let Ok(Ok(stream)) = tokio::time::timeout(timeout, acceptor.accept(stream)).await {
-                if stream.get_ref().1.alpn_protocol() == Some(tls::HTTP2) {
-                    http2(front, stream, peer, stop).await;
-                } else {
-                    http1(front, stream, peer, stop).await;
-                }
-            } else {
-                app.metrics.connections_refused.get_or_create(&[("reason", "tls")]).inc();
-            }
-        }
+    let timeout = Duration::from_millis(front.app.config.limits.handshake_timeout_ms);
+    let Ok(Ok(stream)) = Box::pin(tokio::time::timeout(timeout, acceptor.accept(stream))).await else {
+        front.app.metrics.connections_refused.get_or_create(&[("reason", "tls")]).inc();
+        return;
+    };
+    if stream.get_ref().1.alpn_protocol() == Some(tls::HTTP2) {
+        Box::pin(http2(front, stream, peer, stop)).await;
+    } else {
+        Box::pin(http1(front, stream, peer, stop)).await;
     }
 }
 
@@ -149,7 +149,7 @@ pub(super) async fn over_http1<S, F, E>(
         let answered = answer(request);
         async move { answered.await.map(|response| response.map(|body| Held { body, in_work })) }
     });
-    let connection = builder.serve_connection(stream, service).with_upgrades();
+    let connection = pin!(builder.serve_connection(stream, service).with_upgrades());
     drive_connection(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout).await;
 }
 
@@ -179,7 +179,7 @@ where
             Ok::<Response<Held>, Infallible>(response)
         }
     });
-    let connection = builder.serve_connection(stream, service);
+    let connection = pin!(builder.serve_connection(stream, service));
     drive_connection(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout).await;
 }
 
@@ -189,13 +189,12 @@ const CLOSING: Duration = Duration::from_secs(10);
 /// Runs a connection until it closes, times out or is aborted. Connection errors are ignored: they come from the peer,
 /// and failed requests have already been answered.
 async fn drive_connection<C: Future>(
-    connection: C,
+    mut connection: Pin<&mut C>,
     close: impl Fn(Pin<&mut C>),
     cut: Arc<ConnectionAbort>,
     stop: CancellationToken,
     read_timeout: ReadTimeout,
 ) {
-    tokio::pin!(connection);
     let is_idle = tokio::select! {
         // Poll I/O first, because the read timeout depends on its activity.
         biased;
