@@ -46,8 +46,9 @@ pub struct Metrics {
     pub webhook_attempts: Family<Label, Counter>,
     pub overloaded: Counter,
     pub wakeups: Wakeups,
-    /// The series of [`Self::messages_received`] that every chunk counts in, looked up once.
+    /// The series of [`Self::messages_received`] that every chunk and every heartbeat count in, looked up once.
     pub pushes_received: Counter,
+    pub heartbeats_received: Counter,
 }
 
 /// Who wakes whom. On the path of a chunk, a wake-up costs more than the work that it leads to.
@@ -77,6 +78,7 @@ impl Wakeups {
 impl Metrics {
     pub fn register(registry: &mut Registry) -> Self {
         let messages_received = Family::<Label, Counter>::default();
+        let heartbeats_received = messages_received.get_or_create(&[("kind", "heartbeat")]).clone();
         let pushes_received = messages_received.get_or_create(&[("kind", "push")]).clone();
         let metrics = Self {
             sockets: Gauge::default(),
@@ -114,6 +116,7 @@ impl Metrics {
             overloaded: Counter::default(),
             wakeups: Wakeups::register(registry),
             pushes_received,
+            heartbeats_received,
         };
         metrics.register_sockets(registry);
         metrics.register_presence(registry);

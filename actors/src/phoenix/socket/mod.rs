@@ -155,7 +155,7 @@ impl Socket {
         self.life.acted();
         match self.decide(message) {
             Action::Heartbeat => {
-                self.count("heartbeat");
+                self.core.metrics.heartbeats_received.inc();
                 let refs = (&Ref::NULL, &message.reference);
                 self.reply(refs, message.topic.as_deref(), Status::Ok, &Json::empty_object());
             }

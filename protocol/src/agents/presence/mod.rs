@@ -147,6 +147,8 @@ pub struct TopicPresence {
     /// For each key changed since the last flush, its metas at that flush.
     told: BTreeMap<SmolStr, Vec<Arc<Meta>>>,
     snapshot: Option<Json>,
+    /// Size of the last snapshot. The next is about as large, and would be copied each time its buffer grew.
+    snapshot_bytes: usize,
 }
 
 impl TopicPresence {
@@ -239,7 +241,8 @@ impl TopicPresence {
         if let Some(snapshot) = &self.snapshot {
             return snapshot.clone();
         }
-        let snapshot = self.snapshot_of(|_, _| true);
+        let snapshot = self.encode(self.snapshot_bytes + self.snapshot_bytes / 8, |_, _| true);
+        self.snapshot_bytes = snapshot.as_bytes().len();
         self.snapshot = Some(snapshot.clone());
         snapshot
     }
@@ -247,7 +250,11 @@ impl TopicPresence {
     /// Like [`Self::snapshot`], filtered by `sees` and not cached.
     #[must_use]
     pub fn snapshot_of(&self, sees: impl Fn(&str, &Meta) -> bool) -> Json {
-        let mut out = Vec::with_capacity(64);
+        self.encode(0, sees)
+    }
+
+    fn encode(&self, expected_bytes: usize, sees: impl Fn(&str, &Meta) -> bool) -> Json {
+        let mut out = Vec::with_capacity(expected_bytes.max(64));
         write_entries(&mut out, self.entries.iter().map(|(key, metas)| (key, metas.as_slice())), &sees);
         Json::from_trusted_bytes(out.into())
     }
