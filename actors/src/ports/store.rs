@@ -63,7 +63,7 @@ pub use self::teams::TeamStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookStore, Whose};
 pub use self::work::{LaneCount, Round, RoundResult, Taker, WorkGroup, WorkStore};
 
-/// Why a transaction failed. Nothing was changed.
+/// Why a transaction failed. Nothing was changed, unless the database became unreachable during the commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     #[error("not found")]

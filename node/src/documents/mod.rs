@@ -158,9 +158,10 @@ pub fn errors_json() -> String {
 pub fn errors_markdown() -> String {
     let mut out = String::from(
         "# Errors\n\nWritten from the code's own table by `muster docs`; a test compares them.\n\n\
-         A refused channel event answers `{\"status\": \"error\", \"response\": {\"reason\": …}}` and changes nothing. A \
+         A refused channel event answers `{\"status\": \"error\", \"response\": {\"reason\": …}}`. A \
          refused request answers the HTTP status with `errors: [{code, message, field, details}]`, where `details.reason` \
-         is the same reason. What is retryable can succeed later without a change.\n\n\
+         is the same reason. What is retryable can succeed later without a change. After a 5xx, on a channel too, the \
+         first try may have taken effect: see [retrying requests](connect.md#retrying-requests).\n\n\
          | reason | REST code | HTTP | retryable | meaning |\n| --- | --- | --- | --- | --- |\n",
     );
     for code in ErrorCode::ALL {

@@ -114,7 +114,7 @@ error_codes! {
     Overloaded = "overloaded", "OVERLOADED", 503, true, "The node is at capacity; retry later.";
     Starting = "starting", "STARTING", 503, true, "The node is starting: it opens its store, and migrates it after an update; then it takes work.";
     Draining = "draining", "DRAINING", 503, true, "The node is shutting down; another one takes over.";
-    StoreUnavailable = "store_unavailable", "STORE_UNAVAILABLE", 503, true, "The store cannot be written now; nothing was changed.";
+    StoreUnavailable = "store_unavailable", "STORE_UNAVAILABLE", 503, true, "The store cannot be reached or written now. A write that was under way when it failed may have taken effect.";
     OwnerUnreachable = "owner_unreachable", "OWNER_UNREACHABLE", 503, true, "The node that holds this stream cannot be reached now; send it again under the same idempotency key.";
     Internal = "internal_error", "INTERNAL_ERROR", 500, true, "Internal server error.";
 }

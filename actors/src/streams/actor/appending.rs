@@ -1,4 +1,5 @@
-//! On the owner: assigns each new chunk its seq and sends it to the store. A duplicate keeps its original seq.
+//! On the owner: appends each new chunk to the log, which gives it its seq, and sends it to the store. A duplicate keeps
+//! its original seq.
 
 use std::collections::HashMap;
 
