@@ -66,6 +66,31 @@ describe("/v1 on a cluster", () => {
     assert.equal((await newcomer.next("message")).data, "welcome");
   });
 
+  test("a cancelled subscription sends no member list ahead of the next one's answer", async () => {
+    const fickle = new Peer(`${world.one.ws}/v1?token=${app.token("fickle")}`, { autoPong: false });
+    open.push(fickle);
+    await fickle.next("welcome");
+    // Opening a channel and answering both wait for every node, so a paused one holds the subscriptions up.
+    world.three.pause();
+    try {
+      fickle.write({ type: "subscribe", channel: "again", requestId: "first" });
+      await fickle.ask({ type: "unsubscribe", channel: "again" });
+    } finally {
+      world.three.resume();
+    }
+    await fickle.next(({ requestId }) => requestId === "first");
+    world.three.pause();
+    try {
+      fickle.write({ type: "subscribe", channel: "again", requestId: "second" });
+      // Longer than the node waits for the pong that the first would have asked for.
+      await sleep(700);
+    } finally {
+      world.three.resume();
+    }
+    assert.equal((await fickle.next(() => true)).requestId, "second");
+    await fickle.next("presence");
+  });
+
   test("a peer is found on any node, and disconnected from all", async () => {
     const [here, there, asks] = [await peer(world.one, "device"), await peer(world.two, "device"), await peer(world.three, "asks")];
     for (let n = 0; n < 20; n += 1) asks.write({ type: "send", to: "device", data: n });

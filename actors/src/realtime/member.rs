@@ -199,7 +199,7 @@ impl Member {
                 return Outcome::Full;
             }
         }
-        self.sink.close(CloseCode::Overloaded, "too slow");
+        self.peer.close(CloseCode::Overloaded, "too slow");
         Outcome::Gone
     }
 }

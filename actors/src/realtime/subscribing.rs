@@ -338,11 +338,11 @@ impl Peer {
             id = u64::from_be_bytes(self.realtime.context.environment.random());
             member = member.also(id, name.clone(), wishes.group.is_some());
         }
-        let standing = {
+        let (standing, has_entered) = {
             let mut channels = self.channels.lock();
             let wanted = channels.wanted(name, turn);
-            let member = wanted.is_some().then_some(member);
-            let standing = room.enter(realtime, member, span, wishes.from);
+            let has_entered = wanted.is_some();
+            let standing = room.enter(realtime, has_entered.then_some(member), span, wishes.from);
             if let Some(subscribed) = wanted {
                 let shares = wishes.group.as_ref().map(|group| {
                     let by_turns = || Share::ByTurns { _tracked: self.share(&room, id, group) };
@@ -350,10 +350,14 @@ impl Peer {
                 });
                 subscribed.kept = Kept::Room(InRoom { room: room.clone(), id, shares });
             }
-            standing
+            (standing, has_entered)
         };
         realtime.settled().await;
         self.acknowledge_standing(request, standing);
+        if !has_entered {
+            // A later subscription may have this id by now, and its member list need not be complete yet.
+            return;
+        }
         self.until_read().await;
         room.tell_all(id);
         drop(due);

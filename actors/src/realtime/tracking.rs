@@ -1,8 +1,8 @@
 //! Tracks a room's members in presence, once anybody could see them there.
 //!
 //! In a cluster that is at once: a subscriber on any node may ask for the member list. A lone node knows from its rooms
-//! who is in a channel, and tracks nobody until a member with the `presence` action enters. The audience of a broadcast
-//! is spared the memory of an entry each, and the wait for a presence flush when it subscribes.
+//! who is in a channel, and tracks nobody until a member with the `presence` action enters. That spares the
+//! audience of a broadcast the memory of an entry each.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Weak};
