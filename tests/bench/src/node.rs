@@ -175,8 +175,8 @@ impl Node {
         tasks.iter().map(|task| task["id"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Makes an app of the realtime channels whose connections send as much as they like; gives a publishable key of it.
-    pub fn app_key(&self, actions: &[&str]) -> String {
+    /// Makes an app of the realtime channels whose connections send as much as they like; gives publishable keys with these actions.
+    pub fn app_keys<const N: usize>(&self, actions: [&[&str]; N]) -> [String; N] {
         let post = |client: &Client, path: &str, body: Value| {
             self.runtime.block_on(client.send(Method::POST, path, Some(&body))).unwrap()
         };
@@ -186,8 +186,10 @@ impl Node {
         let owner = self.operator.with_token(token["token"].as_str().unwrap());
         let limits = json!({ "messages_per_second": 100_000_000 });
         let app = id(&post(&owner, "/api/v1/apps", json!({ "name": "Load", "limits": limits })));
-        let key = json!({ "type": "publishable", "actions": actions });
-        id(&post(&owner, &format!("/api/v1/apps/{app}/keys"), key))
+        actions.map(|actions| {
+            let key = json!({ "type": "publishable", "actions": actions });
+            id(&post(&owner, &format!("/api/v1/apps/{app}/keys"), key))
+        })
     }
 
     /// Posts all of them, [`POSTS_AT_ONCE`] at a time; the answers in the same order.

@@ -20,7 +20,7 @@ const READERS: usize = 1_000;
 /// What is published to a channel, and chunks of a stream as large, to as many; in turns.
 pub fn fan_out(scale: &Scale) -> Vec<Measured> {
     let node = Node::start(&["stream.ack=memory"]);
-    let key = node.app_key(&["subscribe", "publish"]);
+    let [key] = node.app_keys([&["subscribe", "publish"]]);
     let mut channel = Fleet::of(door::subscribe(node.address(), 0..READERS + 1, &key, |_| "room".into()));
     channel.settle(Duration::from_millis(300));
     let mut server = Server::Muster(Box::new(node));
@@ -72,9 +72,18 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
     let many = scale.many.min(10_000);
     let subscribe = |actions: &'static [&'static str], channel: fn(usize) -> String| {
         move |node: &mut Node| -> Opened {
-            let key = node.app_key(actions);
+            let [key] = node.app_keys([actions]);
             Box::new(move |to, range| door::subscribe(to, range, &key, channel))
         }
+    };
+    // A visitor that sees the others makes the node track them all in presence, as a cluster always does.
+    let visited = |node: &mut Node| -> Opened {
+        let [key, visitor] = node.app_keys([&["subscribe", "publish"], &["subscribe", "presence"]]);
+        Box::new(move |to, range| {
+            let audience = door::subscribe(to, range, &key, |_| "room".into());
+            drop(door::subscribe(to, 0..1, &visitor, |_| "room".into()));
+            audience
+        })
     };
     // Readers of one stream, as quiet as can be; and agents, each on its own topic.
     let read = |node: &mut Node| -> Opened {
@@ -94,12 +103,14 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
         Measured { name: name.into(), note, ..Measured::default() }
     };
     let shared = weigh(scale, many, subscribe(&["subscribe", "publish"], |_| "room".into()));
+    let tracked = weigh(scale, many, visited);
     let shared_phoenix = weigh(scale, many, read);
     let own = subscribe(&["subscribe", "publish", "presence"], |number| format!("user-{number}/inbox"));
     let own = weigh(scale, many, own);
     let own_phoenix = weigh(scale, many, join);
     vec![
         row("idle subscribers of one channel at /v1", shared, shared_phoenix),
+        row("the same, tracked in presence", tracked, shared_phoenix),
         row("idle subscribers of a channel each", own, own_phoenix),
     ]
 }
