@@ -8,7 +8,17 @@ import { sleep } from "../../clients/lib/server.mjs";
 const { agent, nodes, name } = JSON.parse(process.env.WORKER);
 const claims = new Set();
 let line;
-const note = (what) => writeSync(1, `${JSON.stringify({ ...what, at: Date.now() })}\n`);
+function note(what) {
+  for (;;) {
+    try {
+      return writeSync(1, `${JSON.stringify({ ...what, at: Date.now() })}\n`);
+    } catch (error) {
+      // The pipe is full while a busy test reads nothing. A worker that died of it would be a fault nobody recorded.
+      if (error.code !== "EAGAIN") throw error;
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 5);
+    }
+  }
+}
 
 /** Whether it was taken. */
 async function say(event, claim, more) {
