@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
+use muster_protocol::base::ids::AppId;
 use parking_lot::Mutex;
 
 use super::peer::Peer;
-use super::{is_peer_topic, peer_topic};
 use crate::pubsub::Subscription;
 
-/// Connections by the hash of their peer's topic and their id. The topic itself, as a key, would weigh a tenth of an
-/// idle connection.
+/// Connections by the hash of their app and peer, and their id. The names themselves, as a key, would weigh a tenth of
+/// an idle connection.
 #[derive(Default)]
 pub(super) struct Directory {
     hasher: RandomState,
@@ -26,7 +26,7 @@ struct Entry {
 
 impl Directory {
     fn key(&self, peer: &Peer) -> (u64, u64) {
-        (self.hasher.hash_one(peer_topic(peer.app(), &peer.grant.peer).as_str()), peer.id)
+        (self.hasher.hash_one((peer.app(), peer.grant.peer.as_str())), peer.id)
     }
 
     pub fn add(&self, peer: &Arc<Peer>) {
@@ -49,13 +49,15 @@ impl Directory {
         drop(entry);
     }
 
-    /// The open connections of the peer with this topic.
-    pub fn find(&self, topic: &str) -> Vec<Arc<Peer>> {
-        let hash = self.hasher.hash_one(topic);
+    /// The open connections of a peer.
+    pub fn find(&self, app: AppId, name: &str) -> Vec<Arc<Peer>> {
+        let hash = self.hasher.hash_one((app, name));
         let entries = self.entries.lock();
         let peers = entries.range((hash, 0)..=(hash, u64::MAX)).map(|(_, entry)| &entry.peer);
-        let peers = peers.filter(|peer| is_peer_topic(topic, peer.app(), &peer.grant.peer));
-        peers.filter(|peer| peer.is_there()).cloned().collect()
+        peers
+            .filter(|peer| peer.app() == app && peer.grant.peer == name && peer.is_there())
+            .cloned()
+            .collect()
     }
 
     pub fn all(&self) -> Vec<Arc<Peer>> {

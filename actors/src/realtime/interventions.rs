@@ -218,10 +218,9 @@ impl Realtime {
 
     /// Writes a frame to every connection of a peer, on all nodes.
     fn tell_peer(&self, app: AppId, peer: &str, frame: &Json) {
-        let topic = peer_topic(app, peer);
         let text = encoder::text(frame.as_bytes());
-        self.directory.find(&topic).iter().for_each(|peer| peer.tell(&text));
-        self.context.pubsub.publish_elsewhere(&topic, FRAME, frame);
+        self.directory.find(app, peer).iter().for_each(|peer| peer.tell(&text));
+        self.context.pubsub.publish_elsewhere(&peer_topic(app, peer), FRAME, frame);
     }
 }
 

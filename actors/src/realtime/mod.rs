@@ -104,14 +104,16 @@ fn channel_topic(app: AppId, channel: &str) -> SmolStr {
     smol_str::format_smolstr!("v1-long:{app}/{hash}")
 }
 
+const PEER_PREFIX: &str = "v1-peer:";
+
 fn peer_topic(app: AppId, peer: &str) -> SmolStr {
-    smol_str::format_smolstr!("v1-peer:{app}/{peer}")
+    smol_str::format_smolstr!("{PEER_PREFIX}{app}/{peer}")
 }
 
-/// Whether `topic` is this peer's, without allocating.
-fn is_peer_topic(topic: &str, app: AppId, peer: &str) -> bool {
-    let parts = topic.strip_prefix("v1-peer:").and_then(|rest| rest.split_once('/'));
-    parts.is_some_and(|(of, name)| name == peer && of.parse().is_ok_and(|of: AppId| of == app))
+/// The inverse of [`peer_topic`], by which another node names a peer.
+fn peer_of_topic(topic: &str) -> Option<(AppId, &str)> {
+    let (app, peer) = topic.strip_prefix(PEER_PREFIX)?.split_once('/')?;
+    Some((app.parse().ok()?, peer))
 }
 
 /// The topic for an app's pattern subscribers.
@@ -219,10 +221,9 @@ impl Realtime {
     /// connected.
     pub fn send(&self, app: AppId, to: &str, outgoing: PeerMessage<'_>, request: Option<&str>) -> bool {
         let PeerMessage { by, from, metadata, data } = outgoing;
-        let topic = peer_topic(app, to);
         let said = say(by, from, metadata, data, None);
         let message = request.map_or(said.clone(), |request| with_request(&said, request));
-        let here = self.directory.find(&topic);
+        let here = self.directory.find(app, to);
         let Some(said) = Said::read(&message) else { return false };
         if !here.is_empty() {
             let mut frame = Vec::with_capacity(message.as_bytes().len());
@@ -230,12 +231,12 @@ impl Realtime {
             let frame = encoder::text(&frame);
             here.iter().for_each(|peer| peer.tell(&frame));
         }
-        self.context.pubsub.publish_elsewhere(&topic, DIRECT, &message) > 0 || !here.is_empty()
+        self.context.pubsub.publish_elsewhere(&peer_topic(app, to), DIRECT, &message) > 0 || !here.is_empty()
     }
 
     /// Closes a peer's connections on this node and returns their number.
-    fn remove_here(&self, topic: &str) -> usize {
-        let here = self.directory.find(topic);
+    fn remove_here(&self, app: AppId, peer: &str) -> usize {
+        let here = self.directory.find(app, peer);
         here.iter().for_each(|peer| peer.remove());
         here.len()
     }

@@ -167,7 +167,9 @@ impl Realtime {
         };
         match what {
             NodeRequest::Told => self.presence.when_told(Box::new(move || answer(0))),
-            NodeRequest::Remove(topic) => answer(self.remove_here(&topic)),
+            NodeRequest::Remove(topic) => {
+                answer(super::peer_of_topic(&topic).map_or(0, |(app, peer)| self.remove_here(app, peer)));
+            }
             NodeRequest::Asked(app) => {
                 self.note_questions(app);
                 answer(0);
@@ -228,7 +230,6 @@ impl Realtime {
 
     /// Closes a peer's connections on all nodes and returns their number.
     pub async fn remove(&self, app: AppId, peer: &str) -> usize {
-        let topic = super::peer_topic(app, peer);
-        self.remove_here(&topic) + self.ask(NodeRequest::Remove(topic)).await
+        self.remove_here(app, peer) + self.ask(NodeRequest::Remove(super::peer_topic(app, peer))).await
     }
 }
