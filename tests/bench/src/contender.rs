@@ -44,17 +44,13 @@ impl Contender {
     }
 
     pub fn start(&self, settings: &[&str]) -> Server {
-        let binary = match self {
-            Self::Own => own_binary(),
-            Self::Build(binary) => binary.clone(),
-            Self::Peer(line) => {
-                let address = free_address();
-                let mut command = Command::new("sh");
-                command.args(["-c", line]).env("PORT", address.port().to_string()).stdout(Stdio::null());
-                return Server::Peer { process: Process::spawn(&mut command, address).listening(), made: 0 };
-            }
+        let Self::Peer(line) = self else {
+            return Server::Muster(Box::new(Node::start_build(&self.binary().unwrap(), settings)));
         };
-        Server::Muster(Box::new(Node::start_build(&binary, settings)))
+        let address = free_address();
+        let mut command = Command::new("sh");
+        command.args(["-c", line]).env("PORT", address.port().to_string()).stdout(Stdio::null());
+        Server::Peer { process: Process::spawn(&mut command, address).listening(), made: 0 }
     }
 }
 

@@ -131,6 +131,12 @@ pub struct Latencies(Vec<u64>);
 const STEP_US: u128 = 10;
 const STEPS: usize = 100_000;
 
+impl Default for Latencies {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Latencies {
     /// None yet.
     pub fn new() -> Self {

@@ -43,7 +43,7 @@ pub struct Agent {
 impl Node {
     /// Starts one with settings.
     pub fn start(settings: &[&str]) -> Self {
-        Self::launch(settings, &[]).wait_until_ready()
+        Self::start_build(&own_binary(), settings)
     }
 
     /// The same, for any build of Muster.

@@ -109,8 +109,10 @@ pub fn cpu_of(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
     let ticks = |at: usize| fields[at].parse::<f64>().unwrap();
-    // User and system time, in hundredths of a second.
-    (ticks(11) + ticks(12)) / 100.0
+    let nanos = |schedstat: &String| schedstat.split_whitespace().next()?.parse::<f64>().ok();
+    let of_live_threads: f64 = of_threads(pid, "schedstat").iter().filter_map(nanos).sum();
+    // Both fall short: user and system time are rounded down to 10 ms, and the exact sum lacks threads that have ended.
+    ((ticks(11) + ticks(12)) / 100.0).max(of_live_threads / 1e9)
 }
 
 /// A process and its descendants: a peer may be a shell's child, or have workers.

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use muster_tests::raw;
 
-use self::turns::on_each_build;
+use self::turns::{on_each_build, side_by_side};
 use crate::contender::{Contender, Server};
 use crate::fleet::{Fleet, Latencies};
 use crate::wire::Counts;
@@ -98,7 +98,8 @@ pub const ALL: &[Scenario] = &[
     // As many as a generator with both fleets, and a limit of 20,000 descriptors, can hold.
     ("fan-out-9000", |scale| fan_out::fan_out(scale, 9_000.min(scale.many / 2))),
     ("streams", streams::streams),
-    ("ping", |scale| on_each_build(scale, |build| streams::ping(scale, build))),
+    ("ping", |scale| side_by_side(scale, |build| streams::ping(scale, build, 1))),
+    ("ping-1000", |scale| side_by_side(scale, |build| streams::ping(scale, build, 1_000))),
     ("rest-chunk", rest::rest),
     ("rest-lines", rest::lines),
     ("messages", messages::messages),
@@ -108,7 +109,7 @@ pub const ALL: &[Scenario] = &[
     ("presence-watchers", |scale| on_each_build(scale, |build| presence::watchers(scale, build))),
     ("realtime-fan-out", realtime::fan_out),
     ("realtime-idle", realtime::idle),
-    ("connect", |scale| on_each_build(scale, |build| sockets::connects(scale, build))),
+    ("connect", |scale| side_by_side(scale, |build| sockets::connects(scale, build))),
     ("idle", sockets::idle),
     ("storm", sockets::storm),
     ("reconnect", |scale| on_each_build(scale, |build| sockets::reconnect(scale, build))),
@@ -126,10 +127,19 @@ pub const ALL: &[Scenario] = &[
 const CONTENT: &str = "forty characters of somebody's output...";
 
 /// What one run of a load delivered.
+#[derive(Default)]
 struct Sample {
     deliveries: u64,
     took: Duration,
     latencies: Latencies,
+}
+
+impl Sample {
+    fn add(&mut self, other: &Self) {
+        self.deliveries += other.deliveries;
+        self.took += other.took;
+        self.latencies.add(&other.latencies);
+    }
 }
 
 /// Drives a load: `publish` sends one message that `each` readers get; `window` of them are under way at once.
@@ -176,7 +186,8 @@ fn drive_noting<C: Counts>(
             sent_at.pop_front();
         }
         whole = now_whole;
-        assert!(begun.elapsed() < time * 10, "deliveries are missing: {whole} of {sent}");
+        let patience = (time * 10).max(Duration::from_secs(3));
+        assert!(begun.elapsed() < patience, "deliveries are missing: {whole} of {sent}");
     }
     Sample { deliveries: fleet.frames - first, took: begun.elapsed(), latencies }
 }

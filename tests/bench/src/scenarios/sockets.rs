@@ -47,22 +47,28 @@ impl House {
 /// Sockets that connect at a time.
 const CROWD: usize = 64;
 
-/// Sockets that connect and join, a crowd at a time.
-pub fn connects(scale: &Scale, build: &Path) -> Vec<Measured> {
+/// Sockets that connect and join, a crowd a slice.
+pub fn connects(scale: &Scale, build: &Path) -> impl FnMut() -> Option<Vec<Measured>> + use<> {
     let house = House::new(build);
-    let count = scale.many.min(5_000);
-    let (begun, server) = (Instant::now(), house.node.process.cpu());
-    let mut sockets = Vec::new();
-    while sockets.len() < count {
+    // The generator holds the sockets of all builds at once.
+    let count = (scale.many / scale.contenders.len()).min(5_000);
+    let (mut sockets, mut took, mut server) = (Vec::new(), Duration::ZERO, None);
+    move || {
+        let (server, begun) = (*server.get_or_insert_with(|| house.node.process.cpu()), Instant::now());
         let crowd = sockets.len()..count.min(sockets.len() + CROWD);
-        let entry = |_| Entry::agent(&house.client.key, &house.topic);
-        sockets.extend(door::open(house.node.address(), crowd, entry));
+        sockets.extend(door::open(house.node.address(), crowd, |_| {
+            Entry::agent(&house.client.key, &house.topic)
+        }));
+        took += begun.elapsed();
+        if sockets.len() < count {
+            return None;
+        }
+        let cpu_ms = (house.node.process.cpu() - server) * 1_000.0 / count as f64;
+        let per_second = count as f64 / took.as_secs_f64();
+        let note = format!("{cpu_ms:.3} ms of CPU per socket; {per_second:.0} a second, {CROWD} at a time");
+        let name = format!("connect and join, {count} sockets");
+        Some(vec![Measured { name, cpu_per_million: Some(cpu_ms * 1_000.0), note, ..Measured::default() }])
     }
-    let cpu_ms = (house.node.process.cpu() - server) * 1_000.0 / sockets.len() as f64;
-    let per_second = sockets.len() as f64 / begun.elapsed().as_secs_f64();
-    let note = format!("{cpu_ms:.3} ms of CPU per socket; {per_second:.0} a second, {CROWD} at a time");
-    let name = format!("connect and join, {count} sockets");
-    vec![Measured { name, cpu_per_million: Some(cpu_ms * 1_000.0), note, ..Measured::default() }]
 }
 
 /// What a joined socket weighs right after it was active and once it is quiet, as the slope between a few and many.

@@ -64,13 +64,27 @@ fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample 
     }
 }
 
-/// One socket that asks and waits for the answer.
-pub fn ping(scale: &Scale, build: &Path) -> Vec<Measured> {
+/// Slices of a turn of heartbeats.
+const SLICES: u32 = 60;
+
+/// Sockets that take turns to ask and wait for the answer, so that each heartbeat wakes the node.
+pub fn ping(scale: &Scale, build: &Path, count: usize) -> impl FnMut() -> Option<Vec<Measured>> + use<> {
     let mut node = Node::start_build(build, &[]);
     let agent = node.agent();
-    let mut fleet = Fleet::of(vec![door::join(node.address(), 0, &Entry::agent(&agent.key, ""))]);
-    let (server, own) = (node.process.cpu(), own_cpu());
+    let mut fleet = Fleet::of(door::open(node.address(), 0..count, |_| Entry::agent(&agent.key, "")));
     let beat = raw::text(r#"[null,"1","phoenix","heartbeat",{}]"#);
-    let sample = drive(&mut fleet, 1, 1, scale.time, |fleet, _| fleet.send(0, &beat));
-    vec![measure("heartbeat and answer".into(), sample, node.process.cpu() - server, own_cpu() - own)]
+    let (mut all, mut server, mut own) = (Sample::default(), 0.0, 0.0);
+    let (time, mut left) = (scale.time / SLICES, SLICES);
+    move || {
+        let before = (node.process.cpu(), own_cpu());
+        let send =
+            |fleet: &mut Fleet, n| fleet.send(usize::try_from(all.deliveries + n).unwrap() % count, &beat);
+        let sample = drive(&mut fleet, 1, 1, time, send);
+        own += own_cpu() - before.1;
+        server += node.process.cpu() - before.0;
+        all.add(&sample);
+        left -= 1;
+        let name = || format!("heartbeat and answer, one of {count} at a time");
+        (left == 0).then(|| vec![measure(name(), std::mem::take(&mut all), server, own)])
+    }
 }

@@ -1,5 +1,6 @@
 //! Measures a server and its baseline in turns, so that whatever else the machine does meets both.
 
+use std::collections::VecDeque;
 use std::path::Path;
 use std::time::Duration;
 
@@ -55,17 +56,35 @@ pub fn in_turns(
 /// Runs a load, which starts its own node, on this build and on those of `--against`, in turns. Gives each build's turn
 /// with the median CPU in its first row; that of another build also says what this one takes of it.
 pub fn on_each_build(scale: &Scale, run: impl Fn(&Path) -> Vec<Measured>) -> Vec<Measured> {
+    side_by_side(scale, |binary| {
+        let (binary, run) = (binary.to_owned(), &run);
+        move || Some(run(&binary))
+    })
+}
+
+/// The same, for a load that runs in slices and gives its rows with the last. Within a turn, the builds alternate slice
+/// by slice: a machine's speed changes within a second by more than builds differ.
+pub fn side_by_side<S>(scale: &Scale, start: impl Fn(&Path) -> S) -> Vec<Measured>
+where
+    S: FnMut() -> Option<Vec<Measured>>,
+{
     let builds = scale.contenders.iter().filter_map(|contender| Some((contender, contender.binary()?)));
     let mut builds: Vec<_> = builds.map(|(contender, binary)| (contender, binary, Vec::new())).collect();
-    if let [(_, own, _)] = builds.as_slice() {
-        return run(own);
-    }
-    for _ in 0..TURNS {
-        builds.iter_mut().for_each(|(_, binary, turns)| turns.push(run(binary)));
+    for turn in 0..if builds.len() == 1 { 1 } else { TURNS } {
+        let mut running: VecDeque<_> =
+            builds.iter_mut().map(|(_, binary, turns)| (start(binary), turns)).collect();
         // Whoever always came second would meet what the first left in the kernel.
-        builds.reverse();
+        running.rotate_left(turn % running.len());
+        while let Some((mut slice, turns)) = running.pop_front() {
+            match slice() {
+                Some(rows) => turns.push(rows),
+                None => running.push_back((slice, turns)),
+            }
+        }
     }
-    builds.sort_by_key(|(contender, ..)| !matches!(contender, Contender::Own));
+    if let [(_, _, turns)] = builds.as_mut_slice() {
+        return turns.remove(0);
+    }
     let cpu = |rows: &Vec<Measured>| rows[0].cpu_per_million.unwrap();
     let own: Vec<f64> = builds[0].2.iter().map(cpu).collect();
     let rows = builds.into_iter().flat_map(|(contender, _, mut turns)| {
