@@ -4,6 +4,8 @@
 //! Here a connection is an entry of a slab, and one round serves all that are ready. Writes need no loop: whoever has a
 //! frame sends it, and wakes the loop only for what the kernel did not take.
 
+mod readiness;
+
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::AsRawFd;
@@ -11,17 +13,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::Duration;
 
-use mio::unix::SourceFd;
-use mio::{Events, Interest, Token};
 use muster_actors::metric_definitions::Wakeups;
 use parking_lot::Mutex;
 use slab::Slab;
-use tokio::io::unix::AsyncFd;
 
-/// Connections that the kernel reports per round.
-const EVENTS_MAX: usize = 256;
+use self::readiness::{Change, Readiness};
 
 /// A connection, as its loop sees it.
 pub trait Driven: Send {
@@ -72,13 +69,8 @@ impl Loops {
     pub fn start(count: usize, wakeups: &Wakeups) -> io::Result<Self> {
         let start = |_| {
             let inbox = Arc::<Inbox>::default();
-            #[allow(
-                deprecated,
-                reason = "for types that can close their descriptor early, which a `Poll` cannot"
-            )]
-            let epoll = AsyncFd::with_interest(mio::Poll::new()?, tokio::io::Interest::READABLE)?;
-            let (events, wakeups) = (Events::with_capacity(EVENTS_MAX), wakeups.clone());
-            tokio::spawn(Loop { inbox: inbox.clone(), epoll, events, entries: Slab::new(), wakeups }.run());
+            let (readiness, wakeups) = (Readiness::new()?, wakeups.clone());
+            tokio::spawn(Loop { inbox: inbox.clone(), readiness, entries: Slab::new(), wakeups }.run());
             Ok(inbox)
         };
         Ok(Self {
@@ -127,8 +119,8 @@ struct Entry {
 
 struct Loop {
     inbox: Arc<Inbox>,
-    epoll: AsyncFd<mio::Poll>,
-    events: Events,
+    /// Dropped before the connections whose descriptors it watches.
+    readiness: Readiness,
     entries: Slab<Entry>,
     wakeups: Wakeups,
 }
@@ -156,8 +148,7 @@ impl Loop {
 
     /// Ready with `true` if there is work, and with `false` if the node has ended.
     fn poll_work(&mut self, context: &mut Context<'_>) -> Poll<bool> {
-        if let Poll::Ready(ready) = self.epoll.poll_read_ready(context) {
-            // Fails only while the runtime shuts down.
+        if let Poll::Ready(ready) = self.readiness.poll(context) {
             return Poll::Ready(ready.is_ok());
         }
         let mut waiting = self.inbox.0.lock();
@@ -184,37 +175,25 @@ impl Loop {
 
     /// Adds the connections that the kernel reports to `due`.
     fn take_events(&mut self, due: &mut Vec<usize>) {
-        self.events.clear();
-        let _drained = self.epoll.try_io_mut(tokio::io::Interest::READABLE, |epoll| {
-            epoll.poll(&mut self.events, Some(Duration::ZERO))?;
-            // A list that is not full held all there was, so the loop may sleep without asking again.
-            if self.events.iter().count() < EVENTS_MAX {
-                Err(io::ErrorKind::WouldBlock.into())
-            } else {
-                Ok(())
-            }
-        });
         let before = due.len();
-        for event in &self.events {
-            let Token(key) = event.token();
-            let Some(entry) = self.entries.get_mut(key) else { continue };
-            let has_end = event.is_read_closed() || event.is_error();
-            if has_end || event.is_readable() {
-                entry.connection.note_readable(has_end);
+        let picked = self.readiness.take(|key, change| {
+            let Some(entry) = self.entries.get_mut(key) else { return };
+            if change != Change::Writable {
+                entry.connection.note_readable(change == Change::Ended);
             }
             if !entry.bell.is_due.swap(true, Ordering::AcqRel) {
                 due.push(key);
             }
+        });
+        if let Some((key, entry)) = picked.and_then(|key| Some((key, self.entries.get(key)?))) {
+            self.readiness.watch_directly(key, entry.connection.tcp().as_raw_fd());
         }
         self.wakeups.connection_by_kernel.inc_by((due.len() - before) as u64);
     }
 
     fn insert(&mut self, connection: Box<dyn Driven>) -> Option<usize> {
         let key = self.entries.vacant_key();
-        let (source, interest) = (connection.tcp().as_raw_fd(), Interest::READABLE | Interest::WRITABLE);
-        if let Err(error) =
-            self.epoll.get_ref().registry().register(&mut SourceFd(&source), Token(key), interest)
-        {
+        if let Err(error) = self.readiness.watch(key, connection.tcp().as_raw_fd()) {
             tracing::warn!(%error, "cannot watch a WebSocket; closing it");
             end(connection);
             return None;
@@ -238,7 +217,7 @@ impl Loop {
         let Entry { connection, bell } = self.entries.remove(key);
         bell.is_due.store(true, Ordering::Relaxed);
         // The descriptor stays open until the last writer has let go of the sink.
-        let _gone = self.epoll.get_ref().registry().deregister(&mut SourceFd(&connection.tcp().as_raw_fd()));
+        self.readiness.forget(key, connection.tcp().as_raw_fd());
         end(connection);
     }
 }
@@ -257,6 +236,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
+    use super::readiness::EVENTS_MAX;
     use super::*;
 
     /// Echoes bytes, and panics at a `!`.
