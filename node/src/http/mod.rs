@@ -1,7 +1,7 @@
 //! HTTP building blocks and socket transports shared by all endpoints.
 //!
 //! # Layout
-//! * Connections: [`peer`], [`read_timeout`], [`write_timeout`]
+//! * Connections: [`tcp`], [`peer`], [`read_timeout`], [`write_timeout`]
 //! * Requests: [`incoming`] reads bodies and [`body`] decodes them; [`credentials`], [`cors`], [`unread`]
 //! * Responses: [`answer`] is the REST envelope, [`event_stream`] is SSE
 //! * Sockets: `handshake` authenticates, [`upgrade`] opens a [`websocket`], [`longpoll`] is the fallback
@@ -17,6 +17,7 @@ pub mod longpoll;
 pub mod open_body;
 pub mod peer;
 pub mod read_timeout;
+pub mod tcp;
 pub mod unread;
 pub mod upgrade;
 pub mod websocket;

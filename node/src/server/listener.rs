@@ -20,7 +20,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use muster_protocol::limits::Limits;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -31,12 +30,13 @@ use super::{http2, router, tls};
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer};
 use crate::http::read_timeout::{ConnectionActivity, Held, ReadTimeout, TimeoutKind};
+use crate::http::tcp::{Listener, Stream};
 use crate::http::write_timeout::{ConnectionAbort, WriteTimeoutStream};
 
 /// Accepts until `stop`, then lets the connections finish their requests.
 pub async fn serve(
     front: Arc<Front>,
-    listener: TcpListener,
+    listener: Listener,
     tls: Option<TlsAcceptor>,
     stop: CancellationToken,
     connections: TaskTracker,
@@ -46,15 +46,7 @@ pub async fn serve(
     loop {
         let (stream, address) = tokio::select! {
             () = stop.cancelled() => return,
-            accepted = listener.accept() => match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    // Usually out of file descriptors; the backlog is served once some are freed.
-                    tracing::warn!(%error, "cannot accept");
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                    continue;
-                }
-            },
+            accepted = listener.accept() => accepted,
         };
         let from = address.ip();
         let counted = Some(from).filter(|from| !app.trusted_proxies.contains(from.to_canonical()));
@@ -67,8 +59,6 @@ pub async fn serve(
                 continue;
             }
         };
-        // Responses are small and frequent, so Nagle's algorithm would only delay them.
-        let _unsupported = stream.set_nodelay(true);
         let open = Arc::new(OpenConnection::new(app.clone(), counted));
         let cut = Arc::new(ConnectionAbort::new(app.core.metrics.readers_stalled.clone()));
         let peer = Peer { address: from, place, open, cut, small_bodies: SmallBodies::default() };
@@ -84,7 +74,7 @@ pub async fn serve(
 
 async fn over_tls(
     front: Arc<Front>,
-    stream: TcpStream,
+    stream: Stream,
     acceptor: TlsAcceptor,
     peer: Peer,
     stop: CancellationToken,

@@ -15,7 +15,6 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::limits::Limits;
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
@@ -29,13 +28,14 @@ use super::tls::over_http1_alone;
 use crate::http::answer::{Answer, Refused};
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer, Place};
+use crate::http::tcp::{Listener, Stream};
 use crate::http::write_timeout::ConnectionAbort;
 use crate::rest::operations;
 
 /// Accepts connections until the node is ready.
 pub struct StartupListener {
     opened: watch::Sender<Option<Arc<Front>>>,
-    accepting: JoinHandle<TcpListener>,
+    accepting: JoinHandle<Listener>,
 }
 
 /// State shared by connections accepted during startup.
@@ -68,7 +68,7 @@ impl StartupListener {
     /// Starts accepting connections.
     #[must_use]
     pub fn new(
-        socket: TcpListener,
+        socket: Listener,
         tls: Option<TlsAcceptor>,
         limits: &Limits,
         environment: &Environment,
@@ -83,13 +83,13 @@ impl StartupListener {
     }
 
     /// Releases waiting requests and returns the listener. Fails if the accept task panicked.
-    pub async fn open(self, front: Arc<Front>) -> Result<TcpListener, tokio::task::JoinError> {
+    pub async fn open(self, front: Arc<Front>) -> Result<Listener, tokio::task::JoinError> {
         self.opened.send_replace(Some(front));
         self.accepting.await
     }
 }
 
-async fn accept(socket: TcpListener, startup: StartupState, connections: TaskTracker) -> TcpListener {
+async fn accept(socket: Listener, startup: StartupState, connections: TaskTracker) -> Listener {
     let places = Arc::new(Semaphore::new(startup.limits.connections_max));
     let mut opened = startup.front.clone();
     loop {
@@ -97,17 +97,9 @@ async fn accept(socket: TcpListener, startup: StartupState, connections: TaskTra
             biased;
             // Also resolves if the sender is dropped because startup failed.
             _ = opened.changed() => return socket,
-            accepted = socket.accept() => match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept");
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                    continue;
-                }
-            },
+            accepted = socket.accept() => accepted,
         };
         let Ok(place) = places.clone().try_acquire_owned() else { continue };
-        let _unsupported = stream.set_nodelay(true);
         let caller = Caller {
             address: address.ip(),
             place: Arc::new(place),
@@ -118,7 +110,7 @@ async fn accept(socket: TcpListener, startup: StartupState, connections: TaskTra
     }
 }
 
-async fn connection(startup: StartupState, stream: TcpStream, caller: Caller) {
+async fn connection(startup: StartupState, stream: Stream, caller: Caller) {
     let Some(acceptor) = startup.tls.clone() else { return http(startup, stream, caller).await };
     let timeout = Duration::from_millis(startup.limits.handshake_timeout_ms);
     if let Ok(Ok(stream)) = tokio::time::timeout(timeout, acceptor.accept(stream)).await {

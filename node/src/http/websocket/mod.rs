@@ -132,11 +132,12 @@ impl<S: SocketHandler> Connection<S> {
         early: &[u8],
         peer: (Place, Arc<OpenConnection>),
     ) -> Self {
+        // The kernel reports what it holds once the loop watches the socket, but a TLS session may hold more.
+        let input = if wire.transport().is_encrypted() { Input::Bytes } else { Input::Nothing };
         let mut connection = Self {
             socket,
             wire,
-            // A TLS session may hold bytes that the kernel knows nothing of.
-            input: Input::Bytes,
+            input,
             decoder: Decoder::default(),
             pending: Vec::new(),
             held_up: false,
