@@ -236,7 +236,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    use super::readiness::EVENTS_MAX;
+    use super::readiness::{EVENTS_MAX, SAMPLE_SIZE};
     use super::*;
 
     /// Echoes bytes, and panics at a `!`.
@@ -281,5 +281,25 @@ mod tests {
         for client in &mut clients {
             assert_eq!(client.read_u8().await.unwrap(), b'x');
         }
+    }
+
+    #[tokio::test]
+    async fn busy_connections_that_end_leave_their_key_and_descriptor_to_the_next() {
+        let loops = Loops::start(1, &Wakeups::default()).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let talk = async {
+            for _ in 0..3 {
+                let mut client =
+                    tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+                loops.add(Box::new(Echo(listener.accept().await.unwrap().0.into_std().unwrap())));
+                for _ in 0..3 * SAMPLE_SIZE {
+                    client.write_all(b"x").await.unwrap();
+                    assert_eq!(client.read_u8().await.unwrap(), b'x');
+                }
+                client.write_all(b"!").await.unwrap();
+                assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_secs(20), talk).await.unwrap();
     }
 }

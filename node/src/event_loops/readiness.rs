@@ -5,10 +5,7 @@
 //! producer's, pays it each time. Tokio watches a few of those directly. They are picked by sampling such wake-ups, so
 //! that no connection needs a counter.
 
-#![allow(
-    deprecated,
-    reason = "`AsyncFd` must not outlive its descriptor, which the order of drops ensures here"
-)]
+#![allow(deprecated, reason = "`AsyncFd` requires its descriptor to stay open, as `watch` does")]
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,7 +22,7 @@ pub(super) const EVENTS_MAX: usize = 256;
 /// Connections of a loop that tokio watches directly. Each is polled on every wake-up.
 const DIRECT_MAX: usize = 2;
 /// Wake-ups by single connections in a sample. A pick, at most one per sample, takes four system calls.
-const SAMPLE_SIZE: usize = 256;
+pub(super) const SAMPLE_SIZE: usize = 256;
 /// How many of those a connection must have caused to be picked.
 const HITS_MIN: usize = SAMPLE_SIZE / 8;
 
@@ -136,7 +133,7 @@ impl Readiness {
         self.sample.note(key)
     }
 
-    /// Lets tokio report when a connection is readable. If that fails, the loop's epoll goes on doing so.
+    /// Lets tokio report when a watched connection is readable. If that fails, the loop's epoll goes on doing so.
     pub fn watch_directly(&mut self, key: usize, descriptor: RawFd) {
         let Ok(watched) = AsyncFd::with_interest(descriptor, tokio::io::Interest::READABLE) else { return };
         if self.set_interest(key, descriptor, Interest::WRITABLE).is_err() {
@@ -218,11 +215,13 @@ mod tests {
             tokio::time::timeout(Duration::from_secs(5), reported).await.expect("never reported");
         }
 
-        /// Runs rounds until there are none; fails if they do not stop.
-        async fn settle(&mut self) {
+        /// Runs rounds until there are none, and returns their changes. Fails if they do not stop.
+        async fn settle(&mut self) -> Vec<(usize, Change)> {
+            let mut changes = Vec::new();
             for _ in 0..10 {
-                if tokio::time::timeout(Duration::from_millis(20), self.round()).await.is_err() {
-                    return;
+                match tokio::time::timeout(Duration::from_millis(20), self.round()).await {
+                    Ok(more) => changes.extend(more),
+                    Err(_quiet) => return changes,
                 }
             }
             panic!("the loop would spin");
@@ -273,9 +272,10 @@ mod tests {
         let written = std::iter::from_fn(|| ours.write(&[0; 4_096]).ok()).sum();
         peer.read_exact(&mut vec![0; written]).unwrap();
         watched.expect(0, Change::Writable).await;
+        watched.settle().await;
         watched.pairs[0].1.shutdown(Shutdown::Write).unwrap();
         watched.expect(0, Change::Ended).await;
-        watched.settle().await;
+        assert_eq!(watched.settle().await, []);
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@
 //! then goes to an event loop, so registering it with tokio and deregistering it would be wasted.
 
 use std::io::{self, IoSlice, Read, Write};
-use std::net::{Shutdown, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -19,11 +19,9 @@ pub struct Listener(AsyncFd<mio::net::TcpListener>);
 
 impl Listener {
     /// # Errors
-    /// The socket cannot be configured or watched.
+    /// Tokio cannot watch the socket.
     pub fn new(socket: tokio::net::TcpListener) -> io::Result<Self> {
         let socket = socket.into_std()?;
-        // Responses are small and frequent, so Nagle's algorithm would only delay them. Connections inherit this.
-        socket2::SockRef::from(&socket).set_tcp_nodelay(true)?;
         #[allow(
             deprecated,
             reason = "for types that can close their descriptor early, which this one cannot"
@@ -52,12 +50,12 @@ enum State {
     Closed,
 }
 
-/// How far reading has come without a registration.
+/// Reads without a registration. There are at most two, since they do not count against the task's budget.
 #[derive(Clone, Copy)]
 enum Reads {
     None,
     One,
-    Yielded,
+    Two,
 }
 
 impl Stream {
@@ -98,20 +96,17 @@ impl AsyncRead for Stream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut self.0 {
-            State::Unregistered(_, reads @ Reads::None) => {
-                *reads = Reads::One;
-                if let Some(read) = self.attempt(|mut tcp| tcp.read(buffer.initialize_unfilled())) {
-                    return Poll::Ready(read.map(|count| buffer.advance(count)));
-                }
+        if let State::Unregistered(_, reads @ (Reads::None | Reads::One)) = &mut self.0 {
+            let is_first = matches!(reads, Reads::None);
+            *reads = if is_first { Reads::One } else { Reads::Two };
+            if let Some(read) = self.attempt(|mut tcp| tcp.read(buffer.initialize_unfilled())) {
+                return Poll::Ready(read.map(|count| buffer.advance(count)));
             }
-            // Before it runs a handler, hyper reads once more to notice a disconnect. Let it answer first.
-            State::Unregistered(_, reads @ Reads::One) => {
-                *reads = Reads::Yielded;
+            if !is_first {
+                // Before it runs a handler, hyper reads again to notice a disconnect. There is none, so let it answer.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            _ => {}
         }
         self.registered()?.poll_read(context, buffer)
     }
@@ -149,10 +144,7 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.attempt(|tcp| tcp.shutdown(Shutdown::Write)) {
-            Some(shut) => Poll::Ready(shut),
-            None => self.registered()?.poll_shutdown(context),
-        }
+        self.registered()?.poll_shutdown(context)
     }
 }
 
@@ -169,26 +161,41 @@ mod tests {
 
     use super::*;
 
+    const UPGRADE: &[u8] = b"GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n";
+
     /// An accepted connection whose peer has sent `first`.
     async fn accepted(first: &[u8]) -> (Stream, tokio::net::TcpStream) {
-        let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, listener) = (socket.local_addr().unwrap(), Listener::new(socket).unwrap());
-        let mut peer = tokio::net::TcpStream::connect(address).await.unwrap();
+        let socket = muster_platform::net::bind("127.0.0.1:0").unwrap();
+        let mut peer = tokio::net::TcpStream::connect(socket.local_addr().unwrap()).await.unwrap();
         peer.write_all(first).await.unwrap();
-        (listener.accept().await.0, peer)
+        (Listener::new(socket).unwrap().accept().await.0, peer)
     }
 
-    #[tokio::test]
-    async fn an_upgrade_that_is_answered_at_once_is_never_registered() {
-        let (stream, _peer) = accepted(b"GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n").await;
+    /// Answers an upgrade, once loopback has delivered what the peer sent.
+    async fn upgraded(stream: Stream) -> hyper::Result<Stream> {
+        tokio::time::sleep(Duration::from_millis(20)).await;
         let service = service_fn(async |_: Request<_>| {
             let response = Response::builder().status(StatusCode::SWITCHING_PROTOCOLS);
             Ok::<_, Infallible>(response.body(Empty::<&[u8]>::new()).unwrap())
         });
         let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-        let stream = connection.without_shutdown().await.unwrap().io.into_inner();
+        Ok(connection.without_shutdown().await?.io.into_inner())
+    }
+
+    #[tokio::test]
+    async fn an_upgrade_that_is_answered_at_once_is_never_registered() {
+        let (stream, _peer) = accepted(UPGRADE).await;
+        let stream = upgraded(stream).await.unwrap();
         assert!(matches!(stream.0, State::Unregistered(..)));
         assert!(stream.into_std().unwrap().nodelay().unwrap());
+    }
+
+    #[tokio::test]
+    async fn the_request_of_a_client_that_has_left_meanwhile_is_not_handled() {
+        let (stream, mut peer) = accepted(UPGRADE).await;
+        peer.shutdown().await.unwrap();
+        assert!(upgraded(stream).await.is_err());
+        assert_eq!(peer.read(&mut [0]).await.unwrap(), 0);
     }
 
     #[tokio::test]

@@ -51,7 +51,8 @@ const CROWD: usize = 64;
 pub fn connects(scale: &Scale, build: &Path) -> impl FnMut() -> Option<Vec<Measured>> + use<> {
     let house = House::new(build);
     // The generator holds the sockets of all builds at once.
-    let count = (scale.many / scale.contenders.len()).min(5_000);
+    let builds = scale.contenders.iter().filter_map(Contender::binary).count();
+    let count = (scale.many / builds).min(5_000);
     let (mut sockets, mut took, mut server) = (Vec::new(), Duration::ZERO, None);
     move || {
         let (server, begun) = (*server.get_or_insert_with(|| house.node.process.cpu()), Instant::now());

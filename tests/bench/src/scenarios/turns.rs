@@ -71,10 +71,12 @@ where
     let builds = scale.contenders.iter().filter_map(|contender| Some((contender, contender.binary()?)));
     let mut builds: Vec<_> = builds.map(|(contender, binary)| (contender, binary, Vec::new())).collect();
     for turn in 0..if builds.len() == 1 { 1 } else { TURNS } {
-        let mut running: VecDeque<_> =
-            builds.iter_mut().map(|(_, binary, turns)| (start(binary), turns)).collect();
+        let mut order: Vec<_> = builds.iter_mut().collect();
         // Whoever always came second would meet what the first left in the kernel.
-        running.rotate_left(turn % running.len());
+        let first = turn % order.len();
+        order.rotate_left(first);
+        let mut running: VecDeque<_> =
+            order.into_iter().map(|(_, binary, turns)| (start(binary), turns)).collect();
         while let Some((mut slice, turns)) = running.pop_front() {
             match slice() {
                 Some(rows) => turns.push(rows),
