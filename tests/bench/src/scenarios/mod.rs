@@ -106,7 +106,7 @@ pub const ALL: &[Scenario] = &[
     ("slow-reader", slow_reader::slow_reader),
     ("presence-1000", |scale| on_each_build(scale, |build| presence::everybody(scale, build, 1_000))),
     ("presence-5000", |scale| on_each_build(scale, |build| presence::everybody(scale, build, 5_000))),
-    ("presence-watchers", |scale| on_each_build(scale, |build| presence::watchers(scale, build))),
+    ("presence-watchers", |scale| side_by_side(scale, |build| presence::watchers(scale, build))),
     ("realtime-fan-out", realtime::fan_out),
     ("realtime-idle", realtime::idle),
     ("connect", |scale| side_by_side(scale, |build| sockets::connects(scale, build))),

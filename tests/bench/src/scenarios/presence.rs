@@ -1,6 +1,7 @@
 //! A crowd on `agents:discovery`: how soon everybody knows everybody, and what that costs.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use crate::roster::Roster;
 
 /// Joins a second.
 const JOINS_PER_SECOND: u32 = 200;
+const JOINS_PER_SLICE: usize = 40;
 /// Members of which all that they are told is read, and compared with the truth.
 const CHECKED: usize = 10;
 /// How long the last of a crowd may take.
@@ -64,9 +66,14 @@ impl Crowd {
     /// Everybody joins; how long that took, and from the last join until each knows all.
     fn gather(&mut self) -> (Duration, Duration) {
         let members = self.agents.len();
-        let begun = Instant::now();
-        for number in 0..members {
-            let due = begun + Duration::from_secs(1) * u32::try_from(number).unwrap() / JOINS_PER_SECOND;
+        (self.join(0..members), self.inform(members, members))
+    }
+
+    /// Some members join at the usual pace; how long that took.
+    fn join(&mut self, numbers: Range<usize>) -> Duration {
+        let (members, begun) = (self.agents.len(), Instant::now());
+        for (number, paces) in numbers.zip(1..) {
+            let due = begun + Duration::from_secs(1) * paces / JOINS_PER_SECOND;
             loop {
                 let wait = due.saturating_duration_since(Instant::now());
                 self.take(wait, members);
@@ -78,8 +85,7 @@ impl Crowd {
             let entry = Entry { topic: TOPIC, payload, ..Entry::default() };
             self.fleet.send(number, &entry.join_frame());
         }
-        let joined = begun.elapsed();
-        (joined, self.inform(members, members))
+        begun.elapsed()
     }
 
     /// Takes until so many members know of so many; how long that took.
@@ -160,24 +166,34 @@ pub fn everybody(scale: &Scale, build: &Path, members: usize) -> Vec<Measured> {
 }
 
 /// Many members of whom few watch.
-pub fn watchers(scale: &Scale, build: &Path) -> Vec<Measured> {
+pub fn watchers(scale: &Scale, build: &Path) -> impl FnMut() -> Option<Vec<Measured>> + use<> {
     let members = scale.of(5_000).max(1_000);
     let mut crowd = Crowd::new(build, members, CHECKED);
-    let (resident, server) = (crowd.node.process.resident(), crowd.node.process.cpu());
-    let (joining, informing) = crowd.gather();
-    let server = crowd.node.process.cpu() - server;
-    let grown = crowd.node.process.resident() as f64 - resident as f64;
-    crowd.check(&crowd.agents);
-    let rate = members as f64 / joining.as_secs_f64();
-    vec![Measured {
-        name: format!("presence, {members} members of whom {CHECKED} watch"),
-        cpu_per_million: Some(server * 1e6 / crowd.told() as f64),
-        note: format!(
-            "{:.1} MiB grown, from all connected to all joined; {server:.2} s of CPU; all is known {} ms after the last \
-             join ({rate:.0} joins a second)",
-            mib(grown),
-            informing.as_millis(),
-        ),
-        ..Measured::default()
-    }]
+    let (mut before, mut joined, mut joining) = (None, 0, Duration::ZERO);
+    move || {
+        let process = &crowd.node.process;
+        let (resident, server) = *before.get_or_insert_with(|| (process.resident(), process.cpu()));
+        let slice = joined..members.min(joined + JOINS_PER_SLICE);
+        joined = slice.end;
+        joining += crowd.join(slice);
+        if joined < members {
+            return None;
+        }
+        let informing = crowd.inform(members, members);
+        let server = crowd.node.process.cpu() - server;
+        let grown = crowd.node.process.resident() as f64 - resident as f64;
+        crowd.check(&crowd.agents);
+        let rate = members as f64 / joining.as_secs_f64();
+        Some(vec![Measured {
+            name: format!("presence, {members} members of whom {CHECKED} watch"),
+            cpu_per_million: Some(server * 1e6 / crowd.told() as f64),
+            note: format!(
+                "{:.1} MiB grown, from all connected to all joined; {server:.2} s of CPU; all is known {} ms after the \
+                 last join ({rate:.0} joins a second)",
+                mib(grown),
+                informing.as_millis(),
+            ),
+            ..Measured::default()
+        }])
+    }
 }
