@@ -177,10 +177,9 @@ impl Webhooks {
         self.context.store.attempts_of(webhook.id, ATTEMPTS_KEPT).await.map_err(Refusal::from)
     }
 
-    /// Waits for the poll interval or an earlier wake-up.
+    /// Returns when deliveries may be due before the next poll.
     pub async fn wait(&self) {
-        let pause = std::time::Duration::from_millis(self.settings.poll_ms.max(10));
-        let _due = tokio::time::timeout(pause, self.again.notified()).await;
+        self.again.notified().await;
     }
 
     /// Claims due deliveries and spawns a task to send each. Returns the number claimed.

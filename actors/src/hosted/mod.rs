@@ -59,7 +59,6 @@ const NUMBER_BITS: u32 = 53;
 const LOADS_MAX: usize = 64;
 /// Poll interval while the link to a node is congested.
 const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
-const MIND_EVERY: Duration = Duration::from_millis(500);
 
 /// The hosted agents of a node.
 pub struct Hosted {
@@ -106,9 +105,9 @@ impl Hosted {
         self.awake.child()
     }
 
-    /// Returns when hosts have changed, or their next heartbeat is due.
+    /// Returns when hosts have changed.
     pub async fn wait_for_hosts(&self) {
-        let _quiet = tokio::time::timeout(MIND_EVERY, self.changed.notified()).await;
+        self.changed.notified().await;
     }
 
     /// Sends heartbeats to hosts, drops silent ones, and keeps marketplace agents online while they have a host.

@@ -18,8 +18,6 @@ use super::Hosted;
 use super::jobs::retry_until_stored;
 use crate::ports::store::{DueTimer, StoreResult};
 
-/// Poll interval for due timers. Setting or finishing a timer triggers an earlier poll.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Duration of a timer's lease.
 const TAKEN_MS: i64 = 10_000;
 /// Interval of lease renewals.
@@ -60,9 +58,9 @@ impl Hosted {
         now.max(last + 1)
     }
 
-    /// Waits until timers may be due.
+    /// Returns when a timer has been set or has finished, so that others may be due before the next poll.
     pub async fn wait_for_timers(&self) {
-        let _late = tokio::time::timeout(LOOK_EVERY, self.timers.look.notified()).await;
+        self.timers.look.notified().await;
     }
 
     /// Renews the leases of running timers, and starts due ones unless the node is draining.

@@ -5,7 +5,8 @@
 //! newcomer before that.
 //!
 //! # Layout
-//! * `peer`: a connection; `directory`: finds it; `subscribing`: its subscriptions; `patterns`: wildcard subscriptions
+//! * `peer`: a connection; `directory`: finds it; `expiry`: closes it with its token
+//! * `subscribing`: its subscriptions; `patterns`: wildcard subscriptions
 //! * `room`: a channel's subscribers on this node, each a `member`; `tracking`: their presence
 //! * `history`: stores messages; `replay`: delivers them in order and fills gaps
 //! * `groups`: subscribers that share messages; `slots`: group members that acknowledge each
@@ -16,6 +17,7 @@
 mod apps;
 mod bridge;
 mod directory;
+mod expiry;
 mod groups;
 mod history;
 mod interventions;
@@ -31,7 +33,7 @@ mod subscribing;
 mod tracking;
 mod usage;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -45,6 +47,7 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 
 use self::directory::Directory;
+use self::expiry::Expiries;
 use self::groups::Turns;
 pub use self::history::Destination;
 use self::history::History;
@@ -67,9 +70,6 @@ const DIRECT: &str = "direct";
 /// Event carrying a complete frame for a peer.
 const FRAME: &str = "frame";
 
-/// How long before its token expires a connection is closed, in milliseconds: clients count on it.
-const EXPIRES_EARLY_MS: i64 = 250;
-
 pub struct Realtime {
     context: Arc<Context>,
     core: Arc<Core>,
@@ -82,8 +82,7 @@ pub struct Realtime {
     /// Number of local connections with pattern subscriptions.
     patterns: AtomicUsize,
     directory: Directory,
-    /// Connections with expiring tokens, keyed by expiry (Unix ms) and connection id.
-    ends: Mutex<BTreeMap<(i64, u64), Weak<Peer>>>,
+    expiries: Expiries,
     asking: Asking,
     history: History,
     /// Whether a check for missed messages is scheduled.
@@ -141,7 +140,7 @@ impl Realtime {
             rooms: Mutex::default(),
             patterns: AtomicUsize::new(0),
             directory: Directory::default(),
-            ends: Mutex::default(),
+            expiries: Expiries::default(),
             asking: Asking::default(),
             history: History::default(),
             is_looking: AtomicBool::new(false),
@@ -239,16 +238,5 @@ impl Realtime {
         let here = self.directory.find(app, peer);
         here.iter().for_each(|peer| peer.remove());
         here.len()
-    }
-
-    /// Closes connections whose tokens are about to expire. To be called several times a second.
-    pub fn end_expired(&self) {
-        let now_ms = self.context.environment.now().unix_ms() + EXPIRES_EARLY_MS;
-        let due = {
-            let mut ends = self.ends.lock();
-            let later = ends.split_off(&(now_ms + 1, 0));
-            std::mem::replace(&mut *ends, later)
-        };
-        due.into_values().filter_map(|peer| peer.upgrade()).for_each(|peer| peer.expire());
     }
 }

@@ -134,9 +134,7 @@ impl Peer {
         let realtime = &self.realtime;
         self.realtime.context.metrics.sockets.inc();
         realtime.directory.add(self);
-        if let Some(end) = self.grant.expires_at() {
-            realtime.ends.lock().insert((end * 1_000, self.id), Arc::downgrade(self));
-        }
+        realtime.expiries.add(self);
         // Registered under its key, so that revoking the key closes it.
         let principal = Principal {
             credential: CredentialId::from_bytes(*self.grant.key.id.as_bytes()),
@@ -364,9 +362,7 @@ impl Peer {
         self.sink.kill();
         let realtime = &self.realtime;
         realtime.directory.remove(self);
-        if let Some(end) = self.grant.expires_at() {
-            realtime.ends.lock().remove(&(end * 1_000, self.id));
-        }
+        realtime.expiries.remove(self);
         for socket in self.inner_sockets() {
             socket.finish();
         }

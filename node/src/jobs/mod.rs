@@ -8,11 +8,12 @@ use futures_util::StreamExt;
 use muster_actors::reports::global_stats;
 use muster_actors::services::Core;
 use muster_platform::error::RunError;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::runner::Job;
 use self::runner::OnFailure::{Debug, Warn, WarnOnce};
-use self::runner::Period::{After, Continuous, EveryMs, PauseMs};
+use self::runner::Period::{After, Continuous, EveryMs, EveryMsOrAfter, PauseMs};
 use crate::app::App;
 use crate::clock_sync;
 
@@ -42,6 +43,7 @@ fn table(app: &App) -> Vec<Job<App>> {
     // A stall is reported late by no more than a fraction of its timeout.
     let stalls_ms = (app.config.limits.provider_absent_ms / 50).clamp(50, 15_000);
     let alerts_ms = app.core.alerts.every_ms();
+    let webhooks_ms = app.config.webhooks.poll_ms.max(10);
     let has_connections = |app: &App| !app.core.connections.is_empty();
     let mut jobs = vec![
         job!("connections and presence", EveryMs(1_000), Warn, |app| sweep_connections(&app.core).await),
@@ -55,15 +57,16 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("figure retention", EveryMs(600_000), WarnOnce, |app| purge_figures(app).await?),
         job!("alerts", PauseMs(alerts_ms), WarnOnce, |app| app.core.alerts.look().await?),
         job!("global stats", EveryMs(global_stats::REFRESH_MS), Debug, |app| app.core.stats.refresh().await?),
-        job!("webhooks", After(|app| Box::pin(app.core.webhooks.wait())), WarnOnce, |app| app.core.webhooks.send_due().await?),
+        job!("webhooks", EveryMsOrAfter(webhooks_ms, |app| Box::pin(app.core.webhooks.wait())), WarnOnce,
+            |app| app.core.webhooks.send_due().await?),
         job!("app usage", EveryMs(1_000), WarnOnce, |app| app.realtime.flush().await?),
-        job!("token expiry", EveryMs(50), Warn, |app| app.realtime.end_expired()),
+        job!("token expiry", After(|app| Box::pin(app.realtime.wait_for_expiry())), Warn, |app| app.realtime.end_expired()),
         // Hosts and workers that are still connected go on working during a drain.
         job!("work queues", Continuous, Warn, |app| app.core.tasks.queues.run().await)
             .during_drain(has_connections),
-        job!("hosts", After(|app| Box::pin(app.hosted.wait_for_hosts())), Warn, |app| app.hosted.tick())
+        job!("hosts", EveryMsOrAfter(500, |app| Box::pin(app.hosted.wait_for_hosts())), Warn, |app| app.hosted.tick())
             .during_drain(has_connections),
-        job!("agent timers", After(|app| Box::pin(app.hosted.wait_for_timers())), WarnOnce,
+        job!("agent timers", EveryMsOrAfter(250, |app| Box::pin(app.hosted.wait_for_timers())), WarnOnce,
             |app| app.hosted.run_timers(app.core.is_draining()).await?)
             .during_drain(|app| app.hosted.is_handing_over()),
     ];
@@ -77,8 +80,9 @@ fn table(app: &App) -> Vec<Job<App>> {
 }
 
 pub fn start(app: &Arc<App>, stop: &CancellationToken) {
+    let start = Instant::now();
     for job in table(app) {
-        tokio::spawn(job.run_until(app.clone(), stop.clone()));
+        tokio::spawn(job.run_until(app.clone(), start, stop.clone()));
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use muster_platform::error::RunError;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 /// How often a draining node checks whether a continuous job is still needed.
@@ -25,6 +25,8 @@ pub(super) struct Job<S> {
 pub(super) enum Period<S> {
     /// At startup, then at this interval. Missed runs are skipped.
     EveryMs(u64),
+    /// The same, and each time this future resolves.
+    EveryMsOrAfter(u64, Step<S, ()>),
     /// Sleeps this long before each run.
     PauseMs(u64),
     /// Each time this future resolves.
@@ -47,14 +49,21 @@ impl<S> Job<S> {
         Self { outlives_stop: Some(is_needed), ..self }
     }
 
-    pub async fn run_until(self, state: Arc<S>, stop: CancellationToken) {
+    /// Intervals count from `start`. Jobs that share it wake an idle node together, which is most of their cost.
+    pub async fn run_until(self, state: Arc<S>, start: Instant, stop: CancellationToken) {
         let is_needed =
             || !stop.is_cancelled() || self.outlives_stop.is_some_and(|is_needed| is_needed(&state));
         let (mut timer, mut was_failing) = (None, false);
         while is_needed() {
             let due = async {
                 match self.period {
-                    Period::EveryMs(ms) => drop(timer.get_or_insert_with(|| interval(ms)).tick().await),
+                    Period::EveryMs(ms) => {
+                        timer.get_or_insert_with(|| interval(start, ms)).tick().await;
+                    }
+                    Period::EveryMsOrAfter(ms, wait) => tokio::select! {
+                        _ = timer.get_or_insert_with(|| interval(start, ms)).tick() => {}
+                        () = wait(&state) => {}
+                    },
                     Period::PauseMs(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
                     Period::After(wait) => wait(&state).await,
                     Period::Continuous => {}
@@ -90,9 +99,9 @@ impl<S> Job<S> {
     }
 }
 
-fn interval(ms: u64) -> tokio::time::Interval {
-    let mut timer = tokio::time::interval(Duration::from_millis(ms));
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+fn interval(start: Instant, ms: u64) -> tokio::time::Interval {
+    let mut timer = tokio::time::interval_at(start, Duration::from_millis(ms));
+    timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
     timer
 }
 
@@ -122,7 +131,7 @@ mod tests {
 
     async fn runs(job: Job<AtomicU32>, stop_after_ms: u64) -> u32 {
         let (runs, stop) = (Arc::new(AtomicU32::new(0)), CancellationToken::new());
-        let running = tokio::spawn(job.run_until(runs.clone(), stop.clone()));
+        let running = tokio::spawn(job.run_until(runs.clone(), Instant::now(), stop.clone()));
         tokio::time::sleep(Duration::from_millis(stop_after_ms)).await;
         stop.cancel();
         running.await.unwrap();
@@ -133,6 +142,15 @@ mod tests {
     async fn a_job_that_fails_keeps_its_period() {
         assert_eq!(runs(failing(Period::EveryMs(100)), 450).await, 5);
         assert_eq!(runs(failing(Period::PauseMs(100)), 450).await, 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_with_an_event_runs_at_its_interval_and_after_the_event() {
+        let never = Period::EveryMsOrAfter(100, |_| Box::pin(std::future::pending()));
+        assert_eq!(runs(failing(never), 450).await, 5);
+        let often =
+            Period::EveryMsOrAfter(1_000, |_| Box::pin(tokio::time::sleep(Duration::from_millis(20))));
+        assert_eq!(runs(failing(often), 440).await, 9);
     }
 
     #[tokio::test(start_paused = true)]
