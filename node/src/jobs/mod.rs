@@ -8,7 +8,6 @@ use futures_util::StreamExt;
 use muster_actors::reports::global_stats;
 use muster_actors::services::Core;
 use muster_platform::error::RunError;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::runner::Job;
@@ -80,9 +79,10 @@ fn table(app: &App) -> Vec<Job<App>> {
 }
 
 pub fn start(app: &Arc<App>, stop: &CancellationToken) {
-    let start = Instant::now();
-    for job in table(app) {
-        tokio::spawn(job.run_until(app.clone(), start, stop.clone()));
+    // Timers that begin together wake an idle node together, and the wake-ups are most of what it costs.
+    let jobs: Vec<_> = table(app).into_iter().map(|job| job.run_until(app.clone(), stop.clone())).collect();
+    for job in jobs {
+        tokio::spawn(job);
     }
 }
 

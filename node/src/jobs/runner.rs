@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use muster_platform::error::RunError;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 /// How often a draining node checks whether a continuous job is still needed.
@@ -49,19 +49,26 @@ impl<S> Job<S> {
         Self { outlives_stop: Some(is_needed), ..self }
     }
 
-    /// Intervals count from `start`. Jobs that share it wake an idle node together, which is most of their cost.
-    pub async fn run_until(self, state: Arc<S>, start: Instant, stop: CancellationToken) {
+    /// An interval counts from this call, not from the first poll.
+    pub fn run_until(self, state: Arc<S>, stop: CancellationToken) -> impl Future<Output = ()> {
+        let timer = match self.period {
+            Period::EveryMs(ms) | Period::EveryMsOrAfter(ms, _) => Some(interval(ms)),
+            _ => None,
+        };
+        self.repeat(timer, state, stop)
+    }
+
+    async fn repeat(self, mut timer: Option<Interval>, state: Arc<S>, stop: CancellationToken) {
         let is_needed =
             || !stop.is_cancelled() || self.outlives_stop.is_some_and(|is_needed| is_needed(&state));
-        let (mut timer, mut was_failing) = (None, false);
+        let mut was_failing = false;
         while is_needed() {
+            let tick = OptionFuture::from(timer.as_mut().map(Interval::tick));
             let due = async {
                 match self.period {
-                    Period::EveryMs(ms) => {
-                        timer.get_or_insert_with(|| interval(start, ms)).tick().await;
-                    }
-                    Period::EveryMsOrAfter(ms, wait) => tokio::select! {
-                        _ = timer.get_or_insert_with(|| interval(start, ms)).tick() => {}
+                    Period::EveryMs(_) => _ = tick.await,
+                    Period::EveryMsOrAfter(_, wait) => tokio::select! {
+                        _ = tick => {}
                         () = wait(&state) => {}
                     },
                     Period::PauseMs(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
@@ -99,8 +106,8 @@ impl<S> Job<S> {
     }
 }
 
-fn interval(start: Instant, ms: u64) -> tokio::time::Interval {
-    let mut timer = tokio::time::interval_at(start, Duration::from_millis(ms));
+fn interval(ms: u64) -> Interval {
+    let mut timer = tokio::time::interval(Duration::from_millis(ms));
     timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
     timer
 }
@@ -131,7 +138,7 @@ mod tests {
 
     async fn runs(job: Job<AtomicU32>, stop_after_ms: u64) -> u32 {
         let (runs, stop) = (Arc::new(AtomicU32::new(0)), CancellationToken::new());
-        let running = tokio::spawn(job.run_until(runs.clone(), Instant::now(), stop.clone()));
+        let running = tokio::spawn(job.run_until(runs.clone(), stop.clone()));
         tokio::time::sleep(Duration::from_millis(stop_after_ms)).await;
         stop.cancel();
         running.await.unwrap();
