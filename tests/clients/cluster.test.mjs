@@ -209,6 +209,8 @@ describe("events and presence on several nodes", () => {
       assert.deepEqual(await each.next("hiring.created"), { hiring });
       assert.deepEqual(await each.next("task.submitted", (payload) => payload.task.id === task.id), { task });
       assert.equal((await each.next("new_message")).id, note.id);
+      await each.next("task.submitted", (payload) => payload.task.id === hired.id);
+      await each.next("task.completed", (payload) => payload.task.id === task.id);
     }
     const sorted = (listeners) => listeners.map((each) => each.names().toSorted());
     for (const listeners of [hirers, providers, clients]) {
