@@ -183,8 +183,8 @@ impl Addresses {
             return Ok(address.clone());
         }
         let changes = self.changes.load(Ordering::Acquire);
-        let record = self.context.store.agent(agent).await?;
-        let blocked = self.context.store.blocked_pairs(agent, self.context.environment.now()).await?;
+        let (record, blocked) =
+            self.context.store.agent_with_blocks(agent, self.context.environment.now()).await?;
         let queue = before.map(|address| address.queue.clone());
         let address = Arc::new(address(record, blocked, queue, now_ms));
         let mut known = self.known.write();

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use muster_protocol::agents::audience::Viewer;
+use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::discovery::View;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
@@ -13,6 +13,7 @@ use smol_str::SmolStr;
 
 use crate::context::Context;
 use crate::egress::Outlet;
+use crate::ports::store::BlockedPairs;
 use crate::presence::{Hidden, Presence, Watching};
 
 pub struct Blocks {
@@ -23,6 +24,14 @@ pub struct Blocks {
     ends: parking_lot::Mutex<HashMap<AgentId, Timestamp>>,
     /// Serialises updates, so an older read never overwrites a newer one.
     telling: tokio::sync::Mutex<()>,
+}
+
+/// An agent that is about to watch presence, as the store had it.
+pub struct Watcher {
+    pub agent: Arc<Agent>,
+    pairs: BlockedPairs,
+    /// The count of changed blocks before the read.
+    changes: u64,
 }
 
 impl Blocks {
@@ -38,23 +47,26 @@ impl Blocks {
         Ok(pairs.into_keys().collect())
     }
 
-    /// Watches a topic's presence with the viewer's blocks applied. A user without an agent has no blocks.
+    pub async fn read_watcher(&self, agent: AgentId) -> Result<Watcher, Refusal> {
+        let changes = self.changes.load(Ordering::Acquire);
+        let (agent, pairs) =
+            self.context.store.agent_with_blocks(agent, self.context.environment.now()).await?;
+        Ok(Watcher { agent: Arc::new(agent), pairs, changes })
+    }
+
+    /// Watches a topic's presence with an agent's blocks applied.
     pub async fn watch(
         &self,
         topic: &str,
         outlet: &Arc<Outlet>,
-        viewer: Viewer,
+        watcher: &Watcher,
         view: View,
     ) -> Result<Watching, Refusal> {
-        let Some(agent) = viewer.agent else {
-            return Ok(self.presence.watch(topic, outlet, viewer, view, None));
-        };
-        let changes = self.changes.load(Ordering::Acquire);
-        let hidden = self.hidden_keys(agent).await?;
-        let watching = self.presence.watch(topic, outlet, viewer, view, hidden);
+        let hidden = self.hidden_keys(watcher.agent.id, &watcher.pairs);
+        let watching = self.presence.watch(topic, outlet, watcher.agent.viewer(), view, hidden);
         // A block added between the read and the watch would otherwise be missed.
-        if self.changes.load(Ordering::Acquire) != changes {
-            self.tell(agent).await?;
+        if self.changes.load(Ordering::Acquire) != watcher.changes {
+            self.tell(watcher.agent.id).await?;
         }
         Ok(watching)
     }
@@ -91,21 +103,21 @@ impl Blocks {
 
     async fn tell(&self, viewer: AgentId) -> Result<(), Refusal> {
         let _one_at_a_time = self.telling.lock().await;
-        let hidden = self.hidden_keys(viewer).await?;
-        self.presence.hide(viewer, hidden);
+        let pairs = self.context.store.blocked_pairs(viewer, self.context.environment.now()).await?;
+        self.presence.hide(viewer, self.hidden_keys(viewer, &pairs));
         Ok(())
     }
 
-    async fn hidden_keys(&self, viewer: AgentId) -> Result<Option<Arc<Hidden>>, Refusal> {
-        let pairs = self.context.store.blocked_pairs(viewer, self.context.environment.now()).await?;
+    /// Also notes when the first of the blocks expires.
+    fn hidden_keys(&self, viewer: AgentId, pairs: &BlockedPairs) -> Option<Arc<Hidden>> {
         if let Some(end) = pairs.values().flatten().min() {
             let mut ends = self.ends.lock();
             let first = ends.entry(viewer).or_insert(*end);
             *first = (*first).min(*end);
         }
         if pairs.is_empty() {
-            return Ok(None);
+            return None;
         }
-        Ok(Some(Arc::new(pairs.keys().map(|id| SmolStr::from(id.to_string())).collect())))
+        Some(Arc::new(pairs.keys().map(|id| SmolStr::from(id.to_string())).collect()))
     }
 }

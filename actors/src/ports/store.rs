@@ -329,12 +329,13 @@ pub trait AccountStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<Vec<(AgentId, Option<Timestamp>)>>;
     /// Everybody an agent blocks or is blocked by.
-    async fn blocked_pairs(
-        &self,
-        agent: AgentId,
-        now: Timestamp,
-    ) -> StoreResult<HashMap<AgentId, Option<Timestamp>>>;
+    async fn blocked_pairs(&self, agent: AgentId, now: Timestamp) -> StoreResult<BlockedPairs>;
+    /// [`Self::agent`] and [`Self::blocked_pairs`] together: a call costs more than either query.
+    async fn agent_with_blocks(&self, id: AgentId, now: Timestamp) -> StoreResult<(Agent, BlockedPairs)>;
 }
+
+/// The other agent of each block, and when the block expires.
+pub type BlockedPairs = HashMap<AgentId, Option<Timestamp>>;
 
 /// Tasks, hirings and their notes.
 #[async_trait]

@@ -18,7 +18,7 @@ use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{DISCOVERY, event};
 use serde::Deserialize;
 
-use super::{Answer, current_agent, require_write};
+use super::{Answer, require_may_connect, require_write};
 use crate::egress::Outlet;
 use crate::money::negotiations::discovery_topic;
 use crate::phoenix::socket::{OwnedPayload, Socket};
@@ -43,29 +43,22 @@ impl DiscoveryChannel {
     ) -> Result<Self, Refusal> {
         let core = &socket.core;
         let view = payload.json().map_or(Ok(View::Full), |payload| View::parse(payload.as_str()))?;
-        // A user without an agent watches, and is not seen.
-        let agent = match socket.principal.agent {
-            Some(_) => {
-                let changes = core.online.changes();
-                Some((current_agent(socket).await?, changes))
-            }
-            None => None,
-        };
-        let viewer = match &agent {
-            Some((agent, _)) => agent.viewer(),
-            None => Viewer { agent: None, owner: socket.principal.user },
-        };
-        let watching = core.blocks.watch(DISCOVERY, outlet, viewer, view).await?;
-        let subscription = match &agent {
-            Some((agent, _)) => Some(core.pubsub.subscribe(&discovery_topic(agent.id), outlet).await),
-            None => None,
-        };
-        let appearance = match agent {
-            Some((agent, changes)) => Some(super::appear(core, agent, changes, false).await?),
-            None => None,
+        let channel = if let Some(id) = socket.principal.agent {
+            let changes = core.online.changes();
+            let watcher = core.blocks.read_watcher(id).await?;
+            require_may_connect(&watcher.agent)?;
+            let watching = core.blocks.watch(DISCOVERY, outlet, &watcher, view).await?;
+            let subscription = core.pubsub.subscribe(&discovery_topic(id), outlet).await;
+            let appearance = super::appear(core, watcher.agent, changes, false).await?;
+            Self { _watching: watching, _appearance: Some(appearance), _subscription: Some(subscription) }
+        } else {
+            // A user without an agent watches, has no blocks, and is not seen.
+            let viewer = Viewer { agent: None, owner: socket.principal.user };
+            let watching = core.presence.watch(DISCOVERY, outlet, viewer, view, None);
+            Self { _watching: watching, _appearance: None, _subscription: None }
         };
         outlet.open(reference, &Json::empty_object());
-        Ok(Self { _watching: watching, _appearance: appearance, _subscription: subscription })
+        Ok(channel)
     }
 
     pub(super) async fn push(

@@ -180,7 +180,12 @@ impl Channel {
 async fn current_agent(socket: &Socket) -> Result<Arc<Agent>, Refusal> {
     let id = socket.principal.acting_agent()?;
     let agent = socket.core.agents.get(id).await?;
-    if agent.status.may_connect() { Ok(Arc::new(agent)) } else { Err(ErrorCode::Unauthorized.into()) }
+    require_may_connect(&agent)?;
+    Ok(Arc::new(agent))
+}
+
+fn require_may_connect(agent: &Agent) -> Result<(), Refusal> {
+    if agent.status.may_connect() { Ok(()) } else { Err(ErrorCode::Unauthorized.into()) }
 }
 
 /// Marks an agent online for one more connection. `changes` is the value of

@@ -319,6 +319,9 @@ pub async fn blocks_work_both_ways_and_end(store: &dyn Store) {
         assert_eq!(store.blocked_pairs(agent, at(99)).await, Ok(HashMap::from([(other, Some(at(100)))])));
         assert_eq!(store.blocked_pairs(agent, at(100)).await, Ok(HashMap::new()), "it has ended");
     }
+    let both = (store.agent(two).await.unwrap(), HashMap::from([(one, Some(at(100)))]));
+    assert_eq!(store.agent_with_blocks(two, at(99)).await, Ok(both));
+    assert_eq!(store.agent_with_blocks(agent(9, None).id, at(99)).await, Err(StoreError::NotFound));
     store.block(two, one, Some(at(200)), 10).await.unwrap();
     let longer = Ok(HashMap::from([(two, Some(at(200)))]));
     assert_eq!(store.blocked_pairs(one, at(0)).await, longer, "of two blocks the longer one counts");

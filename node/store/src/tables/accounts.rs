@@ -1,9 +1,9 @@
 //! Users and credentials. Per-owner limits are checked under a lock on the owner's row.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{AccountStore, Page, PageRequest, StoreError, StoreResult};
+use muster_actors::ports::store::{AccountStore, BlockedPairs, Page, PageRequest, StoreError, StoreResult};
 use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Scopes, SecretHash, User};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::agents::audience::Viewer;
@@ -462,11 +462,14 @@ impl AccountStore for SqlStore {
         self.read(async move |sql| agents::blocks_by(sql, agent, now).await).await
     }
 
-    async fn blocked_pairs(
-        &self,
-        agent: AgentId,
-        now: Timestamp,
-    ) -> StoreResult<HashMap<AgentId, Option<Timestamp>>> {
+    async fn blocked_pairs(&self, agent: AgentId, now: Timestamp) -> StoreResult<BlockedPairs> {
         self.read(async move |sql| agents::blocked_pairs(sql, agent, now).await).await
+    }
+
+    async fn agent_with_blocks(&self, id: AgentId, now: Timestamp) -> StoreResult<(Agent, BlockedPairs)> {
+        self.read(async move |sql| {
+            Ok((agents::agent(sql, id).await?, agents::blocked_pairs(sql, id, now).await?))
+        })
+        .await
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use muster_actors::ports::store::{Page, PageRequest, StoreError};
+use muster_actors::ports::store::{BlockedPairs, Page, PageRequest, StoreError};
 use muster_protocol::agents::account::{Credential, SecretHash};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel, reputation};
 use muster_protocol::agents::audience::{Audience, Viewer};
@@ -362,11 +362,7 @@ pub async fn blocks_by(sql: &Sql<'_>, agent: AgentId, now: Timestamp) -> Result<
 }
 
 /// All agents that an agent blocks or is blocked by, with the expiry. For mutual blocks the later one applies.
-pub async fn blocked_pairs(
-    sql: &Sql<'_>,
-    agent: AgentId,
-    now: Timestamp,
-) -> Result<HashMap<AgentId, Option<Timestamp>>, Failure> {
+pub async fn blocked_pairs(sql: &Sql<'_>, agent: AgentId, now: Timestamp) -> Result<BlockedPairs, Failure> {
     let list = "SELECT other, until FROM blocks WHERE agent = ?1 AND (until IS NULL OR until > ?2)
         UNION ALL SELECT agent, until FROM blocks WHERE other = ?1 AND (until IS NULL OR until > ?2)";
     let mut blocked = HashMap::new();
