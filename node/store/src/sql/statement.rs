@@ -55,6 +55,8 @@ const IN_SQLITE: &[(&str, &str)] = &[
     // SQLite matches the conditions of partial indexes literally.
     ("= true", "= 1"),
     ("= false", "= 0"),
+    // SQLite plans with the value of a bare parameter here, and so compiles the statement again for every call.
+    ("LIMIT ?", "LIMIT 0 + ?"),
 ];
 
 fn sqlite_text(sql: &str) -> String {
@@ -191,7 +193,21 @@ mod tests {
         );
         let inner =
             "DELETE FROM t WHERE id IN (SELECT id FROM t LIMIT ?1 FOR UPDATE SKIP LOCKED) RETURNING id";
-        assert_eq!(&*for_sqlite(inner), "DELETE FROM t WHERE id IN (SELECT id FROM t LIMIT ?1) RETURNING id");
+        assert_eq!(
+            &*for_sqlite(inner),
+            "DELETE FROM t WHERE id IN (SELECT id FROM t LIMIT 0 + ?1) RETURNING id"
+        );
+    }
+
+    #[test]
+    fn sqlite_compiles_a_query_with_a_limit_once() {
+        let connection = rusqlite::Connection::open_in_memory().unwrap();
+        connection.execute_batch("CREATE TABLE t (id INTEGER); INSERT INTO t VALUES (1), (2), (3)").unwrap();
+        let mut query = connection.prepare(&for_sqlite("SELECT id FROM t ORDER BY id LIMIT ?1")).unwrap();
+        for limit in 0..3_usize {
+            assert_eq!(query.query_map([limit], |_| Ok(())).unwrap().count(), limit);
+        }
+        assert_eq!(query.get_status(rusqlite::StatementStatus::RePrepare), 0);
     }
 
     #[test]
