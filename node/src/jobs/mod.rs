@@ -63,6 +63,12 @@ fn table(app: &App) -> Vec<Job<App>> {
         // Hosts and workers that are still connected go on working during a drain.
         job!("work queues", Continuous, Warn, |app| app.core.tasks.queues.run().await)
             .during_drain(has_connections),
+        job!("silent workers", EveryMs(1_000), Debug, |app| app.core.tasks.queues.every_second())
+            .during_drain(has_connections),
+        job!("claims", EveryMs(1_000), Debug, |app| app.core.tasks.queues.check_claims().await?)
+            .during_drain(has_connections),
+        job!("queue caches", EveryMs(5_000), Debug, |app| app.core.tasks.queues.refresh_caches().await?)
+            .during_drain(has_connections),
         job!("hosts", EveryMsOrAfter(500, |app| Box::pin(app.hosted.wait_for_hosts())), Warn, |app| app.hosted.tick())
             .during_drain(has_connections),
         job!("agent timers", EveryMsOrAfter(250, |app| Box::pin(app.hosted.wait_for_timers())), WarnOnce,

@@ -16,7 +16,7 @@ pub(super) const LOOK_MS: i64 = 1_000;
 const SECOND: Duration = Duration::from_secs(1);
 /// What falls due within this time shares a transaction.
 const GATHER: Duration = Duration::from_millis(20);
-/// Every nth poll also covers tasks with a named provider, and groups.
+/// Every nth poll also covers tasks with a named provider.
 const THOROUGH_EVERY: u64 = 5;
 
 fn note<T>(what: &str, done: StoreResult<T>) -> Option<T> {
@@ -25,35 +25,35 @@ fn note<T>(what: &str, done: StoreResult<T>) -> Option<T> {
 }
 
 impl Queues {
-    /// Runs the periodic jobs until the future is dropped.
-    pub async fn run(self: &Arc<Self>) {
-        let seconds = async {
-            loop {
-                tokio::time::sleep(SECOND).await;
-                self.send(Command::Second);
-            }
-        };
+    /// Runs the jobs that choose their own pauses, until the future is dropped.
+    pub async fn run(&self) {
         let sweeps = async {
             loop {
                 let pause = note("sweeping", self.sweep().await).unwrap_or(SECOND);
-                let _due = tokio::join!(
-                    tokio::time::timeout(pause, self.due_soon.notified()),
-                    tokio::time::sleep(GATHER)
-                );
+                // Awaited last: by then it has usually passed, and wakes nobody.
+                let gathered = tokio::time::sleep(GATHER);
+                let _due = tokio::time::timeout(pause, self.due_soon.notified()).await;
+                gathered.await;
             }
         };
-        let chores = async {
-            for nth in 1_u64.. {
-                note("finding dead nodes", self.free_orphans().await);
-                note("reading agents", self.mind_agents().await);
-                if nth.is_multiple_of(THOROUGH_EVERY) {
-                    note("reading groups", self.read_groups().await);
-                    self.counts.forget_old(self.context.environment.monotonic_ms());
-                }
-                tokio::time::sleep(SECOND).await;
-            }
-        };
-        tokio::join!(seconds, sweeps, chores, self.poll(), self.make_offers());
+        tokio::join!(sweeps, self.poll(), self.make_offers());
+    }
+
+    /// Call once a second. Never waits, so that a slow store delays no check of silent workers.
+    pub fn every_second(&self) {
+        self.send(Command::Second);
+    }
+
+    /// Frees the claims of dead nodes, and those that their agents no longer qualify for.
+    pub async fn check_claims(&self) -> StoreResult<()> {
+        let orphans = self.free_orphans().await;
+        self.mind_agents().await.and(orphans)
+    }
+
+    /// Reads the groups that other nodes have used, and drops cached counts that are stale.
+    pub async fn refresh_caches(&self) -> StoreResult<()> {
+        self.counts.forget_old(self.context.environment.monotonic_ms());
+        self.read_groups().await
     }
 
     /// Processes due work and returns the delay until the next sweep.
