@@ -4,6 +4,7 @@
 //! Here a connection is an entry of a slab, and one round serves all that are ready. Writes need no loop: whoever has a
 //! frame sends it, and wakes the loop only for what the kernel did not take.
 
+mod direct;
 mod readiness;
 
 use std::io;
@@ -70,7 +71,8 @@ impl Loops {
         let start = |_| {
             let inbox = Arc::<Inbox>::default();
             let (readiness, wakeups) = (Readiness::new()?, wakeups.clone());
-            tokio::spawn(Loop { inbox: inbox.clone(), readiness, entries: Slab::new(), wakeups }.run());
+            let (entries, spare) = (Slab::new(), Vec::new());
+            tokio::spawn(Loop { inbox: inbox.clone(), readiness, entries, spare, wakeups }.run());
             Ok(inbox)
         };
         Ok(Self {
@@ -122,6 +124,8 @@ struct Loop {
     /// Dropped before the connections whose descriptors it watches.
     readiness: Readiness,
     entries: Slab<Entry>,
+    /// Swapped with the woken keys, so that a round allocates no list.
+    spare: Vec<usize>,
     wakeups: Wakeups,
 }
 
@@ -163,14 +167,18 @@ impl Loop {
         let (arrived, mut due) = {
             let mut waiting = self.inbox.0.lock();
             waiting.waker = None;
-            (std::mem::take(&mut waiting.arrived), std::mem::take(&mut waiting.woken))
+            (
+                std::mem::take(&mut waiting.arrived),
+                std::mem::replace(&mut waiting.woken, std::mem::take(&mut self.spare)),
+            )
         };
         self.wakeups.connection_by_task.inc_by(due.len() as u64);
         self.take_events(&mut due);
         due.extend(arrived.into_iter().filter_map(|connection| self.insert(connection)));
-        for key in due {
+        for key in due.drain(..) {
             self.turn(key);
         }
+        self.spare = due;
     }
 
     /// Adds the connections that the kernel reports to `due`.
@@ -236,7 +244,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    use super::readiness::{EVENTS_MAX, SAMPLE_SIZE};
+    use super::readiness::{EVENTS_MAX, LONE_WAKES_MIN};
     use super::*;
 
     /// Echoes bytes, and panics at a `!`.
@@ -292,7 +300,7 @@ mod tests {
                 let mut client =
                     tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
                 loops.add(Box::new(Echo(listener.accept().await.unwrap().0.into_std().unwrap())));
-                for _ in 0..3 * SAMPLE_SIZE {
+                for _ in 0..3 * LONE_WAKES_MIN {
                     client.write_all(b"x").await.unwrap();
                     assert_eq!(client.read_u8().await.unwrap(), b'x');
                 }

@@ -1,13 +1,11 @@
 //! Finds which of a loop's connections are ready.
 //!
 //! Connections wait in the loop's own epoll, which costs no memory in the process. Tokio watches that epoll, so a wake-up
-//! passes through both. Many ready connections share that cost, but one that keeps waking the loop alone, such as a
-//! producer's, pays it each time. Tokio watches a few of those directly. They are picked by sampling such wake-ups, so
-//! that no connection needs a counter.
+//! passes through both. Many ready connections share that cost, but one that keeps waking the loop alone pays it each
+//! time. Tokio watches a bounded number of those directly ([`Direct`]).
 
-#![allow(deprecated, reason = "`AsyncFd` requires its descriptor to stay open, as `watch` does")]
+#![allow(deprecated, reason = "for types that can close their descriptor early, which an epoll cannot")]
 
-use std::collections::VecDeque;
 use std::io;
 use std::os::fd::RawFd;
 use std::task::{Context, Poll};
@@ -17,14 +15,17 @@ use mio::unix::SourceFd;
 use mio::{Events, Interest, Token};
 use tokio::io::unix::AsyncFd;
 
+use super::direct::Direct;
+
 /// Connections that the kernel reports per round.
 pub(super) const EVENTS_MAX: usize = 256;
-/// Connections of a loop that tokio watches directly. Each is polled on every wake-up.
-const DIRECT_MAX: usize = 2;
-/// Wake-ups by single connections in a sample. A pick, at most one per sample, takes four system calls.
-pub(super) const SAMPLE_SIZE: usize = 256;
-/// How many of those a connection must have caused to be picked.
-const HITS_MIN: usize = SAMPLE_SIZE / 8;
+/// Connections of a loop that tokio watches directly. Each takes about 400 bytes.
+const DIRECT_MAX: usize = 1_024;
+/// Lone wake-ups after which a connection is watched directly. That takes two system calls, which one that only joins
+/// and leaves would not earn back.
+pub(super) const LONE_WAKES_MIN: u8 = 8;
+/// The same, if another has to make room. High, so that many slow talkers rarely displace each other.
+const LONE_WAKES_TO_DISPLACE: u8 = u8::MAX;
 
 const BOTH: Interest = Interest::READABLE.add(Interest::WRITABLE);
 
@@ -38,73 +39,41 @@ pub(super) enum Change {
 }
 
 pub(super) struct Readiness {
-    /// Oldest first. The loop's epoll still reports when they are writable or fail.
-    direct: VecDeque<Direct>,
+    /// The loop's epoll still reports when these are writable or fail.
+    direct: Direct,
+    direct_max: usize,
     epoll: AsyncFd<mio::Poll>,
     events: Events,
-    sample: Sample,
-}
-
-struct Direct {
-    key: usize,
-    descriptor: AsyncFd<RawFd>,
-    is_readable: bool,
-}
-
-/// Counts how often the connection that began a sample wakes the loop during it.
-#[derive(Default)]
-struct Sample {
-    key: usize,
-    hits: usize,
-    size: usize,
-}
-
-impl Sample {
-    /// Notes a wake-up by one connection. Returns the pick, if this completes a sample that has one.
-    fn note(&mut self, key: usize) -> Option<usize> {
-        if self.size == 0 {
-            (self.key, self.hits) = (key, 0);
-        }
-        self.hits += usize::from(key == self.key);
-        self.size = (self.size + 1) % SAMPLE_SIZE;
-        (self.size == 0 && self.hits >= HITS_MIN).then_some(self.key)
-    }
+    /// By key: how often the epoll has reported a connection as readable and nothing else.
+    lone_wakes: Vec<u8>,
 }
 
 impl Readiness {
     pub fn new() -> io::Result<Self> {
         Ok(Self {
-            direct: VecDeque::new(),
+            direct: Direct::default(),
+            direct_max: DIRECT_MAX,
             epoll: AsyncFd::with_interest(mio::Poll::new()?, tokio::io::Interest::READABLE)?,
             events: Events::with_capacity(EVENTS_MAX),
-            sample: Sample::default(),
+            lone_wakes: Vec::new(),
         })
     }
 
     /// The descriptor must stay open until [`Self::forget`], or until this is dropped.
-    pub fn watch(&self, key: usize, descriptor: RawFd) -> io::Result<()> {
+    pub fn watch(&mut self, key: usize, descriptor: RawFd) -> io::Result<()> {
+        self.lone_wakes.resize(self.lone_wakes.len().max(key + 1), 0);
+        self.lone_wakes[key] = 0;
         self.epoll.get_ref().registry().register(&mut SourceFd(&descriptor), Token(key), BOTH)
     }
 
     pub fn forget(&mut self, key: usize, descriptor: RawFd) {
-        self.direct.retain(|direct| direct.key != key);
+        self.direct.remove(key);
         let _gone = self.epoll.get_ref().registry().deregister(&mut SourceFd(&descriptor));
     }
 
     /// Ready if [`Self::take`] may have something. Fails only while the runtime shuts down.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        for at in (0..self.direct.len()).rev() {
-            let direct = &mut self.direct[at];
-            let Poll::Ready(mut guard) = direct.descriptor.poll_read_ready(context)? else { continue };
-            if guard.ready().is_read_closed() {
-                // Tokio would report the end at every poll; the loop's epoll reports it once.
-                self.return_to_epoll(at);
-            } else {
-                guard.clear_ready();
-                direct.is_readable = true;
-            }
-        }
-        if self.direct.iter().any(|direct| direct.is_readable) {
+        if self.direct.poll(context).is_ready() {
             return Poll::Ready(Ok(()));
         }
         self.epoll.poll_read_ready(context).map_ok(drop)
@@ -112,10 +81,9 @@ impl Readiness {
 
     /// Reports each change once. Returns a connection that has been picked for [`Self::watch_directly`].
     pub fn take(&mut self, mut report: impl FnMut(usize, Change)) -> Option<usize> {
-        for direct in &mut self.direct {
-            if std::mem::take(&mut direct.is_readable) {
-                report(direct.key, Change::Readable);
-            }
+        for ended in self.direct.take(|key| report(key, Change::Readable)) {
+            // The loop's epoll reports the end once.
+            self.return_to_epoll(ended);
         }
         self.events.clear();
         let _drained = self.epoll.try_io_mut(tokio::io::Interest::READABLE, |epoll| {
@@ -130,24 +98,34 @@ impl Readiness {
         let mut changes = self.events.iter().map(|event| (event.token().0, change(event)));
         changes.clone().for_each(|(key, change)| report(key, change));
         let (Some((key, Change::Readable)), None) = (changes.next(), changes.next()) else { return None };
-        self.sample.note(key)
+        let needed =
+            if self.direct.len() < self.direct_max { LONE_WAKES_MIN } else { LONE_WAKES_TO_DISPLACE };
+        let wakes = &mut self.lone_wakes[key];
+        *wakes += 1;
+        if *wakes < needed {
+            return None;
+        }
+        *wakes = 0;
+        Some(key)
     }
 
     /// Lets tokio report when a watched connection is readable. If that fails, the loop's epoll goes on doing so.
     pub fn watch_directly(&mut self, key: usize, descriptor: RawFd) {
-        let Ok(watched) = AsyncFd::with_interest(descriptor, tokio::io::Interest::READABLE) else { return };
-        if self.set_interest(key, descriptor, Interest::WRITABLE).is_err() {
-            return;
+        if self.direct.len() >= self.direct_max
+            && let Some(displaced) = self.direct.next_to_displace()
+        {
+            self.return_to_epoll(displaced);
         }
-        if self.direct.len() == DIRECT_MAX {
-            self.return_to_epoll(0);
+        if self.direct.insert(key, descriptor).is_ok()
+            && self.set_interest(key, descriptor, Interest::WRITABLE).is_err()
+        {
+            self.direct.remove(key);
         }
-        self.direct.push_back(Direct { key, descriptor: watched, is_readable: false });
     }
 
-    fn return_to_epoll(&mut self, at: usize) {
-        let Some(Direct { key, descriptor, .. }) = self.direct.remove(at) else { return };
-        if let Err(error) = self.set_interest(key, descriptor.into_inner(), BOTH) {
+    fn return_to_epoll(&mut self, key: usize) {
+        let Some(descriptor) = self.direct.remove(key) else { return };
+        if let Err(error) = self.set_interest(key, descriptor, BOTH) {
             tracing::warn!(%error, "cannot watch a WebSocket; it will time out");
         }
     }
@@ -184,7 +162,7 @@ mod tests {
 
     impl Watched {
         async fn new(count: usize) -> Self {
-            let (readiness, listener) =
+            let (mut readiness, listener) =
                 (Readiness::new().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
             let pair = |key| {
                 let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -227,47 +205,50 @@ mod tests {
             panic!("the loop would spin");
         }
 
-        async fn talk(&mut self, key: usize, bytes: usize) {
+        async fn talk(&mut self, key: usize, bytes: u8) {
             for _ in 0..bytes {
                 self.pairs[key].1.write_all(b"x").unwrap();
                 self.expect(key, Change::Readable).await;
                 assert_eq!(self.pairs[key].0.read(&mut [0; 2]).unwrap(), 1);
             }
         }
-
-        fn direct(&self) -> Vec<usize> {
-            self.readiness.direct.iter().map(|direct| direct.key).collect()
-        }
-    }
-
-    #[test]
-    fn one_of_a_few_that_take_turns_is_picked_and_none_of_many() {
-        let picks = |connections: usize| {
-            let mut sample = Sample::default();
-            (0..10 * SAMPLE_SIZE).filter_map(|turn| sample.note(turn % connections)).count()
-        };
-        assert_eq!([1, 3, 100].map(picks), [10, 10, 0]);
     }
 
     #[tokio::test]
-    async fn the_latest_talkers_are_watched_directly_and_the_one_they_displace_loses_nothing() {
-        let mut watched = Watched::new(DIRECT_MAX + 1).await;
-        for key in 0..DIRECT_MAX {
-            watched.talk(key, 2 * SAMPLE_SIZE).await;
+    async fn connections_that_keep_talking_in_turns_are_all_watched_directly_and_a_brief_one_is_not() {
+        let mut watched = Watched::new(50).await;
+        watched.talk(0, LONE_WAKES_MIN - 1).await;
+        for _ in 0..2 * LONE_WAKES_MIN {
+            for key in 1..50 {
+                watched.talk(key, 1).await;
+            }
         }
-        assert_eq!(watched.direct(), Vec::from_iter(0..DIRECT_MAX));
-        watched.pairs[0].1.write_all(b"x").unwrap();
-        watched.readiness.watch_directly(DIRECT_MAX, watched.pairs[DIRECT_MAX].0.as_raw_fd());
-        assert_eq!(watched.direct(), Vec::from_iter(1..=DIRECT_MAX));
-        watched.expect(0, Change::Readable).await;
+        assert_eq!(watched.readiness.direct.keys(), Vec::from_iter(1..50));
+    }
+
+    #[tokio::test]
+    async fn only_a_long_talker_displaces_another_and_that_one_loses_nothing() {
+        let mut watched = Watched::new(4).await;
+        watched.readiness.direct_max = 2;
+        for key in 0..3 {
+            watched.talk(key, LONE_WAKES_TO_DISPLACE - 1).await;
+        }
+        assert_eq!(watched.readiness.direct.keys(), [0, 1]);
+        watched.talk(2, 1).await;
+        assert_eq!(watched.readiness.direct.keys(), [1, 2]);
+        watched.talk(0, 1).await;
+        watched.pairs[1].1.write_all(b"x").unwrap();
+        watched.readiness.watch_directly(3, watched.pairs[3].0.as_raw_fd());
+        assert_eq!(watched.readiness.direct.keys(), [2, 3]);
+        watched.expect(1, Change::Readable).await;
     }
 
     #[tokio::test]
     async fn a_connection_watched_directly_reports_room_to_write_and_its_end_once() {
         let mut watched = Watched::new(1).await;
-        watched.talk(0, SAMPLE_SIZE).await;
+        watched.talk(0, LONE_WAKES_MIN).await;
         watched.settle().await;
-        assert_eq!(watched.direct(), [0]);
+        assert_eq!(watched.readiness.direct.keys(), [0]);
         let (ours, peer) = &mut watched.pairs[0];
         let written = std::iter::from_fn(|| ours.write(&[0; 4_096]).ok()).sum();
         peer.read_exact(&mut vec![0; written]).unwrap();
@@ -281,7 +262,7 @@ mod tests {
     #[tokio::test]
     async fn a_forgotten_connection_is_reported_by_neither() {
         let mut watched = Watched::new(1).await;
-        watched.talk(0, SAMPLE_SIZE).await;
+        watched.talk(0, LONE_WAKES_MIN).await;
         watched.settle().await;
         watched.readiness.forget(0, watched.pairs[0].0.as_raw_fd());
         watched.pairs[0].1.write_all(b"x").unwrap();

@@ -19,7 +19,7 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::{Json, has_lone_surrogates};
 use muster_protocol::limits::rate_limiter::TokenBucket;
-use muster_protocol::wire::phoenix::encode::Status;
+use muster_protocol::wire::phoenix::encode::{self, Status};
 use muster_protocol::wire::phoenix::session::{Join, Route, Session};
 use muster_protocol::wire::phoenix::{Inbound, Payload, Ref, Version};
 use muster_protocol::wire::topic;
@@ -156,8 +156,8 @@ impl Socket {
         match self.decide(message) {
             Action::Heartbeat => {
                 self.core.metrics.heartbeats_received.inc();
-                let refs = (&Ref::NULL, &message.reference);
-                self.reply(refs, message.topic.as_deref(), Status::Ok, &Json::empty_object());
+                let (refs, topic) = ((&Ref::NULL, &message.reference), message.topic.as_deref());
+                self.sink.write_soon(|out| encode::reply(out, self.version, refs, topic, Status::Ok, b"{}"));
             }
             Action::Start(topic) => {
                 self.count("join");
