@@ -133,16 +133,11 @@ const STEPS: usize = 100_000;
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self::new()
+        Self(vec![0; STEPS])
     }
 }
 
 impl Latencies {
-    /// None yet.
-    pub fn new() -> Self {
-        Self(vec![0; STEPS])
-    }
-
     /// Notes `count` deliveries that took so long.
     pub fn note(&mut self, took: Duration, count: u64) {
         let step = usize::try_from(took.as_micros() / STEP_US).unwrap_or(STEPS).min(STEPS - 1);

@@ -54,7 +54,7 @@ fn plain(time: Duration, together: u64) -> Measured {
         )
         .unwrap();
     let payload = format!(r#"{{"text":"{CONTENT}"}}"#);
-    let (cpu, begun, mut latencies) = (own_cpu(), Instant::now(), Latencies::new());
+    let (cpu, begun, mut latencies) = (own_cpu(), Instant::now(), Latencies::default());
     let mut stored = 0_u64;
     while begun.elapsed() < time {
         let commit = Instant::now();
@@ -151,7 +151,7 @@ fn by_batches(scale: &Scale, build: &Path) -> Measured {
     let connections = (0..CONNECTIONS).map(|at| (door::connect(address, at), AnswerCounter::default()));
     let mut fleet = Fleet::with(connections);
     let (server, own) = (node.process.cpu(), own_cpu());
-    let (begun, mut latencies) = (Instant::now(), Latencies::new());
+    let (begun, mut latencies) = (Instant::now(), Latencies::default());
     let mut sent_at = [begun; CONNECTIONS];
     let mut free: Vec<usize> = (0..CONNECTIONS).collect();
     let (mut sent, mut answered) = (0_u64, 0_u64);

@@ -100,6 +100,8 @@ pub const ALL: &[Scenario] = &[
     ("streams", streams::streams),
     ("ping", |scale| side_by_side(scale, |build| streams::ping(scale, build, 1))),
     ("ping-1000", |scale| side_by_side(scale, |build| streams::ping(scale, build, 1_000))),
+    // More than the event loops of two cores watch directly.
+    ("ping-4000", |scale| side_by_side(scale, |build| streams::ping(scale, build, 4_000))),
     ("rest-chunk", rest::rest),
     ("rest-lines", rest::lines),
     ("messages", messages::messages),
@@ -162,7 +164,7 @@ fn drive_noting<C: Counts>(
     notes: impl Fn(usize) -> bool,
     mut publish: impl FnMut(&mut Fleet<C>, u64),
 ) -> Sample {
-    let (mut latencies, mut sent_at) = (Latencies::new(), VecDeque::new());
+    let (mut latencies, mut sent_at) = (Latencies::default(), VecDeque::new());
     let (begun, first) = (Instant::now(), fleet.frames);
     let (mut sent, mut whole) = (0_u64, 0_u64);
     loop {

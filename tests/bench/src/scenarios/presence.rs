@@ -63,12 +63,6 @@ impl Crowd {
         });
     }
 
-    /// Everybody joins; how long that took, and from the last join until each knows all.
-    fn gather(&mut self) -> (Duration, Duration) {
-        let members = self.agents.len();
-        (self.join(0..members), self.inform(members, members))
-    }
-
     /// Some members join at the usual pace; how long that took.
     fn join(&mut self, numbers: Range<usize>) -> Duration {
         let (members, begun) = (self.agents.len(), Instant::now());
@@ -116,7 +110,7 @@ pub fn everybody(scale: &Scale, build: &Path, members: usize) -> Vec<Measured> {
     let members = scale.of(members).max(members.min(400));
     let mut crowd = Crowd::new(build, members, members);
     let (server, own) = (crowd.node.process.cpu(), own_cpu());
-    let (joining, informing) = crowd.gather();
+    let (joining, informing) = (crowd.join(0..members), crowd.inform(members, members));
     let (server, own) = (crowd.node.process.cpu() - server, own_cpu() - own);
     let told = crowd.told();
     let states: u64 = crowd.fleet.counters().map(|roster| roster.states).sum();

@@ -92,7 +92,7 @@ impl Posting {
     }
 
     fn post(&mut self, time: Duration) -> Sample {
-        let (begun, mut latencies) = (Instant::now(), Latencies::new());
+        let (begun, mut latencies) = (Instant::now(), Latencies::default());
         let mut sent_at = [begun; CONNECTIONS];
         let mut free: Vec<usize> = (0..CONNECTIONS).collect();
         let (mut sent, mut answered, mut read) = (0_u64, 0_u64, 0_u64);

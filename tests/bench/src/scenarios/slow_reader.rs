@@ -169,7 +169,7 @@ impl Turns {
         Self {
             frames: 0,
             took: Duration::ZERO,
-            latencies: Latencies::new(),
+            latencies: Latencies::default(),
             server: 0.0,
             own: 0.0,
             resident: Vec::new(),

@@ -148,7 +148,7 @@ impl Publications {
 
     fn load(&mut self, time: Duration) -> Sample {
         let Self { fleet, heads, written } = self;
-        let (reader, begun, mut latencies) = (heads.len(), Instant::now(), Latencies::new());
+        let (reader, begun, mut latencies) = (heads.len(), Instant::now(), Latencies::default());
         let mut sent_at = vec![begun; heads.len()];
         let mut free: Vec<usize> = (0..heads.len()).collect();
         let (mut sent, mut answered, mut read) = (0, 0, 0);

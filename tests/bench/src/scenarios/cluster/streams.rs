@@ -107,7 +107,7 @@ impl Streams {
 
     /// Emits at a steady rate, whatever has been answered, and then waits for every chunk and acknowledgement.
     fn pace(&mut self, load: usize, per_second: f64, time: Duration) -> Sample {
-        let (begun, first, mut latencies) = (Instant::now(), self.fleet.frames, Latencies::new());
+        let (begun, first, mut latencies) = (Instant::now(), self.fleet.frames, Latencies::default());
         let mut sent_at: Vec<VecDeque<Instant>> = vec![VecDeque::new(); STREAMS];
         let (all, mut sent) = ((time.as_secs_f64() * per_second) as u64, 0);
         while self.fleet.frames - first < 2 * all {
