@@ -22,8 +22,9 @@ use super::host_connection::{Identity, Line};
 
 /// Grace period for a disconnected host to reconnect.
 const BACK_WITHIN: Duration = Duration::from_secs(2);
-/// Interval of acknowledgements to the host, which double as heartbeats.
-const TELL_EVERY_MS: u64 = 1_500;
+/// Interval of acknowledgements to the host, which double as heartbeats. Hosts are checked every 500 ms; this is a
+/// little under three checks, so that a late one does not push the next heartbeat to the fourth.
+const TELL_EVERY_MS: u64 = 1_400;
 /// A host silent for this long is considered dead or hung.
 const SILENT_MS: u64 = 8_000;
 /// A host that sends but reads nothing for this long is broken; its backlog would grow without bound.
