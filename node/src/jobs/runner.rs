@@ -8,7 +8,7 @@ use muster_platform::error::RunError;
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-/// How often a draining node checks whether a continuous job is still needed.
+/// How often a draining node checks whether a job is still needed.
 const DRAIN_POLL: Duration = Duration::from_millis(50);
 
 type Step<S, T> = for<'a> fn(&'a S) -> BoxFuture<'a, T>;
@@ -61,6 +61,12 @@ impl<S> Job<S> {
     async fn repeat(self, mut timer: Option<Interval>, state: Arc<S>, stop: CancellationToken) {
         let is_needed =
             || !stop.is_cancelled() || self.outlives_stop.is_some_and(|is_needed| is_needed(&state));
+        let drained = || async {
+            stop.cancelled().await;
+            while is_needed() {
+                tokio::time::sleep(DRAIN_POLL).await;
+            }
+        };
         let mut was_failing = false;
         while is_needed() {
             let tick = OptionFuture::from(timer.as_mut().map(Interval::tick));
@@ -78,17 +84,11 @@ impl<S> Job<S> {
             };
             tokio::select! {
                 () = due => {}
-                () = stop.cancelled(), if self.outlives_stop.is_none() => return,
+                () = drained() => return,
             }
-            let drained = async {
-                stop.cancelled().await;
-                while is_needed() {
-                    tokio::time::sleep(DRAIN_POLL).await;
-                }
-            };
             let outcome = tokio::select! {
                 outcome = (self.run)(&state) => outcome,
-                () = drained, if matches!(self.period, Period::Continuous) => return,
+                () = drained(), if matches!(self.period, Period::Continuous) => return,
             };
             self.log(&outcome, was_failing);
             was_failing = outcome.is_err();
@@ -172,5 +172,10 @@ mod tests {
             runs(failing(Period::EveryMs(100)).during_drain(|runs| runs.load(Relaxed) < 7), 10).await,
             7
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_that_a_drain_does_not_need_ends_without_another_run() {
+        assert_eq!(runs(failing(Period::EveryMs(5_000)).during_drain(|_| false), 100).await, 1);
     }
 }
