@@ -31,7 +31,7 @@ struct Watch {
 
 #[derive(Default)]
 struct Woken {
-    /// Tokio uses a waker once, so a watch is here at most once. A removed watch may leave its key behind.
+    /// Bounded, since tokio uses a waker once. A key may be here needlessly, or outlive its watch.
     keys: Vec<usize>,
     /// The loop's, while it sleeps.
     waker: Option<Waker>,

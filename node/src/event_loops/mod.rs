@@ -21,6 +21,10 @@ use slab::Slab;
 
 use self::readiness::{Change, Readiness};
 
+/// Connections of a node that tokio watches directly. Each takes about 400 bytes, and idle ones get there by their
+/// heartbeats, so the bound does not grow with the cores.
+const DIRECT_MAX: usize = 2_048;
+
 /// A connection, as its loop sees it.
 pub trait Driven: Send {
     fn tcp(&self) -> &TcpStream;
@@ -68,17 +72,15 @@ impl Loops {
     /// # Errors
     /// The process is out of descriptors.
     pub fn start(count: usize, wakeups: &Wakeups) -> io::Result<Self> {
+        let count = count.max(1);
         let start = |_| {
             let inbox = Arc::<Inbox>::default();
-            let (readiness, wakeups) = (Readiness::new()?, wakeups.clone());
+            let (readiness, wakeups) = (Readiness::new(DIRECT_MAX.div_ceil(count))?, wakeups.clone());
             let (entries, spare) = (Slab::new(), Vec::new());
             tokio::spawn(Loop { inbox: inbox.clone(), readiness, entries, spare, wakeups }.run());
             Ok(inbox)
         };
-        Ok(Self {
-            inboxes: (0..count.max(1)).map(start).collect::<io::Result<_>>()?,
-            next: AtomicUsize::new(0),
-        })
+        Ok(Self { inboxes: (0..count).map(start).collect::<io::Result<_>>()?, next: AtomicUsize::new(0) })
     }
 
     /// Runs a connection until it ends, and then drops it.

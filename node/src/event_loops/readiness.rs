@@ -19,8 +19,6 @@ use super::direct::Direct;
 
 /// Connections that the kernel reports per round.
 pub(super) const EVENTS_MAX: usize = 256;
-/// Connections of a loop that tokio watches directly. Each takes about 400 bytes.
-const DIRECT_MAX: usize = 1_024;
 /// Lone wake-ups after which a connection is watched directly. That takes two system calls, which one that only joins
 /// and leaves would not earn back.
 pub(super) const LONE_WAKES_MIN: u8 = 8;
@@ -49,10 +47,11 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    pub fn new() -> io::Result<Self> {
+    /// Tokio watches at most `direct_max` connections directly.
+    pub fn new(direct_max: usize) -> io::Result<Self> {
         Ok(Self {
             direct: Direct::default(),
-            direct_max: DIRECT_MAX,
+            direct_max,
             epoll: AsyncFd::with_interest(mio::Poll::new()?, tokio::io::Interest::READABLE)?,
             events: Events::with_capacity(EVENTS_MAX),
             lone_wakes: Vec::new(),
@@ -163,7 +162,7 @@ mod tests {
     impl Watched {
         async fn new(count: usize) -> Self {
             let (mut readiness, listener) =
-                (Readiness::new().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+                (Readiness::new(count).unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
             let pair = |key| {
                 let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
                 let ours = listener.accept().unwrap().0;

@@ -100,7 +100,7 @@ pub const ALL: &[Scenario] = &[
     ("streams", streams::streams),
     ("ping", |scale| side_by_side(scale, |build| streams::ping(scale, build, 1))),
     ("ping-1000", |scale| side_by_side(scale, |build| streams::ping(scale, build, 1_000))),
-    // More than the event loops of two cores watch directly.
+    // More than a node lets tokio watch directly.
     ("ping-4000", |scale| side_by_side(scale, |build| streams::ping(scale, build, 4_000))),
     ("rest-chunk", rest::rest),
     ("rest-lines", rest::lines),
