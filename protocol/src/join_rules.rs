@@ -1,5 +1,5 @@
-//! Who may connect where, and who may join what. Every join is authorised here, except for team membership, which
-//! `actors/src/teams.rs` checks.
+//! Who may connect where, and who may join what. Every Phoenix join is authorised here, except for team membership,
+//! which `actors/src/teams.rs` checks. Channels at `/v1` have their own rules, in `protocol/src/realtime/grant.rs`.
 
 use crate::agents::account::{CredentialKind, Principal, Scope};
 use crate::base::error_code::{ErrorCode, Refusal};
