@@ -22,7 +22,7 @@ test("a peer gets a row beside the node's, with the CPU of the shell's child", a
 });
 
 test("a peer without REST is said to have none", async () => {
-  const peer = `node -e 'require("http").createServer((_, response) => response.writeHead(404).end()).listen(process.env.PORT)'`;
+  const peer = `node -e 'require("http").createServer((_, response) => response.writeHead(404).end()).listen(process.env.PORT, "127.0.0.1")'`;
   assert.match((await bench("short", "rest-chunk", "--peer", peer)).stdout, /: node -e .* it takes no chunks by REST/);
 });
 
