@@ -69,7 +69,11 @@ struct Numbers {
 
 impl Numbers {
     fn send(&mut self, from: &mut LinkNode, to: &str, count: u64) {
-        from.tell(&format!("send {to} {} {count} 200", self.sent));
+        self.send_sized(from, to, count, 200);
+    }
+
+    fn send_sized(&mut self, from: &mut LinkNode, to: &str, count: u64, bytes: usize) {
+        from.tell(&format!("send {to} {} {count} {bytes}", self.sent));
         assert_eq!(from.next("sent")["taken"], count, "{}", from.log());
         self.sent += count;
     }
@@ -294,10 +298,10 @@ fn what_others_publish_is_refused() {
     let mut listener = redis.listen("muster:muster");
     let (mut a, mut b) = (only_redis(&links, "a", &redis.url()), only_redis(&links, "b", &redis.url()));
     up_both(&mut a, &mut b);
-    // One large message: small ones may be split over envelopes that are all too small to be picked below.
-    a.tell("send b 0 1 2000");
-    assert_eq!(a.next("sent")["taken"], 1);
-    assert_eq!(b.messages(1), [0]);
+    let mut forth = Numbers::default();
+    // Large, so that the envelope picked below exists however they are split.
+    forth.send_sized(&mut a, "b", 10, 2_000);
+    forth.check(&mut b);
     let (to_b, envelope) = std::iter::repeat_with(|| listener.next())
         .find(|(channel, envelope)| channel.starts_with("muster:muster:b#") && envelope.len() > 1_000)
         .unwrap();
@@ -317,7 +321,7 @@ fn what_others_publish_is_refused() {
     assert!(redis.publish("muster:muster", &envelope) > 1);
     assert!(redis.publish(&to_b, b"{}") > 0);
     assert!(redis.publish(&to_b, &vec![1; 1_000_000]) > 0);
-    let mut forth = Numbers::default();
+    forth = Numbers::default();
     forth.send(&mut a, "b", 10);
     forth.check(&mut b);
     assert_eq!([refused(&mut b, "repeated"), refused(&mut b, "malformed")], [1.0, 1.0]);
