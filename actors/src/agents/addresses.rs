@@ -22,6 +22,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::context::Context;
 use crate::ports::store;
+use crate::ports::store::BlockedPairs;
 
 /// The cached facts about a sender or recipient.
 pub struct Address {
@@ -36,7 +37,7 @@ pub struct Address {
     pub versions: Vec<Version>,
     /// Verifies the agent's signatures.
     pub public_key: Option<PublicKey>,
-    blocked: HashMap<AgentId, Option<Timestamp>>,
+    blocked: BlockedPairs,
     queue: Arc<Mutex<Queue>>,
     read_at_ms: u64,
 }
@@ -256,7 +257,7 @@ impl Addresses {
 
 fn address(
     agent: Agent,
-    blocked: HashMap<AgentId, Option<Timestamp>>,
+    blocked: BlockedPairs,
     queue: Option<Arc<Mutex<Queue>>>,
     read_at_ms: u64,
 ) -> Address {
