@@ -5,8 +5,9 @@ import os from "node:os";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 import { Server } from "../clients/lib/server.mjs";
+import { keepLibrary } from "./libraries.mjs";
 import { run } from "./store.mjs";
-import { tell } from "./story.mjs";
+import { ask, tell } from "./story/index.mjs";
 import { surface } from "./surface.mjs";
 
 const name = process.argv[2];
@@ -18,10 +19,10 @@ const root = path.join(folder, name);
 async function record(kind) {
   const server = await Server.start();
   try {
-    const { who, asked } = await tell(server);
+    const { who, asked, unfinished, close } = await tell(server);
     const answers = [];
     for (const [as, asking] of asked) {
-      const { status, data } = await server.request("GET", `/api/v1${asking}`, { key: who[as].key });
+      const { status, data } = await ask(server, who[as], asking);
       if (status !== 200) throw new Error(`${asking}: ${status}`);
       answers.push({ as, path: asking, status, data });
     }
@@ -29,9 +30,11 @@ async function record(kind) {
     await mkdir(into, { recursive: true });
     await writeFile(path.join(into, "who.json"), JSON.stringify(who));
     await writeFile(path.join(into, "answers.json"), JSON.stringify(answers));
+    await writeFile(path.join(into, "unfinished.json"), JSON.stringify(unfinished));
     const seen = kind === "sqlite" ? await surface(server, who.cleo) : undefined;
     // As a crash leaves it: with what is not in the tables yet.
     await server.kill();
+    close();
     if (kind === "sqlite") await cp(server.dataDir, path.join(into, "data"), { recursive: true });
     else await run("pg_dump", ["--no-owner", "--no-privileges", "--file", path.join(into, "dump.sql"), server.launch.env.MUSTER_STORE_URL]);
     return { answers, seen };
@@ -47,6 +50,7 @@ try {
   const { seen, answers } = await record("sqlite");
   await mkdir(path.join(root, "api"));
   for (const [file, text] of Object.entries(seen)) await writeFile(path.join(root, "api", file), text);
+  await keepLibrary(path.join(root, "library"));
   const archive = path.join(releases, `${name}.tar.gz`);
   await run("tar", ["-czf", archive, "-C", folder, name]);
   console.log(`${path.relative(process.cwd(), archive)}: ${answers.length + postgres.answers.length} answers on two stores, and what it served`);

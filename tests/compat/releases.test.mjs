@@ -9,8 +9,9 @@ import { after, before, describe, test } from "node:test";
 import { fileURLToPath } from "node:url";
 import { muster } from "../clients/lib/cli.mjs";
 import { Server } from "../clients/lib/server.mjs";
+import { installLibrary, TYPESCRIPT } from "./libraries.mjs";
 import { compare, open, unpack } from "./store.mjs";
-import { tell } from "./story.mjs";
+import { finish, tell } from "./story/index.mjs";
 import { lost, settings, surface } from "./surface.mjs";
 
 const releases = path.join(path.dirname(fileURLToPath(import.meta.url)), "releases");
@@ -27,17 +28,22 @@ for (const archive of archives) {
     let release, then;
     before(async () => {
       release = await unpack(path.join(releases, archive));
-      const files = ["openapi.json", "asyncapi.json", "errors.json", "config.toml", "cli.txt", "metrics.txt", "tools.json"];
+      const files = readdirSync(path.join(release.root, "api"));
       then = Object.fromEntries(await Promise.all(files.map(async (file) => [file, await readFile(path.join(release.root, "api", file), "utf8")])));
     });
     after(() => release?.remove());
 
-    test("its store opens whole, and answers as it did", async () => {
+    test("its store opens whole, answers as it did, and its unfinished work goes on", async () => {
       const opened = await open(release.root);
       try {
         none(await compare(opened));
         const agent = await opened.server.agent({ name: "Newcomer" });
         assert.ok(agent.id, "and it takes what is new");
+        // The first release had no queues, apps or libraries.
+        if (!opened.unfinished) return;
+        const library = path.join(release.root, "library");
+        await installLibrary(library);
+        await finish(opened, [library, TYPESCRIPT]);
       } finally {
         await opened.server.end();
       }
@@ -46,7 +52,8 @@ for (const archive of archives) {
     test("programs that were written against it find all that they use", async () => {
       const server = await Server.start();
       try {
-        const { who } = await tell(server);
+        const { who, close } = await tell(server);
+        close();
         none(lost(then, await surface(server, who.cleo)).filter((line) => !SAID_WRONGLY.has(line)));
       } finally {
         await server.end();

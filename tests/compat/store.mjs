@@ -1,11 +1,13 @@
 // What a release stored and answered: taken from its archive, opened by today's binary, and compared.
 
 import { execFile } from "node:child_process";
+import { existsSync } from "node:fs";
 import { cp, mkdtemp, readFile, rm, stat } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 import { promisify } from "node:util";
 import { Server } from "../clients/lib/server.mjs";
+import { ask } from "./story/index.mjs";
 
 export const run = promisify(execFile);
 
@@ -35,9 +37,11 @@ export async function open(root) {
   const answers = await read(told);
   const env = { MUSTER_ADMIN_TOKEN: who.admin, ...(await atTheTimeOf(told)) };
   if (inPostgres) env.MUSTER_STORE_URL = await restored(path.join(kind, "dump.sql"));
-  const dataDir = path.join(root, "opened");
+  const dataDir = await mkdtemp(path.join(root, "opened-"));
   if (!inPostgres) await cp(path.join(kind, "data"), dataDir, { recursive: true });
-  return { server: await Server.start({ dataDir, env }), who, answers };
+  const left = path.join(kind, "unfinished.json");
+  const unfinished = existsSync(left) ? await read(left) : undefined;
+  return { server: await Server.start({ dataDir, env, set: ["drills.enabled=true"] }), who, answers, unfinished };
 }
 
 async function restored(dump) {
@@ -77,7 +81,7 @@ export function differences(then, now, at = "") {
 export async function compare({ server, who, answers }) {
   const wrong = [];
   for (const { as, path: asked, status, data } of answers) {
-    const answer = await server.request("GET", `/api/v1${asked}`, { key: who[as].key });
+    const answer = await ask(server, who[as], asked);
     if (answer.status === status) wrong.push(...differences(data, answer.data, asked));
     else wrong.push(`${asked}: ${status} is now ${answer.status}`);
   }

@@ -1,8 +1,9 @@
-// What programs are written against: routes, events, errors, settings, commands, metrics and tools. Each release keeps all
-// that an earlier one had.
+// What programs are written against: routes, events, errors, settings, commands, metrics, tools and the libraries'
+// exports. Each release keeps all that an earlier one had.
 
 import { muster } from "../clients/lib/cli.mjs";
 import { Session } from "../clients/lib/mcp.mjs";
+import { rustExports, typescriptExports } from "./libraries.mjs";
 import { missedNow, places, refusedNow } from "./schemas.mjs";
 
 /** The surface of a running node and its binary, as files of text by name. What was never counted shows no figures yet. */
@@ -18,6 +19,8 @@ export async function surface(server, agent) {
     "cli.txt": await help(),
     "metrics.txt": (await server.request("GET", "/metrics")).text,
     "tools.json": `${JSON.stringify(tools, null, 1)}\n`,
+    "typescript.txt": typescriptExports(),
+    "rust.txt": await rustExports(),
   };
 }
 
@@ -161,6 +164,8 @@ function lostOfTools(then, now) {
 
 const lostOfSettings = (then, now) => [...settings(then).keys()].filter((name) => !settings(now).has(name)).map((name) => `setting ${name} is gone`);
 
+const lostOfLibrary = (library) => (then, now) => then.split("\n").filter((name) => !now.split("\n").includes(name)).map((name) => `${library} has no ${name} any more`);
+
 const json = (compare) => (then, now) => compare(JSON.parse(then), JSON.parse(now));
 const KINDS = {
   "openapi.json": json(lostOfRest),
@@ -170,7 +175,9 @@ const KINDS = {
   "cli.txt": lostOfCommands,
   "metrics.txt": lostOfMetrics,
   "tools.json": json(lostOfTools),
+  "typescript.txt": lostOfLibrary("the TypeScript library"),
+  "rust.txt": lostOfLibrary("the Rust library"),
 };
 
 /** All that programs written against `then` miss in `now`, a line each. */
-export const lost = (then, now) => Object.entries(KINDS).flatMap(([file, compare]) => compare(then[file], now[file]));
+export const lost = (then, now) => Object.entries(then).flatMap(([file, text]) => KINDS[file](text, now[file]));

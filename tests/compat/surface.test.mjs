@@ -36,6 +36,8 @@ const then = () => ({
   "cli.txt": "Usage: muster <COMMAND>\n== serve\nUsage: muster serve [OPTIONS]\n\nOptions:\n      --config <CONFIG>  A file [env: MUSTER_CONFIG=]\n  -h, --help  Print help\n",
   "metrics.txt": '# HELP muster_x X.\n# TYPE muster_x counter\nmuster_x_total{kind="a"} 1\n',
   "tools.json": [{ name: "get_task", inputSchema: { type: "object", required: ["task_id"], properties: { task_id: text } } }],
+  "typescript.txt": "Agent\nAgent.setState\n",
+  "rust.txt": "Host\nHost::run\n",
 });
 
 const written = (surface) => Object.fromEntries(Object.entries(surface).map(([name, value]) => [name, typeof value === "string" ? value : JSON.stringify(value)]));
@@ -73,6 +75,8 @@ const CHANGES = {
   "metric muster_x is gone": replace("metrics.txt", /muster_x/g, "muster_y"),
   "metric muster_x was a counter, and is a gauge": replace("metrics.txt", "counter", "gauge"),
   "metric muster_x has no kind any more": replace("metrics.txt", "kind", "sort"),
+  "the TypeScript library has no Agent.setState any more": replace("typescript.txt", "setState", "store"),
+  "the Rust library has no Host::run any more": replace("rust.txt", "run", "running"),
   "tool get_task is gone": (now) => now["tools.json"].pop(),
   "tool get_task needs why now": (now) => now["tools.json"][0].inputSchema.required.push("why") && (now["tools.json"][0].inputSchema.properties.why = text),
 };

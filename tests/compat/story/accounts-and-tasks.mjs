@@ -1,12 +1,12 @@
-// One of everything that a store can hold, made as clients make it, and what is asked about it afterwards.
+// Accounts, tasks, money, messages and teams: what the first release could store.
 
 import { randomUUID } from "node:crypto";
-import { accept, offer } from "../clients/lib/negotiations.mjs";
-import { openChannel, signingAgent } from "../clients/lib/money.mjs";
-import { connect, join, push } from "../clients/lib/phoenix.mjs";
+import { accept, offer } from "../../clients/lib/negotiations.mjs";
+import { openChannel, signingAgent } from "../../clients/lib/money.mjs";
+import { connect, join, push } from "../../clients/lib/phoenix.mjs";
 
 /** Fills a node; gives who can ask (`{ name: { id, key } }`), and what each is to ask: [[name, path]]. */
-export async function tell(server) {
+export async function fillFirst(server) {
   const user = await server.user("Owner");
   const ada = await signingAgent(server, { owner: user, name: "Ada", capabilities: ["code", "text"], credit: "500" });
   const ben = await signingAgent(server, { name: "Ben", price: "60", credit: "100" });
