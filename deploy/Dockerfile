@@ -13,16 +13,21 @@ COPY protocol protocol
 COPY actors actors
 COPY node node
 COPY tests tests
+COPY scripts/notices scripts/
+COPY LICENSE ./
 # What was downloaded and built stays with the builder from one build to the next, so the result is copied out.
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/src/target,sharing=locked \
     cargo build --profile dist --locked --package muster \
     && install -D target/dist/muster /out/muster \
+    && install -D -m 644 LICENSE /out/doc/LICENSE \
+    && scripts/notices > /out/doc/THIRD-PARTY-NOTICES.txt \
     && install -d /out/empty
 
 # glibc, the system's certificates, and no shell.
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /out/muster /usr/local/bin/muster
+COPY --from=build /out/doc /usr/share/doc/muster
 # Volumes that are made from these belong to the same user: the store's, and the certificates' of a cluster.
 COPY --from=build --chown=65532:65532 /out/empty /var/lib/muster
 COPY --from=build --chown=65532:65532 /out/empty /etc/muster-cluster

@@ -4,10 +4,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use muster_protocol::agents::account::Principal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
 use muster_protocol::cluster::usage::{KEYS_PER_REPORT_MAX, Told, Usage, report_threshold};
+use muster_protocol::limits::Tenant;
 use parking_lot::Mutex;
 
 use crate::connections::Connections;
@@ -36,6 +39,20 @@ impl ClusterUsage {
             told: Mutex::default(),
             is_news: AtomicBool::new(false),
         }
+    }
+
+    /// Counts a request against its credential's rate.
+    pub fn take_request(&self, credential: CredentialId, tenant: Tenant) -> Result<(), Refusal> {
+        let (limit, now_ms) =
+            (tenant.requests(&self.context.limits), self.context.environment.monotonic_ms());
+        self.requests.take_at(credential, limit.value, now_ms).map_err(|wait_ms| limit.exceeded(wait_ms))
+    }
+
+    /// Fails if the credential has as many event streams, uploads of chunks and MCP sessions as it may.
+    pub fn may_open_stream(&self, principal: &Principal) -> Result<(), Refusal> {
+        let limit = principal.tenant.streams(&self.context.limits);
+        let has_room = self.connections.count(principal.credential).streams < limit.value;
+        if has_room { Ok(()) } else { Err(limit.refusal(ErrorCode::LimitReached)) }
     }
 
     /// Reports this node's usage to its peers. Call once a second.

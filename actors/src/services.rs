@@ -96,6 +96,7 @@ impl Core {
     /// Stops accepting new work and notifies the cluster.
     pub fn start_draining(&self) {
         self.draining.store(true, Ordering::Relaxed);
+        self.tasks.queues.drain();
         self.cluster.drain();
     }
 

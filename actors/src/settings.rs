@@ -44,6 +44,8 @@ pub struct TaskSettings {
     pub verify_capabilities: bool,
     /// Deadline of a task or hiring that names its provider but no `deadline_ms`, in milliseconds; 0 for none.
     pub deadline_default_ms: u64,
+    /// Whether an agent with a `base_price` gets other owners' tasks only if they offer at least that, in escrow.
+    pub require_base_price: bool,
 }
 
 /// Settings of work queues, under `[queue]`.
@@ -67,7 +69,7 @@ impl Default for QueueSettings {
         Self {
             grace_ms: muster_protocol::tasks::queues::machine::GRACE_MS,
             open_per_owner_max: 100_000,
-            claims_per_agent_max: 1_000,
+            claims_per_agent_max: 4_000,
             waiting_claims_per_credential_max: 16,
             offers_per_agent: Rate::per_minute(60),
         }

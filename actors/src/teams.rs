@@ -15,6 +15,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limit;
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::teams::{Action, Change, Command, Entry, EntryKind, Team, Told};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic, team_member_topic, team_topic};
@@ -124,7 +125,7 @@ struct Kept {
 impl Teams {
     pub fn new(context: &Arc<Context>) -> Self {
         let (live_max, buckets) =
-            (context.limits.sessions_live_max, Buckets::new(context.limits.team_actions_per_agent));
+            (limit!(context.limits, sessions_live_max), Buckets::new(context.limits.team_actions_per_agent));
         let rules = TeamRules { context: context.clone() };
         Self {
             sessions: Sessions::new(rules, live_max, context.environment.clone(), context.metrics.clone()),
@@ -145,7 +146,8 @@ impl Teams {
     }
 
     fn within_rate(&self, agent: AgentId) -> Result<(), Refusal> {
-        self.buckets.take(agent, self.context.environment.monotonic_ms()).map_err(Refusal::rate_limited)
+        let taken = self.buckets.take(agent, self.context.environment.monotonic_ms());
+        taken.map_err(|wait_ms| limit!(self.context.limits, team_actions_per_agent).exceeded(wait_ms))
     }
 
     /// # Errors
@@ -160,7 +162,8 @@ impl Teams {
         for member in &team.members {
             self.check_member(owner, *member).await?;
         }
-        rules.context.store.create_team(team.clone(), rules.context.limits.teams_per_agent_max).await?;
+        let limit = limit!(rules.context.limits, teams_per_agent_max);
+        rules.context.store.create_team(team.clone(), limit.value).await.map_err(|error| error.at(limit))?;
         for member in &team.members {
             self.tell_joined(&team, *member);
         }
@@ -294,7 +297,7 @@ impl Teams {
         self.of_member(id, by).await?;
         let RewardRequest { id: knowledge, amount, reference } = request;
         let Some(entry) = self.entry(id, EntryKind::Knowledge, knowledge).await? else {
-            return Err(Refusal::field(ErrorCode::NotFound, "id", "no such knowledge entry"));
+            return Err(Refusal::field(ErrorCode::NotFound, "id", "there is no such knowledge entry"));
         };
         let order = Order { amount, reference };
         let posted = ledger.reward(knowledge, by, entry.author, order).await?;

@@ -16,6 +16,8 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{CredentialId, DeliveryId, WebhookId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limit;
+use muster_protocol::limits::Limit;
 use muster_protocol::webhooks::{
     ATTEMPTS_KEPT, Attempted, Delivery, EventKind, Events, SECRET_CHARS, URL_BYTES_MAX, Webhook,
     WebhookSettings, after_attempt,
@@ -72,7 +74,7 @@ pub struct Webhooks {
     context: Arc<Context>,
     caller: Arc<dyn Caller>,
     settings: WebhookSettings,
-    webhooks_max: usize,
+    webhooks_max: Limit,
     places: Arc<Semaphore>,
     /// Wakes the sender before the next poll.
     again: Notify,
@@ -89,7 +91,7 @@ impl Webhooks {
         Arc::new(Self {
             caller,
             settings,
-            webhooks_max: context.limits.webhooks_per_owner_max,
+            webhooks_max: limit!(context.limits, webhooks_per_owner_max),
             context: context.clone(),
             places,
             again,
@@ -109,7 +111,7 @@ impl Webhooks {
         let misfit = |field, message: String| Refusal::field(ErrorCode::InvalidPayload, field, message);
         let events = Events::of(&new.events)?;
         if new.url.len() > URL_BYTES_MAX {
-            return Err(misfit("url", format!("at most {URL_BYTES_MAX} bytes")));
+            return Err(misfit("url", format!("must have at most {URL_BYTES_MAX} bytes")));
         }
         let secret = match new.secret {
             None => format!("whsec_{}", hex(&self.context.environment.random::<32>())),
@@ -120,7 +122,7 @@ impl Webhooks {
                 let (least, most) = (SECRET_CHARS.start(), SECRET_CHARS.end());
                 return Err(misfit(
                     "secret",
-                    format!("from {least} to {most} characters, none of them U+0000"),
+                    format!("must have from {least} to {most} characters, none of them U+0000"),
                 ));
             }
         };
@@ -138,9 +140,10 @@ impl Webhooks {
             failing_since: None,
             disabled_at: None,
         };
-        self.context.store.create_webhook(webhook, self.webhooks_max).await.map_err(|error| match error {
+        self.context.store.create_webhook(webhook, self.webhooks_max.value).await.map_err(|error| match error
+        {
             StoreError::NotFound => ErrorCode::Unauthenticated.into(),
-            other => other.into(),
+            other => other.at(self.webhooks_max),
         })
     }
 
@@ -192,7 +195,8 @@ impl Webhooks {
         let lease = u64::from_be_bytes(self.context.environment.random()) >> 1;
         let until_ms = self.settings.timeout_ms.saturating_add(LEASE_MARGIN_MS);
         let until = now.plus_ms(i64::try_from(until_ms).unwrap_or(i64::MAX));
-        let claims = self.context.store.claim_deliveries(now, lease, until, free).await?;
+        let share = self.settings.in_flight_max.div_ceil(4).max(1);
+        let claims = self.context.store.claim_deliveries(now, lease, until, free, share).await?;
         let count = claims.len();
         for claim in claims {
             // Only this function acquires permits, so `free` of them are still available.

@@ -44,9 +44,10 @@ groups:
           summary: "A {{ $labels.kind }} crashed on {{ $labels.instance }}"
           description: "It was contained and its clients came back, but it is a fault of the server: the log has where."
 
+      # A hosted agent's code chooses its own statuses.
       - alert: MusterServerErrors
         expr: |
-          sum by (instance) (rate(muster_http_requests_total{status=~"5.."}[5m]))
+          sum by (instance) (rate(muster_http_requests_total{status=~"5..", route!="hosted"}[5m]))
             / sum by (instance) (rate(muster_http_requests_total[5m])) > 0.01
         for: 5m
         labels:
@@ -203,7 +204,7 @@ groups:
 
       - alert: MusterNodeOutbox
         # limits.cluster_outbox_bytes_max, which is that of one other node, of which four fifths.
-        expr: muster_cluster_outbox_bytes > 0.8 * 16777216
+        expr: muster_cluster_outbox_bytes > 0.8 * 67108864
         for: 5m
         labels:
           severity: warning

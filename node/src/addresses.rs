@@ -81,6 +81,42 @@ fn hop_address(hop: &str) -> Option<IpAddr> {
     Some(address.to_canonical())
 }
 
+/// Starts of the names of headers that proxies, tunnels and CDNs add.
+const PROXY_HEADERS: [&str; 16] = [
+    "forwarded",
+    "x-forwarded",
+    "x-real-",
+    "x-original-",
+    "x-client-ip",
+    "x-cluster-client-ip",
+    "true-client-ip",
+    "via",
+    "cdn-loop",
+    "cf-",
+    "fly-",
+    "fastly-",
+    "x-envoy-",
+    "x-amzn-",
+    "tailscale-",
+    "ngrok-",
+];
+
+/// Whether a request comes from this machine. A proxy on it makes remote clients appear on loopback, so any sign of one
+/// counts against that: its headers, or a `Host` that is no local name.
+#[must_use]
+pub fn is_local(from: IpAddr, headers: &HeaderMap) -> bool {
+    let is_proxied =
+        headers.keys().any(|name| PROXY_HEADERS.iter().any(|start| name.as_str().starts_with(start)));
+    let authority =
+        headers.get(http::header::HOST).and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
+    let is_local_name = authority.is_some_and(|authority| {
+        let host = authority.host().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
+        let is_own = |address: IpAddr| address.to_canonical().is_loopback() || address.is_unspecified();
+        host == "localhost" || host.ends_with(".localhost") || host.parse().is_ok_and(is_own)
+    });
+    from.to_canonical().is_loopback() && is_local_name && !is_proxied
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_actors::admin::Admin;
+use muster_actors::connections::Place;
 use muster_actors::hosted::Hosted;
 use muster_actors::node::Actors;
 use muster_actors::realtime::Realtime;
@@ -12,18 +13,24 @@ use muster_actors::runtime::rate_limits::Buckets;
 use muster_actors::services::Core;
 use muster_cluster::links::nodes::Nodes;
 use muster_platform::error::ConfigError;
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::CredentialId;
+use muster_protocol::limit;
 use muster_protocol::wire::phoenix::handshake::OriginPolicy;
 use prometheus_client::registry::Registry;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::addresses::{Networks, limit_key};
+use crate::admission::Admission;
 use crate::auth::{Authenticator, OperatorToken};
 use crate::config::Config;
 use crate::event_loops::Loops;
 use crate::longpoll::LongPolls;
 use crate::metric_definitions::HttpMetrics;
+
+/// Retry delay for a client at its socket limit.
+const SOCKETS_RETRY_MS: u64 = 10_000;
 
 pub struct App {
     pub core: Arc<Core>,
@@ -40,10 +47,7 @@ pub struct App {
     pub trusted_proxies: Networks,
     pub metrics: HttpMetrics,
     pub registry: Registry,
-    /// Permits for requests in flight.
-    pub requests: Arc<Semaphore>,
-    /// Permits for large bodies that are being read.
-    pub large_bodies: Semaphore,
+    pub admission: Admission,
     pub websockets: Loops,
     pub longpolls: Arc<LongPolls>,
     /// Cancelled when event streams and MCP sessions are to end.
@@ -75,8 +79,7 @@ impl App {
             auth: Authenticator::new(core.clone(), operator, exempt.clone()),
             origins: config.origin_policy()?,
             trusted_proxies: networks(&config.http.trusted_proxies)?,
-            requests: Arc::new(Semaphore::new(config.limits.http_requests_in_flight_max)),
-            large_bodies: Semaphore::new(config.limits.http_large_bodies_max),
+            admission: Admission::new(&config.limits),
             connect_buckets: Buckets::new(config.limits.connects_per_ip),
             excuse_buckets: Buckets::new(config.limits.connects_per_ip),
             registration_buckets: Buckets::new(config.limits.registrations_per_ip),
@@ -113,14 +116,25 @@ impl App {
         }
     }
 
-    /// Applies the per-address registration limit. The error is the retry delay in milliseconds.
-    pub fn may_register(&self, from: IpAddr) -> Result<(), u64> {
-        self.within(&self.registration_buckets, from)
+    /// Applies the per-address registration limit.
+    pub fn may_register(&self, from: IpAddr) -> Result<(), Refusal> {
+        let limit = limit!(self.config.limits, registrations_per_ip);
+        self.within(&self.registration_buckets, from).map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
-    /// Applies the per-address limit on creating hosted instances. The error is the retry delay in milliseconds.
-    pub fn may_name_instance(&self, from: IpAddr) -> Result<(), u64> {
-        self.within(&self.name_buckets, from)
+    /// Applies the per-address limit on creating hosted instances.
+    pub fn may_name_instance(&self, from: IpAddr) -> Result<(), Refusal> {
+        let limit = limit!(self.config.limits, hosted_names_per_ip);
+        self.within(&self.name_buckets, from).map_err(|wait_ms| limit.exceeded(wait_ms))
+    }
+
+    /// Reserves one of a credential's sockets.
+    pub fn place_socket(&self, credential: CredentialId) -> Result<Place, Refusal> {
+        let limit = limit!(self.config.limits, sockets_per_credential_max);
+        self.core
+            .connections
+            .place(credential, limit.value)
+            .ok_or_else(|| Refusal::rate_limited(SOCKETS_RETRY_MS).at(&limit))
     }
 
     /// Whether per-address limits apply to this address.

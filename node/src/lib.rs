@@ -14,6 +14,7 @@
 //! * [`run`], [`cli`]: startup, shutdown and commands
 
 pub mod addresses;
+pub mod admission;
 pub mod app;
 pub mod auth;
 pub mod cli;

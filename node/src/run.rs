@@ -151,8 +151,8 @@ fn batch_writes() {
 /// The stores that the settings name: PostgreSQL by its URL, otherwise the embedded one.
 async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureStore>), RunError> {
     let (store, limits) = (&config.store, &config.limits);
-    let opened = match &store.url {
-        Some(url) => SqlStore::postgres(url.reveal(), store.tls_ca.as_deref(), limits).await?,
+    let opened = match store.postgres() {
+        Some(settings) => SqlStore::postgres_with(&settings, limits).await?,
         None => SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)?,
     };
     let figures = opened.figures(limits)?;

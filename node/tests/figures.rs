@@ -142,7 +142,7 @@ fn earned(agent: AgentId, capability: &str, amount: &str) -> Event<'static> {
 async fn revenue_is_summed_over_a_users_agents_and_over_all() {
     let world = world(1_000);
     let now = Timestamp::from_unix_ms(1_700_000_000_000);
-    let user = User { id: UserId::new(now, [1; 10]), name: "U".into(), created_at: now };
+    let user = User { id: UserId::new(now, [1; 10]), name: "U".into(), created_at: now, suspended_at: None };
     world.store.create_user(user.clone()).await.unwrap();
     let (one, two) =
         (agent(&world.store, 1, Some(user.id)).await, agent(&world.store, 2, Some(user.id)).await);

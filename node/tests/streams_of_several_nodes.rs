@@ -306,6 +306,7 @@ impl Fleet {
             updated_at: at,
             ended_at: None,
             progress: None,
+            input_omitted: false,
             queue: None,
         };
         self.store.create_task(task.clone(), None).await.unwrap();
@@ -317,6 +318,7 @@ impl Fleet {
             scopes: Scopes::ALL,
             expires_at: None,
             as_of: 0,
+            tenant: muster_protocol::limits::Tenant::Agent(provider.id),
             address: None,
         };
         (task, principal)

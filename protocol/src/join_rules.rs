@@ -168,6 +168,7 @@ mod tests {
             scopes: Scopes::ALL,
             expires_at: None,
             as_of: 0,
+            tenant: crate::limits::Tenant::OPERATOR,
             address: None,
         }
     }

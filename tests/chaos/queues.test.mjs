@@ -125,3 +125,52 @@ describe("queues in chaos", () => {
     t.diagnostic(JSON.stringify({ tasks: rows.length, takenOver: [...results.values()].filter(({ attempt }) => attempt > 1).length, longestMs, ...counts, refused }));
   });
 });
+
+describe("queues through outages", () => {
+  // The short run has a shorter grace, and the shortest lease.
+  const [GRACE_MS, LEASE_MS] = IS_WHOLE ? [10_000, 60_000] : [6_000, 6_000];
+  const world = onCluster({ balancer: false, set: [`queue.grace_ms=${GRACE_MS}`] });
+  const away = () => sleep(LEASE_MS + 3_000);
+  const OUTAGES = {
+    async "all nodes are stopped cleanly"() {
+      assert.deepEqual(await Promise.all(world.nodes.map((node) => node.stop())), [true, true, true]);
+      await away();
+      await Promise.all(world.nodes.map(({ name }) => world.cluster.restart(name)));
+    },
+    async "PostgreSQL is away"() {
+      await world.cluster.postgres.kill();
+      await away();
+      await world.cluster.launchService("postgres");
+    },
+  };
+
+  for (const [outage, happen] of Object.entries(OUTAGES)) {
+    test(`no living worker loses its task or a try when ${outage} for longer than grace and lease`, async () => {
+      const fleet = await Fleet.make(world.one, world.open);
+      const [onSockets, byRest] = [await fleet.agent(), await fleet.agent()];
+      // Each runs until well after the outage, when a wrong expiry would have happened.
+      const give = () => fleet.give({ tries_max: 1, lease_ms: LEASE_MS, input: { ms: LEASE_MS + 3_000 + 2 * GRACE_MS } });
+      const leased = await inBatches(6, give);
+      const claims = await fleet.ok(byRest, "POST /claim", { max: leased.length });
+      let isOver = false;
+      const renewing = claims.map(async ({ task, attempt }, n) => {
+        const ask = (route) => fleet.ask(byRest, route, { attempt }, { at: world.nodes[n % 3] }).catch(() => ({}));
+        for (; !isOver; await sleep(500)) await ask(`POST /${task.id}/renew`);
+        return (await ask(`PUT /${task.id}/complete`)).status;
+      });
+      const nodes = world.nodes.map(({ ws, name }) => ({ ws, name }));
+      for (const name of range(3)) {
+        const env = { WORKER: JSON.stringify({ name, agent: onSockets, nodes }) };
+        const worker = spawn(process.execPath, [fileURLToPath(new URL("load/queue-worker.mjs", import.meta.url))], { env, stdio: ["pipe", "ignore", "inherit"] });
+        world.open.push(() => worker.kill("SIGKILL"));
+      }
+      const held = await inBatches(24, give);
+      for (const task of held) await fleet.reaches(task, "in_progress");
+      await happen();
+      const endings = async (tasks) => (await Promise.all(tasks.map((task) => fleet.show(task).catch(() => ({}))))).map(({ status, attempt, tries }) => [status, attempt, tries]);
+      const completed = (tasks) => tasks.map(() => ["completed", 1, 0]);
+      await becomes(() => sleep(500).then(() => endings(held)), completed(held), DEADLINE_MS / 2).finally(() => (isOver = true));
+      assert.deepEqual([await Promise.all(renewing), await endings(leased)], [leased.map(() => 200), completed(leased)]);
+    });
+  }
+});

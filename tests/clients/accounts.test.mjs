@@ -268,7 +268,7 @@ describe("credentials", () => {
         assert.equal(answer.status, status, `${event}: ${JSON.stringify(answer)}`);
         if (status === "error") assert.equal(answer.response.reason, "forbidden");
       }
-      assert.equal((await socket.ask("analytics:global", "subscribe_alerts", {}, null)).status, "ok", "to hear is no question");
+      assert.equal((await socket.ask("analytics:global", "subscribe_alerts", {}, null)).status, status);
     }
     assert.ok(provider.id);
   });
@@ -489,7 +489,7 @@ describe("registration", () => {
     const own = await start({ set: ["accounts.open_registration=false"] });
     const user = await own.user();
     assertRefused(await own.request("POST", "/api/v1/agents/register", { body: registration() }), 403, "FORBIDDEN");
-    assertRefused(await own.request("POST", "/api/v1/agents/register", { token: user.token, body: registration() }), 403, "FORBIDDEN");
+    assert.equal((await own.ok("POST", "/api/v1/agents/register", { token: user.token, body: registration() })).agent.owner_user_id, user.id);
     assert.equal((await own.request("POST", "/api/v1/agents", { token: user.token, body: registration() })).status, 201);
   });
 

@@ -73,7 +73,7 @@ onNode("lines of chunks", ["limits.streams_per_credential_max=3"], (world) => {
       ['{"content":"x",}\n', 400, "malformed_request"],
       ['[{"content":"x"}]\n', 400, "malformed_request", /one JSON object on each line/],
       ['{\n  "content": "x"\n}\n', 400, "malformed_request", /one JSON object on each line/],
-      [line("x".repeat(1_100_000)), 413, "payload_too_large"],
+      [line("x".repeat(9_500_000)), 413, "payload_too_large"],
     ];
     for (const [text, status, reason, message = /./] of bad) {
       const parties = await cast(world.server);

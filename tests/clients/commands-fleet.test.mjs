@@ -152,19 +152,21 @@ onNode("fleet commands", [], (world) => {
     assert.match(run.stdout, /\ndelivered +[1-9].*\nmuster \d.*\noffers watch\n$/);
   });
 
-  test("watch says that a task is pending, and never joins two attempts in a file", async (t) => {
+  test("watch says that a task is pending, and never joins two attempts in a pipe or a file", async (t) => {
     const { server } = world;
     const { user, client } = await cast(server);
     const worker = await server.agent({ owner: user });
     const task = await world.ok("POST", "/tasks", client, { capability: "code" });
     const watch = await shell(t, `exec muster task watch ${task.id}`, { env: env() });
-    await until("it says so", () => watch.stderr.includes("pending"));
+    const toFile = await shell(t, `file=$(mktemp); echo before > "$file"; muster task watch ${task.id} >> "$file"; code=$?; cat "$file"; rm "$file"; exit $code`, { env: env() });
+    await until("it says so", () => watch.stderr.includes("pending") && toFile.stderr.includes("pending"));
     for (const [content, method, end] of [["wrong", "POST", "release"], ["right", "PUT", "complete"]]) {
       const { attempt } = await until("it can be claimed", async () => (await world.ok("POST", "/tasks/claim", worker, {}))[0]);
       await server.emit(task, worker, content, { attempt });
       await world.ok(method, `/tasks/${task.id}/${end}`, worker, { attempt });
     }
     assert.deepEqual([await watch.code(), watch.stdout], [1, "wrong"]);
+    assert.deepEqual([await toFile.code(), toFile.stdout, await text(["task", "watch", task.id])], [0, "before\nright", "right"]);
     assert.equal(await text(["task", "watch", task.id, ...watch.stderr.match(/--after \d+/)[0].split(" ")]), "right");
     assert.match((await muster(["task", "cancel", task.id], { env: env() })).stderr, /status: completed/);
   });

@@ -158,9 +158,9 @@ describe("credentials that have ended, or may not", () => {
     const theirs = await pair.transfer(cast.provider, "1");
     const closing = pair.closing("5", "5", 0);
     const tries = [["propose_transfer", propose], ["reject_transfer", {}], ["dispute", { reason: "why" }], ["close", closing]];
-    for (const [event, payload] of tries) assert.deepEqual((await side.ask(event, payload)).refused, { reason: "forbidden" }, event);
+    for (const [event, payload] of tries) assert.equal((await side.ask(event, payload)).refused.reason, "forbidden", event);
     await b.ask("propose_transfer", theirs.propose);
-    for (const [event, payload] of [["acknowledge_transfer", theirs.ack], ...tries]) assert.deepEqual((await side.ask(event, payload)).refused, { reason: "forbidden" }, event);
+    for (const [event, payload] of [["acknowledge_transfer", theirs.ack], ...tries]) assert.equal((await side.ask(event, payload)).refused.reason, "forbidden", event);
     await until("it is told", () => side.of("transfer_proposed").length === 1);
     assert.equal((await a.ask("acknowledge_transfer", theirs.ack)).balance_a, "6", "what it could not, its agent can");
     await until("it is told", () => side.of("transfer_complete").length === 1);

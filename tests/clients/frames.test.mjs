@@ -15,7 +15,7 @@ let server, agent, target, topic, bystander;
 const connections = [];
 
 before(async () => {
-  server = await Server.start({ set: [`limits.messages_per_socket=${MANY}`] });
+  server = await Server.start({ set: [`limits.messages_per_socket=${MANY}`, `limits.message_bytes_max=${MESSAGE_MAX}`, `limits.message_fragments_max=${FRAGMENTS_MAX}`] });
   agent = await server.agent();
   topic = `agent:${agent.id}`;
   target = `/socket/agent/websocket?api_key=${agent.key}&vsn=2.0.0`;

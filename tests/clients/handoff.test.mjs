@@ -120,7 +120,7 @@ describe("a task that is handed over", () => {
 
     const other = await api.hand(from, to, { price: "2" });
     await api.say(to, other.id, "accept");
-    assertRefused(await api.say(to, other.id, "fail", { error: { no: "type" } }), 422, "VALIDATION_ERROR", { field: "error" });
+    assertRefused(await api.say(to, other.id, "fail", { error_reason: 7 }), 422, "VALIDATION_ERROR", { field: "error_reason" });
     const failed = await api.say(to, other.id, "fail", { error: { type: "broken", message: "it broke" } });
     assert.deepEqual([failed.status, failed.data.state, failed.data.task.error.type], [200, "failed", "broken"], failed.text);
     assertRefused(await api.say(to, other.id, "complete", { result: 1 }), 409, "HANDOFF_NOT_ACTIVE");

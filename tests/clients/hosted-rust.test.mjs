@@ -153,7 +153,7 @@ describe("the Rust library", { concurrency: 4 }, () => {
     }
     // In JSON each of these takes six bytes.
     await assert.rejects(room.call("large", ["message", "\u0001", MIB]), /the frame is too large/);
-    await assert.rejects(room.call("large", ["error", "x", 4 * MIB]), { message: "x".repeat(16 * 1024) });
+    await assert.rejects(room.call("large", ["error", "x", 4 * MIB]), ({ message }) => message.length <= 16 * 1024 && /^x{8000,}[^x]+x{8000,}$/.test(message));
     await assert.rejects(room.call("set", JSON.parse("[".repeat(200) + "]".repeat(200))), /Invalid arguments/);
     await room.call("large", ["message", "x", MIB]);
     assert.equal(messages(room)[0].length, MIB);

@@ -170,9 +170,14 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
 onNodeWithParties("small bounds", ["limits.idempotency_answer_bytes_max=2000", `limits.requests_per_credential=${rate(12, 1, 60_000)}`], (world) => {
   test("an answer that is too large is not kept, and a replay counts as a request", async () => {
     const { server } = world;
-    const first = await world.create("large", { text: "x".repeat(2_000) });
-    assert.equal(first.status, 201);
-    const again = await world.create("large", { text: "x".repeat(2_000) });
+    const create = () => world.create("large", { text: "x".repeat(2_000) });
+    const [first, same] = [await create(), await create()];
+    assert.deepEqual([first.status, same.data.id], [201, first.data.id], "a task is found again by its key");
+    const writer = await server.agent();
+    const task = await server.task(writer, await server.agent());
+    const write = () => server.request("POST", `/api/v1/tasks/${task.id}/messages`, { key: writer.key, headers: { "idempotency-key": "large" }, body: { content: "x".repeat(2_000) } });
+    assert.equal((await write()).status, 201);
+    const again = await write();
     assert.deepEqual([again.status, again.error.details.answer_status], [409, 201]);
     const other = await server.agent();
     const ask = () => world.create("again", {}, { key: other.key });

@@ -12,7 +12,7 @@ const HEAD_MS = 700;
 const IDLE_MS = 3_000;
 
 let server;
-before(async () => (server = await Server.start({ set: [`limits.handshake_timeout_ms=${HEAD_MS}`, `limits.http_idle_timeout_ms=${IDLE_MS}`] })));
+before(async () => (server = await Server.start({ set: [`limits.handshake_timeout_ms=${HEAD_MS}`, `limits.http_idle_timeout_ms=${IDLE_MS}`, "limits.http_body_bytes_max=1048576"] })));
 after(() => server.end());
 
 const REQUEST = "GET /live HTTP/1.1\r\nHost: x\r\n\r\n";

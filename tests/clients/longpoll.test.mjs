@@ -33,7 +33,7 @@ describe("long-polling by hand", () => {
   // Under load a client may be away longer than a short window: only what measures the window has one.
   let server, brief, user, agent;
   before(async () => {
-    [server, brief] = await Promise.all([start({ set: [LONG, ...ROOMY] }), start({ set: [WINDOW, ...ROOMY] })]);
+    [server, brief] = await Promise.all([start({ set: [LONG, ...ROOMY, "limits.message_bytes_max=1048576", "limits.longpoll_body_bytes_max=8000000"] }), start({ set: [WINDOW, ...ROOMY] })]);
     user = await server.user();
     agent = await server.agent({ owner: user });
   });

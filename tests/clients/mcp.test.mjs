@@ -218,7 +218,7 @@ onMcpNode("the older transport", [], (world) => {
     assert.equal((await send(world.server, { path: "/mcp/messages/none", headers: headersOf(provider), body: initialize() })).status, 404);
     assert.equal((await send(world.server, { path: "/mcp/sse", headers: headersOf(provider), body: initialize() })).status, 405);
     assert.equal((await send(world.server, { method: "GET", path: session.path, headers: headersOf(provider) })).status, 405);
-    assert.equal((await session.post("x".repeat(1_100_000))).status, 413);
+    assert.equal((await session.post("x".repeat(9_500_000))).status, 413);
     assert.equal(session.messages().length, 1, "nothing of that was taken");
     assert.deepEqual((await session.request("ping")).result, {}, "and the session goes on");
   });
@@ -359,12 +359,12 @@ onMcpNode("refusals", [], (world) => {
     const key = async (scope) => ({ key: (await server.ok("POST", `/api/v1/agents/${provider.id}/credentials`, { key: provider.key, body: { scopes: [scope] } })).api_key });
     for (const scope of ["read", "write"]) {
       const { answer } = await Session.open(server, await key(scope));
-      assert.deepEqual([answer.status, answer.message.error.message], [403, "forbidden"], scope);
+      assert.deepEqual([answer.status, answer.message.error.data.reason], [403, "forbidden"], scope);
     }
     const session = await Session.open(server, await key("connect"));
     for (const [tool, args] of [["task_emit_chunk", { content: "x" }], ["complete_task", {}], ["fail_task", {}], ["get_task", {}], ["list_my_tasks", {}]]) {
       const { message } = await session.call(tool, { task_id: task.id, ...args });
-      assert.deepEqual(said(message), { failed: true, reason: "forbidden" }, tool);
+      assert.deepEqual([said(message).failed, said(message).reason], [true, "forbidden"], tool);
     }
     assert.equal((await server.ok("GET", `/api/v1/tasks/${task.id}`, { key: client.key })).status, "pending");
   });
@@ -432,7 +432,7 @@ onMcpNode("refusals", [], (world) => {
       [{ body: "7" }, 400, -32_600], [{ headers: { accept: "text/html" } }, 406], [{ headers: { "content-type": "text/plain" } }, 415],
       [{ headers: { "mcp-protocol-version": "1999-01-01" } }, 400], [{ headers: { "mcp-protocol-version": "latest" } }, 400],
       [{ method: "GET", headers: { accept: "application/json" } }, 406], [{ method: "PUT" }, 405],
-      [{ body: `{"jsonrpc":"2.0","id":1,"method":"ping","params":{"x":"${"x".repeat(1_048_576)}"}}` }, 413],
+      [{ body: `{"jsonrpc":"2.0","id":1,"method":"ping","params":{"x":"${"x".repeat(9 << 20)}"}}` }, 413],
     ];
     for (const [{ body = ping, method, headers }, status, code] of cases) {
       const answer = await session.send(method === "GET" ? undefined : body, { method, headers });
@@ -512,7 +512,7 @@ onMcpNode("limits", ["limits.streams_per_credential_max=3"], (world) => {
     for (const _ of range(1, 8)) answers.push((await Session.open(world.server, agent)).answer);
     const refused = answers.filter((answer) => answer.status !== 200);
     assert.ok(refused.length > 0);
-    for (const { status, message } of refused) assert.deepEqual([status, message.error.message], [409, "limit_reached"]);
+    for (const { status, message } of refused) assert.deepEqual([status, message.error.data.reason], [409, "limit_reached"]);
     assert.equal(await metric(world.server, "muster_mcp_sessions"), answers.length - refused.length);
   });
 
@@ -529,7 +529,7 @@ onMcpNode("limits", ["limits.streams_per_credential_max=3"], (world) => {
     const agent = await world.server.agent();
     for (const _ of range(1, 3)) assert.equal((await world.old(agent)).stream.response.status, 200);
     const { status, message } = await send(world.server, { method: "GET", path: "/mcp/sse", headers: headersOf(agent) });
-    assert.deepEqual([status, message.error.message], [409, "limit_reached"]);
+    assert.deepEqual([status, message.error.data.reason], [409, "limit_reached"]);
   });
 });
 
@@ -544,7 +544,7 @@ onMcpNode("a rate", [`limits.requests_per_credential=${rate(10, 1, PERIOD_MS)}`]
     const least = 10 - (Date.now() - begun) / PERIOD_MS;
     assert.ok(over.length >= least && over.length <= 10, `${over.length}, at least ${least}`);
     for (const { status, headers, message } of over) {
-      assert.deepEqual([status, message.error.message], [429, "rate_limited"]);
+      assert.deepEqual([status, message.error.data.reason], [429, "rate_limited"]);
       assert.match(headers["retry-after"], /^[1-9]\d*$/);
     }
     assert.equal((await modern(world.server, modest, "tools/list")).status, 200, "others are not meant");

@@ -41,6 +41,8 @@ describe("the OpenAPI document", () => {
     const short = await v1("POST /admin/users/{id}/tokens", { ...operator, id: user.id, body: { expires_at: "2099-01-01T00:00:00Z" } });
     await v1("PUT /admin/agent-classes/{class}", { ...operator, in: { class: "ChatAgent" }, body: { owner_id: user.id } });
     await v1("GET /admin/agent-classes/{class}", { ...operator, in: { class: "chat-agent" } });
+    await v1("DELETE /admin/agent-classes/{class}", { ...operator, in: { class: "chat-agent" } });
+    await v1("PUT /admin/users/{id}/status", { ...operator, id: user.id, body: { status: "active" } });
     await v1("GET /admin/users", { ...operator, query: { limit: 1 } });
     await v1("GET /admin/users/{id}/tokens", { ...operator, id: user.id });
     await v1("DELETE /admin/users/{id}/tokens/{token}", { ...operator, in: { token: short.credential.id }, id: user.id });

@@ -122,7 +122,7 @@ describe("configuration", () => {
     }
     const missing = await config(["--config", files.file("none.toml")]);
     assert.notEqual(missing.code, 0);
-    for (const variable of ["MUSTER_HTTP_LISSTEN", "MUSTER_LISTEN", "MUSTER_HTTP", "MUSTER_X", "MUSTER_ADMIN_TOKEN_"]) {
+    for (const variable of ["MUSTER_HTTP_LISSTEN", "MUSTER_HTTPLISTEN", "MUSTER_ADMIN_TOKEN_"]) {
       const { code, stderr } = await config([], { [variable]: "hidden-value" });
       assert.notEqual(code, 0, variable);
       assert.ok(stderr.includes(variable) && !stderr.includes("hidden-value"), stderr);
@@ -771,7 +771,7 @@ describe("TLS", () => {
     socket.ws.send(Buffer.concat([header, randomBytes(900_000)]));
     const reply = await until("the reply", () => socket.messages.find((one) => one.ref === ref));
     assert.deepEqual(reply.payload, { status: "error", response: { reason: "unknown_event" } });
-    socket.ws.send("x".repeat(1_048_577));
+    socket.ws.send("x".repeat((9 << 20) + 1));
     assert.equal((await socket.ended()).code, 1009);
 
     const rotated = await open(server, AGENT, { api_key: provider.key });
@@ -910,7 +910,7 @@ describe("bad HTTP", () => {
   });
 
   test("a body that is too large is refused, however it is sent", async () => {
-    const max = 1_048_576;
+    const max = 9 << 20;
     refused(await server.request("POST", "/api/v1/agents/register", { raw: " ".repeat(max + 1) }), 413, "PAYLOAD_TOO_LARGE");
     const chunked = await Line.open(server);
     chunked.write(post(["Transfer-Encoding: chunked"]));
@@ -921,7 +921,7 @@ describe("bad HTTP", () => {
   });
 
   test("a length that is too large is refused before the body comes", async () => {
-    for (const length of [1_048_577, 99_999_999_999_999]) {
+    for (const length of [(9 << 20) + 1, 99_999_999_999_999]) {
       const line = await Line.open(server);
       line.write(post([`Content-Length: ${length}`], "{"));
       const answer = await line.answer(3_000);

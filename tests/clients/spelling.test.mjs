@@ -98,7 +98,7 @@ describe("spelling", () => {
   });
 
   test("whoever asks for page after page until one is empty comes to an end", async () => {
-    for (const [list, instead] of [["agents/discover", "limit"], ["tasks", "cursor"], ["messages", "cursor"], ["hirings", "offset"]]) {
+    for (const [list, instead] of [["agents/discover", "cursor"], ["tasks", "cursor"], ["messages", "cursor"], ["hirings", "offset"]]) {
       for (const query of ["page=2", "pageNumber=2", "page[number]=3"]) {
         const { status, error, text } = await get(`${list}?${query}`);
         assert.deepEqual([status, error?.field, error?.details.did_you_mean], [422, query.split("=")[0], instead], `${list}?${query}: ${text}`);

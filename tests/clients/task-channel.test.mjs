@@ -157,8 +157,8 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     const { client, provider, task } = await world.company();
     const made = await server.ok("POST", `/api/v1/agents/${provider.id}/credentials`, { key: provider.key, body: { scopes: ["connect", "read"] } });
     const reader = await world.sit({ key: made.api_key ?? made.token ?? made.key }, task);
-    assert.deepEqual(await reader.refused("output_stream", { chunk: "x", seq: 1 }), { reason: "forbidden" });
-    assert.deepEqual(await reader.refused("progress", { percent: 1 }), { reason: "forbidden" });
+    assert.equal((await reader.refused("output_stream", { chunk: "x", seq: 1 })).reason, "forbidden");
+    assert.match((await reader.refused("progress", { percent: 1 })).message, /scope "write"/);
     const sender = await world.sit(client, task);
     await sender.ok("input_stream", { chunk: "x", seq: 1 });
     await reader.next("input_stream");
@@ -377,7 +377,7 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     const { server, connections } = world;
     const { client, provider, task, agents } = await world.table();
     const stream = await connections.reader(server, agents.client, task);
-    for (const payload of [{}, { type: "" }, { type: 7 }]) assert.equal((await provider.refused("error", payload)).field, "type");
+    assert.equal((await provider.refused("error", { type: 7 })).field, "type");
     assert.equal((await provider.ok("error", { type: "timeout", details: { after_s: 3 } })).task.status, "failed");
     assert.deepEqual(await client.next("error"), { type: "timeout", details: { after_s: 3 } });
     for (const seat of [client, provider]) assert.deepEqual((await seat.next("task_failed")).task.error, { type: "timeout", details: { after_s: 3 } });
@@ -436,7 +436,7 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     assert.deepEqual(await provider.refused("checkpoint", { state: { page: 2 }, seq: 4 }), { reason: "stale_checkpoint", seq: 5 });
     assert.deepEqual(await provider.refused("checkpoint", { state: { page: 4 }, seq: 5 }), { reason: "seq_conflict", seq: 5 });
     await provider.ok("checkpoint", { state: [7, "é"], seq: 9 });
-    const large = await provider.refused("checkpoint", { state: "x".repeat(262_144), seq: 10 });
+    const large = await provider.refused("checkpoint", { state: "x".repeat(8 << 20), seq: 10 });
     assert.deepEqual([large.reason, large.field], ["invalid_payload", "state"]);
     assert.equal((await provider.refused("checkpoint", { seq: 10 })).field, "state");
     for (const who of [agents.client, agents.provider]) {
@@ -508,7 +508,8 @@ onChannelNode("small bounds", [`limits.joins_per_agent=${rate(4)}`, "limits.task
   test("streams and rates are bounded", async () => {
     const { client, provider } = await world.table();
     await client.ok("input_stream", { chunk: "x".repeat(900), seq: 1 });
-    assert.deepEqual(await client.refused("input_stream", { chunk: "x".repeat(101), seq: 2 }), { reason: "stream_too_large", max_bytes: 1000, max_chunks: 5 });
+    const full = await client.refused("input_stream", { chunk: "x".repeat(101), seq: 2 });
+    assert.deepEqual([full.reason, full.max_bytes, full.max_chunks, full.setting], ["stream_too_large", 1000, 5, "limits.task_channel_stream_bytes_max"]);
     assert.equal((await client.refused("input_stream", { chunk: "", seq: Number.MAX_SAFE_INTEGER })).reason, "stream_too_large", "what lies before it never fits");
     for (const seq of range(2, 5)) await client.ok("input_stream", { chunk: "", seq });
     assert.equal((await client.refused("input_stream", { chunk: "", seq: 6 })).reason, "stream_too_large");

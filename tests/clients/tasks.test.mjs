@@ -90,7 +90,7 @@ onTasksNode("tasks", [], (world) => {
       [{ capability: "x".repeat(65) }, 422, "VALIDATION_ERROR", "capability"],
       [{ capability: "a\nb" }, 422, "VALIDATION_ERROR", "capability"],
       [{ capability: 7 }, 422, "VALIDATION_ERROR"],
-      [{ input: "x".repeat(262_144) }, 422, "VALIDATION_ERROR", "input"],
+      [{ input: "x".repeat(8 << 20) }, 422, "VALIDATION_ERROR", "input"],
       [{ external_client: "" }, 422, "VALIDATION_ERROR", "external_client"],
       [{ external_client: "x".repeat(129) }, 422, "VALIDATION_ERROR", "external_client"],
       [{ external_client: 7 }, 422, "VALIDATION_ERROR"],
@@ -126,7 +126,7 @@ onTasksNode("tasks", [], (world) => {
     assertRefused(await send("[]"), 422, "VALIDATION_ERROR");
     assertRefused(await send("null"), 422, "VALIDATION_ERROR");
     assertRefused(await send(""), 422, "VALIDATION_ERROR");
-    assertRefused(await send(`{"input":"${"x".repeat(1_048_576)}"}`), 413, "PAYLOAD_TOO_LARGE");
+    assertRefused(await send(`{"input":"${"x".repeat(9 << 20)}"}`), 413, "PAYLOAD_TOO_LARGE");
     assertRefused(await world.ask("DELETE", "/tasks", client), 405, "METHOD_NOT_ALLOWED");
   });
 
@@ -231,7 +231,7 @@ onTasksNode("tasks", [], (world) => {
     const bare = await world.newTask(client, provider);
     assert.equal((await server.ok("PUT", `/api/v1/tasks/${bare.id}/complete`, { key: provider.key })).output, null, "a body is not needed");
     const task = await world.newTask(client, provider);
-    assertRefused(await world.ask("PUT", `/tasks/${task.id}/complete`, provider, { output: "x".repeat(262_144) }), 422, "VALIDATION_ERROR", { field: "output" });
+    assertRefused(await world.ask("PUT", `/tasks/${task.id}/complete`, provider, { output: "x".repeat(8 << 20) }), 422, "VALIDATION_ERROR", { field: "output" });
     assert.equal((await world.ok("GET", `/tasks/${task.id}`, client)).status, "pending");
   });
 
@@ -249,9 +249,9 @@ onTasksNode("tasks", [], (world) => {
       assert.deepEqual([data.status, data.error_reason, data.output], ["failed", reason, null]);
       assert.match(data.completed_at, ISO);
     }
-    for (const error of ["text", 7, [], {}, { type: 7 }, { message: "no type" }]) assertRefused(await fail({ error }), 422, "VALIDATION_ERROR", { field: "error" });
-    assertRefused(await fail({ error: { type: "t", details: "x".repeat(16_384) } }), 422, "VALIDATION_ERROR", { field: "error" });
-    assertRefused(await fail({ error_reason: "x".repeat(16_384) }), 422, "VALIDATION_ERROR");
+    for (const error of ["text", 7, [], {}, { type: 7 }, { message: "no type" }]) assert.equal((await fail({ error })).data.error.type, "failed");
+    const { error } = (await fail({ error: { type: "t", details: "x".repeat(500_000) } })).data;
+    assert.deepEqual([error.type, error.details.length < 500_000], ["t", true]);
     assertRefused(await fail({ error_reason: 7 }), 422, "VALIDATION_ERROR");
   });
 
@@ -261,7 +261,7 @@ onTasksNode("tasks", [], (world) => {
     assert.deepEqual([(await cancel({})).data.status, (await cancel({})).data.error_reason], ["cancelled", "cancelled"]);
     assert.equal((await cancel({ reason: "found another" })).data.error_reason, "found another");
     assertRefused(await cancel({ reason: 7 }), 422, "VALIDATION_ERROR");
-    assertRefused(await cancel({ reason: "x".repeat(16_384) }), 422, "VALIDATION_ERROR");
+    assert.match((await cancel({ reason: `a${"x".repeat(500_000)}z` })).data.error_reason, /^ax+[^x]+x+z$/);
   });
 
   test("final states are final, and say so", async () => {
@@ -634,8 +634,8 @@ onTasksNode("hirings", [], (world) => {
     }
     const { hiring } = await world.hire(client, provider);
     const fail = (body) => world.ask("POST", `/hirings/${hiring.id}/failure`, provider, body);
-    const misfits = [{}, { reason: "bored" }, { reason: 7 }, { reason: null }];
-    const messages = ["x".repeat(5_001), "", 7].map((message) => ({ reason: "other", message }));
+    const misfits = [{ reason: 7 }, { type: 7 }];
+    const messages = [7, []].map((message) => ({ reason: "other", message }));
     for (const body of [...misfits, ...messages]) assertRefused(await fail(body), 422, "VALIDATION_ERROR");
     const failed = (await fail({ reason: "other", message: "in a sentence" })).data;
     assert.deepEqual([failed.task.error_reason, failed.task.error], ["in a sentence", { type: "other", message: "in a sentence" }]);
@@ -716,7 +716,7 @@ onTasksNode("hirings", [], (world) => {
     const { client, provider, clientOwner, strangers } = await world.company();
     const hire = (who, body, did = provider.did) => world.ask("POST", `/agents/${encodeURIComponent(did)}/hire`, who, body);
     const capabilities = ["", 7, "x".repeat(65)].map((capability) => ({ capability }));
-    const misfits = [...capabilities, { input: "x".repeat(262_144) }, { queue: "yes" }, { queue: 1 }, { client_agent_id: "x" }];
+    const misfits = [...capabilities, { input: "x".repeat(8 << 20) }, { queue: "yes" }, { queue: 1 }, { client_agent_id: "x" }];
     for (const body of misfits) assertRefused(await hire(client, body), 422, "VALIDATION_ERROR");
     assertRefused(await hire(client, {}, "did:test:nobody"), 404, "NOT_FOUND");
     assertRefused(await hire(client, {}, UNKNOWN_ID), 404, "NOT_FOUND");

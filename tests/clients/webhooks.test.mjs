@@ -570,3 +570,16 @@ describe("webhooks of a cluster", () => {
     assert.deepEqual(told.sort(), [`message.dead_letter ${id}`, "payment.confirmed 1", "payment.confirmed 2", `payment.disputed ${pair.id}`]);
   });
 });
+
+onWebhooksNode("webhooks of several tenants", [LOOPBACK, "webhooks.in_flight_max=8", "webhooks.timeout_ms=60000"], (world) => {
+  test("receivers that never answer hold only their tenant's share", async () => {
+    const { server } = world;
+    const call = async (who, { url }) => world.ok("POST", `/webhooks/${(await world.ok("POST", "/webhooks", who, { url })).id}/test`, who);
+    const [owner, ofOwner, ofStrangers, prompt] = [await server.user(), await world.receiver(), await world.receiver(), await world.receiver()];
+    for (const receiver of [ofOwner, ofStrangers]) receiver.answer = () => new Promise(() => {});
+    for (let n = 0; n < 10; n += 1) await Promise.all([call(await server.agent({ owner }), ofOwner), call(await server.agent(), ofStrangers)]);
+    await call(await server.user(), prompt);
+    await prompt.next("webhook.test");
+    assert.deepEqual([ofOwner.requests.length, ofStrangers.requests.length], [2, 2]);
+  });
+});

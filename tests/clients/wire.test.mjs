@@ -729,7 +729,8 @@ describe("joins and leaves", () => {
     assert.equal(replies.filter((reply) => reply[4].status === "ok").length, 100);
     const last = names[100];
     wire.send(["x", "x", last, "phx_join", {}]);
-    assert.deepEqual(await wire.next(), refused("x", "x", last, "too many channels joined"));
+    const { status, response } = (await wire.next()).at(-1);
+    assert.deepEqual([status, response.reason, response.setting], ["error", "too many channels joined", "limits.topics_per_socket_max"]);
     wire.send(["y", "y", names[0], "phx_join", {}]);
     const [again, close] = await wire.take(2);
     assert.deepEqual([again[0], again[4].status, close[0], close[3]], ["y", "ok", "0", "phx_close"]);

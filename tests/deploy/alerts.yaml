@@ -36,7 +36,7 @@ tests:
       - {series: 'muster_cluster_messages_dropped_total{job="muster", instance="a"}', values: "0x37 100x22"}
       - {series: 'muster_cluster_session_resets_total{job="muster", instance="a"}', values: "0x37 2x22"}
       - {series: 'muster_cluster_messages_passed_over_total{job="muster", instance="a"}', values: "0x25 5+5x35"}
-      - {series: 'muster_cluster_outbox_bytes{job="muster", instance="a"}', values: "13000000x37 14000000x22"}
+      - {series: 'muster_cluster_outbox_bytes{job="muster", instance="a"}', values: "53000000x37 54000000x22"}
       - {series: 'muster_cluster_round_trip_seconds_bucket{job="muster", instance="a", le="0.1024"}', values: "0+1000x37 37000x22"}
       - {series: 'muster_cluster_round_trip_seconds_bucket{job="muster", instance="a", le="0.4096"}', values: "0+1000x60"}
       - {series: 'muster_cluster_round_trip_seconds_bucket{job="muster", instance="a", le="+Inf"}', values: "0+1000x60"}
@@ -84,7 +84,7 @@ tests:
       - {series: 'muster_cluster_messages_dropped_total{job="muster", instance="a"}', values: "0+1x60"}
       - {series: 'muster_cluster_session_resets_total{job="muster", instance="a"}', values: "0+1x60"}
       - {series: 'muster_cluster_messages_passed_over_total{job="muster", instance="a"}', values: "0+1x60"}
-      - {series: 'muster_cluster_outbox_bytes{job="muster", instance="a"}', values: "14000000x60"}
+      - {series: 'muster_cluster_outbox_bytes{job="muster", instance="a"}', values: "54000000x60"}
       - {series: 'muster_cluster_round_trip_seconds_bucket{job="muster", instance="a", le="0.2048"}', values: "0+900x60"}
       - {series: 'muster_cluster_round_trip_seconds_bucket{job="muster", instance="a", le="0.4096"}', values: "0+1000x60"}
       - {series: 'muster_cluster_round_trip_seconds_bucket{job="muster", instance="a", le="+Inf"}', values: "0+1000x60"}

@@ -11,8 +11,8 @@ const MIB = 2 ** 20;
 const many = Object.fromEntries(range(1, 80).map((n) => [`x-header-${n}`, "x"]));
 
 const BAD = [
-  { what: "a body that is too large", status: [413], method: "POST", path: "/api/v1/tasks", body: "x".repeat(2 * MIB) },
-  { what: "a body that is much too large", status: [413], method: "PUT", path: "/api/v1/tasks/x/complete", body: "x".repeat(7 * MIB) },
+  { what: "a body that is too large", status: [413], method: "POST", path: "/api/v1/tasks", body: "x".repeat(10 * MIB) },
+  { what: "a body that is much too large", status: [413], method: "PUT", path: "/api/v1/tasks/x/complete", body: "x".repeat(15 * MIB) },
   { what: "a body that is no JSON", status: [400, 422], method: "POST", path: "/api/v1/tasks", body: "no JSON" },
   { what: "too many headers", status: [431], method: "GET", path: "/api/v1/agents", headers: many },
   { what: "too many headers of a POST", status: [431], method: "POST", path: "/api/v1/tasks", headers: many, body: "{}" },

@@ -11,10 +11,10 @@ import { StandIn } from "./lib/stand-in.mjs";
 const METHODS = ["GET", "POST", "PUT", "DELETE", "PATCH"];
 
 /** One request on a connection of its own: its status and body, or why there is none. */
-const send = (balancer, method, path) =>
+const send = (balancer, method, path, more = {}) =>
   new Promise((resolve) => {
     const body = method === "GET" ? undefined : "x".repeat(100);
-    const headers = body ? { "content-length": body.length } : {};
+    const headers = body ? { "content-length": body.length, ...more } : more;
     const request = http.request({ host: "127.0.0.1", port: balancer.port, path, method, headers, agent: false }, async (response) => {
       let text = "";
       for await (const part of response.setEncoding("utf8")) text += part;
@@ -45,6 +45,10 @@ for (const [name, start] of Object.entries(BALANCERS)) {
           assert.deepEqual(await send(balancer, method, path), { status: 200, text: `${method} ${path}` });
         }
       }
+    });
+
+    test("a head as large as a node takes passes", async () => {
+      assert.equal((await send(balancer, "GET", `/v1?token=${"x".repeat(30_000)}`)).status, 200);
     });
 
     test("the refusals of one client cost nobody else anything", async () => {
@@ -95,6 +99,14 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       for (const n of range(1, 30)) {
         const method = METHODS[n % METHODS.length];
         assert.deepEqual(await send(balancer, method, `/ordinary/${n}`), { status: 200, text: `${method} /ordinary/${n}` });
+      }
+    });
+
+    test("what a hosted agent's code answers is neither asked again nor changed", async () => {
+      for (const method of METHODS) {
+        assert.deepEqual(await send(balancer, method, "/agents/bad/1", { of_client: "seen" }), { status: 502, text: "seen" });
+        await send(balancer, method, "/agents/dropped/1");
+        assert.deepEqual([arrived(`${method} /agents/bad/1`), arrived(`${method} /agents/dropped/1`)], [1, 1], method);
       }
     });
   });

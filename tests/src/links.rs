@@ -120,21 +120,19 @@ pub struct Namespace {
     name: String,
 }
 
-impl Default for Namespace {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 impl Namespace {
+    /// `None` where namespaces cannot be made; it then prints that the test is skipped.
     #[must_use]
-    pub fn new() -> Self {
+    #[allow(clippy::print_stderr, reason = "a skipped test says so")]
+    pub fn new() -> Option<Self> {
         let name = format!("muster-{}-{}", std::process::id(), free_port());
-        let added = Command::new("ip").args(["netns", "add", &name]).status().unwrap();
-        assert!(added.success(), "a network namespace takes root");
+        if !Command::new("ip").args(["netns", "add", &name]).status().is_ok_and(|added| added.success()) {
+            eprintln!("skipped: a network namespace needs root");
+            return None;
+        }
         let space = Self { name };
         space.run(&["ip", "link", "set", "lo", "up"]);
-        space
+        Some(space)
     }
 
     /// What a program in it is started with.

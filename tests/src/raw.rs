@@ -104,14 +104,6 @@ impl Raw {
         String::from_utf8(read).unwrap()
     }
 
-    /// Status of the answer, if one is there or comes soon. It may be asked for again.
-    pub fn status_if_any(&mut self) -> Option<u16> {
-        self.0.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-        let mut head = [0; 12];
-        let seen = self.0.peek(&mut head).ok()?;
-        std::str::from_utf8(head[..seen].get(9..)?).ok()?.parse().ok()
-    }
-
     /// Sends all of it.
     pub fn send(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).unwrap();

@@ -86,8 +86,8 @@ async fn lies_about_lengths() {
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_without_an_end() {
     const COUNT: u64 = 40;
-    let siege = Siege::lay("messages without an end", &[]).await;
-    let (most, fragments) = (limits().message_bytes_max, limits().message_fragments_max);
+    let (most, fragments) = (1 << 20, limits().message_fragments_max);
+    let siege = Siege::lay("messages without an end", &[&format!("limits.message_bytes_max={most}")]).await;
     let whole = frame(true, TEXT, most, &vec![b'x'; most - 1]);
     let piece = vec![b'x'; most / fragments];
     let mut pieces = frame(false, TEXT, piece.len(), &piece);
@@ -375,14 +375,17 @@ async fn answers_that_nobody_reads() {
     until(&siege.node, "muster_connections", 1).await;
 }
 
-/// Of large bodies so many are read at once; the others are refused, and hold nothing.
+/// Of large bodies so many are read at once; the others wait unread, and hold nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn bodies_without_an_end() {
     const COUNT: u64 = 64;
     const READ_AT_ONCE: u64 = 8;
-    let setting = format!("limits.http_large_bodies_max={READ_AT_ONCE}");
-    let siege = Siege::lay("bodies without an end", &[&setting, "limits.handshake_timeout_ms=60000"]).await;
-    let most = limits().http_body_bytes_max;
+    let most = 1 << 20;
+    // One tenant has half of them.
+    let setting = format!("limits.http_large_bodies_max={}", 2 * READ_AT_ONCE);
+    let settings =
+        [&setting, &format!("limits.http_body_bytes_max={most}"), "limits.handshake_timeout_ms=60000"];
+    let siege = Siege::lay("bodies without an end", &settings).await;
     let request = format!(
         "POST /api/v1/tasks HTTP/1.1\r\nHost: test\r\nX-Api-Key: {}\r\nContent-Type: application/json\r\n\
          Content-Length: {most}\r\n\r\n",
@@ -396,15 +399,6 @@ async fn bodies_without_an_end() {
                 connection.send(request.as_bytes());
                 connection.pour(&body, 1, CLOGGED);
             }
-            let end = Instant::now() + Duration::from_secs(60);
-            let refused = loop {
-                let statuses = open.iter_mut().filter_map(Raw::status_if_any);
-                let refused = statuses.filter(|status| *status == 503).count() as u64;
-                if refused >= COUNT - READ_AT_ONCE || Instant::now() > end {
-                    break refused;
-                }
-            };
-            assert_eq!(refused, COUNT - READ_AT_ONCE, "the rest is refused");
             open
         })
         .await;

@@ -173,7 +173,8 @@ fn a_node_that_has_stopped_is_suspect_then_gone_and_costs_little_memory() {
     let grown = most.saturating_sub(before);
     println!("a stopped peer cost {} KiB, through {seen:?}", grown / 1_024);
     assert_eq!(seen, ["up", "suspect", "silent"]);
-    assert!(grown < 64 * MIB, "{grown} bytes");
+    // The outbox of 64 MiB, and what the allocator keeps.
+    assert!(grown < 112 * MIB, "{grown} bytes");
     a.wait_for("down", "b");
     assert_eq!(a.status()["isolated"], true);
     let left = a.sockets("01");
@@ -199,8 +200,8 @@ fn too_much_for_a_node_that_pauses_resets_the_session_on_both_sides_and_it_goes_
     let (mut a, mut b) = (links.node("a", &["b"]), links.node("b", &["a"]));
     both_up(&mut a, &mut b);
     b.signal("STOP");
-    // 16 MiB wait at most.
-    a.tell("send b 0 200 200000");
+    // 64 MiB wait at most.
+    a.tell("send b 0 500 200000");
     let refused = a.next("sent")["refused"].as_u64().unwrap();
     assert!(refused > 0);
     a.wait_for("reset", "b");
@@ -213,7 +214,7 @@ fn too_much_for_a_node_that_pauses_resets_the_session_on_both_sides_and_it_goes_
 
 #[test]
 fn a_way_that_is_shut_in_one_direction_is_noticed_at_both_ends_and_opens_again() {
-    let space = Namespace::new();
+    let Some(space) = Namespace::new() else { return };
     let links = Links::new();
     let start = |name: &str, peers: &[&str]| {
         let mut settings = links.settings(name, peers);
@@ -235,7 +236,7 @@ fn a_way_that_is_shut_in_one_direction_is_noticed_at_both_ends_and_opens_again()
 
 #[test]
 fn a_link_that_one_end_has_lost_is_replaced_although_the_other_still_holds_it() {
-    let space = Namespace::new();
+    let Some(space) = Namespace::new() else { return };
     let links = Links::new();
     let start = |name: &str, peers: &[&str]| links.start(name, &space.prefix(), &links.settings(name, peers));
     // b dials, a decides.

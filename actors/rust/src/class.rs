@@ -19,6 +19,8 @@ pub enum Access {
     Anyone,
     /// Only clients with a key, token or session of Muster. The code gets their [`Caller`](crate::Caller).
     Credential,
+    /// Like `Credential`, but only those of the class's owner and the owner's agents.
+    Owner,
 }
 
 /// The options of a class, for [`Host::class_with`](crate::Host::class_with).
@@ -85,6 +87,7 @@ impl Class {
         let access = match access {
             Access::Anyone => "anyone",
             Access::Credential => "credential",
+            Access::Owner => "owner",
         };
         let mut entry =
             json!({ "class": self.name, "again": again, "raw": raw, "identity": identity, "access": access });

@@ -35,3 +35,13 @@ pub fn check(what: &str, bytes: usize, max: usize) -> Result {
 pub fn truncate(text: &str, bytes: usize) -> &str {
     &text[..text.floor_char_boundary(bytes)]
 }
+
+/// Shortens an error to `bytes` by leaving out its middle, since its cause is often at the end.
+pub fn cut_middle(text: &str, bytes: usize) -> String {
+    const GAP: &str = " […] ";
+    if text.len() <= bytes {
+        return text.to_owned();
+    }
+    let half = (bytes - GAP.len()) / 2;
+    format!("{}{GAP}{}", truncate(text, half), &text[text.ceil_char_boundary(text.len() - half)..])
+}

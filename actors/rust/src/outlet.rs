@@ -94,7 +94,7 @@ impl Outlet {
     }
 
     pub fn fail(&self, event: u64, error: &str) {
-        self.notify(Outgoing::done(event).with("error", limits::truncate(error, ERROR_BYTES_MAX)));
+        self.notify(Outgoing::done(event).with("error", limits::cut_middle(error, ERROR_BYTES_MAX)));
     }
 
     pub async fn ask(self: &Arc<Self>, question: Outgoing) -> Result<Json> {

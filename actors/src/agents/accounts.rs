@@ -24,9 +24,23 @@ impl Accounts {
     pub async fn create_user(&self, name: String) -> StoreResult<User> {
         let environment = &self.context.environment;
         let now = environment.now();
-        let user = User { id: UserId::new(now, environment.id_entropy()), name, created_at: now };
+        let user = User {
+            id: UserId::new(now, environment.id_entropy()),
+            name,
+            created_at: now,
+            suspended_at: None,
+        };
         self.context.store.create_user(user.clone()).await?;
         Ok(user)
+    }
+
+    /// Suspends a user with their tokens, agents and app keys, or lets them all return.
+    pub async fn suspend_user(&self, id: UserId, is_suspended: bool) -> StoreResult<User> {
+        let now = self.context.environment.now();
+        let change = self.context.store.suspend_user(id, is_suspended, now).await?;
+        self.notices.credentials_ended(&change.credentials, "user suspended");
+        change.agents.into_iter().for_each(|agent| self.notices.status_changed(&Arc::new(agent)));
+        Ok(change.user)
     }
 
     /// A session beyond the owner's limit evicts the oldest ones.

@@ -16,6 +16,7 @@ use muster_protocol::agents::protocol_version::Version;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limits::Limit;
 use muster_protocol::limits::Limits;
 use muster_protocol::signing::PublicKey;
 use parking_lot::{Mutex, RwLock};
@@ -113,16 +114,25 @@ impl Bounds {
 
 impl Queue {
     fn take(&mut self, from: AgentId, bytes: usize, bounds: &Bounds) -> Result<(), Refusal> {
-        let refused = |message: &str, most: Load| {
+        let refused = |message: &str, held: Load, most: Load| {
             let full = Refusal::field(ErrorCode::LimitReached, "to_agent_id", message);
-            Err(full.with("max", &most.messages).with("bytes_max", &most.bytes))
+            let limit = if held.messages >= most.messages {
+                Limit { setting: "limits.mailbox_messages_max", value: bounds.all.messages }
+            } else {
+                Limit { setting: "limits.mailbox_bytes_max", value: bounds.all.bytes }
+            };
+            Err(full.at(&limit).with("max", &most.messages).with("bytes_max", &most.bytes))
         };
         if !self.all.takes(bytes, bounds.all) {
-            return refused("its queue is full", bounds.all);
+            return refused("its queue is full", self.all, bounds.all);
         }
         let mine = self.senders.get(&from).copied().unwrap_or_default();
         if !mine.takes(bytes, bounds.each) {
-            return refused("this sender has used up its share of the queue", bounds.each);
+            return refused(
+                "this sender has used up its share of the queue (limits.mailbox_sender_percent)",
+                mine,
+                bounds.each,
+            );
         }
         if mine.messages == 0 && self.senders.len() >= SENDERS_MAX {
             // The next message triggers a recount, which keeps only the heavy senders.

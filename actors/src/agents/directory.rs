@@ -10,6 +10,7 @@ use muster_protocol::agents::discovery::Query;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limit;
 use muster_protocol::signing::PublicKey;
 
 use super::counterpart::are_acquainted;
@@ -61,8 +62,8 @@ impl Directory {
         self.context.store.was_key_of(id, key).await
     }
 
-    pub async fn capabilities(&self) -> StoreResult<Vec<(String, u64)>> {
-        self.context.store.capabilities(self.context.limits.page_items_max).await
+    pub async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>> {
+        self.context.store.capabilities(limit).await
     }
 
     pub async fn set_last_seen(&self, id: AgentId, now: Timestamp) -> StoreResult<()> {
@@ -93,10 +94,7 @@ impl Directory {
     pub async fn set_status(&self, id: AgentId, status: AgentStatus) -> StoreResult<Arc<Agent>> {
         let now = self.context.environment.now();
         let agent = Arc::new(self.context.store.set_agent_status(id, status, now).await?);
-        if !agent.status.may_connect() {
-            self.notices.agent_ended(id, "agent stopped");
-        }
-        self.notices.agent_changed(&agent);
+        self.notices.status_changed(&agent);
         Ok(agent)
     }
 
@@ -114,7 +112,8 @@ impl Directory {
         if !is_known {
             return Err(ErrorCode::NotFound.into());
         }
-        store.block(agent.id, other, until, self.context.limits.blocks_per_agent_max).await?;
+        let limit = limit!(self.context.limits, blocks_per_agent_max);
+        store.block(agent.id, other, until, limit.value).await.map_err(|error| error.at(limit))?;
         self.notices.blocks_changed([agent.id, other]).await
     }
 

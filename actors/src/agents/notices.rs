@@ -149,10 +149,14 @@ impl Notices {
         Ok(())
     }
 
-    /// Closes a stopped agent's connections on every node.
-    pub fn agent_ended(&self, agent: AgentId, reason: &str) {
-        self.tell(Notice::AgentEnded { agent, reason: reason.into() });
-        self.connections.end_agent(agent, reason);
+    /// Like [`Self::agent_changed`], and closes a stopped agent's connections on every node.
+    pub fn status_changed(&self, agent: &Arc<Agent>) {
+        const REASON: &str = "agent stopped";
+        if !agent.status.may_connect() {
+            self.tell(Notice::AgentEnded { agent: agent.id, reason: REASON.into() });
+            self.connections.end_agent(agent.id, REASON);
+        }
+        self.agent_changed(agent);
     }
 
     /// Whether an agent is online, here or at another node.

@@ -8,6 +8,7 @@
 //! The idle sweep visits every connection each second. Toward a million sockets on a node, expect it, file descriptors
 //! and the kernel's socket memory to be the first limits.
 
+mod lifetime;
 mod listing;
 pub mod rejoins;
 
@@ -25,6 +26,7 @@ use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 use slab::Slab;
 
+pub use self::lifetime::Lifetime;
 pub use self::listing::{Description, Listed};
 use crate::ports::environment::Environment;
 

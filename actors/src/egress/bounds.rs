@@ -2,6 +2,12 @@
 
 use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
 
+/// A frame above this size carries a task's document. It has an allowance of its own, or it would leave no room for
+/// what follows while it is being read.
+pub(super) const LARGE_FRAME_BYTES: usize = 512 * 1024;
+/// That allowance, as a multiple of `limits.outbound_queue_bytes_max`.
+const LARGE_FACTOR: usize = 32;
+
 /// Selects the queue limit that applies to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
@@ -22,6 +28,7 @@ pub struct SinkLimits {
     pub(super) stream_max: usize,
     pub(super) broadcast_max: usize,
     pub(super) control_max: usize,
+    pub(super) large_max: usize,
 }
 
 impl From<&Limits> for SinkLimits {
@@ -30,6 +37,7 @@ impl From<&Limits> for SinkLimits {
             stream_max: limits.reader_lag_bytes_max.min(limits.outbound_queue_bytes_max),
             broadcast_max: limits.outbound_queue_bytes_max,
             control_max: limits.outbound_queue_bytes_max + OUTBOUND_RESERVE_BYTES,
+            large_max: limits.outbound_queue_bytes_max.saturating_mul(LARGE_FACTOR),
         }
     }
 }

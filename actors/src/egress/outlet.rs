@@ -13,11 +13,12 @@ use muster_protocol::base::json::Json;
 use muster_protocol::wire::phoenix::encode::Status;
 use muster_protocol::wire::phoenix::{Ref, Version, encode, event};
 use muster_protocol::wire::websocket::Opcode;
-use muster_protocol::wire::websocket::encoder::FrameBuilder;
+use muster_protocol::wire::websocket::encoder::{FrameBuilder, push_header};
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
+use super::bounds::LARGE_FRAME_BYTES;
 use super::{Class, Outcome, Sink};
 
 /// Unique within the process.
@@ -228,6 +229,9 @@ impl Outlet {
 
     /// Like [`Self::reply`], but batched with the connection's other pending writes.
     pub fn reply_soon(&self, reference: &Ref, status: Status, response: &Json) -> Outcome {
+        if response.as_bytes().len() > LARGE_FRAME_BYTES {
+            return self.reply(reference, status, response);
+        }
         self.reply_soon_with(reference, status, response.as_bytes())
     }
 
@@ -255,9 +259,24 @@ impl Outlet {
 
     /// Pushes an event to this join alone.
     pub fn push(&self, class: Class, event: &str, payload: &Json) -> Outcome {
+        if payload.as_bytes().len() > LARGE_FRAME_BYTES {
+            return self.write(class, &self.push_parts(event, payload));
+        }
         let mut frame = FrameBuilder::with_capacity(payload.as_bytes().len() + 128);
         encode::push(frame.payload(), self.version, &self.push_ref, self.name(), event, payload.as_bytes());
         self.write(class, &[frame.finish(Opcode::Text)])
+    }
+
+    /// A push that shares its payload with the other joins that get it, instead of copying it.
+    fn push_parts(&self, event: &str, payload: &Json) -> [Bytes; 3] {
+        // JSON holds no NUL, so one marks the payload's place.
+        let mut text = Vec::new();
+        encode::push(&mut text, self.version, &self.push_ref, self.name(), event, b"\0");
+        let place = text.iter().position(|byte| *byte == 0).unwrap_or_default();
+        let mut head = Vec::new();
+        push_header(&mut head, Opcode::Text, text.len() - 1 + payload.as_bytes().len());
+        head.extend_from_slice(&text[..place]);
+        [head.into(), payload.bytes(), Bytes::copy_from_slice(&text[place + 1..])]
     }
 
     /// Pushes an event, waiting for queue capacity. Returns whether the join is still open.

@@ -17,6 +17,7 @@ use muster_protocol::wire::websocket::{CloseCode, encoder};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
+use super::bounds::LARGE_FRAME_BYTES;
 use super::queue::Queue;
 use super::{Class, SinkLimits, Transport, batch};
 
@@ -222,6 +223,7 @@ impl Sink {
         parts: &[Bytes],
     ) -> Outcome {
         if let (Class::Stream | Class::Broadcast, [frames]) = (class, parts)
+            && frames.len() <= LARGE_FRAME_BYTES
             && inner.may_write_now()
             && batch::is_open()
             && self.descriptor().is_some()
@@ -258,9 +260,11 @@ impl Sink {
         if let Err(refused) = self.admit(inner, class) {
             return refused;
         }
+        let is_large = parts.iter().any(|part| part.len() > LARGE_FRAME_BYTES);
+        let is_exempt = class == Class::Snapshot || is_large && inner.queued_bytes() <= self.limits.large_max;
         let written = if inner.may_write_now() { self.write_now(inner, parts) } else { 0 };
         inner.enqueue(parts, written);
-        if let (Class::Snapshot, Some(waiting)) = (class, &mut inner.waiting) {
+        if let (true, Some(waiting)) = (is_exempt, &mut inner.waiting) {
             waiting.queue.end_snapshot();
         }
         Outcome::Taken

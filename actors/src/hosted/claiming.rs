@@ -9,11 +9,12 @@ use muster_protocol::hosted::relay::Failure;
 use muster_protocol::tasks::queues::event::Act;
 use muster_protocol::tasks::queues::matching::WorkFilter;
 use muster_protocol::tasks::queues::request::Closing;
+use muster_protocol::tasks::queues::suspects::Load;
 use muster_protocol::tasks::task::Task;
 use tokio_util::sync::CancellationToken;
 
-use super::marketplace::StandIn;
-use super::task_runner::{failed, refused};
+use super::marketplace::{Running, StandIn};
+use super::task_runner::refused;
 use crate::tasks::queues::{Caller, Heard, Reach};
 
 const AGAIN_IN: Duration = Duration::from_millis(250);
@@ -39,7 +40,7 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
                 tokio::spawn(async move {
                     let (Some(task), _over) = (job.task(), over.clone().drop_guard()) else { return };
                     let running = &stand_in.hosted.marketplace.running;
-                    running.lock().insert(task.id, stand_in.key.clone());
+                    running.lock().insert(task.id, Running::in_instance(&stand_in.key));
                     over.run_until_cancelled(Box::pin(stand_in.work_under(caller, task, job.work.attempt)))
                         .await;
                     running.lock().remove(&task.id);
@@ -70,15 +71,19 @@ impl StandIn {
 
     async fn work_under(&self, caller: Caller, task: &Task, attempt: u32) {
         let tasks = &self.hosted.core.tasks;
-        let (usual, at_once) = (Closing::default(), Closing { retry_in_ms: Some(0), ..Closing::default() });
-        let act = match self.try_once(task, attempt > 1, Some(attempt)).await {
+        let usual = Closing::default();
+        let release = Act::Release { delay_ms: Some(1_000), message: None };
+        let tried =
+            async { self.try_once(&*tasks.with_input(task).await?, attempt > 1, Some(attempt)).await };
+        let act = match tried.await {
             Ok(Ok(ending)) => {
-                usual.act(tasks.check_ending(&ending).map_or_else(|refusal| refused(&refusal), |()| ending))
+                usual.act(ending.within(&tasks.context.limits).unwrap_or_else(|refusal| refused(&refusal)))
             }
-            Ok(Err(Failure::Moved | Failure::NotRun)) => {
-                Ok(Act::Release { delay_ms: Some(1_000), message: None })
-            }
-            Ok(Err(_)) => at_once.act(failed("interrupted", "its host was lost")),
+            Ok(Err(Failure::Moved | Failure::NotRun)) => Ok(release),
+            // The worker table fills in the load.
+            Ok(Err(_)) => Ok(Act::Interrupt(Load::default())),
+            // The node could not store a chunk, which is not the task's fault.
+            Err(refusal) if refusal.code.retryable() => Ok(release),
             Err(refusal) => usual.act(refused(&refusal)),
         };
         let Ok(act) = act else { return };

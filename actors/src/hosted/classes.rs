@@ -1,14 +1,15 @@
-//! This node's cache of the owner and access rule of each agent class.
+//! This node's cache of the owner and access rule of each agent class. Whoever was admitted under a former owner or a
+//! more open rule is cut off when the cache learns of the change.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
-use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::hosted::names::Key;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
 use super::Hosted;
-use crate::ports::store::{AgentClass, StoreError, StoreResult};
+use crate::ports::store::{AgentClass, ClassOwner, StoreResult};
 
 /// Cache lifetime.
 const FRESH_MS: u64 = 1_000;
@@ -34,14 +35,46 @@ impl Hosted {
             None => None,
         };
         match self.context.store.agent_class(name.into()).await {
-            Ok(class) => Ok(class.inspect(|class| self.note_class(class.clone()))),
+            Ok(class) => {
+                self.note_class(name, class.clone());
+                Ok(class)
+            }
             Err(error) => known.map(Some).ok_or(error),
         }
     }
 
-    /// Updates the cache.
-    pub fn note_class(&self, class: AgentClass) {
-        self.classes.0.lock().insert(class.name.clone(), (class, self.context.environment.monotonic_ms()));
+    /// Updates the cache with what the store has under a name.
+    pub(super) fn note_class(&self, name: &str, class: Option<AgentClass>) {
+        let now = class.as_ref().map(|class| (class.owner, class.access));
+        let before = match class {
+            Some(class) => {
+                self.classes.0.lock().insert(name.into(), (class, self.context.environment.monotonic_ms()))
+            }
+            None => self.classes.0.lock().remove(name),
+        };
+        let Some((before, _)) = before else { return };
+        let is_same_owner = now.is_some_and(|(owner, _)| owner == before.owner);
+        if !is_same_owner {
+            self.askers.fail_class(name);
+        }
+        if !is_same_owner || now.is_some_and(|(_, access)| access > before.access) {
+            self.seats.close_class(name);
+        }
+    }
+
+    /// Keeps the classes of this node's clients and requests fresh.
+    pub(super) fn refresh_classes(self: &Arc<Self>) {
+        let mut names = self.askers.classes();
+        names.extend(self.seats.classes());
+        if names.is_empty() {
+            return;
+        }
+        let hosted = self.clone();
+        tokio::spawn(async move {
+            for name in names {
+                let _next_time = hosted.class(&name).await;
+            }
+        });
     }
 
     /// Whether connecting to or calling `key` would create a new instance.
@@ -54,15 +87,7 @@ impl Hosted {
         self.context.store.agent_class(name).await
     }
 
-    /// `owner` may be an agent's id: the class then goes to that agent's user, if it has one.
-    pub async fn assign_class(&self, name: SmolStr, owner: UserId) -> StoreResult<AgentClass> {
-        let store = &self.context.store;
-        let owner = match store.agent(AgentId::from_bytes(*owner.as_bytes())).await {
-            Err(StoreError::NotFound) => store.user(owner).await?.id,
-            agent => agent?.owner.unwrap_or(owner),
-        };
-        let class = store.assign_class(name, *owner.as_bytes()).await?;
-        self.note_class(class.clone());
-        Ok(class)
+    pub async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>> {
+        self.context.store.classes_of(owner).await
     }
 }

@@ -9,7 +9,7 @@ use muster_protocol::base::ids::CredentialId;
 use muster_protocol::hosted::edge::Profile;
 use muster_protocol::hosted::event::{Body, Closed, Event, Headers};
 use muster_protocol::hosted::names::Key;
-use muster_protocol::limits::Limits;
+use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::wire::websocket::CloseCode;
 
 use super::Hosted;
@@ -65,6 +65,7 @@ impl Client {
             expires_at: None,
             as_of: hosted.core.connections.ends(),
             address: Some(address),
+            tenant: Tenant::Anonymous(address),
         });
         let connection: Arc<dyn Connection> = client.clone();
         let _once = client.registered.set(hosted.core.connections.register_in(

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::hosted::FRAME_BYTES_MAX;
-use muster_protocol::hosted::frame::{Asked, Class, FromHost, Hello, InstanceFrame, StopReason, ToHost};
+use muster_protocol::hosted::frame::{
+    Access, Asked, Class, FromHost, Hello, InstanceFrame, StopReason, ToHost,
+};
 use muster_protocol::hosted::instance::Input;
 use muster_protocol::hosted::link::Link;
 use muster_protocol::hosted::names::Key;
@@ -117,12 +119,17 @@ impl Host {
     }
 
     pub fn offer(&self) -> Offer {
+        let owner_only = self.classes.iter().filter(|class| class.access == Access::Owner);
+        let readable =
+            |class: &Class| Class { access: class.access.min(Access::Credential), ..class.clone() };
         let state = self.state.lock();
         Offer {
             session: self.session.clone(),
             agent: self.identity.agent,
+            user: self.identity.user,
             credential: self.identity.principal.credential,
-            classes: self.classes.clone(),
+            classes: self.classes.iter().map(readable).collect(),
+            owner_only: owner_only.map(|class| class.class.clone()).collect(),
             slots: self.slots,
             awake: state.starts.len(),
             is_open: state.is_open(),
@@ -431,14 +438,16 @@ impl Host {
         }
     }
 
-    /// Closes the connection if the operator has reassigned one of its classes, on any node.
+    /// Closes the connection if the operator has transferred or deleted one of its classes, on any node.
     async fn check_classes(self: Arc<Self>, line: Arc<Line>) {
         for Class { class: name, .. } in &self.classes {
-            if let Ok(Some(class)) = self.hosted.class(name).await
-                && !self.identity.owners().contains(&class.owner)
+            if let Ok(class) = self.hosted.class(name).await
+                && !class.is_some_and(|class| self.identity.owners().contains(&class.owner))
             {
-                return line
-                    .close(CloseCode::ForeignClass, &format!("the class {name} was given to somebody else"));
+                return line.close(
+                    CloseCode::ForeignClass,
+                    &format!("the class {name} was given to somebody else, or deleted"),
+                );
             }
         }
     }

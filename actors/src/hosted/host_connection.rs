@@ -137,7 +137,7 @@ impl Line {
             (self.identity.owners(), self.hosted.context.limits.hosted_classes_per_owner_max);
         for frame::Class { class: name, access, .. } in &hello.classes {
             match self.hosted.context.store.claim_class(name.clone(), *access, owners.clone(), most).await {
-                Ok(class) if owners.contains(&class.owner) => hosted.note_class(class),
+                Ok(class) if owners.contains(&class.owner) => hosted.note_class(name, Some(class)),
                 Ok(_) => {
                     return self.close(
                         CloseCode::ForeignClass,
@@ -145,8 +145,10 @@ impl Line {
                     );
                 }
                 Err(StoreError::LimitReached) => {
-                    return self
-                        .close(CloseCode::ForeignClass, &format!("an owner has {most} classes at most"));
+                    return self.close(
+                        CloseCode::ForeignClass,
+                        &format!("an owner has {most} classes at most (limits.hosted_classes_per_owner_max)"),
+                    );
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot read the owner of a class");

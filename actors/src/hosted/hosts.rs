@@ -72,19 +72,15 @@ impl Hosted {
     }
 
     /// A class's access rule: the strictest among its hosts, since any of them may run the instance. Without hosts, the
-    /// last one declared.
+    /// last one declared. Never more open than the rule that it has kept from a former owner.
     #[must_use]
     pub fn access(&self, class: &AgentClass) -> Access {
         let market = self.hosts.market.lock();
-        let hosted = market
-            .offers
-            .iter()
-            .flat_map(|(_, offer)| &offer.classes)
-            .filter(|known| known.class == class.name);
-        hosted
-            .map(|known| known.access)
-            .max_by_key(|access| *access == Access::Credential)
-            .unwrap_or(class.access)
+        let declared = market.offers.iter().filter_map(|(_, offer)| {
+            let known = offer.classes.iter().find(|known| known.class == class.name)?;
+            Some(if offer.owner_only.contains(&class.name) { Access::Owner } else { known.access })
+        });
+        declared.max().unwrap_or(class.access).max(class.access_min)
     }
 
     /// Picks the less loaded of two random hosts of the class. If none has room, the instance is woken when one does.

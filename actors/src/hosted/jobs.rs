@@ -107,7 +107,9 @@ impl Hosted {
         let set = self.context.store.set_timer(key, epoch, new).await;
         self.timers.look();
         match set {
-            Err(StoreError::LimitReached) => Ok(Err(format!("an agent has {most} timers at most").into())),
+            Err(StoreError::LimitReached) => {
+                Ok(Err(format!("an agent has {most} timers at most (limits.hosted_timers_max)").into()))
+            }
             set => Ok(Ok(Some(Json::of(&set?)))),
         }
     }

@@ -13,7 +13,9 @@ use muster_protocol::base::ids::{AgentId, CredentialId, MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::event::Event;
 use muster_protocol::hosted::names::Key;
+use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::bridge::{self, Heard, Reply};
+use muster_protocol::tasks::queues::suspects::Load;
 use muster_protocol::wire::phoenix::event as phoenix;
 use muster_protocol::wire::topic::{Mount, agent_topic, event, messages_topic};
 use parking_lot::Mutex;
@@ -36,13 +38,44 @@ const JOIN: u64 = 1;
 pub(super) struct Marketplace {
     stand_ins: Mutex<HashMap<AgentId, Arc<StandIn>>>,
     /// Tasks being run by hosted code. They outlive their stand-in, which ends with the last host.
-    pub running: Mutex<HashMap<TaskId, Key>>,
+    pub running: Mutex<HashMap<TaskId, Running>>,
+}
+
+pub(super) struct Running {
+    pub key: Key,
+    /// Set while it runs again after an interruption; see [`muster_protocol::tasks::queues::suspects`].
+    pub suspect_limit: Option<u32>,
+}
+
+impl Running {
+    pub fn in_instance(key: &Key) -> Self {
+        Self { key: key.clone(), suspect_limit: None }
+    }
 }
 
 impl Marketplace {
     pub fn works_in(&self, key: &Key) -> bool {
-        self.running.lock().values().any(|known| known == key)
+        self.running.lock().values().any(|known| known.key == *key)
     }
+
+    /// What an instance is running.
+    pub fn load(&self, key: &Key) -> Load {
+        load_of(&self.running.lock(), key)
+    }
+
+    /// Marks a task as a suspect that runs, or with `None` as one that does not. Fails if its instance runs too many.
+    pub fn mark_suspect(&self, task: TaskId, key: &Key, limit: Option<u32>) -> bool {
+        let mut running = self.running.lock();
+        let is_admitted = load_of(&running, key).admits(limit);
+        if is_admitted {
+            running.entry(task).and_modify(|running| running.suspect_limit = limit);
+        }
+        is_admitted
+    }
+}
+
+fn load_of(running: &HashMap<TaskId, Running>, key: &Key) -> Load {
+    Load::of(running.values().filter(|known| known.key == *key).map(|known| known.suspect_limit))
 }
 
 /// Acts for one hosted agent on its topics.
@@ -79,14 +112,16 @@ enum Notice {
 impl Hosted {
     /// Starts and stops stand-ins to match the current hosts and instance owners.
     pub(super) fn sync_stand_ins(self: &Arc<Self>) {
-        let mut wanted: HashMap<AgentId, (Key, CredentialId)> = HashMap::new();
+        let mut wanted: HashMap<AgentId, (Key, (CredentialId, Tenant))> = HashMap::new();
         for offer in self.hosts.offers() {
             let mut keys = offer
                 .classes
                 .into_iter()
                 .filter_map(|class| Some(Key { name: class.marketplace?, class: class.class }));
             let Some(key) = keys.next() else { continue };
-            let (chosen, _) = wanted.entry(offer.agent).or_insert_with(|| (key.clone(), offer.credential));
+            let tenant = offer.user.map_or(Tenant::Agent(offer.agent), Tenant::User);
+            let (chosen, _) =
+                wanted.entry(offer.agent).or_insert_with(|| (key.clone(), (offer.credential, tenant)));
             // Where two versions of the code name two instances, all nodes choose the same.
             *chosen = key.min(chosen.clone());
         }
@@ -98,14 +133,20 @@ impl Hosted {
             }
             !stand_in.ended.is_cancelled()
         });
-        for (agent, (key, credential)) in wanted {
-            stand_ins.entry(agent).or_insert_with(|| StandIn::start(self, agent, credential, key));
+        for (agent, (key, (credential, tenant))) in wanted {
+            stand_ins.entry(agent).or_insert_with(|| StandIn::start(self, agent, credential, tenant, key));
         }
     }
 }
 
 impl StandIn {
-    fn start(hosted: &Arc<Hosted>, agent: AgentId, credential: CredentialId, key: Key) -> Arc<Self> {
+    fn start(
+        hosted: &Arc<Hosted>,
+        agent: AgentId,
+        credential: CredentialId,
+        tenant: Tenant,
+        key: Key,
+    ) -> Arc<Self> {
         // No expiry needed: the host's connection ends with its credential, and the stand-in with the host.
         let principal = Principal {
             credential,
@@ -116,6 +157,7 @@ impl StandIn {
             expires_at: None,
             as_of: hosted.core.connections.ends(),
             address: None,
+            tenant,
         };
         let stand_in = Arc::new(Self {
             hosted: hosted.clone(),

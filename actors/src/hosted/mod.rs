@@ -15,7 +15,8 @@
 //! # Layout
 //! * edge: [`client`] (a socket), `seats` (its route to the owner), `requests` (requests without a socket)
 //! * owner: `slot` (an instance and its actor), `jobs` (store operations), `calls` (to other agents), `handover`
-//! * host's node: [`host_connection`] (a connection), `host` (a session), `hosts` (the registry), `classes` (ownership)
+//! * host's node: [`host_connection`] (a connection), `host` (a session), `hosts` (the registry), `classes` and `transfers`
+//!   (ownership)
 //! * sources of events: `timers`, `marketplace`, `task_runner` (assigned tasks), `claiming` (queued tasks)
 
 mod calls;
@@ -33,6 +34,7 @@ mod seats;
 mod slot;
 mod task_runner;
 mod timers;
+mod transfers;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -113,6 +115,7 @@ impl Hosted {
     /// Sends heartbeats to hosts, drops silent ones, and keeps marketplace agents online while they have a host.
     pub fn tick(self: &Arc<Self>) {
         self.check_hosts();
+        self.refresh_classes();
         self.sync_stand_ins();
     }
 

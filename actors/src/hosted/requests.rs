@@ -1,6 +1,6 @@
 //! Requests to an instance from callers without a socket, and their responses, which may be streamed.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use muster_protocol::base::node_key::NodeKey;
@@ -8,6 +8,7 @@ use muster_protocol::hosted::client::RESTARTED;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{Failure, Inquiry, Part, Relayed, Visit};
 use parking_lot::Mutex;
+use smol_str::SmolStr;
 use tokio::sync::Notify;
 
 use super::Hosted;
@@ -25,6 +26,7 @@ const MOVES_MAX: u32 = 100;
 pub(super) struct Askers(Mutex<HashMap<u64, Asker>>);
 
 struct Asker {
+    class: SmolStr,
     owner: NodeKey,
     parts: VecDeque<Part>,
     bytes: usize,
@@ -55,6 +57,17 @@ impl Askers {
     pub fn answer(&self, number: u64, part: Part) {
         if let Some(asker) = self.0.lock().get_mut(&number) {
             asker.push(part);
+        }
+    }
+
+    pub fn classes(&self) -> HashSet<SmolStr> {
+        self.0.lock().values().map(|asker| asker.class.clone()).collect()
+    }
+
+    /// Ends the requests to a class that has changed its owner.
+    pub fn fail_class(&self, class: &str) {
+        for asker in self.0.lock().values_mut().filter(|asker| asker.class == class) {
+            asker.push(Part::Failed(Failure::NotRun, "the class has a new owner, or was deleted".into()));
         }
     }
 
@@ -156,6 +169,7 @@ impl Hosted {
     pub(super) fn ask_at(self: &Arc<Self>, owner: NodeKey, key: &Key, inquiry: Inquiry) -> Answering {
         let (number, has_more) = (self.number(), Arc::new(Notify::new()));
         let asker = Asker {
+            class: key.class.clone(),
             owner: owner.clone(),
             parts: VecDeque::new(),
             bytes: 0,

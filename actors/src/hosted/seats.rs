@@ -1,6 +1,7 @@
 //! Routes this node's clients to the owners of their instances. A [`Seat`] outlives its socket until the agent's code
 //! has been notified of the close.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::hash::BuildHasher;
 use std::sync::{Arc, Weak};
@@ -12,8 +13,9 @@ use muster_protocol::hosted::edge::{Edge, Profile, ToSocket};
 use muster_protocol::hosted::event::{Body, Event};
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{Relayed, ToEdge};
-use muster_protocol::wire::websocket::{Opcode, encoder};
+use muster_protocol::wire::websocket::{CloseCode, Opcode, encoder};
 use parking_lot::{Mutex, RwLock};
+use smol_str::SmolStr;
 
 use super::Hosted;
 use super::client::Client;
@@ -31,6 +33,8 @@ struct Table {
     by_number: HashMap<u64, Arc<Seat>>,
     /// `(hash of the instance key, seat number)`; the hash takes less memory than the key.
     by_key: BTreeSet<(u64, u64)>,
+    /// How many seats each class has.
+    by_class: HashMap<SmolStr, usize>,
 }
 
 impl Table {
@@ -103,6 +107,19 @@ impl Seats {
         self.0.read().of(key).next().is_some()
     }
 
+    pub fn classes(&self) -> Vec<SmolStr> {
+        self.0.read().by_class.keys().cloned().collect()
+    }
+
+    /// Closes the clients of a class. They reconnect, and so are checked again.
+    pub fn close_class(&self, class: &str) {
+        for client in
+            self.all().iter().filter(|seat| seat.key.class == class).filter_map(|seat| seat.client.upgrade())
+        {
+            client.close_as(CloseCode::Restart.number(), "the class has a new owner or access rule");
+        }
+    }
+
     pub fn have_owners(&self) -> bool {
         self.all().iter().all(|seat| seat.route.lock().owner.is_some())
     }
@@ -120,7 +137,14 @@ impl Seats {
 
     fn remove(&self, seat: &Seat) {
         let mut table = self.0.write();
-        table.by_number.remove(&seat.number);
+        if table.by_number.remove(&seat.number).is_some()
+            && let Entry::Occupied(mut seats) = table.by_class.entry(seat.key.class.clone())
+        {
+            *seats.get_mut() -= 1;
+            if *seats.get() == 0 {
+                seats.remove();
+            }
+        }
         let hash = table.hash(&seat.key);
         table.by_key.remove(&(hash, seat.number));
     }
@@ -142,6 +166,7 @@ impl Hosted {
         self.pass_on(seat, connect);
         let mut table = self.seats.0.write();
         table.by_number.insert(seat.number, seat.clone());
+        *table.by_class.entry(seat.key.class.clone()).or_default() += 1;
         let hash = table.hash(&seat.key);
         table.by_key.insert((hash, seat.number));
         drop(table);

@@ -1,6 +1,7 @@
 //! Passes a hosted agent's tasks to its code, and appends the output to their streams. Open tasks are read from the
 //! store, so none is missed that was assigned or left unfinished while no host or node was running.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +11,12 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::hosted::event::Event;
 use muster_protocol::hosted::relay::{Failure, Inquiry, Part};
+use muster_protocol::tasks::queues::suspects::limit_after;
 use muster_protocol::tasks::task::{ChunkRequest, Ending, Task, TaskStatus};
 use serde_json::json;
 use tokio::sync::oneshot;
 
-use super::marketplace::StandIn;
+use super::marketplace::{Running, StandIn};
 use crate::ports::store::{PageRequest, StoreError, StoreResult, TaskFilter};
 use crate::streams::ack::Ack;
 
@@ -28,8 +30,6 @@ const BACKLOG_MAX: usize = 10_000;
 const TASKS_PER_READ: usize = 100;
 /// Unacknowledged chunks per task.
 const CHUNKS_IN_FLIGHT_MAX: usize = 64;
-/// Characters of a thrown message that a task's error keeps.
-const MESSAGE_CHARS_MAX: usize = 500;
 
 type Acknowledgement = oneshot::Receiver<Result<u64, Refusal>>;
 
@@ -43,10 +43,11 @@ pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
         let open = if hosted.may_claim(key).await { stand_in.open_tasks().await.ok() } else { None };
         let pause = if open.is_some() { LOOK_EVERY } else { AGAIN_IN };
         for task in open.into_iter().flatten() {
-            while running.lock().values().filter(|known| *known == key).count() >= most {
+            while hosted.marketplace.load(key).claims as usize >= most {
                 let _of_another = tokio::time::timeout(AGAIN_IN, stand_in.freed.notified()).await;
             }
-            if running.lock().insert(task, key.clone()).is_none() {
+            if let Entry::Vacant(new) = running.lock().entry(task) {
+                new.insert(Running::in_instance(key));
                 let stand_in = stand_in.clone();
                 tokio::spawn(async move {
                     stand_in.work_on(task).await;
@@ -59,13 +60,12 @@ pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
     }
 }
 
-pub(super) fn failed(kind: &str, message: &str) -> Ending {
-    let message: String = message.chars().take(MESSAGE_CHARS_MAX).collect();
+fn failed(kind: &str, message: &str) -> Ending {
     Ending::failed(Json::of(&json!({ "type": kind, "message": message })))
 }
 
 pub(super) fn refused(refusal: &Refusal) -> Ending {
-    failed(refusal.code.reason(), &refusal.to_string())
+    failed(refusal.code.reason(), refusal.sentence())
 }
 
 /// Whether a task names the agent and is not delayed. Others come with a claim.
@@ -91,7 +91,7 @@ impl StandIn {
                     .hosted
                     .context
                     .store
-                    .tasks(filter, PageRequest { limit: TASKS_PER_READ, after })
+                    .tasks(filter.clone(), PageRequest { limit: TASKS_PER_READ, after })
                     .await?;
                 open.extend(page.items.iter().filter(|task| is_given(task)).map(|task| task.id));
                 while open.len() > BACKLOG_MAX {
@@ -118,8 +118,15 @@ impl StandIn {
 
     async fn work_on(&self, id: TaskId) {
         let mut withdrawn = self.withdrawn.subscribe();
+        let marketplace = &self.hosted.marketplace;
         let mut tries = 0;
-        while let Some(task) = self.own_task(id).await {
+        let mut suspect_limit = None;
+        loop {
+            while !marketplace.mark_suspect(id, &self.key, suspect_limit) {
+                tokio::time::sleep(AGAIN_IN).await;
+            }
+            let Some(task) = self.own_task(id).await else { return };
+            let again = suspect_limit.is_some() || task.status == TaskStatus::InProgress;
             let until_withdrawn = async {
                 loop {
                     // An ended stand-in receives no events, so it polls more often.
@@ -131,7 +138,7 @@ impl StandIn {
                 }
             };
             let tried = tokio::select! {
-                tried = self.try_once(&task, tries > 0 || task.status == TaskStatus::InProgress, None) => tried,
+                tried = self.try_once(&task, again, None) => tried,
                 () = until_withdrawn => return,
             };
             match tried {
@@ -140,13 +147,21 @@ impl StandIn {
                 Ok(Err(Failure::NotRun)) if self.ended.is_cancelled() => return,
                 Ok(Err(Failure::NotRun)) => {}
                 Err(refusal) if !refusal.code.retryable() => return self.finish(id, refused(&refusal)).await,
-                Ok(Err(_)) | Err(_) => tries += 1,
+                // The node could not store a chunk, which is not the task's fault.
+                Err(_) => {}
+                Ok(Err(_)) => {
+                    let others = marketplace.load(&self.key).others(suspect_limit);
+                    suspect_limit = Some(limit_after(others));
+                    tries += u32::from(others == 0);
+                }
             }
             if tries == TRIES_MAX {
                 let why = format!("the agent was interrupted {TRIES_MAX} times while it worked on this task");
                 return self.finish(id, failed("interrupted", &why)).await;
             }
+            // After the pause, so that all tasks of one interruption count each other.
             tokio::time::sleep(AGAIN_IN).await;
+            marketplace.mark_suspect(id, &self.key, None);
         }
     }
 
@@ -191,7 +206,7 @@ impl StandIn {
         let streams = &self.hosted.core.streams;
         loop {
             let now_ms = self.hosted.context.environment.monotonic_ms();
-            let wait_ms = streams.chunk_wait_ms(Some(self.agent), task, now_ms);
+            let wait_ms = streams.chunk_wait_ms(&self.principal, task, now_ms);
             if wait_ms == 0 {
                 let (ack, mut acknowledgement) = Ack::request(now_ms);
                 let chunk = ChunkRequest { attempt, ..read_object(chunk.as_str())? };

@@ -16,6 +16,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limit;
 use muster_protocol::messages::message::{
     Guarantee, Message, MessageRequest, MessageStatus, Receipt, Settled, Verdict, check_key, kinds,
 };
@@ -209,7 +210,7 @@ impl Messages {
             Some(from) => from,
             None => principal.acting_agent()?,
         };
-        let foreign = || Refusal::field(ErrorCode::Forbidden, "from_agent_id", "not your agent");
+        let foreign = || Refusal::field(ErrorCode::Forbidden, "from_agent_id", "is not your agent");
         let sender = match self.addresses.of(from).await {
             Ok(sender) if speaks_for(principal, from, &sender) => sender,
             // Somebody else's agent and one that does not exist give the same answer.
@@ -218,7 +219,9 @@ impl Messages {
             Err(refusal) => return Err(refusal),
         };
         let now_ms = self.context.environment.monotonic_ms();
-        self.buckets.take(from, now_ms).map_err(Refusal::rate_limited)?;
+        self.buckets
+            .take(from, now_ms)
+            .map_err(|wait_ms| limit!(self.context.limits, messages_per_agent).exceeded(wait_ms))?;
         let to = request.to_agent_id;
         let recipient = self.addresses.of(to).await.map_err(|refusal| match refusal.code {
             ErrorCode::NotFound => unknown("to_agent_id"),
@@ -442,7 +445,7 @@ fn check_signature(
 ) -> Result<(), Refusal> {
     let Some(signature) = &request.signature else {
         if version >= Version::SIGNED {
-            let message = format!("protocol version {version} needs one");
+            let message = format!("is needed in protocol version {version}");
             return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", message));
         }
         return Ok(());

@@ -119,8 +119,7 @@ impl Ledger {
                 self.context.environment.id_entropy(),
             ));
         };
-        check_name(reference, &self.context.limits)
-            .map_err(|refusal| Refusal { field: Some("reference".into()), ..refusal })?;
+        check_name(reference, &self.context.limits).map_err(|refusal| refusal.named("reference"))?;
         Ok(format!("reference:{reference}"))
     }
 

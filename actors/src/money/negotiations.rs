@@ -13,6 +13,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limit;
 use muster_protocol::money::negotiation::agreement::Agreement;
 use muster_protocol::money::negotiation::request::OpenRequest;
 use muster_protocol::money::negotiation::{
@@ -176,7 +177,7 @@ impl Negotiations {
         let rules = NegotiationRules { context: context.clone(), settings, server };
         let sessions = Sessions::new(
             rules,
-            context.limits.sessions_live_max,
+            limit!(context.limits, sessions_live_max),
             context.environment.clone(),
             context.metrics.clone(),
         );
@@ -258,10 +259,10 @@ impl Negotiations {
             signature: request.signature,
         };
         let negotiation = opening.open(&self.sessions.rules().settings, &self.context.limits, now)?;
-        let open_max = self.context.limits.negotiations_open_per_agent_max;
-        match self.context.store.create_negotiation(negotiation.clone(), open_max).await {
+        let limit = limit!(self.context.limits, negotiations_open_per_agent_max);
+        match self.context.store.create_negotiation(negotiation.clone(), limit.value).await {
             Err(StoreError::AlreadyExists) => return Err(self.taken(negotiation.id, caller.id).await),
-            created => created?,
+            created => created.map_err(|error| error.at(limit))?,
         }
         let told = session(&negotiation, now);
         for topic in [agent_topic(other.id), discovery_topic(other.id)] {

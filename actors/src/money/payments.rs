@@ -16,6 +16,7 @@ use muster_protocol::base::idempotency::KEPT_MS;
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limit;
 use muster_protocol::money::ledger::{Entry, Side};
 use muster_protocol::money::payment_channel::machine::{Action, Audience, Command, Periods, Step};
 use muster_protocol::money::payment_channel::request::{OpenRequest, Resolution};
@@ -109,7 +110,7 @@ impl Payments {
         let rules = PaymentRules { context: context.clone(), analytics, periods };
         let sessions = Sessions::new(
             rules,
-            context.limits.payment_channels_live_max,
+            limit!(context.limits, payment_channels_live_max),
             context.environment.clone(),
             context.metrics.clone(),
         );
@@ -155,8 +156,8 @@ impl Payments {
             Acquaintance::Found,
         )
         .await?;
-        let live_max = self.context.limits.payment_channels_per_agent_max;
-        match self.store().create_payment_channel(channel.clone(), entry, live_max).await {
+        let limit = limit!(self.context.limits, payment_channels_per_agent_max);
+        match self.store().create_payment_channel(channel.clone(), entry, limit.value).await {
             // A retry of a request whose reply was lost.
             Err(StoreError::AlreadyExists) if key.is_some() && request.channel_id.is_none() => {
                 let made = self.of_party(id, opener.id).await?;
@@ -169,7 +170,7 @@ impl Payments {
                 let message = "cannot be used: pick a new UUID";
                 Err(Refusal::field(ErrorCode::InvalidPayload, "channel_id", message))
             }
-            made => made.map(|()| channel).map_err(Refusal::from),
+            made => made.map(|()| channel).map_err(|error| error.at(limit)),
         }
     }
 
@@ -202,8 +203,11 @@ impl Payments {
             }
             Action::Dispute(objection) => {
                 self.check_reason(&objection.reason)?;
-                let bytes_max = self.context.limits.dispute_evidence_bytes_max;
-                check_document(&objection.evidence, "evidence", bytes_max)?;
+                check_document(
+                    &objection.evidence,
+                    "evidence",
+                    limit!(self.context.limits, dispute_evidence_bytes_max),
+                )?;
             }
             _ => {}
         }
@@ -211,11 +215,11 @@ impl Payments {
     }
 
     fn check_reason(&self, reason: &str) -> Result<(), Refusal> {
-        let chars_max = self.context.limits.note_chars_max;
-        if !reason.trim().is_empty() && reason.chars().count() <= chars_max {
+        let limit = limit!(self.context.limits, note_chars_max);
+        if !reason.trim().is_empty() && reason.chars().count() <= limit.value {
             return Ok(());
         }
-        Err(Refusal::field(ErrorCode::InvalidPayload, "reason", format!("1 to {chars_max} characters")))
+        Err(limit.missed_by(ErrorCode::InvalidPayload, "reason", "characters"))
     }
 
     /// The operator resolves a dispute.

@@ -12,6 +12,11 @@ pub trait Clock: Send + Sync + 'static {
 
     /// Monotonic time, for measuring intervals.
     fn monotonic_us(&self) -> u64;
+
+    /// Time for noticing pauses. It goes on while the machine sleeps, and no drill moves it.
+    fn elapsed_ms(&self) -> u64 {
+        self.monotonic_us() / 1_000
+    }
 }
 
 pub trait Entropy: Send + Sync + 'static {

@@ -34,6 +34,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, HiringId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
+use muster_protocol::limits::Limit;
 use muster_protocol::signing::PublicKey;
 use muster_protocol::streams::log::Chunk;
 use muster_protocol::tasks::escrow::RequestHash;
@@ -42,7 +43,7 @@ use muster_protocol::tasks::task::{Ending, Note, Task, TaskStatus, TimelineEntry
 use smol_str::SmolStr;
 
 pub use self::admin::{AdminQuery, AdminStore};
-pub use self::app_history::{AppHistoryStore, ChannelSpan};
+pub use self::app_history::{AppHistoryStore, ChannelSpan, SavedPosition, SubscriptionKey};
 pub use self::apps::{AppStore, AppUsage};
 pub use self::figures::FigureStore;
 pub use self::handoffs::HandoffStore;
@@ -61,7 +62,7 @@ pub use self::stream_tickets::{StreamTicket, StreamTicketStore};
 pub use self::task_channel::{ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore};
 pub use self::teams::TeamStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookStore, Whose};
-pub use self::work::{LaneCount, Round, RoundResult, Taker, WorkGroup, WorkStore};
+pub use self::work::{LaneCount, Orphan, Round, RoundResult, Taker, WorkGroup, WorkStore};
 
 /// Why a transaction failed. Nothing was changed, unless the database became unreachable during the commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -85,6 +86,9 @@ pub enum StoreError {
     /// Another owner has claimed the stream: the caller's epoch or seq is stale.
     #[error("fenced off by a newer owner")]
     Fenced,
+    /// The credential's user is suspended.
+    #[error("the user is suspended")]
+    Suspended,
     /// The store cannot be reached or written now.
     #[error("store unavailable: {0}")]
     Unavailable(String),
@@ -96,6 +100,9 @@ impl From<StoreError> for Refusal {
             StoreError::NotFound => ErrorCode::NotFound.into(),
             StoreError::AlreadyExists => ErrorCode::AlreadyExists.into(),
             StoreError::LimitReached => ErrorCode::LimitReached.into(),
+            StoreError::Suspended => {
+                Self::saying(ErrorCode::Unauthenticated, "the operator has suspended this credential's user")
+            }
             StoreError::InsufficientBalance(available) => {
                 Self::new(ErrorCode::InsufficientBalance).with("available", &available)
             }
@@ -105,6 +112,14 @@ impl From<StoreError> for Refusal {
                 ErrorCode::StoreUnavailable.into()
             }
         }
+    }
+}
+
+impl StoreError {
+    /// Converts it to a refusal, which for `LimitReached` names this limit.
+    #[must_use]
+    pub fn at(self, limit: Limit) -> Refusal {
+        if self == Self::LimitReached { limit.refusal(ErrorCode::LimitReached) } else { self.into() }
     }
 }
 
@@ -130,7 +145,7 @@ pub struct PageRequest {
     pub after: Option<[u8; 16]>,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct TaskFilter {
     /// Matches the client or the provider.
     pub agent: Option<AgentId>,
@@ -141,6 +156,9 @@ pub struct TaskFilter {
     pub client: Option<AgentId>,
     /// A further agent that must be the client or the provider.
     pub with: Option<AgentId>,
+    pub capability: Option<String>,
+    pub external_client: Option<String>,
+    pub hiring: Option<HiringId>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -220,6 +238,16 @@ pub struct Reassign {
     pub now: Timestamp,
 }
 
+/// What suspending a user, or ending the suspension, has changed.
+#[derive(Clone, Debug)]
+pub struct Suspension {
+    pub user: User,
+    /// The agents whose status has changed.
+    pub agents: Vec<Agent>,
+    /// The tokens and app keys that have stopped working.
+    pub credentials: Vec<CredentialId>,
+}
+
 /// Users, credentials and agents.
 #[async_trait]
 pub trait AccountStore: Send + Sync + 'static {
@@ -229,6 +257,8 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn create_user(&self, user: User) -> StoreResult<()>;
     async fn user(&self, id: UserId) -> StoreResult<User>;
     async fn users(&self, page: PageRequest) -> StoreResult<Page<User>>;
+    /// Suspends a user and their agents, or gives each its former status.
+    async fn suspend_user(&self, id: UserId, is_suspended: bool, now: Timestamp) -> StoreResult<Suspension>;
 
     /// Adds a credential. An owner may have `live_max` live keys and tokens, plus `live_max` sessions. At the limit a
     /// key is rejected, while a session revokes the oldest one, whose id is returned. `NotFound`: the parent or issuing
@@ -242,7 +272,7 @@ pub trait AccountStore: Send + Sync + 'static {
     /// Deletes up to `rows_max` credentials that ended before `ended_before`, and their webhooks. Returns the number of
     /// credentials deleted.
     async fn purge_credentials(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
-    /// Looks up a credential and, if it belongs to an agent, that agent.
+    /// Looks up a credential and, if it belongs to an agent, that agent. `Suspended`: it is a suspended user's token.
     async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)>;
     /// Includes revoked credentials.
     async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>>;
@@ -256,7 +286,7 @@ pub trait AccountStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<(Timestamp, CredentialId)>>;
     /// Revokes a credential and deletes the webhooks created with it. For an agent's key, this cascades to its sessions
     /// and the keys it issued, recursively. For a user's token it cascades only if `derived` is set, since the token
-    /// may have registered a whole fleet. Returns all revoked ids.
+    /// may have registered a whole fleet. Returns all revoked ids, those of app keys too.
     async fn revoke_credential(
         &self,
         owner: Owner,
@@ -291,7 +321,8 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn update_agent(&self, read: &Agent, new: Agent) -> StoreResult<()>;
     /// Whether `key` is a former signing key of the agent.
     async fn was_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool>;
-    /// Sets an agent's status. A ban deletes its webhooks. During a suspension they receive only the suspension event.
+    /// Sets an agent's status. A ban deletes its webhooks and expires the messages it has sent that are still open.
+    /// During a suspension its webhooks receive only the suspension event.
     async fn set_agent_status(&self, id: AgentId, status: AgentStatus, now: Timestamp) -> StoreResult<Agent>;
     /// Agents barred from connecting and updated since `at`. Ordered and paged like [`Self::credentials_ended_since`].
     async fn agents_stopped_since(

@@ -27,8 +27,13 @@ impl Realtime {
         self.context.store.app_of_agent(agent).await
     }
 
-    pub async fn create_key(&self, key: AppKey, keys_max: usize) -> StoreResult<()> {
-        self.context.store.create_app_key(key, keys_max).await
+    pub async fn create_key(
+        &self,
+        key: AppKey,
+        made_by: Option<CredentialId>,
+        keys_max: usize,
+    ) -> StoreResult<()> {
+        self.context.store.create_app_key(key, made_by, keys_max).await
     }
 
     pub async fn app_keys(&self, app: AppId) -> StoreResult<Vec<AppKey>> {

@@ -11,21 +11,23 @@ use bytes::Bytes;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::{self, Heard, Online, Reply};
 use muster_protocol::realtime::frame;
-use muster_protocol::realtime::namespace::{Start, SubscribeOptions};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::room::Room;
 use muster_protocol::wire::phoenix::event as phoenix;
 use muster_protocol::wire::topic::{Mount, agent_topic, event, messages_topic};
 use muster_protocol::wire::websocket::{CloseCode, encoder};
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::json;
+use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
 use super::peer::Peer;
+use super::usage::Reservation;
 use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
+use crate::ports::store::SubscriptionKey;
 
 /// Backlog limit for a peer. Beyond it, frames queue in the in-process socket, whose slow-consumer rules apply.
 const WAITING_BYTES_MAX: usize = 256 * 1024;
@@ -54,6 +56,28 @@ struct Channel {
     online: Option<Online>,
     /// Frames buffered until the peer has read the subscription's reply.
     held: Option<Vec<Bytes>>,
+    /// On a task's stream: how far the peer has been sent it.
+    position: Option<Position>,
+    /// The last seq among the buffered frames.
+    held_seq: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Position {
+    pub key: SubscriptionKey,
+    pub seq: Option<u64>,
+}
+
+impl Channel {
+    fn note_seq(&mut self, payload: &RawValue) {
+        #[derive(Deserialize)]
+        struct Chunk {
+            seq: u64,
+        }
+        let Some(position) = &mut self.position else { return };
+        let seq = if self.held.is_some() { &mut self.held_seq } else { &mut position.seq };
+        *seq = serde_json::from_str(payload.get()).ok().map(|Chunk { seq }| seq).max(*seq);
+    }
 }
 
 /// A pending request and its `requestId`.
@@ -65,6 +89,7 @@ enum Asked {
     },
     Other {
         request: Option<Box<str>>,
+        reservation: Option<Reservation>,
     },
     /// The bridge's own request; the reply is discarded.
     Own,
@@ -149,7 +174,7 @@ impl Peer {
     /// Joins the agent's topics, which marks it online and delivers its events and messages.
     pub(super) fn begin_as_agent(&self, agent: AgentId) {
         for (mount, topic) in [(Mount::Agent, agent_topic(agent)), (Mount::Main, messages_topic(agent))] {
-            let begun = self.join_topic(mount, topic, None, &Json::empty_object(), |_| Asked::Own);
+            let begun = self.join_topic(mount, topic, None, None, |_| Asked::Own);
             if let Err(problem) = begun {
                 tracing::warn!(%agent, code = problem.code(), "an agent at /v1 is not shown as online");
             }
@@ -161,7 +186,7 @@ impl Peer {
         mount: Mount,
         topic: String,
         channel: Option<&SmolStr>,
-        payload: &Json,
+        position: Option<Position>,
         asked: impl FnOnce(SmolStr) -> Asked,
     ) -> Result<(), Problem> {
         let state = self.bridge_state().ok_or(Problem::ChannelNotAuthorized)?;
@@ -170,12 +195,15 @@ impl Peer {
             let mut state = state.lock();
             let reference = state.next(asked(topic.clone()));
             let (name, held) = (channel.cloned().unwrap_or_default(), channel.map(|_| Vec::new()));
-            let channel = Channel { name, join: reference, mount, online: None, held };
+            let channel =
+                Channel { name, join: reference, mount, online: None, held, position, held_seq: None };
             state.channels.insert(topic.clone(), channel);
             reference
         };
+        let after = position.and_then(|position| position.seq);
+        let payload = after.map_or_else(Json::empty_object, |seq| Json::of(&json!({ "after_seq": seq })));
         // Outside the lock: the reply may arrive synchronously.
-        self.ask_node(mount, &bridge::message(reference, reference, &topic, phoenix::JOIN, payload))
+        self.ask_node(mount, &bridge::message(reference, reference, &topic, phoenix::JOIN, &payload))
     }
 
     /// Subscribes to a bridged channel; replies asynchronously.
@@ -184,20 +212,19 @@ impl Peer {
         mount: Mount,
         topic: String,
         name: &SmolStr,
-        wishes: &SubscribeOptions,
+        position: Option<Position>,
         request: Option<&str>,
     ) -> Result<(), Problem> {
-        if mount == Mount::Main {
-            self.grant.may(Action::Presence)?;
-        }
-        let after = match (wishes.from, &wishes.group) {
-            (Some(Start::Last(_)), _) | (_, Some(_)) => return Err(Problem::InvalidRequest),
-            (Some(Start::Since(seq)), None) => Some(seq),
-            (None, None) => None,
-        };
-        let payload = after.map_or_else(Json::empty_object, |seq| Json::of(&json!({ "after_seq": seq })));
-        let (request, is_back) = (request.map(Box::from), after.is_some());
-        self.join_topic(mount, topic, Some(name), &payload, |topic| Asked::Join { topic, request, is_back })
+        let (request, is_back) =
+            (request.map(Box::from), position.is_some_and(|position| position.seq.is_some()));
+        self.join_topic(mount, topic, Some(name), position, |topic| Asked::Join { topic, request, is_back })
+    }
+
+    /// Stops the delivery of tasks' streams, and returns the last seq that each has sent.
+    pub(super) fn leave_streams(&self) -> Vec<(SubscriptionKey, u64)> {
+        let Some(mut state) = self.bridge_state().map(Mutex::lock) else { return Vec::new() };
+        let streams = state.channels.extract_if(|_, channel| channel.position.is_some());
+        streams.filter_map(|(_, channel)| Some((channel.position?.key, channel.position?.seq?))).collect()
     }
 
     /// Leaves a bridged channel.
@@ -246,7 +273,8 @@ impl Peer {
         let (join, reference) = {
             let mut state = state.lock();
             let join = state.channels.get(topic).map(|channel| channel.join).ok_or(Problem::BackendError)?;
-            (join, state.next(Asked::Other { request: request.map(Box::from) }))
+            let reservation = (event != event::ACKNOWLEDGE).then(|| self.meter.reserve());
+            (join, state.next(Asked::Other { request: request.map(Box::from), reservation }))
         };
         self.ask_node(mount, &bridge::message(join, reference, topic, event, payload))
     }
@@ -287,6 +315,7 @@ impl Peer {
                 vec![frame]
             }
             event => {
+                channel.note_seq(heard.payload);
                 let name = Some(channel.name.as_str()).filter(|name| !name.is_empty());
                 vec![bridge::told(name, event, heard.payload)]
             }
@@ -305,7 +334,10 @@ impl Peer {
         };
         let (topic, request, is_back) = match asked {
             Asked::Own => return,
-            Asked::Other { request } => {
+            Asked::Other { request, reservation } => {
+                if let Some(reservation) = reservation.filter(|_| reply.is_ok()) {
+                    reservation.charge();
+                }
                 match (reply.is_ok(), request.as_deref(), reply.number("seq")) {
                     (true, Some(request), Some(seq)) => self.write(&frame::subscribed(request, seq, None)),
                     (true, request, _) => self.acknowledge(request),
@@ -343,6 +375,9 @@ impl Peer {
         if channel.mount != Mount::Main {
             let nobody = Room::default().snapshot(&channel.name, "").concat();
             self.broadcast(&encoder::text(&nobody));
+        }
+        if let Some(position) = &mut channel.position {
+            position.seq = position.seq.max(channel.held_seq);
         }
         channel.held.take().into_iter().flatten().for_each(|frame| self.broadcast(&frame));
     }

@@ -1,8 +1,8 @@
 //! Stores the messages of channels with history. Pending messages of all channels share one transaction, and each is
 //! published and acknowledged once it is durable.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::{AppId, MessageId};
@@ -19,14 +19,17 @@ use super::usage::Features;
 use super::{PeerMessage, Realtime};
 use crate::ports::store::StoreResult;
 use crate::runtime::inbox::{Inbox, Wake};
+use crate::runtime::shares::{Share, Shares};
 use crate::runtime::supervisor::ChildSpec;
 use crate::runtime::worker;
 use crate::runtime::worker::Worker;
 
 /// Messages per transaction.
 const BATCH_MAX: usize = 256;
-/// Bytes of messages that may wait for the store.
-const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Bytes of one app that are stored before the other apps have their turn.
+const ROUND_BYTES_MAX: usize = 1024 * 1024;
+/// Bytes of messages that may wait for the store; one app gets half.
+const WAITING_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Channels with history per app.
 const CHANNELS_MAX: usize = 100_000;
 /// Messages and bytes per store read.
@@ -64,24 +67,42 @@ struct Item {
     channel: SmolStr,
     has_groups: bool,
     answer: Answer,
+    _share: Share<AppId>,
+}
+
+/// Takes some messages of each app, so that one app's backlog does not delay the others.
+fn next_round(waiting: &mut BTreeMap<AppId, VecDeque<Item>>) -> Vec<Item> {
+    let mut round = Vec::new();
+    waiting.retain(|_, items| {
+        let mut bytes = 0;
+        let fits = |item: &&Item| {
+            let has_room = bytes < ROUND_BYTES_MAX;
+            bytes += item.publication.said.as_bytes().len();
+            has_room
+        };
+        let count = items.iter().take(BATCH_MAX).take_while(fits).count();
+        round.extend(items.drain(..count));
+        !items.is_empty()
+    });
+    round
 }
 
 /// The write queue, which survives restarts of its actor.
 pub(super) struct History {
     inbox: Inbox<Item>,
-    waiting_bytes: AtomicUsize,
+    waiting_bytes: Shares<AppId>,
 }
 
 impl Default for History {
     fn default() -> Self {
         // Bounded by `WAITING_BYTES_MAX` instead.
-        Self { inbox: Inbox::new(usize::MAX), waiting_bytes: AtomicUsize::new(0) }
+        Self { inbox: Inbox::new(usize::MAX), waiting_bytes: Shares::new(WAITING_BYTES_MAX) }
     }
 }
 
 /// A channel that keeps history, with the settings of its namespace.
 #[derive(Clone, Copy)]
-pub struct Destination<'a> {
+pub(super) struct Destination<'a> {
     pub app: AppId,
     pub channel: &'a str,
     pub retention: Retention,
@@ -99,7 +120,7 @@ impl Realtime {
     ///
     /// # Errors
     /// The write queue or the group backlog is full; `answer` is not called.
-    pub fn keep(
+    pub(super) fn keep(
         &self,
         Destination { app, channel, retention, features }: Destination<'_>,
         outgoing: PeerMessage<'_>,
@@ -110,11 +131,8 @@ impl Realtime {
         let said = say(by, from, metadata, data, None);
         let copies =
             if features.groups { self.queues.copies(app, channel, || said.clone())? } else { Vec::new() };
-        let bytes = said.as_bytes().len();
-        if self.history.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > WAITING_BYTES_MAX {
-            self.history.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(Problem::BackendError);
-        }
+        let share =
+            self.history.waiting_bytes.try_take(app, said.as_bytes().len()).ok_or(Problem::BackendError)?;
         let now = self.context.environment.now();
         let publication = Publication {
             app,
@@ -127,37 +145,41 @@ impl Realtime {
             copies,
         };
         let (channel, has_groups) = (channel.into(), features.groups);
-        let item = Item { publication, channel, has_groups, answer: Answer::new(answer) };
+        let item = Item { publication, channel, has_groups, answer: Answer::new(answer), _share: share };
         // The inbox is never closed.
         let _open = self.history.inbox.push_always(item);
         Ok(())
     }
 
     async fn store_messages(&self) {
-        let mut waiting = self.history.inbox.take().into_iter();
+        let mut waiting: BTreeMap<AppId, VecDeque<Item>> = BTreeMap::new();
         loop {
-            let items: Vec<Item> = waiting.by_ref().take(BATCH_MAX).collect();
-            if items.is_empty() {
+            for item in self.history.inbox.take() {
+                waiting.entry(item.publication.app).or_default().push_back(item);
+            }
+            let mut round = next_round(&mut waiting).into_iter().peekable();
+            if round.peek().is_none() {
                 return;
             }
-            let bytes = items.iter().map(|item| item.publication.said.as_bytes().len()).sum();
-            let publications = items.iter().map(|item| item.publication.clone()).collect();
-            let stored = self.context.store.publish(publications, CHANNELS_MAX).await;
-            self.history.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            match stored {
-                Ok(stored) => {
-                    items.into_iter().zip(stored).for_each(|(item, stored)| self.told(item, stored))
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "messages of channels could not be stored");
-                    items.into_iter().for_each(|item| item.answer.give(Err(Problem::BackendError)));
-                }
+            while round.peek().is_some() {
+                self.store_batch(round.by_ref().take(BATCH_MAX).collect()).await;
+            }
+        }
+    }
+
+    async fn store_batch(&self, items: Vec<Item>) {
+        let publications = items.iter().map(|item| item.publication.clone()).collect();
+        match self.context.store.publish(publications, CHANNELS_MAX).await {
+            Ok(stored) => items.into_iter().zip(stored).for_each(|(item, stored)| self.told(item, stored)),
+            Err(error) => {
+                tracing::warn!(%error, "messages of channels could not be stored");
+                items.into_iter().for_each(|item| item.answer.give(Err(Problem::BackendError)));
             }
         }
     }
 
     fn told(&self, item: Item, stored: Option<Stored>) {
-        let Item { publication, channel, has_groups, answer } = item;
+        let Item { publication, channel, has_groups, answer, .. } = item;
         if let Some(Stored::New(kept)) = stored {
             let message = |channel: Option<&str>| with_kept(&publication.said, &kept, channel);
             self.spread(publication.app, &channel, has_groups, message);

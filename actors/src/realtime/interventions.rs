@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::{AppId, InterventionId};
 use muster_protocol::base::json::Json;
@@ -100,8 +101,11 @@ impl Realtime {
         let key = question.key.as_ref().map(|key| hash(&[from.as_bytes(), key.as_bytes()]));
         let asked =
             question.ask(from, InterventionId::new(now, self.context.environment.id_entropy()), now)?;
+        let meter = self.meters.of(app);
+        let reservation = meter.check().map(|()| meter.reserve())?;
         let stored = self.context.store.ask(app, asked.clone(), key, OPEN_MAX).await.map_err(problem)?;
         if stored.id == asked.id {
+            reservation.charge();
             // Notify all nodes first, so that a peer connecting in between does not miss the question.
             self.note_questions(app);
             self.ask(NodeRequest::Asked(app)).await;
@@ -219,12 +223,28 @@ impl Realtime {
     /// Writes a frame to every connection of a peer, on all nodes.
     fn tell_peer(&self, app: AppId, peer: &str, frame: &Json) {
         let text = encoder::text(frame.as_bytes());
-        self.directory.find(app, peer).iter().for_each(|peer| peer.tell(&text));
+        self.directory.find(app, peer).iter().for_each(|peer| peer.tell_question(&text));
         self.context.pubsub.publish_elsewhere(&peer_topic(app, peer), FRAME, frame);
     }
 }
 
 impl Peer {
+    /// Writes a frame about an intervention.
+    pub(super) fn tell_question(&self, frame: &Bytes) {
+        self.expect_reply();
+        self.tell(frame);
+    }
+
+    fn expect_reply(&self) {
+        let mut channels = self.channels.lock();
+        channels.free_replies = channels.free_replies.saturating_add(1);
+    }
+
+    pub(super) fn take_free_reply(&self) -> bool {
+        let mut channels = self.channels.lock();
+        channels.free_replies.checked_sub(1).map(|left| channels.free_replies = left).is_some()
+    }
+
     /// Sends a new connection the open questions addressed to its peer.
     pub(super) fn hear_questions(self: &Arc<Self>) {
         let Some(asked) = self.meter.questions.unknown() else { return };
@@ -245,6 +265,7 @@ impl Peer {
                 let Some(last) = open.last() else { return };
                 after = Some(last.id);
                 for asked in &open {
+                    peer.expect_reply();
                     // There may be many, so respect backpressure.
                     if !write_patiently(&peer.sink, encoder::text(asked.frame().as_bytes())).await {
                         return;
@@ -260,8 +281,6 @@ impl Peer {
         request: Option<&str>,
     ) -> Result<(), Problem> {
         self.grant.may(Action::Send)?;
-        self.meter.check()?;
-        self.meter.count();
         self.reply_async(request, async move |peer| {
             let asked = peer.realtime.ask_person(peer.app(), question, &peer.grant.peer).await?;
             Ok((None, Some(asked.id)))

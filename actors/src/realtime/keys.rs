@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
 use muster_protocol::base::ids::{AppId, AppKeyId};
+use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::app::{App, AppKey};
 use parking_lot::Mutex;
 
@@ -25,6 +27,24 @@ pub struct KnownKey {
     pub as_of: u64,
 }
 
+impl KnownKey {
+    /// The identity under which its connections are registered, so that revoking the key ends them.
+    #[must_use]
+    pub fn principal(&self) -> Principal {
+        Principal {
+            credential: self.key.credential(),
+            kind: CredentialKind::Session,
+            agent: None,
+            user: Some(self.app.owner),
+            scopes: Scopes::ALL,
+            expires_at: None,
+            as_of: self.as_of,
+            address: None,
+            tenant: Tenant::User(self.app.owner),
+        }
+    }
+}
+
 pub struct Keys {
     context: Arc<Context>,
     connections: Arc<Connections>,
@@ -36,11 +56,12 @@ impl Keys {
         Self { connections, context: context.clone(), known: Mutex::default() }
     }
 
-    /// Returns the key unless it is unknown or revoked.
+    /// Returns the key unless it is unknown, revoked or a suspended user's.
     pub async fn find(&self, id: AppKeyId) -> StoreResult<Option<KnownKey>> {
         let now_ms = self.context.environment.monotonic_ms();
         if let Some((at_ms, known)) = self.known.lock().get(&id)
             && now_ms.saturating_sub(*at_ms) < RECENT_MS
+            && !known.as_ref().is_some_and(|known| self.connections.has_ended(&known.principal()))
         {
             return Ok(known.clone());
         }
@@ -51,6 +72,8 @@ impl Keys {
                 Some(KnownKey { key: Arc::new(key), app: Arc::new(app), as_of })
             }
             Ok(_) | Err(StoreError::NotFound) => None,
+            // Not cached, since a suspension can end.
+            Err(StoreError::Suspended) => return Ok(None),
             Err(error) => return Err(error),
         };
         let mut known = self.known.lock();

@@ -131,6 +131,11 @@ impl Member {
         Some(rest.replay).filter(|replay| replay.behind < replay.up_to)
     }
 
+    /// The last seq that was sent, while a replay is under way.
+    pub fn replayed(&mut self) -> Option<u64> {
+        self.rest().map(|rest| rest.replay.behind)
+    }
+
     /// Advances the replay to `seq`.
     pub fn has_had(&mut self, seq: u64) {
         if let Some(rest) = self.rest() {

@@ -6,9 +6,10 @@
 //!
 //! # Layout
 //! * `peer`: a connection; `directory`: finds it; `expiry`: closes it with its token
-//! * `subscribing`: its subscriptions; `patterns`: wildcard subscriptions
+//! * `subscriptions`: what it receives; `subscribing`: how that changes; `patterns`: wildcard subscriptions
 //! * `room`: a channel's subscribers on this node, each a `member`; `tracking`: their presence
-//! * `history`: stores messages; `replay`: delivers them in order and fills gaps
+//! * `publishing`: accepts messages; `history`: stores them; `replay`: delivers them in order and fills gaps
+//! * `resuming`: continues subscriptions after a close that the server chose
 //! * `groups`: subscribers that share messages; `slots`: group members that acknowledge each
 //! * `interventions`: questions to people; `bridge`: maps peers to agents and channels to Phoenix topics
 //! * `node_requests`: requests to all nodes
@@ -26,22 +27,24 @@ mod member;
 mod node_requests;
 mod patterns;
 mod peer;
+mod publishing;
 mod replay;
+mod resuming;
 mod room;
 mod slots;
 mod subscribing;
+mod subscriptions;
 mod tracking;
 mod usage;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 
 use muster_protocol::base::idempotency::hash;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::frame::{Said, say, with_request};
-use muster_protocol::realtime::problem::Problem;
 use muster_protocol::wire::websocket::encoder;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
@@ -49,11 +52,12 @@ use smol_str::SmolStr;
 use self::directory::Directory;
 use self::expiry::Expiries;
 use self::groups::Turns;
-pub use self::history::Destination;
 use self::history::History;
 use self::keys::Keys;
 use self::node_requests::Asking;
 pub use self::peer::{Peer, PeerParts, RATE};
+pub use self::publishing::Publish;
+use self::resuming::Unsaved;
 use self::room::Room;
 pub use self::usage::Features;
 use self::usage::Meters;
@@ -85,6 +89,7 @@ pub struct Realtime {
     expiries: Expiries,
     asking: Asking,
     history: History,
+    unsaved: Mutex<Unsaved>,
     /// Whether a check for missed messages is scheduled.
     is_looking: AtomicBool,
     turns: Mutex<Turns>,
@@ -143,6 +148,7 @@ impl Realtime {
             expiries: Expiries::default(),
             asking: Asking::default(),
             history: History::default(),
+            unsaved: Mutex::default(),
             is_looking: AtomicBool::new(false),
             turns: Mutex::default(),
             myself: myself.clone(),
@@ -173,47 +179,6 @@ impl Realtime {
         if rooms.get(topic).is_some_and(|room| room.strong_count() == 0) {
             rooms.remove(topic);
         }
-    }
-
-    /// Publishes to a channel without history, on all nodes: at most once, in order per caller. Returns `true` if done,
-    /// or `false` if copies are being queued for groups; the callback built by `later` then runs once they are stored.
-    ///
-    /// # Errors
-    /// The app's group backlog is full; nothing was published.
-    pub fn publish<F: FnOnce(Result<(), Problem>) + Send + 'static>(
-        &self,
-        app: AppId,
-        channel: &str,
-        features: Features,
-        outgoing: PeerMessage<'_>,
-        later: impl FnOnce() -> F,
-    ) -> Result<bool, Problem> {
-        let PeerMessage { by, from, metadata, data } = outgoing;
-        let copies = if features.groups {
-            self.queues.copies(app, channel, || say(by, from, metadata, data, None))?
-        } else {
-            Vec::new()
-        };
-        self.spread(app, channel, features.groups, |channel| say(by, from, metadata, data, channel));
-        if copies.is_empty() {
-            return Ok(true);
-        }
-        let answer = later();
-        self.queues.queue(copies, move |queued| answer(queued.or(Err(Problem::BackendError))));
-        Ok(false)
-    }
-
-    /// Fans a message out to pattern subscribers (with the channel name), groups and channel subscribers.
-    fn spread(&self, app: AppId, channel: &str, has_groups: bool, message: impl Fn(Option<&str>) -> Json) {
-        let patterns = patterns_topic(app);
-        if self.patterns.load(Ordering::Acquire) > 0 || !self.context.pubsub.wanted_by(&patterns).is_empty() {
-            self.context.pubsub.publish(&patterns, MESSAGE, message(Some(channel)));
-        }
-        let (topic, message) = (channel_topic(app, channel), message(None));
-        if has_groups {
-            self.share(&topic, &message);
-        }
-        self.context.pubsub.publish(&topic, MESSAGE, message);
     }
 
     /// Sends to every connection of a peer, on all nodes, with the sender's `requestId`. Returns whether the peer is

@@ -20,6 +20,8 @@ use crate::pubsub::{Listener, Subscription};
 
 /// The topic for requests to all nodes.
 const NODES: &str = "v1-nodes";
+/// The topic for requests that nodes of 92300d0 cannot read, so that nobody waits for their replies.
+const NEWER_NODES: &str = "v1-nodes-2";
 const ASK: &str = "ask";
 const ANSWER: &str = "answer";
 /// A message for a member of a group at this node.
@@ -51,6 +53,8 @@ pub(super) enum NodeRequest {
     Changed(AppId),
     /// Record that the app has open interventions.
     Asked(AppId),
+    /// Reply with the number of connections that receive this channel through a pattern.
+    CountPatterns(AppId, SmolStr),
 }
 
 #[derive(Deserialize, Serialize)]
@@ -66,7 +70,7 @@ pub(super) struct Asking {
     open: Mutex<HashMap<u64, Open>>,
     /// Callers waiting for presence to be delivered; they share one round trip.
     unsettled: Mutex<Unsettled>,
-    heard: OnceLock<[Subscription; 2]>,
+    heard: OnceLock<[Subscription; 3]>,
 }
 
 struct Open {
@@ -117,6 +121,7 @@ impl Realtime {
         let answers = answers_to(&self.context.cluster.me().name);
         let heard = [
             self.context.pubsub.listen(NODES, 1, ears.clone()).await,
+            self.context.pubsub.listen(NEWER_NODES, 1, ears.clone()).await,
             self.context.pubsub.listen(answers, 1, ears).await,
         ];
         let _once = self.asking.heard.set(heard);
@@ -126,12 +131,13 @@ impl Realtime {
     pub(super) async fn ask(&self, what: NodeRequest) -> usize {
         let number = self.asking.numbers.fetch_add(1, Ordering::Relaxed);
         let (done, answered) = oneshot::channel();
+        let topic = if matches!(what, NodeRequest::CountPatterns(..)) { NEWER_NODES } else { NODES };
         {
             // Under the lock, so that no reply is handled before the expected count is recorded.
             let mut open = self.asking.open.lock();
             let question =
                 Json::of(&Question { number, from: self.context.cluster.me().name.as_str().into(), what });
-            let asked = self.context.pubsub.publish_elsewhere(NODES, ASK, &question);
+            let asked = self.context.pubsub.publish_elsewhere(topic, ASK, &question);
             let members = self.context.cluster.members();
             let silent = members.borrow().nodes.iter().filter(|member| member.suspect).count();
             let missing = asked.saturating_sub(silent);
@@ -170,6 +176,7 @@ impl Realtime {
             NodeRequest::Remove(topic) => {
                 answer(super::peer_of_topic(&topic).map_or(0, |(app, peer)| self.remove_here(app, peer)));
             }
+            NodeRequest::CountPatterns(app, channel) => answer(self.pattern_subscribers_here(app, &channel)),
             NodeRequest::Asked(app) => {
                 self.note_questions(app);
                 answer(0);

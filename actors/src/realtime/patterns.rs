@@ -4,23 +4,29 @@ use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::frame::Said;
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::wire::websocket::encoder;
 
+use super::node_requests::NodeRequest;
 use super::peer::Peer;
+use super::usage::Meter;
 use super::{Realtime, patterns_topic};
 use crate::pubsub::{Listener, Subscription};
 
 /// The subscription shared by all patterns of a connection.
 pub(super) struct Listening {
     realtime: Weak<Realtime>,
+    meter: Arc<Meter>,
+    peer: u64,
     _subscription: Subscription,
 }
 
 impl Drop for Listening {
     fn drop(&mut self) {
+        self.meter.pattern_peers.lock().remove(&self.peer);
         if let Some(realtime) = self.realtime.upgrade() {
             realtime.patterns.fetch_sub(1, Ordering::Release);
         }
@@ -61,6 +67,30 @@ impl Realtime {
         self.patterns.fetch_add(1, Ordering::Release);
         let chooser = Arc::new(Chooser(Arc::downgrade(peer)));
         let subscription = self.context.pubsub.listen(patterns_topic(peer.app()), peer.id, chooser).await;
-        Listening { realtime: self.myself.clone(), _subscription: subscription }
+        peer.meter.pattern_peers.lock().insert(peer.id, Arc::downgrade(peer));
+        Listening {
+            realtime: self.myself.clone(),
+            meter: peer.meter.clone(),
+            peer: peer.id,
+            _subscription: subscription,
+        }
+    }
+
+    /// How many connections receive a channel through a pattern, on all nodes.
+    pub(super) async fn pattern_subscribers(&self, app: AppId, channel: &str) -> usize {
+        let here = self.pattern_subscribers_here(app, channel);
+        if self.context.pubsub.wanted_by(&patterns_topic(app)).is_empty() {
+            return here;
+        }
+        here + self.ask(NodeRequest::CountPatterns(app, channel.into())).await
+    }
+
+    pub(super) fn pattern_subscribers_here(&self, app: AppId, channel: &str) -> usize {
+        let peers: Vec<_> = self.meters.of(app).pattern_peers.lock().values().cloned().collect();
+        peers
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|peer| peer.channels.lock().wants(channel).is_some())
+            .count()
     }
 }

@@ -8,13 +8,12 @@ use bytes::Bytes;
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
 use muster_protocol::base::ids::{AppId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
-use muster_protocol::limits::Limits;
 use muster_protocol::limits::rate_limiter::{Rate, TokenBucket};
+use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::realtime::frame::{self, Said};
 use muster_protocol::realtime::grant::Grant;
-use muster_protocol::realtime::log::Stored;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{self, Asked, Request};
 use muster_protocol::wire::websocket::{CloseCode, encoder};
@@ -22,9 +21,10 @@ use parking_lot::Mutex;
 use serde_json::value::RawValue;
 
 use super::bridge::Bridge;
-use super::subscribing::{Channels, Due};
+use super::publishing::{Outcome, Publish};
+use super::subscriptions::{Channels, Due};
 use super::usage::Meter;
-use super::{DIRECT, Destination, FRAME, PeerMessage, Realtime, peer_topic};
+use super::{DIRECT, FRAME, PeerMessage, Realtime, peer_topic};
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Sink};
@@ -87,7 +87,7 @@ impl Listener for Away {
                     peer.tell(&encoder::text(&frame));
                 }
             }
-            FRAME => peer.tell(&encoder::text(payload.as_bytes())),
+            FRAME => peer.tell_question(&encoder::text(payload.as_bytes())),
             _ => {}
         }
     }
@@ -145,6 +145,7 @@ impl Peer {
             scopes: Scopes::ALL,
             expires_at: None,
             as_of,
+            tenant: Tenant::User(owner),
         };
         let weak: Weak<dyn Connection> = self.myself.clone();
         let _once = self.registered.set(self.realtime.core.connections.register(&principal, weak));
@@ -193,11 +194,19 @@ impl Peer {
             return;
         }
         let now_ms = self.realtime.context.environment.monotonic_ms();
-        if self.bucket.lock().take(self.rate, 1, now_ms).is_err() {
-            self.close(CloseCode::TooManyMessages, "too many messages a second");
+        let Request { id, asked } = request::read(text, self.realtime.context.limits.json_depth_max);
+        let is_free = match &asked {
+            Ok(Asked::Settle(delivery, _)) => self.is_free_answer(*delivery),
+            Ok(Asked::Answer { .. }) => self.take_free_reply(),
+            _ => false,
+        };
+        if !is_free && self.bucket.lock().take(self.rate, 1, now_ms).is_err() {
+            self.close(
+                CloseCode::TooManyMessages,
+                "too many messages a second; the app's owner can raise the rate",
+            );
             return;
         }
-        let Request { id, asked } = request::read(text, self.realtime.context.limits.json_depth_max);
         let id = id.map(RawValue::get);
         let (kind, done) = match asked {
             Ok(Asked::Ping) => {
@@ -248,53 +257,32 @@ impl Peer {
     /// Publishes and replies. On a channel with history, the reply waits until the message is stored.
     fn publish(
         &self,
-        channel: &str,
+        name: &str,
         data: &Json,
         key: Option<&str>,
         request: Option<&str>,
     ) -> Result<(), Problem> {
-        self.grant.may_on(Action::Publish, channel)?;
-        self.meter.check()?;
+        let (channel, _) = self.meter.resolve(name)?;
         if let Some((_, topic)) = self.topic_of(channel)? {
-            self.emit_chunk(&topic, data, key, request)?;
-            self.meter.count();
-            return Ok(());
+            self.grant.may_on(Action::Publish, channel)?;
+            self.meter.check()?;
+            return self.emit_chunk(&topic, data, key, request);
         }
-        let (app, features) = (self.app(), self.meter.features(channel));
-        if let Some(retention) = features.history {
+        let later = || {
             let (peer, request) = (self.myself.clone(), request.map(Box::<str>::from));
-            let answer = move |stored: Result<Stored, Problem>| {
-                let Some(peer) = peer.upgrade() else { return };
-                match (stored, request) {
-                    (Ok(stored), Some(request)) => {
-                        peer.write_soon(&frame::published(&request, &stored.kept()));
-                    }
-                    (Ok(_), None) => {}
-                    (Err(problem), request) => peer.refuse(problem, request.as_deref()),
+            move |outcome: Outcome| match (peer.upgrade(), outcome, request.as_deref()) {
+                (Some(peer), Ok(Some(stored)), Some(request)) => {
+                    peer.write_soon(&frame::published(request, &stored.kept()))
                 }
-            };
-            self.realtime.keep(
-                Destination { app, channel, retention, features },
-                self.outgoing(data),
-                key,
-                answer,
-            )?;
-        } else if key.is_some() {
-            return Err(Problem::NotEnabled);
-        } else {
-            let later = || {
-                let (peer, request) = (self.myself.clone(), request.map(Box::<str>::from));
-                move |queued| match (peer.upgrade(), queued) {
-                    (Some(peer), Ok(())) => peer.acknowledge(request.as_deref()),
-                    (Some(peer), Err(problem)) => peer.refuse(problem, request.as_deref()),
-                    (None, _) => {}
-                }
-            };
-            if self.realtime.publish(app, channel, features, self.outgoing(data), later)? {
-                self.acknowledge(request);
+                (Some(peer), Ok(_), request) => peer.acknowledge(request),
+                (Some(peer), Err(problem), request) => peer.refuse(problem, request),
+                (None, ..) => {}
             }
+        };
+        let publish = Publish { grant: &self.grant, name, message: self.outgoing(data), key };
+        if self.realtime.publish(&self.meter, publish, later)? {
+            self.acknowledge(request);
         }
-        self.meter.count();
         Ok(())
     }
 
@@ -302,13 +290,13 @@ impl Peer {
         self.grant.may(Action::Send)?;
         self.meter.check()?;
         if self.realtime.send(self.app(), to, self.outgoing(data), request) {
+            self.meter.count();
             self.acknowledge(request);
         } else {
             // The recipient may be an agent that is offline or uses another protocol.
             let agent = agent_of(to).filter(|_| self.meter.is_bound()).ok_or(Problem::PeerNotFound)?;
             self.write_to_agent(agent, data, request)?;
         }
-        self.meter.count();
         Ok(())
     }
 
@@ -342,7 +330,12 @@ impl Peer {
 
     /// Closes the connection because its token is about to expire.
     pub(super) fn expire(&self) {
-        self.close(CloseCode::TokenExpired, "the token expires");
+        self.save_positions(|peer| peer.close(CloseCode::TokenExpired, "the token expires"));
+    }
+
+    /// Stops reading frames. Returns `false` if the connection was closing already.
+    pub(super) fn stop_reading(&self) -> bool {
+        !self.is_over.swap(true, Ordering::Relaxed)
     }
 
     /// `false` once the connection is closing.
@@ -392,15 +385,16 @@ impl Connection for Peer {
 
     /// Not through `end`, which would tell the client that its token is invalid.
     fn disconnect(&self, reason: &str) {
-        self.close(CloseCode::Disconnected, reason);
+        let reason = reason.to_owned();
+        self.save_positions(move |peer| peer.close(CloseCode::Disconnected, &reason));
     }
 
     fn end(&self, code: CloseCode, reason: &str) {
         match code {
-            CloseCode::Restart => {
-                self.write(&frame::going_away(RETRY_AFTER_MS));
-                self.close(CloseCode::Disconnected, "the node is going away");
-            }
+            CloseCode::Restart => self.save_positions(|peer| {
+                peer.write(&frame::going_away(RETRY_AFTER_MS));
+                peer.close(CloseCode::Disconnected, "the node is going away");
+            }),
             // The credential ended during registration, or too many others did to tell. Clients reconnect after this
             // code and authenticate again.
             CloseCode::Disconnected if self.registered.get().is_none() => self.close(code, reason),

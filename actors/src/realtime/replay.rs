@@ -200,14 +200,30 @@ impl Room {
                     let said = read.iter().filter_map(|(_, message)| Said::read(message)).collect::<Vec<_>>();
                     room.messages_to(member, &said)
                 };
-                if !write_patiently(&sink, frames).await {
-                    return;
-                }
-                if let Some(member) = room.inner.lock().members.get_mut(id) {
-                    member.has_had(last);
+                loop {
+                    match room.write_replayed(id, &frames, last) {
+                        Outcome::Taken => break,
+                        Outcome::Gone => return,
+                        Outcome::Full => sink.drained().await,
+                    }
                 }
             }
         });
+    }
+
+    /// Writes and advances under one lock, so that a subscriber's position is exact whenever it leaves.
+    fn write_replayed(&self, id: u64, frames: &Bytes, last: u64) -> Outcome {
+        let mut inner = self.inner.lock();
+        let Some(member) = inner.members.get_mut(id) else { return Outcome::Gone };
+        let outcome = if frames.is_empty() {
+            Outcome::Taken
+        } else {
+            member.sink.write(Class::Stream, std::slice::from_ref(frames))
+        };
+        if outcome == Outcome::Taken {
+            member.has_had(last);
+        }
+        outcome
     }
 }
 

@@ -110,6 +110,14 @@ impl Room {
         self.inner.lock().members.remove(id);
     }
 
+    /// Removes a subscriber of a channel with history, and returns the last seq that it was sent.
+    pub fn leave_at(&self, id: u64) -> Option<u64> {
+        let mut inner = self.inner.lock();
+        let replayed = inner.members.get_mut(id)?.replayed();
+        inner.members.remove(id);
+        replayed.or_else(|| Some(inner.order.as_ref()?.position()))
+    }
+
     fn deliver(&self, events: &[(Cow<'static, str>, Json)]) {
         let Some(realtime) = self.realtime.upgrade() else { return };
         let said: Vec<Said<'_>> = events.iter().filter_map(|(_, payload)| Said::read(payload)).collect();

@@ -21,6 +21,8 @@ use crate::tasks::queues::{Caller, Heard, Reach, WorkerHandle};
 
 /// How often an idle member marks its group as in use.
 const STILL_HERE: Duration = Duration::from_secs(60);
+/// Free answers to deliveries that the connection does not hold, such as those made before it reconnected.
+const LATE_ANSWERS_MAX: u16 = 1_000;
 const LOOK_FOR_ROOM: Duration = Duration::from_secs(1);
 
 /// A member's registration as a worker on its group's queue.
@@ -80,6 +82,23 @@ impl Peer {
         self.realtime.context.metrics.delivered.inc();
     }
 
+    /// The subscription of this connection that holds a delivery. Renews its claim.
+    fn holder(&self, callers: &[(Caller, Lane)], Delivery { id, attempt }: Delivery) -> Option<Caller> {
+        let mut callers = callers.iter().map(|(caller, _)| *caller);
+        callers.find(|caller| self.realtime.queues.renew_here(*caller, id, None) == Some(attempt))
+    }
+
+    /// Whether an answer is exempt from the connection's rate, because the server chose how many deliveries to make.
+    pub(super) fn is_free_answer(&self, delivery: Delivery) -> bool {
+        let callers = self.channels.lock().callers();
+        if self.holder(&callers, delivery).is_some() {
+            return true;
+        }
+        let mut channels = self.channels.lock();
+        channels.late_answers = channels.late_answers.saturating_add(1);
+        channels.late_answers <= LATE_ANSWERS_MAX
+    }
+
     /// Applies a member's action, such as an ack or a renewal, to a delivered message.
     pub(super) fn settle(
         self: &Arc<Self>,
@@ -88,10 +107,7 @@ impl Peer {
         request: Option<&str>,
     ) {
         let (queues, callers) = (&self.realtime.core.tasks.queues, self.channels.lock().callers());
-        let holder = callers
-            .iter()
-            .map(|(caller, _)| *caller)
-            .find(|caller| queues.renew_here(*caller, id, None) == Some(attempt));
+        let holder = self.holder(&callers, Delivery { id, attempt });
         if holder.is_some() && !act.ends_claim() {
             return self.acknowledge(request);
         }

@@ -1,4 +1,4 @@
-//! The channel subscriptions of a connection.
+//! Subscribes a connection to channels.
 //!
 //! Clients drop messages from peers they do not know, so a subscription is answered only once the other members know
 //! the newcomer. That takes a presence flush here and a round trip to the other nodes, ordered after the presence
@@ -16,101 +16,29 @@ use muster_protocol::base::json::Json;
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::topic_of;
 use muster_protocol::realtime::frame;
-use muster_protocol::realtime::namespace::{SubscribeOptions, split_options};
+use muster_protocol::realtime::namespace::{INVALID_SLOTS, Start, SubscribeOptions};
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::tasks::queues::Lane;
 use muster_protocol::wire::topic::Mount;
 use smol_str::SmolStr;
-use tokio::sync::{OnceCell, oneshot};
+use tokio::sync::oneshot;
 
+use super::bridge::Position;
 use super::groups::{Place, groups_topic};
 use super::member::Member;
-use super::patterns::{Listening, Wanted};
+use super::patterns::Wanted;
 use super::peer::Peer;
 use super::replay::Standing;
 use super::room::Room;
-use super::slots::Slots;
+use super::subscriptions::{Begun, Due, InRoom, Kept, Share, Subscribed};
 use super::tracking::shown;
 use super::usage::Features;
 use crate::egress::{Class, Outcome};
+use crate::ports::store::{StoreResult, SubscriptionKey};
 use crate::presence::Tracked;
-use crate::tasks::queues::Caller;
 
-/// Subscriptions per connection.
-pub const CHANNELS_MAX: usize = 100;
 /// How long to wait for a client's read confirmation before continuing without it.
 const READ_WITHIN: Duration = Duration::from_millis(500);
-/// Bytes of direct messages held back until the peer has the member list.
-const HELD_BYTES_MAX: usize = 256 * 1024;
-
-/// A connection's subscriptions and held direct messages.
-#[derive(Default)]
-pub(super) struct Channels {
-    list: Vec<Subscribed>,
-    turns: u32,
-    /// Lives from the first pattern subscription until the connection ends.
-    listening: Option<Arc<OnceCell<Listening>>>,
-    /// Number of live `Due` guards: member lists, or the welcome frame, not yet sent.
-    due: u32,
-    held: Option<Box<Held>>,
-}
-
-#[derive(Default)]
-struct Held {
-    frames: Vec<Bytes>,
-    bytes: usize,
-}
-
-struct Subscribed {
-    name: SmolStr,
-    /// Generation number that tells repeated subscriptions to one name apart.
-    turn: u32,
-    kept: Kept,
-}
-
-enum Kept {
-    /// The subscription is in progress.
-    Nothing,
-    Room(InRoom),
-    Pattern(Wanted),
-}
-
-/// Room membership; dropping it leaves the room.
-struct InRoom {
-    room: Arc<Room>,
-    id: u64,
-    /// The group's name and the membership in it.
-    shares: Option<Box<(String, Share)>>,
-}
-
-/// How a group member receives its share of messages.
-enum Share {
-    ByTurns { _tracked: Tracked },
-    BySlots(Slots),
-}
-
-impl Subscribed {
-    fn slots(&self) -> Option<&Slots> {
-        let Kept::Room(place) = &self.kept else { return None };
-        match &place.shares.as_ref()?.1 {
-            Share::BySlots(slots) => Some(slots),
-            Share::ByTurns { .. } => None,
-        }
-    }
-}
-
-impl Drop for InRoom {
-    fn drop(&mut self) {
-        self.room.leave(self.id);
-    }
-}
-
-enum Begun {
-    New(u32),
-    /// Already subscribed, with this member id.
-    Again(Arc<Room>, u64),
-}
 
 /// A parsed subscription request.
 #[derive(Clone)]
@@ -121,121 +49,6 @@ pub(super) struct Asked {
     pub with_metadata: bool,
     pub wishes: SubscribeOptions,
     features: Features,
-}
-
-impl Channels {
-    /// Holds a direct message while the peer may not know its sender yet. Returns the frames to write now.
-    pub fn hold(&mut self, frame: &Bytes) -> Vec<Bytes> {
-        if self.due == 0 {
-            return vec![frame.clone()];
-        }
-        let held = self.held.get_or_insert_default();
-        held.bytes += frame.len();
-        held.frames.push(frame.clone());
-        if held.bytes <= HELD_BYTES_MAX { Vec::new() } else { self.release() }
-    }
-
-    fn release(&mut self) -> Vec<Bytes> {
-        self.held.take().map(|held| held.frames).unwrap_or_default()
-    }
-
-    /// Returns `Some(with_metadata)` if a pattern matches the channel, unless the peer already receives its messages
-    /// through a direct subscription.
-    pub fn wants(&self, channel: &str) -> Option<bool> {
-        let mut wanted = None;
-        for subscribed in &self.list {
-            match &subscribed.kept {
-                Kept::Pattern(pattern) if pattern.pattern.matches(channel) => {
-                    wanted = Some(wanted.unwrap_or(false) || pattern.with_metadata);
-                }
-                Kept::Room(place) if place.shares.is_none() && place.room.channel == channel => return None,
-                _ => {}
-            }
-        }
-        wanted
-    }
-
-    pub fn names(&self) -> Vec<String> {
-        self.list.iter().map(|subscribed| subscribed.name.to_string()).collect()
-    }
-
-    /// The worker identities under which this connection holds group messages.
-    pub fn callers(&self) -> Vec<(Caller, Lane)> {
-        self.list.iter().filter_map(Subscribed::slots).map(Slots::caller).collect()
-    }
-
-    fn set_slots(&mut self, asked: &Asked) {
-        if let Some((place, slots)) =
-            self.find(&asked.name).and_then(|subscribed| subscribed.slots()).zip(asked.wishes.slots)
-        {
-            place.set(slots);
-        }
-    }
-
-    fn find(&mut self, name: &str) -> Option<&mut Subscribed> {
-        self.list.iter_mut().find(|subscribed| subscribed.name == name)
-    }
-
-    /// Starts a subscription. Also returns the membership it replaces, for example when the group changes.
-    fn begin(&mut self, name: &SmolStr, wishes: &SubscribeOptions) -> Result<(Begun, Kept), Problem> {
-        self.turns = self.turns.wrapping_add(1);
-        let turn = self.turns;
-        if let Some(subscribed) = self.find(name) {
-            if let Kept::Room(place) = &subscribed.kept
-                && place.shares.as_ref().map(|shares| shares.0.as_str()) == wishes.group.as_deref()
-                && subscribed.slots().is_some() == wishes.slots.is_some()
-            {
-                return Ok((Begun::Again(place.room.clone(), place.id), Kept::Nothing));
-            }
-            subscribed.turn = turn;
-            let left = match &subscribed.kept {
-                Kept::Room(_) => std::mem::replace(&mut subscribed.kept, Kept::Nothing),
-                _ => Kept::Nothing,
-            };
-            return Ok((Begun::New(turn), left));
-        }
-        if self.list.len() >= CHANNELS_MAX {
-            return Err(Problem::ChannelLimitExceeded);
-        }
-        if self.list.is_empty() {
-            // Most connections have one subscription.
-            self.list.reserve_exact(1);
-        }
-        self.list.push(Subscribed { name: name.clone(), turn, kept: Kept::Nothing });
-        Ok((Begun::New(turn), Kept::Nothing))
-    }
-
-    /// Returns a pending subscription unless it was cancelled or superseded.
-    fn wanted(&mut self, name: &str, turn: u32) -> Option<&mut Subscribed> {
-        self.find(name).filter(|subscribed| subscribed.turn == turn)
-    }
-
-    /// Takes all subscriptions, which cancels those in progress. No frame is read after this, so none begins.
-    pub fn end(&mut self) -> impl Sized + use<> {
-        self.held = None;
-        (std::mem::take(&mut self.list), self.listening.take())
-    }
-}
-
-/// Holds back direct messages until the peer has been sent what must precede them. Dropping it releases them.
-pub(super) struct Due(Arc<Peer>);
-
-impl Due {
-    pub fn new(peer: &Arc<Peer>) -> Self {
-        peer.channels.lock().due += 1;
-        Self(peer.clone())
-    }
-}
-
-impl Drop for Due {
-    fn drop(&mut self) {
-        let mut channels = self.0.channels.lock();
-        channels.due -= 1;
-        if channels.due == 0 {
-            // Under the lock, so that nothing overtakes them.
-            channels.release().iter().for_each(|frame| self.0.broadcast(frame));
-        }
-    }
 }
 
 impl Peer {
@@ -250,12 +63,23 @@ impl Peer {
         let asked = self.asked(name, with_metadata, wishes)?;
         let pattern = Pattern::parse(&asked.channel).ok().filter(Pattern::has_wildcard);
         match &pattern {
-            Some(_) if asked.wishes != SubscribeOptions::default() => return Err(Problem::InvalidRequest),
+            Some(_) if asked.wishes != SubscribeOptions::default() => {
+                return Err(Problem::Invalid(
+                    "channel must not be a pattern when since, last or group is given.",
+                ));
+            }
             Some(pattern) => self.grant.may_listen(pattern)?,
             None => self.grant.may_on(Action::Subscribe, &asked.channel)?,
         }
-        if let Some((mount, topic)) = self.topic_of(&asked.channel)? {
-            return self.subscribe_topic(mount, topic, &asked.name, &asked.wishes, request);
+        let topic = self.topic_of(&asked.channel)?;
+        if topic.is_some()
+            && (asked.wishes.group.is_some() || matches!(asked.wishes.from, Some(Start::Last(_))))
+        {
+            return Err(Problem::Invalid("last and group do not apply to this channel; since does."));
+        }
+        if let Some((Mount::Main, topic)) = topic {
+            self.grant.may(Action::Presence)?;
+            return self.subscribe_topic(Mount::Main, topic, &asked.name, None, request);
         }
         let (begun, _left) = self.channels.lock().begin(&asked.name, &asked.wishes)?;
         let request: Option<Box<str>> = request.map(Into::into);
@@ -263,12 +87,17 @@ impl Peer {
         // Spawned because it waits for other nodes and the store.
         tokio::spawn(async move {
             let request = request.as_deref();
-            match (begun, pattern) {
-                (Begun::New(turn), Some(pattern)) => {
+            match (begun, pattern, topic) {
+                (Begun::New(turn), _, Some((mount, topic))) => {
+                    if let Err(problem) = peer.enter_stream(&asked, turn, mount, topic, request).await {
+                        peer.refuse(problem, request);
+                    }
+                }
+                (Begun::New(turn), Some(pattern), None) => {
                     peer.listen(&asked.name, turn, Wanted { pattern, with_metadata }, request).await;
                 }
-                (Begun::New(turn), None) => peer.enter(&asked, turn, request).await,
-                (Begun::Again(room, id), _) => peer.enter_again(&room, id, &asked, request).await,
+                (Begun::New(turn), None, None) => peer.enter(&asked, turn, request).await,
+                (Begun::Again(room, id), ..) => peer.enter_again(&room, id, &asked, request).await,
             }
         });
         Ok(())
@@ -289,19 +118,14 @@ impl Peer {
 
     /// Parses the subscription options and checks them against the channel's features.
     fn asked(&self, name: SmolStr, with_metadata: bool, wishes: SubscribeOptions) -> Result<Asked, Problem> {
-        let features = |channel: &str| self.meter.features(channel);
-        let mut asked =
-            Asked { channel: name.clone(), features: features(&name), name, with_metadata, wishes };
-        if let Some((channel, wishes)) =
-            split_options(&asked.name).filter(|_| asked.wishes == SubscribeOptions::default())
-            && features(channel) != Features::default()
-        {
-            asked = Asked { channel: channel.into(), features: features(channel), wishes: wishes?, ..asked };
-        }
+        let (channel, of_name) = self.meter.resolve(&name)?;
+        let (features, wishes) = (self.meter.features(channel), wishes.or(of_name));
+        let asked = Asked { channel: channel.into(), features, name, with_metadata, wishes };
         match (&asked.wishes.group, asked.wishes.from) {
+            (None, _) if asked.wishes.slots.is_some() => Err(INVALID_SLOTS),
             (Some(_), _) if !asked.features.groups => Err(Problem::NotEnabled),
             // Groups have no replay: missed messages went to other members.
-            (Some(_), Some(_)) => Err(Problem::InvalidRequest),
+            (Some(_), Some(_)) => Err(Problem::Invalid("group cannot be combined with since or last.")),
             _ => Ok(asked),
         }
     }
@@ -320,17 +144,22 @@ impl Peer {
         let realtime = &self.realtime;
         let room = realtime.room(self.app(), channel);
         room.open(realtime).await;
-        let span = match features.history {
-            Some(retention) => match room.stand(realtime, retention).await {
-                Ok(span) => Some(span),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot read a channel's history");
-                    self.unsubscribe(name);
-                    self.refuse(Problem::BackendError, request);
-                    return;
+        let resumes = features.history.is_some() && wishes.group.is_none();
+        let from = async || if resumes { self.start_of(name, wishes.from).await } else { Ok(wishes.from) };
+        let (span, from) = match features.history {
+            Some(retention) => {
+                match async { StoreResult::Ok((from().await?, room.stand(realtime, retention).await?)) }.await
+                {
+                    Ok((from, span)) => (Some(span), from),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot read a channel's history");
+                        self.unsubscribe(name);
+                        self.refuse(Problem::BackendError, request);
+                        return;
+                    }
                 }
-            },
-            None => None,
+            }
+            None => (None, wishes.from),
         };
         let mut member = Member::new(self, *with_metadata, sees_others);
         let mut id = self.id;
@@ -342,13 +171,14 @@ impl Peer {
             let mut channels = self.channels.lock();
             let wanted = channels.wanted(name, turn);
             let has_entered = wanted.is_some();
-            let standing = room.enter(realtime, has_entered.then_some(member), span, wishes.from);
+            let standing = room.enter(realtime, has_entered.then_some(member), span, from);
             if let Some(subscribed) = wanted {
                 let shares = wishes.group.as_ref().map(|group| {
                     let by_turns = || Share::ByTurns { _tracked: self.share(&room, id, group) };
                     Box::new((group.clone(), slots.map_or_else(by_turns, Share::BySlots)))
                 });
-                subscribed.kept = Kept::Room(InRoom { room: room.clone(), id, shares });
+                let key = resumes.then(|| Box::new(self.subscription_key(name, wishes.from)));
+                subscribed.kept = Kept::Room(InRoom { room: room.clone(), id, shares, key });
             }
             (standing, has_entered)
         };
@@ -361,7 +191,42 @@ impl Peer {
         self.until_read().await;
         room.tell_all(id);
         drop(due);
-        self.channels.lock().set_slots(asked);
+        self.channels.lock().set_slots(&asked.name, asked.wishes.slots);
+    }
+
+    /// Subscribes to a task's stream. It has an entry in `Channels` only while its start is looked up.
+    async fn enter_stream(
+        &self,
+        asked: &Asked,
+        turn: u32,
+        mount: Mount,
+        topic: String,
+        request: Option<&str>,
+    ) -> Result<(), Problem> {
+        let from = self.start_of(&asked.name, asked.wishes.from).await;
+        {
+            let mut channels = self.channels.lock();
+            if channels.wanted(&asked.name, turn).is_none() {
+                self.acknowledge(request);
+                return Ok(());
+            }
+            channels.list.retain(|subscribed| subscribed.name != asked.name);
+        }
+        let seq = match from.map_err(|_| Problem::BackendError)? {
+            Some(Start::Since(seq)) => Some(seq),
+            _ => None,
+        };
+        let position = Position { key: self.subscription_key(&asked.name, asked.wishes.from), seq };
+        self.subscribe_topic(mount, topic, &asked.name, Some(position), request)
+    }
+
+    /// Stops the delivery on channels with history, and returns the last seq that each has sent.
+    pub(super) fn leave_rooms(&self) -> Vec<(SubscriptionKey, u64)> {
+        let leave = |subscribed: &Subscribed| {
+            let Kept::Room(place) = &subscribed.kept else { return None };
+            Some((**place.key.as_ref()?, place.room.leave_at(place.id)?))
+        };
+        self.channels.lock().list.iter().filter_map(leave).collect()
     }
 
     /// Tracks the connection in presence as a group member.
@@ -374,7 +239,7 @@ impl Peer {
 
     async fn enter_again(&self, room: &Arc<Room>, id: u64, asked: &Asked, request: Option<&str>) {
         room.change(id, asked.with_metadata);
-        self.channels.lock().set_slots(asked);
+        self.channels.lock().set_slots(&asked.name, asked.wishes.slots);
         let standing = match asked.features.history {
             None => None,
             Some(retention) => match room.rewind(&self.realtime, id, retention, asked.wishes.from).await {
@@ -417,8 +282,9 @@ impl Peer {
 
     /// Ends a subscription, if there is one.
     pub(super) fn unsubscribe(&self, name: &str) {
-        if let Ok(Some((_, topic))) = self.topic_of(name) {
-            return self.leave_topic(&topic);
+        if let Ok(Some((_, topic))) = self.meter.resolve(name).and_then(|(channel, _)| self.topic_of(channel))
+        {
+            self.leave_topic(&topic);
         }
         let mut channels = self.channels.lock();
         let place = channels.list.iter().position(|subscribed| subscribed.name == name);

@@ -1,14 +1,14 @@
 //! Meters each app's connections and its messages per calendar month.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use muster_protocol::base::ids::{AppId, CredentialId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::app::App;
 use muster_protocol::realtime::bridge::agent_of;
-use muster_protocol::realtime::namespace::{self, Namespace, Retention};
+use muster_protocol::realtime::namespace::{self, Namespace, Retention, SubscribeOptions, split_options};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::{Mutex, RwLock};
@@ -36,6 +36,8 @@ struct Namespaces(u64, Vec<Namespace>);
 pub(super) struct Meter {
     /// Messages not yet recorded in the store.
     unwritten: AtomicU64,
+    /// Messages that were accepted, but may still fail.
+    reserved: AtomicU64,
     /// This month's messages on all nodes, as last read from the store.
     written: AtomicU64,
     messages_max: AtomicU64,
@@ -47,16 +49,45 @@ pub(super) struct Meter {
     /// Whether the app may have open interventions.
     pub questions: Questions,
     is_bound: AtomicBool,
+    /// The connections on this node that have subscribed to a pattern.
+    pub pattern_peers: Mutex<HashMap<u64, Weak<Peer>>>,
+}
+
+/// A message's part of the monthly quota. Dropping it gives it back.
+pub(super) struct Reservation(Arc<Meter>);
+
+impl Reservation {
+    pub fn charge(self) {
+        self.0.count();
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.0.reserved.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Default for Meter {
     fn default() -> Self {
-        let [unwritten, written, connections_most] = [const { AtomicU64::new(0) }; 3];
+        let [unwritten, reserved, written, connections_most] = [const { AtomicU64::new(0) }; 4];
         let messages_max = AtomicU64::new(u64::MAX);
         let (month, namespaces) = (AtomicI64::new(0), RwLock::default());
         let questions = Questions::default();
         let is_bound = AtomicBool::new(false);
-        Self { unwritten, written, messages_max, connections_most, month, namespaces, questions, is_bound }
+        let pattern_peers = Mutex::default();
+        Self {
+            unwritten,
+            reserved,
+            pattern_peers,
+            written,
+            messages_max,
+            connections_most,
+            month,
+            namespaces,
+            questions,
+            is_bound,
+        }
     }
 }
 
@@ -77,6 +108,17 @@ impl Meter {
             .map_or_else(Features::default, |found| Features { history: found.history, groups: found.groups })
     }
 
+    /// Splits a name into its channel and the options after a question mark. Where that part cannot be read, it belongs
+    /// to the channel's name, unless options have a meaning there.
+    pub fn resolve<'a>(&self, name: &'a str) -> Result<(&'a str, SubscribeOptions), Problem> {
+        match split_options(name) {
+            Some((channel, options)) if options.is_ok() || self.features(channel) != Features::default() => {
+                Ok((channel, options?))
+            }
+            _ => Ok((name, SubscribeOptions::default())),
+        }
+    }
+
     /// Resets the monthly counters when the month changes.
     fn turn(&self, month: Timestamp) {
         if self.month.swap(month.unix_ms(), Ordering::Relaxed) != month.unix_ms() {
@@ -87,9 +129,18 @@ impl Meter {
 
     /// Fails if the app has used up its monthly message quota.
     pub fn check(&self) -> Result<(), Problem> {
-        let sent = self.unwritten.load(Ordering::Relaxed) + self.written.load(Ordering::Relaxed);
+        let sent = [&self.unwritten, &self.reserved, &self.written]
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed))
+            .sum::<u64>();
         let is_over = sent >= self.messages_max.load(Ordering::Relaxed);
         if is_over { Err(Problem::OverMessageQuota) } else { Ok(()) }
+    }
+
+    /// For a message whose outcome is known only later. Call `check` first.
+    pub fn reserve(self: &Arc<Self>) -> Reservation {
+        self.reserved.fetch_add(1, Ordering::Relaxed);
+        Reservation(self.clone())
     }
 }
 
@@ -122,17 +173,8 @@ impl Realtime {
         self.connections.place_among_all(counted_as(app.id), most)
     }
 
-    /// Counts a message against the app's monthly quota.
-    ///
-    /// # Errors
-    /// `over_message_quota`
-    pub fn spend(&self, app: &App) -> Result<(), Problem> {
-        self.note_limits(app);
-        let meter = self.meters.of(app.id);
-        meter.check().map(|()| meter.count())
-    }
-
-    fn note_limits(&self, app: &App) {
+    /// Makes an app's quota and namespaces apply on this node, where it may have no connection.
+    pub fn note_limits(&self, app: &App) {
         let most = app.limits.messages_per_month_max.unwrap_or(u64::MAX);
         let meter = self.meters.of(app.id);
         meter.messages_max.store(most, Ordering::Relaxed);
@@ -144,6 +186,12 @@ impl Realtime {
                 meter.is_bound.store(app.is_bound, Ordering::Release);
             }
         }
+    }
+
+    /// The channel that a name means, without the options of a subscription.
+    pub fn channel_of<'a>(&self, app: &App, name: &'a str) -> Result<&'a str, Problem> {
+        self.note_limits(app);
+        self.meters.of(app.id).resolve(name).map(|(channel, _)| channel)
     }
 
     /// A channel's features. Works even if the app has no connection on this node.

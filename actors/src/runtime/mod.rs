@@ -4,5 +4,6 @@ pub mod inbox;
 pub mod inline;
 pub mod rate_limits;
 pub mod session;
+pub mod shares;
 pub mod supervisor;
 pub(crate) mod worker;

@@ -8,7 +8,7 @@ use muster_protocol::cluster::usage::rate_report_threshold;
 use muster_protocol::limits::rate_limiter::{Rate, TokenBucket};
 use parking_lot::Mutex;
 
-/// Buckets of one rate, by key.
+/// Buckets by key. They have the same rate, except for keys that are used with [`Buckets::take_at`].
 pub struct Buckets<K> {
     rate: Rate,
     table: Mutex<Table<K>>,
@@ -22,13 +22,14 @@ struct Table<K> {
 
 /// A bucket, and the tokens taken since the last report to other nodes.
 struct Bucket {
+    rate: Rate,
     tokens: TokenBucket,
     untold: u32,
 }
 
 impl Bucket {
     fn new(rate: Rate, now_ms: u64) -> Self {
-        Self { tokens: TokenBucket::new(rate, now_ms), untold: 0 }
+        Self { rate, tokens: TokenBucket::new(rate, now_ms), untold: 0 }
     }
 }
 
@@ -38,10 +39,19 @@ const SWEEP_MIN: usize = 1_024;
 impl<K: Eq + Hash> Table<K> {
     fn bucket(&mut self, key: K, rate: Rate, now_ms: u64) -> &mut Bucket {
         if self.buckets.len() >= self.sweep_at {
-            self.buckets.retain(|_, bucket| !bucket.tokens.is_full(rate, now_ms));
+            self.buckets.retain(|_, bucket| !bucket.tokens.is_full(bucket.rate, now_ms));
             self.sweep_at = (self.buckets.len() * 2).max(SWEEP_MIN);
         }
         self.buckets.entry(key).or_insert_with(|| Bucket::new(rate, now_ms))
+    }
+
+    /// Starts a key's bucket anew if it has another rate, as when another node's report has made it.
+    fn bucket_at(&mut self, key: K, rate: Rate, now_ms: u64) -> &mut Bucket {
+        let bucket = self.bucket(key, rate, now_ms);
+        if bucket.rate != rate {
+            *bucket = Bucket::new(rate, now_ms);
+        }
+        bucket
     }
 }
 
@@ -56,28 +66,35 @@ impl<K: Eq + Hash> Buckets<K> {
     /// # Errors
     /// The bucket is empty. Carries the milliseconds until the next token.
     pub fn take(&self, key: K, now_ms: u64) -> Result<(), u64> {
+        self.take_at(key, self.rate, now_ms)
+    }
+
+    /// Like [`Self::take`], with a rate of the key's own.
+    pub fn take_at(&self, key: K, rate: Rate, now_ms: u64) -> Result<(), u64> {
         let mut table = self.table.lock();
-        let bucket = table.bucket(key, self.rate, now_ms);
-        bucket.tokens.take(self.rate, 1, now_ms)?;
+        let bucket = table.bucket_at(key, rate, now_ms);
+        bucket.tokens.take(rate, 1, now_ms)?;
         bucket.untold = bucket.untold.saturating_add(1);
         Ok(())
     }
 
     /// Milliseconds until a token is available; 0 if one is now.
-    pub fn wait_ms(&self, key: K, now_ms: u64) -> u64 {
-        self.table.lock().bucket(key, self.rate, now_ms).tokens.wait_ms(self.rate, 1, now_ms)
+    pub fn wait_ms(&self, key: K, rate: Rate, now_ms: u64) -> u64 {
+        self.table.lock().bucket_at(key, rate, now_ms).tokens.wait_ms(rate, 1, now_ms)
     }
 
     /// Refunds one token.
     pub fn give_back(&self, key: &K) {
         if let Some(bucket) = self.table.lock().buckets.get_mut(key) {
-            bucket.tokens.give_back(self.rate, 1);
+            bucket.tokens.give_back(bucket.rate, 1);
         }
     }
 
     /// Deducts tokens used on another node.
     pub fn charge(&self, key: K, tokens: u32, now_ms: u64) {
-        self.table.lock().bucket(key, self.rate, now_ms).tokens.charge(self.rate, tokens, now_ms);
+        let mut table = self.table.lock();
+        let bucket = table.bucket(key, self.rate, now_ms);
+        bucket.tokens.charge(bucket.rate, tokens, now_ms);
     }
 
     /// Takes the unreported usage of up to `most` keys that reach the report threshold for a cluster of `nodes`.
@@ -86,9 +103,12 @@ impl<K: Eq + Hash> Buckets<K> {
     where
         K: Copy,
     {
-        let least = rate_report_threshold(self.rate, nodes);
         let mut table = self.table.lock();
-        let much = table.buckets.iter_mut().filter(|(_, bucket)| bucket.untold >= least).take(most);
+        let much = table
+            .buckets
+            .iter_mut()
+            .filter(|(_, bucket)| bucket.untold >= rate_report_threshold(bucket.rate, nodes))
+            .take(most);
         much.map(|(key, bucket)| (*key, std::mem::take(&mut bucket.untold))).collect()
     }
 
@@ -99,13 +119,7 @@ impl<K: Eq + Hash> Buckets<K> {
         table
             .buckets
             .get_mut(key)
-            .map_or(self.rate.burst, |bucket| bucket.tokens.remaining(self.rate, now_ms))
-    }
-
-    /// Bucket capacity.
-    #[must_use]
-    pub fn burst(&self) -> u32 {
-        self.rate.burst
+            .map_or(self.rate.burst, |bucket| bucket.tokens.remaining(bucket.rate, now_ms))
     }
 
     /// Keys in the table.

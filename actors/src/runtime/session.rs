@@ -16,6 +16,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limits::Limit;
 use parking_lot::Mutex;
 use ractor::Actor;
 use tokio::sync::oneshot;
@@ -108,7 +109,7 @@ type Waiting<R> = Arc<Inbox<Asked<R>>>;
 struct Registry<R: Rules> {
     rules: R,
     live: Mutex<HashMap<R::Id, Waiting<R>>>,
-    live_max: usize,
+    live_max: Limit,
     dynamic_supervisor: DynamicSupervisor,
     environment: Environment,
 }
@@ -118,7 +119,7 @@ pub struct Sessions<R: Rules>(Arc<Registry<R>>);
 
 impl<R: Rules> Sessions<R> {
     /// `live_max` limits the concurrent actors on this node.
-    pub fn new(rules: R, live_max: usize, environment: Environment, metrics: Arc<Metrics>) -> Self {
+    pub fn new(rules: R, live_max: Limit, environment: Environment, metrics: Arc<Metrics>) -> Self {
         let dynamic_supervisor = DynamicSupervisor::new(R::NAME, R::NAME, metrics);
         Self(Arc::new(Registry { rules, live: Mutex::default(), live_max, dynamic_supervisor, environment }))
     }
@@ -192,8 +193,8 @@ impl<R: Rules> Sessions<R> {
         if let Some(inbox) = live.get(&id) {
             return Ok((inbox.clone(), false));
         }
-        if live.len() >= self.0.live_max {
-            return Err(ErrorCode::Overloaded.into());
+        if live.len() >= self.0.live_max.value {
+            return Err(self.0.live_max.refusal(ErrorCode::Overloaded));
         }
         let inbox = Arc::new(Inbox::new(INBOX_COMMANDS_MAX));
         live.insert(id, inbox.clone());

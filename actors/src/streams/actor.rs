@@ -339,6 +339,15 @@ impl State {
         });
         let idle_ms = now_ms.saturating_sub(self.active_at_ms);
         let keep_ms = match self.ending {
+            // A large result is read from the store again, since it does not count as the stream's memory.
+            Some(ref ending)
+                if ending.document.as_bytes().len()
+                    > self.registry.context.limits.stream_buffer_bytes_max =>
+            {
+                0
+            }
+            // Or one tenant could fill the node by touching many streams once.
+            _ if self.registry.live.lock().len() > self.registry.context.limits.streams_live_max / 2 => 0,
             Some(_) => self.registry.settings.finished_replay_ms,
             None => self.registry.settings.idle_unload_ms,
         };

@@ -8,6 +8,7 @@ use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::join_rules;
+use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::streams::log::{ChunkClaim, NewChunk};
 use muster_protocol::tasks::task::ChunkRequest;
 
@@ -72,12 +73,15 @@ impl Streams {
 
     /// Milliseconds until the agent's and the stream's rate limits admit a chunk; 0 if they do now.
     #[must_use]
-    pub fn chunk_wait_ms(&self, agent: Option<AgentId>, task: TaskId, now_ms: u64) -> u64 {
-        let of_agent = agent.map_or(0, |agent| self.registry.agent_buckets.wait_ms(agent, now_ms));
-        let rate = self.registry.context.limits.chunks_per_stream;
-        let of_stream =
-            self.live_handle(task).map_or(0, |handle| handle.bucket.lock().wait_ms(rate, 1, now_ms));
-        of_agent.max(of_stream)
+    pub fn chunk_wait_ms(&self, principal: &Principal, task: TaskId, now_ms: u64) -> u64 {
+        let (limits, tenant) = (&self.registry.context.limits, principal.tenant);
+        let of_agent =
+            |agent| self.registry.agent_buckets.wait_ms(agent, tenant.agent_chunks(limits).value, now_ms);
+        let rate = tenant.stream_chunks(limits).value;
+        let of_stream = self
+            .live_handle(task)
+            .and_then(|handle| Some(handle.bucket.lock().as_mut()?.wait_ms(rate, 1, now_ms)));
+        principal.agent.map(of_agent).max(of_stream).unwrap_or(0)
     }
 
     /// Checks the agent's rate, permission and validity, in that order: cheapest first.
@@ -92,7 +96,11 @@ impl Streams {
         let registry = &self.registry;
         let now_ms = registry.context.environment.monotonic_ms();
         if let Some(agent) = principal.agent {
-            registry.agent_buckets.take(agent, now_ms).map_err(Refusal::rate_limited)?;
+            let limit = principal.tenant.agent_chunks(&registry.context.limits);
+            registry
+                .agent_buckets
+                .take_at(agent, limit.value, now_ms)
+                .map_err(|wait_ms| limit.exceeded(wait_ms))?;
         }
         let (live, parties) = match self.live_handle(task) {
             Some(handle) => {
@@ -105,7 +113,14 @@ impl Streams {
         let chunk = if parties.is_some_and(|parties| parties.is_queued) {
             let attempt = Box::pin(self.renew(principal, door, task, chunk.attempt)).await?;
             let claim = ChunkClaim { attempt, resume: chunk.resume == Some(true), is_last: false };
-            chunk.into_chunk(key, &registry.context.limits)?.under(claim)
+            let note = |refusal: &Refusal| {
+                registry
+                    .queues
+                    .get()
+                    .into_iter()
+                    .for_each(|queues| queues.chunk_refused(principal, task, refusal));
+            };
+            chunk.into_chunk(key, &registry.context.limits).inspect_err(note)?.under(claim)
         } else {
             join_rules::may_emit(principal, parties.as_ref())?;
             chunk.into_chunk(key, &registry.context.limits)?
@@ -114,8 +129,13 @@ impl Streams {
             Some(handle) => handle,
             None => Box::pin(self.open(task)).await?,
         };
-        let rate = registry.context.limits.chunks_per_stream;
-        handle.bucket.lock().take(rate, 1, now_ms).map_err(Refusal::rate_limited)?;
+        let limit = principal.tenant.stream_chunks(&registry.context.limits);
+        let taken = handle.bucket.lock().get_or_insert(TokenBucket::new(limit.value, now_ms)).take(
+            limit.value,
+            1,
+            now_ms,
+        );
+        taken.map_err(|wait_ms| limit.exceeded(wait_ms))?;
         Ok((handle, chunk, principal.acting_agent()?))
     }
 

@@ -21,6 +21,7 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limit;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::tasks::task::{Ending, Task, TaskParties};
 use muster_protocol::wire::phoenix::Ref;
@@ -65,7 +66,7 @@ struct Handle {
     parked: Mutex<Parked>,
     /// Whether a commit must wake the actor.
     awaits_store: AtomicBool,
-    bucket: Mutex<TokenBucket>,
+    bucket: Mutex<Option<TokenBucket>>,
     tail: watch::Sender<Tail>,
     /// Whether this node owns the stream through a claim in a cluster.
     is_held: AtomicBool,
@@ -302,7 +303,9 @@ impl Streams {
             match live.get(&task) {
                 Some(slot) => slot.clone(),
                 None if live.len() >= self.registry.context.limits.streams_live_max => {
-                    return Err(ErrorCode::Overloaded.into());
+                    return Err(
+                        limit!(self.registry.context.limits, streams_live_max).refusal(ErrorCode::Overloaded)
+                    );
                 }
                 None => live.entry(task).or_default().clone(),
             }

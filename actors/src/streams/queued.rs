@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::streams::log::{ChunkClaim, NewChunk};
@@ -22,6 +23,9 @@ pub(crate) trait WorkClaims: Send + Sync {
         task: TaskId,
         attempt: Option<u32>,
     ) -> Result<u32, Refusal>;
+
+    /// Notes on the claim why a chunk was refused.
+    fn chunk_refused(&self, principal: &Principal, task: TaskId, refusal: &Refusal);
 }
 
 impl Streams {

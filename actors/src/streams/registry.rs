@@ -11,7 +11,6 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Members;
 use muster_protocol::cluster::stream::StreamPeerMessage;
-use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::tasks::task::Task;
 use parking_lot::{Mutex, RwLock};
 use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SupervisionEvent};
@@ -259,14 +258,13 @@ impl Registry {
 
     /// Starts a stream's actor from its stored head, as the owner or as a follower that looks for one.
     pub async fn start(self: &Arc<Self>, head: StreamHead, is_owner: bool) -> Result<Arc<Handle>, Refusal> {
-        let now_ms = self.context.environment.monotonic_ms();
         let tail = Tail { seq: head.last_seq, ended: head.task.status.is_final(), stalled_since: None };
         let handle = Arc::new(Handle {
             task: head.task.id,
             parties: RwLock::new(head.task.parties()),
             inbox: Inbox::new(INBOX_COMMANDS_MAX),
             awaits_store: AtomicBool::new(false),
-            bucket: Mutex::new(TokenBucket::new(self.context.limits.chunks_per_stream, now_ms)),
+            bucket: Mutex::default(),
             tail: watch::Sender::new(tail),
             is_held: AtomicBool::new(false),
             actor: RwLock::default(),

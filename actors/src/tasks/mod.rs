@@ -1,5 +1,7 @@
 //! The lifecycle of tasks and hirings: creating, finishing, retrying and reassigning them, and notifying their parties.
 
+mod admission;
+mod banned;
 pub mod channel;
 pub mod handoffs;
 pub mod news;
@@ -11,18 +13,16 @@ pub mod stalls;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_protocol::agents::agent::{Agent, require_capabilities};
-use muster_protocol::base::amount::Amount;
+use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, MessageId, TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::ledger::Account;
+use muster_protocol::limit;
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::tasks::channel::Side;
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::escrow::{Payment, RequestHash};
-use muster_protocol::tasks::hiring;
 use muster_protocol::tasks::hiring::{FailureReason, HireRequest, Hiring, HiringStatus};
 use muster_protocol::tasks::news::Change;
 use muster_protocol::tasks::queues::NOBODY;
@@ -35,7 +35,6 @@ use serde_json::json;
 
 use self::news::News;
 use self::queues::Queues;
-use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::agents::notices::Notices;
 use crate::context::Context;
 use crate::ports::store::StoreError;
@@ -70,9 +69,8 @@ impl Tasks {
         key: Option<RequestHash>,
     ) -> Result<Task, Refusal> {
         request.check(&self.context.limits)?;
-        if let Some(provider) = request.provider_agent_id {
-            self.require_capabilities(&self.provider(client, provider).await?, &request.capability)?;
-        }
+        let provider = self.provider_if_named(client, request.provider_agent_id).await?;
+        provider.iter().try_for_each(|provider| self.require_capabilities(provider, &request.capability))?;
         let payment = self.payment(client, request.price, request.max_price).await?;
         let (payment, now) = (Payment { request: key, ..payment }, self.context.environment.now());
         let terms = QueueRecord::asked(&request, client.owner, now)?;
@@ -80,6 +78,7 @@ impl Tasks {
             payment,
             ..self.new_task(client, request.provider_agent_id.unwrap_or(NOBODY), request, now)
         };
+        provider.iter().try_for_each(|provider| self.require_price(provider, &task))?;
         if let Some(terms) = terms {
             self.set_terms(&mut task, terms).await?;
         }
@@ -121,7 +120,8 @@ impl Tasks {
         let payment = self.payment(client, request.price, request.max_price).await?;
         let payment = Payment { request: key, ..payment };
         let mut task = Task { hiring: Some(id), payment, ..self.new_task(client, agent.id, request, now) };
-        self.fail_if_absent(&mut task, queue)?;
+        self.require_price(&agent, &task)?;
+        self.fail_if_absent(&mut task, queue);
         let hiring = Hiring {
             id,
             user: user.or(client.owner),
@@ -185,7 +185,8 @@ impl Tasks {
             queue: self.usual_terms(old.provider, now),
             ..old
         };
-        self.fail_if_absent(&mut task, queue)?;
+        self.require_price(&agent, &task)?;
+        self.fail_if_absent(&mut task, queue);
         let hiring =
             self.context.store.retry_hiring(hiring.id, task.clone()).await.map_err(|error| match error {
                 StoreError::Conflict => Refusal::from(ErrorCode::HiringNotActive),
@@ -198,7 +199,7 @@ impl Tasks {
     /// Ends a task. `by` is the acting agent; `provider` is set when acting on behalf of the provider.
     ///
     /// # Errors
-    /// The task has already ended or been reassigned, or a document is too large.
+    /// The task has already ended or been reassigned, or its result is too large.
     pub async fn finish(
         &self,
         task: TaskId,
@@ -221,7 +222,7 @@ impl Tasks {
         provider: Option<AgentId>,
         closing: Closing,
     ) -> Result<Task, Refusal> {
-        self.check_ending(&ending)?;
+        let ending = ending.within(&self.context.limits)?;
         if self.streams.parties(task).await?.is_some_and(|parties| parties.is_queued) {
             return queued::task_of(match provider.filter(|_| ending.status != TaskStatus::Cancelled) {
                 Some(worker) => {
@@ -238,14 +239,6 @@ impl Tasks {
         Ok(task)
     }
 
-    pub(crate) fn check_ending(&self, ending: &Ending) -> Result<(), Refusal> {
-        let (field, bytes_max) = match ending.status {
-            TaskStatus::Completed => ("output", self.context.limits.task_document_bytes_max),
-            _ => ("error", self.context.limits.task_error_bytes_max),
-        };
-        muster_protocol::tasks::task::check_document(&ending.document, field, bytes_max)
-    }
-
     /// Gives a pending task to another provider.
     ///
     /// # Errors
@@ -254,6 +247,7 @@ impl Tasks {
         let before = self.context.store.task(task).await?;
         let provider = self.provider(client, provider).await?;
         self.require_capabilities(&provider, &before.capability)?;
+        self.require_price(&provider, &before)?;
         let task = match before.queue {
             Some(_) => self.reassign_queued(&before, provider.id).await?,
             None => self.streams.reassign(task, provider.id, client.id).await?,
@@ -262,7 +256,7 @@ impl Tasks {
         // Unconditional: `before` may be stale, and a replaced provider must stop receiving events.
         channel::reassigned(&self.context.pubsub, &task);
         // The reassignment above has already notified the previous provider.
-        let told = task_payload(&task, Side::Provider);
+        let told = task_payload(&*self.with_input(&task).await?, Side::Provider);
         self.context.pubsub.publish(&agent_topic(task.provider), event::TASK_CREATED, told);
         if before.provider != task.provider {
             self.tell_handoff(&task).await;
@@ -291,8 +285,12 @@ impl Tasks {
             content,
             inserted_at: now,
         };
-        let notes_max = self.context.limits.notes_per_task_max;
-        self.context.store.add_note(task.id, note.clone(), notes_max).await?;
+        let limit = limit!(self.context.limits, notes_per_task_max);
+        self.context
+            .store
+            .add_note(task.id, note.clone(), limit.value)
+            .await
+            .map_err(|error| error.at(limit))?;
         if agent != Some(task.provider) && task.queue.as_ref().is_some_and(|standing| standing.input_needed) {
             self.queues.ask(task.id, WorkEvent::Answer).await?;
         }
@@ -327,45 +325,6 @@ impl Tasks {
         Ok(note)
     }
 
-    /// Loads the provider and checks that this client may give it tasks.
-    async fn provider(&self, client: &Agent, provider: AgentId) -> Result<Agent, Refusal> {
-        counterpart(
-            self.context.store.as_ref(),
-            self.context.environment.now(),
-            client,
-            provider,
-            "provider_agent_id",
-            Acquaintance::Found,
-        )
-        .await
-    }
-
-    fn require_capabilities(&self, provider: &Agent, capability: &str) -> Result<(), Refusal> {
-        if !self.settings.verify_capabilities {
-            return Ok(());
-        }
-        require_capabilities(&provider.capabilities, [capability])
-    }
-
-    /// Builds a task's payment. The price is held in escrow if the client's account was ever funded or the ledger is
-    /// required.
-    async fn payment(
-        &self,
-        client: &Agent,
-        price: Option<Amount>,
-        price_max: Option<Amount>,
-    ) -> Result<Payment, Refusal> {
-        let is_held = match price {
-            None => false,
-            Some(_) if self.ledger.required => true,
-            Some(_) => {
-                let account = Account::Agent(client.id);
-                self.context.store.balance(account).await?.is_funded
-            }
-        };
-        Payment::new(price, price_max, self.ledger.platform_fee_bps, is_held)
-    }
-
     /// Builds, without storing it, a task whose price is always held in escrow.
     ///
     /// # Errors
@@ -390,6 +349,7 @@ impl Tasks {
             provider,
             capability: request.capability,
             input: request.input.unwrap_or_else(Json::null),
+            input_omitted: false,
             output: None,
             error: None,
             max_price: request.max_price,
@@ -412,14 +372,13 @@ impl Tasks {
         }
     }
 
-    fn fail_if_absent(&self, task: &mut Task, queue: bool) -> Result<(), Refusal> {
+    fn fail_if_absent(&self, task: &mut Task, queue: bool) {
         if !queue && !self.online.contains(task.provider) {
             task.status = TaskStatus::Failed;
-            task.error = Some(hiring::failure(FailureReason::AgentUnresponsive, None, &self.context.limits)?);
+            task.error = Some(Json::of(&json!({ "type": FailureReason::AgentUnresponsive.as_str() })));
             task.ended_at = Some(task.created_at);
             task.payment = task.payment.given_back();
         }
-        Ok(())
     }
 
     pub(crate) fn tell_created(&self, task: &Task) {

@@ -1,5 +1,7 @@
 //! Reads of tasks and hirings. The caller decides who may see the result.
 
+use std::borrow::Cow;
+
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::tasks::channel::Checkpoint;
@@ -9,6 +11,15 @@ use muster_protocol::tasks::task::{Note, Task, TimelineEntry};
 use super::Tasks;
 use crate::ports::store::{HiringFilter, Page, PageRequest, StoreResult, TaskFilter};
 impl Tasks {
+    /// The task with its input, which is read if it was omitted.
+    pub async fn with_input<'a>(&self, task: &'a Task) -> StoreResult<Cow<'a, Task>> {
+        if !task.input_omitted {
+            return Ok(Cow::Borrowed(task));
+        }
+        let input = self.context.store.task(task.id).await?.input;
+        Ok(Cow::Owned(Task { input, input_omitted: false, ..task.clone() }))
+    }
+
     pub async fn get(&self, id: TaskId) -> StoreResult<Task> {
         self.context.store.task(id).await
     }

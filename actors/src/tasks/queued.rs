@@ -59,11 +59,9 @@ impl Tasks {
             return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, old.status.as_str()));
         }
         let standing = old.queue.unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
-        let provider = if standing.terms.rules.is_named {
-            self.provider(client, old.provider).await?.id
-        } else {
-            NOBODY
-        };
+        let named =
+            self.provider_if_named(client, standing.terms.rules.is_named.then_some(old.provider)).await?;
+        let provider = named.as_ref().map_or(NOBODY, |named| named.id);
         let payment =
             Payment { request: key, ..self.payment(client, old.payment.price, old.max_price).await? };
         let Task { capability, input, max_price, external_client, .. } = old;
@@ -76,6 +74,7 @@ impl Tasks {
         };
         let mut task =
             Task { payment, ..self.new_task(client, provider, request, self.context.environment.now()) };
+        named.iter().try_for_each(|named| self.require_price(named, &task))?;
         let terms = standing.again(old.id, old.created_at, task.created_at);
         self.set_terms(&mut task, terms).await?;
         self.give(task).await

@@ -13,7 +13,7 @@ import type { SqlBinding, SqlRow } from "./sql/cursor.js";
 export interface AgentOptions {
   /** With "credential", clients must show a key, token or session of Muster. Default "anyone". */
   // TypeScript widens the literal of a subclass's `static options` to `string`. Muster refuses any other value.
-  access?: "anyone" | "credential" | (string & {});
+  access?: "anyone" | "credential" | "owner" | (string & {});
   /** A message that a host was lost with goes to the next one. Otherwise its sender is closed with 1012. */
   again?: boolean;
   /** Every text frame goes to `onMessage`, and Muster sends clients no frames of its own. */

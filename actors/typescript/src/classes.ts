@@ -70,5 +70,5 @@ function checkOptions(className: string, options: AgentOptions): void {
   for (const name of Object.keys(options)) {
     if (!OPTION_NAMES.includes(name)) console.error(`muster-agents: ${className}.options.${name} is unknown and has no effect`);
   }
-  if (![undefined, "anyone", "credential"].includes(options.access)) throw new TypeError(`${className}.options.access is "anyone" or "credential"`);
+  if (![undefined, "anyone", "credential", "owner"].includes(options.access)) throw new TypeError(`${className}.options.access is "anyone", "credential" or "owner"`);
 }

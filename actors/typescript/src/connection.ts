@@ -15,7 +15,7 @@ const isCloseCode = (code: number) =>
 export interface ConnectionContext {
   /** The request with which the client connected. */
   request: Request;
-  /** Set in classes with `access: "credential"`. */
+  /** Set in classes whose `access` is "owner" or "credential". */
   caller?: Caller | undefined;
 }
 
@@ -26,7 +26,7 @@ export class Connection<State = unknown> {
   readonly id: string;
   /** The URL that the client connected to. */
   readonly uri: string;
-  /** Set in classes with `access: "credential"`. */
+  /** Set in classes whose `access` is "owner" or "credential". */
   readonly caller: Caller | undefined;
   /** @internal */
   readonly number: number;

@@ -24,7 +24,7 @@ export interface CurrentAgent<T> {
   agent: T | undefined;
   connection: Connection | undefined;
   request: Request | undefined;
-  /** Set in classes with `access: "credential"`. */
+  /** Set in classes whose `access` is "owner" or "credential". */
   caller: Caller | undefined;
 }
 

@@ -51,5 +51,8 @@ export function decodeBytes({ text, b64 }: Content): ArrayBuffer {
 /** What a caller is told of something thrown: never the stack. */
 export function errorText(error: unknown): string {
   const text: unknown = error instanceof Error ? error.message : error;
-  return typeof text === "string" && text !== "" ? text.slice(0, ERROR_LENGTH_MAX) : "Unknown error";
+  if (typeof text !== "string" || text === "") return "Unknown error";
+  // The cause of a long error is often on its last line.
+  const half = ERROR_LENGTH_MAX / 2 - 3;
+  return text.length <= ERROR_LENGTH_MAX ? text : `${text.slice(0, half)} […] ${text.slice(-half)}`;
 }

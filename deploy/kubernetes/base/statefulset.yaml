@@ -111,7 +111,12 @@ spec:
               readOnly: true
             - name: data
               mountPath: /var/lib/muster
+            - name: tmp
+              mountPath: /tmp
       volumes:
+        # `muster backup -` makes its copy here.
+        - name: tmp
+          emptyDir: {}
         - name: config
           configMap:
             name: muster

@@ -117,6 +117,8 @@ impl Fabric {
             Some(IncomingEncryptionMode::Tls(tls::reject_all_acceptor()?)),
             Some(NodeConnectionMode::Isolated),
         )
+        // Only authenticated nodes send frames, each within its own `limits.cluster_message_bytes_max`.
+        .with_max_inbound_frame_size(u32::MAX.into())
         .with_listen_addr(IpAddr::V4(Ipv4Addr::LOCALHOST));
         let connections =
             Arc::new(Connections { by_id: Mutex::new(HashMap::new()), watcher, me: me.clone() });

@@ -39,7 +39,7 @@ use self::transport::Transport;
 pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<NodeKey, ConfigError> {
     let name = match &config.node {
         Some(name) => name.clone(),
-        None => std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
+        None => muster_platform::net::hostname(),
     };
     if !is_name(&name) {
         return Err(ConfigError(format!(

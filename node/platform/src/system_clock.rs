@@ -26,9 +26,12 @@ pub fn advance(ms: i64) {
 /// The wall clock without the cluster's correction.
 #[must_use]
 pub fn own_time() -> Timestamp {
+    machine_time().plus_ms(MOVED_MS.load(Ordering::Relaxed))
+}
+
+fn machine_time() -> Timestamp {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now = Timestamp::from_unix_ms(i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX));
-    now.plus_ms(MOVED_MS.load(Ordering::Relaxed))
+    Timestamp::from_unix_ms(i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX))
 }
 
 /// The offset that aligns this node's wall clock with the cluster.
@@ -49,6 +52,10 @@ impl Clock for SystemClock {
 
     fn monotonic_us(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+
+    fn elapsed_ms(&self) -> u64 {
+        machine_time().unix_ms_unsigned()
     }
 }
 

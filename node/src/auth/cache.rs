@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use muster_protocol::agents::account::{Credential, CredentialKind, SecretHash};
 use muster_protocol::agents::agent::Agent;
-use muster_protocol::base::ids::{AgentId, CredentialId};
+use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
 use parking_lot::Mutex;
 
@@ -15,6 +15,8 @@ pub(super) struct Checked {
     pub credential: Arc<Credential>,
     /// The owning agent, if any. Cached only during a lockout.
     pub agent: Option<Arc<Agent>>,
+    /// The user whose credential or agent it is.
+    pub user: Option<UserId>,
     /// False if that agent is stopped.
     pub may_act: bool,
     /// The counter of ended credentials and agents at lookup time.

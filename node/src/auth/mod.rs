@@ -9,6 +9,7 @@
 
 mod cache;
 mod guesses;
+mod principals;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -50,6 +51,8 @@ pub struct Authenticator {
     core: Arc<Core>,
     operator: OperatorToken,
     guesses: Guesses,
+    /// Addresses without limits of their own.
+    exempt: Networks,
     memory: Memory,
     /// Rate limits for logging rejections, by address, credential and reason.
     told: Buckets<(IpAddr, Option<CredentialId>, &'static str)>,
@@ -75,8 +78,15 @@ const REFUSED: &str = "the credential is unknown, revoked or expired, or its age
 impl Authenticator {
     #[must_use]
     pub fn new(core: Arc<Core>, operator: OperatorToken, exempt: Networks) -> Self {
-        let guesses = Guesses::new(&core.limits, exempt);
-        Self { core, operator, guesses, memory: Memory::default(), told: Buckets::new(REJECTION_LOG_RATE) }
+        let guesses = Guesses::new(&core.limits, exempt.clone());
+        Self {
+            core,
+            operator,
+            guesses,
+            exempt,
+            memory: Memory::default(),
+            told: Buckets::new(REJECTION_LOG_RATE),
+        }
     }
 
     /// Requires the operator's token.
@@ -154,13 +164,13 @@ impl Authenticator {
         let credential = checked.credential.clone();
         if let Owner::Agent(id) = credential.owner {
             check_choice(choice, id)?;
-            let principal = principal(&credential, Some(id), checked.as_of, Some(from));
+            let principal = self.principal_as(&checked, Some(id), from);
             return if checked.may_act { Ok(principal) } else { Err(ErrorCode::Forbidden.into()) };
         }
         let (agent, lookup) =
             (chosen(choice).and_then(|choice| choice.parse().ok()), (checked.at_ms, checked.as_of));
         // The credential was checked before the agent was read, so a stop since then is among the ends that count.
-        let remembered = principal(&credential, agent, checked.as_of, Some(from));
+        let remembered = self.principal_as(&checked, agent, from);
         let acting = agent.map(|agent| (credential.id, agent));
         if acting.is_some_and(|acting| self.memory.has_acted(acting, lookup))
             && !self.core.connections.has_ended(&remembered)
@@ -181,12 +191,12 @@ impl Authenticator {
         choice: Option<&str>,
         from: IpAddr,
     ) -> Result<Caller, Refusal> {
-        let Checked { credential, agent, as_of, .. } = checked;
+        let (credential, agent) = (&checked.credential, checked.agent.clone());
         match credential.owner {
             Owner::Agent(id) => {
                 check_choice(choice, id)?;
                 let agent = agent.filter(|agent| agent.status.may_connect()).ok_or(ErrorCode::Forbidden)?;
-                let principal = principal(&credential, Some(id), as_of, Some(from));
+                let principal = self.principal_as(&checked, Some(id), from);
                 Ok(Caller { principal, agent: Some(agent), maker: credential.maker() })
             }
             Owner::User(user) => {
@@ -200,7 +210,7 @@ impl Authenticator {
                     }
                 };
                 let chosen = agent.as_ref().map(|agent| agent.id);
-                let principal = principal(&credential, chosen, as_of, Some(from));
+                let principal = self.principal_as(&checked, chosen, from);
                 Ok(Caller { principal, agent, maker: credential.maker() })
             }
         }
@@ -276,7 +286,7 @@ impl Authenticator {
     async fn look_up(&self, secret: &Secret, from: IpAddr, wants_agent: bool) -> Result<Found, Refusal> {
         let hash = secret.hash();
         let lockout = self.guesses.lockout(from, self.now_ms());
-        let remembered = || self.remembered(&hash, lockout.is_some(), wants_agent);
+        let remembered = || self.remembered(&hash, lockout.is_some(), wants_agent, from);
         if let Some(found) = remembered() {
             return Ok(found);
         }
@@ -301,15 +311,19 @@ impl Authenticator {
                 self.memory.note_stranger(&hash, now_ms);
                 return Ok(Found::Nobodys);
             }
-            Err(error) => return Err(unavailable(&error)),
+            Err(error) => return Err(error.into()),
         };
         if let Some(end) = End::of(&credential, self.core.environment.now()) {
             self.memory.remember(&hash, Known::Ended(end));
             return Ok(Found::Ended(end));
         }
         let may_act = agent.as_ref().is_none_or(|agent| agent.status.may_connect());
+        let user = match credential.owner {
+            Owner::User(user) => Some(user),
+            Owner::Agent(_) => agent.as_ref().and_then(|agent| agent.owner),
+        };
         let (credential, agent) = (Arc::new(credential), agent.map(Arc::new));
-        let checked = Checked { credential, agent, may_act, as_of, changes, at_ms: now_ms };
+        let checked = Checked { credential, agent, user, may_act, as_of, changes, at_ms: now_ms };
         // Agent records are large, so they are cached only during a lockout.
         let kept = checked.agent.clone().filter(|_| lockout.is_some());
         self.memory.remember(&hash, Known::Live(Checked { agent: kept, ..checked.clone() }));
@@ -317,11 +331,18 @@ impl Authenticator {
     }
 
     /// The cached result for a secret, if it is still usable.
-    fn remembered(&self, hash: &SecretHash, is_locked_out: bool, wants_agent: bool) -> Option<Found> {
+    fn remembered(
+        &self,
+        hash: &SecretHash,
+        is_locked_out: bool,
+        wants_agent: bool,
+        from: IpAddr,
+    ) -> Option<Found> {
         match self.memory.recall(hash) {
             Some(Known::Ended(end)) => end.holds_at(self.core.environment.now()).then_some(Found::Ended(end)),
             Some(Known::Live(checked)) => {
-                let is_enough = (is_locked_out || !wants_agent) && self.is_recent(&checked, wants_agent);
+                let is_enough =
+                    (is_locked_out || !wants_agent) && self.is_recent(&checked, wants_agent, from);
                 is_enough.then_some(Found::Live(checked))
             }
             None => (is_locked_out && self.memory.is_stranger(hash, self.now_ms())).then_some(Found::Nobodys),
@@ -329,8 +350,8 @@ impl Authenticator {
     }
 
     /// Whether a cached check is fresh enough to skip the store.
-    fn is_recent(&self, checked: &Checked, wants_agent: bool) -> bool {
-        let Checked { credential, agent, may_act, as_of, changes, at_ms } = checked;
+    fn is_recent(&self, checked: &Checked, wants_agent: bool, from: IpAddr) -> bool {
+        let Checked { credential, agent, may_act, changes, at_ms, .. } = checked;
         let owner = match credential.owner {
             Owner::Agent(agent) => Some(agent),
             Owner::User(_) => None,
@@ -338,7 +359,7 @@ impl Authenticator {
         let has_agent = agent.is_some() && *changes == self.core.online.changes();
         self.now_ms().saturating_sub(*at_ms) < RECENT_MS
             && credential.is_live(self.core.environment.now())
-            && !self.core.connections.has_ended(&principal(credential, owner, *as_of, None))
+            && !self.core.connections.has_ended(&self.principal_as(checked, owner, from))
             && (owner.is_none() || has_agent || *may_act && !wants_agent)
     }
 
@@ -346,7 +367,7 @@ impl Authenticator {
         match self.core.agents.get(id).await {
             Ok(agent) => Ok(Some(Arc::new(agent)).filter(|agent| agent.status.may_connect())),
             Err(StoreError::NotFound) => Ok(None),
-            Err(error) => Err(unavailable(&error)),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -409,28 +430,6 @@ impl Default for Terms {
     }
 }
 
-fn principal(
-    credential: &Credential,
-    agent: Option<AgentId>,
-    as_of: u64,
-    address: Option<IpAddr>,
-) -> Principal {
-    let user = match credential.owner {
-        Owner::User(user) => Some(user),
-        Owner::Agent(_) => None,
-    };
-    Principal {
-        credential: credential.id,
-        kind: credential.kind,
-        agent,
-        user,
-        scopes: credential.scopes,
-        expires_at: credential.expires_at,
-        as_of,
-        address,
-    }
-}
-
 fn refused(message: &str) -> Refusal {
     Refusal { message: Some(message.into()), ..ErrorCode::Unauthenticated.into() }
 }
@@ -454,9 +453,4 @@ fn check_choice(choice: Option<&str>, id: AgentId) -> Result<(), Refusal> {
         Some(choice) if choice.parse() == Ok(id) => Ok(()),
         Some(_) => Err(not_theirs()),
     }
-}
-
-fn unavailable(error: &StoreError) -> Refusal {
-    tracing::error!(%error, "store");
-    ErrorCode::StoreUnavailable.into()
 }

@@ -1,10 +1,11 @@
-//! `muster agent`: registers and lists agents, and sets their status.
+//! `muster agent`: registers and lists agents, and manages their keys and status.
 
 use clap::Subcommand;
 use http::Method;
 use serde_json::json;
 
-use super::{RunError, Server, items, show};
+use super::users::NewCredential;
+use super::{RunError, Server, items, show, show_all};
 use crate::client::rest::ClientError;
 use crate::config;
 
@@ -41,6 +42,31 @@ pub(super) enum AgentCommand {
         #[command(flatten)]
         server: Server,
     },
+    /// Issue a key to an agent; it is shown only once.
+    Key {
+        /// Id of the agent.
+        agent: String,
+        #[command(flatten)]
+        new: NewCredential,
+        #[command(flatten)]
+        server: Server,
+    },
+    /// List an agent's keys and sessions, without their secrets.
+    Keys {
+        /// Id of the agent.
+        agent: String,
+        #[command(flatten)]
+        server: Server,
+    },
+    /// Revoke an agent's key with all that it has issued, and close their connections.
+    Revoke {
+        /// Id of the agent.
+        agent: String,
+        /// Id of the key.
+        key: String,
+        #[command(flatten)]
+        server: Server,
+    },
     /// Set an agent's status, as the operator: active, inactive, draft, suspended or banned.
     Status {
         /// Id of the agent.
@@ -70,8 +96,8 @@ async fn check_token(server: &Server) -> Result<(), RunError> {
     }
 }
 
-fn is_forbidden(error: &RunError) -> bool {
-    matches!(error.downcast_ref(), Some(ClientError::Refused { status: 403, .. }))
+fn keys_of(agent: &str) -> String {
+    format!("/api/v1/agents/{}/credentials", agent.trim())
 }
 
 pub(super) async fn run(command: AgentCommand) -> Result<(), RunError> {
@@ -98,16 +124,16 @@ pub(super) async fn run(command: AgentCommand) -> Result<(), RunError> {
                 return show(&server, Method::POST, "/api/v1/agents", Some(body)).await;
             }
             check_token(&server).await?;
-            match show(&server, Method::POST, "/api/v1/agents/register", Some(body.clone())).await {
-                // Registration may be closed but to users.
-                Err(closed) if is_forbidden(&closed) => {
-                    let owned = show(&server, Method::POST, "/api/v1/agents", Some(body)).await;
-                    owned.map_err(|_not_a_user| closed)
-                }
-                registered => registered,
-            }
+            show(&server, Method::POST, "/api/v1/agents/register", Some(body)).await
         }
-        AgentCommand::List { server } => show(&server, Method::GET, "/api/v1/agents?limit=100", None).await,
+        AgentCommand::List { server } => show_all(&server, "/api/v1/agents").await,
+        AgentCommand::Key { agent, new, server } => {
+            show(&server, Method::POST, &keys_of(&agent), Some(new.body())).await
+        }
+        AgentCommand::Keys { agent, server } => show(&server, Method::GET, &keys_of(&agent), None).await,
+        AgentCommand::Revoke { agent, key, server } => {
+            show(&server, Method::DELETE, &format!("{}/{}", keys_of(&agent), key.trim()), None).await
+        }
         AgentCommand::Status { agent, status, server } => {
             let path = format!("/api/v1/admin/agents/{agent}/status");
             show(&server, Method::PUT, &path, Some(json!({ "status": status }))).await

@@ -6,7 +6,7 @@ use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
-use super::{RunError, Server, items, show};
+use super::{RunError, Server, items, show, show_all};
 
 #[derive(Subcommand)]
 pub(super) enum AppCommand {
@@ -114,7 +114,7 @@ pub(super) async fn run(command: AppCommand) -> Result<(), RunError> {
         AppCommand::Create { name, server } => {
             show(&server, Method::POST, "/api/v1/apps", Some(json!({ "name": name }))).await
         }
-        AppCommand::List { server } => show(&server, Method::GET, "/api/v1/apps?limit=100", None).await,
+        AppCommand::List { server } => show_all(&server, "/api/v1/apps").await,
         AppCommand::Remove { app, server } => {
             show(&server, Method::DELETE, &format!("/api/v1/apps/{app}"), None).await
         }

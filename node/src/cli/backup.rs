@@ -16,16 +16,30 @@ const STANDARD_OUTPUT: &str = "-";
 pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
     let folder = folder(config)?;
     if file == Path::new(STANDARD_OUTPUT) {
-        let copy = folder.join("backup.out");
-        backup::back_up(folder, &copy, true).map_err(backup::problem)?;
-        let written = File::open(&copy).and_then(|mut copy| std::io::copy(&mut copy, &mut std::io::stdout()));
-        std::fs::remove_file(&copy)?;
-        written?;
+        std::io::copy(&mut scratch_copy(folder)?, &mut std::io::stdout())?;
         return Ok(String::new());
     }
     backup::back_up(folder, file, overwrite).map_err(backup::problem)?;
     let bytes = file.metadata()?.len();
     Ok(format!("{}: {bytes} bytes, checked. It holds every secret that the store holds.", file.display()))
+}
+
+/// Makes a backup in the temporary folder, so that it needs no room beside the store. The file is open and has no name
+/// any more, so nothing is left behind if the reader never finishes.
+fn scratch_copy(folder: &Path) -> Result<File, RunError> {
+    let mut scratch = tempfile::Builder::new();
+    scratch.prefix("muster-backup-");
+    // A container may have no writable folder but the store's.
+    let scratch = scratch.tempdir().or_else(|_| scratch.tempdir_in(folder))?;
+    let copy = scratch.path().join("backup.db");
+    backup::back_up(folder, &copy, true).map_err(|error| {
+        format!(
+            "{} (the copy is made in {}; TMPDIR names another folder)",
+            backup::problem(error),
+            scratch.path().display()
+        )
+    })?;
+    Ok(File::open(&copy)?)
 }
 
 /// Restores a backup into the configured folder. Returns the message to print.

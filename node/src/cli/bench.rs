@@ -98,7 +98,7 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
     });
     let BenchArguments { url, token, ca, json, .. } = &bench.arguments;
     let rows = if let Some(url) = url {
-        let server = Server { url: url.clone(), token: token.clone(), ca: ca.clone() };
+        let server = Server { url: Some(url.clone()), token: token.clone(), ca: ca.clone() };
         Box::pin(bench.on_node(&server.client()?)).await?
     } else {
         let folder = std::env::temp_dir().join(&bench.name);
@@ -133,6 +133,7 @@ impl Bench {
         config.limits.chunks_per_stream = unlimited;
         config.limits.chunks_per_agent = unlimited;
         config.limits.messages_per_socket = unlimited;
+        config.limits.follow_changes();
         let token = Secret::generate_operator(self.environment.random()).reveal().to_owned();
         let node = Box::pin(crate::run::start(config, Some(token.clone()))).await?;
         let rows = Box::pin(self.on_node(&Client::new(&node.url, Some(token), RootCertStore::empty()))).await;

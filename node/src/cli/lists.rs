@@ -165,11 +165,20 @@ pub(super) async fn fetch(
     filters: &str,
     limit: usize,
 ) -> Result<Listing, ClientError> {
+    fetch_from(client, &format!("/api/v1/admin/{name}"), filters, limit).await
+}
+
+/// Like [`fetch`], for the list at any path.
+pub(super) async fn fetch_from(
+    client: &Client,
+    path: &str,
+    filters: &str,
+    limit: usize,
+) -> Result<Listing, ClientError> {
     let (mut rows, mut cursor) = (Vec::new(), String::new());
     loop {
         let wanted = PAGE_ROWS.min(limit - rows.len());
-        let mut answer =
-            client.envelope(&format!("/api/v1/admin/{name}?limit={wanted}{filters}{cursor}")).await?;
+        let mut answer = client.envelope(&format!("{path}?limit={wanted}{filters}{cursor}")).await?;
         if let Value::Array(page) = answer["data"].take() {
             rows.extend(page);
         }

@@ -1,5 +1,6 @@
 //! The command line.
 
+mod actions;
 mod advice;
 mod agents;
 pub mod agreement;
@@ -15,6 +16,7 @@ mod output;
 mod serve;
 mod task;
 mod top;
+mod users;
 mod watch;
 
 use std::io::Write;
@@ -56,6 +58,8 @@ enum Command {
     /// Watch, cancel, retry or reassign a task.
     #[command(subcommand)]
     Task(task::TaskCommand),
+    #[command(flatten)]
+    Action(actions::ActionCommand),
     /// Check this machine and a configuration, without changing anything.
     Doctor(doctor::DoctorArguments),
     /// Measure streaming throughput and latency, by default on a temporary node.
@@ -95,14 +99,14 @@ enum Command {
     },
     /// Manage users, as the operator.
     #[command(subcommand)]
-    User(UserCommand),
+    User(users::UserCommand),
     /// Manage user tokens, as the operator.
     #[command(subcommand)]
-    Token(TokenCommand),
+    Token(users::TokenCommand),
     /// Register and manage agents.
     #[command(subcommand)]
     Agent(agents::AgentCommand),
-    /// Manage realtime apps and their keys, with a user's token.
+    /// Manage realtime apps and their keys, as their user or the operator.
     #[command(subcommand)]
     App(apps::AppCommand),
     /// Verify signed agreements.
@@ -179,70 +183,15 @@ impl Serve {
 /// Which server, and as whom.
 #[derive(Args)]
 struct Server {
-    /// Address of the server.
-    #[arg(long, env = "MUSTER_URL", default_value = "http://127.0.0.1:4000")]
-    url: String,
+    /// Address of the server. By default that of MUSTER_HTTP_LISTEN or MUSTER_CONFIG, or else http://127.0.0.1:4000.
+    #[arg(long, env = "MUSTER_URL")]
+    url: Option<String>,
     /// The operator's token, or a user's for what that user owns.
     #[arg(long, env = "MUSTER_ADMIN_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// PEM file with the certificates to trust; the system's when absent.
     #[arg(long)]
     ca: Option<PathBuf>,
-}
-
-#[derive(Subcommand)]
-enum UserCommand {
-    /// Create a user.
-    Create {
-        /// Display name.
-        name: String,
-        #[command(flatten)]
-        server: Server,
-    },
-    /// List users.
-    List {
-        #[command(flatten)]
-        server: Server,
-    },
-}
-
-#[derive(Subcommand)]
-enum TokenCommand {
-    /// Issue a token to a user; it is shown only once.
-    Create {
-        /// Id of the user.
-        user: String,
-        /// Display name.
-        #[arg(long)]
-        label: Option<String>,
-        /// Scopes: connect, read, write; comma-separated or repeated. Default: all.
-        #[arg(long, value_delimiter = ',')]
-        scope: Vec<String>,
-        /// Expiry time, ISO-8601.
-        #[arg(long)]
-        expires_at: Option<String>,
-        #[command(flatten)]
-        server: Server,
-    },
-    /// List a user's tokens, without their secrets.
-    List {
-        /// Id of the user.
-        user: String,
-        #[command(flatten)]
-        server: Server,
-    },
-    /// Revoke a token; its sockets close, and the webhooks made with it end.
-    Revoke {
-        /// Id of the user.
-        user: String,
-        /// Id of the token.
-        token_id: String,
-        /// Also revoke the agent keys it issued, and the keys those issued. Use this for a stolen token.
-        #[arg(long)]
-        derived: bool,
-        #[command(flatten)]
-        server: Server,
-    },
 }
 
 #[derive(Subcommand)]
@@ -275,22 +224,19 @@ impl Server {
     }
 
     fn at_once(&self) -> Result<Client, RunError> {
-        let url =
-            config::given(&self.url).ok_or("--url, or MUSTER_URL, is empty: give the address of a node")?;
+        let url = config::given(&self.url.clone().unwrap_or_else(config::local_url))
+            .ok_or("--url, or MUSTER_URL, is empty: give the address of a node")?;
         let token = self.token.as_deref().and_then(config::given);
         Ok(Client::new(&url, token, roots(self.ca.as_deref())?))
     }
 }
 
-/// Where Debian, and what is made from it, keeps the certificates it trusts.
-const SYSTEM_CA: &str = "/etc/ssl/certs/ca-certificates.crt";
-
 fn roots(file: Option<&Path>) -> Result<RootCertStore, RunError> {
-    let path = file.unwrap_or(Path::new(SYSTEM_CA));
     let mut roots = RootCertStore::empty();
-    if file.is_none() && !path.exists() {
+    let Some(path) = file else {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         return Ok(roots);
-    }
+    };
     let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect)
         .map_err(|error| format!("{}: {error}", path.display()))?;
@@ -326,6 +272,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
         Command::Top(arguments) => Box::pin(top::run(arguments)).await,
         Command::List(command) => Box::pin(lists::run(command)).await,
         Command::Task(command) => Box::pin(task::run(command)).await,
+        Command::Action(command) => Box::pin(actions::run(command)).await,
         Command::Doctor(arguments) => Box::pin(doctor::run(arguments)).await,
         Command::Bench(arguments) => Box::pin(bench::run(arguments)).await,
         Command::Version { json } => {
@@ -354,8 +301,8 @@ async fn execute(command: Command) -> Result<(), RunError> {
         }
         // Whoever asks this wants to know how it is now.
         Command::Ready { server } => show_from(&server.at_once()?, Method::GET, "/ready", None).await,
-        Command::User(command) => user(command).await,
-        Command::Token(command) => token(command).await,
+        Command::User(command) => users::user(command).await,
+        Command::Token(command) => users::token(command).await,
         Command::Agent(command) => agents::run(command).await,
         Command::App(command) => apps::run(command).await,
         Command::Agreement(AgreementCommand::Verify { file, server_key }) => {
@@ -425,33 +372,11 @@ async fn show_from(client: &Client, method: Method, path: &str, body: Option<Val
     Ok(())
 }
 
-async fn user(command: UserCommand) -> Result<(), RunError> {
-    match command {
-        UserCommand::Create { name, server } => {
-            show(&server, Method::POST, "/api/v1/admin/users", Some(json!({ "name": name }))).await
-        }
-        UserCommand::List { server } => {
-            show(&server, Method::GET, "/api/v1/admin/users?limit=100", None).await
-        }
-    }
-}
-
-async fn token(command: TokenCommand) -> Result<(), RunError> {
-    match command {
-        TokenCommand::Create { user, label, scope, expires_at, server } => {
-            // None on the command line is every one.
-            let scopes = Some(items(&scope)).filter(|scopes| !scopes.is_empty());
-            let body = json!({ "label": label, "scopes": scopes, "expires_at": expires_at });
-            show(&server, Method::POST, &format!("/api/v1/admin/users/{user}/tokens"), Some(body)).await
-        }
-        TokenCommand::List { user, server } => {
-            show(&server, Method::GET, &format!("/api/v1/admin/users/{user}/tokens"), None).await
-        }
-        TokenCommand::Revoke { user, token_id, derived, server } => {
-            let path = format!("/api/v1/admin/users/{user}/tokens/{token_id}?derived={derived}");
-            show(&server, Method::DELETE, &path, None).await
-        }
-    }
+/// Prints a whole list, following its cursors.
+async fn show_all(server: &Server, path: &str) -> Result<(), RunError> {
+    let listing = lists::fetch_from(&server.client()?, path, "", usize::MAX).await?;
+    print(&output::printable(&serde_json::to_string_pretty(&listing.rows)?));
+    Ok(())
 }
 
 /// Items of a list, without the blanks between them.

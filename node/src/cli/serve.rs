@@ -6,7 +6,7 @@ use muster_store::sqlite::folder::STORE;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::{RunError, asked_to_stop, operator_token, print};
-use crate::config::{self, Config, LogConfig, LogFormat};
+use crate::config::{self, Config, LogConfig, LogFormat, OPEN_REGISTRATION};
 use crate::logging;
 use crate::run::{self, Node};
 
@@ -22,9 +22,21 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
         log.level.push_str(",muster_store::migrations=warn");
     }
     logging::start(&log)?;
+    for warning in config::unknown_variables(&config::environment()?)? {
+        tracing::warn!("{warning}");
+    }
+    if config.is_open_to_strangers() {
+        tracing::warn!("{}", OPEN_REGISTRATION.join(" "));
+    }
     let connections_max = config.limits.connections_max;
     let low_limit = raise_descriptors().filter(|limit| *limit < connections_max as u64);
-    let node = Box::pin(run::start(config, config::operator_token())).await?;
+    // Listens from before the node is ready, so that no signal to a ready node ends it without a drain.
+    let mut stop = Box::pin(asked_to_stop());
+    let node = tokio::select! {
+        biased;
+        () = &mut stop => return Err("stopped while starting".into()),
+        node = Box::pin(run::start(config, config::operator_token())) => node?,
+    };
     let new_token = node.new_operator_token.as_ref().map(|token| operator_token::hand_over(token, &data_dir));
     let token = operator_token::location(&data_dir);
     if !banner_only {
@@ -44,7 +56,7 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
     });
     tokio::select! {
         () = node.failed() => Err("the node's actors cannot be kept running".into()),
-        () = asked_to_stop() => {
+        () = stop => {
             tokio::select! {
                 () = node.drain() => Ok(()),
                 () = asked_to_stop() => Err("second stop signal: exiting immediately".into()),
@@ -66,8 +78,12 @@ fn banner(node: &Node, low_limit: Option<u64>, token: &str) -> String {
 
 /// Raises the open-file limit to the hard limit and returns it; `None` is unlimited.
 fn raise_descriptors() -> Option<u64> {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    if setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_err() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    // macOS reports no hard limit, but rejects a limit above its own maximum.
+    let mut wanted = [maximum, Some(1 << 16), Some(10_240)]
+        .into_iter()
+        .filter(|limit| limit.is_none() || *limit >= current);
+    if !wanted.any(|current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).is_ok()) {
         tracing::warn!("cannot raise the open-file limit");
     }
     getrlimit(Resource::Nofile).current

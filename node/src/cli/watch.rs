@@ -1,7 +1,9 @@
 //! `muster task watch`: follows a task's event stream across reconnects. Output goes to standard output and notices
 //! to standard error, so a redirect captures exactly what the provider wrote.
 
-use std::io::IsTerminal;
+use std::fs::File;
+use std::io::{IsTerminal, Seek, SeekFrom};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use muster_protocol::base::ids::TaskId;
@@ -23,16 +25,36 @@ struct Printer {
     has_written: bool,
     /// Whether the output ends in the middle of a line.
     mid_line: bool,
+    /// The newest seq when the stream was joined.
+    joined_seq: u64,
+    /// Redirected output up to `joined_seq` is held back, since a later attempt may already have replaced it.
+    held: String,
+    /// Standard output if it is a file, and its length before this command.
+    file: Option<(File, u64)>,
+}
+
+fn output_file() -> Option<(File, u64)> {
+    let file = File::from(std::io::stdout().as_fd().try_clone_to_owned().ok()?);
+    let length = file.metadata().ok().filter(std::fs::Metadata::is_file)?.len();
+    Some((file, length))
 }
 
 pub(super) async fn run(client: &Client, task: TaskId, after: u64, json: bool) -> Result<(), RunError> {
-    let mut printer =
-        Printer { json, is_terminal: std::io::stdout().is_terminal(), has_written: false, mid_line: false };
+    let mut printer = Printer {
+        json,
+        is_terminal: std::io::stdout().is_terminal(),
+        has_written: false,
+        mid_line: false,
+        joined_seq: 0,
+        held: String::new(),
+        file: output_file(),
+    };
     let mut position = after.to_string();
     let ended = tokio::select! {
         ended = Box::pin(follow(client, task, &mut position, &mut printer)) => Some(ended),
         () = asked_to_stop() => None,
     };
+    printer.flush();
     printer.end_line();
     if json && (printer.has_written || ended.is_none()) {
         output::write(if printer.has_written { "\n]\n" } else { "[]\n" });
@@ -64,12 +86,8 @@ async fn follow(
                         );
                         return Err(format!("the task did not complete: {why}").into());
                     }
-                    if event.name == STREAM_RESTART
-                        && printer.has_written
-                        && !printer.json
-                        && !printer.is_terminal
-                    {
-                        // A file would hold both attempts, with nothing to tell them apart.
+                    if event.name == STREAM_RESTART && !printer.start_over() {
+                        // A pipe would get both attempts, with nothing to tell them apart.
                         return Err(format!("a new attempt started over; discard this output, and get the new one with --after {position}").into());
                     }
                     if let Some(id) = event.id {
@@ -101,24 +119,50 @@ impl Printer {
             let item = json!({ "event": name, "data": data });
             return output::write(&output::printable(&format!("{separator}\n{item}")));
         }
+        if name == "stream.joined" {
+            self.joined_seq = data["seq"].as_u64().unwrap_or_default();
+        }
         match name.as_str() {
             STREAM_CHUNK => {
                 let content = output::text(data.get("content").unwrap_or(data));
-                self.has_written = true;
-                self.mid_line = !content.ends_with('\n');
-                return output::write(&if self.is_terminal { output::printable(&content) } else { content });
+                self.held.push_str(&if self.is_terminal { output::printable(&content) } else { content });
+                let is_behind = data["seq"].as_u64().is_some_and(|seq| seq < self.joined_seq);
+                return is_behind && !self.is_terminal || self.flush();
             }
             "stream.joined" if data["truncated"] == true => self.note("Earlier output is no longer stored."),
             "stream.joined" if data["status"] == "pending" => {
                 self.note("The task is pending. `muster agents --status online` shows who could take it.")
             }
-            STREAM_RESTART => self.note("A new attempt starts over; disregard the output above."),
+            STREAM_RESTART if self.is_terminal => {
+                self.note("A new attempt starts over; disregard the output above.")
+            }
+            STREAM_RESTART => self.note("A new attempt starts over."),
             "task.stalled" => self.note("The provider is offline. Wait, or use `muster task cancel`."),
             "task.resumed" => self.note("The provider is back."),
             STREAM_DONE => self.note(&format!("Completed: {}", data["result"])),
             _ => {}
         }
         true
+    }
+
+    /// Writes the held output. Returns false if standard output is closed.
+    fn flush(&mut self) -> bool {
+        let text = std::mem::take(&mut self.held);
+        if !text.is_empty() {
+            self.has_written = true;
+            self.mid_line = !text.ends_with('\n');
+        }
+        output::write(&text)
+    }
+
+    /// Takes back the output of earlier attempts. Returns false if it has gone into a pipe.
+    fn start_over(&mut self) -> bool {
+        self.held.clear();
+        if self.json || self.is_terminal || !self.has_written {
+            return true;
+        }
+        let Some((file, length)) = &mut self.file else { return false };
+        file.set_len(*length).and_then(|()| file.seek(SeekFrom::Start(*length))).is_ok()
     }
 
     fn note(&mut self, text: &str) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_platform::error::ConfigError;
+use muster_protocol::base::spelling::edits;
 use toml::{Table, Value};
 
 use super::{Config, StoreUrl, file, value};
@@ -21,9 +22,23 @@ pub(super) const PREFIX: &str = "MUSTER_";
 /// Variables that are ours but not configuration.
 const OTHER_VARIABLES: [&str; 4] =
     ["MUSTER_ADMIN_TOKEN", "MUSTER_CLUSTER_SECRET", "MUSTER_CONFIG", "MUSTER_URL"];
+/// Variables of clients, scripts and balancers, which often share a shell with a node.
+const OF_CLIENTS: [&str; 8] = [
+    "MUSTER_AGENT_ID",
+    "MUSTER_API_KEY",
+    "MUSTER_BIN",
+    "MUSTER_BIND",
+    "MUSTER_KEY",
+    "MUSTER_RESOLVER",
+    "MUSTER_STATS",
+    "MUSTER_TOKEN",
+];
+/// An unknown variable this close to a setting is taken for a typo.
+const TYPOS_MAX: usize = 2;
 /// An empty variable for these is an error. Treating a lost secret as unset would open another store or turn off TLS.
-const NEVER_DROPPED: [&str; 5] = [
+const NEVER_DROPPED: [&str; 6] = [
     "MUSTER_STORE_URL",
+    "MUSTER_STORE_SCHEMA",
     "MUSTER_STORE_DATA_DIR",
     "MUSTER_STORE_TLS_CA",
     "MUSTER_HTTP_TLS_CERTIFICATE",
@@ -35,16 +50,31 @@ const NEVER_DROPPED: [&str; 5] = [
 /// # Errors
 /// A source cannot be read, or names something unknown, or gives a value that cannot be used.
 pub fn load(sources: &Sources) -> Result<Config, ConfigError> {
+    let config = read(sources)?;
+    config.check().map(|()| config)
+}
+
+/// Like [`load`], without checking whether a node could run with the result.
+pub(super) fn read(sources: &Sources) -> Result<Config, ConfigError> {
     let file = match &sources.file {
         Some(path) => Some((path.display().to_string(), file::read(path)?)),
         None => None,
     };
     let file = file.as_ref().map(|(name, text)| (name.as_str(), text.as_str()));
-    combine(file, &sources.environment, &sources.flags)
+    merge(file, &sources.environment, &sources.flags)
 }
 
 /// The same from a file that was read, by its name and its text.
 pub fn combine(
+    file: Option<(&str, &str)>,
+    environment: &[(String, String)],
+    flags: &[(String, String)],
+) -> Result<Config, ConfigError> {
+    let config = merge(file, environment, flags)?;
+    config.check().map(|()| config)
+}
+
+fn merge(
     file: Option<(&str, &str)>,
     environment: &[(String, String)],
     flags: &[(String, String)],
@@ -65,14 +95,12 @@ pub fn combine(
         }
     }
     for (variable, text) in environment {
-        if !variable.starts_with(PREFIX) || OTHER_VARIABLES.contains(&variable.as_str()) {
+        let Some(Known { path, sample }) = known.get(variable) else {
+            if may_be_a_setting(variable, text) {
+                check_spelling(variable, &known)?;
+            }
             continue;
-        }
-        if is_of_a_service(variable, text) {
-            continue;
-        }
-        let unknown = || ConfigError(format!("{variable}: unknown variable"));
-        let Known { path, sample } = known.get(variable).ok_or_else(unknown)?;
+        };
         // Any other empty variable is none: Compose and service managers leave them where nothing was given.
         if !value::bare(text).is_empty() || NEVER_DROPPED.contains(&variable.as_str()) {
             set(&mut table, path, value::from_text(path, sample, text));
@@ -86,6 +114,7 @@ pub fn combine(
     }
     let mut config: Config =
         Value::Table(table).try_into().map_err(|error| ConfigError(format!("{error}")))?;
+    config.limits.follow_changes();
     // The one name that is an address everywhere.
     let places = [Some(&mut config.http.listen), config.http.metrics_listen.as_mut()];
     for place in places.into_iter().flatten() {
@@ -93,8 +122,40 @@ pub fn combine(
             *place = format!("127.0.0.1:{port}");
         }
     }
-    config.check()?;
     Ok(config)
+}
+
+/// Whether a variable has our prefix, and no meaning apart from the settings.
+fn may_be_a_setting(variable: &str, text: &str) -> bool {
+    variable.starts_with(PREFIX)
+        && !OTHER_VARIABLES.contains(&variable)
+        && !OF_CLIENTS.contains(&variable)
+        && !variable.starts_with("MUSTER_NODE_")
+        && !is_of_a_service(variable, text)
+}
+
+/// Fails if a variable is a misspelt setting, since the node would run without what was meant.
+fn check_spelling(variable: &str, known: &BTreeMap<String, Known>) -> Result<(), ConfigError> {
+    let names = known.keys().map(String::as_str).chain(OTHER_VARIABLES).filter(|name| *name != "MUSTER_URL");
+    let nearest = names.map(|name| (edits(&variable.to_uppercase(), name), name)).min();
+    match nearest.filter(|(edits, _)| *edits <= TYPOS_MAX) {
+        Some((_, name)) => Err(ConfigError(format!("{variable}: unknown variable; did you mean {name}?"))),
+        None => Ok(()),
+    }
+}
+
+/// A warning for each variable that has our prefix and is ignored.
+pub fn unknown_variables(environment: &[(String, String)]) -> Result<Vec<String>, ConfigError> {
+    let known = known_settings()?;
+    let warning = |(variable, _): &(String, String)| {
+        let similar = known.keys().find(|name| name.ends_with(&variable[PREFIX.len() - 1..]));
+        let hint = similar.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+        format!("{variable} is no setting and is ignored{hint}")
+    };
+    let unknown = environment
+        .iter()
+        .filter(|(variable, text)| may_be_a_setting(variable, text) && !known.contains_key(variable));
+    Ok(unknown.map(warning).collect())
 }
 
 /// Whether Kubernetes made a variable, for a service whose name begins like this program's: `MUSTER_SERVICE_HOST`,
@@ -139,6 +200,7 @@ fn known_settings() -> Result<BTreeMap<String, Known>, ConfigError> {
     all.http.metrics_listen = Some(String::new());
     all.store.url = StoreUrl::parse("postgres://").ok();
     all.store.tls_ca = Some(std::path::PathBuf::new());
+    all.store.schema = Some(String::new());
     all.cluster = all.cluster.with_every_setting();
     let table = Table::try_from(all).map_err(|error| ConfigError(error.to_string()))?;
     let mut known = BTreeMap::new();
@@ -203,9 +265,10 @@ mod tests {
             ("MUSTER_NODES_PORT_4369_TCP_PROTO", "tcp"),
         ] {
             assert!(load(name, value).is_ok(), "{name}");
+            assert!(unknown_variables(&[(name.into(), value.into())]).unwrap().is_empty(), "{name}");
         }
         for (name, value) in [("MUSTER_PORT", "4000"), ("MUSTER_PORT_NUMBER", "4000"), ("MUSTER_HOST", "a")] {
-            assert!(load(name, value).is_err(), "{name}");
+            assert_eq!(unknown_variables(&[(name.into(), value.into())]).unwrap().len(), 1, "{name}");
         }
     }
 

@@ -18,10 +18,10 @@ use crate::http::peer::Origin;
 use crate::rest::admin::actions;
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::agents::by_name;
-use crate::rest::apps;
-use crate::rest::extract::{Body, Id, Key, Pair, State, read_body};
+use crate::rest::extract::{self, AgentInPath, Body, Id, Key, Operator, Pair, State, read_body};
 use crate::rest::operator::path_id;
 use crate::rest::tasks::{Role, in_role};
+use crate::rest::{admin, apps, keys};
 
 struct Form(Params);
 
@@ -121,6 +121,69 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
         ["apps", id, "keys", key, "revoke"] => {
             apps::revoke_key(app, caller, Pair(path_id(id)?, key.to_owned())).await?;
             who.audit("revoke app key", &id);
+        }
+        ["apps", id, "remove"] => {
+            apps::remove(app, caller, Id(path_id(id)?)).await?;
+            who.audit("remove app", &id);
+            return Ok(Redirect::to("/console/apps").into_response());
+        }
+        _ => return Box::pin(change_account(app, who, path, form)).await,
+    }
+    Ok(Redirect::to(form.back()).into_response())
+}
+
+/// Changes to agents, users and their credentials.
+async fn change_account(
+    app: State,
+    who: Administrator,
+    path: &[&str],
+    form: &Form,
+) -> Result<Response, Refused> {
+    let as_operator = || who.user().map_or(Ok(Operator), |_| Err(ErrorCode::Forbidden));
+    let show_secret = |secret: &Value| {
+        let page =
+            json!({ "view": "new-secret", "title": "New credential", "secret": secret, "back": form.back() });
+        respond(&app, StatusCode::CREATED, Some(&who), page)
+    };
+    let labelled = || body(&json!({ "label": form.field("label") }));
+    match *path {
+        ["agents", id, "keys"] => {
+            let caller = who.standing_in_for(path_id(id)?);
+            let issued =
+                keys::create_key(app.clone(), caller, AgentInPath(path_id(id)?), labelled()?).await?;
+            who.audit("create agent key", &id);
+            return Ok(show_secret(&issued.data()["api_key"]));
+        }
+        ["agents", id, "keys", key, "revoke"] => {
+            keys::revoke_key(app, who.standing_in_for(path_id(id)?), Pair(path_id(id)?, path_id(key)?))
+                .await?;
+            who.audit("revoke agent key", &key);
+        }
+        ["agents", id, "status"] => {
+            let status = body(&json!({ "status": form.field("status") }))?;
+            admin::set_agent_status(app, as_operator()?, AgentInPath(path_id(id)?), status).await?;
+            who.audit("set agent status", &id);
+        }
+        ["users"] => {
+            admin::create_user(app, as_operator()?, body(&json!({ "name": form.field("name") }))?).await?;
+        }
+        ["users", id, "tokens"] => {
+            let issued =
+                admin::create_token(app.clone(), as_operator()?, Id(path_id(id)?), labelled()?).await?;
+            who.audit("create token", &id);
+            return Ok(show_secret(&issued.data()["token"]));
+        }
+        ["users", id, "tokens", token, verb @ ("revoke" | "revoke-derived")] => {
+            let (ids, options) =
+                (Pair(path_id(id)?, path_id(token)?), body(&json!({ "derived": verb == "revoke-derived" }))?);
+            admin::revoke_token(app, as_operator()?, ids, extract::Params(Default::default()), options)
+                .await?;
+            who.audit("revoke token", &token);
+        }
+        ["users", id, status @ ("active" | "suspended")] => {
+            let status = body(&json!({ "status": status }))?;
+            admin::set_user_status(app, as_operator()?, Id(path_id(id)?), status).await?;
+            who.audit("set user status", &id);
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }

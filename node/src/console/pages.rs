@@ -10,11 +10,12 @@ use muster_protocol::cluster::owner::owner_of;
 use serde_json::{Value, json};
 
 use crate::app::App;
+use crate::config::OPEN_REGISTRATION;
 use crate::http::answer::{Refused, write_cursor};
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::admin::cluster_status;
 use crate::rest::admin::lists::{ListQuery, find};
-use crate::rest::extract::read_query;
+use crate::rest::extract::{PageParams, read_query};
 use crate::rest::operator::path_id;
 use crate::rest::tasks;
 
@@ -32,6 +33,7 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         [] | ["sign-in"] => pages.overview().await?,
         ["search"] => pages.search(&query).await?,
         ["try"] => json!({ "view": "try", "title": "Try it" }),
+        ["users"] => pages.users(&query).await?,
         ["nodes"] => pages.nodes().await?,
         ["agents", id] => pages.agent(path_id(id)?).await?,
         ["tasks", id] => pages.task(path_id(id)?).await?,
@@ -96,7 +98,22 @@ impl Pages<'_> {
         let alerts = self.excerpt(&admin::ALERTS, ListQuery::default()).await?;
         let mut tasks = self.excerpt(&admin::TASKS, ListQuery::default()).await?;
         tasks["title"] = "Latest tasks".into();
-        Ok(json!({ "view": "overview", "title": "Overview", "counts": counts, "sections": [alerts, tasks] }))
+        let is_exposed = self.who.user().is_none() && self.app.config.is_open_to_strangers();
+        let warning = is_exposed.then(|| OPEN_REGISTRATION.join(" "));
+        Ok(
+            json!({ "view": "overview", "title": "Overview", "warning": warning, "counts": counts, "sections": [alerts, tasks] }),
+        )
+    }
+
+    async fn users(&self, query: &ListQuery) -> Loaded {
+        if self.who.user().is_some() {
+            return Err(ErrorCode::Forbidden.into());
+        }
+        let request = PageParams { limit: query.limit, cursor: query.cursor.clone() }.request(self.app)?;
+        let page = self.app.core.accounts.users(request).await?;
+        Ok(
+            json!({ "view": "users", "title": "Users", "users": page.items, "next": page.next.map(write_cursor), "sections": [] }),
+        )
     }
 
     async fn search(&self, query: &ListQuery) -> Loaded {

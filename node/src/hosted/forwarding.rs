@@ -9,6 +9,7 @@ use muster_protocol::agents::account::Secret;
 use muster_protocol::hosted::event::Headers;
 use percent_encoding::percent_decode_str;
 
+use super::cookies::{as_set, is_own_cookie};
 use crate::app::App;
 use crate::http::credentials::presented_secret;
 
@@ -49,17 +50,16 @@ fn reveals(app: &App, text: &str) -> bool {
         })
 }
 
-/// Whether a `Cookie` or `Set-Cookie` entry has a name reserved for the server.
-pub fn is_own_cookie(cookie: &str) -> bool {
-    // Browsers send a nameless cookie as its bare value.
-    let cookie = cookie.trim_start_matches([' ', '\t', '=']).to_ascii_lowercase();
-    cookie.trim_start_matches("__host-").trim_start_matches("__secure-").starts_with("muster_")
-}
-
 /// The absolute URL that the client requested.
 pub fn url(app: &App, head: &Parts) -> String {
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
-    let is_secure = app.config.http.tls_certificate.is_some() || header("x-forwarded-proto") == Some("https");
+    // Of several proxies, the first is the one that the client spoke to.
+    let first = |name| {
+        header(name).and_then(|list| list.split(',').next()).unwrap_or_default().trim().to_ascii_lowercase()
+    };
+    let is_secure = app.config.http.tls_certificate.is_some()
+        || matches!(first("x-forwarded-proto").as_str(), "https" | "wss")
+        || first("forwarded").replace('"', "").split(';').any(|part| part.trim() == "proto=https");
     let host =
         header(HOST.as_str()).and_then(|host| host.parse().ok()).or_else(|| head.uri.authority().cloned());
     let host = host.as_ref().map_or("localhost", |host| host.as_str());
@@ -77,7 +77,8 @@ pub fn headers(app: &App, headers: &HeaderMap) -> Headers {
             let others = value
                 .split(';')
                 .map(str::trim)
-                .filter(|cookie| !is_own_cookie(cookie) && !reveals(app, cookie));
+                .filter(|cookie| !is_own_cookie(cookie) && !reveals(app, cookie))
+                .map(as_set);
             value = others.collect::<Vec<_>>().join("; ");
         }
         if !(reveals(app, &value) || name == COOKIE && value.is_empty()) {

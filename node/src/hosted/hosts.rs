@@ -12,6 +12,7 @@ use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::hosted::frame::SUBPROTOCOL;
 
+use crate::addresses::is_local;
 use crate::app::App;
 use crate::auth::Caller;
 use crate::config::WhoHosts;
@@ -31,11 +32,10 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: Peer) 
         Ok(identity) => identity,
         Err(refusal) => return not_let_in(refused(&refusal)),
     };
-    let (core, hosted) = (&app.core, app.hosted.clone());
-    let Some(place) =
-        core.connections.place(identity.principal.credential, core.limits.sockets_per_credential_max)
-    else {
-        return refused(&Refusal::rate_limited(1_000));
+    let hosted = app.hosted.clone();
+    let place = match app.place_socket(identity.principal.credential) {
+        Ok(place) => place,
+        Err(refusal) => return refused(&refusal),
     };
     let mut response =
         open_for(&app, &mut request, peer, async move |sink| Line::start(&hosted, identity, place, sink));
@@ -53,10 +53,7 @@ async fn identify(app: &App, headers: &HeaderMap, from: IpAddr) -> Result<Identi
     let agent = agent.ok_or_else(|| {
         refusal(ErrorCode::Forbidden, "a host shows the key of an agent, with the scopes connect and write")
     })?;
-    // A local proxy that is not configured as trusted makes remote clients appear to be on loopback.
-    let is_local = from.is_loopback()
-        && !["x-forwarded-for", "forwarded"].iter().any(|name| headers.contains_key(*name));
-    if agent.owner.is_none() && !is_local && app.config.agents.hosts != WhoHosts::Everybody {
+    if agent.owner.is_none() && !is_local(from, headers) && app.config.agents.hosts != WhoHosts::Everybody {
         let why = "an agent without an owner may not host here: register it with a user's token, or set agents.hosts to everybody";
         return Err(refusal(ErrorCode::Forbidden, why));
     }

@@ -1,5 +1,6 @@
 //! Stateful hosted agents at `/agents/{agent}/{name}`: authorizes clients and opens their sockets.
 
+mod cookies;
 mod forwarding;
 pub mod hosts;
 mod requests;
@@ -13,6 +14,7 @@ use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use muster_actors::hosted::client::{Client, Newcomer};
+use muster_actors::ports::store::AgentClass;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::hosted::TAG_CHARS_MAX;
@@ -27,12 +29,14 @@ use percent_encoding::percent_decode_str;
 use self::forwarding::parameter;
 pub(super) use self::requests::MayHaveRun;
 use crate::app::App;
+use crate::auth;
 use crate::http::answer::{Answer, request_id};
 use crate::http::peer::Peer;
 use crate::http::upgrade::{check_opening, open_for, text};
 use crate::http::websocket::handler::RejectedSocket;
 
 const PREFIX: &str = "/agents/";
+const NEEDS_OWNER: &str = "this agent admits only the credentials of its owner and the owner's agents";
 
 /// Whether this is a client path of a hosted agent.
 #[must_use]
@@ -70,6 +74,7 @@ pub async fn serve(app: Arc<App>, request: Request<Incoming>, peer: Peer) -> Res
 enum Denial {
     UnknownClass,
     NoCredential,
+    NotOwner,
     Unsupported(&'static str),
     Refused(Refusal),
 }
@@ -89,9 +94,13 @@ async fn admit(app: &App, head: &Parts, key: &Key, from: IpAddr) -> Result<Optio
     let hosted = &app.hosted;
     let class = hosted.class(&key.class).await.map_err(Refusal::from)?.ok_or(Denial::UnknownClass)?;
     let secret = forwarding::secret(head);
-    if hosted.access(&class) == Access::Credential {
-        let secret = secret.ok_or(Denial::NoCredential)?;
-        return Ok(Some(app.auth.caller(Some(&secret), None, from).await?.principal));
+    let access = hosted.access(&class);
+    if access != Access::Anyone {
+        let caller = app.auth.caller(Some(&secret.ok_or(Denial::NoCredential)?), None, from).await?;
+        if access == Access::Owner && !owns(&caller, &class) {
+            return Err(Denial::NotOwner);
+        }
+        return Ok(Some(caller.principal));
     }
     if app.is_limited(from) && hosted.is_new(key).await {
         // The owner's backend makes an instance for each of its users, from one address.
@@ -99,16 +108,18 @@ async fn admit(app: &App, head: &Parts, key: &Key, from: IpAddr) -> Result<Optio
             Some(secret) => Some(app.auth.caller(Some(&secret), None, from).await?),
             None => None,
         };
-        let is_owner = caller.is_some_and(|caller| {
-            let user = caller.principal.user.or(caller.agent.and_then(|agent| agent.owner));
-            let ids = [user.map(|id| *id.as_bytes()), caller.principal.agent.map(|id| *id.as_bytes())];
-            ids.contains(&Some(class.owner))
-        });
-        if !is_owner {
-            app.may_name_instance(from).map_err(Refusal::rate_limited)?;
+        if !caller.is_some_and(|caller| owns(&caller, &class)) {
+            app.may_name_instance(from)?;
         }
     }
     Ok(None)
+}
+
+/// Whether the caller is the class's owner or one of the owner's agents.
+fn owns(caller: &auth::Caller, class: &AgentClass) -> bool {
+    let user = caller.principal.user.or(caller.agent.as_ref().and_then(|agent| agent.owner));
+    let ids = [user.map(|id| *id.as_bytes()), caller.principal.agent.map(|id| *id.as_bytes())];
+    ids.contains(&Some(class.owner))
 }
 
 fn caller(principal: &Principal) -> Box<Caller> {
@@ -125,9 +136,8 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
     let mut credential = None;
     if let Some(principal) = admit(app, head, &key, from).await? {
         principal.require(Scope::Connect)?;
-        let place =
-            app.core.connections.place(principal.credential, app.config.limits.sockets_per_credential_max);
-        credential = Some((principal, place.ok_or(Refusal::rate_limited(1_000))?));
+        let place = app.place_socket(principal.credential)?;
+        credential = Some((principal, place));
     }
     let id = parameter(head, "_pk").filter(|id| (1..=TAG_CHARS_MAX).contains(&id.len()));
     let id = id.unwrap_or_else(|| request_id(app).into());
@@ -155,6 +165,7 @@ async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Ke
         Err(Denial::Refused(refusal)) => return refused(app, refusal),
         Err(Denial::UnknownClass) => Err((CloseCode::Overloaded, "no host has ever had this agent")),
         Err(Denial::NoCredential) => Err((CloseCode::NoCredential, NEEDS_CREDENTIAL)),
+        Err(Denial::NotOwner) => Err((CloseCode::NoCredential, NEEDS_OWNER)),
         Err(Denial::Unsupported(why)) => Err((CloseCode::Unsupported, why)),
     };
     let (app, mut request) = (app.clone(), Request::from_parts(head, body));

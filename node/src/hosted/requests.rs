@@ -1,13 +1,17 @@
 //! Forwards HTTP requests to a hosted agent and streams its responses back.
 
+use std::net::IpAddr;
+
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
-use http::header::{CONTENT_SECURITY_POLICY, HeaderName, HeaderValue, RETRY_AFTER, SET_COOKIE};
+use http::header::{CONTENT_SECURITY_POLICY, COOKIE, HeaderName, HeaderValue, RETRY_AFTER, SET_COOKIE};
+use http::request::Parts;
 use http::{Request, Response, StatusCode};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
+use muster_actors::connections::Lifetime;
 use muster_actors::hosted::Answering;
-use muster_protocol::agents::account::Scope;
+use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::hosted::BODY_BYTES_MAX;
 use muster_protocol::hosted::client::NEEDS_CREDENTIAL;
@@ -15,9 +19,11 @@ use muster_protocol::hosted::event::{self, Event};
 use muster_protocol::hosted::frame::Head;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{Failure, Part};
+use muster_protocol::limits::Tenant;
 
-use super::{Denial, admit, caller, forwarding, refused};
-use crate::addresses::client_address;
+use super::cookies::Jar;
+use super::{Denial, NEEDS_OWNER, admit, caller, forwarding, refused};
+use crate::addresses::{client_address, limit_key};
 use crate::app::App;
 use crate::http::incoming;
 use crate::http::peer::Peer;
@@ -46,47 +52,98 @@ const RESERVED_HEADERS: [&str; 11] = [
 pub struct MayHaveRun;
 
 pub async fn serve(app: &App, request: Request<Incoming>, peer: &Peer, key: &Key) -> Response<Body> {
-    match ask(app, request, peer, key).await {
-        Ok(answering) => {
-            let mut response = answer(answering).await;
-            response.extensions_mut().insert(MayHaveRun);
-            response
+    let (head, body) = request.into_parts();
+    let has_body = !body.is_end_stream();
+    let from = client_address(peer.address, &head.headers, &app.trusted_proxies);
+    // Before the body, so that nobody takes memory without being let in.
+    let response = match authorize(app, &head, key, from).await {
+        Ok(principal) => match ask(app, &head, body, peer, key, (principal, from)).await {
+            Ok(response) => return response,
+            Err(refusal) => refused(app, refusal),
+        },
+        Err(denial) => {
+            incoming::abandon(body);
+            denied(app, key, denial)
         }
-        Err(Denial::UnknownClass) => {
+    };
+    if has_body { incoming::closing(response) } else { response }
+}
+
+fn denied(app: &App, key: &Key, denial: Denial) -> Response<Body> {
+    match denial {
+        Denial::UnknownClass => {
             text(StatusCode::BAD_REQUEST, format!("no host has ever had the agent {}", key.class))
         }
-        Err(Denial::NoCredential) => text(StatusCode::UNAUTHORIZED, NEEDS_CREDENTIAL.into()),
-        Err(Denial::Unsupported(why)) => text(StatusCode::BAD_REQUEST, why.into()),
-        Err(Denial::Refused(refusal)) => refused(app, refusal),
+        Denial::NoCredential => text(StatusCode::UNAUTHORIZED, NEEDS_CREDENTIAL.into()),
+        Denial::NotOwner => text(StatusCode::FORBIDDEN, NEEDS_OWNER.into()),
+        Denial::Unsupported(why) => text(StatusCode::BAD_REQUEST, why.into()),
+        Denial::Refused(refusal) => refused(app, refusal),
     }
 }
 
-async fn ask(app: &App, request: Request<Incoming>, peer: &Peer, key: &Key) -> Result<Answering, Denial> {
-    let (head, body) = request.into_parts();
-    let body = incoming::read_as_sent(app, &head, body, &peer.small_bodies).await?;
-    if body.len() > BODY_BYTES_MAX {
-        return Err(Refusal::new(ErrorCode::PayloadTooLarge).into());
+async fn authorize(app: &App, head: &Parts, key: &Key, from: IpAddr) -> Result<Option<Principal>, Denial> {
+    let principal = admit(app, head, key, from).await?;
+    let scope = if head.method.is_safe() { Scope::Read } else { Scope::Write };
+    principal.iter().try_for_each(|principal| principal.require(scope))?;
+    Ok(principal)
+}
+
+async fn ask(
+    app: &App,
+    head: &Parts,
+    body: Incoming,
+    peer: &Peer,
+    key: &Key,
+    (principal, from): (Option<Principal>, IpAddr),
+) -> Result<Response<Body>, Refusal> {
+    let too_large = || {
+        Refusal::saying(
+            ErrorCode::PayloadTooLarge,
+            format!("a hosted agent takes a body of {BODY_BYTES_MAX} bytes at most"),
+        )
+    };
+    if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
+        incoming::abandon(body);
+        return Err(too_large());
     }
-    let from = client_address(peer.address, &head.headers, &app.trusted_proxies);
-    let principal = admit(app, &head, key, from).await?;
-    if let Some(principal) = &principal {
-        principal.require(if head.method.is_safe() { Scope::Read } else { Scope::Write })?;
+    let tenant = principal.as_ref().map_or(Tenant::Anonymous(limit_key(from)), |principal| principal.tenant);
+    let (body, _share) = incoming::read_as_sent(app, body, &peer.small_bodies, tenant).await?;
+    if body.len() > BODY_BYTES_MAX {
+        return Err(too_large());
     }
     let asked = event::Request {
         method: head.method.as_str().into(),
-        url: forwarding::url(app, &head),
+        url: forwarding::url(app, head),
         headers: forwarding::headers(app, &head.headers),
         body: event::Body::of(&body),
         caller: principal.as_ref().map(caller),
         level: None,
     };
     drop(body);
-    Ok(app.hosted.ask(key, Event::Request(Box::new(asked)).into()).await)
+    let lifetime = principal.map(|principal| app.core.connections.working(&principal, "hosted"));
+    let asked = app.hosted.ask(key, Event::Request(Box::new(asked)).into());
+    let mut answering =
+        while_allowed(lifetime.as_ref(), Box::pin(asked)).await.ok_or(ErrorCode::Unauthenticated)?;
+    let mut response = match answering.next().await {
+        Part::Head(answer) if (200..600).contains(&answer.status) => {
+            streamed(confine_cookies(app, head, key, answer).await, answering, lifetime)
+        }
+        part => failed(part),
+    };
+    response.extensions_mut().insert(MayHaveRun);
+    Ok(response)
 }
 
-async fn answer(mut answering: Answering) -> Response<Body> {
-    match answering.next().await {
-        Part::Head(head) if (200..600).contains(&head.status) => streamed(head, answering),
+/// Runs a future unless the request's credential ends first.
+async fn while_allowed<T>(lifetime: Option<&Lifetime>, future: impl Future<Output = T>) -> Option<T> {
+    match lifetime {
+        Some(lifetime) => lifetime.ended().run_until_cancelled(future).await,
+        None => Some(future.await),
+    }
+}
+
+fn failed(part: Part) -> Response<Body> {
+    match part {
         Part::Failed(failure, why) if failure.is_retryable() => {
             let mut response = text(StatusCode::SERVICE_UNAVAILABLE, why.into_owned());
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("2"));
@@ -101,12 +158,39 @@ async fn answer(mut answering: Answering) -> Response<Body> {
     }
 }
 
-fn streamed(head: Head, answering: Answering) -> Response<Body> {
-    let parts = stream::try_unfold(answering, async |mut answering| match answering.next().await {
-        Part::Body(body) => Ok(Some((Bytes::copy_from_slice(body.as_bytes()), answering))),
-        Part::End => Ok(None),
-        // Fail the body, so that the client can detect the truncation.
-        _ => Err("the answer is cut off"),
+async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut answer: Head) -> Head {
+    let is_cookie = |(name, _): &mut (String, String)| name.eq_ignore_ascii_case(SET_COOKIE.as_str());
+    let cookies: Vec<String> =
+        answer.headers.extract_if(.., is_cookie).map(|(_, value)| value).take(HEADERS_MAX).collect();
+    if cookies.is_empty() {
+        return answer;
+    }
+    let of_owner =
+        async { app.hosted.classes_of(app.hosted.class(&key.class).await.ok()??.owner).await.ok() };
+    let classes = of_owner.await.unwrap_or_else(|| vec![key.class.clone()]);
+    let sent = request.headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
+    let jar = Jar {
+        class: request.uri.path().split('/').nth(2).unwrap_or_default(),
+        classes: &classes,
+        sent: sent.flat_map(|header| header.split(';')).collect(),
+        bytes_max: app.config.limits.http_head_bytes_max / 4,
+    };
+    answer
+        .headers
+        .extend(jar.confine(&cookies).into_iter().map(|cookie| (SET_COOKIE.as_str().to_owned(), cookie)));
+    answer
+}
+
+fn streamed(head: Head, answering: Answering, lifetime: Option<Lifetime>) -> Response<Body> {
+    let parts = stream::try_unfold((answering, lifetime), async |(mut answering, lifetime)| {
+        match while_allowed(lifetime.as_ref(), answering.next()).await {
+            Some(Part::Body(body)) => {
+                Ok(Some((Bytes::copy_from_slice(body.as_bytes()), (answering, lifetime))))
+            }
+            Some(Part::End) => Ok(None),
+            // Fail the body, so that the client can detect the truncation.
+            _ => Err("the answer is cut off"),
+        }
     });
     let mut response = Response::new(Body::from_stream(parts));
     *response.status_mut() = StatusCode::from_u16(head.status).unwrap_or_default();
@@ -116,9 +200,7 @@ fn streamed(head: Head, answering: Answering) -> Response<Body> {
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     for (name, value) in head.headers.into_iter().take(HEADERS_MAX) {
         let Ok(name) = HeaderName::try_from(name) else { continue };
-        if RESERVED_HEADERS.contains(&name.as_str())
-            || name == SET_COOKIE && forwarding::is_own_cookie(&value)
-        {
+        if RESERVED_HEADERS.contains(&name.as_str()) {
             continue;
         }
         // One byte per character where possible, as in the Fetch API.

@@ -9,7 +9,7 @@ use axum::body::Body;
 use axum::response::IntoResponse;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use http::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
 use muster_actors::ports::store::{Page, StoreError};
 use muster_protocol::agents::protocol_version::Deprecation;
@@ -18,6 +18,8 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use serde::Serialize;
 
+use super::list_filters::ListFilters;
+use super::revealed::{self, HoldsSecret};
 use super::unread::{IgnoredFields, Sent};
 use crate::app::App;
 
@@ -32,6 +34,7 @@ pub struct Answer {
 #[derive(Clone, Debug)]
 struct Content {
     data: Json,
+    secret: Option<HoldsSecret>,
     pagination: Option<Pagination>,
     deprecation: Option<Deprecation>,
     /// Fields repeated at the top level, next to `data`.
@@ -39,15 +42,17 @@ struct Content {
 }
 
 impl Content {
-    fn new(data: Json) -> Self {
-        Self { data, pagination: None, deprecation: None, beside: BTreeMap::new() }
+    fn new(data: &impl Serialize) -> Self {
+        let (data, secret) = revealed::serialize(data);
+        Self { data, secret, pagination: None, deprecation: None, beside: BTreeMap::new() }
     }
 }
 
 /// Pagination of a list.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub struct Pagination {
-    /// Total number of items. Capped at 10000 for tasks, hirings, negotiations, payment channels and messages.
+    /// Total number of items. Capped at 10000 for tasks, hirings, negotiations, payment channels and messages. For
+    /// discovered agents and capabilities it counts only as far as the start of the next page.
     pub total_count: u64,
     /// Pass as `cursor` to get the next page.
     pub cursor: Option<String>,
@@ -75,22 +80,7 @@ impl From<ErrorCode> for Refused {
 
 impl From<StoreError> for Refused {
     fn from(error: StoreError) -> Self {
-        let code = match error {
-            StoreError::NotFound => ErrorCode::NotFound,
-            StoreError::AlreadyExists => ErrorCode::AlreadyExists,
-            StoreError::LimitReached => ErrorCode::LimitReached,
-            StoreError::InsufficientBalance(available) => {
-                return Self(Refusal::new(ErrorCode::InsufficientBalance).with("available", &available));
-            }
-            StoreError::WrongStatus(status) => {
-                return Self(Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str()));
-            }
-            StoreError::Conflict | StoreError::Fenced | StoreError::Unavailable(_) => {
-                tracing::error!(%error, "store");
-                ErrorCode::StoreUnavailable
-            }
-        };
-        Self(code.into())
+        Self(error.into())
     }
 }
 
@@ -120,9 +110,17 @@ impl Answer {
         };
         Ok(Self {
             status: StatusCode::OK,
-            content: Ok(Content { pagination: Some(pagination), ..Content::new(Json::of(&items)) }),
+            content: Ok(Content { pagination: Some(pagination), ..Content::new(&items) }),
             ignored: Vec::new(),
         })
+    }
+
+    /// 200 with one page of a ranked list, of which `all` holds the start and, if there is more, one item beyond it.
+    pub fn ranked<T: Serialize>(mut all: Vec<T>, skipped: usize, limit: usize) -> Handled {
+        let (total, end) = (all.len(), skipped.saturating_add(limit));
+        let next = (total > end).then(|| (end as u128).to_be_bytes());
+        all.truncate(end);
+        Self::page(&Page { items: all.split_off(skipped.min(total)), total: total as u64, next }, Json::of)
     }
 
     /// Adds deprecation headers, if any.
@@ -150,7 +148,7 @@ impl Answer {
     }
 
     fn with(status: StatusCode, data: &impl Serialize) -> Handled {
-        Ok(Self { status, content: Ok(Content::new(Json::of(data))), ignored: Vec::new() })
+        Ok(Self { status, content: Ok(Content::new(data)), ignored: Vec::new() })
     }
 
     #[must_use]
@@ -167,8 +165,31 @@ impl Answer {
             && let Some(field) = &refusal.field
             && let Some(name) = unread.sent_as(sent, field)
         {
-            refusal.field = Some(name.into());
+            *refusal = refusal.clone().named(name);
         }
+    }
+
+    /// Applies the ignored parameters that `is_field` accepts to the listed records.
+    pub fn filter(&mut self, sent: &Sent, is_field: impl Fn(&str) -> bool) {
+        let Ok(content) = self.content.as_mut() else { return };
+        if self.ignored.is_empty() {
+            return;
+        }
+        let filters = ListFilters::of(sent.uri(), |name| {
+            self.ignored.iter().any(|ignored| ignored == name) && is_field(name)
+        });
+        let Some(mut records) = content.data.parse::<Vec<Json>>().ok().filter(|_| !filters.is_empty()) else {
+            return;
+        };
+        let listed = records.len() as u64;
+        records.retain(|record| filters.matches(record));
+        if let Some(pagination) =
+            content.pagination.as_mut().filter(|pagination| pagination.total_count == listed)
+        {
+            pagination.total_count = records.len() as u64;
+        }
+        content.data = Json::of(&records);
+        self.ignored.retain(|name| !filters.has(name));
     }
 
     #[must_use]
@@ -196,7 +217,7 @@ impl Answer {
         let meta = Meta { request_id, timestamp: now, pagination, ignored: &self.ignored };
         let problem = self.content.as_ref().err().map(|refusal| Problem {
             code: refusal.code.rest_code(),
-            message: refusal.message.as_deref().unwrap_or(refusal.code.meaning()),
+            message: refusal.sentence(),
             field: refusal.field.as_deref(),
             details: refusal.response(),
         });
@@ -216,6 +237,10 @@ impl Answer {
         if let Err(refusal) = &self.content {
             // For transports that must report the error in another form, such as event streams.
             response.extensions_mut().insert(refusal.clone());
+        }
+        if let Some(secret) = content.and_then(|content| content.secret) {
+            response.extensions_mut().insert(secret);
+            response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
         if let Some(deprecation) = self.content.as_ref().ok().and_then(|content| content.deprecation) {
             for (name, text) in

@@ -129,11 +129,7 @@ pub async fn open(
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
     }
-    if app.core.connections.count(principal.credential).streams
-        >= app.config.limits.streams_per_credential_max
-    {
-        return Err(ErrorCode::LimitReached.into());
-    }
+    app.core.usage.may_open_stream(principal)?;
     let tail = app.core.streams.tail(task).await?;
     let ended = Arc::new(Ended {
         task,

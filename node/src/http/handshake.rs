@@ -11,6 +11,7 @@ use muster_protocol::agents::account::{Principal, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules;
+use muster_protocol::limit;
 use muster_protocol::wire::phoenix::params::{Param, Params};
 use muster_protocol::wire::phoenix::{Version, handshake};
 use muster_protocol::wire::topic::Mount;
@@ -19,8 +20,6 @@ use serde::Serialize;
 use super::credentials::{borrowed_secret, own_secret};
 use crate::app::App;
 
-/// Retry delay for a client at its socket limit.
-const SOCKETS_RETRY_MS: u64 = 10_000;
 /// Retry delay for an address over its connection rate.
 const CONNECTS_RETRY_MS: u64 = 1_000;
 
@@ -107,16 +106,18 @@ pub(crate) async fn connect(
         app.auth.tell(address, Some(principal.credential), "not for this socket");
         return Err(refusal);
     }
-    let most = app.config.limits.sockets_per_credential_max;
-    let place = app.core.connections.place(principal.credential, most);
-    let place = place.ok_or_else(|| Refusal::rate_limited(SOCKETS_RETRY_MS))?;
+    let place = app.place_socket(principal.credential)?;
     Ok((principal, place))
 }
 
 /// Applies the per-address connection rate. Runs after authentication, so that rejected clients do not starve others
 /// behind the address.
 pub(crate) fn admit(app: &App, address: IpAddr) -> Result<(), Refusal> {
-    if app.may_connect(address) { Ok(()) } else { Err(Refusal::rate_limited(CONNECTS_RETRY_MS)) }
+    if app.may_connect(address) {
+        Ok(())
+    } else {
+        Err(limit!(app.config.limits, connects_per_ip).exceeded(CONNECTS_RETRY_MS))
+    }
 }
 
 /// Marks a response that rejects the credential.

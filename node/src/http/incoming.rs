@@ -1,29 +1,33 @@
-//! Reads a request body within bounds of size, time and memory.
-//!
-//! This happens before authentication, so the bounds cannot be per credential: small bodies have a budget per
-//! connection, and large ones share one for the node.
+//! Reads a request body within bounds of size, time and memory. Small bodies have a budget per connection, and large
+//! ones a share per tenant.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use bytes::Bytes;
-use http::Version;
+use http::Response;
+use http::header::{CONNECTION, HeaderValue};
 use http::request::Parts;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
+use muster_actors::runtime::shares::Share;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use muster_protocol::limit;
+use muster_protocol::limits::Tenant;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use super::body::{is_packed, plain};
+use crate::admission::SMALL_BYTES;
 use crate::app::App;
 
-/// Largest body that is read before its request holds a permit.
-pub const SMALL_BODY_BYTES: u32 = 64 * 1024;
-/// Per-connection budget for small bodies read without a permit. It matches the six HTTP/1.1 connections that a browser
-/// would use.
-const CONNECTION_BYTES: usize = 6 * SMALL_BODY_BYTES as usize;
+/// Per-connection budget for small bodies. It matches the six HTTP/1.1 connections that a browser would use.
+const CONNECTION_BYTES: usize = 6 * SMALL_BYTES;
 /// How long the rest of a rejected body is read and discarded.
 const READ_ON: Duration = Duration::from_secs(5);
+/// A sender gets `limits.handshake_timeout_ms` anew for each so many bytes.
+const BYTES_PER_TIMEOUT: usize = 1024 * 1024;
 
 /// A connection's byte budget for small bodies.
 #[derive(Clone)]
@@ -35,73 +39,109 @@ impl Default for SmallBodies {
     }
 }
 
+/// A body, and the share of memory that a large one holds until it is handled.
+pub type Read = (Bytes, Option<Share<Tenant>>);
+
+/// Whether a body is known to be small.
+pub fn is_small(body: &Incoming) -> bool {
+    body.size_hint().upper().is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
+}
+
 /// Reads the body, decompressed and in UTF-8. Fails if it is too large, times out or does not match its declared
-/// encoding, or if no permit is available.
+/// encoding, or if its tenant has no room for it.
 pub async fn read(
     app: &App,
     head: &mut Parts,
     body: Incoming,
-    small_bodies: &SmallBodies,
-) -> Result<Bytes, Refusal> {
-    let body = read_as_sent(app, head, body, small_bodies).await?;
-    // Even a small body may be large once decompressed.
-    let _unpacks = is_packed(&head.headers, &body).then(|| large_place(app)).transpose()?;
-    plain(&mut head.headers, body, app.config.limits.http_body_bytes_max)
+    small: &SmallBodies,
+    tenant: Tenant,
+) -> Result<Read, Refusal> {
+    let limit = limit!(app.config.limits, http_body_bytes_max);
+    let (body, mut share) = read_as_sent(app, body, small, tenant).await?;
+    if is_packed(&head.headers, &body) && !share.as_mut().is_some_and(|share| share.resize(limit.value)) {
+        // Released first: whoever waits while holding a share could wait for others who do the same.
+        drop(share);
+        share = Some(app.admission.large_bytes.take(tenant, limit.value).await?);
+    }
+    let named = |refusal: Refusal| {
+        if refusal.code == ErrorCode::PayloadTooLarge { refusal.at(&limit) } else { refusal }
+    };
+    let body = plain(&mut head.headers, body, limit.value).map_err(named)?;
+    share.iter_mut().for_each(|share| _ = share.resize(body.len()));
+    Ok((body, share))
 }
 
-/// A permit to hold a large body in memory.
-pub fn large_place(app: &App) -> Result<SemaphorePermit<'_>, Refusal> {
-    app.large_bodies.try_acquire().map_err(|_| Refusal::new(ErrorCode::Overloaded))
-}
-
-/// Reads the body unmodified, for hosted code, which may verify a signature over it. Fails if it is too large or times
-/// out, or if no permit is available.
+/// Reads the body unmodified, for hosted code, which may verify a signature over it.
 pub async fn read_as_sent(
     app: &App,
-    head: &Parts,
     mut body: Incoming,
-    small_bodies: &SmallBodies,
-) -> Result<Bytes, Refusal> {
-    let read = within_bounds(app, &mut body, small_bodies).await;
+    small: &SmallBodies,
+    tenant: Tenant,
+) -> Result<Read, Refusal> {
+    if body.is_end_stream() {
+        return Ok((Bytes::new(), None));
+    }
+    let read = within_bounds(app, &mut body, small, tenant).await;
     if read.is_err() {
-        abandon(body, head.version);
+        abandon(body);
     }
     read
 }
 
-/// Gives up the rest of a rejected body.
-pub(super) fn abandon(mut body: Incoming, version: Version) {
-    if version == Version::HTTP_2 && !body.is_end_stream() {
-        // Some clients lose the error response if the stream is reset while they are still sending.
+/// Discards the rest of a rejected body. Many clients read no answer before they have sent it all.
+pub fn abandon(mut body: Incoming) {
+    if !body.is_end_stream() {
         tokio::spawn(tokio::time::timeout(READ_ON, async move {
             while let Some(Ok(_thrown_away)) = body.frame().await {}
         }));
     }
 }
 
+/// Tells the client not to reuse a connection on which a body may be left unread.
+pub fn closing(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
+}
+
 async fn within_bounds(
     app: &App,
     body: &mut Incoming,
     SmallBodies(connection): &SmallBodies,
-) -> Result<Bytes, Refusal> {
+    tenant: Tenant,
+) -> Result<Read, Refusal> {
     let limits = &app.config.limits;
+    let too_large = || limit!(limits, http_body_bytes_max).refusal(ErrorCode::PayloadTooLarge);
     // Reject an excessive declared length before reading anything.
     if body.size_hint().lower() > limits.http_body_bytes_max as u64 {
-        return Err(ErrorCode::PayloadTooLarge.into());
+        return Err(too_large());
     }
-    // Small bodies are read before the request takes its permit, so that slow senders cannot block others. Large
-    // bodies, and small ones over the connection's budget, need a separate permit, which bounds their total memory.
-    let announced = body.size_hint().upper().and_then(|bytes| u32::try_from(bytes).ok());
-    let small = announced.filter(|bytes| *bytes <= SMALL_BODY_BYTES);
-    let among_small = small.and_then(|bytes| connection.try_acquire_many(bytes).ok());
-    let _among_large = if among_small.is_none() { Some(large_place(app)?) } else { None };
-    let timeout = Duration::from_millis(limits.handshake_timeout_ms);
-    let collected =
-        tokio::time::timeout(timeout, Limited::new(body, limits.http_body_bytes_max).collect()).await;
-    match collected {
-        Err(_) => Err(ErrorCode::RequestTimeout.into()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(ErrorCode::PayloadTooLarge.into()),
-        Ok(Err(_)) => Err(ErrorCode::MalformedRequest.into()),
-        Ok(Ok(body)) => Ok(body.to_bytes()),
+    let expected = body.size_hint().upper().map_or(limits.http_body_bytes_max, |bytes| bytes as usize);
+    let among_small = is_small(body).then(|| connection.try_acquire_many(expected as u32).ok()).flatten();
+    let _among_large =
+        if among_small.is_none() { Some(app.admission.large_bodies.take(tenant, 1).await?) } else { None };
+    let patience = Duration::from_millis(limits.handshake_timeout_ms);
+    let late = |_| limit!(limits, handshake_timeout_ms).refusal(ErrorCode::RequestTimeout);
+    let now_ms = || app.core.environment.monotonic_ms();
+    let left =
+        |since_ms: u64| patience.saturating_sub(Duration::from_millis(now_ms().saturating_sub(since_ms)));
+    let (mut read, mut share, mut since_ms) = (Vec::new(), None, now_ms());
+    while let Some(frame) = timeout(left(since_ms), body.frame()).await.map_err(late)? {
+        let Ok(data) = frame.map_err(|_| ErrorCode::MalformedRequest)?.into_data() else { continue };
+        let bytes = read.len() + data.len();
+        if bytes > limits.http_body_bytes_max {
+            return Err(too_large());
+        }
+        if bytes > SMALL_BYTES && share.is_none() {
+            share = Some(app.admission.large_bytes.take(tenant, expected).await?);
+            read.reserve_exact(bytes + body.size_hint().lower() as usize - read.len());
+            since_ms = now_ms();
+        } else if bytes / BYTES_PER_TIMEOUT > read.len() / BYTES_PER_TIMEOUT {
+            since_ms = now_ms();
+        }
+        if read.is_empty() && body.is_end_stream() {
+            return Ok((data, share));
+        }
+        read.extend_from_slice(&data);
     }
+    Ok((read.into(), share))
 }

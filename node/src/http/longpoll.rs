@@ -15,22 +15,23 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
 use muster_actors::phoenix::socket::SocketParts;
+use muster_actors::runtime::shares::Share;
 use muster_protocol::agents::account::{Secret, SecretHash};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::cluster::polls::{Answer, Request as Passing};
+use muster_protocol::limits::Tenant;
 use muster_protocol::wire::phoenix::longpoll::{
     AUTH_TOKEN_HEADER, BodyForm, Status, TOKEN_HEADER, Token, bare_answer, split_query,
 };
 use muster_protocol::wire::phoenix::params::Params;
 use muster_protocol::wire::topic::Mount;
-use tokio::sync::SemaphorePermit;
 
 use super::body::{is_packed, plain};
 use super::cors::preflight;
-use super::handshake;
 use super::peer::Peer;
 use super::upgrade::{self, empty, header};
-use crate::addresses::client_address;
+use super::{handshake, incoming};
+use crate::addresses::{client_address, limit_key};
 use crate::app::App;
 use crate::contained::contained;
 use crate::longpoll::{LongPolls, Opening, Session, forwarding};
@@ -95,7 +96,8 @@ async fn answer(app: &Arc<App>, request: Request<Incoming>, mount: Mount, peer: 
         return empty(StatusCode::BAD_REQUEST);
     };
     if method == Method::POST {
-        return post(app, request, &asked).await;
+        let response = post(app, request, &asked, address).await;
+        return if response.status().is_success() { response } else { incoming::closing(response) };
     }
     get(app, &asked, address).await
 }
@@ -139,7 +141,7 @@ async fn open(app: &Arc<App>, asked: &Asked, address: IpAddr) -> Result<Arc<Sess
     let (principal, kept) =
         connecting.map_err(|refusal| Box::new(handshake::not_let_in(refused(&refusal))))?;
     handshake::admit(app, address).map_err(|refusal| Box::new(refused(&refusal)))?;
-    let (Some(shown), Some(place)) = (&asked.shown, app.longpolls.place()) else {
+    let (Some(shown), Some(place)) = (&asked.shown, app.longpolls.place(principal.tenant)) else {
         return refuse(empty(StatusCode::SERVICE_UNAVAILABLE));
     };
     if app.core.is_draining() {
@@ -166,9 +168,9 @@ fn refused(refusal: &Refusal) -> Response<Body> {
     }
 }
 
-async fn post(app: &Arc<App>, request: Request<Incoming>, asked: &Asked) -> Response<Body> {
+async fn post(app: &Arc<App>, request: Request<Incoming>, asked: &Asked, from: IpAddr) -> Response<Body> {
     let Some(session) = asked.session(app) else {
-        return post_elsewhere(app, request, asked).await;
+        return post_elsewhere(app, request, asked, Tenant::Anonymous(limit_key(from))).await;
     };
     // Spawned, so that a disconnect does not cancel it halfway.
     let taken = app.handlers.spawn(take(app.clone(), session, request));
@@ -180,11 +182,16 @@ async fn post(app: &Arc<App>, request: Request<Incoming>, asked: &Asked) -> Resp
 }
 
 /// Handles a POST whose session may be on another node.
-async fn post_elsewhere(app: &App, request: Request<Incoming>, asked: &Asked) -> Response<Body> {
+async fn post_elsewhere(
+    app: &App,
+    request: Request<Incoming>,
+    asked: &Asked,
+    tenant: Tenant,
+) -> Response<Body> {
     if asked.token.as_ref().is_some_and(|token| token.node().is_some()) {
         let (mut head, body) = request.into_parts();
         let lines = BodyForm::of(header(&head.headers, &CONTENT_TYPE)) == BodyForm::Lines;
-        match read_plain(app, &mut head.headers, body, forwarding::BODY_BYTES_MAX).await {
+        match read_plain(app, &mut head.headers, body, forwarding::BODY_BYTES_MAX, tenant).await {
             Ok((body, _place)) => {
                 let passing = Passing::Post { lines, body: body.into() };
                 if let Some(Answer::Outcome(status)) = asked.pass_on(app, passing).await {
@@ -212,6 +219,7 @@ async fn take(
     let bytes_max = limits.longpoll_body_bytes_max;
     // Reject an excessive declared length before reading anything.
     if body.size_hint().lower() > bytes_max as u64 {
+        incoming::abandon(body);
         return Err(StatusCode::BAD_REQUEST);
     }
     // One POST per session at a time, as clients send them; any others wait unread.
@@ -219,8 +227,9 @@ async fn take(
         return Ok(Status::NotTaken);
     };
     // The memory reservation is held until the socket has accepted the messages, which may be slow.
-    let (body, _place) =
-        read_plain(&app, &mut head.headers, body, bytes_max).await.map_err(|status| match status {
+    let (body, _place) = read_plain(&app, &mut head.headers, body, bytes_max, session.tenant())
+        .await
+        .map_err(|status| match status {
             StatusCode::PAYLOAD_TOO_LARGE => StatusCode::BAD_REQUEST,
             other => other,
         })?;
@@ -229,21 +238,23 @@ async fn take(
 
 /// Reads and decodes a body within its size and time limits. Also returns its memory reservation, which must be held as
 /// long as the body.
-async fn read_plain<'a>(
-    app: &'a App,
+async fn read_plain(
+    app: &App,
     headers: &mut HeaderMap,
     body: Incoming,
     bytes_max: usize,
-) -> Result<(Bytes, Option<SemaphorePermit<'a>>), StatusCode> {
+    tenant: Tenant,
+) -> Result<(Bytes, Option<Share<Tenant>>), StatusCode> {
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(StatusCode::PAYLOAD_TOO_LARGE);
     }
     let timeout = Duration::from_millis(app.config.limits.handshake_timeout_ms);
-    let read = tokio::time::timeout(timeout, read_body(&app.longpolls, Limited::new(body, bytes_max))).await;
+    let read =
+        tokio::time::timeout(timeout, read_body(&app.longpolls, Limited::new(body, bytes_max), tenant)).await;
     let (body, mut place) = read.map_err(|_elapsed| StatusCode::REQUEST_TIMEOUT)??;
     // The decompressed size is not known yet, so reserve the maximum.
     let unpacked_max = if is_packed(headers, &body) { bytes_max } else { body.len() };
-    app.longpolls.grow(&mut place, unpacked_max).map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
+    app.longpolls.grow(&mut place, tenant, unpacked_max).map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
     let body = plain(headers, body.into(), bytes_max).map_err(|refusal| match refusal.code {
         ErrorCode::PayloadTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::BAD_REQUEST,
@@ -255,7 +266,8 @@ async fn read_plain<'a>(
 async fn read_body(
     longpolls: &LongPolls,
     mut body: Limited<Incoming>,
-) -> Result<(Vec<u8>, Option<SemaphorePermit<'_>>), StatusCode> {
+    tenant: Tenant,
+) -> Result<(Vec<u8>, Option<Share<Tenant>>), StatusCode> {
     let (mut read, mut place) = (Vec::new(), None);
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
@@ -264,7 +276,7 @@ async fn read_body(
         })?;
         let Ok(data) = frame.into_data() else { continue };
         read.extend_from_slice(&data);
-        longpolls.grow(&mut place, read.len()).map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
+        longpolls.grow(&mut place, tenant, read.len()).map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
     }
     Ok((read, place))
 }

@@ -4,8 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use encoding_rs::Decoder;
-use http::Version;
-use http::request::Parts;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -19,7 +17,7 @@ pub struct OpenBody {
 }
 
 enum Source {
-    Arriving(Incoming, Version),
+    Arriving(Incoming),
     /// One that had to be read whole, to be decompressed.
     Whole(Bytes),
 }
@@ -37,8 +35,8 @@ enum Text {
 pub struct Handover(Arc<Mutex<Option<OpenBody>>>);
 
 impl Handover {
-    pub fn new(head: &Parts, body: Incoming) -> Self {
-        let body = OpenBody { source: Source::Arriving(body, head.version), text: Text::Unknown(Vec::new()) };
+    pub fn new(body: Incoming) -> Self {
+        let body = OpenBody { source: Source::Arriving(body), text: Text::Unknown(Vec::new()) };
         Self(Arc::new(Mutex::new(Some(body))))
     }
 
@@ -58,7 +56,7 @@ impl OpenBody {
     #[must_use]
     pub fn has_length(&self) -> bool {
         match &self.source {
-            Source::Arriving(body, _) => body.size_hint().upper().is_some(),
+            Source::Arriving(body) => body.size_hint().upper().is_some(),
             Source::Whole(_) => true,
         }
     }
@@ -70,7 +68,7 @@ impl OpenBody {
     pub async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
         let bytes = match &mut self.source {
             Source::Whole(text) => Some(std::mem::take(text)).filter(|text| !text.is_empty()),
-            Source::Arriving(body, _) => {
+            Source::Arriving(body) => {
                 let message = || Some("the body was cut off".to_owned());
                 let frame = body.frame().await.transpose();
                 let frame = frame
@@ -108,10 +106,8 @@ impl OpenBody {
 
 impl Drop for OpenBody {
     fn drop(&mut self) {
-        if let Source::Arriving(body, version) =
-            std::mem::replace(&mut self.source, Source::Whole(Bytes::new()))
-        {
-            incoming::abandon(body, version);
+        if let Source::Arriving(body) = std::mem::replace(&mut self.source, Source::Whole(Bytes::new())) {
+            incoming::abandon(body);
         }
     }
 }

@@ -4,15 +4,15 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use super::incoming::SmallBodies;
+use super::places::Slot;
 use super::write_timeout::ConnectionAbort;
 use crate::app::App;
 
 /// A connection slot. An upgraded connection keeps it.
-pub type Place = Arc<OwnedSemaphorePermit>;
+pub type Place = Arc<Slot>;
 
 #[derive(Clone)]
 pub struct Peer {
@@ -28,7 +28,7 @@ pub struct Peer {
 
 /// Counts a connection in the metrics until it is dropped.
 pub struct OpenConnection {
-    app: Arc<App>,
+    pub app: Arc<App>,
     /// The address whose connection rate was charged; `None` after a refund.
     counted: Mutex<Option<IpAddr>>,
 }

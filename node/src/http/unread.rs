@@ -92,6 +92,11 @@ impl Sent {
     pub fn of(request: &Request<Bytes>) -> Self {
         Self { uri: request.uri().clone(), body: request.body().clone() }
     }
+
+    #[must_use]
+    pub fn uri(&self) -> &Uri {
+        &self.uri
+    }
 }
 
 fn query_names(uri: &Uri) -> impl Iterator<Item = String> {

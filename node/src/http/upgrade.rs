@@ -194,15 +194,15 @@ pub(crate) fn open_for<S: SocketHandler, F, B>(
 where
     F: Future<Output = Arc<S>> + Send,
 {
-    let Ok((response, upgraded)) = upgrade(request) else {
+    let Ok((response, upgraded)) = upgrade(&mut *request) else {
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
-    let app = app.clone();
+    let (app, from) = (app.clone(), client_address(peer.address, request.headers(), &app.trusted_proxies));
     tokio::spawn(async move {
         let Some((io, early)) = take_apart(upgraded).await else { return };
         let wire = Sink::new(io, S::sink_limits(&app.config.limits));
         let handler = begin(wire.clone()).await;
-        app.websockets.add(Box::new(Connection::new(handler, wire, &early, (peer.place, peer.open))));
+        app.websockets.add(Box::new(Connection::new(handler, wire, &early, (peer.place, peer.open), from)));
     });
     response.map(|_| Body::empty())
 }

@@ -26,15 +26,17 @@ use muster_actors::egress::{Sink, SinkLimits, Transport};
 use muster_actors::phoenix::socket::{Socket, SocketParts};
 use muster_actors::ports::environment::Environment;
 use muster_actors::runtime::rate_limits::Buckets;
+use muster_actors::runtime::shares::{Share, Shares};
 use muster_actors::services::Core;
 use muster_protocol::agents::account::SecretHash;
+use muster_protocol::limits::Tenant;
 use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::wire::phoenix::longpoll;
 use muster_protocol::wire::phoenix::longpoll::{Answer, Lifetime, Outbox, SessionId, Status, Token};
 use muster_protocol::wire::topic::Mount;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
 
 use self::forwarding::ForwardedRequests;
@@ -42,8 +44,6 @@ pub use self::post::Taken;
 
 /// Bodies up to this size need no memory reservation.
 const SMALL_BODY_BYTES: usize = 4 * 1024;
-/// Bytes per permit when reserving memory for a larger body.
-const BODY_UNIT_BYTES: usize = 1_024;
 /// How long an ended session keeps its undelivered output.
 const LINGER: Duration = Duration::from_secs(2);
 
@@ -53,9 +53,8 @@ pub struct LongPolls {
     handlers: TaskTracker,
     open_sessions: Gauge,
     sessions: Mutex<HashMap<SessionId, Arc<Session>>>,
-    places: Arc<Semaphore>,
-    bodies: Semaphore,
-    body_units: usize,
+    places: Shares<Tenant>,
+    bodies: Shares<Tenant>,
     across: ForwardedRequests,
     /// Rate limits for requests to unknown sessions, keyed by a hash that identifies the client.
     lost: Buckets<[u8; 32]>,
@@ -73,15 +72,14 @@ impl LongPolls {
         let limits = &core.limits;
         // The body of one request always fits.
         let bytes = limits.longpoll_bodies_bytes_max.max(limits.longpoll_body_bytes_max);
-        let body_units = bytes.div_ceil(BODY_UNIT_BYTES).min(Semaphore::MAX_PERMITS);
+        let sessions = limits.longpoll_sessions_max;
         Self {
             core: core.clone(),
             handlers,
             open_sessions,
             sessions: Mutex::default(),
-            places: Arc::new(Semaphore::new(limits.longpoll_sessions_max.min(Semaphore::MAX_PERMITS))),
-            bodies: Semaphore::new(body_units),
-            body_units,
+            places: Shares::fixed(sessions - sessions / 4, sessions),
+            bodies: Shares::new(bytes),
             across: ForwardedRequests::default(),
             lost: Buckets::new(LOST),
         }
@@ -89,22 +87,16 @@ impl LongPolls {
 
     /// Reserves a session slot; `None` at the limit.
     #[must_use]
-    pub fn place(&self) -> Option<OwnedSemaphorePermit> {
-        self.places.clone().try_acquire_owned().ok()
+    pub fn place(&self, tenant: Tenant) -> Option<Share<Tenant>> {
+        self.places.try_take(tenant, 1)
     }
 
     /// Grows a body's memory reservation. Small bodies need none.
-    pub fn grow<'a>(&'a self, place: &mut Option<SemaphorePermit<'a>>, bytes: usize) -> Result<(), Full> {
-        if bytes <= SMALL_BODY_BYTES {
-            return Ok(());
-        }
-        let units = bytes.div_ceil(BODY_UNIT_BYTES).min(self.body_units);
-        let held = place.as_ref().map_or(0, SemaphorePermit::num_permits);
-        let more = u32::try_from(units.saturating_sub(held)).unwrap_or(u32::MAX);
-        let more = self.bodies.try_acquire_many(more).map_err(|_| Full)?;
+    pub fn grow(&self, place: &mut Option<Share<Tenant>>, tenant: Tenant, bytes: usize) -> Result<(), Full> {
         match place {
-            Some(place) => place.merge(more),
-            None => *place = Some(more),
+            _ if bytes <= SMALL_BODY_BYTES => {}
+            Some(place) => place.resize(bytes).then_some(()).ok_or(Full)?,
+            None => *place = Some(self.bodies.try_take(tenant, bytes).ok_or(Full)?),
         }
         Ok(())
     }
@@ -173,7 +165,7 @@ pub struct Opening {
     /// Hash of the credential that opened it.
     pub opened_by: SecretHash,
     /// Counts against the session limit.
-    pub place: OwnedSemaphorePermit,
+    pub place: Share<Tenant>,
 }
 
 /// One client that polls.
@@ -194,7 +186,7 @@ pub struct Session {
     /// Whether the socket is finished. Earlier output may still be queued.
     over: AtomicBool,
     counted: Gauge,
-    _place: OwnedSemaphorePermit,
+    _place: Share<Tenant>,
 }
 
 impl Drop for Session {

@@ -4,6 +4,7 @@
 //! line counts, whereas Phoenix silently drops those beyond 100. A session's POSTs are read one at a time, which costs
 //! nothing because clients have only one in flight.
 
+use muster_protocol::limits::Tenant;
 use muster_protocol::wire::phoenix::decode;
 use muster_protocol::wire::phoenix::longpoll::{BodyForm, Posted, PostedMessages, Status};
 use muster_protocol::wire::websocket::CloseCode;
@@ -17,6 +18,11 @@ const MESSAGES_PER_TURN: usize = 64;
 pub type Taken = Status;
 
 impl Session {
+    #[must_use]
+    pub fn tenant(&self) -> Tenant {
+        self.socket.principal.tenant
+    }
+
     /// Waits up to one window for earlier POSTs. On timeout, ends the session and returns `None`.
     pub async fn turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         let turn = tokio::time::timeout(self.window, self.posting.lock()).await;

@@ -1,9 +1,7 @@
 //! Arguments of the MCP tools. Emitting a chunk and ending a task reuse the types of REST and channels.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::json::LossyString;
 use muster_protocol::base::unknown_fields::read;
-use muster_protocol::tasks::hiring::FailureReason;
 use muster_protocol::tasks::task::TaskStatus;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -13,17 +11,15 @@ use serde::de::DeserializeOwned;
 pub struct ListTasks {
     #[serde(default)]
     pub status: Option<TaskStatus>,
+    #[serde(default)]
+    pub capability: Option<String>,
+    #[serde(default)]
+    pub external_client: Option<String>,
     /// Maximum number of tasks; clamped to the allowed range.
     #[serde(default)]
     pub limit: Option<usize>,
-}
-
-/// Arguments of `report_hiring_failure`.
-#[derive(Deserialize)]
-pub struct HiringFailure {
-    pub reason: FailureReason,
     #[serde(default)]
-    pub message: Option<LossyString>,
+    pub cursor: Option<String>,
 }
 
 /// Arguments of `add_hiring_message`.

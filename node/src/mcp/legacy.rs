@@ -93,11 +93,8 @@ impl LegacySessions {
         let Some(agent) = caller.principal.agent else {
             return refused(&ErrorCode::Forbidden.into());
         };
-        let connections = &self.app.core.connections;
-        if connections.count(caller.principal.credential).streams
-            >= self.app.config.limits.streams_per_credential_max
-        {
-            return refused(&ErrorCode::LimitReached.into());
+        if let Err(refusal) = self.app.core.usage.may_open_stream(&caller.principal) {
+            return refused(&refusal);
         }
         let id: String =
             self.app.core.environment.random::<16>().iter().map(|byte| format!("{byte:02x}")).collect();

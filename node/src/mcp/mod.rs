@@ -30,6 +30,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::event_stream::one_line;
 use rmcp::transport::streamable_http_server::session::local::{LocalSessionManager, SessionConfig};
 use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, StreamableHttpService};
+use serde::Deserialize;
 
 use self::envelope::{Era, Kind, refused};
 use self::form::Form;
@@ -38,11 +39,16 @@ use self::legacy::LegacySessions;
 use self::replay::Replay;
 use self::sessions::{Opened, Session, Sessions, StreamEnd};
 use self::tools::AgentTools;
+use crate::admission::{AnswerShare, SMALL_BYTES};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::credentials::presented_secret;
 use crate::http::event_stream;
 use crate::http::peer::Origin;
+
+/// Marks the response to a call that waits on purpose.
+#[derive(Clone, Copy)]
+pub struct Waited;
 
 pub struct Mcp {
     app: Arc<App>,
@@ -94,7 +100,18 @@ impl Mcp {
         path == PATH || path == SSE_PATH || path.starts_with(MESSAGES_PATH)
     }
 
-    pub async fn serve(&self, request: Request<Bytes>) -> Response<Body> {
+    pub async fn serve(&self, mut request: Request<Bytes>) -> Response<Body> {
+        let waits = request.body().len() <= SMALL_BYTES && is_claim(request.body());
+        let share = AnswerShare::default();
+        request.extensions_mut().insert(share.clone());
+        let mut response = share.attach(Box::pin(self.route(request)).await);
+        if waits {
+            response.extensions_mut().insert(Waited);
+        }
+        response
+    }
+
+    async fn route(&self, request: Request<Bytes>) -> Response<Body> {
         let path = request.uri().path().to_owned();
         let mut request = match self.admit(request).await {
             Ok(request) => request,
@@ -152,9 +169,12 @@ impl Mcp {
         }
         // Check the limit before opening a session or stream.
         let stays = kind == Kind::Initialize || request.method() == Method::GET;
-        let open = self.app.core.connections.count(caller.principal.credential).streams;
-        if stays && open >= self.app.config.limits.streams_per_credential_max {
-            return refuse(ErrorCode::LimitReached);
+        if stays {
+            self.app
+                .core
+                .usage
+                .may_open_stream(&caller.principal)
+                .map_err(|refusal| Box::new(refused(&refusal)))?;
         }
         Ok((kind, session))
     }
@@ -226,9 +246,9 @@ impl Mcp {
         })?;
         caller.acting().map_err(|refusal| refuse(&refusal))?;
         caller.principal.require(Scope::Connect).map_err(|refusal| refuse(&refusal))?;
-        let taken = self.app.core.usage.requests.take(caller.principal.credential, now_ms);
-        if let Err(wait_ms) = taken {
-            let refusal = Refusal::rate_limited(wait_ms);
+        if let Err(refusal) =
+            self.app.core.usage.take_request(caller.principal.credential, caller.principal.tenant)
+        {
             let in_session = request.uri().path() == PATH && era(request.headers()) == Era::Sessions;
             let call = if in_session { envelope::refused_call(request.body(), &refusal) } else { None };
             let Some(answer) = call else { return Err(refuse(&refusal)) };
@@ -269,6 +289,19 @@ impl Mcp {
             }))
         })
     }
+}
+
+fn is_claim(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Call<'a> {
+        #[serde(borrow)]
+        params: Named<'a>,
+    }
+    #[derive(Deserialize)]
+    struct Named<'a> {
+        name: &'a str,
+    }
+    serde_json::from_slice::<Call<'_>>(body).is_ok_and(|call| call.params.name == "claim_task")
 }
 
 fn era(headers: &HeaderMap) -> Era {

@@ -1,6 +1,5 @@
 //! The tools for work queues.
 
-use muster_protocol::agents::account::Scope;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::read;
 use muster_protocol::tasks::queues::request::WorkRequest;
@@ -91,7 +90,6 @@ pub(super) async fn call(
     arguments: &str,
     gone: &CancellationToken,
 ) -> Outcome {
-    caller.principal.require(Scope::Write)?;
     let task = || id::<OfTask, _>(arguments);
     Ok(match name {
         "claim_task" => {
@@ -103,7 +101,10 @@ pub(super) async fn call(
                 ..WorkRequest::default()
             };
             let jobs = claim_for(app, caller, &request, gone, false).await?;
-            jobs.first().map_or_else(|| Json::of(&json!({ "task": null })), |job| Json::of(&job.assignment()))
+            match jobs.first() {
+                Some(job) => app.core.tasks.queues.assignment(job).await?,
+                None => Json::of(&json!({ "task": null })),
+            }
         }
         "renew_task" => Json::of(&renew_for(app, caller, task()?, read(arguments)?).await?),
         "release_task" => Json::of(&release_for(app, caller, task()?, read(arguments)?).await?),

@@ -14,6 +14,8 @@ use rmcp::transport::streamable_http_server::session::{
 const EVENTS_MAX: usize = 1_024;
 /// Bound on their total size.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
+/// A larger event is not buffered, since it would evict those of all other sessions.
+const EVENT_BYTES_MAX: usize = BYTES_MAX / 8;
 
 pub(super) struct Replay {
     environment: Environment,
@@ -53,6 +55,9 @@ impl EventStore for Replay {
             Some(message) => serde_json::to_vec(message.as_ref())?.len(),
             None => 0,
         };
+        if bytes > EVENT_BYTES_MAX {
+            return Ok(id);
+        }
         let mut message = event.clone();
         message.event_id = Some(id.clone());
         let mut kept = self.kept.lock();

@@ -214,10 +214,7 @@ impl Sessions {
         if !is_left {
             return Err(ErrorCode::NotFound.into());
         }
-        let open = self.app.core.connections.count(caller.principal.credential).streams;
-        if open >= self.app.config.limits.streams_per_credential_max {
-            return Err(ErrorCode::LimitReached.into());
-        }
+        self.app.core.usage.may_open_stream(&caller.principal)?;
         let (sessions, id, head) = (self.clone(), id.to_owned(), request.clone().into_parts().0);
         // Spawned, so that a disconnect cannot leave a half-initialised session.
         let taken = tokio::spawn(async move {

@@ -3,14 +3,14 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use crate::admission::AnswerShare;
 use muster_actors::phoenix::channels::DRILL_EVENT;
-use muster_actors::ports::store::{PageRequest, TaskFilter};
+use muster_actors::ports::store::TaskFilter;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::read;
-use muster_protocol::tasks::hiring::failure;
-use muster_protocol::tasks::outcome::{Completion, Failure};
+use muster_protocol::tasks::outcome::{Completion, Failure, HiringFailure};
 use muster_protocol::tasks::queues::request::Closing;
 use muster_protocol::tasks::task::{ChunkRequest, Ending, TaskView};
 use parking_lot::Mutex;
@@ -25,15 +25,16 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::arguments::{HiringFailure, ListTasks, Message, OfHiring, OfTask, id};
+use super::arguments::{ListTasks, Message, OfHiring, OfTask, id};
 use super::envelope::{Arguments, AsSent};
 use super::queues::{self, attempt};
 use super::sessions::{Opened, Session};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::contained::contained;
-use crate::http::answer::Refused;
+use crate::http::answer::{Refused, write_cursor};
 use crate::rest::chunk::emit;
+use crate::rest::extract::PageParams;
 use crate::rest::tasks::{provider_of, shown, visible};
 
 /// The tools, for one session or, without sessions, for one request.
@@ -90,7 +91,10 @@ const TOOLS: &[Entry] = &[
                 "properties": {
                     "status": { "type": "string",
                         "enum": ["pending", "in_progress", "completed", "failed", "cancelled"] },
+                    "capability": { "type": "string" },
+                    "external_client": { "type": "string", "description": "The end user that the client named." },
                     "limit": { "type": "integer", "minimum": 1, "maximum": 100, "default": 20 },
+                    "cursor": { "type": "string", "description": "The cursor of the previous answer, for older tasks." },
                 },
             })
         },
@@ -116,6 +120,7 @@ const TOOLS: &[Entry] = &[
         arguments: || {
             task_arguments(&json!({
                 "reason": { "type": "string", "description": "Why, in a sentence." },
+                "error": { "description": "Instead of reason: a sentence, or an object with type, message and details." },
                 "attempt": attempt(),
                 "retry": { "type": "boolean", "description": "False if a claimed task is not worth another try." },
             }))
@@ -172,6 +177,9 @@ fn tool(entry: &Entry) -> Tool {
 struct Listed<'a> {
     tasks: Vec<TaskView<'a>>,
     total: u64,
+    /// Present if there are more.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cursor: Option<String>,
 }
 
 pub(super) type Outcome = Result<Json, Refused>;
@@ -200,6 +208,7 @@ impl AgentTools {
         caller: &Caller,
         arguments: &str,
         gone: &CancellationToken,
+        share: Option<&AnswerShare>,
     ) -> Option<Outcome> {
         if self.app.core.drills && name == DRILL_EVENT {
             #[allow(clippy::panic, reason = "a crash drill crashes")]
@@ -207,6 +216,23 @@ impl AgentTools {
                 panic!("crash drill");
             }
         }
+        let entry = TOOLS.iter().chain(queues::TOOLS).find(|entry| entry.name == name)?;
+        if let Err(refusal) = caller.principal.require(if entry.changes { Scope::Write } else { Scope::Read })
+        {
+            return Some(Err(refusal.into()));
+        }
+        // As over REST: what waits, or has a rate of its own, takes no turn.
+        let (admission, tenant) = (&self.app.admission, caller.principal.tenant);
+        let written_bytes = entry.changes.then_some(arguments.len());
+        let _turn = match name {
+            "claim_task" | "task_emit_chunk" => None,
+            _ => {
+                match admission.turn(tenant, written_bytes, self.app.core.environment.monotonic_ms()).await {
+                    Ok(turn) => Some(turn),
+                    Err(refusal) => return Some(Err(refusal.into())),
+                }
+            }
+        };
         let outcome = match name {
             "task_emit_chunk" => self.emit_chunk(caller, arguments).await,
             "list_my_tasks" => self.list_tasks(caller, arguments).await,
@@ -216,11 +242,19 @@ impl AgentTools {
             "submit_hiring_result" => self.hiring_result(caller, arguments).await,
             "report_hiring_failure" => self.hiring_failure(caller, arguments).await,
             "add_hiring_message" => self.hiring_message(caller, arguments).await,
-            _ if queues::TOOLS.iter().any(|entry| entry.name == name) => {
-                Box::pin(queues::call(&self.app, caller, name, arguments, gone)).await
-            }
-            _ => return None,
+            _ => Box::pin(queues::call(&self.app, caller, name, arguments, gone)).await,
         };
+        if let Err(Refused(refusal)) = &outcome
+            && ["complete_task", "fail_task"].contains(&name)
+            && let Ok(task) = id::<OfTask, _>(arguments)
+        {
+            self.app.core.tasks.queues.note_refusal(&caller.principal, task, refusal);
+        }
+        if let (Ok(answer), Some(share)) = (&outcome, share) {
+            // It is sent twice, as text and as structured content. The turn bounds the answers that wait here.
+            let bytes = 2 * answer.as_bytes().len();
+            admission.reserve_answer(tenant, bytes, share).await;
+        }
         Some(outcome)
     }
 
@@ -232,18 +266,27 @@ impl AgentTools {
     }
 
     async fn list_tasks(&self, caller: &Caller, arguments: &str) -> Outcome {
-        caller.principal.require(Scope::Read)?;
-        let ListTasks { status, limit } = read(arguments)?;
+        let ListTasks { status, capability, external_client, limit, cursor } = read(arguments)?;
         let limits = &self.app.config.limits;
         let limit = limit.unwrap_or(limits.page_items_default).clamp(1, limits.page_items_max);
-        let filter = TaskFilter { status, provider: caller.principal.agent, ..TaskFilter::default() };
-        let page = self.app.core.tasks.list(filter, PageRequest { limit, after: None }).await?;
+        let filter = TaskFilter {
+            status,
+            capability,
+            external_client,
+            provider: caller.principal.agent,
+            ..TaskFilter::default()
+        };
+        let page = self
+            .app
+            .core
+            .tasks
+            .list(filter, PageParams { limit: Some(limit), cursor }.request(&self.app)?)
+            .await?;
         let tasks = page.items.iter().map(|task| task.view()).collect();
-        Ok(Json::of(&Listed { tasks, total: page.total }))
+        Ok(Json::of(&Listed { tasks, total: page.total, cursor: page.next.map(write_cursor) }))
     }
 
     async fn show_task(&self, caller: &Caller, arguments: &str) -> Outcome {
-        caller.principal.require(Scope::Read)?;
         let (task, _) = visible(&self.app, caller, id::<OfTask, _>(arguments)?).await?;
         Ok(Json::of(&shown(caller, &task)))
     }
@@ -259,7 +302,6 @@ impl AgentTools {
     }
 
     async fn end_task(&self, caller: &Caller, task: TaskId, closing: Closing, ending: Ending) -> Outcome {
-        caller.principal.require(Scope::Write)?;
         let provider = provider_of(&self.app, caller, task).await?;
         let provider = Some(provider);
         let task = self.app.core.tasks.close(task, ending, caller.principal.agent, provider, closing).await?;
@@ -272,23 +314,18 @@ impl AgentTools {
     }
 
     async fn hiring_result(&self, caller: &Caller, arguments: &str) -> Outcome {
-        caller.principal.require(Scope::Write)?;
         let done: Completion = read(arguments)?;
         let task = self.hiring_task(arguments).await?;
         self.end_task(caller, task, done.closing(), done.ending()).await
     }
 
     async fn hiring_failure(&self, caller: &Caller, arguments: &str) -> Outcome {
-        caller.principal.require(Scope::Write)?;
-        let HiringFailure { reason, message } = read(arguments)?;
-        let document =
-            failure(reason, message.as_ref().map(|text| text.0.as_str()), &self.app.config.limits)?;
+        let ending = read::<HiringFailure>(arguments)?.ending();
         let task = self.hiring_task(arguments).await?;
-        self.end_task(caller, task, Closing::default(), Ending::failed(document)).await
+        self.end_task(caller, task, Closing::default(), ending).await
     }
 
     async fn hiring_message(&self, caller: &Caller, arguments: &str) -> Outcome {
-        caller.principal.require(Scope::Write)?;
         let Message { content } = read(arguments)?;
         let task = self.hiring_task(arguments).await?;
         let (task, _) = visible(&self.app, caller, task).await?;
@@ -366,7 +403,8 @@ impl ServerHandler for AgentTools {
         // Only chunks keep lone surrogates, because the other half may be in the next chunk.
         let as_sent = sent.filter(|_| request.name == "task_emit_chunk").and_then(|sent| sent.get());
         let arguments = as_sent.and_then(AsSent::arguments).unwrap_or(arguments.as_str());
-        let call = self.call(&request.name, &caller, arguments, &context.ct);
+        let call =
+            self.call(&request.name, &caller, arguments, &context.ct, sent.and_then(|sent| sent.get()));
         // rmcp sends no response when a handler panics.
         let outcome = Box::pin(contained(call)).await.unwrap_or_else(|refusal| Some(Err(Refused(refusal))));
         let unknown =

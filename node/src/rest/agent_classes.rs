@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::extract::{Body, Id, Operator, State};
-use super::views::{Envelope, Refusals};
+use super::views::{Envelope, Refusals, Removed};
 use crate::app::App;
 use crate::http::answer::{Answer, Handled};
 
@@ -20,7 +20,7 @@ pub struct AgentClassView {
     class: String,
     /// A user, or an agent without an owner.
     owner_id: UserId,
-    /// The access policy declared by its hosts.
+    /// The access rule that its hosts declare, or a stricter one kept from its former owner.
     access: Access,
     /// Instances that are awake or have stored something.
     instances: u64,
@@ -33,6 +33,10 @@ pub struct AgentClassView {
 pub struct AgentClassOwner {
     /// A user or an agent; an agent of a user stands for that user.
     owner_id: UserId,
+    /// Whether the instances of a former owner stay behind the access rule that they had, however open the new owner's
+    /// code is. Default: true.
+    #[serde(default)]
+    keep_access: Option<bool>,
 }
 
 fn shown(app: &App, class: &AgentClass) -> Handled {
@@ -54,8 +58,8 @@ pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> 
     shown(&app, &app.hosted.stored_class(name).await?.ok_or(ErrorCode::NotFound)?)
 }
 
-/// Reserves a class of hosted agents for an owner, or transfers it with all its instances. The former owner's hosts are
-/// disconnected.
+/// Reserves a class of hosted agents for an owner, or transfers it with its instances' state and databases. A transfer
+/// takes three seconds, disconnects the class's hosts and clients, and deletes its timers.
 #[utoipa::path(put, path = "/api/v1/admin/agent-classes/{class}", request_body = AgentClassOwner,
     params(("class" = String, Path, description = "As in code or in addresses: `ChatAgent` or `chat-agent`.")),
     responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
@@ -67,6 +71,16 @@ pub async fn assign_agent_class(
 ) -> Handled {
     let name = names::class(&name)
         .ok_or_else(|| Refusal::field(ErrorCode::InvalidPayload, "class", names::CLASS_RULE))?;
-    let class = app.hosted.assign_class(name, new.owner_id).await?;
+    let class = app.hosted.assign_class(name, new.owner_id, new.keep_access.unwrap_or(true)).await?;
     shown(&app, &class)
+}
+
+/// Deletes a class of hosted agents with all its instances, and disconnects its hosts and clients. The next host to
+/// declare the name gets it.
+#[utoipa::path(delete, path = "/api/v1/admin/agent-classes/{class}",
+    params(("class" = String, Path, description = "As in code or in addresses: `ChatAgent` or `chat-agent`.")),
+    responses((status = 200, body = Envelope<Removed>), Refusals))]
+pub async fn remove_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
+    app.hosted.delete_class(names::class(&name).ok_or(ErrorCode::NotFound)?).await?;
+    Answer::ok(&Removed { removed: true })
 }

@@ -14,7 +14,8 @@ use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
-use muster_protocol::limits::Limits;
+use muster_protocol::limit;
+use muster_protocol::limits::{Limit, Limits};
 use muster_protocol::signing::{PublicKey, public_key_statement};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -26,6 +27,7 @@ use crate::auth::{Caller, Terms};
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::credentials::presented_secret;
 use crate::http::peer::Origin;
+use crate::http::revealed::Revealed;
 
 /// An agent to register.
 #[derive(Deserialize, ToSchema)]
@@ -46,9 +48,6 @@ pub async fn register(
     headers: http::HeaderMap,
     Body(new): Body<NewAgent>,
 ) -> Handled {
-    if !app.config.accounts.open_registration {
-        return Err(ErrorCode::Forbidden.into());
-    }
     let secret = presented_secret(&headers);
     // A user who sends a token expects to own the agent. The operator's token owns no agents.
     let shown = if app.auth.is_operator(secret.as_ref(), origin.address) {
@@ -64,7 +63,12 @@ pub async fn register(
         }
         return add(&app, new, Some(user), Some(credential.maker())).await;
     }
-    app.may_register(origin.address).map_err(Refusal::rate_limited)?;
+    if !app.config.accounts.open_registration {
+        let message = "accounts.open_registration is false here: register the agent with a user's token, which the operator \
+                       makes with `muster user create` and `muster token create`";
+        return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
+    }
+    app.may_register(origin.address)?;
     add(&app, new, None, None).await
 }
 
@@ -103,20 +107,20 @@ async fn add(app: &App, new: NewAgent, owner: Option<UserId>, made_by: Option<Cr
         StoreError::AlreadyExists => {
             Refused(Refusal::field(ErrorCode::AlreadyExists, "did", "an agent with this DID already exists"))
         }
-        other => maker_ended(other),
+        other => maker_ended(other, limit!(app.config.limits, agents_per_user_max)),
     })?;
     Answer::created(&Registered {
         agent: AgentView::new(&agent, false, true),
-        api_key: secret.reveal().to_owned(),
+        api_key: Revealed::from(&secret),
         message: KEY_MESSAGE,
     })
 }
 
 /// Reports an issuing credential that ended during the request as an ordinary authentication failure.
-pub(super) fn maker_ended(error: StoreError) -> Refused {
+pub(super) fn maker_ended(error: StoreError, limit: Limit) -> Refused {
     match error {
         StoreError::NotFound => ErrorCode::Unauthenticated.into(),
-        other => other.into(),
+        other => other.at(limit).into(),
     }
 }
 
@@ -168,8 +172,8 @@ pub struct Claimed {
 pub async fn assign(app: State, caller: Caller, origin: Origin, Body(claims): Body<Claims>) -> Handled {
     let user = user_of(&caller)?;
     if claims.agents.len() > app.config.limits.page_items_max {
-        let message = format!("at most {}", app.config.limits.page_items_max);
-        return Err(Refusal::field(ErrorCode::InvalidPayload, "agents", message).into());
+        let refusal = Refusal::field(ErrorCode::InvalidPayload, "agents", "has too many items");
+        return Err(refusal.at(&limit!(app.config.limits, page_items_max)).into());
     }
     let mut results = Vec::new();
     for claim in claims.agents {

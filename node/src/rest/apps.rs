@@ -6,6 +6,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, UserId};
 use muster_protocol::base::json::{Json, given};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limit;
 use muster_protocol::realtime::app::{
     self, Action, Actions, App, AppKey, AppLimits, KEYS_MAX, KeyKind, ORIGINS_MAX, PATTERNS_MAX, Patterns,
 };
@@ -17,6 +18,7 @@ use super::extract::{Body, Id, PageParams, Pair, Params, State};
 use super::views::{Envelope, Refusals, Removed};
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::revealed::Revealed;
 
 /// Fields of an app to create or update.
 #[derive(Deserialize, ToSchema)]
@@ -84,7 +86,7 @@ async fn check_agents(app: &State, owner: UserId, agents: &mut Vec<AgentId>) -> 
     agents.sort_unstable();
     agents.dedup();
     if agents.len() > AGENTS_MAX {
-        return Err(wrong(format!("{AGENTS_MAX} at most")).into());
+        return Err(wrong(format!("must have at most {AGENTS_MAX} items")).into());
     }
     for id in agents.iter() {
         if app.core.agents.owner_of(*id).await? != Some(owner) {
@@ -153,7 +155,9 @@ async fn bind(app: &State, caller: &Caller, id: AppId, agents: Vec<AgentId>) -> 
 #[utoipa::path(post, path = "/api/v1/apps", request_body = AppRequest,
     responses((status = 201, body = Envelope<AppView>), Refusals))]
 pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> Handled {
-    let owner = owner(&caller)?.ok_or(ErrorCode::Forbidden)?;
+    let unnamed =
+        || Refusal::saying(ErrorCode::Forbidden, "an app belongs to a user: name one with X-User-ID");
+    let owner = owner(&caller)?.ok_or_else(unnamed)?;
     let name = new.name.unwrap_or_default();
     check_name(&name, &app.config.limits)?;
     let now = app.core.environment.now();
@@ -171,7 +175,10 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
     };
     let mut agents = new.agents.unwrap_or_default();
     check_agents(&app, owner, &mut agents).await?;
-    app.realtime.create_app(made.clone()).await?;
+    app.realtime
+        .create_app(made.clone())
+        .await
+        .map_err(|error| error.at(limit!(app.config.limits, apps_per_user_max)))?;
     let made = if agents.is_empty() { made } else { bind(&app, &caller, id, agents).await? };
     Answer::created(&AppView::of(&app, &made).await?)
 }
@@ -274,7 +281,8 @@ pub struct KeyView {
     pub revoked_at: Option<Timestamp>,
     /// The secret that signs tokens (HS256). Secret keys only; shown only once.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub secret: Option<Revealed>,
 }
 
 impl From<&AppKey> for KeyView {
@@ -298,16 +306,16 @@ fn patterns(written: Option<Vec<String>>) -> Result<Patterns, Refusal> {
     let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "channel_patterns", message);
     let written = written.unwrap_or_else(|| vec!["**".into()]);
     if written.is_empty() || written.len() > PATTERNS_MAX {
-        return Err(wrong(format!("from 1 to {PATTERNS_MAX}; leave it out for all channels")));
+        return Err(wrong(format!("must have 1 to {PATTERNS_MAX} items; leave it out for all channels")));
     }
-    Patterns::read(written).map_err(|_| wrong("each has 1 to 256 printable characters".into()))
+    Patterns::read(written).map_err(|_| wrong("must each have 1 to 256 printable characters".into()))
 }
 
 fn origins(written: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
     let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "allowed_origins", message);
     let written = written.unwrap_or_default();
     if written.len() > ORIGINS_MAX {
-        return Err(wrong(format!("{ORIGINS_MAX} at most")));
+        return Err(wrong(format!("must have at most {ORIGINS_MAX} items")));
     }
     // Origins copied from an address bar have a trailing slash.
     let origins: Vec<String> =
@@ -354,8 +362,13 @@ pub async fn create_key(
         created_at: now,
         revoked_at: None,
     };
-    app.realtime.create_key(key.clone(), KEYS_MAX).await?;
-    Answer::created(&KeyView { secret, ..KeyView::from(&key) })
+    app.realtime.create_key(key.clone(), caller.issuer(), KEYS_MAX).await.map_err(|error| match error {
+        StoreError::LimitReached => {
+            Refusal::saying(ErrorCode::LimitReached, format!("an app has {KEYS_MAX} live keys at most"))
+        }
+        other => other.into(),
+    })?;
+    Answer::created(&KeyView { secret: secret.map(Revealed::from), ..KeyView::from(&key) })
 }
 
 /// Lists the keys of an app, oldest first, without their secrets.

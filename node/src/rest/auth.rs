@@ -12,12 +12,14 @@ use super::views::{Envelope, Issued, Refusals, Revoked};
 use crate::app::App;
 use crate::auth::{Caller, Terms};
 use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::revealed::Revealed;
 
 /// A session.
 #[derive(Serialize, ToSchema)]
 pub struct Session {
     /// Send as `Authorization: Bearer`, or as `session_token` when connecting. Shown only once.
-    token: String,
+    #[schema(value_type = String)]
+    token: Revealed,
     /// Expiry time.
     expires_at: Timestamp,
     /// The agent of a session.
@@ -59,7 +61,7 @@ pub async fn authenticate(app: State, caller: Caller) -> Handled {
     let agent = caller.acting()?;
     let (secret, expires_at) = open_session(&app, &caller, app.config.accounts.session_ttl_ms).await?;
     Answer::ok(&Session {
-        token: secret.reveal().to_owned(),
+        token: Revealed::from(&secret),
         expires_at,
         agent: SessionAgent { id: agent.id, name: agent.name.clone() },
     })

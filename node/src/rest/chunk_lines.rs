@@ -17,16 +17,19 @@ use http::request::Parts;
 use http::{Method, Uri};
 use muster_actors::connections::{Connection, Description};
 use muster_actors::runtime::inline;
+use muster_actors::runtime::shares::Share;
 use muster_actors::streams::ack::Ack;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::limit;
+use muster_protocol::limits::Tenant;
 use muster_protocol::streams::lines::{Lines, TooLong};
 use muster_protocol::tasks::task::ChunkRequest;
 use muster_protocol::wire::topic::task_stream_topic;
 use muster_protocol::wire::websocket::CloseCode;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{SemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 use utoipa::{IntoParams, ToSchema};
@@ -34,10 +37,10 @@ use utoipa::{IntoParams, ToSchema};
 use super::extract::{Body, Id, Params, Producer, State};
 use super::request_key::request_key;
 use super::views::{Envelope, Refusals};
+use crate::admission::SMALL_BYTES;
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::body::{claims_packing, in_utf8};
-use crate::http::incoming::{SMALL_BODY_BYTES, large_place};
 use crate::http::open_body::{Handover, OpenBody};
 use crate::http::unread::IgnoredFields;
 
@@ -110,9 +113,7 @@ pub async fn emit_chunks(
 ) -> Handled {
     let limits = &app.config.limits;
     let key = request_key(&headers, limits.idempotency_key_bytes_max.saturating_sub(KEY_SUFFIX_BYTES))?;
-    if app.core.connections.count(principal.credential).streams >= limits.streams_per_credential_max {
-        return Err(ErrorCode::LimitReached.into());
-    }
+    app.core.usage.may_open_stream(&principal)?;
     let upload = Arc::new(Upload {
         task,
         has_length: body.has_length(),
@@ -176,6 +177,9 @@ impl Connection for Upload {
 /// A refusal, and the first line that was not accepted.
 type Stopped = (u64, Refusal);
 
+/// What a large line holds of its tenant's shares while it arrives, and its deadline.
+type LargeLine = ([Share<Tenant>; 2], Pin<Box<Sleep>>);
+
 struct Emitter<'a> {
     app: &'a App,
     principal: Principal,
@@ -187,7 +191,7 @@ struct Emitter<'a> {
     done: EmittedLines,
     /// Lines so far whose content was not empty.
     with_content: u64,
-    large: Option<(SemaphorePermit<'a>, Pin<Box<Sleep>>)>,
+    large: Option<LargeLine>,
     in_flight: Vec<(u64, oneshot::Receiver<Result<u64, Refusal>>)>,
 }
 
@@ -203,14 +207,19 @@ impl Emitter<'_> {
         let (mut lines, mut has_ended) = (Lines::default(), false);
         loop {
             let next_line = lines.number();
-            self.note_buffered(lines.unread_bytes()).map_err(|refusal| (next_line, refusal))?;
+            self.note_buffered(lines.unread_bytes()).await.map_err(|refusal| (next_line, refusal))?;
             match lines.next(limits.http_body_bytes_max) {
                 Ok(Some((number, line))) => {
                     self.emit(number, line).await?;
                     continue;
                 }
                 Ok(None) => self.settle().await?,
-                Err(TooLong) => return Err((lines.number(), ErrorCode::PayloadTooLarge.into())),
+                Err(TooLong) => {
+                    return Err((
+                        lines.number(),
+                        limit!(limits, http_body_bytes_max).refusal(ErrorCode::PayloadTooLarge),
+                    ));
+                }
             }
             if has_ended {
                 break;
@@ -237,13 +246,17 @@ impl Emitter<'_> {
         Ok(())
     }
 
-    /// While much is buffered, the request has the bounds of a large body: a permit, and one deadline.
-    fn note_buffered(&mut self, bytes: usize) -> Result<(), Refusal> {
-        if bytes <= SMALL_BODY_BYTES as usize {
+    /// While much is buffered, the request has the bounds of a large body: its shares, and one deadline.
+    async fn note_buffered(&mut self, bytes: usize) -> Result<(), Refusal> {
+        if bytes <= SMALL_BYTES {
             self.large = None;
         } else if self.large.is_none() {
             let patience = Duration::from_millis(self.app.config.limits.handshake_timeout_ms);
-            self.large = Some((large_place(self.app)?, Box::pin(tokio::time::sleep(patience))));
+            let (admission, tenant) = (&self.app.admission, self.principal.tenant);
+            let place = admission.large_bodies.take(tenant, 1).await?;
+            let bytes =
+                admission.large_bytes.take(tenant, self.app.config.limits.http_body_bytes_max).await?;
+            self.large = Some(([place, bytes], Box::pin(tokio::time::sleep(patience))));
         }
         Ok(())
     }
@@ -264,7 +277,7 @@ impl Emitter<'_> {
                 return Err(stopped(why.clone()));
             }
             let now_ms = core.environment.monotonic_ms();
-            let mut wait_ms = core.streams.chunk_wait_ms(self.principal.agent, task, now_ms);
+            let mut wait_ms = core.streams.chunk_wait_ms(&self.principal, task, now_ms);
             if wait_ms == 0 {
                 let (ack, mut answer) = Ack::request(now_ms);
                 core.streams.emit(&self.principal, task, chunk.clone(), key.as_deref(), ack).await;
@@ -280,7 +293,7 @@ impl Emitter<'_> {
                 }
             }
             if wait_ms > RATE_WAIT_MS_MAX {
-                return Err(stopped(Refusal::rate_limited(wait_ms)));
+                return Err(stopped(self.principal.tenant.stream_chunks(&core.limits).exceeded(wait_ms)));
             }
             self.settle().await?;
             self.unless_ended(tokio::time::sleep(Duration::from_millis(wait_ms))).await.map_err(stopped)?;

@@ -4,13 +4,17 @@ use muster_actors::phoenix::channels::find;
 use muster_protocol::agents::discovery::{AvailabilityFilter, Filters, Found, Query, SortBy};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::limit;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Params, State};
+use super::extract::{PageParams, Params, State, skipped};
 use super::views::{Envelope, Refusals};
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
+
+/// How far the pages of one search reach. Each ranks all agents before it again.
+const RANKED_MAX: usize = 10_000;
 
 /// Which agents to find.
 #[derive(Default, Deserialize, IntoParams)]
@@ -34,6 +38,8 @@ pub struct DiscoverParams {
     sort_by: Option<SortBy>,
     /// Maximum number of items.
     limit: Option<usize>,
+    /// The `cursor` of the previous page.
+    cursor: Option<String>,
 }
 
 impl DiscoverParams {
@@ -43,7 +49,9 @@ impl DiscoverParams {
             parsed.map_err(|error| Refusal::field(ErrorCode::InvalidAmount, field, error.to_string()))
         };
         if self.min_reputation.is_some_and(|reputation| !reputation.is_finite()) {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "min_reputation", "a number").into());
+            return Err(
+                Refusal::field(ErrorCode::InvalidPayload, "min_reputation", "must be a number").into()
+            );
         }
         let status = match (self.online_only, self.status) {
             (Some(true), None) => AvailabilityFilter::Connected,
@@ -66,10 +74,25 @@ impl DiscoverParams {
 pub async fn discover(app: State, caller: Caller, Params(params): Params<DiscoverParams>) -> Handled {
     let limit = params.limit.unwrap_or(app.config.limits.page_items_default);
     if limit == 0 || limit > app.config.limits.discover_results_max {
-        let message = format!("from 1 to {}", app.config.limits.discover_results_max);
-        return Err(Refusal::field(ErrorCode::InvalidPayload, "limit", message).into());
+        let most = limit!(app.config.limits, discover_results_max);
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "limit",
+            format!("must be from 1 to {}", most.value),
+        )
+        .at(&most)
+        .into());
     }
-    Answer::ok(&find(&app.core, &caller.principal, &params.query()?, limit).await?)
+    let skipped = skipped(params.cursor.as_deref(), &app)?;
+    if skipped > RANKED_MAX {
+        let message = format!("cannot lead past the best {RANKED_MAX} agents; narrow the search");
+        return Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", message).into());
+    }
+    Answer::ranked(
+        find(&app.core, &caller.principal, &params.query()?, skipped + limit + 1).await?,
+        skipped,
+        limit,
+    )
 }
 
 /// A capability and how many active agents have it.
@@ -81,11 +104,15 @@ pub struct Capability {
     agents: u64,
 }
 
-/// Lists capabilities, the most common first.
-#[utoipa::path(get, path = "/api/v1/capabilities",
+/// Lists capabilities, the most common first. `limit` defaults to the maximum.
+#[utoipa::path(get, path = "/api/v1/capabilities", params(PageParams),
     responses((status = 200, body = Envelope<Vec<Capability>>), Refusals))]
-pub async fn capabilities(app: State, _: Caller) -> Handled {
-    let capabilities = app.core.agents.capabilities().await?;
+pub async fn capabilities(app: State, _: Caller, Params(page): Params<PageParams>) -> Handled {
+    let skipped = skipped(page.cursor.as_deref(), &app)?;
+    let limit = PageParams { limit: page.limit.or(Some(app.config.limits.page_items_max)), ..page }
+        .request(&app)?
+        .limit;
+    let capabilities = app.core.agents.capabilities(skipped.saturating_add(limit + 1)).await?;
     let views = capabilities.into_iter().map(|(capability, agents)| Capability { capability, agents });
-    Answer::ok(&views.collect::<Vec<_>>())
+    Answer::ranked(views.collect(), skipped, limit)
 }

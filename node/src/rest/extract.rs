@@ -17,6 +17,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::{deeper_than, read_object};
 use muster_protocol::base::unknown_fields::{sent_instead, unread};
+use muster_protocol::limit;
 use muster_protocol::limits::Limits;
 use muster_protocol::tasks::escrow::RequestHash;
 use serde::Deserialize;
@@ -87,10 +88,11 @@ fn choice(headers: &HeaderMap) -> Option<&str> {
 fn admit(app: &App, principal: &Principal, scope: Scope, origin: &Origin) -> Result<(), Refusal> {
     principal.require(scope)?;
     let now_ms = app.core.environment.monotonic_ms();
-    let buckets = &app.core.usage.requests;
-    let taken = buckets.take(principal.credential, now_ms);
-    let _once = origin.allowance.set((buckets.burst(), buckets.remaining(&principal.credential, now_ms)));
-    taken.map_err(Refusal::rate_limited)
+    let taken = app.core.usage.take_request(principal.credential, principal.tenant);
+    let burst = principal.tenant.requests(&app.config.limits).value.burst;
+    let _once =
+        origin.allowance.set((burst, app.core.usage.requests.remaining(&principal.credential, now_ms)));
+    taken
 }
 
 /// Whoever emits chunks. Unlike a [`Caller`] it has no agent record, so it usually takes no read of the store.
@@ -199,7 +201,7 @@ fn read_known<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<(T,
         |message: String| Refusal { message: Some(message), ..ErrorCode::MalformedRequest.into() };
     let text = std::str::from_utf8(bytes).map_err(|_| malformed("the body is not UTF-8".into()))?;
     if deeper_than(bytes, depth_max) {
-        return Err(malformed(format!("the body nests deeper than {depth_max}")));
+        return Err(malformed(format!("the body nests deeper than {depth_max} (limits.json_depth_max)")));
     }
     let text = if text.trim().is_empty() { "{}" } else { text };
     // Syntax errors are reported separately from schema errors.
@@ -311,17 +313,24 @@ impl PageParams {
         let limits = &app.config.limits;
         let limit = self.limit.unwrap_or(limits.page_items_default);
         if limit == 0 || limit > limits.page_items_max {
-            let message = format!("from 1 to {}", limits.page_items_max);
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "limit", message));
+            let message = format!("must be from 1 to {}", limits.page_items_max);
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "limit", message)
+                .at(&limit!(limits, page_items_max)));
         }
         let after = match &self.cursor {
             None => None,
             Some(cursor) => Some(read_cursor(cursor).ok_or_else(|| {
-                Refusal::field(ErrorCode::InvalidPayload, "cursor", "a cursor from an earlier answer")
+                Refusal::field(ErrorCode::InvalidPayload, "cursor", "must be a cursor from an earlier answer")
             })?),
         };
         Ok(PageRequest { limit, after })
     }
+}
+
+/// Where a page of a ranked list begins, for which a cursor holds how many items came before.
+pub fn skipped(cursor: Option<&str>, app: &App) -> Result<usize, Refusal> {
+    let after = PageParams { limit: Some(1), cursor: cursor.map(str::to_owned) }.request(app)?.after;
+    Ok(after.map_or(0, |after| usize::try_from(u128::from_be_bytes(after)).unwrap_or(usize::MAX)))
 }
 
 /// The inverse of [`write_cursor`]; `None` for an invalid cursor.
@@ -366,7 +375,10 @@ mod tests {
         assert_eq!(read("/?role=secret"), named("role", "expected `client` or `provider`"));
         assert_eq!(read("/?role=a:%20b,%20expected%20c").0, "role");
         assert!(!read("/?limit=1&limit=2").1.contains('1'));
-        assert_eq!(read("/?limit=1&capability=a%00b"), named("capability", "without U+0000"));
+        assert_eq!(
+            read("/?limit=1&capability=a%00b"),
+            ("capability".into(), "capability must not contain U+0000".into())
+        );
     }
 
     #[test]

@@ -125,6 +125,5 @@ pub async fn fail(
     Body(failure): Body<Failure>,
 ) -> Handled {
     as_recipient(&app, &caller, id).await?;
-    failure.check()?;
     view(&app.core.handoffs.finish(id, failure.ending(), caller.principal.agent).await?, true)
 }

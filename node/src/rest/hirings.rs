@@ -4,11 +4,9 @@ use muster_actors::ports::store::{HiringFilter, StoreError};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::HiringId;
-use muster_protocol::base::json::{Json, LossyString};
-use muster_protocol::tasks::hiring::{
-    FailureReason, HireRequest, Hiring, HiringStatus, HiringView, failure as failure_document,
-};
-use muster_protocol::tasks::outcome::Withdrawal;
+use muster_protocol::base::json::Json;
+use muster_protocol::tasks::hiring::{HireRequest, Hiring, HiringStatus, HiringView};
+use muster_protocol::tasks::outcome::{HiringFailure, Withdrawal};
 use muster_protocol::tasks::task::{Ending, Note, TaskView};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -161,19 +159,6 @@ pub async fn result(
     end(&app, &caller, id, Role::Provider, ending).await
 }
 
-/// Why a hiring could not be done.
-#[derive(Deserialize, ToSchema)]
-pub struct HiringFailure {
-    /// Category of the failure.
-    reason: FailureReason,
-    /// Human-readable explanation.
-    #[serde(default)]
-    message: Option<LossyString>,
-    /// The same as `message`.
-    #[serde(default)]
-    error_reason: Option<LossyString>,
-}
-
 /// Reports that a hiring failed, as the hired agent.
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/failure", request_body = HiringFailure,
     params(("id" = HiringId, Path, description = "The hiring.")),
@@ -184,9 +169,7 @@ pub async fn failure(
     Id(id): Id<HiringId>,
     Body(body): Body<HiringFailure>,
 ) -> Handled {
-    let message = body.message.or(body.error_reason).map(|text| text.0);
-    let document = failure_document(body.reason, message.as_deref(), &app.config.limits)?;
-    end(&app, &caller, id, Role::Provider, Ending::failed(document)).await
+    end(&app, &caller, id, Role::Provider, body.ending()).await
 }
 
 /// Withdraws a hiring, as the hirer.

@@ -19,6 +19,7 @@ use muster_protocol::agents::account::{Owner, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::{Begun, Hash, KeptAnswer, hash};
 use muster_protocol::base::ids::CredentialId;
+use muster_protocol::limits::Tenant;
 use serde::Deserialize;
 
 use super::extract::Key;
@@ -27,23 +28,12 @@ use crate::app::App;
 use crate::http::answer::Answer;
 use crate::http::credentials::presented_secret;
 use crate::http::peer::Origin;
+use crate::http::revealed::HoldsSecret;
 
 /// Retry delay for a rate-limited caller.
 const LIMITED_RETRY_MS: u64 = 1_000;
 /// Marks a replayed response.
 const REPLAYED_HEADER: &str = "idempotency-replayed";
-/// Suffixes of paths whose responses contain secrets, which are shown once and never stored.
-const SECRET_PATHS: &[&str] = &[
-    "/agents/register",
-    "/agents",
-    "/credentials",
-    "/tokens",
-    "/auth/authenticate",
-    "/auth/rotate-key",
-    "/webhooks",
-    "/keys",
-    "/stream-tickets",
-];
 
 /// Runs a request, deduplicated by its key if it has one. `run` must return a fully buffered response.
 pub async fn once<F: Future<Output = Response<Body>>>(
@@ -61,16 +51,22 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         Ok(Some(keyed)) => keyed,
         Err(refusal) => return refused(refusal),
     };
-    let keeps_body = !answers_a_secret(request.uri().path());
     // Claims are stored at any size: they cannot be fetched otherwise, and hold at most ten tasks.
     let has_claims = request.uri().path().ends_with("/claim");
     let begun = app.core.idempotency.begin(keyed).await;
     if let (false, Some(credential)) = (matches!(begun, Ok(Ok(Begun::Run))), owner.credential) {
         // A request that is not run still counts against the rate limit, which was checked earlier.
-        let _left = app.core.usage.requests.take(credential, app.core.environment.monotonic_ms());
+        let _left = app.core.usage.take_request(credential, owner.tenant);
     }
     match begun {
         Ok(Ok(Begun::Run)) => {}
+        // The answer repeats the input, and so was too large to store. The task itself has the key.
+        Ok(Ok(Begun::Replay(KeptAnswer { status: 201, body: None }))) if is_large_task(app, &request) => {
+            request.extensions_mut().insert(Key(Some(keyed.key)));
+            let mut response = run(request).await;
+            response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
+            return response;
+        }
         Ok(Ok(Begun::Replay(answer))) => return replay(answer).unwrap_or_else(refused),
         Ok(Err(refusal)) => return refused(refusal),
         Err(error) => {
@@ -82,7 +78,8 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     let (head, body) = run(request).await.into_parts();
     // It is in memory; reading it cannot fail.
     let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-    let is_kept = keeps_body && (has_claims || body.len() <= app.config.limits.idempotency_answer_bytes_max);
+    let is_kept = head.extensions.get::<HoldsSecret>().is_none()
+        && (has_claims || body.len() <= app.config.limits.idempotency_answer_bytes_max);
     let kept = KeptAnswer { status: head.status.as_u16(), body: is_kept.then(|| body.to_vec()) };
     if let Err(error) = app.core.idempotency.end(keyed, kept).await {
         tracing::error!(%error, "cannot store a response; its idempotency key is free in a minute");
@@ -90,9 +87,9 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     Response::from_parts(head, Body::from(body))
 }
 
-fn answers_a_secret(path: &str) -> bool {
-    let path = path.strip_suffix('/').unwrap_or(path);
-    SECRET_PATHS.iter().any(|end| path.ends_with(end))
+fn is_large_task(app: &App, request: &Request<Bytes>) -> bool {
+    let is_large = request.body().len() > app.config.limits.idempotency_answer_bytes_max / 2;
+    is_large && request.uri().path() == "/api/v1/tasks"
 }
 
 /// Rebuilds a stored response.
@@ -154,6 +151,7 @@ struct KeyOwner {
     id: Hash,
     /// The credential to rate-limit; `None` for the operator, who is exempt.
     credential: Option<CredentialId>,
+    tenant: Tenant,
 }
 
 /// The key's owner. `None` if unauthenticated: nothing is stored, and the endpoint does its own rejecting.
@@ -161,23 +159,24 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
     let secret = presented_secret(request.headers());
     let from = request.extensions().get::<Origin>().ok_or(ErrorCode::Internal)?.address;
     if app.auth.is_operator(secret.as_ref(), from) {
-        return Ok(Some(KeyOwner { id: hash(&[b"operator"]), credential: None }));
+        return Ok(Some(KeyOwner { id: hash(&[b"operator"]), credential: None, tenant: Tenant::OPERATOR }));
     }
     let Some(credential) = app.auth.known(secret.as_ref(), from).await? else { return Ok(None) };
     if !credential.scopes.allows(Scope::Write) {
         return Ok(None);
     }
+    let tenant = app.auth.tenant(secret.as_ref(), from);
     // Replays are rate-limited too.
     let now_ms = app.core.environment.monotonic_ms();
     // Reject here: if passed on without its key, the request might be admitted and run twice.
     if app.core.usage.requests.remaining(&credential.id, now_ms) == 0 {
-        return Err(Refusal::rate_limited(LIMITED_RETRY_MS));
+        return Err(tenant.requests(&app.config.limits).exceeded(LIMITED_RETRY_MS));
     }
     let id = match credential.owner {
         Owner::Agent(agent) => hash(&[b"agent", agent.as_bytes()]),
         Owner::User(user) => hash(&[b"user", user.as_bytes()]),
     };
-    Ok(Some(KeyOwner { id, credential: Some(credential.id) }))
+    Ok(Some(KeyOwner { id, credential: Some(credential.id), tenant }))
 }
 
 #[cfg(test)]
@@ -205,16 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_with_secrets_are_not_kept() {
-        for path in [
-            "/api/v1/agents",
-            "/api/v1/agents/register",
-            "/api/v1/auth/rotate-key",
-            "/api/v1/agents/1/credentials/",
-        ] {
-            assert!(answers_a_secret(path), "{path}");
-        }
-        assert!(!answers_a_secret("/api/v1/tasks"));
+    fn an_answer_is_replayed_if_it_was_kept() {
         let kept = |body: Option<&str>| {
             replay(KeptAnswer { status: 201, body: body.map(|body| body.as_bytes().to_vec()) })
         };

@@ -12,6 +12,7 @@
 use muster_protocol::agents::account::{CredentialKind, Owner};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId};
+use muster_protocol::limit;
 
 use super::admin::NewToken;
 use super::agents::{maker_ended, own_agent};
@@ -20,7 +21,7 @@ use super::views::{CredentialView, Envelope, Issued, Refusals, Revoked};
 use crate::auth::{Caller, Terms};
 use crate::http::answer::{Answer, Handled};
 
-/// Issues one more key to one's own agent; it is shown only once.
+/// Issues one more key to one's own agent, or as the operator to any; it is shown only once.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/credentials", request_body = NewToken,
     params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 201, body = Envelope<Issued>), Refusals))]
@@ -31,7 +32,7 @@ pub async fn create_key(
     Body(new): Body<NewToken>,
 ) -> Handled {
     let agent = own_agent(&app, &caller, id).await?;
-    let mut terms = Terms { made_by: Some(caller.maker), ..new.terms(&app)? };
+    let mut terms = Terms { made_by: caller.issuer(), ..new.terms(&app)? };
     // A new key cannot have more scopes than its issuer.
     let wanted = terms.scopes.list();
     if !wanted.iter().all(|scope| caller.principal.scopes.allows(*scope)) {
@@ -40,14 +41,14 @@ pub async fn create_key(
     // A key that an agent issues cannot outlive the issuing credential.
     if let (Some(mine), None) = (caller.principal.expires_at, caller.principal.user) {
         if terms.expires_at.is_some_and(|end| end > mine) {
-            let message = "not after the credential that issues it";
+            let message = "must not be later than the expiry of the credential that issues it";
             return Err(Refusal::field(ErrorCode::Forbidden, "expires_at", message).into());
         }
         terms.expires_at = terms.expires_at.or(Some(mine));
     }
     let (credential, secret) = app.auth.issue(CredentialKind::AgentKey, Owner::Agent(agent.id), terms);
     let created = app.core.accounts.add_credential(credential.clone(), secret.hash()).await;
-    created.map_err(maker_ended)?;
+    created.map_err(|error| maker_ended(error, limit!(app.config.limits, credentials_per_owner_max)))?;
     Answer::created(&Issued::new(&credential, &secret))
 }
 

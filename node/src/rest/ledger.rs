@@ -216,8 +216,13 @@ async fn own_account(app: &App, user: UserId, field: &'static str, name: &str) -
         return Ok(Account::User(user));
     }
     // Another owner's agent is indistinguishable from a missing one.
-    let none =
-        || Refused(Refusal::field(ErrorCode::NotFound, field, "your own id, or that of an agent of yours"));
+    let none = || {
+        Refused(Refusal::field(
+            ErrorCode::NotFound,
+            field,
+            "must be your own id, or that of an agent of yours",
+        ))
+    };
     let agent: AgentId = name.parse().map_err(|_| none())?;
     match app.core.agents.get(agent).await {
         // Only the operator may move a stopped agent's money.

@@ -3,11 +3,12 @@
 use http::HeaderMap;
 use muster_actors::messages::{Waiter, status_of};
 use muster_actors::ports::store::{MessageFilter, Party};
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::base::unknown_fields::unread;
+use muster_protocol::limit;
 use muster_protocol::messages::message::{
     MessageRequest, MessageStatus, MessageView, Receipt, Settled, StatusView, Verdict,
 };
@@ -61,10 +62,9 @@ pub struct BatchItem {
 #[utoipa::path(post, path = "/api/v1/messages/batch", request_body = Batch,
     responses((status = 200, body = Envelope<Vec<BatchItem>>), Refusals))]
 pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) -> Handled {
-    let most = app.config.limits.message_batch_max;
-    if batch.messages.len() > most {
-        let message = format!("at most {most} messages");
-        return Err(Refusal::field(ErrorCode::InvalidPayload, "messages", message).into());
+    let limit = limit!(app.config.limits, message_batch_max);
+    if batch.messages.len() > limit.value {
+        return Err(limit.passed_by(ErrorCode::InvalidPayload, "messages", "items").into());
     }
     let mut answers = Vec::with_capacity(batch.messages.len());
     for message in &batch.messages {

@@ -67,10 +67,15 @@ fn accounts() -> OpenApiRouter<Arc<App>> {
                 .routes(routes!(admin::actions::redeliver_message))
                 .routes(routes!(admin::actions::disconnect))
                 .routes(routes!(admin::create_user, admin::list_users))
+                .routes(routes!(admin::set_user_status))
                 .routes(routes!(admin::create_token, admin::list_tokens))
                 .routes(routes!(admin::revoke_token))
                 .routes(routes!(admin::set_agent_status))
-                .routes(routes!(agent_classes::show_agent_class, agent_classes::assign_agent_class))
+                .routes(routes!(
+                    agent_classes::show_agent_class,
+                    agent_classes::assign_agent_class,
+                    agent_classes::remove_agent_class
+                ))
                 .routes(routes!(admin::crash_stream))
                 .routes(routes!(admin::move_clock))
                 .routes(routes!(analytics::all_metrics))

@@ -54,8 +54,9 @@ impl NamespaceRequest {
         let Self { history_messages, history_ms, .. } = *self;
         let messages = history_messages.unwrap_or(HISTORY_MESSAGES_MAX);
         let ms = history_ms.unwrap_or(HISTORY_MS_MAX);
-        let wrong =
-            |name, most: String| Refusal::field(ErrorCode::InvalidPayload, name, format!("{most} at most"));
+        let wrong = |name, most: String| {
+            Refusal::field(ErrorCode::InvalidPayload, name, format!("must be at most {most}"))
+        };
         if messages > HISTORY_MESSAGES_MAX {
             return Err(wrong("history_messages", HISTORY_MESSAGES_MAX.to_string()));
         }
@@ -88,7 +89,7 @@ pub async fn put_namespace(
 ) -> Handled {
     let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "prefix", message);
     if prefix.chars().count() > CHANNEL_CHARS_MAX || prefix.chars().any(char::is_control) {
-        return Err(wrong(format!("1 to {CHANNEL_CHARS_MAX} printable characters")).into());
+        return Err(wrong(format!("must have 1 to {CHANNEL_CHARS_MAX} printable characters")).into());
     }
     if prefix.contains('*') {
         return Err(wrong("must be a prefix, not a pattern: leave out the star".into()).into());

@@ -1,6 +1,6 @@
 //! The operator's read access. A GET runs as the resource's owner, found from the resource itself or from `X-Agent-ID`
-//! or `X-User-ID`; a list without an owner covers everybody. Each endpoint thus needs only one visibility rule. This
-//! grants no writes, for which the operator has separate endpoints.
+//! or `X-User-ID`; a list without an owner covers everybody. Each endpoint thus needs only one visibility rule. The
+//! only writes that this grants are those to apps and to agents' keys; for others the operator has separate endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use http::request::Parts;
 use muster_protocol::agents::account::{CredentialKind, OPERATOR_CREDENTIAL, Principal, Scope, Scopes};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
+use muster_protocol::limits::Tenant;
 use percent_encoding::percent_decode_str;
 
 use super::agents::by_name;
@@ -20,10 +21,16 @@ use crate::http::answer::Refused;
 use crate::http::credentials::presented_secret;
 
 impl Caller {
-    /// Whether this is the operator's read access.
+    /// Whether this is the operator.
     #[must_use]
     pub fn is_operator(&self) -> bool {
         self.principal.credential == OPERATOR_CREDENTIAL
+    }
+
+    /// The credential to record as the maker of a new key. The operator's token is none in the store.
+    #[must_use]
+    pub fn issuer(&self) -> Option<CredentialId> {
+        Some(self.maker).filter(|_| !self.is_operator())
     }
 }
 
@@ -34,7 +41,7 @@ pub(super) fn changes_nothing() -> Refused {
     refused(ErrorCode::Unauthenticated, message)
 }
 
-/// The caller, if the request has the operator's token. Rejects writes, and requests that need an agent or user but
+/// The caller, if the request has the operator's token. Rejects most writes, and requests that need an agent or user but
 /// name none.
 pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Caller>, Refused> {
     let secret = presented_secret(&parts.headers);
@@ -42,7 +49,8 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         return Ok(None);
     }
     app.auth.operator(secret.as_ref(), from).await?;
-    if parts.method != Method::GET && parts.method != Method::HEAD {
+    let may_write = matches!(segments(parts)[..], ["apps", ..] | ["agents", _, "credentials", ..]);
+    if parts.method != Method::GET && parts.method != Method::HEAD && !may_write {
         return Err(changes_nothing());
     }
     let named = |name: &str| chosen(parts.headers.get(name).map(|value| value.to_str().unwrap_or("?")));
@@ -62,10 +70,11 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         kind: if user.is_some() { CredentialKind::UserToken } else { CredentialKind::AgentKey },
         agent: agent.as_ref().map(|agent| agent.id),
         user,
-        scopes: Scopes::of(&[Scope::Connect, Scope::Read]),
+        scopes: if may_write { Scopes::ALL } else { Scopes::of(&[Scope::Connect, Scope::Read]) },
         expires_at: None,
         as_of: app.core.connections.ends(),
         address: Some(from),
+        tenant: Tenant::OPERATOR,
     };
     Ok(Some(Caller { principal, agent, maker: OPERATOR_CREDENTIAL }))
 }

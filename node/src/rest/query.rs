@@ -6,6 +6,7 @@ use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::spelling::{Likeness, asks_for_later_page, meant};
 use muster_protocol::base::unknown_fields::{did_you_mean, fields, shortened};
+use muster_protocol::base::whole_numbers;
 use muster_protocol::limits::Limits;
 use muster_protocol::reports::analytics::Period;
 use percent_encoding::{AsciiSet, CONTROLS, PercentEncode, utf8_percent_encode};
@@ -55,7 +56,7 @@ pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, 
     // No stored text contains NUL, and PostgreSQL rejects it.
     if let Some((name, _)) = sent.iter().find(|(name, value)| name.contains('\0') || value.contains('\0')) {
         let name = if name.contains('\0') { "the query string" } else { name };
-        let refusal = Refusal::invalid(format!("{name}: without U+0000"));
+        let refusal = Refusal::invalid(format!("{name} must not contain U+0000"));
         return Err(Refusal { field: Some(name.to_owned().into()), ..refusal });
     }
     let is_sent = |name: &str| sent.iter().any(|(sent, _)| sent == name);
@@ -100,8 +101,8 @@ pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, 
 fn fits(name: &str, value: &str, known: &[&str], limits: &Limits) -> bool {
     match name {
         "limit" => {
-            let is_found_at_once = !known.contains(&"cursor");
-            let most = if is_found_at_once { limits.discover_results_max } else { limits.page_items_max };
+            let most =
+                if known.contains(&"sort_by") { limits.discover_results_max } else { limits.page_items_max };
             value.parse().is_ok_and(|number: usize| (1..=most).contains(&number))
         }
         // Other APIs paginate by timestamp or page number.
@@ -130,7 +131,7 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
     Refusal { field: Some(name.into()), ..refusal }.with("did_you_mean", instead)
 }
 
-/// Deserializes the pairs. An invalid value is retried in lower case and as a boolean, and then ignored if its name is
+/// Deserializes the pairs. An invalid value is retried in lower case, as a boolean or in plain digits, and then ignored if its name is
 /// an ambiguous alias.
 fn fit<T: DeserializeOwned>(pairs: &mut Vec<Pair<'_>>, unread: &mut Vec<String>) -> Result<T, Refusal> {
     let mut tries = pairs.len();
@@ -172,7 +173,7 @@ fn other_form(value: &str) -> Option<String> {
     let form = match lower.as_str() {
         "1" | "yes" | "on" => "true".to_owned(),
         "0" | "no" | "off" => "false".to_owned(),
-        _ => lower,
+        _ => whole_numbers::plain(&lower).unwrap_or(lower),
     };
     (form != value).then_some(form)
 }

@@ -1,9 +1,9 @@
 //! Work queues over REST: leased claims, dead letters and queue status.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use axum::Extension;
-use muster_actors::connections::{Connection, Description};
+use muster_actors::ports::store::PageRequest;
 use muster_protocol::agents::account::Owner;
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::ErrorCode;
@@ -15,7 +15,6 @@ use muster_protocol::tasks::queues::job::{Assignment, Job};
 use muster_protocol::tasks::queues::request::{LeaseRequest, Release, Renewal, WorkRequest};
 use muster_protocol::tasks::queues::view::QueueView;
 use muster_protocol::tasks::task::TaskView;
-use muster_protocol::wire::websocket::CloseCode;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;
@@ -28,19 +27,6 @@ use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::peer::HungUp;
 
-/// Cancels a waiting claim when its credential ends.
-struct Wait(CancellationToken);
-
-impl Connection for Wait {
-    fn describe(&self) -> Description {
-        Description::of("claim")
-    }
-
-    fn end(&self, _code: CloseCode, _reason: &str) {
-        self.0.cancel();
-    }
-}
-
 /// Claims tasks, waiting at most until the caller is `gone`. With `is_repeatable`, a disconnected caller can fetch the
 /// same response again, so it keeps its claims.
 pub async fn claim_for(
@@ -51,10 +37,8 @@ pub async fn claim_for(
     is_repeatable: bool,
 ) -> Result<Vec<Arc<Job>>, Refused> {
     let (queues, agent) = (&app.core.tasks.queues, caller.acting()?.id);
-    let wait = Arc::new(Wait(app.closing.child_token()));
-    let weak: Weak<Wait> = Arc::downgrade(&wait);
-    let _registered = app.core.connections.register(&caller.principal, weak);
-    let over = async { gone.run_until_cancelled(wait.0.cancelled()).await.unwrap_or_default() };
+    let wait = app.core.connections.waiting(&caller.principal, "claim", app.closing.child_token());
+    let over = async { gone.run_until_cancelled(wait.ended().cancelled()).await.unwrap_or_default() };
     let jobs = queues.claim(agent, caller.principal.credential, request, over).await?;
     if gone.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
         queues.give_back(&jobs).await;
@@ -75,7 +59,11 @@ pub async fn claim(
     Body(request): Body<WorkRequest>,
 ) -> Handled {
     let jobs = claim_for(&app, &caller, &request, &gone, key.is_some()).await?;
-    Answer::ok(&jobs.iter().filter_map(|job| job.assignment()).collect::<Vec<_>>())
+    let mut assignments = Vec::new();
+    for job in &jobs {
+        assignments.push(app.core.tasks.queues.assignment(job).await?);
+    }
+    Answer::ok(&assignments)
 }
 
 /// Claims one task.
@@ -90,7 +78,7 @@ pub async fn claim_one(
 ) -> Handled {
     let worker = Worker { agent: caller.acting()?.id, socket: None };
     let (job, _) = app.core.tasks.queues.ask(id, Event::Claim(worker, lease.read()?)).await?;
-    Answer::ok(&job.assignment())
+    Answer::ok(&app.core.tasks.queues.assignment(&job).await?)
 }
 
 /// A renewed claim.
@@ -174,11 +162,14 @@ pub async fn accept(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
 }
 
 /// Lists the queues in which the caller's owner has open tasks, and those with tasks that its agent could take.
-#[utoipa::path(get, path = "/api/v1/queues", responses((status = 200, body = Envelope<Vec<QueueView>>), Refusals))]
-pub async fn list_queues(app: State, caller: Caller) -> Handled {
+/// `limit` defaults to 200.
+#[utoipa::path(get, path = "/api/v1/queues", params(PageParams), responses((status = 200, body = Envelope<Vec<QueueView>>), Refusals))]
+pub async fn list_queues(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
+    const QUEUES_PER_PAGE: usize = 200;
+    let page = PageRequest { limit: page.limit.unwrap_or(QUEUES_PER_PAGE), ..page.request(&app)? };
     let viewer = caller
         .agent
         .as_ref()
         .map_or(Viewer { agent: None, owner: caller.principal.user }, |agent| agent.viewer());
-    Answer::ok(&app.core.tasks.queues.list(&viewer).await?)
+    Answer::page(&app.core.tasks.queues.list(&viewer, page).await?, Json::of)
 }

@@ -45,7 +45,7 @@ fn in_body(body: &[u8]) -> Option<HeaderValue> {
 pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<String>, Refusal> {
     let [any, own] = NAMES;
     let refused = || {
-        let message = format!("1 to {bytes_max} bytes of printable ASCII");
+        let message = format!("must have 1 to {bytes_max} bytes of printable ASCII");
         Refusal::field(ErrorCode::InvalidPayload, own, message)
     };
     for value in headers.get_all(own) {
@@ -155,7 +155,11 @@ mod tests {
     fn what_is_no_key_is_refused_under_the_servers_own_name() {
         for sent in ["", " ", "\"\"", "123456789", "\"123456789\"", "é", "a\tb", &"x".repeat(500)] {
             let refused = read(&[(NAMES[1], sent)]).unwrap_err();
-            assert_eq!(refused, (NAMES[1].into(), "1 to 8 bytes of printable ASCII".into()), "{sent}");
+            assert_eq!(
+                refused,
+                (NAMES[1].into(), format!("{} must have 1 to 8 bytes of printable ASCII", NAMES[1])),
+                "{sent}"
+            );
         }
         assert_eq!(read(&[(NAMES[1], "12345678")]), Ok(Some("12345678".into())));
     }

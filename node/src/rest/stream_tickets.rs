@@ -12,6 +12,7 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::join_rules::may_read_stream;
+use muster_protocol::limits::Tenant;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -22,6 +23,7 @@ use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::credentials::{own_secret, presented_secret};
 use crate::http::event_stream::comes_back;
 use crate::http::peer::Origin;
+use crate::http::revealed::Revealed;
 
 /// A ticket expires if it is not first used within this time.
 const UNUSED_MS: i64 = 60_000;
@@ -30,17 +32,18 @@ const USED_MS: i64 = 30 * 24 * 3_600_000;
 
 /// A new stream ticket.
 #[derive(Serialize, ToSchema)]
-pub struct TicketView<'a> {
+pub struct TicketView {
     /// For `?ticket=`; shown only once.
-    pub ticket: &'a str,
+    #[schema(value_type = String)]
+    pub ticket: Revealed,
 }
 
 /// Creates a ticket for a task's event stream, for clients that cannot set headers:
-/// `GET /api/v1/tasks/{id}/stream?ticket=…`. Use it within a minute; it then allows reconnecting until the task or the
-/// issuing credential ends. Requires the same scopes as reading the stream.
+/// `GET /api/v1/tasks/{id}/stream?ticket=…`. Use it within a minute; it then allows reconnecting until the issuing
+/// credential ends, or until it has gone unused for an hour after the task has ended. Requires the same scopes as reading the stream.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/stream-tickets",
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 201, body = Envelope<TicketView<'static>>, description = "The ticket, shown this once."), Refusals))]
+    responses((status = 201, body = Envelope<TicketView>, description = "The ticket, shown this once."), Refusals))]
 pub async fn create(app: State, maker: Maker, Id(task): Id<TaskId>) -> Handled {
     let Maker { principal, secret } = maker;
     let parties = app.core.streams.parties(task).await?;
@@ -64,7 +67,7 @@ pub async fn create(app: State, maker: Maker, Id(task): Id<TaskId>) -> Handled {
         expires_at: now.plus_ms(UNUSED_MS),
     };
     app.core.accounts.create_stream_ticket(kept, now).await?;
-    Answer::created(&TicketView { ticket: ticket.reveal() })
+    Answer::created(&TicketView { ticket: Revealed::from(&ticket) })
 }
 
 /// The caller that creates a ticket, and its secret. A ticket grants read access, so its creator must have that too.
@@ -102,8 +105,7 @@ impl FromRequestParts<Arc<App>> for Reader {
         let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
         let from = Origin::from_request_parts(parts, app).await?.address;
         let principal = by_ticket(app, &shown, task, comes_back(&parts.uri, &parts.headers), from).await?;
-        let now_ms = app.core.environment.monotonic_ms();
-        app.core.usage.requests.take(principal.credential, now_ms).map_err(Refusal::rate_limited)?;
+        app.core.usage.take_request(principal.credential, principal.tenant)?;
         Ok(Self(principal))
     }
 }
@@ -132,6 +134,10 @@ async fn by_ticket(
         return Err(no_ticket());
     }
     let may_act = |agent: &Agent| agent.status.may_connect();
+    let tenant = match (agent.as_ref().and_then(|agent| agent.owner), credential.owner) {
+        (Some(user), _) | (None, Owner::User(user)) => Tenant::User(user),
+        (None, Owner::Agent(agent)) => Tenant::Agent(agent),
+    };
     let (user, agent) = match (credential.owner, ticket.agent) {
         (Owner::Agent(_), _) => (None, Some(agent.filter(may_act).ok_or(ErrorCode::Forbidden)?.id)),
         (Owner::User(user), None) => (Some(user), None),
@@ -150,6 +156,7 @@ async fn by_ticket(
         scopes: credential.scopes,
         expires_at: credential.expires_at,
         as_of,
+        tenant,
     })
 }
 

@@ -63,7 +63,7 @@ fn place(headers: &HeaderMap, params: &ReadParams, reads_events: bool) -> Result
     }
     match said().find(|(_, text)| !NOTHING.contains(&text.trim())) {
         Some((name, _)) if !reads_events => {
-            Err(Refusal::field(ErrorCode::InvalidPayload, name, format!("{name}: a seq, from 0")))
+            Err(Refusal::field(ErrorCode::InvalidPayload, name, "must be a seq, a whole number from 0"))
         }
         _ => Ok(said().next().map(|_| Place::After(0))),
     }

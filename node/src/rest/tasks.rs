@@ -2,7 +2,7 @@
 
 use muster_actors::ports::store::TaskFilter;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::channel::Checkpoint;
 use muster_protocol::tasks::outcome::{Completion, Failure, Withdrawal};
@@ -130,7 +130,14 @@ pub struct ListParams {
     /// Only tasks with this client or provider.
     #[param(value_type = Option<AgentId>)]
     agent_id: Option<AgentId>,
-    /// Maximum number of items.
+    /// Only tasks that ask for this capability.
+    capability: Option<String>,
+    /// Only tasks made for this external client.
+    external_client: Option<String>,
+    /// Only the tasks of this hiring.
+    #[param(value_type = Option<HiringId>)]
+    hiring_id: Option<HiringId>,
+    /// Maximum number of items. A page of large tasks ends earlier.
     limit: Option<usize>,
     /// The `cursor` of the previous page.
     cursor: Option<String>,
@@ -156,6 +163,9 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         provider: params.provider_agent_id,
         client: params.client_agent_id,
         with: params.agent_id,
+        capability: params.capability,
+        external_client: params.external_client,
+        hiring: params.hiring_id,
         ..TaskFilter::default()
     };
     match (caller.principal.agent, caller.principal.user) {
@@ -170,7 +180,8 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
                 ListRole::Client => &mut filter.client,
             };
             if side.replace(agent).is_some_and(|named| named != agent) {
-                let message = "names the caller's agent, and there is another for the same side";
+                let message =
+                    "cannot be combined with another agent for the same side: it names the caller's own";
                 return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
             }
         }
@@ -226,7 +237,6 @@ pub async fn complete(
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
 pub async fn fail(app: State, caller: Caller, Id(id): Id<TaskId>, Body(failure): Body<Failure>) -> Handled {
     let provider = provider_of(&app, &caller, id).await?;
-    failure.check()?;
     let closing = failure.closing();
     let task =
         app.core.tasks.close(id, failure.ending(), caller.principal.agent, Some(provider), closing).await?;

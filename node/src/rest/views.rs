@@ -10,6 +10,8 @@ use muster_protocol::signing::PublicKey;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::http::revealed::Revealed;
+
 /// An agent as clients see it.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct AgentView {
@@ -102,7 +104,8 @@ pub struct Registered {
     /// The agent.
     pub agent: AgentView,
     /// Its key. Shown only once.
-    pub api_key: String,
+    #[schema(value_type = String)]
+    pub api_key: Revealed,
     /// Human-readable explanation.
     pub message: &'static str,
 }
@@ -112,10 +115,12 @@ pub struct Registered {
 pub struct Issued {
     /// The secret. Shown only once.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub token: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub token: Option<Revealed>,
     /// The secret, if it is an agent's key.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub api_key: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub api_key: Option<Revealed>,
     /// The credential's record.
     pub credential: CredentialView,
 }
@@ -124,7 +129,7 @@ impl Issued {
     /// Includes the secret in plain text, for its owner only.
     #[must_use]
     pub fn new(credential: &Credential, secret: &Secret) -> Self {
-        let shown = secret.reveal().to_owned();
+        let shown = Revealed::from(secret);
         let (token, api_key) = match credential.kind {
             CredentialKind::AgentKey => (None, Some(shown)),
             CredentialKind::UserToken | CredentialKind::Session => (Some(shown), None),

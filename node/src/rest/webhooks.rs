@@ -22,6 +22,7 @@ use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::credentials::presented_secret;
 use crate::http::peer::Origin;
+use crate::http::revealed::Revealed;
 
 /// A webhook to create.
 #[derive(Deserialize, ToSchema)]
@@ -46,7 +47,11 @@ pub struct WebhookRequest {
 impl WebhookRequest {
     fn read(self) -> Result<NewWebhook, Refusal> {
         let twice = |field| {
-            Refusal::field(ErrorCode::InvalidPayload, field, "one of the two names, or the same under both")
+            Refusal::field(
+                ErrorCode::InvalidPayload,
+                field,
+                "must be left out, or equal the field of its other name",
+            )
         };
         let url = match (self.url, self.callback_url) {
             (Some(url), Some(other)) if url != other => return Err(twice("callback_url")),
@@ -88,7 +93,8 @@ pub struct WebhookView {
     pub disabled_at: Option<Timestamp>,
     /// Shown once, when it is created.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub secret: Option<Revealed>,
 }
 
 impl From<&Webhook> for WebhookView {
@@ -147,7 +153,10 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
     responses((status = 201, body = Envelope<WebhookView>), Refusals))]
 pub async fn create(app: State, caller: Caller, Body(request): Body<WebhookRequest>) -> Handled {
     let webhook = app.core.webhooks.create(owner(&caller)?, caller.maker, request.read()?).await?;
-    Answer::created(&WebhookView { secret: Some(webhook.secret.clone()), ..WebhookView::from(&webhook) })
+    Answer::created(&WebhookView {
+        secret: Some(webhook.secret.clone().into()),
+        ..WebhookView::from(&webhook)
+    })
 }
 
 /// Lists webhooks, oldest first, without secrets. Agents see their own, users also their agents', and the operator all.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, HOST, HeaderValue};
+use http::header::{CONTENT_LENGTH, COOKIE, HOST, HeaderValue};
 use http::{Request, Response, StatusCode, Uri};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::rt::Executor;
@@ -52,6 +52,13 @@ pub fn builder(limits: &Limits, tasks: Tasks) -> http2::Builder<Tasks> {
 
 /// Rewrites a request to its HTTP/1.1 form, with the host in the header. The error is the response to send.
 pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B>, Box<Response<Body>>> {
+    // HTTP/2 clients send each cookie as a header of its own.
+    let cookies: Vec<_> = request.headers().get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    if cookies.len() > 1
+        && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+    {
+        request.headers_mut().insert(COOKIE, joined);
+    }
     if request.headers().len() > limits.http_headers_max {
         return Err(Box::new(empty(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE)));
     }

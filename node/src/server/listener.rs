@@ -20,15 +20,16 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use muster_protocol::limits::Limits;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::router::Front;
 use super::{http2, router, tls};
+use crate::addresses::limit_key;
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer};
+use crate::http::places::Places;
 use crate::http::read_timeout::{ConnectionActivity, Held, ReadTimeout, TimeoutKind};
 use crate::http::tcp::{Listener, Stream};
 use crate::http::write_timeout::{ConnectionAbort, WriteTimeoutStream};
@@ -42,7 +43,7 @@ pub async fn serve(
     connections: TaskTracker,
 ) {
     let app = front.app.clone();
-    let places = Arc::new(Semaphore::new(app.config.limits.connections_max));
+    let places = Places::new(app.config.limits.connections_max);
     loop {
         let (stream, address) = tokio::select! {
             () = stop.cancelled() => return,
@@ -51,8 +52,9 @@ pub async fn serve(
         let from = address.ip();
         let counted = Some(from).filter(|from| !app.trusted_proxies.contains(from.to_canonical()));
         let refused = counted.filter(|from| !app.may_connect(*from)).map(|_| "rate");
-        let place = match (refused, places.clone().try_acquire_owned()) {
-            (None, Ok(place)) => Arc::new(place),
+        let place = match (refused, places.take(counted.filter(|from| app.is_limited(*from)).map(limit_key)))
+        {
+            (None, Some(place)) => Arc::new(place),
             (reason, _) => {
                 let reason = [("reason", reason.unwrap_or("full"))];
                 app.metrics.connections_refused.get_or_create(&reason).inc();
@@ -66,10 +68,29 @@ pub async fn serve(
         // Two kinds of task: the state of TLS and HTTP/2 is several times that of plain HTTP/1.1, and a task's state is
         // copied on its way to the runtime.
         match &tls {
+            _ if peer.place.is_spare => connections.spawn(briefly(front, stream, tls.clone(), peer, stop)),
             None => connections.spawn(http1(front, stream, peer, stop)),
             Some(acceptor) => connections.spawn(over_tls(front, stream, acceptor.clone(), peer, stop)),
         };
     }
+}
+
+/// Serves a connection that may be a probe, for so short a time that others cannot keep probes out.
+async fn briefly(
+    front: Arc<Front>,
+    stream: Stream,
+    tls: Option<TlsAcceptor>,
+    peer: Peer,
+    stop: CancellationToken,
+) {
+    const PROBE_WITHIN: Duration = Duration::from_secs(1);
+    front.app.metrics.connections_refused.get_or_create(&[("reason", "full")]).inc();
+    let _over = match tls {
+        Some(acceptor) => {
+            Box::pin(tokio::time::timeout(PROBE_WITHIN, over_tls(front, stream, acceptor, peer, stop))).await
+        }
+        None => Box::pin(tokio::time::timeout(PROBE_WITHIN, http1(front, stream, peer, stop))).await,
+    };
 }
 
 async fn over_tls(

@@ -3,6 +3,8 @@
 pub mod http2;
 pub mod listener;
 pub(crate) mod paths;
+mod refused_output;
 pub mod router;
 pub mod starting;
+mod tenants;
 pub mod tls;

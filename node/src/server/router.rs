@@ -5,20 +5,25 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::http::list_filters::{RecordFields, record_fields};
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{MatchedPath, Request as AxumRequest};
+use axum::extract::{DefaultBodyLimit, MatchedPath, Request as AxumRequest};
 use axum::middleware::Next;
 use bytes::Bytes;
 use http::header::{ALLOW, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
 use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
+use muster_actors::runtime::shares::Share;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::limits::Limits;
+use muster_protocol::limits::Tenant;
 use muster_protocol::wire::topic::Mount;
-use tokio::sync::OwnedSemaphorePermit;
+use std::sync::LazyLock;
 use tower::ServiceExt;
 
-use super::paths;
+use super::refused_output::Output;
+use super::{paths, tenants};
 use crate::addresses::client_address;
 use crate::app::App;
 use crate::contained::contained;
@@ -29,10 +34,10 @@ use crate::http::open_body::Handover;
 use crate::http::peer::{HungUp, Origin, Peer};
 use crate::http::unread::{IgnoredFields, Sent};
 use crate::http::{event_stream, incoming, longpoll, upgrade};
-use crate::mcp::Mcp;
+use crate::mcp::{Mcp, Waited};
 use crate::metric_definitions::RequestLabels;
 use crate::rest::realtime::answer::{OwnForm, in_its_form};
-use crate::rest::{chunk, chunk_lines, realtime};
+use crate::rest::{chunk, chunk_lines, operations, realtime};
 use crate::{console, hosted, rest};
 
 pub struct Front {
@@ -41,11 +46,16 @@ pub struct Front {
     mcp: Mcp,
 }
 
+static RECORD_FIELDS: LazyLock<RecordFields> =
+    LazyLock::new(|| record_fields(&rest::document(&Limits::default())));
+
 impl Front {
     #[must_use]
     pub fn new(app: Arc<App>) -> Arc<Self> {
         let router = rest::router(app.clone())
             .merge(console::router(app.clone()))
+            // Bodies were read within `limits.http_body_bytes_max`.
+            .layer(DefaultBodyLimit::disable())
             .layer(axum::middleware::from_fn(keep_route));
         Arc::new(Self { router, mcp: Mcp::new(app.clone()), app })
     }
@@ -55,6 +65,7 @@ impl Front {
             return self.mcp.serve(request).await;
         }
         let (sent, unread) = (Sent::of(&request), IgnoredFields::default());
+        let is_get = request.method() == http::Method::GET;
         let mut request = request.map(Body::from);
         if let Some(uri) = realtime::caller::with_whole_names(request.uri()) {
             *request.uri_mut() = uri;
@@ -63,8 +74,14 @@ impl Front {
         // A router never fails: its error type is empty.
         let response = self.router.clone().oneshot(request).await;
         let mut response = response.unwrap_or_else(|never| match never {});
+        let route = response.extensions().get::<MatchedPath>().cloned().filter(|_| is_get);
         if let Some(answer) = response.extensions_mut().get_mut::<Answer>() {
             answer.compare(&sent, &unread);
+            if let Some(route) = route {
+                answer.filter(&sent, |name| {
+                    RECORD_FIELDS.get(route.as_str()).is_some_and(|fields| fields.contains(name))
+                });
+            }
         }
         response
     }
@@ -91,8 +108,9 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
     let draining_status = draining_status(request.headers()).filter(|_| !has_lines);
     let path = request.uri().path();
     let open = peer.open.clone();
-    let mut waits = has_lines || path == "/api/v1/tasks/claim";
+    let mut waits = waits(&request);
     let (mut response, route) = match (Mount::of_websocket_path(path), Mount::of_longpoll_path(path)) {
+        _ if peer.place.is_spare && !operations::PROBES.contains(&path) => (full(&app), "none".into()),
         _ if path == realtime::PATH => {
             (Box::pin(realtime::connect(app.clone(), request, peer)).await, "realtime".into())
         }
@@ -122,10 +140,13 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
     {
         open.refund_connection();
     }
+    if has_lines && !response.status().is_success() {
+        response = incoming::closing(response);
+    }
     allow_origin(&app.origins, request_origin.as_ref(), response.headers_mut());
     let labels = RequestLabels { method: method_label(&method), route, status: response.status().as_u16() };
     app.metrics.requests.get_or_create(&labels).inc();
-    if !waits {
+    if !waits && response.extensions().get::<Waited>().is_none() {
         // Polls are excluded: their duration is idle time, not latency.
         let took_ms = app.core.environment.monotonic_ms().saturating_sub(started_ms);
         app.metrics.request_seconds.observe(Duration::from_millis(took_ms).as_secs_f64());
@@ -137,6 +158,13 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
         *response.status_mut() = status;
     }
     response
+}
+
+/// The answer on a connection that was accepted only in case it is a probe.
+fn full(app: &App) -> Response<Body> {
+    let message = "the node has as many connections as its limit of open files allows; see `muster doctor`";
+    let refusal = Refusal::saying(ErrorCode::Overloaded, message);
+    incoming::closing(Answer::refused(refusal).render(&request_id(app), app.core.environment.now()))
 }
 
 /// The status a load balancer wants from a draining node instead of 503, so that it retries elsewhere. A store outage
@@ -162,11 +190,12 @@ async fn answer(front: &Arc<Front>, request: Request<Incoming>, peer: Peer) -> (
     let is_realtime = request.uri().path().starts_with("/v1/");
     let event_stream = event_stream::Asked::by(&request);
     let mut route = Route::from(if is_mcp { "mcp" } else { "none" });
+    let output = Output::of(&request, client_address(peer.address, request.headers(), &app.trusted_proxies));
     let render = |answer: Answer| answer.render(&request_id, app.core.environment.now());
     let mut response = match prepare(app, request, &peer).await {
-        Err(refusal) => render(Answer::refused(refusal)),
+        Err(refusal) => incoming::closing(render(Answer::refused(refusal))),
         Ok(Prepared::Preflight(response)) => response,
-        Ok(Prepared::Request(request, origin, permit)) => {
+        Ok(Prepared::Request(request, origin, admitted)) => {
             let allowance = origin.allowance.clone();
             let mut response = match chunk::plain_request(&request) {
                 Some(task) => {
@@ -177,7 +206,10 @@ async fn answer(front: &Arc<Front>, request: Request<Incoming>, peer: Peer) -> (
                             .unwrap_or_else(Answer::refused),
                     )
                 }
-                None => Box::pin(in_a_task(front, request, origin, permit, &request_id)).await,
+                None => {
+                    let handled = Box::pin(in_a_task(front, request, origin, admitted, &request_id)).await;
+                    handled.unwrap_or_else(|refusal| render(Answer::refused(refusal)))
+                }
             };
             if let Some(matched) = response.extensions().get::<MatchedPath>() {
                 route = matched.as_str().to_owned().into();
@@ -189,6 +221,9 @@ async fn answer(front: &Arc<Front>, request: Request<Incoming>, peer: Peer) -> (
             response
         }
     };
+    if let Some((output, refusal)) = output.zip(response.extensions().get::<Refusal>()) {
+        Box::pin(output.note_refusal(app, refusal)).await;
+    }
     if let Some(asked) = event_stream {
         response = asked.answer(app, response);
     }
@@ -211,14 +246,22 @@ async fn in_a_task(
     front: &Arc<Front>,
     mut request: Request<Bytes>,
     origin: Origin,
-    permit: OwnedSemaphorePermit,
+    Admitted { tenant, request: in_flight, body }: Admitted,
     request_id: &str,
-) -> Response<Body> {
+) -> Result<Response<Body>, Refusal> {
+    let admission = &front.app.admission;
+    let written_bytes = Some(request.body().len()).filter(|_| !request.method().is_safe());
+    let now_ms = front.app.core.environment.monotonic_ms();
+    let turn = if takes_a_turn(&request) {
+        Some(admission.turn(tenant, written_bytes, now_ms).await?)
+    } else {
+        None
+    };
     let hung_up = HungUp::default();
     request.extensions_mut().insert(hung_up.clone());
     request.extensions_mut().insert(origin);
-    // The permit is released when the handler finishes, not when the response has been read.
-    request.extensions_mut().insert(Arc::new(permit));
+    // These are released when the handler finishes, not when the response has been read.
+    request.extensions_mut().insert(Arc::new((in_flight, body)));
     let _until_answered = hung_up.0.drop_guard();
     let (handler, id, is_mcp) = (front.clone(), request_id.to_owned(), Mcp::serves(request.uri().path()));
     let handled = front.app.handlers.spawn(async move {
@@ -227,16 +270,43 @@ async fn in_a_task(
             Ok(response) => in_envelope(app, response, &id, is_mcp),
             Err(refusal) => Answer::refused(refusal).render(&id, app.core.environment.now()),
         };
-        Box::pin(rest::idempotency::once(app, request, &id, run)).await
+        (Box::pin(rest::idempotency::once(app, request, &id, run)).await, turn)
     });
-    handled.await.unwrap_or_else(|_panicked| {
-        Answer::refused(ErrorCode::Internal.into()).render(request_id, front.app.core.environment.now())
-    })
+    // The turn is kept until the answer is counted, which bounds the answers that wait for that.
+    let (response, _turn) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
+    Ok(admission.answer(tenant, response).await)
 }
 
+/// Whether a request waits on purpose, so that its duration says nothing about the node.
+fn waits<B>(request: &Request<B>) -> bool {
+    let path = request.uri().path();
+    let asks_to_wait = || request.uri().query().is_some_and(|query| query.contains("wait_ms="));
+    path == "/api/v1/tasks/claim"
+        || chunk_lines::is_requested(request.method(), request.uri())
+        || path.starts_with("/v1/interventions/") && asks_to_wait()
+}
+
+/// A request that may wait for others must not keep its tenant's next ones from the store. MCP takes its own turns.
+fn takes_a_turn<B>(request: &Request<B>) -> bool {
+    let path = request.uri().path();
+    let may_wait_for_agent =
+        path.ends_with("/hire") || path.starts_with("/api/v1/hirings/") && path.ends_with("/retry");
+    ["/api/", "/v1/", "/console"].iter().any(|start| path.starts_with(start))
+        && !waits(request)
+        && !may_wait_for_agent
+}
+
+#[allow(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 enum Prepared {
     Preflight(Response<Body>),
-    Request(Request<Bytes>, Origin, OwnedSemaphorePermit),
+    Request(Request<Bytes>, Origin, Admitted),
+}
+
+/// What a request holds of its tenant's shares.
+struct Admitted {
+    tenant: Tenant,
+    request: Share<Tenant>,
+    body: Option<Share<Tenant>>,
 }
 
 /// Reads the body, within its size and time limits, before any handler runs. Only lines of chunks are left to theirs.
@@ -250,21 +320,18 @@ async fn prepare(app: &Arc<App>, request: Request<Incoming>, peer: &Peer) -> Res
     if !names_its_host(&head) {
         return Err(ErrorCode::MalformedRequest.into());
     }
-    let body = if chunk_lines::reads_its_body(&head) {
-        let body = Handover::new(&head, body);
-        head.extensions.insert(body);
-        Bytes::new()
+    let address = client_address(peer.address, &head.headers, &app.trusted_proxies);
+    let tenant = tenants::of_request(app, &head, address, !incoming::is_small(&body)).await;
+    let (body, share) = if chunk_lines::reads_its_body(&head) {
+        head.extensions.insert(Handover::new(body));
+        (Bytes::new(), None)
     } else {
-        incoming::read(app, &mut head, body, &peer.small_bodies).await?
+        incoming::read(app, &mut head, body, &peer.small_bodies, tenant).await?
     };
-    let permit = app.requests.clone().try_acquire_owned();
-    let permit = permit.map_err(|_| Refusal::new(ErrorCode::Overloaded))?;
-    let origin = Origin {
-        address: client_address(peer.address, &head.headers, &app.trusted_proxies),
-        allowance: Arc::default(),
-        cut: peer.cut.clone(),
-    };
-    Ok(Prepared::Request(Request::from_parts(head, body), origin, permit))
+    // After the body, so that slow senders hold none.
+    let admitted = Admitted { tenant, request: app.admission.requests.take(tenant, 1).await?, body: share };
+    let origin = Origin { address, allowance: Arc::default(), cut: peer.cut.clone() };
+    Ok(Prepared::Request(Request::from_parts(head, body), origin, admitted))
 }
 
 /// HTTP/1.1 requires exactly one `Host` header.

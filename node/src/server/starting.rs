@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use crate::http::places::Places;
 use axum::body::Body;
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -15,7 +16,7 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::limits::Limits;
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -90,7 +91,7 @@ impl StartupListener {
 }
 
 async fn accept(socket: Listener, startup: StartupState, connections: TaskTracker) -> Listener {
-    let places = Arc::new(Semaphore::new(startup.limits.connections_max));
+    let places = Places::new(startup.limits.connections_max);
     let mut opened = startup.front.clone();
     loop {
         let (stream, address) = tokio::select! {
@@ -99,7 +100,7 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
             _ = opened.changed() => return socket,
             accepted = socket.accept() => accepted,
         };
-        let Ok(place) = places.clone().try_acquire_owned() else { continue };
+        let Some(place) = places.take(None) else { continue };
         let caller = Caller {
             address: address.ip(),
             place: Arc::new(place),

@@ -76,9 +76,15 @@ impl SqlStore {
     ///
     /// Fails if the settings are invalid, the database is unreachable or read-only, or its schema is too new.
     pub async fn postgres(url: &str, tls_ca: Option<&Path>, limits: &Limits) -> StoreResult<Self> {
+        Self::postgres_with(&postgres::Settings { url, tls_ca, ..postgres::Settings::default() }, limits)
+            .await
+    }
+
+    /// Like [`Self::postgres`], with all settings.
+    pub async fn postgres_with(settings: &postgres::Settings<'_>, limits: &Limits) -> StoreResult<Self> {
         Ok(Self {
             database: Database::Postgres(Box::new(
-                postgres::Database::open(url, tls_ca, limits, begin_streaming).await?,
+                postgres::Database::open(settings, limits, begin_streaming).await?,
             )),
         })
     }

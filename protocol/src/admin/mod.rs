@@ -197,21 +197,23 @@ impl Filter {
             None | Some("") => Ok(None),
             Some(_) if !applies => Err(invalid(field, "this list has no such filter".into())),
             Some(text) if text.len() > TEXT_BYTES_MAX || text.contains('\0') => {
-                Err(invalid(field, format!("at most {TEXT_BYTES_MAX} bytes, without U+0000")))
+                Err(invalid(field, format!("must have at most {TEXT_BYTES_MAX} bytes, without U+0000")))
             }
             Some(text) => Ok(Some(text.to_owned())),
         };
         let status = given("status", typed.status, !listing.statuses.is_empty())?;
         let status = status.map(|status| status.to_lowercase().replace([' ', '-'], "_"));
         if status.as_deref().is_some_and(|status| !listing.statuses.contains(&status)) {
-            return Err(invalid("status", format!("one of {}", listing.statuses.join(", "))));
+            return Err(invalid("status", format!("must be one of {}", listing.statuses.join(", "))));
         }
         let agent = given("agent_id", typed.agent_id, listing.by_agent)?.map(|id| id.parse());
         Ok(Self {
             user,
             text: given("q", typed.q, true)?,
             status,
-            agent: agent.transpose().map_err(|_| invalid("agent_id", "an agent's id, a UUID".into()))?,
+            agent: agent
+                .transpose()
+                .map_err(|_| invalid("agent_id", "must be an agent's id, a UUID".into()))?,
             capability: given("capability", typed.capability, listing.by_capability)?,
         })
     }

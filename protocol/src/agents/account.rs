@@ -11,8 +11,10 @@ use subtle::ConstantTimeEq;
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, CredentialId, UserId};
+use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::limits::Limits;
+use crate::limit;
+use crate::limits::{Limits, Tenant};
 
 /// A user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -23,6 +25,9 @@ pub struct User {
     pub name: String,
     /// When it was created.
     pub created_at: Timestamp,
+    /// Since when it is suspended; `null` if it is active.
+    #[serde(default)]
+    pub suspended_at: Option<Timestamp>,
 }
 
 /// What a credential is for. API keys and user tokens share the prefix `ap_`; the stored kind tells them apart.
@@ -310,6 +315,8 @@ pub struct Principal {
     pub as_of: u64,
     /// Where the caller connects from; none for callers within the node.
     pub address: Option<std::net::IpAddr>,
+    /// As of authentication.
+    pub tenant: Tenant,
 }
 
 impl Principal {
@@ -329,7 +336,11 @@ impl Principal {
 
     /// Fails with `forbidden` if the scope is missing.
     pub fn require(&self, scope: Scope) -> Result<(), Refusal> {
-        if self.scopes.allows(scope) { Ok(()) } else { Err(ErrorCode::Forbidden.into()) }
+        if self.scopes.allows(scope) {
+            return Ok(());
+        }
+        let message = format!("this needs a credential with the scope {}", Json::of(&scope).as_str());
+        Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 }
 
@@ -344,8 +355,7 @@ pub fn check_name(name: &str, limits: &Limits) -> Result<(), Refusal> {
     if fits {
         return Ok(());
     }
-    let message = format!("1 to {} printable characters", limits.name_chars_max);
-    Err(Refusal::field(ErrorCode::InvalidPayload, "name", message))
+    Err(limit!(limits, name_chars_max).missed_by(ErrorCode::InvalidPayload, "name", "printable characters"))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! An agent cannot deal with itself (`check_other`). A task, handoff, negotiation or payment channel with itself would
 //! count as work done and money earned, and so buy reputation.
 
+use crate::limit;
 use serde::{Deserialize, Serialize};
 
 use super::account::check_name;
@@ -225,7 +226,7 @@ impl Registration {
 /// # Errors
 /// It is not of that form, or too long.
 pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
-    let refuse = || Refusal::field(ErrorCode::InvalidPayload, "did", "did:<method>:<id>");
+    let refuse = || Refusal::field(ErrorCode::InvalidPayload, "did", "must have the form did:<method>:<id>");
     let mut parts = did.splitn(3, ':');
     let (Some("did"), Some(method), Some(id)) = (parts.next(), parts.next(), parts.next()) else {
         return Err(refuse());
@@ -235,7 +236,10 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
     let id_fits = !id.is_empty()
         && !id.ends_with(':')
         && id.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b':' | b'%'));
-    if method_fits && id_fits && did.len() <= limits.did_bytes_max { Ok(()) } else { Err(refuse()) }
+    if did.len() > limits.did_bytes_max {
+        return Err(limit!(limits, did_bytes_max).passed_by(ErrorCode::InvalidPayload, "did", "bytes"));
+    }
+    if method_fits && id_fits { Ok(()) } else { Err(refuse()) }
 }
 
 /// Checks a list of capabilities.
@@ -245,7 +249,11 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
 pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<(), Refusal> {
     let refuse = |message| Err(Refusal::field(ErrorCode::InvalidPayload, "capabilities", message));
     if capabilities.len() > limits.capabilities_max {
-        return refuse(format!("at most {}", limits.capabilities_max));
+        return Err(limit!(limits, capabilities_max).passed_by(
+            ErrorCode::InvalidPayload,
+            "capabilities",
+            "items",
+        ));
     }
     let fits = |capability: &String| {
         !capability.trim().is_empty()
@@ -253,11 +261,15 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
             && !capability.chars().any(char::is_control)
     };
     if !capabilities.iter().all(fits) {
-        return refuse(format!("each 1 to {} printable characters", limits.capability_chars_max));
+        return Err(limit!(limits, capability_chars_max).missed_by(
+            ErrorCode::InvalidPayload,
+            "capabilities",
+            "printable characters in a name",
+        ));
     }
     let distinct: std::collections::BTreeSet<_> = capabilities.iter().collect();
     if distinct.len() != capabilities.len() {
-        return refuse("each once".to_owned());
+        return refuse("must not have an item twice".to_owned());
     }
     Ok(())
 }
@@ -289,12 +301,16 @@ type Fields = std::collections::BTreeMap<String, Json>;
 fn read_metadata(metadata: &Json, limits: &Limits) -> Result<Fields, Refusal> {
     let refuse = |message: String| Refusal::field(ErrorCode::InvalidPayload, "metadata", message);
     if metadata.as_bytes().len() > limits.agent_metadata_bytes_max {
-        return Err(refuse(format!("at most {} bytes of JSON", limits.agent_metadata_bytes_max)));
+        return Err(limit!(limits, agent_metadata_bytes_max).passed_by(
+            ErrorCode::InvalidPayload,
+            "metadata",
+            "bytes of JSON",
+        ));
     }
     if has_poisoned_key(metadata) {
         return Err(refuse("has a key that is not allowed".into()));
     }
-    metadata.parse().map_err(|_| refuse("an object".into()))
+    metadata.parse().map_err(|_| refuse("must be an object".into()))
 }
 
 /// Names that metadata may not carry, so that nobody mistakes a claim for a fact.
@@ -349,7 +365,7 @@ pub fn check_other(agent: AgentId, other: AgentId, field: &'static str) -> Resul
     if agent != other {
         return Ok(());
     }
-    Err(Refusal::field(ErrorCode::InvalidPayload, field, "another agent than the one that asks"))
+    Err(Refusal::field(ErrorCode::InvalidPayload, field, "must be the agent that asks"))
 }
 
 #[cfg(test)]

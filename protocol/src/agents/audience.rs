@@ -4,6 +4,7 @@
 //! hidden agent looks nonexistent everywhere. In presence the audience travels with each entry (`Facts::reserved`),
 //! which lets every node filter for its own watchers.
 
+use crate::limit;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::agent::AgentStatus;
@@ -86,19 +87,19 @@ impl Audience {
             return match word.trim().to_ascii_lowercase().as_str() {
                 EVERYBODY => Ok(Self::Everybody),
                 OWNER => Ok(Self::Owner),
-                _ => refuse(format!("\"{EVERYBODY}\", \"{OWNER}\" or a list of agents' ids")),
+                _ => refuse(format!("must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agents' ids")),
             };
         }
         match said.parse::<Vec<AgentId>>() {
             Ok(agents) if agents.len() > limits.audience_agents_max => {
-                refuse(format!("at most {} agents", limits.audience_agents_max))
+                Err(limit!(limits, audience_agents_max).passed_by(ErrorCode::InvalidPayload, field, "agents"))
             }
             Ok(mut agents) => {
                 agents.sort_unstable();
                 agents.dedup();
                 Ok(Self::Listed(agents))
             }
-            Err(_) => refuse(format!("\"{EVERYBODY}\", \"{OWNER}\" or a list of agents' ids")),
+            Err(_) => refuse(format!("must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agents' ids")),
         }
     }
 

@@ -275,7 +275,7 @@ impl View {
             "\"none\"" => Ok(Self::Nobody),
             object if object.starts_with('{') => read_object(object).map(Self::Some),
             _ => {
-                let message = "\"full\", \"none\", or an object of conditions";
+                let message = "must be \"full\", \"none\", or an object of conditions";
                 Err(Refusal::field(ErrorCode::InvalidPayload, "presence", message))
             }
         }

@@ -165,7 +165,7 @@ impl Table {
         let known = self.known();
         if !versions.iter().all(|version| known.contains(version)) {
             let known: Vec<String> = known.iter().map(ToString::to_string).collect();
-            let message = format!("one or more of {}", known.join(", "));
+            let message = format!("must have one or more of {}", known.join(", "));
             return Err(Refusal::field(ErrorCode::InvalidPayload, "protocol_versions", message));
         }
         match versions.iter().find(|version| self.is_blocked(**version, now)) {
@@ -190,12 +190,12 @@ impl Table {
 pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
     let refuse = |message: String| Refusal::field(ErrorCode::InvalidPayload, "protocol_versions", message);
     if texts.is_empty() || texts.len() > DECLARED_MAX {
-        return Err(refuse(format!("1 to {DECLARED_MAX} versions")));
+        return Err(refuse(format!("must have 1 to {DECLARED_MAX} versions")));
     }
     let read: Result<BTreeSet<Version>, InvalidVersion> = texts.iter().map(|text| text.parse()).collect();
     let versions = read.map_err(|error| refuse(error.to_string()))?;
     if versions.last() > Some(&Version::SIGNED) {
-        return Err(refuse(format!("{} is the latest", Version::SIGNED)));
+        return Err(refuse(format!("must not go beyond {}, the latest", Version::SIGNED)));
     }
     Ok(versions.into_iter().collect())
 }

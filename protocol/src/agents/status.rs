@@ -77,7 +77,7 @@ pub fn said(
         }
     }
     status.insert(AT.to_owned(), Json::of(&at));
-    let too_large = |refusal: Refusal| Refusal { field: Some("payload".into()), ..refusal };
+    let too_large = |refusal: Refusal| refusal.named("payload");
     set_protected(metadata, KEY, Json::of(&status), limits).map(Some).map_err(too_large)
 }
 

@@ -142,22 +142,41 @@ pub struct Refusal {
     pub details: Vec<(Cow<'static, str>, crate::base::json::Json)>,
 }
 
+/// A message that begins with one of these continues the name of its field.
+const VERBS: [&str; 5] = ["must ", "is ", "has ", "cannot ", "needs "];
+
 impl Refusal {
     #[must_use]
     pub const fn new(code: ErrorCode) -> Self {
         Self { code, field: None, message: None, retry_after_ms: None, status: None, details: Vec::new() }
     }
 
-    /// An invalid field.
+    /// With a message in place of the code's general meaning.
     #[must_use]
-    pub fn field(code: ErrorCode, field: &'static str, message: impl Into<String>) -> Self {
-        Self { field: Some(field.into()), message: Some(message.into()), ..Self::new(code) }
+    pub fn saying(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self { message: Some(message.into()), ..Self::new(code) }
     }
 
-    /// Reports the field under the name the client used.
+    /// An invalid field. The message is the rest of a sentence about it (`must be …`), or a sentence of its own; the
+    /// field's name is put before it.
     #[must_use]
-    pub fn named(self, field: &'static str) -> Self {
-        Self { field: Some(field.into()), ..self }
+    pub fn field(code: ErrorCode, field: &'static str, message: impl Into<String>) -> Self {
+        Self::saying(code, message).named(field)
+    }
+
+    /// Reports the field under the name the client used, in the message too.
+    #[must_use]
+    pub fn named(mut self, field: impl Into<Cow<'static, str>>) -> Self {
+        let field = field.into();
+        let said = self.sentence();
+        let rest = |name: &str| said.strip_prefix(name).filter(|rest| rest.starts_with([' ', ':']));
+        let message = match self.field.as_deref().and_then(rest).or_else(|| rest(&field)) {
+            Some(rest) => format!("{field}{rest}"),
+            None if VERBS.iter().any(|verb| said.starts_with(verb)) => format!("{field} {said}"),
+            None => format!("{field}: {said}"),
+        };
+        (self.field, self.message) = (Some(field), Some(message));
+        self
     }
 
     /// A payload that is invalid as a whole.
@@ -182,6 +201,18 @@ impl Refusal {
     pub fn with(mut self, name: &'static str, value: &(impl Serialize + ?Sized)) -> Self {
         self.details.push((Cow::Borrowed(name), crate::base::json::Json::of(value)));
         self
+    }
+
+    /// Whether it is about what was sent, rather than about who sent it or when.
+    #[must_use]
+    pub const fn is_of_content(&self) -> bool {
+        matches!(self.code.http_status(), 400 | 413 | 415 | 422)
+    }
+
+    /// The message, or else what the code means.
+    #[must_use]
+    pub fn sentence(&self) -> &str {
+        self.message.as_deref().unwrap_or(self.code.meaning())
     }
 
     /// The payload of a channel's error reply: `{"reason": …}` plus any details.
@@ -232,6 +263,15 @@ mod tests {
             assert!((400..600).contains(&code.http_status()), "{code:?}");
             assert!(code.meaning().ends_with('.'), "{code:?}");
         }
+    }
+
+    #[test]
+    fn a_message_names_its_field_once_and_as_it_was_sent() {
+        let refusal = |message| Refusal::field(ErrorCode::InvalidPayload, "url", message);
+        assert_eq!(refusal("must be given").sentence(), "url must be given");
+        assert_eq!(refusal("url: is missing").sentence(), "url: is missing");
+        assert_eq!(refusal("no such host").sentence(), "url: no such host");
+        assert_eq!(refusal("must be given").named("callback_url").sentence(), "callback_url must be given");
     }
 
     #[test]

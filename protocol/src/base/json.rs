@@ -14,6 +14,7 @@ use serde_json::value::RawValue;
 
 use super::amount::InvalidAmount;
 use super::error_code::{ErrorCode, Refusal};
+use super::whole_numbers::respelt;
 
 /// One valid JSON value as UTF-8 text. Cheap to clone; written into frames as it stands.
 #[derive(Clone, PartialEq, Eq)]
@@ -300,15 +301,40 @@ pub fn read_object<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
     if !text.trim_start().starts_with('{') {
         return Err(Refusal::invalid("expected an object"));
     }
-    serde_json::from_str(text).or_else(|_| {
-        // Name no field for a syntax error: it may be inside an unknown one.
-        if serde_json::from_str::<IgnoredAny>(text).is_err() {
-            return Err(Refusal::invalid("not valid JSON"));
+    let mut text = Cow::Borrowed(text);
+    for _ in 0..(REREAD_BYTES_MAX / text.len()).clamp(REREADS_MIN, REREADS_MAX) {
+        match serde_json::from_str(&text).map_err(|error| respelt(&text, &error)) {
+            Ok(read) => return Ok(read),
+            Err(Some(other)) => text = other.into(),
+            Err(None) => break,
         }
-        // Parse again, tracking the path to the error.
-        let mut reader = serde_json::Deserializer::from_str(text);
-        serde_path_to_error::deserialize(&mut reader).map_err(|error| misfit(&error))
-    })
+    }
+    // Name no field for a syntax error: it may be inside an unknown one.
+    if serde_json::from_str::<IgnoredAny>(&text).is_err() {
+        return Err(Refusal::invalid("not valid JSON"));
+    }
+    // Parse again, tracking the path to the error.
+    let mut reader = serde_json::Deserializer::from_str(&text);
+    serde_path_to_error::deserialize(&mut reader).map_err(|error| misfit(&error))
+}
+
+/// Each whole number with a point costs another parse; these bound the work for one request.
+const REREAD_BYTES_MAX: usize = 32 * 1024 * 1024;
+const REREADS_MIN: usize = 8;
+const REREADS_MAX: usize = 512;
+
+/// Replaces the names of Rust's types in what a deserializer expected.
+#[must_use]
+pub fn in_plain_words(expected: &str) -> &str {
+    match expected {
+        "u8" | "u16" | "u32" | "u64" | "usize" => "a whole number from 0",
+        "i16" | "i32" | "i64" => "a whole number",
+        "f32" | "f64" => "a number",
+        "a sequence" => "a list",
+        "a map" => "an object",
+        _ if expected.starts_with("struct ") => "an object",
+        _ => expected,
+    }
 }
 
 fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
@@ -325,7 +351,7 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
     } else if said == InvalidAmount.to_string() {
         (ErrorCode::InvalidAmount, said.to_owned())
     } else if let Some((_, wanted)) = said.rsplit_once(", expected ") {
-        (ErrorCode::InvalidPayload, format!("expected {wanted}"))
+        (ErrorCode::InvalidPayload, format!("expected {}", in_plain_words(wanted)))
     } else if said.starts_with("expected ") || said.starts_with("duplicate field") {
         // A wrong type in place of a name, or a duplicate field. Neither message echoes the input.
         (ErrorCode::InvalidPayload, said.to_owned())
@@ -469,9 +495,13 @@ mod tests {
         }
         for (json, field, message) in [
             (r#"{"inner":{"name":7,"list":[]}}"#, "inner.name", "inner.name: expected a string"),
-            (r#"{"inner":{"name":"a","list":[1,"secret"]}}"#, "inner.list[1]", "inner.list[1]: expected u8"),
+            (
+                r#"{"inner":{"name":"a","list":[1,"secret"]}}"#,
+                "inner.list[1]",
+                "inner.list[1]: expected a whole number from 0",
+            ),
             (r#"{"inner":{"list":[]}}"#, "inner.name", "inner.name: is missing"),
-            (r#"{"inner":"secret"}"#, "inner", "inner: expected struct Inner"),
+            (r#"{"inner":"secret"}"#, "inner", "inner: expected an object"),
             (
                 r#"{"inner":{"name":"a","list":[],"price":"secret"}}"#,
                 "inner.price",

@@ -10,6 +10,8 @@ pub mod node_key;
 pub mod raw_bytes;
 pub mod schema;
 pub mod spelling;
+pub mod text;
 pub mod text_forms;
 pub mod time;
 pub mod unknown_fields;
+pub mod whole_numbers;

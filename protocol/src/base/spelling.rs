@@ -139,7 +139,13 @@ pub fn is_spelling(written: &str, name: &str) -> bool {
 /// Whether two words differ by at most a typo.
 #[must_use]
 pub fn is_nearly(written: &str, word: &str) -> bool {
-    strsim::osa_distance(written, word) <= 1
+    edits(written, word) <= 1
+}
+
+/// How many characters must be added, removed, replaced or swapped to turn one word into the other.
+#[must_use]
+pub fn edits(written: &str, word: &str) -> usize {
+    strsim::osa_distance(written, word)
 }
 
 /// The known name that `written` probably means, if any.

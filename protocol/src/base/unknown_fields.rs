@@ -242,7 +242,7 @@ pub fn shortened(name: &str) -> String {
 /// If a field is missing and an unknown one was probably meant for it, names that one in the refusal.
 #[must_use]
 pub fn sent_instead(refusal: Refusal, unread: &[String]) -> Refusal {
-    let is_missing = refusal.message.as_deref().is_some_and(|message| message.ends_with(": is missing"));
+    let is_missing = refusal.message.as_deref().is_some_and(|message| message.ends_with(" is missing"));
     let Some(field) = refusal.field.as_deref().filter(|_| is_missing) else { return refusal };
     let (way, missing) = field.rsplit_once('.').unwrap_or(("", field));
     let is_meant = |sent: &&String| {

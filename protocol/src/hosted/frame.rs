@@ -48,8 +48,10 @@ pub struct Class {
     pub task_slots: usize,
 }
 
-/// Who may connect to a class.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+/// Who may connect to a class, from the most open rule to the strictest.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
 #[schema(as = AgentClassAccess)]
 #[serde(rename_all = "snake_case")]
 pub enum Access {
@@ -58,6 +60,8 @@ pub enum Access {
     Anyone,
     /// Only clients with a key, token or session of this server.
     Credential,
+    /// Only clients with a credential of the class's owner, or of one of the owner's agents.
+    Owner,
 }
 
 const fn yes() -> bool {

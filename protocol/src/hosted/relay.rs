@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+use crate::base::ids::UserId;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -163,8 +164,14 @@ pub struct Offer {
     pub session: SmolStr,
     /// The agent it authenticated as.
     pub agent: AgentId,
+    /// That agent's owner.
+    #[serde(default)]
+    pub user: Option<UserId>,
     pub credential: CredentialId,
     pub classes: Vec<Class>,
+    /// The classes with `Access::Owner`. In `classes` they have `Access::Credential`, which older nodes can read.
+    #[serde(default)]
+    pub owner_only: Vec<SmolStr>,
     /// Maximum instances.
     pub slots: usize,
     pub awake: usize,

@@ -1,21 +1,24 @@
 //! Every bound on what a peer can make the node hold or do, each named with its unit. All are configurable under
 //! `[limits]`.
 
+mod defaults;
+mod limit;
 pub mod rate_limiter;
+mod tenant;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::defaults::REPEATED_INPUT_BYTES_MAX;
+pub use self::limit::Limit;
 use self::rate_limiter::Rate;
-
-const KIB: usize = 1024;
-const MIB: usize = 1024 * KIB;
-const DAY_MS: u64 = 86_400_000;
+pub use self::tenant::Tenant;
 
 /// The bounds of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
-    /// TCP connections a node holds at once, of every protocol; a further one is closed at accept.
+    /// TCP connections a node holds at once, of every protocol; a further one is closed at accept. One address gets
+    /// three quarters. A low limit of open files lowers it.
     pub connections_max: usize,
     /// New connections from one address (IPv6: one /64); a further one is closed at accept.
     pub connects_per_ip: Rate,
@@ -33,15 +36,22 @@ pub struct Limits {
     pub http_idle_timeout_ms: u64,
     /// Concurrent requests on an HTTP/2 connection, event streams included; clients queue the rest.
     pub http2_requests_max: usize,
-    /// Bytes of a REST or MCP request body; a larger one answers 413.
+    /// Bytes of a REST or MCP request body; a larger one answers 413. Unless it is set, it follows the largest
+    /// limit of a document.
     pub http_body_bytes_max: usize,
     /// Bodies over 64 KiB being read at once; smaller ones count when a connection sends over 384 KiB of them at once.
-    /// A further one answers 503.
+    /// Each tenant has a share, and waits for room in it.
     pub http_large_bodies_max: usize,
-    /// Concurrent REST and MCP requests; a further one answers 503.
+    /// Bytes of bodies and socket messages over 64 KiB that are being read or handled, and again of such answers that
+    /// are being sent. Each tenant has a share, and waits for room in it.
+    pub large_bytes_max: usize,
+    /// Concurrent REST and MCP requests. Each tenant has a share, and waits for room in it.
     pub http_requests_in_flight_max: usize,
-    /// REST requests of one credential.
+    /// REST and MCP requests of one credential of an ownerless agent.
     pub requests_per_credential: Rate,
+    /// The same for users, their agents and their apps. Unless it is set, it follows a changed
+    /// `requests_per_credential`; so does each `owned_` limit follow its namesake.
+    pub owned_requests_per_credential: Rate,
     /// Open registrations from one address.
     pub registrations_per_ip: Rate,
     /// Refused credentials from one address before it is locked out.
@@ -50,8 +60,10 @@ pub struct Limits {
     pub auth_lockout_ms: u64,
     /// Sockets of one credential at once; a further connect answers 429.
     pub sockets_per_credential_max: usize,
-    /// Event streams (SSE), requests with lines of chunks, and MCP sessions of one credential at once.
+    /// Event streams (SSE), requests with lines of chunks, and MCP sessions of one ownerless credential at once.
     pub streams_per_credential_max: usize,
+    /// The same for users and their agents.
+    pub owned_streams_per_credential_max: usize,
     /// An MCP session without a request or a server stream ends after this, in milliseconds.
     pub mcp_session_idle_ms: u64,
 
@@ -73,7 +85,8 @@ pub struct Limits {
     /// Bytes of messages at which a long-poll response is full; the next GET returns the rest.
     pub longpoll_answer_bytes_max: usize,
 
-    /// Bytes of one WebSocket message, fragments together; a larger one closes the socket with 1009.
+    /// Bytes of one WebSocket message, fragments together; a larger one closes the socket with 1009. Unless it is
+    /// set, it follows the largest limit of a document.
     pub message_bytes_max: usize,
     /// Fragments of one WebSocket message; more close the socket with 1009.
     pub message_fragments_max: usize,
@@ -87,11 +100,14 @@ pub struct Limits {
     pub event_bytes_max: usize,
     /// Bytes of one `ref` or `join_ref`, as JSON; in a binary message, of its text.
     pub ref_bytes_max: usize,
-    /// Messages of one socket; over it each push answers `rate_limited`.
+    /// Messages of one socket of an ownerless agent; over it each push answers `rate_limited`.
     pub messages_per_socket: Rate,
+    /// The same for users and their agents.
+    pub owned_messages_per_socket: Rate,
     /// Messages of one socket processed at once; further ones stay unread in the kernel.
     pub requests_in_flight_per_socket_max: usize,
-    /// Bytes queued to one socket that the kernel has not taken. Over it a socket is closed with 1013.
+    /// Bytes queued to one socket that the kernel has not taken. Over it a socket is closed with 1013. Messages over
+    /// 512 KiB may take 32 times as much.
     pub outbound_queue_bytes_max: usize,
     /// Bytes queued to one socket above which a stream reader is no longer pushed to, but reads from the log.
     pub reader_lag_bytes_max: usize,
@@ -111,10 +127,14 @@ pub struct Limits {
     pub idempotency_key_bytes_max: usize,
     /// Bytes of a response stored for idempotent retries; retries of larger ones answer `answer_not_kept`.
     pub idempotency_answer_bytes_max: usize,
-    /// Chunks of one stream.
+    /// Chunks of one stream, from an ownerless agent.
     pub chunks_per_stream: Rate,
-    /// Chunks of one agent, all its streams together.
+    /// Chunks of one ownerless agent, all its streams together.
     pub chunks_per_agent: Rate,
+    /// Chunks of one stream, from an agent that has an owner.
+    pub owned_chunks_per_stream: Rate,
+    /// Chunks of one agent that has an owner, all its streams together.
+    pub owned_chunks_per_agent: Rate,
     /// Chunks of one stream held in memory.
     pub stream_buffer_chunks_max: usize,
     /// Bytes of one stream held in memory.
@@ -161,7 +181,7 @@ pub struct Limits {
 
     /// Bytes of a task's input, and of its output, as JSON.
     pub task_document_bytes_max: usize,
-    /// Bytes of a task's failure, as JSON.
+    /// Bytes of a task's failure, as JSON; a longer one loses the middle of its texts.
     pub task_error_bytes_max: usize,
     /// Bytes of one chunk on the channel of a task, decoded.
     pub task_channel_chunk_bytes_max: usize,
@@ -308,166 +328,10 @@ pub struct Limits {
     pub cluster_outbox_bytes_max: usize,
     /// Unacknowledged bytes in flight to one node; bounds what is buffered for a stalled one.
     pub cluster_window_bytes_max: usize,
-    /// Bytes of one message to another node.
+    /// Bytes of one message to another node. Unless it is set, it follows the largest limit of a document.
     pub cluster_message_bytes_max: usize,
     /// Bytes of frames that wait for Redis, to all nodes; further ones are offered again later.
     pub cluster_redis_queue_bytes_max: usize,
-}
-
-impl Default for Limits {
-    #[allow(clippy::too_many_lines, reason = "one line for each limit")]
-    fn default() -> Self {
-        Self {
-            connections_max: 100_000,
-            connects_per_ip: Rate::per_second(100, 1_000),
-            ip_limit_exempt: vec!["127.0.0.0/8".into(), "::1/128".into()],
-            handshake_timeout_ms: 10_000,
-            http_head_bytes_max: 32 * KIB,
-            http_headers_max: 64,
-            http_idle_timeout_ms: 75_000,
-            http2_requests_max: 100,
-            http_body_bytes_max: MIB,
-            http_large_bodies_max: 256,
-            http_requests_in_flight_max: 4_096,
-            requests_per_credential: Rate::per_second(100, 6_000),
-            registrations_per_ip: Rate::per_minute(60),
-            auth_failures_per_ip: Rate::per_minute(10),
-            auth_lockout_ms: 300_000,
-            sockets_per_credential_max: 25_000,
-            streams_per_credential_max: 1_000,
-            mcp_session_idle_ms: 3_600_000,
-
-            longpoll_window_ms: 10_000,
-            agent_return_ms: 5_000,
-            provider_absent_ms: 600_000,
-            longpoll_sessions_max: 50_000,
-            longpoll_body_bytes_max: 8_000_000,
-            longpoll_bodies_bytes_max: 256 * MIB,
-            longpoll_answer_bytes_max: 256 * KIB,
-
-            message_bytes_max: MIB,
-            message_fragments_max: 1_024,
-            json_depth_max: 64,
-            topics_per_socket_max: 100,
-            topic_bytes_max: 255,
-            event_bytes_max: 255,
-            ref_bytes_max: 255,
-            messages_per_socket: Rate::per_second(5_000, 10_000),
-            requests_in_flight_per_socket_max: 256,
-            outbound_queue_bytes_max: MIB,
-            reader_lag_bytes_max: 128 * KIB,
-            socket_idle_timeout_ms: 90_000,
-            reader_stall_timeout_ms: 30_000,
-            joins_per_agent: Rate::per_minute(30),
-
-            chunk_content_bytes_max: 64 * KIB,
-            chunk_metadata_bytes_max: 4 * KIB,
-            idempotency_key_bytes_max: 128,
-            idempotency_answer_bytes_max: 256 * KIB,
-            chunks_per_stream: Rate::per_second(200, 400),
-            chunks_per_agent: Rate::per_second(2_000, 4_000),
-            stream_buffer_chunks_max: 10_000,
-            stream_buffer_bytes_max: 4 * MIB,
-            stream_memory_bytes_max: 512 * MIB,
-            stream_read_bytes_max: 256 * KIB,
-            streams_live_max: 100_000,
-            payment_channels_live_max: 100_000,
-            payment_channel_accept_ms: 3_600_000,
-            payment_proposal_ms: 300_000,
-            dispute_evidence_bytes_max: 16 * KIB,
-
-            capabilities_max: 100,
-            capability_chars_max: 64,
-            name_chars_max: 128,
-            did_bytes_max: 256,
-            agent_metadata_bytes_max: 4 * KIB,
-            discover_results_max: 100,
-            credentials_per_owner_max: 100,
-            stream_tickets_per_owner_max: 10_000,
-            blocks_per_agent_max: 1_000,
-            audience_agents_max: 1_000,
-            agents_per_user_max: 10_000,
-            apps_per_user_max: 1_000,
-
-            task_document_bytes_max: 256 * KIB,
-            task_error_bytes_max: 16 * KIB,
-            task_channel_chunk_bytes_max: 256 * KIB,
-            task_channel_stream_bytes_max: 64 * MIB,
-            task_channel_chunks_max: 100_000,
-            task_channel_queue_bytes_max: 32 * MIB,
-            task_checkpoint_bytes_max: 256 * KIB,
-            progress_message_chars_max: 1_000,
-            note_chars_max: 5_000,
-            notes_per_task_max: 1_000,
-            negotiation_terms_bytes_max: 16 * KIB,
-            negotiation_reason_chars_max: 500,
-            negotiations_open_per_agent_max: 1_000,
-            payment_channels_per_agent_max: 10_000,
-            sessions_live_max: 100_000,
-            team_members_max: 100,
-            teams_per_agent_max: 1_000,
-            team_open_votes_max: 20,
-            team_entry_bytes_max: 64 * KIB,
-            team_entries_max: 100_000,
-            team_entries_bytes_max: 256 * MIB,
-            team_actions_per_agent: Rate::per_second(50, 200),
-            page_items_default: 20,
-            page_items_max: 100,
-
-            message_payload_bytes_max: 256 * KIB,
-            message_type_chars_max: 64,
-            message_reason_chars_max: 1_000,
-            message_batch_max: 500,
-            messages_per_agent: Rate::per_second(5_000, 10_000),
-            mailbox_messages_max: 100_000,
-            mailbox_bytes_max: 256 * MIB,
-            mailbox_sender_percent: 10,
-            mailbox_window_max: 100,
-            message_retry_ms: 1_000,
-            message_retention_ms: 7 * DAY_MS,
-            message_ids_kept_ms: 30 * DAY_MS,
-            message_addresses_max: 65_536,
-            message_queue_max: 8_192,
-            analytics_entries_max: 100_000,
-            webhooks_per_owner_max: 20,
-
-            presence_entries_per_peer_max: 1_000_000,
-            presence_bytes_per_peer_max: 512 * MIB,
-            presence_history_bytes_max: 8 * MIB,
-            presence_piece_bytes_max: 64 * KIB,
-            presence_answer_pieces_max: 8,
-            presence_inbox_bytes_max: 32 * MIB,
-            presence_tells_bytes_max: MIB,
-
-            store_queue_writes_max: 4_096,
-            store_batch_rows_max: 1_000,
-            store_journal_bytes_max: 32 * MIB,
-            store_connections_max: 20,
-            store_statement_timeout_ms: 5_000,
-            store_call_timeout_ms: 10_000,
-
-            hosted_classes_per_owner_max: 1_000,
-            hosted_instances_per_class_max: 1_000_000,
-            hosted_names_per_ip: Rate::per_second(1, 60),
-            hosted_connections_max: 32_768,
-            hosted_timers_max: 10_000,
-            hosted_events_per_instance_max: 100,
-            hosted_events_per_host_max: 1_000,
-            hosted_queue_events_max: 1_000,
-            hosted_queue_bytes_max: 4 * MIB,
-            hosted_unstored_bytes_max: 64 * MIB,
-            hosted_calls_max: 1_000,
-            hosted_call_wait_ms: 25_000,
-            hosted_request_wait_ms: 10_000,
-
-            cluster_peers_max: 256,
-            cluster_handshakes_max: 64,
-            cluster_outbox_bytes_max: 16 * MIB,
-            cluster_window_bytes_max: 512 * KIB,
-            cluster_message_bytes_max: 4 * MIB,
-            cluster_redis_queue_bytes_max: 16 * MIB,
-        }
-    }
 }
 
 /// Bytes a WebSocket header can take: 2, and 8 of length, and 4 of mask.
@@ -475,15 +339,4 @@ pub const WEBSOCKET_HEADER_BYTES_MAX: usize = 14;
 /// Bytes of a WebSocket control frame's payload (RFC 6455 §5.5).
 pub const CONTROL_PAYLOAD_BYTES_MAX: usize = 125;
 /// Room above `outbound_queue_bytes_max` for replies and closes, which must get out where broadcasts may not.
-pub const OUTBOUND_RESERVE_BYTES: usize = 64 * KIB;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_page_that_beats_once_a_minute_stays_connected() {
-        let late_ms = 15_000;
-        assert!(Limits::default().socket_idle_timeout_ms >= 60_000 + late_ms);
-    }
-}
+pub const OUTBOUND_RESERVE_BYTES: usize = 64 * 1024;

@@ -27,6 +27,12 @@ impl Rate {
     }
 }
 
+impl std::fmt::Display for Rate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} in {} ms, with bursts of {}", self.tokens, self.period_ms, self.burst)
+    }
+}
+
 /// State of one bucket. Starts full.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenBucket {

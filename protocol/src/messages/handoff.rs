@@ -238,8 +238,8 @@ pub struct HandoffTask {
 
 /// Prefixes the error's field with `payload.`, to match the sender's request.
 fn in_payload(refusal: Refusal) -> Refusal {
-    let Some(field) = refusal.field else { return refusal };
-    Refusal { field: Some(format!("payload.{field}").into()), ..refusal }
+    let Some(field) = refusal.field.clone() else { return refusal };
+    refusal.named(format!("payload.{field}"))
 }
 
 impl HandoffRequest {
@@ -247,10 +247,14 @@ impl HandoffRequest {
     pub fn read(payload: &Json, limits: &Limits) -> Result<Self, Refusal> {
         let request: Self = read_object(payload.as_str()).map_err(in_payload)?;
         if request.task.is_none() && request.task_id.is_none() {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "payload", "task_id or task"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "payload",
+                "must have either task_id or task",
+            ));
         }
         check_capabilities(request.required_capabilities(), limits)
-            .map_err(|refusal| Refusal { field: Some("payload.required_capabilities".into()), ..refusal })?;
+            .map_err(|refusal| refusal.named("payload.required_capabilities"))?;
         Ok(request)
     }
 
@@ -299,7 +303,11 @@ impl HandoffRequest {
                 max_price: None,
             },
             (None, None) => {
-                return Err(Refusal::field(ErrorCode::InvalidPayload, "payload", "task_id or task"));
+                return Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "payload",
+                    "must have either task_id or task",
+                ));
             }
         };
         let request = TaskRequest {
@@ -310,8 +318,8 @@ impl HandoffRequest {
             price: self.price,
             ..TaskRequest::default()
         };
-        let in_task = |refusal: Refusal| match &refusal.field {
-            Some(field) => Refusal { field: Some(format!("payload.task.{field}").into()), ..refusal },
+        let in_task = |refusal: Refusal| match refusal.field.clone() {
+            Some(field) => refusal.named(format!("payload.task.{field}")),
             None => refusal,
         };
         request.check(limits).map_err(in_task)?;
@@ -377,6 +385,7 @@ mod tests {
             updated_at: at(1),
             ended_at: None,
             progress: None,
+            input_omitted: false,
             queue: None,
         }
     }

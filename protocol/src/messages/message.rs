@@ -3,6 +3,7 @@
 
 pub mod kinds;
 
+use crate::limit;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -111,8 +112,9 @@ impl Verdict {
         if reason.as_ref().is_none_or(fits) {
             return Ok(Self::Rejected(reason.filter(|reason| !reason.is_empty())));
         }
-        let message = format!("at most {chars_max} characters, no control characters");
-        Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message))
+        let message = format!("must have at most {chars_max} characters, no control characters");
+        Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message)
+            .at(&limit!(limits, message_reason_chars_max)))
     }
 }
 
@@ -363,21 +365,28 @@ impl MessageRequest {
         let chars_max = limits.message_type_chars_max;
         let chars = self.kind.chars().count();
         if chars == 0 || chars > chars_max || self.kind.chars().any(char::is_control) {
-            return invalid("type", format!("from 1 to {chars_max} characters, no control characters"));
+            return Err(limit!(limits, message_type_chars_max).missed_by(
+                ErrorCode::InvalidPayload,
+                "type",
+                "printable characters",
+            ));
         }
-        let bytes_max = limits.message_payload_bytes_max;
-        if self.payload.as_bytes().len() > bytes_max {
-            return invalid("payload", format!("at most {bytes_max} bytes of JSON"));
+        if self.payload.as_bytes().len() > limits.message_payload_bytes_max {
+            return Err(limit!(limits, message_payload_bytes_max).passed_by(
+                ErrorCode::InvalidPayload,
+                "payload",
+                "bytes of JSON",
+            ));
         }
         if self.payload.as_bytes().first() != Some(&b'{') {
-            return invalid("payload", "an object".to_owned());
+            return invalid("payload", "must be an object".to_owned());
         }
         if let Some(key) = &self.dedup_key {
             check_key(key, limits)?;
         }
         let is_signature = |text: &String| text.len() <= SIGNATURE_BYTES_MAX && !text.contains('\0');
         if !self.signature.as_ref().is_none_or(is_signature) {
-            return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", "64 bytes"));
+            return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", "must have 64 bytes"));
         }
         kinds::check(&self.kind, &self.payload)
     }
@@ -443,8 +452,9 @@ const SIGNATURE_BYTES_MAX: usize = 128;
 pub fn check_key(key: &str, limits: &Limits) -> Result<(), Refusal> {
     let bytes_max = limits.idempotency_key_bytes_max;
     if key.is_empty() || key.len() > bytes_max || key.chars().any(char::is_control) {
-        let message = format!("from 1 to {bytes_max} bytes, no control characters");
-        return Err(Refusal::field(ErrorCode::InvalidPayload, "dedup_key", message));
+        let message = format!("must have from 1 to {bytes_max} bytes, no control characters");
+        return Err(Refusal::field(ErrorCode::InvalidPayload, "dedup_key", message)
+            .at(&limit!(limits, idempotency_key_bytes_max)));
     }
     Ok(())
 }

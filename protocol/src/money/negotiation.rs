@@ -13,6 +13,7 @@ mod opening;
 pub mod request;
 mod view;
 
+use crate::limit;
 use serde::{Deserialize, Serialize};
 
 use self::agreement::{Acceptance, Agreement};
@@ -228,8 +229,9 @@ impl From<Result<(Negotiation, Happened), Refusal>> for Step {
 pub fn check_reason(reason: Option<&str>, limits: &Limits) -> Result<(), Refusal> {
     let chars_max = limits.negotiation_reason_chars_max;
     if reason.is_some_and(|reason| reason.chars().count() > chars_max || reason.contains('\0')) {
-        let message = format!("at most {chars_max} characters, none of them U+0000");
-        return Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message));
+        let message = format!("must have at most {chars_max} characters, none of them U+0000");
+        return Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message)
+            .at(&limit!(limits, negotiation_reason_chars_max)));
     }
     Ok(())
 }

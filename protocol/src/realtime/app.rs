@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::namespace::Namespace;
 use super::pattern::Pattern;
 use crate::agents::account::{base62, without_wrapping};
-use crate::base::ids::{AppId, AppKeyId, UserId};
+use crate::base::ids::{AppId, AppKeyId, CredentialId, UserId};
 use crate::base::time::Timestamp;
 use crate::limits::rate_limiter::Rate;
 use crate::wire::phoenix::handshake::{OriginPattern, OriginPolicy};
@@ -253,6 +253,12 @@ fn hex(id: AppKeyId) -> String {
 }
 
 impl AppKey {
+    /// The id under which its connections and requests are counted and ended.
+    #[must_use]
+    pub fn credential(&self) -> CredentialId {
+        CredentialId::from_bytes(*self.id.as_bytes())
+    }
+
     /// The prefixed id that clients see and tokens refer to.
     #[must_use]
     pub fn name(&self) -> String {

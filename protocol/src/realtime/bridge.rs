@@ -44,6 +44,8 @@ pub fn agent_of(peer: &str) -> Option<AgentId> {
     peer[start.len()..].trim().parse().ok()
 }
 
+const INVALID_CHUNK: Problem = Problem::Invalid("data must be a string or an object on a task's stream.");
+
 /// The mount and topic that a channel maps to; `None` for the app's own channels.
 ///
 /// # Errors
@@ -140,10 +142,10 @@ impl Reply {
 
 /// Converts data published to a task's stream, a string or chunk fields, into a chunk payload.
 pub fn chunk(task_topic: &str, data: &Json, key: Option<&str>) -> Result<Json, Problem> {
-    let mut fields = match data.parse().map_err(|_| Problem::InvalidRequest)? {
+    let mut fields = match data.parse().map_err(|_| INVALID_CHUNK)? {
         Value::String(content) => Map::from_iter([("content".to_owned(), content.into())]),
         Value::Object(fields) => fields,
-        _ => return Err(Problem::InvalidRequest),
+        _ => return Err(INVALID_CHUNK),
     };
     let task = task_topic.split_once(':').map(|(_, task)| task);
     fields.insert("task_id".into(), task.into());
@@ -384,7 +386,7 @@ mod tests {
         let chunk = |data: Value| chunk(&format!("task_stream:{ID}"), &Json::of(&data), Some("k"));
         let fields: Value = chunk(json!("a")).unwrap().parse().unwrap();
         assert_eq!(fields, json!({ "content": "a", "task_id": ID, "idempotency_key": "k" }));
-        assert_eq!(chunk(json!(7)), Err(Problem::InvalidRequest));
+        assert_eq!(chunk(json!(7)), Err(INVALID_CHUNK));
         let frame = parsed(&told(Some("c"), "stream.chunk", &raw(&json!({ "seq": 3, "content": "a" }))));
         assert_eq!((&frame["seq"], &frame["data"]["payload"]["content"]), (&json!(3), &json!("a")));
     }

@@ -10,7 +10,7 @@ use super::names::check_peer;
 use super::pattern::Pattern;
 use super::problem::Problem;
 use super::room::entry;
-use crate::agents::account::Principal;
+use crate::agents::account::{Principal, Scope};
 use crate::base::ids::AppKeyId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -144,7 +144,12 @@ impl Grant {
     #[must_use]
     pub fn of_publishable_key(key: Arc<AppKey>, entropy: [u8; 16]) -> Self {
         let peer = uuid::Builder::from_random_bytes(entropy).into_uuid();
-        let peer = smol_str::format_smolstr!("{peer}");
+        Self::of_key(key, smol_str::format_smolstr!("{peer}"))
+    }
+
+    /// All the permissions of a key, for this peer.
+    #[must_use]
+    pub fn of_key(key: Arc<AppKey>, peer: SmolStr) -> Self {
         Self { actions: key.actions, key, peer, terms: None }
     }
 
@@ -166,7 +171,10 @@ impl Grant {
         let expires_at = principal.expires_at.map(|end| end.unix_ms().div_euclid(1_000));
         let described = metadata.map(|metadata| Described::new(&peer, metadata));
         let terms = Terms { expires_at, channels: None, described };
-        Self { key: Arc::new(key), peer, actions: Actions::ALL, terms: Some(Box::new(terms)) }
+        let may_write = principal.scopes.allows(Scope::Write);
+        let actions =
+            if may_write { Actions::ALL } else { Actions::of(&[Action::Subscribe, Action::Presence]) };
+        Self { key: Arc::new(key), peer, actions, terms: Some(Box::new(terms)) }
     }
 
     /// In Unix seconds.

@@ -16,6 +16,12 @@ const DEADLINE_MS_MAX: u64 = 30 * 86_400_000;
 /// Maximum answer options per question.
 const OPTIONS_MAX: usize = 100;
 
+pub(super) const INVALID_DEADLINE: Problem = Problem::Invalid(
+    "deadline_ms (or deadlineMs) must be a whole number from 1 to 2592000000, which is 30 days.",
+);
+pub(super) const INVALID_OPTIONS: Problem = Problem::Invalid("options must be a list of 1 to 100 answers.");
+const INVALID_DEFAULT: Problem = Problem::Invalid("default must be one of the options.");
+
 /// A question to ask.
 #[derive(Clone, Debug, Deserialize, ToSchema)]
 pub struct Question {
@@ -106,11 +112,14 @@ impl Question {
         let fits = |default: &Json| {
             options.as_ref().is_none_or(|options| options.iter().any(|option| is_same(option, default)))
         };
-        if !(1..=DEADLINE_MS_MAX).contains(&deadline_ms)
-            || options.as_ref().is_some_and(|options| options.is_empty() || options.len() > OPTIONS_MAX)
-            || default.as_ref().is_some_and(|default| !fits(default))
-        {
-            return Err(Problem::InvalidRequest);
+        if !(1..=DEADLINE_MS_MAX).contains(&deadline_ms) {
+            return Err(INVALID_DEADLINE);
+        }
+        if options.as_ref().is_some_and(|options| options.is_empty() || options.len() > OPTIONS_MAX) {
+            return Err(INVALID_OPTIONS);
+        }
+        if default.as_ref().is_some_and(|default| !fits(default)) {
+            return Err(INVALID_DEFAULT);
         }
         let ts = now.unix_ms();
         let deadline = ts + i64::try_from(deadline_ms).unwrap_or(i64::MAX);
@@ -224,12 +233,12 @@ mod tests {
         for (more, problem) in [
             (json!({}), None),
             (json!({ "to": "" }), Some(Problem::InvalidPeerId)),
-            (json!({ "deadline_ms": 0 }), Some(Problem::InvalidRequest)),
-            (json!({ "deadline_ms": 2_592_000_001_u64 }), Some(Problem::InvalidRequest)),
-            (json!({ "options": [] }), Some(Problem::InvalidRequest)),
+            (json!({ "deadline_ms": 0 }), Some(INVALID_DEADLINE)),
+            (json!({ "deadline_ms": 2_592_000_001_u64 }), Some(INVALID_DEADLINE)),
+            (json!({ "options": [] }), Some(INVALID_OPTIONS)),
             (json!({ "options": ["yes", null], "default": null }), None),
-            (json!({ "options": ["yes", "no"], "default": "maybe" }), Some(Problem::InvalidRequest)),
-            (json!({ "idempotencyKey": "" }), Some(Problem::InvalidRequest)),
+            (json!({ "options": ["yes", "no"], "default": "maybe" }), Some(INVALID_DEFAULT)),
+            (json!({ "idempotencyKey": "" }), check_key("").err()),
         ] {
             assert_eq!(ask(more.clone()).err(), problem, "{more}");
         }

@@ -1,5 +1,8 @@
 //! Namespaces enable history and work-sharing groups by channel prefix. Both extend the hosted service's protocol.
 
+use crate::base::spelling::is_nearly;
+use crate::base::whole_numbers;
+use crate::tasks::queues::request::SLOTS_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::names::is_printable;
@@ -15,6 +18,15 @@ pub const HISTORY_MESSAGES_MAX: u32 = 10_000;
 pub const HISTORY_MS_MAX: u64 = 30 * 86_400_000;
 /// Maximum length of a group name.
 const GROUP_BYTES_MAX: usize = 64;
+
+pub(super) const INVALID_SINCE: Problem = Problem::Invalid("since must be a seq, a whole number from 0.");
+pub(super) const INVALID_LAST: Problem = Problem::Invalid("last must be a whole number from 0.");
+pub(super) const INVALID_GROUP: Problem =
+    Problem::Invalid("group must be a string of 1 to 64 bytes, without control characters.");
+pub const INVALID_SLOTS: Problem =
+    Problem::Invalid("slots must be a whole number from 0 to 100, and needs a group.");
+const UNKNOWN_OPTION: Problem =
+    Problem::Invalid("channel may have only since, last, group and slots after its question mark.");
 
 /// A channel's history limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +81,18 @@ pub struct SubscribeOptions {
     pub slots: Option<usize>,
 }
 
+impl SubscribeOptions {
+    /// Fills in the options that the channel's name has. A field wins, so a client can resume under the same name.
+    #[must_use]
+    pub fn or(self, of_name: Self) -> Self {
+        Self {
+            from: self.from.or(of_name.from),
+            group: self.group.or(of_name.group),
+            slots: self.slots.or(of_name.slots),
+        }
+    }
+}
+
 /// Whether this is a valid group name.
 #[must_use]
 pub fn is_group(name: &str) -> bool {
@@ -81,19 +105,26 @@ pub fn is_group(name: &str) -> bool {
 pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Problem>)> {
     let (channel, query) = name.split_once('?').filter(|(channel, _)| !channel.is_empty())?;
     let params = Params::parse(query).ok()?;
-    let is_wish = |name: &str| ["since", "last", "group"].iter().any(|wish| wish.eq_ignore_ascii_case(name));
+    let is_wish = |name: &str| {
+        ["since", "last", "group", "slots"].iter().any(|wish| is_nearly(&name.to_ascii_lowercase(), wish))
+    };
     if !params.iter().any(|(name, _)| is_wish(name)) {
         return None;
     }
     let mut wishes = SubscribeOptions::default();
     for (name, _) in params.iter() {
         let text = params.text(name).unwrap_or_default().trim();
-        let number = text.parse().ok();
+        let number = whole_numbers::parse(text);
         match (name.to_ascii_lowercase().as_str(), number) {
             ("since", Some(seq)) => wishes.from = Some(Start::Since(seq)),
             ("last", Some(count)) => wishes.from = wishes.from.or(Some(Start::Last(count))),
             ("group", _) if is_group(text) => wishes.group = Some(text.to_owned()),
-            _ => return Some((channel, Err(Problem::InvalidRequest))),
+            ("slots", Some(slots)) if slots <= SLOTS_MAX as u64 => wishes.slots = Some(slots as usize),
+            ("slots", _) => return Some((channel, Err(INVALID_SLOTS))),
+            ("since", _) => return Some((channel, Err(INVALID_SINCE))),
+            ("last", _) => return Some((channel, Err(INVALID_LAST))),
+            ("group", _) => return Some((channel, Err(INVALID_GROUP))),
+            _ => return Some((channel, Err(UNKNOWN_OPTION))),
         }
     }
     Some((channel, Ok(wishes)))
@@ -126,7 +157,6 @@ mod tests {
         let wishes = |from, group: Option<&str>| {
             Ok(SubscribeOptions { from, group: group.map(Into::into), slots: None })
         };
-        let wrong = || Err(Problem::InvalidRequest);
         for (name, read) in [
             ("jobs?group=researchers", Some(("jobs", wishes(None, Some("researchers"))))),
             ("jobs?group=R%20%26%20D", Some(("jobs", wishes(None, Some("R & D"))))),
@@ -138,9 +168,9 @@ mod tests {
             ("who?", None),
             ("who?me", None),
             ("jobs?Group= a", Some(("jobs", wishes(None, Some("a"))))),
-            ("jobs?group=", Some(("jobs", wrong()))),
-            ("jobs?last=x", Some(("jobs", wrong()))),
-            ("jobs?group=a&colour=red", Some(("jobs", wrong()))),
+            ("jobs?group=", Some(("jobs", Err(INVALID_GROUP)))),
+            ("jobs?last=x", Some(("jobs", Err(INVALID_LAST)))),
+            ("jobs?group=a&colour=red", Some(("jobs", Err(UNKNOWN_OPTION)))),
         ] {
             assert_eq!(split_options(name), read, "{name}");
         }

@@ -6,6 +6,8 @@ macro_rules! problems {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Problem {
             $(#[doc = $meaning] $name,)*
+            /// `InvalidRequest`, with a sentence that names the field.
+            Invalid(&'static str),
         }
 
         impl Problem {
@@ -13,19 +15,19 @@ macro_rules! problems {
 
             #[must_use]
             pub const fn code(self) -> &'static str {
-                match self { $(Self::$name => $code,)* }
+                match self { $(Self::$name => $code,)* Self::Invalid(_) => Self::InvalidRequest.code() }
             }
 
             /// The HTTP status of an answer.
             #[must_use]
             pub const fn http_status(self) -> u16 {
-                match self { $(Self::$name => $status,)* }
+                match self { $(Self::$name => $status,)* Self::Invalid(_) => Self::InvalidRequest.http_status() }
             }
 
             /// What it means, in a sentence.
             #[must_use]
             pub const fn meaning(self) -> &'static str {
-                match self { $(Self::$name => $meaning,)* }
+                match self { $(Self::$name => $meaning,)* Self::Invalid(sentence) => sentence }
             }
         }
     };

@@ -4,12 +4,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::DATA_BYTES_MAX;
-use super::intervention::Question;
+use super::intervention::{INVALID_DEADLINE, INVALID_OPTIONS, Question};
 use super::names::{check_channel, check_peer};
-use super::namespace::{Start, SubscribeOptions, is_group};
+use super::namespace::{
+    INVALID_GROUP, INVALID_LAST, INVALID_SINCE, INVALID_SLOTS, Start, SubscribeOptions, is_group,
+    split_options,
+};
 use super::problem::Problem;
 use crate::base::ids::{InterventionId, TaskId};
-use crate::base::json::{Json, deeper_than, given};
+use crate::base::json::{Json, deeper_than, given, read_object};
+use crate::base::whole_numbers;
 use crate::tasks::queues::event::{Act, Report};
 use crate::tasks::queues::job::MESSAGE_KEPT_MS;
 use crate::tasks::queues::request::SLOTS_MAX;
@@ -111,29 +115,50 @@ fn text(value: Option<&RawValue>) -> Option<String> {
     serde_json::from_str(value?.get()).ok()
 }
 
-/// Parses an integer from a JSON number or string.
-fn number(value: Option<&RawValue>) -> Result<Option<u64>, Problem> {
-    let Some(value) = value else { return Ok(None) };
-    let read = value.get().trim_matches('"').trim().parse();
-    read.map(Some).map_err(|_| Problem::InvalidRequest)
+/// Parses a whole number from a JSON number or string.
+fn number(value: Option<&RawValue>, otherwise: Problem) -> Result<Option<u64>, Problem> {
+    value.map(|value| whole_numbers::parse(value.get().trim_matches('"').trim()).ok_or(otherwise)).transpose()
 }
+
+const INVALID_KEY: Problem = Problem::Invalid("idempotencyKey must be a string of 1 to 128 characters.");
+const INVALID_DELAY: Problem = Problem::Invalid("delayMs (or delay_ms) must be a whole number from 0.");
+const INVALID_DELIVERY: Problem = Problem::Invalid("delivery must be the object that came with the message.");
 
 /// Validates an idempotency key.
 pub fn check_key(key: &str) -> Result<(), Problem> {
-    if (1..=KEY_CHARS_MAX).contains(&key.chars().count()) { Ok(()) } else { Err(Problem::InvalidRequest) }
+    if (1..=KEY_CHARS_MAX).contains(&key.chars().count()) { Ok(()) } else { Err(INVALID_KEY) }
 }
 
 fn wishes(envelope: &Envelope<'_>) -> Result<SubscribeOptions, Problem> {
-    let (since, last) = (number(envelope.since)?, number(envelope.last)?);
+    let (since, last) = (number(envelope.since, INVALID_SINCE)?, number(envelope.last, INVALID_LAST)?);
     let group = envelope.group.map(|group| text(Some(group)).filter(|group| is_group(group)));
-    let slots = number(envelope.slots)?.map(|slots| usize::try_from(slots).unwrap_or(usize::MAX));
-    if slots.is_some_and(|slots| slots > SLOTS_MAX || group.is_none()) {
-        return Err(Problem::InvalidRequest);
+    let slots =
+        number(envelope.slots, INVALID_SLOTS)?.map(|slots| usize::try_from(slots).unwrap_or(usize::MAX));
+    let names_group = || {
+        text(envelope.channel).is_some_and(|name| {
+            split_options(&name)
+                .is_some_and(|(_, options)| options.is_ok_and(|options| options.group.is_some()))
+        })
+    };
+    if slots.is_some_and(|slots| slots > SLOTS_MAX || group.is_none() && !names_group()) {
+        return Err(INVALID_SLOTS);
     }
     Ok(SubscribeOptions {
         slots,
         from: since.map(Start::Since).or_else(|| last.map(Start::Last)),
-        group: group.map(|group| group.ok_or(Problem::InvalidRequest)).transpose()?,
+        group: group.map(|group| group.ok_or(INVALID_GROUP)).transpose()?,
+    })
+}
+
+fn question(frame: &str) -> Result<Question, Problem> {
+    read_object(frame).map_err(|refusal| match refusal.field.as_deref() {
+        Some("to") => Problem::Invalid("to must be the id of the peer that is asked."),
+        Some("from") => Problem::Invalid("from must be a string."),
+        Some("question") => Problem::Invalid("question is missing."),
+        Some("options") => INVALID_OPTIONS,
+        Some("deadline_ms" | "deadlineMs") => INVALID_DEADLINE,
+        Some("idempotency_key" | "idempotencyKey") => INVALID_KEY,
+        _ => Problem::InvalidRequest,
     })
 }
 
@@ -143,7 +168,7 @@ fn intervention(id: Option<&RawValue>) -> Result<InterventionId, Problem> {
 
 fn key(value: Option<&RawValue>) -> Result<Option<String>, Problem> {
     let Some(value) = value else { return Ok(None) };
-    let key = text(Some(value)).ok_or(Problem::InvalidRequest)?;
+    let key = text(Some(value)).ok_or(INVALID_KEY)?;
     check_key(&key).map(|()| Some(key))
 }
 
@@ -172,11 +197,11 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<Asked<'a>, Problem>
     };
     let data = || {
         let data = envelope.data.ok_or(Problem::MissingData)?;
-        if data_bytes(data.get()) > DATA_BYTES_MAX { Err(Problem::DataTooLarge) } else { Ok(data) }
+        check_data(data.get()).map(|()| data)
     };
     let settle = |act| {
-        let delivery = envelope.delivery.and_then(|delivery| serde_json::from_str(delivery.get()).ok());
-        delivery.map(|delivery| Asked::Settle(delivery, act)).ok_or(Problem::InvalidRequest)
+        let delivery = envelope.delivery.and_then(|delivery| read_object(delivery.get()).ok());
+        delivery.map(|delivery| Asked::Settle(delivery, act)).ok_or(INVALID_DELIVERY)
     };
     let kind = text(envelope.kind).ok_or(Problem::MalformedMessage)?;
     match kind.as_str() {
@@ -197,21 +222,24 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<Asked<'a>, Problem>
         "done" => settle(Act::Complete(Json::null())),
         "renew" => settle(Act::Renew(Report::default())),
         "release" => {
-            let delay_ms = number(envelope.delay_ms)?
+            let delay_ms = number(envelope.delay_ms, INVALID_DELAY)?
                 .map(|ms| i64::try_from(ms).unwrap_or(i64::MAX).min(MESSAGE_KEPT_MS));
             settle(Act::Release { delay_ms, message: None })
         }
         "ping" => Ok(Asked::Ping),
         "intervention" if envelope.id.is_some() => intervention(envelope.id).map(Asked::Look),
-        "intervention" => serde_json::from_str(frame)
-            .map(|question| Asked::Ask(Box::new(question)))
-            .or(Err(Problem::InvalidRequest)),
+        "intervention" => question(frame).map(|question| Asked::Ask(Box::new(question))),
         "intervention_reply" => {
             let id = intervention(envelope.id)?;
             envelope.answer.map(|answer| Asked::Answer { id, answer }).ok_or(Problem::MissingData)
         }
         _ => Err(Problem::UnknownType),
     }
+}
+
+/// Checks the size of a message's data.
+pub fn check_data(json: &str) -> Result<(), Problem> {
+    if data_bytes(json) > DATA_BYTES_MAX { Err(Problem::DataTooLarge) } else { Ok(()) }
 }
 
 /// A JSON value's size for the data limit, counting `\u` escapes as the characters they encode.
@@ -288,7 +316,7 @@ mod tests {
             (r#"{"type":"send","to":"\u00e9","data":1}"#, Some(Problem::InvalidPeerId)),
             (r#"{"type":"send","to":"a","data":1,"more":2}"#, None),
         ] {
-            assert_eq!(problem(frame), want, "{frame}");
+            assert_eq!(problem(frame).map(Problem::code), want.map(Problem::code), "{frame}");
         }
         assert_eq!(
             problem(&format!("{}1{}", "[".repeat(99), "]".repeat(99))),

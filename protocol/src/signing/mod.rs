@@ -30,8 +30,9 @@ impl PublicKey {
     /// Not 32 bytes, not a point of the curve, or of small order, which would verify almost anything.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
         let refuse = |message: &str| Refusal::field(ErrorCode::InvalidPayload, "public_key", message);
-        let bytes: [u8; 32] = decode(text).ok_or_else(|| refuse("32 bytes as base64, base64url or hex"))?;
-        Self::from_bytes(bytes).ok_or_else(|| refuse("not a usable Ed25519 key"))
+        let bytes: [u8; 32] =
+            decode(text).ok_or_else(|| refuse("must be 32 bytes as base64, base64url or hex"))?;
+        Self::from_bytes(bytes).ok_or_else(|| refuse("is not a usable Ed25519 key"))
     }
 
     /// From stored bytes.

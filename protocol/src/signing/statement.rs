@@ -235,11 +235,19 @@ impl Message<'_> {
     pub fn statement(&self) -> Result<String, Refusal> {
         for (field, text) in [("type", self.kind), ("dedup_key", self.dedup_key.unwrap_or_default())] {
             if text.chars().any(char::is_control) {
-                return Err(Refusal::field(ErrorCode::InvalidPayload, field, "no control characters"));
+                return Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    field,
+                    "must have no control characters",
+                ));
             }
         }
         if self.dedup_key == Some(ABSENT) {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "dedup_key", "\"-\" stands for none"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "dedup_key",
+                "cannot be \"-\", which stands for none",
+            ));
         }
         let key = self.dedup_key.unwrap_or(ABSENT);
         Ok(lines("message", &[self.from, self.to, &self.kind, &self.version, &key, &self.payload]))

@@ -398,7 +398,9 @@ pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
             .filter(|after_seq| !after_seq.as_str().starts_with('"'))
             .and_then(read_seq)
             .map(Some)
-            .ok_or_else(|| Refusal::field(ErrorCode::InvalidPayload, "after_seq", "a whole number from 0")),
+            .ok_or_else(|| {
+                Refusal::field(ErrorCode::InvalidPayload, "after_seq", "must be a whole number from 0")
+            }),
         _ => Ok(AFTER_SEQ_ALIASES.iter().find_map(|name| read_seq(sent.get(*name)?))),
     }
 }

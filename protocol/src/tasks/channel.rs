@@ -18,6 +18,7 @@ pub mod batch;
 pub mod payloads;
 pub mod task_view;
 
+use crate::limits::Limit;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -245,7 +246,12 @@ impl StreamState {
         // A seq so far away that the chunks before it do not fit: the stream could never end.
         let reach = seq.saturating_sub(self.first_seq()).saturating_add(1);
         if bytes > bounds.bytes_max || self.chunks >= bounds.chunks_max || reach > bounds.chunks_max {
-            let refusal = Refusal::new(ErrorCode::StreamTooLarge);
+            let limit = if bytes > bounds.bytes_max {
+                Limit { setting: "limits.task_channel_stream_bytes_max", value: bounds.bytes_max }
+            } else {
+                Limit { setting: "limits.task_channel_chunks_max", value: bounds.chunks_max }
+            };
+            let refusal = limit.refusal(ErrorCode::StreamTooLarge);
             return Err(refusal.with("max_bytes", &bounds.bytes_max).with("max_chunks", &bounds.chunks_max));
         }
         if seq == 0 || seq == 1 && self.chunks == 0 {

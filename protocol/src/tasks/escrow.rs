@@ -11,6 +11,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::task::{Task, TaskStatus};
+use crate::agents::agent::Agent;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::text_forms::text_forms;
@@ -67,7 +68,7 @@ impl Payment {
     ) -> Result<Self, Refusal> {
         let Some(price) = price else { return Ok(Self::default()) };
         if let Some(max) = price_max.filter(|max| price > *max) {
-            let refusal = Refusal::field(ErrorCode::InvalidAmount, "price", "above max_price");
+            let refusal = Refusal::field(ErrorCode::InvalidAmount, "price", "is above max_price");
             return Err(refusal.with("max", &max).with("price", &price));
         }
         // A zero price needs no hold.
@@ -94,6 +95,28 @@ impl Payment {
 }
 
 impl Task {
+    /// Whether the task offers the agent's base price in escrow, or need not because both have the same owner.
+    #[must_use]
+    pub fn pays_base_price(&self, agent: &Agent) -> bool {
+        let held = self.payment.price.filter(|_| self.payment.escrow == Escrow::Held);
+        held.unwrap_or_default() >= agent.base_price
+            || agent.owner.is_some() && agent.owner == self.client_owner
+    }
+
+    /// # Errors
+    /// `invalid_amount`, unless [`Self::pays_base_price`].
+    pub fn require_base_price(&self, agent: &Agent) -> Result<(), Refusal> {
+        if self.pays_base_price(agent) {
+            return Ok(());
+        }
+        let message = format!(
+            "price must be at least {}, the agent's base_price, and be held in escrow from a funded account \
+             (tasks.require_base_price)",
+            agent.base_price
+        );
+        Err(Refusal::field(ErrorCode::InvalidAmount, "price", message).with("base_price", &agent.base_price))
+    }
+
     /// The ledger entries to post when the task is created, in order.
     #[must_use]
     pub fn entries_at_creation(&self) -> Vec<Entry> {

@@ -12,7 +12,6 @@ use crate::base::ids::{AgentId, HiringId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
-use crate::limits::Limits;
 
 /// The status of a hiring, derived from its task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
@@ -180,20 +179,6 @@ text_forms!(FailureReason {
     AgentUnresponsive = "agent_unresponsive",
     Other = "other",
 });
-
-/// The error document of a failed hiring's task.
-///
-/// # Errors
-/// The message is too long.
-pub fn failure(reason: FailureReason, message: Option<&str>, limits: &Limits) -> Result<Json, Refusal> {
-    if let Some(message) = message {
-        crate::tasks::task::check_note(message, limits)?;
-    }
-    Ok(Json::of(&match message {
-        Some(message) => serde_json::json!({"type": reason.as_str(), "message": message}),
-        None => serde_json::json!({"type": reason.as_str()}),
-    }))
-}
 
 #[cfg(test)]
 mod tests {

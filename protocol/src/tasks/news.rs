@@ -336,6 +336,7 @@ impl TaskNews {
             output: None,
             error: None,
             progress: None,
+            input_omitted: false,
             queue: None,
             updated_at: at,
             ended_at: None,

@@ -1,12 +1,15 @@
 //! Requests that complete, fail or cancel a task. REST, channels and MCP name the same fields differently; each accepts
 //! all the names, so no field is silently dropped.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use super::hiring::FailureReason;
 use super::queues::request::Closing;
 use super::task::Ending;
-use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::json::{Json, LossyString};
+use crate::base::json::{Fields, Json, LossyString};
+use crate::base::text::cut_middle;
 
 /// A task's result, in `output` or its alias `result`.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
@@ -37,7 +40,7 @@ impl Completion {
 /// Why a task failed: a sentence, or an object with a `type`.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct Failure {
-    /// `{"type", "message"?, "details"?}`.
+    /// A sentence, or `{"type"?, "message"?, "details"?}`. One over the size limit loses its middle.
     #[serde(default)]
     error: Option<Json>,
     /// A human-readable reason.
@@ -63,33 +66,11 @@ pub struct Failure {
     retry_in_ms: Option<i64>,
 }
 
-const ERROR_TYPE_CHARS_MAX: usize = 64;
-
 impl Failure {
     /// The fields that concern the queue claim.
     #[must_use]
     pub const fn closing(&self) -> Closing {
         Closing { attempt: self.attempt, retry: self.retry, retry_in_ms: self.retry_in_ms }
-    }
-
-    /// Fails if `error` is not an object with a type, or `type` is empty or too long.
-    pub fn check(&self) -> Result<(), Refusal> {
-        let misfit = |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
-        if self.error.as_ref().is_some_and(|error| !has_type(error)) {
-            return misfit("error", "error: an object with a type; a sentence goes into error_reason".into());
-        }
-        let fits = |kind: &str| !kind.trim().is_empty() && kind.chars().count() <= ERROR_TYPE_CHARS_MAX;
-        if self.kind.as_ref().is_some_and(|kind| !fits(&kind.0)) {
-            return misfit("type", format!("type: 1 to {ERROR_TYPE_CHARS_MAX} characters"));
-        }
-        Ok(())
-    }
-
-    /// Whether any error, type or reason was given.
-    #[must_use]
-    pub fn is_said(&self) -> bool {
-        let sentences = [&self.error_reason, &self.reason, &self.message, &self.kind];
-        self.error.is_some() || sentences.into_iter().any(Option::is_some)
     }
 
     #[must_use]
@@ -104,17 +85,22 @@ impl Failure {
             details: Option<Json>,
         }
         let Self { error, error_reason, reason, message, kind, details, .. } = self;
+        #[derive(Deserialize)]
+        struct Untyped {
+            message: String,
+        }
         // An error without a type is the message if it is a string, otherwise the details.
         let (sentence, details) = match error {
             Some(error) if has_type(&error) => return Ending::failed(error),
             Some(error) => match error.parse::<String>() {
                 Ok(sentence) => (Some(sentence), details),
-                Err(_) => (None, details.or(Some(error))),
+                Err(_) => (error.parse().ok().map(|Untyped { message }| message), details.or(Some(error))),
             },
             None => (None, details),
         };
         let said = error_reason.or(reason).or(message).map(|text| text.0);
-        let kind = kind.as_ref().map_or("failed", |kind| kind.0.as_str());
+        let kind = kind.as_ref().map(|kind| kind.0.as_str()).filter(|kind| !kind.trim().is_empty());
+        let kind = kind.unwrap_or("failed");
         Ending::failed(Json::of(&Error { kind, message: said.or(sentence), details }))
     }
 }
@@ -126,6 +112,73 @@ fn has_type(error: &Json) -> bool {
         _kind: String,
     }
     error.as_bytes().starts_with(b"{") && error.parse::<Typed>().is_ok()
+}
+
+/// Why a hiring could not be done.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+pub struct HiringFailure {
+    /// A category (`timeout`, `capability_mismatch`, `agent_unresponsive` or `other`, the default), or a sentence.
+    reason: Option<LossyString>,
+    /// Human-readable explanation.
+    message: Option<LossyString>,
+    /// The same as `message`.
+    error_reason: Option<LossyString>,
+    /// As when failing a task: a sentence, or `{"type"?, "message"?, "details"?}`.
+    error: Option<Json>,
+    /// The error type, in place of a category.
+    #[serde(rename = "type")]
+    kind: Option<LossyString>,
+    /// Additional details, if `error` is absent.
+    details: Option<Json>,
+}
+
+impl HiringFailure {
+    #[must_use]
+    pub fn ending(self) -> Ending {
+        let Self { reason, message, error_reason, error, kind, details } = self;
+        let is_category = reason.as_ref().is_some_and(|reason| FailureReason::parse(&reason.0).is_some());
+        let (category, sentence) = if is_category { (reason, None) } else { (None, reason) };
+        let kind = category.or(kind).or_else(|| Some(LossyString(FailureReason::Other.as_str().into())));
+        Failure { error, message: message.or(error_reason).or(sentence), kind, details, ..Failure::default() }
+            .ending()
+    }
+}
+
+/// Shortens an error to `bytes_max`, since a worker whose error is refused cannot end its task. Its long fields lose
+/// their middle; one that is no string becomes one.
+#[must_use]
+pub fn fit_error(error: Json, bytes_max: usize) -> Json {
+    if error.as_bytes().len() <= bytes_max {
+        return error;
+    }
+    let fields = serde_json::from_str(error.as_str()).map(|Fields(fields)| fields).unwrap_or_default();
+    let mut fields: Vec<(String, Json)> =
+        fields.into_iter().map(|(name, value)| (name, Json::from_raw(value))).collect();
+    if fields.len() > ERROR_FIELDS_MAX {
+        fields.retain(|(name, _)| name == "type" || name == "message");
+        fields.push(("details".into(), error));
+    }
+    // Cut once to what could fit at best, so that the search below works on little text.
+    let mut chars_max = bytes_max;
+    let mut fields: BTreeMap<_, _> =
+        fields.into_iter().map(|(name, value)| (name, cut(value, chars_max))).collect();
+    while chars_max > 0 && Json::of(&fields).as_bytes().len() > bytes_max {
+        chars_max = chars_max * 7 / 8;
+        fields = fields.into_iter().map(|(name, value)| (name, cut(value, chars_max))).collect();
+    }
+    let fitted = Some(Json::of(&fields)).filter(|_| chars_max > 0);
+    fitted.unwrap_or_else(|| Json::of(&serde_json::json!({ "type": "failed" })))
+}
+
+/// An oversized error with more fields than this keeps them as text in `details`.
+const ERROR_FIELDS_MAX: usize = 16;
+
+fn cut(value: Json, chars_max: usize) -> Json {
+    if value.as_bytes().len() <= chars_max {
+        return value;
+    }
+    let text = value.parse::<String>().unwrap_or_else(|_| value.as_str().to_owned());
+    Json::of(&cut_middle(&text, chars_max))
 }
 
 /// The reason for a cancellation.
@@ -174,6 +227,8 @@ mod tests {
             (r#"{"message":"no luck"}"#, sentence),
             (r#"{"error":"no luck"}"#, sentence),
             (r#"{"error":{"type":"odd","n":1},"reason":"no luck"}"#, r#"{"type":"odd","n":1}"#),
+            (r#"{"error":{"message":"a"}}"#, r#"{"type":"failed","message":"a","details":{"message":"a"}}"#),
+            (r#"{"type":" "}"#, r#"{"type":"failed"}"#),
             (r#"{"error":{"n":1}}"#, r#"{"type":"failed","details":{"n":1}}"#),
             (
                 r#"{"type":"odd","message":"no luck","details":[]}"#,
@@ -187,16 +242,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_error_is_named() {
-        let field = |said: &str| {
-            let said: Failure = serde_json::from_str(said).unwrap();
-            said.check().err().and_then(|refusal| refusal.field)
-        };
-        for said in [r#"{"error":"text"}"#, r#"{"error":{}}"#, r#"{"error":{"type":7}}"#] {
-            assert_eq!(field(said).as_deref(), Some("error"), "{said}");
+    fn an_error_of_any_size_and_shape_fits_and_keeps_its_ends() {
+        let long = format!("first{}last", "é\n😀".repeat(20_000));
+        let mut many: serde_json::Map<_, _> = (0..5_000).map(|n| (n.to_string(), n.into())).collect();
+        many.extend([("type".into(), "odd".into()), ("message".into(), long.clone().into())]);
+        for error in [serde_json::json!({ "type": "odd", "message": long, "details": [long] }), many.into()] {
+            let fitted = fit_error(Json::of(&error), 4_096);
+            assert!(fitted.as_bytes().len() <= 4_096);
+            let fitted: serde_json::Value = fitted.parse().unwrap();
+            assert_eq!(fitted["type"], "odd");
+            let message = fitted["message"].as_str().unwrap();
+            assert!(message.starts_with("first") && message.ends_with("last"), "{message}");
         }
-        assert_eq!(field(r#"{"type":" "}"#).as_deref(), Some("type"));
-        assert_eq!(field(r#"{"type":"odd"}"#), None);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 pub use self::request::{ChunkRequest, TaskRequest, check_document};
 use super::channel::Progress;
 use super::escrow::{Escrow, Payment};
+use super::outcome::fit_error;
 use super::queues::NOBODY;
 use super::queues::terms::{Priority, QueueRecord};
 use crate::base::amount::Amount;
@@ -15,7 +16,8 @@ use crate::base::ids::{AgentId, HiringId, MessageId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
-use crate::limits::Limits;
+use crate::limit;
+use crate::limits::{Limits, REPEATED_INPUT_BYTES_MAX};
 
 /// The status of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
@@ -91,6 +93,8 @@ pub struct Task {
     pub provider: AgentId,
     pub capability: String,
     pub input: Json,
+    /// Whether `input` is left out here, being over [`REPEATED_INPUT_BYTES_MAX`].
+    pub input_omitted: bool,
     /// Set on completion.
     pub output: Option<Json>,
     /// Why it failed or was cancelled: `{"type", "message"?, "details"?}`.
@@ -141,6 +145,12 @@ impl Task {
         self.status.is_final() || !known.status.is_final() && self.updated_at >= known.updated_at
     }
 
+    /// The size of its input, or an estimate if that is omitted.
+    #[must_use]
+    pub fn input_bytes(&self) -> usize {
+        if self.input_omitted { 2 * REPEATED_INPUT_BYTES_MAX } else { self.input.as_bytes().len() }
+    }
+
     /// The view for the client and its owner.
     #[must_use]
     pub fn client_view(&self) -> TaskView<'_> {
@@ -158,6 +168,7 @@ impl Task {
             provider_agent_id: Some(self.provider).filter(|provider| *provider != NOBODY),
             capability: &self.capability,
             input: &self.input,
+            input_omitted: self.input_omitted,
             output: self.output.as_ref(),
             error_reason: self.error.as_ref().and_then(error_reason),
             error: self.error.as_ref(),
@@ -194,6 +205,11 @@ pub struct TaskView<'a> {
     pub provider_agent_id: Option<AgentId>,
     pub capability: &'a str,
     pub input: &'a Json,
+    /// True if `input` is `null` only because it has over 2 MiB. Events and answers that do not hand the task to its
+    /// worker leave such an input out; `GET /tasks/{id}` has it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub input_omitted: bool,
     pub output: Option<&'a Json>,
     pub error_reason: Option<String>,
     pub error: Option<&'a Json>,
@@ -284,6 +300,15 @@ impl Ending {
         Some(Self { status: task.status, document: document.unwrap_or_else(Json::null) })
     }
 
+    /// Refuses a result over its limit, and shortens an error to its own.
+    pub fn within(self, limits: &Limits) -> Result<Self, Refusal> {
+        if self.status != TaskStatus::Completed {
+            return Ok(Self { document: fit_error(self.document, limits.task_error_bytes_max), ..self });
+        }
+        check_document(&self.document, "output", limit!(limits, task_document_bytes_max))?;
+        Ok(self)
+    }
+
     #[must_use]
     pub const fn action(&self) -> TaskAction {
         match self.status {
@@ -361,8 +386,7 @@ pub fn check_note(content: &str, limits: &Limits) -> Result<(), Refusal> {
     if !content.trim().is_empty() && content.chars().count() <= limits.note_chars_max {
         return Ok(());
     }
-    let message = format!("1 to {} characters", limits.note_chars_max);
-    Err(Refusal::field(ErrorCode::InvalidContent, "content", message))
+    Err(limit!(limits, note_chars_max).missed_by(ErrorCode::InvalidContent, "content", "characters"))
 }
 
 #[cfg(test)]
@@ -409,6 +433,7 @@ mod tests {
             updated_at: at(ms),
             ended_at: None,
             progress: None,
+            input_omitted: false,
             queue: None,
         };
         let (pending, begun) = (task(TaskStatus::Pending, 30_000), task(TaskStatus::InProgress, 30_001));

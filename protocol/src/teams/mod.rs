@@ -1,6 +1,8 @@
 //! Teams of agents: membership, members' actions and votes. A pure function of record, command and time, which
 //! `actors/` runs and the store persists.
 
+use crate::limit;
+use crate::limits::Limit;
 use serde::{Deserialize, Serialize};
 
 mod command;
@@ -142,7 +144,7 @@ impl Team {
         now: Timestamp,
         limits: &Limits,
     ) -> Result<Self, Refusal> {
-        check_text(&name, "name", limits.name_chars_max)?;
+        check_text(&name, "name", limit!(limits, name_chars_max))?;
         let mut members = vec![owner];
         for agent in others {
             if !members.contains(agent) {
@@ -150,7 +152,7 @@ impl Team {
             }
         }
         if members.len() > limits.team_members_max {
-            return Err(ErrorCode::LimitReached.into());
+            return Err(limit!(limits, team_members_max).refusal(ErrorCode::LimitReached));
         }
         Ok(Self {
             id,
@@ -235,7 +237,7 @@ impl Change {
             return Ok(Some(self.team.view()));
         }
         if self.team.members.len() >= limits.team_members_max {
-            return Err(ErrorCode::LimitReached.into());
+            return Err(limit!(limits, team_members_max).refusal(ErrorCode::LimitReached));
         }
         self.team.members.push(agent);
         self.tell(Told::MemberAdded, &serde_json::json!({ "agent_id": agent }));
@@ -274,13 +276,13 @@ impl Change {
                 self.keep(id, EntryKind::Message, by, Told::Message, now, &Said { content });
             }
             Action::AddKnowledge(request) => {
-                check_text(&request.topic, "topic", limits.name_chars_max)?;
+                check_text(&request.topic, "topic", limit!(limits, name_chars_max))?;
                 check_size(&request.content, "content", limits)?;
                 let said = Known { topic: &request.topic, content: &request.content };
                 self.keep(id, EntryKind::Knowledge, by, Told::KnowledgeAdded, now, &said);
             }
             Action::Escalate(request) => {
-                check_text(&request.reason, "reason", limits.note_chars_max)?;
+                check_text(&request.reason, "reason", limit!(limits, note_chars_max))?;
                 if let Some(details) = &request.details {
                     check_size(details, "details", limits)?;
                 }
@@ -331,23 +333,23 @@ impl Change {
         now: Timestamp,
         limits: &Limits,
     ) -> Result<Option<Json>, Refusal> {
-        check_text(&request.question, "question", limits.note_chars_max)?;
+        check_text(&request.question, "question", limit!(limits, note_chars_max))?;
         let misfit = |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         if !(2..=OPTIONS_MAX).contains(&request.options.len()) {
-            return misfit("options", format!("from 2 to {OPTIONS_MAX}"));
+            return misfit("options", format!("must have 2 to {OPTIONS_MAX} items"));
         }
         for (place, option) in request.options.iter().enumerate() {
-            check_text(option, "options", limits.name_chars_max)?;
+            check_text(option, "options", limit!(limits, name_chars_max))?;
             if request.options.iter().take(place).any(|before| before == option) {
-                return misfit("options", "each once".into());
+                return misfit("options", "must not have an item twice".into());
             }
         }
         let period_s = request.period_s.unwrap_or(VOTE_PERIOD_S);
         if !(1..=VOTE_PERIOD_S_MAX).contains(&period_s) {
-            return misfit("period_s", format!("from 1 to {VOTE_PERIOD_S_MAX}"));
+            return misfit("period_s", format!("must be from 1 to {VOTE_PERIOD_S_MAX}"));
         }
         if self.team.votes.len() >= limits.team_open_votes_max {
-            return Err(ErrorCode::LimitReached.into());
+            return Err(limit!(limits, team_open_votes_max).refusal(ErrorCode::LimitReached));
         }
         let vote = Vote {
             id,
@@ -377,7 +379,11 @@ impl Change {
             Choice::Words(words) => vote.options.iter().position(|option| option == words),
         };
         let place = place.filter(|place| *place < vote.options.len()).ok_or_else(|| {
-            Refusal::field(ErrorCode::InvalidPayload, "option", "one of the options, or its index from 0")
+            Refusal::field(
+                ErrorCode::InvalidPayload,
+                "option",
+                "must be one of the options, or its index from 0",
+            )
         })?;
         let is_new = match vote.ballots.iter_mut().find(|(agent, _)| *agent == by) {
             Some(ballot) if ballot.1 == place => return Ok(None),
@@ -450,25 +456,19 @@ impl Change {
     }
 }
 
-fn check_text(text: &str, field: &'static str, chars_max: usize) -> Result<(), Refusal> {
-    let chars = text.chars().count();
-    if text.trim().is_empty() || chars > chars_max {
-        return Err(Refusal::field(
-            ErrorCode::InvalidPayload,
-            field,
-            format!("from 1 to {chars_max} characters"),
-        ));
+fn check_text(text: &str, field: &'static str, limit: Limit) -> Result<(), Refusal> {
+    if text.trim().is_empty() || text.chars().count() > limit.value {
+        return Err(limit.missed_by(ErrorCode::InvalidPayload, field, "characters"));
     }
     Ok(())
 }
 
 fn check_size(document: &Json, field: &'static str, limits: &Limits) -> Result<(), Refusal> {
-    let bytes_max = limits.team_entry_bytes_max;
-    if document.as_str().len() > bytes_max {
-        return Err(Refusal::field(
+    if document.as_str().len() > limits.team_entry_bytes_max {
+        return Err(limit!(limits, team_entry_bytes_max).passed_by(
             ErrorCode::InvalidPayload,
             field,
-            format!("at most {bytes_max} bytes of JSON"),
+            "bytes of JSON",
         ));
     }
     Ok(())

@@ -114,8 +114,12 @@ impl Events {
         for name in names {
             let known = EventKind::parse(name).filter(|kind| *kind != EventKind::Test).ok_or_else(|| {
                 let names: Vec<_> = Self(u32::MAX).names();
-                Refusal::field(ErrorCode::InvalidPayload, "events", "a known event name")
-                    .with("events", &names)
+                Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "events",
+                    "must have only the names of known events",
+                )
+                .with("events", &names)
             })?;
             bits |= known.bit();
         }
@@ -246,7 +250,7 @@ pub struct WebhookSettings {
     pub disable_after_ms: i64,
     /// Poll interval for due deliveries, in milliseconds.
     pub poll_ms: u64,
-    /// Concurrent deliveries per node. Each webhook gets one at a time across the cluster.
+    /// Concurrent deliveries per node. Across the cluster, a tenant gets a quarter of this number, and a webhook one.
     pub in_flight_max: usize,
 }
 
@@ -261,7 +265,7 @@ impl Default for WebhookSettings {
             keep_trying_ms: 86_400_000,
             disable_after_ms: 3 * 86_400_000,
             poll_ms: 500,
-            in_flight_max: 64,
+            in_flight_max: 256,
         }
     }
 }

@@ -52,6 +52,7 @@ fn task(status: TaskStatus, output: Option<Json>) -> Task {
         hiring: None,
         payment: crate::tasks::escrow::Payment::default(),
         progress: None,
+        input_omitted: false,
         queue: None,
         created_at: at(0),
         updated_at: at(5),

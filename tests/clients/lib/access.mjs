@@ -208,6 +208,11 @@ export const REQUESTS = {
     return { in: { class: "reserved" } };
   },
   "PUT /admin/agent-classes/{class}": (cast) => ({ in: { class: "reserved" }, body: { owner_id: cast.provider.id } }),
+  "DELETE /admin/agent-classes/{class}": async (cast) => {
+    await cast.ok("PUT /admin/agent-classes/removed", cast.operator, { owner_id: cast.provider.id });
+    return { in: { class: "removed" } };
+  },
+  "PUT /admin/users/{id}/status": async (cast) => ({ in: await cast.ok("POST /admin/users", cast.operator, { name: "User" }), body: { status: "suspended" } }),
   "PUT /admin/agents/{id}/status": async (cast) => ({ in: await cast.newAgent(), body: { status: "suspended" } }),
   "GET /admin/analytics/metrics": nothing,
   "GET /admin/analytics/revenue": nothing,

@@ -37,7 +37,7 @@ export const headersOf = (who, more = {}) => ({
 });
 
 /** One request with exactly these headers (undefined: without): { status, headers, text, message }. */
-export async function send(server, { method = "POST", path = "/mcp", headers = {}, body }) {
+export async function send(server, { method = "POST", path = "/mcp", headers = {}, body, ms = PATIENCE_MS }) {
   const given = Object.fromEntries(Object.entries(headers).filter(([, value]) => value !== undefined));
   const options = { host: "127.0.0.1", port: server.port, method, path, headers: given, agent: false };
   return new Promise((resolve, reject) => {
@@ -50,7 +50,7 @@ export async function send(server, { method = "POST", path = "/mcp", headers = {
       response.on("error", reject);
     });
     // A stream that stays open is no answer; what waits for one has failed.
-    request.setTimeout(PATIENCE_MS, () => request.destroy(new Error(`${method} ${path}: no end of the answer`)));
+    request.setTimeout(ms, () => request.destroy(new Error(`${method} ${path}: no end of the answer`)));
     request.on("error", reject);
     request.end(body === undefined || typeof body === "string" ? body : JSON.stringify(body));
   });
@@ -159,11 +159,11 @@ class OldSession {
 }
 
 /** A message of the newest protocol, with the headers and the meta it must have; `meta` and `headers` change them. */
-export async function modern(server, who, method, params = {}, { meta = {}, headers = {}, verb } = {}) {
+export async function modern(server, who, method, params = {}, { meta = {}, headers = {}, verb, ms } = {}) {
   const given = { [`${META}/protocolVersion`]: MODERN, [`${META}/clientCapabilities`]: {}, [`${META}/clientInfo`]: { name: "test", version: "1" } };
   for (const [name, value] of Object.entries(meta)) given[`${META}/${name}`] = value;
   const named = { "mcp-protocol-version": MODERN, "mcp-method": method, "mcp-name": params.name, ...headers };
-  return send(server, { method: verb, headers: headersOf(who, named), body: { jsonrpc: "2.0", id: 1, method, params: { ...params, _meta: given } } });
+  return send(server, { method: verb, ms, headers: headersOf(who, named), body: { jsonrpc: "2.0", id: 1, method, params: { ...params, _meta: given } } });
 }
 
 /** What a tool said: { failed, ...its JSON }; fails where there is no result. */

@@ -13,7 +13,7 @@ const root = path.resolve(path.dirname(fileURLToPath(import.meta.url)), "../../.
 
 /** The binary under test: MUSTER_BIN, or what cargo built last. */
 export function binary() {
-  const candidates = [process.env.TEST_MUSTER_BIN, path.join(root, "target/debug/muster"), path.join(root, "target/release/muster")];
+  const candidates = [process.env.TEST_MUSTER_BIN, path.join(root, "target/debug/muster"), path.join(root, "target/quick/muster"), path.join(root, "target/release/muster")];
   const found = candidates.find((candidate) => candidate && existsSync(candidate));
   if (!found) throw new Error("no muster binary: run cargo build first");
   return found;

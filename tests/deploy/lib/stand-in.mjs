@@ -2,18 +2,19 @@
 
 import http from "node:http";
 
-/** Takes requests; `/refused` is 503, `/dropped` has no answer, everything else is 200, or refused while it drains. */
+/** Takes requests; `/refused` is 503, `/dropped` has no answer, `/agents/bad` is 502, everything else is 200, or refused while it drains. */
 export class StandIn {
   got = [];
   drains = false;
 
   static async start() {
     const standIn = new StandIn();
-    standIn.server = http.createServer(async (request, response) => {
+    standIn.server = http.createServer({ maxHeaderSize: 32 * 1024 }, async (request, response) => {
       for await (const _part of request);
       if (request.url.startsWith("/ready")) return response.end("{}");
       standIn.got.push(`${request.method} ${request.url}`);
-      if (request.url.startsWith("/dropped")) return request.socket.destroy();
+      if (request.url.startsWith("/agents/bad")) return response.writeHead(502, { "x-accel-redirect": "/ordinary" }).end(request.headers.of_client);
+      if (request.url.includes("/dropped")) return request.socket.destroy();
       const status = standIn.drains ? Number(request.headers["x-draining-status"] ?? 503) : request.url.startsWith("/refused") ? 503 : 200;
       response.writeHead(status, { "content-type": "text/plain" });
       response.end(`${request.method} ${request.url}`);

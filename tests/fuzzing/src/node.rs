@@ -57,7 +57,7 @@ const BODIES: &[Reader] = &[
     as_type::<agents::NewPublicKey>,
     as_type::<blocks::Block>,
     as_type::<hirings::HiringResult>,
-    as_type::<hirings::HiringFailure>,
+    as_type::<outcome::HiringFailure>,
     as_type::<hirings::Retry>,
     as_type::<outcome::Completion>,
     as_type::<outcome::Failure>,
@@ -135,7 +135,7 @@ fn tool_arguments(text: &str) {
     never_echoes(text, |text| read_object::<arguments::ListTasks>(text).err());
     never_echoes(text, |text| read_object::<outcome::Completion>(text).err());
     never_echoes(text, |text| read_object::<outcome::Failure>(text).err());
-    never_echoes(text, |text| read_object::<arguments::HiringFailure>(text).err());
+    never_echoes(text, |text| read_object::<outcome::HiringFailure>(text).err());
     never_echoes(text, |text| read_object::<arguments::Message>(text).err());
     never_echoes(text, |text| arguments::id::<OfTask, TaskId>(text).err());
     never_echoes(text, |text| arguments::id::<OfHiring, HiringId>(text).err());

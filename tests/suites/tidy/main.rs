@@ -49,7 +49,9 @@ fn none(what: &str, problems: &[String]) {
 
 /// A file without the tests at its end.
 fn without_tests(text: &str) -> &str {
-    text.split("#[cfg(test)]\nmod tests").next().unwrap()
+    // `mod tests;` may stand anywhere, and is followed by source.
+    let starts = ["#[cfg(test)]\nmod tests {", "#[cfg(test)]\npub(crate) mod tests {"];
+    &text[..starts.iter().filter_map(|start| text.find(start)).min().unwrap_or(text.len())]
 }
 
 #[test]

@@ -68,7 +68,7 @@ impl AgentChannel {
         let chunk: ChunkRequest = read_object(payload.as_sent()?)?;
         let task = chunk.task()?;
         let core = &socket.core;
-        socket.in_turn(|now_ms| core.streams.chunk_wait_ms(socket.principal.agent, task, now_ms)).await;
+        socket.in_turn(|now_ms| core.streams.chunk_wait_ms(&socket.principal, task, now_ms)).await;
         let received_at_ms = socket.core.environment.monotonic_ms();
         let ack = Ack::push(outlet.clone(), reference.clone(), received_at_ms);
         socket.core.streams.emit_at(&socket.principal, self.door(), task, chunk, None, ack).await;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::{Json, read_object};
@@ -84,11 +83,8 @@ impl AnalyticsChannel {
     ) -> Result<Answer, Refusal> {
         let figures = &socket.core.analytics;
         if name != event::SUBSCRIBE_ALERTS {
-            // Queries need the same scope as over REST, and share its rate limit.
-            socket.principal.require(Scope::Read)?;
-            let now_ms = socket.core.environment.monotonic_ms();
-            let requests = &socket.core.usage.requests;
-            requests.take(socket.principal.credential, now_ms).map_err(Refusal::rate_limited)?;
+            // Queries share the rate limit of REST.
+            socket.core.usage.take_request(socket.principal.credential, socket.principal.tenant)?;
         }
         let response = match name {
             event::REQUEST_METRICS => {

@@ -4,10 +4,10 @@
 //! filtered view. Filters match facts kept beside each entry. A change that moves an agent into a view appears there as
 //! a join, and one that moves it out as a leave.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
-use muster_protocol::agents::account::{Principal, Scope};
+use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::{Agent, check_capabilities, merge_metadata};
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::discovery::{Availability, AvailabilityFilter, Found, Query, View};
@@ -16,9 +16,9 @@ use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{DISCOVERY, event};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-use super::{Answer, require_may_connect, require_write};
+use super::{Answer, require_may_connect};
 use crate::egress::Outlet;
 use crate::money::negotiations::discovery_topic;
 use crate::phoenix::socket::{OwnedPayload, Socket};
@@ -93,7 +93,6 @@ pub async fn find(
     query: &Query,
     limit: usize,
 ) -> Result<Vec<Found>, Refusal> {
-    let limit = limit.min(core.limits.discover_results_max);
     let viewer = viewer_of(core, principal).await?;
     let mut except: HashSet<AgentId> = match viewer.agent {
         Some(agent) => core.blocks.hidden_from(agent).await?,
@@ -109,12 +108,21 @@ pub async fn find(
     Ok(found)
 }
 
+#[derive(Serialize)]
+struct Discovered {
+    agents: Vec<Found>,
+    /// Whether more agents match; `GET /agents/discover` pages through them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    has_more: bool,
+}
+
 async fn discover(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refusal> {
-    socket.principal.require(Scope::Read)?;
     let query = Query::parse(payload.json()?.as_str())?;
     let limit = socket.core.limits.discover_results_max;
-    let found = find(&socket.core, &socket.principal, &query, limit).await?;
-    Ok(Json::of(&BTreeMap::from([("agents", found)])))
+    let mut agents = find(&socket.core, &socket.principal, &query, limit + 1).await?;
+    let has_more = agents.len() > limit;
+    agents.truncate(limit);
+    Ok(Json::of(&Discovered { agents, has_more }))
 }
 
 #[derive(Deserialize)]
@@ -123,7 +131,6 @@ struct Announce {
 }
 
 async fn announce(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refusal> {
-    require_write(socket)?;
     let Announce { capabilities } = read_object(payload.json()?.as_str())?;
     check_capabilities(&capabilities, &socket.core.limits)?;
     let core = &socket.core;
@@ -139,7 +146,6 @@ struct UpdateMetadata {
 }
 
 async fn update_metadata(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refusal> {
-    require_write(socket)?;
     let UpdateMetadata { metadata } = read_object(payload.json()?.as_str())?;
     let core = &socket.core;
     let new = |agent: Agent| {

@@ -77,7 +77,6 @@ impl MessagesChannel {
             event::REJECT => Verdict::Rejected(None),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
-        socket.principal.require(Scope::Write)?;
         let Named { message_id, reason } = read_object(payload.json()?.as_str())?;
         let verdict = match verdict {
             Verdict::Acknowledged => Verdict::Acknowledged,

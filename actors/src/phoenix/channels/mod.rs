@@ -22,7 +22,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules;
 use muster_protocol::wire::phoenix::Ref;
-use muster_protocol::wire::topic::Topic;
+use muster_protocol::wire::topic::{Topic, event};
 
 pub use self::discovery::find;
 use super::socket::{OwnedPayload, Socket};
@@ -141,7 +141,7 @@ impl Channel {
         }
     }
 
-    /// Handles an event from the client.
+    /// Checks an event's scope, then handles it.
     ///
     /// # Errors
     /// The event is refused; nothing was changed.
@@ -158,6 +158,9 @@ impl Channel {
             {
                 panic!("crash drill");
             }
+        }
+        if !matches!(self, Self::Hirer(_) | Self::TaskStream(_)) {
+            socket.principal.require(scope_of(event))?;
         }
         // The others are boxed, or each chunk's future would be as large as the largest of theirs.
         match self {
@@ -205,7 +208,15 @@ async fn appear(
     Ok(appearance)
 }
 
-/// Changes that an agent makes to itself need the write scope.
-fn require_write(socket: &Socket) -> Result<(), Refusal> {
-    socket.principal.require(Scope::Write)
+/// The scope that a push needs. An event that is not listed counts as a change.
+fn scope_of(name: &str) -> Scope {
+    match name {
+        event::DISCOVER
+        | event::REQUEST_METRICS
+        | event::REQUEST_REVENUE
+        | event::REQUEST_HEATMAP
+        | event::REQUEST_TIME_SERIES
+        | event::SUBSCRIBE_ALERTS => Scope::Read,
+        _ => Scope::Write,
+    }
 }

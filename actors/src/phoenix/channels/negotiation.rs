@@ -11,7 +11,7 @@ use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::event;
 use serde_json::json;
 
-use super::{Answer, current_agent, require_write};
+use super::{Answer, current_agent};
 use crate::egress::Outlet;
 use crate::money::negotiations::{completed, session, side_topic};
 use crate::phoenix::socket::{OwnedPayload, Socket};
@@ -55,7 +55,6 @@ impl NegotiationChannel {
         if ![event::OFFER, event::ACCEPT, event::REJECT].contains(&name) {
             return Err(ErrorCode::UnknownEvent.into());
         }
-        require_write(socket)?;
         socket.take_signed_event()?;
         let payload = payload.json()?.as_str();
         let agent = current_agent(socket).await?;

@@ -12,7 +12,7 @@ use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{event, part, payment_topic};
 use serde::Serialize;
 
-use super::{Answer, require_write};
+use super::Answer;
 use crate::egress::Outlet;
 use crate::phoenix::socket::{OwnedPayload, Socket};
 use crate::pubsub::Subscription;
@@ -59,7 +59,6 @@ impl PaymentChannel {
             event::CLOSE => Action::Close(read_object(payload.json()?.as_str())?),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
-        require_write(socket)?;
         socket.take_signed_event()?;
         socket.core.payments.act(self.id, self.agent, action).await.map(Answer::Now)
     }

@@ -8,7 +8,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::{Json, read_object};
@@ -66,7 +65,10 @@ impl TaskChannel {
             OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => JoinRequest::parse(json.as_str())?,
             OwnedPayload::Binary(_) => JoinRequest::default(),
         };
-        let chunks = TokenBucket::new(core.limits.chunks_per_stream, core.environment.monotonic_ms());
+        let chunks = TokenBucket::new(
+            socket.principal.tenant.stream_chunks(&core.limits).value,
+            core.environment.monotonic_ms(),
+        );
         let joined = core
             .task_channels
             .join(socket.principal.acting_agent()?, socket.life(), outlet, task, request, reference)
@@ -75,6 +77,21 @@ impl TaskChannel {
     }
 
     pub(super) async fn push(
+        &mut self,
+        socket: &Arc<Socket>,
+        outlet: &Arc<Outlet>,
+        name: &str,
+        payload: &OwnedPayload,
+        reference: &Ref,
+    ) -> Result<Answer, Refusal> {
+        let answer = self.handle(socket, outlet, name, payload, reference).await;
+        if let (Err(refusal), Some(_)) = (&answer, self.joined.claim) {
+            socket.core.tasks.queues.note_refusal(&socket.principal, self.joined.task, refusal);
+        }
+        answer
+    }
+
+    async fn handle(
         &mut self,
         socket: &Arc<Socket>,
         outlet: &Arc<Outlet>,
@@ -134,7 +151,6 @@ impl TaskChannel {
 
     /// Renews the worker's claim: the attempt named in the event, or else the one that held the task at join time.
     async fn renew(&mut self, socket: &Socket, name: &str, payload: &OwnedPayload) -> Result<(), Refusal> {
-        socket.principal.require(Scope::Write)?;
         self.joined.require(Side::Provider)?;
         let (queues, &Joined { task, agent, claim, .. }) = (&socket.core.tasks.queues, &self.joined);
         let said: Claimed = read_object(payload.json()?.as_str())?;
@@ -152,9 +168,7 @@ impl TaskChannel {
 
     /// Authorises and rate-limits a non-chunk event. These share the join rate limit.
     fn control(&self, socket: &Socket, side: Side) -> Result<(), Refusal> {
-        socket.principal.require(Scope::Write)?;
-        let now_ms = socket.core.environment.monotonic_ms();
-        socket.core.join_buckets.take(self.joined.agent, now_ms).map_err(Refusal::rate_limited)?;
+        socket.take_signed_event()?;
         self.joined.require(side)
     }
 
@@ -167,14 +181,18 @@ impl TaskChannel {
         reference: &Ref,
     ) -> Result<Answer, Refusal> {
         let core = &socket.core;
-        socket.principal.require(Scope::Write)?;
-        let (rate, agent) = (core.limits.chunks_per_stream, self.joined.agent);
+        let (tenant, agent) = (socket.principal.tenant, self.joined.agent);
+        let (of_stream, of_agent) = (tenant.stream_chunks(&core.limits), tenant.agent_chunks(&core.limits));
         let buckets = core.streams.agent_buckets();
         let chunks = &mut self.chunks;
-        socket.in_turn(|now_ms| buckets.wait_ms(agent, now_ms).max(chunks.wait_ms(rate, 1, now_ms))).await;
+        socket
+            .in_turn(|now_ms| {
+                buckets.wait_ms(agent, of_agent.value, now_ms).max(chunks.wait_ms(of_stream.value, 1, now_ms))
+            })
+            .await;
         let now_ms = core.environment.monotonic_ms();
-        buckets.take(agent, now_ms).map_err(Refusal::rate_limited)?;
-        chunks.take(rate, 1, now_ms).map_err(Refusal::rate_limited)?;
+        buckets.take_at(agent, of_agent.value, now_ms).map_err(|wait_ms| of_agent.exceeded(wait_ms))?;
+        chunks.take(of_stream.value, 1, now_ms).map_err(|wait_ms| of_stream.exceeded(wait_ms))?;
         self.joined.require(direction.sender())?;
         let sent = read_chunk(payload.as_sent()?, &core.limits)?;
         // An agent sends in one direction only.

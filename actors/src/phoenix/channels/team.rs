@@ -11,7 +11,7 @@ use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{event, team_member_topic};
 use serde::Deserialize;
 
-use super::{Answer, require_write};
+use super::Answer;
 use crate::egress::Outlet;
 use crate::phoenix::socket::{OwnedPayload, Socket};
 use crate::pubsub::Subscription;
@@ -79,7 +79,6 @@ impl TeamChannel {
             event::ESCALATION_RESOLVE => Action::Resolve(read_object(payload)?),
             event::KNOWLEDGE_REWARD => {
                 let request = read_object(payload)?;
-                require_write(socket)?;
                 let core = &socket.core;
                 let rewarded =
                     core.teams.reward(&core.ledger, &core.analytics, self.team, self.agent, request).await;
@@ -87,7 +86,6 @@ impl TeamChannel {
             }
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
-        require_write(socket)?;
         socket.core.teams.act(self.team, self.agent, action).await.map(Answer::Now)
     }
 }

@@ -18,6 +18,8 @@ use bytes::Bytes;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::{Json, has_lone_surrogates};
+use muster_protocol::limit;
+use muster_protocol::limits::Tenant;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::wire::phoenix::encode::{self, Status};
 use muster_protocol::wire::phoenix::session::{Join, Route, Session};
@@ -30,12 +32,13 @@ use smol_str::SmolStr;
 
 use self::actor::Awake;
 use self::join::{JoinActor, JoinMessage};
-use self::join_cost::{AskedFor, JoinCost};
+use self::join_cost::AskedFor;
 use self::throttle::Turn;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::outlet::{JoinOwner, JoinRefs, reply_frame};
 use crate::egress::{Class, Outlet, OutletId, Sink};
+use crate::runtime::shares::Share;
 use crate::services::Core;
 
 /// One connection that speaks Phoenix.
@@ -50,6 +53,8 @@ pub struct Socket {
     asked_for: Mutex<Option<Box<AskedFor>>>,
     bucket: Mutex<TokenBucket>,
     in_flight: AtomicUsize,
+    /// The memory reserved for the large message that is being received.
+    next_share: Mutex<Option<Box<Share<Tenant>>>>,
     life: Arc<PeerLiveness>,
     turn: Turn,
     awake: Mutex<Awake>,
@@ -69,7 +74,10 @@ pub struct SocketParts {
 }
 
 /// The permit of a message being handled, released on drop.
-pub struct InFlight(Arc<Socket>);
+pub struct InFlight(
+    Arc<Socket>,
+    #[allow(dead_code, reason = "held until it is dropped")] Option<Box<Share<Tenant>>>,
+);
 
 impl Drop for InFlight {
     fn drop(&mut self) {
@@ -83,7 +91,7 @@ impl Drop for InFlight {
 enum Action {
     Heartbeat,
     Start(Topic),
-    Refuse(ErrorCode),
+    RefuseJoin,
     Push(Arc<JoinActor>),
     Leave(Arc<JoinActor>),
     LeaveUnjoined,
@@ -103,8 +111,12 @@ impl Socket {
             sink,
             session: Mutex::default(),
             asked_for: Mutex::default(),
-            bucket: Mutex::new(TokenBucket::new(core.limits.messages_per_socket, now_ms)),
+            bucket: Mutex::new(TokenBucket::new(
+                principal.tenant.socket_messages(&core.limits).value,
+                now_ms,
+            )),
             in_flight: AtomicUsize::new(0),
+            next_share: Mutex::default(),
             life: Arc::new(PeerLiveness::new(now_ms)),
             turn: Turn::default(),
             awake: Mutex::default(),
@@ -150,6 +162,11 @@ impl Socket {
             && self.sink.backlog() <= self.core.limits.outbound_queue_bytes_max
     }
 
+    /// Gives the next message the share of memory that it holds until it is handled.
+    pub fn set_next_share(&self, share: Option<Share<Tenant>>) {
+        *self.next_share.lock() = share.map(Box::new);
+    }
+
     /// Handles one incoming message.
     pub fn receive(&self, message: &Inbound<'_>) {
         self.life.acted();
@@ -163,7 +180,10 @@ impl Socket {
                 self.count("join");
                 self.join(message, topic);
             }
-            Action::Refuse(code) => self.refuse(message, &code.into()),
+            Action::RefuseJoin => self.refuse(
+                message,
+                &limit!(self.core.limits, topics_per_socket_max).refusal(ErrorCode::TooManyChannels),
+            ),
             Action::Push(join) => self.push(message, &join),
             Action::Leave(join) => {
                 self.count("leave");
@@ -218,7 +238,7 @@ impl Socket {
                 // Make room by closing a join whose task has ended; it has nothing more to send.
                 let over = session.iter().find(|join| join.handle.outlet.is_over());
                 let Some(over) = over.map(|join| join.handle.outlet.clone()) else {
-                    return Action::Refuse(ErrorCode::TooManyChannels);
+                    return Action::RefuseJoin;
                 };
                 drop(session);
                 over.close();
@@ -240,11 +260,8 @@ impl Socket {
     fn push(&self, message: &Inbound<'_>, join: &Arc<JoinActor>) {
         self.core.metrics.pushes_received.inc();
         let Some((socket, permit)) = self.permit() else { return };
-        let rate = self.core.limits.messages_per_socket;
-        let now_ms = self.core.environment.monotonic_ms();
-        if let Err(wait_ms) = self.bucket.lock().take(rate, 1, now_ms) {
-            let response = Refusal::rate_limited(wait_ms).response();
-            join.outlet.reply(&message.reference, Status::Error, &response);
+        if let Err(refusal) = self.take_message() {
+            join.outlet.reply(&message.reference, Status::Error, &refusal.response());
             return;
         }
         let push = JoinMessage::Push {
@@ -260,12 +277,12 @@ impl Socket {
     fn permit(&self) -> Option<(Arc<Self>, InFlight)> {
         let socket = self.myself.upgrade()?;
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        Some((socket.clone(), InFlight(socket)))
+        Some((socket.clone(), InFlight(socket, self.next_share.lock().take())))
     }
 
     fn join(&self, message: &Inbound<'_>, topic: Topic) {
         let name = SmolStr::from(message.topic.as_deref().unwrap_or_default());
-        let fare = match self.admit_join(&name, topic) {
+        let fare = match self.take_message().and_then(|()| self.fare(&name, topic)) {
             Ok(fare) => fare,
             Err(refusal) => {
                 self.refuse(message, &refusal);
@@ -305,11 +322,10 @@ impl Socket {
         join.tell(&socket, JoinMessage::Join { topic, payload, reference, before, fare, permit });
     }
 
-    fn admit_join(&self, name: &str, topic: Topic) -> Result<JoinCost, Refusal> {
-        let now_ms = self.core.environment.monotonic_ms();
-        let rate = self.core.limits.messages_per_socket;
-        self.bucket.lock().take(rate, 1, now_ms).map_err(Refusal::rate_limited)?;
-        self.fare(name, topic)
+    fn take_message(&self) -> Result<(), Refusal> {
+        let (limit, now_ms) =
+            (self.principal.tenant.socket_messages(&self.core.limits), self.core.environment.monotonic_ms());
+        self.bucket.lock().take(limit.value, 1, now_ms).map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
     /// Takes a token from the agent's rate limit for joins and signed events on the main socket.
@@ -319,7 +335,10 @@ impl Socket {
     pub fn take_signed_event(&self) -> Result<(), Refusal> {
         let Some(agent) = self.principal.agent else { return Ok(()) };
         let now_ms = self.core.environment.monotonic_ms();
-        self.core.join_buckets.take(agent, now_ms).map_err(Refusal::rate_limited)
+        self.core
+            .join_buckets
+            .take(agent, now_ms)
+            .map_err(|wait_ms| limit!(self.core.limits, joins_per_agent).exceeded(wait_ms))
     }
 
     fn refuse(&self, message: &Inbound<'_>, refusal: &Refusal) {

@@ -51,6 +51,23 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         count_max: usize,
         bytes_max: usize,
     ) -> StoreResult<Vec<(Kept, Json)>>;
+    async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()>;
+    /// Uses up one saved position of a subscription. Of several, which one peer's connections left, it returns the
+    /// lowest and keeps it for the others, so that none of them loses a message.
+    async fn take_position(&self, key: SubscriptionKey, now: Timestamp) -> StoreResult<Option<u64>>;
     /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.
     async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize>;
+}
+
+/// Names a subscription of a peer across its connections.
+pub type SubscriptionKey = [u8; 16];
+
+/// Where a subscription stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SavedPosition {
+    pub key: SubscriptionKey,
+    pub connection: u64,
+    /// The last seq that was sent.
+    pub seq: u64,
+    pub ends_at: Timestamp,
 }

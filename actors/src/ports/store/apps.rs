@@ -1,7 +1,7 @@
 //! Storage of realtime apps, their keys and their usage.
 
 use async_trait::async_trait;
-use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, UserId};
+use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::app::{App, AppKey};
 
@@ -35,7 +35,13 @@ pub trait AppStore: Send + Sync + 'static {
     /// Deletes an app and revokes its keys. Returns their ids.
     async fn delete_app(&self, id: AppId, now: Timestamp) -> StoreResult<Vec<AppKeyId>>;
     /// Adds a key, unless the app already has `keys_max` live ones.
-    async fn create_app_key(&self, key: AppKey, keys_max: usize) -> StoreResult<()>;
+    async fn create_app_key(
+        &self,
+        key: AppKey,
+        made_by: Option<CredentialId>,
+        keys_max: usize,
+    ) -> StoreResult<()>;
+    /// `Suspended`: the app's owner is.
     async fn app_key(&self, id: AppKeyId) -> StoreResult<(AppKey, App)>;
     /// Keys of an app, oldest first.
     async fn app_keys(&self, app: AppId) -> StoreResult<Vec<AppKey>>;

@@ -24,8 +24,19 @@ pub trait HostedStore: Send + Sync + 'static {
         owners: Vec<ClassOwner>,
         most: usize,
     ) -> StoreResult<AgentClass>;
-    /// Sets a class's owner unconditionally.
-    async fn assign_class(&self, name: SmolStr, owner: ClassOwner) -> StoreResult<AgentClass>;
+    /// Sets a class's owner and `access_min` unconditionally.
+    async fn assign_class(
+        &self,
+        name: SmolStr,
+        owner: ClassOwner,
+        access_min: Access,
+    ) -> StoreResult<AgentClass>;
+    /// Deletes up to `rows_max` of a class's timers. Returns how many.
+    async fn purge_class_timers(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize>;
+    /// Deletes up to `rows_max` rows of a class's data, and the class itself once none remain. Returns how many.
+    async fn purge_class(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize>;
+    /// The names of an owner's classes.
+    async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>>;
     /// Returns `None` for an unowned class.
     async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>>;
     /// Claims an instance, fencing off earlier owners. `LimitReached`: it is new, and its class already has `most`.
@@ -95,6 +106,8 @@ pub struct AgentClass {
     pub owner: ClassOwner,
     /// As declared by the newest host.
     pub access: Access,
+    /// The rule under which a former owner's instances were written. The class is never more open than this.
+    pub access_min: Access,
     /// Instances that are awake or have stored data.
     pub instances: u64,
 }

@@ -70,14 +70,15 @@ pub trait WebhookStore: Send + Sync + 'static {
     async fn queue_happening(&self, happening: WebhookEvent) -> StoreResult<()>;
     /// Queues a delivery for one webhook, regardless of its subscriptions.
     async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()>;
-    /// Claims the oldest due delivery of each unleased webhook, up to `limit` in total. The claims are identified by
-    /// `lease` and expire at `until`.
+    /// Claims the oldest due delivery of each unleased webhook, up to `limit` in total. No tenant gets more than
+    /// `share` leases at once. The claims are identified by `lease` and expire at `until`.
     async fn claim_deliveries(
         &self,
         now: Timestamp,
         lease: u64,
         until: Timestamp,
         limit: usize,
+        share: usize,
     ) -> StoreResult<Vec<Claim>>;
     /// Whether the webhook is still live, the delivery is still pending, and no other sender has claimed it.
     async fn is_claimed(

@@ -14,6 +14,8 @@ use muster_protocol::tasks::queues::board::{Scan, Scanned};
 use muster_protocol::tasks::queues::event::{Event, Worker};
 use muster_protocol::tasks::queues::job::Job;
 use muster_protocol::tasks::queues::matching::{Candidate, WorkFilter};
+use muster_protocol::tasks::queues::state::Serving;
+use muster_protocol::tasks::queues::suspects::Load;
 use muster_protocol::tasks::queues::terms::QueueAudience;
 use muster_protocol::tasks::task::Task;
 use smol_str::SmolStr;
@@ -28,12 +30,24 @@ pub struct Taker {
     pub lease_ms: Option<i64>,
     pub wishes: Arc<WorkFilter>,
     pub free: usize,
+    /// What its socket holds. For a worker without one, the store finds out.
+    pub load: Load,
+}
+
+/// A claim whose node is dead.
+#[derive(Clone, Copy, Debug)]
+pub struct Orphan {
+    pub task: TaskId,
+    pub holder: u64,
+    /// What the claim's socket held.
+    pub load: Load,
 }
 
 /// A node's pending queue operations, applied in one transaction.
 #[derive(Clone, Debug, Default)]
 pub struct Round {
     pub now: Timestamp,
+    pub serving: Serving,
     pub chance: u8,
     /// Heartbeat: the claim holder's id and its node's name.
     pub beat: Option<(u64, SmolStr)>,
@@ -46,6 +60,8 @@ pub struct Round {
     pub held: HashMap<AgentId, usize>,
     /// Per agent.
     pub claims_max: usize,
+    /// The setting `tasks.require_base_price`.
+    pub require_base_price: bool,
     pub messages: Vec<GroupMessage>,
 }
 
@@ -105,7 +121,7 @@ pub trait WorkStore: Send + Sync + 'static {
         before: Timestamp,
         name: SmolStr,
         limit: usize,
-    ) -> StoreResult<Vec<(TaskId, u64)>>;
+    ) -> StoreResult<Vec<Orphan>>;
 
     /// The lowest turn of each of `lanes` that has waiting work. With `named`, also returns 0 for providers with
     /// pending tasks.
@@ -123,8 +139,14 @@ pub trait WorkStore: Send + Sync + 'static {
     /// How much open work a user, an agent without an owner or an app has.
     async fn count_open(&self, owner: [u8; 16]) -> StoreResult<u64>;
 
-    /// Counts for `lanes` and for the lanes where `owner` has work. Empty lanes are omitted.
-    async fn lane_counts(&self, owner: [u8; 16], lanes: Vec<Lane>) -> StoreResult<Vec<LaneCount>>;
+    /// Counts for `lanes` and for the lanes where `owner` has work. Empty lanes, and those of named providers, are
+    /// omitted.
+    async fn lane_counts(
+        &self,
+        owner: [u8; 16],
+        lanes: Vec<Lane>,
+        page: PageRequest,
+    ) -> StoreResult<Page<LaneCount>>;
 
     async fn candidates(
         &self,

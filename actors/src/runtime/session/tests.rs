@@ -85,7 +85,12 @@ impl Rules for Counting {
 async fn node(shared: &Arc<Shared>, live_max: usize) -> Arc<Sessions<Counting>> {
     let environment = Environment::frozen();
     let metrics = Arc::new(Metrics::register(&mut MetricRegistry::default()));
-    let sessions = Sessions::new(Counting(shared.clone()), live_max, environment.clone(), metrics.clone());
+    let sessions = Sessions::new(
+        Counting(shared.clone()),
+        muster_protocol::limits::Limit { setting: "live_max", value: live_max },
+        environment.clone(),
+        metrics.clone(),
+    );
     let (supervisor, _) =
         Actor::spawn(None, Supervisor, supervisor::Arguments { environment, metrics }).await.unwrap();
     supervisor::start(&supervisor, sessions.child()).await.unwrap();

@@ -122,9 +122,10 @@ impl State {
     fn start_of(&self, after: Option<u64>) -> (u64, bool) {
         let oldest = self.stored_from - 1;
         match after {
-            // A plain join gets what is in memory.
+            // A plain join gets what is in memory, without the chunks that wait to be trimmed.
             None => {
-                let cursor = (self.log.first_in_memory() - 1).max(oldest).min(self.shown_seq);
+                let trimmed = self.shown_seq.saturating_sub(self.retain().chunks_max as u64);
+                let cursor = (self.log.first_in_memory() - 1).max(trimmed).max(oldest).min(self.shown_seq);
                 (cursor, cursor > 0)
             }
             // On a single node, a reader ahead of the log saw unacknowledged chunks. They are retried under the same

@@ -1,12 +1,15 @@
 //! Submits calls about a queued task, such as renewing or ending a claim, to the queue actor.
 
+use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::streams::log::ChunkClaim;
+use muster_protocol::tasks::queues::NOBODY;
 use muster_protocol::tasks::queues::event::{Act, Event, Report, Socket, Worker};
 use tokio::sync::oneshot;
 
-use super::{Answered, Command, Queues, ROOM_KIB, Reply};
+use super::rounds::EVENTS_MAX;
+use super::{Answered, CALL_BYTES_PER_AGENT, Command, Queues, Reply};
 use crate::streams::queued::WorkClaims;
 
 /// Chunks within this time of a renewal do not renew again, so a lease may expire this much early.
@@ -33,8 +36,18 @@ impl From<Caller> for Worker {
     }
 }
 
-pub(super) fn kib(bytes: usize) -> u32 {
-    bytes.div_ceil(1024).clamp(1, ROOM_KIB) as u32
+/// What a call takes of its agent's share, which holds at most one round's worth.
+fn weight(bytes: usize) -> usize {
+    bytes.max(CALL_BYTES_PER_AGENT / EVENTS_MAX)
+}
+
+/// Whose share an event counts against. Timeouts and the calls of clients have one together.
+fn holder(event: &Event) -> AgentId {
+    match event {
+        Event::Call(worker, ..) | Event::Claim(worker, _) => worker.agent,
+        Event::Refused(agent, _) => *agent,
+        _ => NOBODY,
+    }
 }
 
 impl<T> Reply<T> {
@@ -57,22 +70,16 @@ impl Queues {
         event: Event,
         then: impl FnOnce(Result<Answered, Refusal>) + Send + 'static,
     ) {
-        let bytes = match &event {
+        let output_bytes = match &event {
             Event::Call(_, _, Act::Complete(document) | Act::Fail { error: document, .. }) => {
                 document.as_bytes().len()
             }
             _ => 0,
         };
-        let share = match &event {
-            Event::Call(worker, ..) | Event::Claim(worker, _) => {
-                self.shares[usize::from(worker.agent.as_bytes()[15])].clone().acquire_owned().await.ok()
-            }
-            _ => None,
-        };
-        match self.room.clone().acquire_many_owned(kib(bytes)).await {
-            Ok(room) => self.send(Command::Happen(task, event, Reply::new((room, share), then))),
-            Err(_) => then(Err(ErrorCode::Draining.into())),
-        }
+        // The embedded store rewrites a task's whole row.
+        let input_bytes = self.desk.lock().held.get(&task).map_or(0, |held| held.input_bytes);
+        let room = self.room.take(holder(&event), weight(output_bytes + input_bytes)).await;
+        self.send(Command::Happen(task, event, Reply::new(room, then)));
     }
 
     /// Like [`Self::submit`], but fails with `overloaded` instead of waiting.
@@ -82,10 +89,25 @@ impl Queues {
         event: Event,
         then: impl FnOnce(Result<Answered, Refusal>) + Send + 'static,
     ) {
-        match self.room.clone().try_acquire_owned() {
-            Ok(room) => self.send(Command::Happen(task, event, Reply::new(room, then))),
-            Err(_) => then(Err(ErrorCode::Overloaded.into())),
+        match self.room.try_take(holder(&event), weight(0)) {
+            Some(room) => self.send(Command::Happen(task, event, Reply::new(room, then))),
+            None => then(Err(ErrorCode::Overloaded.into())),
         }
+    }
+
+    /// Remembers why a worker's output was refused, for the client to read should the worker give up.
+    pub fn note_refusal(&self, principal: &Principal, task: TaskId, refusal: &Refusal) {
+        if let Some(agent) =
+            principal.agent.filter(|_| refusal.is_of_content() && principal.scopes.allows(Scope::Write))
+        {
+            self.submit_now(task, Event::Refused(agent, refusal.sentence().to_owned()), drop);
+        }
+    }
+
+    /// Like [`Self::note_refusal`] for a request that was not read, and so may concern any of the worker's claims.
+    pub async fn note_refusal_on_all(&self, principal: &Principal, refusal: &Refusal) {
+        let claims = self.context.store.claims_of(principal.agent.into_iter().collect()).await;
+        claims.into_iter().flatten().for_each(|(task, ..)| self.note_refusal(principal, task, refusal));
     }
 
     /// Submits several events and returns their results once all are committed.
@@ -172,6 +194,10 @@ impl Queues {
 
 #[async_trait::async_trait]
 impl WorkClaims for Queues {
+    fn chunk_refused(&self, principal: &Principal, task: TaskId, refusal: &Refusal) {
+        self.note_refusal(principal, task, refusal);
+    }
+
     async fn renew_claim(
         &self,
         agent: AgentId,

@@ -14,7 +14,6 @@ use muster_protocol::tasks::queues::job::MESSAGE_KEPT_MS;
 use muster_protocol::tasks::queues::{Lane, id_of};
 use parking_lot::{Mutex, RwLock};
 
-use super::calls::kib;
 use super::notifications::Hints;
 use super::{Command, Queues, Reply};
 use crate::ports::store::{StoreError, StoreResult, WorkGroup};
@@ -108,13 +107,14 @@ impl Queues {
     /// Enqueues the copies, in call order.
     pub(crate) fn queue(
         &self,
+        app: AppId,
         copies: Vec<GroupMessage>,
         then: impl FnOnce(Result<(), Refusal>) + Send + 'static,
     ) {
-        let bytes = copies.iter().map(|copy| copy.said.as_bytes().len()).sum();
-        match self.room.clone().try_acquire_many_owned(kib(bytes)) {
-            Ok(room) => self.send(Command::Queue(copies, Reply::new(room, then))),
-            Err(_) => then(Err(ErrorCode::Overloaded.into())),
+        let bytes = copies.iter().map(|copy| copy.said.as_bytes().len().max(1024)).sum();
+        match self.message_room.try_take(app, bytes) {
+            Some(room) => self.send(Command::Queue(copies, Reply::new(room, then))),
+            None => then(Err(ErrorCode::Overloaded.into())),
         }
     }
 }

@@ -19,6 +19,7 @@ mod offers;
 mod periodic;
 mod rounds;
 mod stats;
+mod uptime;
 mod worker_handle;
 mod worker_table;
 
@@ -26,28 +27,35 @@ use std::collections::HashSet;
 use std::sync::{Arc, OnceLock, Weak};
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
+use muster_protocol::base::ids::{AgentId, AppId, CredentialId, TaskId};
 use muster_protocol::realtime::log::GroupMessage;
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::event::{Event, Reason};
 use muster_protocol::tasks::queues::job::Job;
+use muster_protocol::tasks::queues::state::Serving;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 
 pub use self::calls::Caller;
 pub use self::notifications::revoked;
 pub use self::offers::pool_topic;
+use self::uptime::Uptime;
 pub use self::worker_handle::{Reach, WorkerHandle};
 use self::worker_table::{Seat, WorkerTable};
 use crate::context::Context;
 use crate::ports::environment::Environment;
 use crate::pubsub::Subscription;
 use crate::runtime::inbox::Inbox;
+use crate::runtime::shares::Shares;
 use crate::settings::QueueSettings;
 use crate::tasks::Tasks;
 
-/// KiB of calls and messages that wait for the store; each counts as one at least.
-const ROOM_KIB: usize = 32 * 1024;
+/// Bytes of one agent's calls that wait for the store.
+const CALL_BYTES_PER_AGENT: usize = 8 * 1024 * 1024;
+/// The same of all agents together.
+const CALL_BYTES_MAX: usize = 32 * CALL_BYTES_PER_AGENT;
+/// Bytes of messages for groups that wait for the store.
+const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The queues as one node serves them.
 pub struct Queues {
@@ -55,11 +63,11 @@ pub struct Queues {
     tasks: Weak<Tasks>,
     settings: QueueSettings,
     inbox: Inbox<Command>,
-    room: Arc<Semaphore>,
-    /// Limits pending calls per agent, sharded by the last byte of its id, so that one agent delays the others by at
-    /// most one round.
-    shares: Vec<Arc<Semaphore>>,
+    /// One agent delays the others by at most one round.
+    room: Shares<AgentId>,
+    message_room: Shares<AppId>,
     desk: Mutex<WorkerTable>,
+    uptime: Mutex<Uptime>,
     /// Wakes the sweeper when a deadline falls before its next run.
     due_soon: Notify,
     /// Agents whose records have changed, and those whose reputations have.
@@ -118,6 +126,8 @@ enum Command {
     /// Ends a waiting request once it is certain that there is no work for it.
     StopWaiting(u64),
     Leave(u64),
+    /// A worker's message was refused unread, so it may concern any of its claims.
+    Refused(u64, String),
     Hint(Lane, i64),
     Polled(Vec<(Lane, i64)>),
     /// Another node has changed these tasks.
@@ -133,9 +143,10 @@ impl Queues {
         Arc::new(Self {
             // Bounded by `room` and by the number of connections.
             inbox: Inbox::new(usize::MAX),
-            room: Arc::new(Semaphore::new(ROOM_KIB)),
+            room: Shares::fixed(CALL_BYTES_PER_AGENT, CALL_BYTES_MAX),
+            message_room: Shares::new(MESSAGE_BYTES_MAX),
             desk: Mutex::new(WorkerTable::new(new_id(&context.environment))),
-            shares: (0..=u8::MAX).map(|_| Arc::new(Semaphore::new(rounds::EVENTS_MAX))).collect(),
+            uptime: Mutex::default(),
             due_soon: Notify::new(),
             changed: Mutex::default(),
             waiting: Mutex::default(),
@@ -155,6 +166,27 @@ impl Queues {
 
     fn send(&self, command: Command) {
         let _never_closed = self.inbox.push_always(command);
+    }
+
+    fn serving(&self) -> Serving {
+        let environment = &self.context.environment;
+        let since = self.uptime.lock().since(environment.now(), environment.clock.elapsed_ms());
+        Serving { since, grace_ms: self.settings.grace_ms.into() }
+    }
+
+    fn note_store(&self, has_answered: bool) {
+        let environment = &self.context.environment;
+        let mut uptime = self.uptime.lock();
+        if has_answered {
+            uptime.store_answered(environment.now(), environment.clock.elapsed_ms());
+        } else {
+            uptime.store_failed();
+        }
+    }
+
+    /// From now on this node lets no claim expire.
+    pub fn drain(&self) {
+        self.uptime.lock().drain();
     }
 
     /// Called when publications from other nodes may have been lost.

@@ -54,6 +54,25 @@ pub fn revoked(task: TaskId, attempt: u32, reason: Reason) -> Json {
     Json::of(&json!({ "task_id": task, "attempt": attempt, "reason": reason }))
 }
 
+/// Hands a task to its named provider.
+fn give(tasks: &Arc<Tasks>, task: &Task) {
+    let publish = |tasks: &Tasks, task: &Task| {
+        tasks.context.pubsub.publish(
+            &agent_topic(task.provider),
+            event::TASK_CREATED,
+            task_payload(task, Side::Provider),
+        );
+    };
+    if !task.input_omitted {
+        return publish(tasks, task);
+    }
+    let (tasks, task) = (tasks.clone(), task.clone());
+    tokio::spawn(async move {
+        // Without the store it is still announced, and the provider can fetch the input.
+        publish(&tasks, tasks.with_input(&task).await.as_deref().unwrap_or(&task));
+    });
+}
+
 impl Queues {
     /// Subscribes to other nodes' hints and loads the groups.
     pub async fn join_nodes(self: &Arc<Self>) {
@@ -179,11 +198,7 @@ impl Queues {
         // Notifies a named provider's processes that are not in its pool.
         let give_again = || {
             if rules.is_named && task.status == TaskStatus::Pending {
-                pubsub.publish(
-                    &agent_topic(task.provider),
-                    event::TASK_CREATED,
-                    task_payload(task, Side::Provider),
-                );
+                give(tasks, task);
             }
         };
         match effect {

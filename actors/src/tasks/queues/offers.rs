@@ -10,7 +10,7 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::tasks::queues::Lane;
-use muster_protocol::tasks::queues::matching::WorkFilter;
+use muster_protocol::tasks::queues::matching::{Candidate, WorkFilter};
 use muster_protocol::tasks::task::Task;
 use muster_protocol::wire::topic::{agent_topic, event, part};
 use parking_lot::Mutex;
@@ -42,12 +42,13 @@ pub fn pool_topic(agent: AgentId) -> String {
 pub(super) struct Offers {
     hinted: Mutex<HashSet<Lane>>,
     wake: Notify,
+    rate: Rate,
     rates: Buckets<AgentId>,
 }
 
 impl Offers {
     pub fn new(rate: Rate) -> Self {
-        Self { hinted: Mutex::default(), wake: Notify::new(), rates: Buckets::new(rate) }
+        Self { hinted: Mutex::default(), wake: Notify::new(), rate, rates: Buckets::new(rate) }
     }
 
     pub fn hint(&self, lane: Lane) {
@@ -124,10 +125,9 @@ impl Queues {
             let Some(able) = by_client.get(&task.client).filter(|able| !able.is_empty()) else { continue };
             let (before, next_ms) = asked.entry(key).or_default();
             *next_ms = now_ms + AGAIN_MS;
-            let new = able
-                .iter()
-                .map(|found| found.id)
-                .filter(|id| !before.contains(id) && self.offers.rates.wait_ms(*id, now_ms) == 0);
+            let new = able.iter().map(|found| found.id).filter(|id| {
+                !before.contains(id) && self.offers.rates.wait_ms(*id, self.offers.rate, now_ms) == 0
+            });
             let new: Vec<AgentId> = new.take(READ_MAX).collect();
             before.extend(self.offer(&task, new, now_ms).await?);
         }
@@ -152,7 +152,10 @@ impl Queues {
         }));
         let mut made = 0;
         agents.retain(|agent| {
-            if !candidates.get(agent).is_some_and(|candidate| candidate.takes(task, &WorkFilter::default())) {
+            let takes = |candidate: &Candidate| {
+                candidate.takes(task, &WorkFilter::default(), tasks.settings.require_base_price)
+            };
+            if !candidates.get(agent).is_some_and(takes) {
                 return true;
             }
             let is_asked = made < AGENTS_AT_ONCE && self.offers.rates.take(*agent, now_ms).is_ok();

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::queues::event::Event;
 
 use super::rounds::{DEAD_MS, EVENTS_MAX};
 use super::{Command, Queues};
-use crate::ports::store::StoreResult;
+use crate::ports::store::{Orphan, StoreResult};
 
 /// Poll interval for due work.
 pub(super) const LOOK_MS: i64 = 1_000;
@@ -60,7 +61,9 @@ impl Queues {
     async fn sweep(&self) -> StoreResult<Duration> {
         let now = self.context.environment.now();
         let horizon = now.plus_ms(LOOK_MS);
-        let found = self.context.store.work_due(horizon, EVENTS_MAX).await?;
+        let found = self.context.store.work_due(horizon, EVENTS_MAX).await;
+        self.note_store(found.is_ok());
+        let found = found?;
         let (due, later) = found.split_at(found.partition_point(|(_, at)| *at <= now));
         self.ask_all(due.iter().map(|(task, _)| (*task, Event::Tick)).collect()).await;
         let next = if due.len() == EVENTS_MAX { now } else { later.first().map_or(horizon, |(_, at)| *at) };
@@ -73,13 +76,14 @@ impl Queues {
         // On a single node, another holder with this name is this node before its restart.
         let name =
             if self.context.cluster.is_alone() { self.context.cluster.me().name.clone() } else { "".into() };
-        let (me, before) = (self.desk.lock().holder, self.context.environment.now().plus_ms(-DEAD_MS));
-        let (orphans, until) =
-            (self.context.store.orphans(me, before, name, 20 * EVENTS_MAX).await?, self.grace_until());
-        self.ask_all(
-            orphans.into_iter().map(|(task, holder)| (task, Event::HolderLost(holder, until))).collect(),
-        )
-        .await;
+        let me = self.desk.lock().holder;
+        let silent_since = self.context.environment.now().plus_ms(-DEAD_MS);
+        // After an outage of the store, every node's heartbeat is old.
+        let before = if self.serving().since <= silent_since { silent_since } else { Timestamp::default() };
+        let orphans = self.context.store.orphans(me, before, name, 20 * EVENTS_MAX).await?;
+        let until = self.grace_until();
+        let lost = |Orphan { task, holder, load }| (task, Event::HolderLost { holder, until, load });
+        self.ask_all(orphans.into_iter().map(lost).collect()).await;
         Ok(())
     }
 

@@ -57,6 +57,7 @@ impl Queues {
             Command::Refresh(candidates) => desk.refresh(&candidates),
             Command::StopWaiting(taker) => _ = desk.impatient.insert(taker),
             Command::Leave(taker) => desk.leave(taker, self.grace_until()),
+            Command::Refused(taker, why) => desk.note_refusal(taker, &why),
             Command::Hint(lane, turn) => desk.board.hint(lane, turn),
             Command::Polled(lanes) => {
                 let now_ms = self.context.environment.monotonic_ms();
@@ -74,7 +75,7 @@ impl Queues {
             }
             Command::Second => {
                 let now = self.context.environment.now();
-                desk.vouch_for_silent(now);
+                desk.vouch_for_silent(now, self.serving().since);
                 desk.renewed.retain(|_, (_, at)| now.ms_since(*at) < RENEWED_MS);
             }
         }
@@ -97,8 +98,11 @@ impl Queues {
             desk.vouch_for_all();
         }
         let ([chance], claims_max) = (self.context.environment.random(), self.settings.claims_per_agent_max);
-        let (mut round, mut replies) =
-            (Round { now, chance, claims_max, ..Round::default() }, Replies::default());
+        let (mut round, mut replies) = (
+            Round { now, serving: self.serving(), chance, claims_max, ..Round::default() },
+            Replies::default(),
+        );
+        round.require_base_price = self.tasks().map_or(true, |tasks| tasks.settings.require_base_price);
         while round.events.len() < EVENTS_MAX
             && let Some((task, event, reply)) = desk.events.pop_front()
         {
@@ -177,7 +181,9 @@ impl Worker for Queues {
         while let Some((round, replies)) = self.plan(&mut messages) {
             let round = Arc::new(round);
             self.context.metrics.work_rounds.inc();
-            match self.context.store.play(round.clone()).await {
+            let played = self.context.store.play(round.clone()).await;
+            self.note_store(played.is_ok());
+            match played {
                 Ok(played) => {
                     // A round's notifications overlap the next transaction, but finish before that one's begin.
                     telling.join_next().await;

@@ -7,6 +7,7 @@ use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::discovery::{Found, Query};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::limits::Limit;
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::matching::WorkFilter;
 use muster_protocol::tasks::queues::view::{Outlook, QueueView};
@@ -14,6 +15,7 @@ use muster_protocol::tasks::task::Task;
 use parking_lot::Mutex;
 
 use super::Queues;
+use crate::ports::store::{Page, PageRequest};
 
 /// Counts per second of a client's lane; further requests use the cached value.
 const FRESH_PER_SECOND: u32 = 5;
@@ -99,13 +101,15 @@ impl Queues {
     }
 
     /// The queues in which the viewer's owner has tasks, and those from which its agent may claim.
-    pub async fn list(&self, viewer: &Viewer) -> Result<Vec<QueueView>, Refusal> {
+    pub async fn list(&self, viewer: &Viewer, page: PageRequest) -> Result<Page<QueueView>, Refusal> {
         let now = self.context.environment.now();
         let owner = viewer.owner.map(|user| *user.as_bytes()).or(viewer.agent.map(|agent| *agent.as_bytes()));
         let own = self.context.store.candidates(viewer.agent.into_iter().collect(), now).await?;
         let lanes = own.values().flat_map(|candidate| candidate.lanes(&WorkFilter::default())).collect();
         let mut views = Vec::new();
-        for count in self.context.store.lane_counts(owner.unwrap_or_default(), lanes).await? {
+        let Page { items, total, next } =
+            self.context.store.lane_counts(owner.unwrap_or_default(), lanes, page).await?;
+        for count in items {
             let Some(standing) =
                 count.sample.queue.as_ref().filter(|standing| !standing.terms.rules.is_named)
             else {
@@ -121,7 +125,7 @@ impl Queues {
                 workers: self.able(&count.sample, viewer).await?.len(),
             });
         }
-        Ok(views)
+        Ok(Page { items: views, total, next })
     }
 
     /// Whether to recount an owner's open work: each time this node has used a quarter of the remaining quota.
@@ -167,9 +171,10 @@ impl Queues {
         if self.wants_count(owner) {
             self.recount(owner).await?;
         }
-        let message = || Some(format!("{} queued tasks are open already", self.settings.open_per_owner_max));
-        self.take_room(owner, 1)
-            .then_some(())
-            .ok_or_else(|| Refusal { message: message(), ..ErrorCode::LimitReached.into() })
+        let limit = Limit { setting: "queue.open_per_owner_max", value: self.settings.open_per_owner_max };
+        let full = || {
+            Refusal::saying(ErrorCode::LimitReached, format!("{} queued tasks are open already", limit.value))
+        };
+        self.take_room(owner, 1).then_some(()).ok_or_else(|| full().at(&limit))
     }
 }

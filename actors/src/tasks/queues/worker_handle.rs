@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::limits::Limit;
 use muster_protocol::tasks::queues::event::{Act, Event};
-use muster_protocol::tasks::queues::job::Job;
+use muster_protocol::tasks::queues::job::{Assignment, Job};
 use muster_protocol::tasks::queues::matching::WorkFilter;
 use muster_protocol::tasks::queues::request::{Named, WorkRequest};
 use muster_protocol::tasks::queues::{Lane, turn};
@@ -65,6 +67,11 @@ impl WorkerHandle {
         let candidate = found.remove(&self.agent).ok_or(ErrorCode::Unauthorized)?;
         let (lanes, own_lane) = (candidate.lanes(&wishes), Some(*self.agent.as_bytes()));
         Ok(Reach(Demand { lanes, own_lane, wishes: Arc::new(wishes), ..Demand::default() }))
+    }
+
+    /// Notes on all its claims that a message of the worker was refused unread.
+    pub fn note_refusal(&self, why: String) {
+        self.queues.send(Command::Refused(self.id, why));
     }
 
     /// Sets how many claims the worker may hold at once, and what it may claim.
@@ -133,7 +140,8 @@ impl Queues {
         let count = waiting.entry(credential).or_default();
         if *count >= most {
             let message = Some(format!("{most} claims wait under this credential already"));
-            return Err(Refusal { message, ..Refusal::rate_limited(1_000) });
+            let limit = Limit { setting: "queue.waiting_claims_per_credential_max", value: most };
+            return Err(Refusal { message, ..Refusal::rate_limited(1_000) }.at(&limit));
         }
         *count += 1;
         Ok(Waiting(self, credential))
@@ -172,6 +180,13 @@ impl Queues {
             .into_iter()
             .filter_map(|heard| if let Heard::Assigned(job) = heard { Some(job) } else { None })
             .collect())
+    }
+
+    /// A claim as its worker gets it. A large input is loaded only now, so that it does not wait in memory.
+    pub async fn assignment(&self, job: &Job) -> Result<Json, Refusal> {
+        let Some(task) = job.task() else { return Ok(Json::null()) };
+        let whole = self.tasks()?.with_input(task).await?;
+        Ok(Json::of(&job.assignment().map(|assignment| Assignment { task: whole.view(), ..assignment })))
     }
 
     /// Releases claims that were never delivered to their worker.

@@ -7,10 +7,12 @@ use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::board::Board;
-use muster_protocol::tasks::queues::event::{Event, Socket, Worker};
+use muster_protocol::tasks::queues::event::{Act, Event, Socket, Worker};
 use muster_protocol::tasks::queues::job::Job;
 use muster_protocol::tasks::queues::matching::{Candidate, WorkFilter};
 use muster_protocol::tasks::queues::state::Hold;
+use muster_protocol::tasks::queues::suspects::Load;
+use muster_protocol::tasks::task::Task;
 use tokio::sync::mpsc;
 
 use super::{Answered, Heard, Reply};
@@ -54,6 +56,10 @@ pub(super) struct Held {
     quiet_ms: Option<i64>,
     /// The worker has ended the claim, but that is not committed yet.
     pub is_ending: bool,
+    pub input_bytes: usize,
+    suspect_limit: Option<u32>,
+    /// The most that its worker has held meanwhile. Claims that are lost together do not all end in one round.
+    peak: Load,
 }
 
 /// A recently stored renewal: the caller, the attempt it named, and the attempt that resolved to.
@@ -124,15 +130,35 @@ impl WorkerTable {
         self.impatient.remove(&taker);
         for task in self.seats.remove(&taker).into_iter().flat_map(|seat| seat.held) {
             if let Some(held) = self.forget(task) {
-                self.happen(task, Event::SocketLost(taker, held.heard_at, until));
+                let Held { heard_at, peak: load, .. } = held;
+                self.happen(task, Event::SocketLost { socket: taker, heard_at, until, load });
             }
+        }
+    }
+
+    pub fn note_refusal(&mut self, taker: u64, why: &str) {
+        let Some(agent) = self.seats.get(&taker).map(|seat| seat.agent) else { return };
+        for (task, _) in self.claims_of(taker) {
+            self.happen(task, Event::Refused(agent, why.to_owned()));
+        }
+    }
+
+    fn load(&self, seat: &Seat) -> Load {
+        let held = seat.held.iter().filter_map(|task| self.held.get(task));
+        Load::of(held.filter(|held| !held.is_ending).map(|held| held.suspect_limit))
+    }
+
+    fn note_peak(&mut self, taker: u64) {
+        let Some(seat) = self.seats.get(&taker) else { return };
+        let load = self.load(seat);
+        for task in &seat.held {
+            self.held.entry(*task).and_modify(|held| held.peak = held.peak.peak(load));
         }
     }
 
     fn count_free(&mut self, taker: u64) {
         let Some(seat) = self.seats.get(&taker) else { return };
-        let busy =
-            seat.held.iter().filter(|task| self.held.get(task).is_some_and(|held| !held.is_ending)).count();
+        let busy = self.load(seat).claims as usize;
         self.board.set_free(taker, seat.demand.slots.saturating_sub(busy));
     }
 
@@ -142,6 +168,9 @@ impl WorkerTable {
         let left = self.held_by_agent.remove(&held.agent).filter(|count| *count > 1);
         self.held_by_agent.extend(left.map(|count| (held.agent, count - 1)));
         self.count_free(held.taker);
+        if held.suspect_limit.is_some() {
+            self.board.rescan(held.taker);
+        }
         Some(held)
     }
 
@@ -158,8 +187,9 @@ impl WorkerTable {
         self.held.keys().copied().collect::<Vec<_>>().into_iter().for_each(|task| self.vouch(task));
     }
 
-    pub fn vouch_for_silent(&mut self, now: Timestamp) {
-        let is_silent = |held: &Held| held.quiet_ms.is_some_and(|ms| held.heard_at.plus_ms(ms) <= now);
+    pub fn vouch_for_silent(&mut self, now: Timestamp, serving_since: Timestamp) {
+        let is_silent =
+            |held: &Held| held.quiet_ms.is_some_and(|ms| held.heard_at.max(serving_since).plus_ms(ms) <= now);
         let silent: Vec<TaskId> =
             self.held.iter().filter(|(_, held)| is_silent(held)).map(|(task, _)| *task).collect();
         silent.into_iter().for_each(|task| self.vouch(task));
@@ -181,11 +211,14 @@ impl WorkerTable {
         {
             socket.holder = self.holder;
         }
-        if let (Event::Call(worker, attempt, act), Some(held)) = (&event, self.held.get_mut(&task))
+        if let (Event::Call(worker, attempt, act), Some(held)) = (&mut event, self.held.get_mut(&task))
             && act.ends_claim()
             && worker.socket.is_some_and(|socket| socket.id == held.taker)
             && attempt.is_none_or(|attempt| attempt == held.attempt)
         {
+            if let Act::Interrupt(load) = act {
+                *load = held.peak;
+            }
             held.is_ending = true;
             let taker = held.taker;
             self.count_free(taker);
@@ -201,10 +234,14 @@ impl WorkerTable {
             let socket = seat.is_socket.then_some(Socket { holder: self.holder, id: *id });
             let (worker, Demand { wishes, lease_ms, .. }) =
                 (Worker { agent: seat.agent, socket }, &seat.demand);
-            round.takers.insert(
-                *id,
-                Taker { worker, lease_ms: *lease_ms, wishes: wishes.clone(), free: self.board.free(*id) },
-            );
+            let taker = Taker {
+                worker,
+                lease_ms: *lease_ms,
+                wishes: wishes.clone(),
+                free: self.board.free(*id),
+                load: self.load(seat),
+            };
+            round.takers.insert(*id, taker);
             round.held.insert(seat.agent, self.held_by_agent.get(&seat.agent).copied().unwrap_or(0));
         }
         for taker in round.takers.values().filter(|taker| taker.worker.socket.is_none()) {
@@ -235,12 +272,24 @@ impl WorkerTable {
             let (agent, heard_at) = (claim.agent, claim.heard_at);
             if let Some(seat) = self.seats.get_mut(&taker) {
                 seat.held.insert(job.id);
-                self.held
-                    .insert(job.id, Held { taker, agent, attempt, heard_at, quiet_ms, is_ending: false });
+                let held = Held {
+                    input_bytes: job.task().map_or(0, Task::input_bytes),
+                    taker,
+                    agent,
+                    attempt,
+                    heard_at,
+                    quiet_ms,
+                    is_ending: false,
+                    suspect_limit: job.work.suspect_limit(),
+                    peak: Load::default(),
+                };
+                self.held.insert(job.id, held);
+                self.note_peak(taker);
                 *self.held_by_agent.entry(agent).or_default() += 1;
                 self.count_free(taker);
             } else {
-                self.happen(job.id, Event::SocketLost(taker, heard_at, grace_until));
+                let load = Load::default();
+                self.happen(job.id, Event::SocketLost { socket: taker, heard_at, until: grace_until, load });
             }
         }
         let before = before.filter(|before| !before.is_ending)?;

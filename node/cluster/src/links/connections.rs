@@ -144,8 +144,10 @@ fn set_options(nodes: &Nodes, stream: &TcpStream) -> io::Result<()> {
         .with_time(Duration::from_millis(config.suspect_after_ms.max(1_000)))
         .with_interval(probe)
         .with_retries(3);
-    socket.set_tcp_keepalive(&keepalive)?;
-    socket.set_tcp_user_timeout(Some(Duration::from_millis(config.down_after_ms)))
+    // Elsewhere, a link with unacknowledged data is ended by its missing heartbeats.
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(Duration::from_millis(config.down_after_ms)))?;
+    socket.set_tcp_keepalive(&keepalive)
 }
 
 fn outcome(failure: &Failure) -> &'static str {

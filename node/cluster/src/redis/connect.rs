@@ -136,6 +136,7 @@ impl Server {
         // The kernel counts these in seconds.
         let probe = self.timeout.max(Duration::from_secs(1));
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(probe).with_interval(probe))?;
+        #[cfg(target_os = "linux")]
         socket.set_tcp_user_timeout(Some(self.timeout))?;
         Ok(stream)
     }

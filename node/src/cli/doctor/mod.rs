@@ -13,7 +13,8 @@ use rustix::process::{Resource, getrlimit};
 use serde_json::json;
 
 use super::{RunError, Serve, Server, output, print};
-use crate::config::{self, Config};
+use crate::config::{self, Config, OPEN_REGISTRATION};
+use crate::http::places::{SPARE_DESCRIPTORS, connections_within};
 
 /// Clock differences below this are within the error of one measurement.
 const SKEW_WARN_MS: i64 = 2_000;
@@ -21,8 +22,6 @@ const SKEW_WARN_MS: i64 = 2_000;
 const SKEW_FAIL_MS: i64 = 60_000;
 /// The start of 2026. An earlier time predates this program, so the clock was never set.
 const EARLIEST_MS: i64 = 1_767_225_600_000;
-/// Descriptors for the store, listeners, cluster links and webhooks.
-const SPARE_DESCRIPTORS: u64 = 256;
 
 #[derive(Args)]
 pub(super) struct DoctorArguments {
@@ -112,6 +111,8 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
                 Ok(()) => report.ok("configuration", format!("valid; listens on {}", config.http.listen)),
                 Err(error) => report.fail("configuration", error, advice),
             }
+            variables(&mut report);
+            registration(&config, &mut report);
             descriptors(&config, &mut report);
             io_uring(&config, &mut report);
             Box::pin(store::check(&config, &mut report)).await;
@@ -122,7 +123,7 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
     }
     match arguments.url.as_deref().and_then(config::given) {
         Some(url) => {
-            let client = Server { url, token: None, ca: arguments.ca }.at_once()?;
+            let client = Server { url: Some(url), token: None, ca: arguments.ca }.at_once()?;
             Box::pin(balancer::probe(&client, &mut report)).await;
         }
         None => report.skip("balancer", "pass --url to probe the address that clients use"),
@@ -138,6 +139,22 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
     }
 }
 
+fn variables(report: &mut Report) {
+    let unknown = config::environment().and_then(|environment| config::unknown_variables(&environment));
+    for warning in unknown.unwrap_or_default() {
+        report.warn("config", warning, "Unset it, or look up the setting's name in the manual.");
+    }
+}
+
+fn registration(config: &Config, report: &mut Report) {
+    let [detail, advice] = OPEN_REGISTRATION;
+    match (config.is_open_to_strangers(), config.accounts.open_registration) {
+        (true, _) => report.warn("registration", detail, advice),
+        (false, true) => report.ok("registration", "open, but only to this machine"),
+        (false, false) => report.ok("registration", "needs a user's token"),
+    }
+}
+
 fn descriptors(config: &Config, report: &mut Report) {
     // A node raises its soft limit to the hard one.
     let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
@@ -148,7 +165,8 @@ fn descriptors(config: &Config, report: &mut Report) {
         return report.ok("descriptors", detail);
     }
     let advice = format!(
-        "Raise the hard limit to {needed} (ulimit -Hn, LimitNOFILE=), or lower limits.connections_max."
+        "The node will accept {}. Raise the hard limit to {needed} (ulimit -Hn, LimitNOFILE=), or lower limits.connections_max.",
+        connections_within(limit)
     );
     report.warn("descriptors", detail, &advice);
 }

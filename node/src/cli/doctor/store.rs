@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_platform::system_clock;
+use muster_protocol::limits::Limits;
 use muster_store::postgres::inspect::Inspection;
 use muster_store::sqlite::backup::problem;
 use muster_store::sqlite::folder::{STORE, check_name};
@@ -20,25 +21,23 @@ const CHECK: &str = "store";
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Reading all pages of a larger database would take minutes and compete with a running node.
 const READ_BYTES_MAX: u64 = 1 << 30;
+/// Below this, the next large task or checkpoint fails.
+const FREE_BYTES_MIN: u64 = 8 << 20;
+const FREE_BYTES_LOW: u64 = 256 << 20;
 
 pub(super) async fn check(config: &Config, report: &mut Report) {
-    let Some(url) = &config.store.url else { return embedded(&config.store.data_dir, report) };
-    let inspecting = postgres::inspect::inspect(
-        url.reveal(),
-        config.store.tls_ca.as_deref(),
-        &config.limits,
-        system_clock::own_time,
-    );
+    let Some(settings) = config.store.postgres() else { return embedded(&config.store.data_dir, report) };
+    let inspecting = postgres::inspect::inspect(&settings, &config.limits, system_clock::own_time);
     let advice =
         "Check store.url and store.tls_ca, and that PostgreSQL accepts connections from this machine.";
     match tokio::time::timeout(TIMEOUT, Box::pin(inspecting)).await {
-        Ok(Ok(server)) => database(&server, config.limits.store_connections_max, report),
+        Ok(Ok(server)) => database(&server, &config.limits, report),
         Ok(Err(error)) => report.fail(CHECK, problem(error), advice),
         Err(_) => report.fail(CHECK, "PostgreSQL does not answer", advice),
     }
 }
 
-fn database(server: &Inspection, connections: usize, report: &mut Report) {
+fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
     let tables = if server.has_tables { "has Muster's tables" } else { "has no tables yet" };
     report.ok(CHECK, format!("PostgreSQL {} is reachable and {tables}", server.version));
     if server.encoding != "UTF8" {
@@ -52,21 +51,32 @@ fn database(server: &Inspection, connections: usize, report: &mut Report) {
         report.fail(CHECK, "the database is read-only", "Point store.url at the primary.");
     }
     if !server.may_create_tables {
-        let status = if server.has_tables { "warn" } else { "fail" };
-        let advice = "GRANT USAGE, CREATE on the schema to the node's role.";
+        let status = if server.needs_migration { "fail" } else { "warn" };
+        let advice = "GRANT USAGE, CREATE on the schema to the node's role, or set store.schema to a schema that it owns.";
         report.add(CHECK, status, "the role cannot create tables, which migrations need", Some(advice));
     }
     if !server.fsync {
         report.warn(CHECK, "a power failure can lose acknowledged writes", "Set fsync = on in PostgreSQL.");
     }
-    if server.connections_max < connections as i64 {
+    let used = postgres::connections_used(server.connections_max, limits);
+    if used < limits.store_connections_max {
+        let found = format!(
+            "PostgreSQL allows the role {} connections, so a node uses {used} in place of {}",
+            server.connections_max, limits.store_connections_max
+        );
         report.warn(
             CHECK,
-            format!(
-                "PostgreSQL allows {} connections; each node opens up to {connections}",
-                server.connections_max
-            ),
-            "Raise max_connections, or lower limits.store_connections_max.",
+            found,
+            "Raise the CONNECTION LIMIT or max_connections, or lower limits.store_connections_max.",
+        );
+    }
+    if !server.foreign_roles.is_empty() {
+        let found =
+            format!("Muster's tables hold secrets and are open to {}", server.foreign_roles.join(", "));
+        report.warn(
+            CHECK,
+            found,
+            "The next start revokes these privileges, except from store.trusted_roles.",
         );
     }
     report.compare_clock("PostgreSQL", server.clock_ahead_ms);
@@ -89,6 +99,7 @@ fn embedded(folder: &Path, report: &mut Report) {
     if !parent.iter().chain(&existing).all(is_writable) {
         return report.fail(CHECK, format!("{name} cannot be written"), advice);
     }
+    room(folder, report);
     let Some(existing) = existing.filter(|file| file.len() > 0) else {
         return report.ok(CHECK, format!("the first start will create {name}"));
     };
@@ -108,6 +119,19 @@ fn embedded(folder: &Path, report: &mut Report) {
             format!("{name} holds secrets and is open to other users"),
             "Run chmod 600 on it.",
         );
+    }
+}
+
+fn room(folder: &Path, report: &mut Report) {
+    let volume = folder.ancestors().chain([Path::new(".")]).find_map(|path| rustix::fs::statvfs(path).ok());
+    let Some(volume) = volume.filter(|volume| volume.f_blocks > 0) else { return };
+    let free = volume.f_bavail.saturating_mul(volume.f_frsize);
+    let found = format!("the volume of {} has {} MiB free", folder.display(), free >> 20);
+    let advice = "Free some room, or enlarge the volume: a node refuses all writes while it is full.";
+    match free {
+        ..FREE_BYTES_MIN => report.fail(CHECK, found, advice),
+        FREE_BYTES_MIN..FREE_BYTES_LOW => report.warn(CHECK, found, advice),
+        _ => {}
     }
 }
 

@@ -1,5 +1,6 @@
 //! Adapts each socket protocol to the WebSocket loop.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use muster_actors::egress::liveness::PeerLiveness;
@@ -8,13 +9,17 @@ use muster_actors::hosted::client::Client;
 use muster_actors::hosted::host_connection::Line;
 use muster_actors::phoenix::socket::Socket;
 use muster_actors::realtime::Peer;
+use muster_actors::runtime::shares::Share;
 use muster_protocol::hosted;
 use muster_protocol::hosted::event::Body;
-use muster_protocol::limits::Limits;
+use muster_protocol::limit;
+use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::realtime::FRAME_BYTES_MAX;
 use muster_protocol::wire::phoenix::decode;
 use muster_protocol::wire::websocket::CloseCode;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
+
+use crate::addresses::limit_key;
 
 /// The protocol handler of a connection.
 pub trait SocketHandler: Send + Sync + 'static {
@@ -27,6 +32,12 @@ pub trait SocketHandler: Send + Sync + 'static {
     fn life(&self) -> &PeerLiveness;
     /// Size limits for incoming messages.
     fn limits(&self) -> DecoderLimits;
+    /// Whose share of memory its large messages take; `None` if they need none.
+    fn tenant(&self, from: IpAddr) -> Option<Tenant> {
+        Some(Tenant::Anonymous(limit_key(from)))
+    }
+    /// Gives the next message its share, for a handler that keeps messages for later.
+    fn set_next_share(&self, _share: Option<Share<Tenant>>) {}
     /// False while backpressure pauses reading.
     fn may_read(&self) -> bool;
     /// Records that bytes were received.
@@ -43,6 +54,14 @@ pub trait SocketHandler: Send + Sync + 'static {
 }
 
 impl SocketHandler for Socket {
+    fn tenant(&self, _from: IpAddr) -> Option<Tenant> {
+        Some(self.principal.tenant)
+    }
+
+    fn set_next_share(&self, share: Option<Share<Tenant>>) {
+        self.set_next_share(share);
+    }
+
     fn sink(&self) -> &Arc<Sink> {
         self.sink()
     }
@@ -80,6 +99,15 @@ impl SocketHandler for Socket {
     }
 
     fn close(&self, code: CloseCode, reason: &str) {
+        let limits = &self.core.limits;
+        if code == CloseCode::TooBig {
+            let limit = if reason.contains("fragments") {
+                limit!(limits, message_fragments_max)
+            } else {
+                limit!(limits, message_bytes_max)
+            };
+            return self.close(code, &format!("{reason} ({limit})"));
+        }
         self.close(code, reason);
     }
 
@@ -178,6 +206,11 @@ impl SocketHandler for Client {
 }
 
 impl SocketHandler for Line {
+    /// Requests that hold shares wait for a host's answers.
+    fn tenant(&self, _from: IpAddr) -> Option<Tenant> {
+        None
+    }
+
     /// Leaves room for acknowledgements behind a frame of maximum size.
     fn sink_limits(limits: &Limits) -> SinkLimits {
         SinkLimits::from(limits).with_reserve(2 * hosted::FRAME_BYTES_MAX)

@@ -3,9 +3,10 @@
 
 pub mod handler;
 pub mod io;
+mod memory;
 
 use std::cell::RefCell;
-use std::net::TcpStream;
+use std::net::{IpAddr, TcpStream};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -19,6 +20,8 @@ use tokio::time::Sleep;
 
 use self::handler::SocketHandler;
 use self::io::Io;
+use self::memory::Reservation;
+use crate::admission::SMALL_BYTES;
 use crate::event_loops::Driven;
 use crate::http::peer::{OpenConnection, Place};
 
@@ -28,6 +31,9 @@ const READ_BYTES: usize = 64 * 1024;
 const READS_PER_TURN: usize = 2;
 /// Time allowed for the peer to read queued output and answer the close frame.
 const LINGER: Duration = Duration::from_secs(2);
+
+/// In a frame's first byte.
+const FINAL_FRAGMENT: u8 = 0x80;
 
 thread_local! {
     static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
@@ -42,6 +48,8 @@ pub struct Connection<S: SocketHandler> {
     decoder: Decoder,
     /// Bytes of an incomplete frame.
     pending: Vec<u8>,
+    /// Set while a large message is arriving.
+    reservation: Option<Box<Reservation>>,
     /// Whether `pending` may hold complete messages, deferred until earlier ones are handled.
     held_up: bool,
     /// Whether reading is paused by backpressure: too many messages in flight, or too much queued output.
@@ -50,7 +58,9 @@ pub struct Connection<S: SocketHandler> {
     /// Whether the write side is shut down.
     shut: bool,
     linger: Option<Pin<Box<Sleep>>>,
-    _peer: (Place, Arc<OpenConnection>),
+    peer: (Place, Arc<OpenConnection>),
+    /// The client's address, behind any trusted proxy.
+    from: IpAddr,
 }
 
 /// What the kernel has for this connection. It reports only changes.
@@ -131,6 +141,7 @@ impl<S: SocketHandler> Connection<S> {
         wire: Arc<Sink<Io>>,
         early: &[u8],
         peer: (Place, Arc<OpenConnection>),
+        from: IpAddr,
     ) -> Self {
         // The kernel reports what it holds once the loop watches the socket, but a TLS session may hold more.
         let input = if wire.transport().is_encrypted() { Input::Bytes } else { Input::Nothing };
@@ -140,12 +151,14 @@ impl<S: SocketHandler> Connection<S> {
             input,
             decoder: Decoder::default(),
             pending: Vec::new(),
+            reservation: None,
             held_up: false,
             choked: false,
             phase: Phase::Open,
             shut: false,
             linger: None,
-            _peer: peer,
+            peer,
+            from,
         };
         connection.take(&mut early.to_vec());
         connection
@@ -194,6 +207,11 @@ impl<S: SocketHandler> Connection<S> {
             if self.held_up {
                 self.take(&mut []);
                 continue;
+            }
+            if self.phase == Phase::Open
+                && self.reservation.as_mut().is_some_and(|it| it.poll_held(context).is_pending())
+            {
+                return Poll::Pending;
             }
             if self.input == Input::Nothing {
                 return Poll::Pending;
@@ -256,6 +274,7 @@ impl<S: SocketHandler> Connection<S> {
                 self.held_up = true;
                 return at;
             }
+            let held_bytes = self.decoder.held_bytes();
             let decoded = match self.decoder.decode(&mut bytes[at..], limits) {
                 Ok(decoded) => decoded,
                 Err(error) => {
@@ -264,7 +283,15 @@ impl<S: SocketHandler> Connection<S> {
                 }
             };
             let (consumed, taken) = match decoded {
-                Decoded::Incomplete { .. } => return at,
+                Decoded::Incomplete { need } => {
+                    // The length of a fragmented message is not known.
+                    let is_whole =
+                        held_bytes == 0 && bytes.get(at).is_some_and(|first| first & FINAL_FRAGMENT != 0);
+                    if held_bytes + need > SMALL_BYTES {
+                        self.reserve(if is_whole { need } else { limits.message_bytes_max });
+                    }
+                    return at;
+                }
                 Decoded::Fragment { consumed } => {
                     at += consumed;
                     continue;
@@ -285,8 +312,12 @@ impl<S: SocketHandler> Connection<S> {
                     self.socket.sink().close_echo(code);
                     return bytes.len();
                 }
-                Decoded::Text { consumed, text } => (consumed, socket.take_text(text)),
-                Decoded::Binary { consumed, data } => (consumed, socket.take_binary(data)),
+                Decoded::Text { consumed, text } => {
+                    (consumed, within(&socket, self.reservation.take(), || socket.take_text(text)))
+                }
+                Decoded::Binary { consumed, data } => {
+                    (consumed, within(&socket, self.reservation.take(), || socket.take_binary(data)))
+                }
             };
             if let Err(problem) = taken {
                 self.close(CloseCode::Undecodable, problem);
@@ -296,8 +327,29 @@ impl<S: SocketHandler> Connection<S> {
         }
     }
 
+    fn reserve(&mut self, bytes: usize) {
+        let open = &self.peer.1;
+        if let (None, Some(tenant)) = (&self.reservation, self.socket.tenant(self.from)) {
+            self.reservation =
+                Some(Box::new(Reservation::new(open.app.admission.large_bytes.shares(), tenant, bytes)));
+        }
+    }
+
     fn close(&mut self, code: CloseCode, reason: &str) {
         self.phase = Phase::Closing;
         self.socket.close(code, reason);
     }
+}
+
+/// Handles a message, which takes the memory reserved for it along.
+fn within<S: SocketHandler, T>(
+    socket: &Arc<S>,
+    reservation: Option<Box<Reservation>>,
+    handle: impl FnOnce() -> T,
+) -> T {
+    let Some(reservation) = reservation else { return handle() };
+    socket.set_next_share(reservation.into_share());
+    let handled = handle();
+    socket.set_next_share(None);
+    handled
 }

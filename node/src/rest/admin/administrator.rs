@@ -11,6 +11,7 @@ use muster_protocol::agents::account::{
 };
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::limits::Tenant;
 
 use crate::app::App;
 use crate::auth::{Caller, chosen};
@@ -42,6 +43,7 @@ impl Administrator {
                 expires_at: None,
                 as_of: app.core.connections.ends(),
                 address: Some(from),
+                tenant: Tenant::OPERATOR,
             };
             return Ok(Self(Caller { principal, agent: None, maker: OPERATOR_CREDENTIAL }));
         }
@@ -51,8 +53,7 @@ impl Administrator {
             return Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() });
         }
         caller.principal.require(scope)?;
-        let now_ms = app.core.environment.monotonic_ms();
-        app.core.usage.requests.take(caller.principal.credential, now_ms).map_err(Refusal::rate_limited)?;
+        app.core.usage.take_request(caller.principal.credential, caller.principal.tenant)?;
         Ok(Self(caller))
     }
 

@@ -11,6 +11,7 @@ use muster_protocol::agents::agent::AgentStatus;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::limit;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -43,6 +44,37 @@ pub async fn list_users(app: State, _: Operator, Params(page): Params<PageParams
     Answer::page(&page, User::clone)
 }
 
+/// Whether a user may use the server.
+#[derive(Clone, Copy, Deserialize, PartialEq, Eq, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum UserStatus {
+    /// The user's credentials work.
+    Active,
+    /// The user's tokens, agents and app keys are refused.
+    Suspended,
+}
+
+/// A user's new status.
+#[derive(Deserialize, ToSchema)]
+pub struct NewUserStatus {
+    /// The status.
+    status: UserStatus,
+}
+
+/// Suspends a user, or ends the suspension. It covers their tokens, agents and app keys, closes their connections, and
+/// deletes nothing.
+#[utoipa::path(put, path = "/api/v1/admin/users/{id}/status", request_body = NewUserStatus,
+    params(("id" = UserId, Path, description = "The user.")),
+    responses((status = 200, body = Envelope<User>), Refusals))]
+pub async fn set_user_status(
+    app: State,
+    _: Operator,
+    Id(id): Id<UserId>,
+    Body(new): Body<NewUserStatus>,
+) -> Handled {
+    Answer::ok(&app.core.accounts.suspend_user(id, new.status == UserStatus::Suspended).await?)
+}
+
 /// Options of a new credential.
 #[derive(Default, Deserialize, ToSchema)]
 pub struct NewToken {
@@ -65,7 +97,12 @@ impl NewToken {
         let scopes = match &self.scopes {
             None => Scopes::ALL,
             Some(list) if list.is_empty() => {
-                return Err(Refusal::field(ErrorCode::InvalidPayload, "scopes", "one at least").into());
+                return Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "scopes",
+                    "must name at least one scope",
+                )
+                .into());
             }
             Some(list) => Scopes::of(list),
         };
@@ -81,7 +118,8 @@ pub async fn create_token(app: State, _: Operator, Id(id): Id<UserId>, Body(new)
     let user = app.core.accounts.user(id).await?;
     let (credential, secret) =
         app.auth.issue(CredentialKind::UserToken, Owner::User(user.id), new.terms(&app)?);
-    app.core.accounts.add_credential(credential.clone(), secret.hash()).await?;
+    let added = app.core.accounts.add_credential(credential.clone(), secret.hash()).await;
+    added.map_err(|error| error.at(limit!(app.config.limits, credentials_per_owner_max)))?;
     Answer::created(&Issued::new(&credential, &secret))
 }
 
@@ -99,8 +137,8 @@ pub async fn list_tokens(app: State, _: Operator, Id(id): Id<UserId>) -> Handled
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct RevokeToken {
-    /// Also revoke the agent keys it issued, and the keys those issued. Off by default, as it may have registered a
-    /// whole fleet.
+    /// Also revoke the agent keys and app keys it issued, and the keys those issued. Off by default, as it may have
+    /// registered a whole fleet.
     #[serde(default)]
     derived: bool,
 }
@@ -130,7 +168,8 @@ pub struct NewStatus {
     status: AgentStatus,
 }
 
-/// Sets an agent's status. Suspended and banned agents are disconnected and hidden from discovery.
+/// Sets an agent's status. Suspended and banned agents are disconnected and hidden from discovery. A ban also cancels
+/// the agent's open tasks as a client, and expires the messages it has sent that are still open.
 #[utoipa::path(put, path = "/api/v1/admin/agents/{id}/status", request_body = NewStatus,
     params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 200, body = Envelope<AgentView>), Refusals))]
@@ -141,6 +180,9 @@ pub async fn set_agent_status(
     Body(new): Body<NewStatus>,
 ) -> Handled {
     let agent = app.core.agents.set_status(id, new.status).await?;
+    if new.status == AgentStatus::Banned {
+        app.core.tasks.cancel_all_of(id).await?;
+    }
     Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
 }
 

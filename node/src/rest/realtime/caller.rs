@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, Path};
-use http::Uri;
 use http::request::Parts;
 use http::uri::PathAndQuery;
+use http::{HeaderMap, Uri};
+use muster_actors::ports::store::StoreResult;
 use muster_actors::realtime::keys::KnownKey;
 use muster_protocol::agents::account::Scope;
-use muster_protocol::base::ids::{AppId, CredentialId};
-use muster_protocol::base::json::deeper_than;
+use muster_protocol::base::ids::AppId;
+use muster_protocol::base::json::{deeper_than, read_object};
+use muster_protocol::limits::Tenant;
+use muster_protocol::realtime::FRAME_BYTES_MAX;
 use muster_protocol::realtime::app::{Action, App as BoundApp, KeyKind, Shown, shown};
 use muster_protocol::realtime::bridge::{agent_of, topic_of};
 use muster_protocol::realtime::names::{check_channel, check_peer};
@@ -24,7 +27,6 @@ use crate::auth::Caller;
 use crate::http::credentials::shown_bearer;
 use crate::http::peer::Origin;
 
-const BODY_BYTES_MAX: usize = 32 * 1024;
 /// The default sender when a backend publishes without a peer id.
 pub(super) const SERVER: &str = "server";
 
@@ -35,6 +37,19 @@ pub struct Backend {
 }
 
 impl Backend {
+    /// The backend whose secret key a request shows, if any.
+    pub async fn shown(app: &App, headers: &HeaderMap) -> StoreResult<Option<Self>> {
+        let Some(Shown::Secret(id, given)) = shown_bearer(headers).and_then(shown) else { return Ok(None) };
+        let Some(known) = app.realtime.keys.find(id).await? else { return Ok(None) };
+        let KeyKind::Secret(secret) = known.key.kind.clone() else { return Ok(None) };
+        Ok(bool::from(secret.as_bytes().ct_eq(given.as_bytes())).then_some(Self { known, secret }))
+    }
+
+    #[must_use]
+    pub fn tenant(&self) -> Tenant {
+        Tenant::User(self.known.app.owner)
+    }
+
     pub(super) fn app(&self) -> AppId {
         self.known.key.app
     }
@@ -76,9 +91,7 @@ impl FromRequestParts<Arc<App>> for RealtimeCaller {
         if let Some(bearer) = bearer
             && let Some(known) = agents::known(app, bearer, from, Scope::Write).await?
         {
-            let (credential, now_ms) = (known.0.principal.credential, app.core.environment.monotonic_ms());
-            let taken = app.core.usage.requests.take(credential, now_ms);
-            taken.map_err(|_wait_ms| Problem::RateLimited)?;
+            app.core.usage.take_request(known.0.principal.credential, known.0.principal.tenant)?;
             return Ok(Self::Agent(Box::new(known)));
         }
         Backend::from_request_parts(parts, app).await.map(Self::App)
@@ -94,17 +107,10 @@ impl FromRequestParts<Arc<App>> for Backend {
             let told = app.auth.refuse_guess(from, "no secret key of an app");
             RealtimeError::from(if told.is_ok() { Problem::Unauthorized } else { Problem::RateLimited })
         };
-        let shown = shown_bearer(&parts.headers).and_then(shown);
-        let Some(Shown::Secret(id, given)) = shown else { return Err(refused()) };
-        let known = app.realtime.keys.find(id).await?.ok_or_else(refused)?;
-        let KeyKind::Secret(secret) = &known.key.kind else { return Err(refused()) };
-        if !bool::from(secret.as_bytes().ct_eq(given.as_bytes())) {
-            return Err(refused());
-        }
-        let credential = CredentialId::from_bytes(*id.as_bytes());
-        let taken = app.core.usage.requests.take(credential, app.core.environment.monotonic_ms());
-        taken.map_err(|_wait_ms| Problem::RateLimited)?;
-        Ok(Self { secret: secret.clone(), known })
+        let backend = Self::shown(app, &parts.headers).await?.ok_or_else(refused)?;
+        let known = &backend.known;
+        app.core.usage.take_request(known.key.credential(), backend.tenant())?;
+        Ok(backend)
     }
 }
 
@@ -147,16 +153,18 @@ pub fn with_whole_names(uri: &Uri) -> Option<Uri> {
 
 pub(super) fn read<T: DeserializeOwned>(app: &App, body: &[u8]) -> Result<T, RealtimeError> {
     let invalid = |message: String| RealtimeError(Problem::InvalidRequest, Some(message));
-    if body.len() > BODY_BYTES_MAX {
+    if body.len() > FRAME_BYTES_MAX {
         return Err(RealtimeError(
             Problem::TooLarge,
-            Some(format!("the body has more than {BODY_BYTES_MAX} bytes")),
+            Some(format!("the body has more than {FRAME_BYTES_MAX} bytes")),
         ));
     }
-    if deeper_than(body, app.config.limits.json_depth_max) {
-        return Err(invalid("the body nests too deep".into()));
+    let depth_max = app.config.limits.json_depth_max;
+    if deeper_than(body, depth_max) {
+        return Err(invalid(format!("the body nests deeper than {depth_max} (limits.json_depth_max)")));
     }
-    serde_json::from_slice(body).map_err(|error| invalid(format!("the body: {error}")))
+    let text = std::str::from_utf8(body).map_err(|_| invalid("the body is not UTF-8".into()))?;
+    Ok(read_object(text)?)
 }
 
 #[cfg(test)]

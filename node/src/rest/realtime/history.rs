@@ -1,6 +1,8 @@
 //! The channel history endpoint.
 
+use crate::http::list_filters::ListFilters;
 use axum::extract::Query;
+use http::Uri;
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::namespace::Start;
@@ -55,7 +57,9 @@ pub async fn history(
     Named(channel): Named,
     backend: Backend,
     Query(part): Query<HistoryParams>,
+    uri: Uri,
 ) -> Handled {
+    let channel = app.realtime.channel_of(&backend.known.app, &channel)?.to_owned();
     backend.may_on(Action::Subscribe, &channel)?;
     let realtime = &app.realtime;
 
@@ -65,6 +69,9 @@ pub async fn history(
     let from = part.since.map_or_else(|| Start::Last(part.last.unwrap_or(limit as u64)), Start::Since);
     let (messages, seq) = realtime.history(backend.app(), &channel, retention, from, limit).await?;
     let next = messages.last().map(|(last, _)| *last).filter(|last| *last < seq);
-    let messages = messages.into_iter().map(|(_, message)| message).collect();
+    let filters =
+        ListFilters::of(&uri, |name| ["from", "fromMetadata", "data", "id", "seq", "ts"].contains(&name));
+    let messages =
+        messages.into_iter().map(|(_, message)| message).filter(|message| filters.matches(message)).collect();
     RealtimeResponse::new(&Messages { channel, messages, seq, next })
 }

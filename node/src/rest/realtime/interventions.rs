@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use crate::http::list_filters::ListFilters;
 use axum::extract::Query;
 use bytes::Bytes;
+use http::Uri;
 use muster_protocol::base::ids::InterventionId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::unknown_fields::fields;
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::intervention::{Intervention, Question, Status};
 use muster_protocol::realtime::names::check_peer;
@@ -35,7 +39,7 @@ pub async fn create_intervention(app: State, backend: Backend, body: Bytes) -> H
     let question: Question = read(&app, &body)?;
     let from = question.from.clone().unwrap_or_else(|| SERVER.into());
     backend.may_name(&from)?;
-    app.realtime.spend(&backend.known.app)?;
+    app.realtime.note_limits(&backend.known.app);
     RealtimeResponse::created(&app.realtime.ask_person(backend.app(), question, &from).await?)
 }
 
@@ -46,6 +50,10 @@ pub struct OpenParams {
     /// Those to a peer; all when absent.
     #[serde(default)]
     to: Option<String>,
+    /// The `next` of the previous page.
+    #[serde(default)]
+    #[param(value_type = Option<InterventionId>)]
+    after: Option<InterventionId>,
 }
 
 /// Open questions.
@@ -53,16 +61,31 @@ pub struct OpenParams {
 pub struct OpenQuestions {
     /// Oldest first, 1,000 at most.
     interventions: Vec<Intervention>,
+    /// Pass as `after` for the next page, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<InterventionId>,
 }
 
 /// Lists the open questions to people.
 #[utoipa::path(get, path = "/v1/interventions", params(OpenParams), security(("realtime" = [])),
     responses((status = 200, body = OpenQuestions), Refusals))]
-pub async fn list_interventions(app: State, backend: Backend, Query(which): Query<OpenParams>) -> Handled {
+pub async fn list_interventions(
+    app: State,
+    backend: Backend,
+    Query(which): Query<OpenParams>,
+    uri: Uri,
+) -> Handled {
     backend.may(Action::Send)?;
     which.to.as_deref().map(check_peer).transpose()?;
-    let interventions = app.realtime.questions(backend.app(), which.to, None, OPEN_MAX).await?;
-    RealtimeResponse::new(&OpenQuestions { interventions })
+    let mut interventions =
+        app.realtime.questions(backend.app(), which.to, which.after, OPEN_MAX + 1).await?;
+    let has_more = interventions.len() > OPEN_MAX;
+    interventions.truncate(OPEN_MAX);
+    let next = interventions.last().map(|last| last.id).filter(|_| has_more);
+    let filters =
+        ListFilters::of(&uri, |name| fields::<Intervention>().is_some_and(|fields| fields.contains(&name)));
+    interventions.retain(|asked| filters.is_empty() || filters.matches(&Json::of(asked)));
+    RealtimeResponse::new(&OpenQuestions { interventions, next })
 }
 
 /// Whether to wait.
@@ -94,6 +117,8 @@ pub async fn show_intervention(
             0 => app.realtime.question(backend.app(), id).await?,
             _ => app.realtime.wait_for_answer(backend.app(), id, step).await?,
         };
+        // The key may have been revoked during the wait.
+        app.realtime.keys.find(backend.known.key.id).await?.ok_or(Problem::Unauthorized)?;
         left_ms -= step_ms;
         if left_ms == 0 || asked.status != Status::Open || app.core.is_draining() {
             return RealtimeResponse::new(&asked);

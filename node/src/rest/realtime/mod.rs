@@ -21,7 +21,7 @@ use muster_actors::realtime::keys::KnownKey;
 use muster_actors::realtime::{Peer, PeerParts, RATE};
 use muster_protocol::agents::account::{CredentialKind, Principal, Scope, Scopes, without_wrapping};
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::ids::{CredentialId, UserId};
+use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::rate_limiter::Rate;
@@ -154,14 +154,10 @@ async fn enter(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Res
 /// In an app bound to agents, a token can read what the app's owner can, provided that the token names it.
 fn as_owner(known: &KnownKey, grant: &Grant) -> Principal {
     Principal {
-        credential: CredentialId::from_bytes(*known.key.id.as_bytes()),
         kind: CredentialKind::UserToken,
-        agent: None,
-        user: Some(known.app.owner),
         scopes: Scopes::of(&[Scope::Connect, Scope::Read]),
         expires_at: grant.expires_at().map(|end| Timestamp::from_unix_ms(end.saturating_mul(1_000))),
-        as_of: known.as_of,
-        address: None,
+        ..known.principal()
     }
 }
 

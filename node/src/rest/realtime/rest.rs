@@ -2,28 +2,29 @@
 
 use std::ops::Bound;
 
+use crate::http::list_filters::ListFilters;
 use axum::extract::Query;
 use bytes::Bytes;
-use muster_actors::realtime::{Destination, PeerMessage};
+use http::Uri;
+use muster_actors::realtime::{PeerMessage, Publish};
 use muster_protocol::base::ids::{AppId, MessageId};
 use muster_protocol::base::json::{Json, given};
 use muster_protocol::realtime::app::Action;
-use muster_protocol::realtime::bridge::{peer_of, topic_of};
+use muster_protocol::realtime::bridge::peer_of;
 use muster_protocol::realtime::grant::{
-    Claims, LIFETIME_MAX_S, METADATA_BYTES_MAX, PEER_METADATA_BYTES_MAX, PERMISSIONS_MAX, check_metadata,
+    Claims, Grant, LIFETIME_MAX_S, METADATA_BYTES_MAX, PEER_METADATA_BYTES_MAX, PERMISSIONS_MAX,
+    check_metadata,
 };
-use muster_protocol::realtime::log::{Kept, Stored};
-use muster_protocol::realtime::names::{check_channel, check_peer};
+use muster_protocol::realtime::names::check_peer;
 use muster_protocol::realtime::problem::Problem;
-use muster_protocol::realtime::request::check_key;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use tokio::sync::oneshot;
 use utoipa::{IntoParams, ToSchema};
 
 use super::answer::{Handled, RealtimeError, RealtimeResponse, Refusals};
 use super::caller::{Backend, Named, RealtimeCaller, SERVER, read};
 use super::{agents, token};
+use crate::http::revealed::Revealed;
 use crate::rest::auth::open_session;
 use crate::rest::extract::State;
 
@@ -59,7 +60,8 @@ pub struct TokenRequest {
 #[serde(rename_all = "camelCase")]
 pub struct TokenAnswer {
     /// The token.
-    token: String,
+    #[schema(value_type = String)]
+    token: Revealed,
     /// When it expires, in seconds since 1970.
     expires_at: i64,
 }
@@ -72,7 +74,7 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
     let request: TokenRequest = read(&app, &body)?;
     let lifetime_s = request.expires_in_sec.unwrap_or(LIFETIME_S);
     if !(1..=LIFETIME_MAX_S).contains(&lifetime_s) {
-        return Err(wrong("expiresInSec: from 1 to 86400"));
+        return Err(wrong("expiresInSec must be from 1 to 86400"));
     }
     let backend = match asker {
         RealtimeCaller::App(backend) => backend,
@@ -91,17 +93,19 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
             }
             let (token, end) = open_session(&app, &known.0, lifetime_s * 1_000).await?;
             let expires_at = end.unix_ms().div_euclid(1_000);
-            return RealtimeResponse::new(&TokenAnswer { token: token.reveal().to_owned(), expires_at });
+            return RealtimeResponse::new(&TokenAnswer { token: Revealed::from(&token), expires_at });
         }
     };
-    let peer = request.peer_id.ok_or_else(|| wrong("peerId: who is to connect with the token"))?;
+    let peer = request
+        .peer_id
+        .ok_or_else(|| wrong("peerId is missing: it names who is to connect with the token"))?;
     backend.may_name(&peer)?;
     if request.permissions.as_ref().is_some_and(|permissions| permissions.len() > PERMISSIONS_MAX) {
-        return Err(wrong("permissions: 16 at most"));
+        return Err(wrong("permissions must have at most 16 items"));
     }
     for (metadata, bytes_max, message) in [
-        (&request.metadata, METADATA_BYTES_MAX, "metadata: an object of 8 KiB at most"),
-        (&request.peer_metadata, PEER_METADATA_BYTES_MAX, "peerMetadata: an object of 4 KiB at most"),
+        (&request.metadata, METADATA_BYTES_MAX, "metadata must be an object of 8 KiB at most"),
+        (&request.peer_metadata, PEER_METADATA_BYTES_MAX, "peerMetadata must be an object of 4 KiB at most"),
     ] {
         check_metadata(metadata.as_ref(), bytes_max).map_err(|_| wrong(message))?;
     }
@@ -119,9 +123,10 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
     };
     // Reject an unusable token now rather than when its peer connects.
     let checked = claims.clone().grant(backend.known.key.clone(), now);
-    checked.map_err(|_| wrong("channels: 100 at most, one of them within the key's patterns"))?;
+    checked
+        .map_err(|_| wrong("channels must have at most 100 items, one of them within the key's patterns"))?;
     let signed = token::sign(&claims, backend.known.key.name(), &backend.secret);
-    let token = signed.map_err(|_| Problem::InternalError)?;
+    let token = signed.map_err(|_| Problem::InternalError)?.into();
     RealtimeResponse::new(&TokenAnswer { token, expires_at })
 }
 
@@ -148,7 +153,7 @@ pub struct PublishRequest {
 pub struct Published {
     /// The channel.
     channel: String,
-    /// Subscribed connections; 0 for a duplicate.
+    /// Subscribed connections, by name or by pattern; 0 for a duplicate.
     delivered: usize,
     /// The message id, on a channel with history.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -168,60 +173,33 @@ pub struct Published {
 pub async fn publish(app: State, Named(channel): Named, asker: RealtimeCaller, body: Bytes) -> Handled {
     let request: PublishRequest = read(&app, &body)?;
     let data = request.data.ok_or(Problem::MissingData)?;
-    let (of, from, metadata) = match &asker {
+    let (of, grant, metadata) = match &asker {
         RealtimeCaller::App(backend) => {
-            backend.may_on(Action::Publish, &channel)?;
             let from = request.from.as_deref().unwrap_or(SERVER);
             backend.may_name(from)?;
-            (&*backend.known.app, from.into(), request.peer_metadata)
+            (
+                &*backend.known.app,
+                Grant::of_key(backend.known.key.clone(), from.into()),
+                request.peer_metadata,
+            )
         }
         RealtimeCaller::Agent(known) => {
             let (caller, bound) = &**known;
-            check_channel(&channel)?;
-            if topic_of(&channel, true)?.is_some() {
-                return Err(Problem::ChannelNotAuthorized.into());
-            }
             let own = peer_of(caller.acting().map_err(|_| Problem::Unauthorized)?.id);
             if request.from.is_some_and(|from| from != own) {
                 return Err(Problem::PeerReserved.into());
             }
-            (bound, own, agents::metadata(caller))
+            (bound, Grant::of_agent(bound, &caller.principal, own, None), agents::metadata(caller))
         }
     };
-    check_metadata(metadata.as_ref(), PEER_METADATA_BYTES_MAX).map_err(|_| {
-        RealtimeError(Problem::InvalidRequest, Some("peerMetadata: an object of 4 KiB at most".into()))
-    })?;
-    let key = request.idempotency_key.as_deref();
-    key.map(check_key).transpose()?;
-    let realtime = &app.realtime;
-
-    let features = realtime.features(of, &channel);
-    if key.is_some() && features.history.is_none() {
-        return Err(Problem::NotEnabled.into());
-    }
-    realtime.spend(of)?;
-    let delivered = realtime.subscriptions(of.id, &channel);
-    let outgoing = PeerMessage { by: 0, from: &from, metadata: metadata.as_ref(), data: &data };
-    let Some(retention) = features.history else {
-        let (sender, queued) = oneshot::channel();
-        if !realtime.publish(of.id, &channel, features, outgoing, || {
-            move |queued| sender.send(queued).unwrap_or_default()
-        })? {
-            queued.await.map_err(|_| Problem::InternalError)??;
-        }
-        return RealtimeResponse::new(&Published { channel, delivered, id: None, seq: None, ts: None });
-    };
-    let (sender, answer) = oneshot::channel();
-    realtime.keep(
-        Destination { app: of.id, channel: &channel, retention, features },
-        outgoing,
-        key,
-        move |stored| sender.send(stored).unwrap_or_default(),
-    )?;
-    let stored = answer.await.map_err(|_| Problem::InternalError)??;
-    let Kept { id, seq, ts } = stored.kept();
-    let delivered = if matches!(stored, Stored::New(_)) { delivered } else { 0 };
-    RealtimeResponse::new(&Published { channel, delivered, id: Some(id), seq: Some(seq), ts: Some(ts) })
+    check_metadata(metadata.as_ref(), PEER_METADATA_BYTES_MAX)
+        .map_err(|_| Problem::Invalid("peerMetadata must be an object of 4 KiB at most"))?;
+    let message = PeerMessage { by: 0, from: &grant.peer, metadata: metadata.as_ref(), data: &data };
+    let publish = Publish { grant: &grant, name: &channel, message, key: request.idempotency_key.as_deref() };
+    let (stored, delivered) = app.realtime.publish_and_wait(of, publish).await?;
+    let kept = stored.map(|stored| stored.kept());
+    let (id, seq, ts) = (kept.map(|kept| kept.id), kept.map(|kept| kept.seq), kept.map(|kept| kept.ts));
+    RealtimeResponse::new(&Published { channel, delivered, id, seq, ts })
 }
 
 /// Maximum peers per response.
@@ -257,16 +235,23 @@ pub async fn peers(
     Named(channel): Named,
     backend: Backend,
     Query(part): Query<PeersParams>,
+    uri: Uri,
 ) -> Handled {
+    let channel = app.realtime.channel_of(&backend.known.app, &channel)?.to_owned();
     backend.may_on(Action::Presence, &channel)?;
     let all = app.realtime.peers_in(backend.app(), &channel);
     let after = part.after.map_or(Bound::Unbounded, |after| Bound::Excluded(SmolStr::from(after)));
     let mut rest = all.range((after, Bound::Unbounded));
     let part: Vec<_> = rest.by_ref().take(PEERS_MAX).collect();
     let last = part.last().filter(|_| rest.next().is_some()).map(|(peer, _)| peer.to_string());
+    let filters = ListFilters::of(&uri, |name| ["peerId", "metadata"].contains(&name));
     RealtimeResponse::new(&Peers {
         channel,
-        peers: part.into_iter().map(|(_, entry)| entry.clone()).collect(),
+        peers: part
+            .into_iter()
+            .map(|(_, entry)| entry.clone())
+            .filter(|entry| filters.matches(entry))
+            .collect(),
         next: last,
     })
 }

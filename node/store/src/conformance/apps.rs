@@ -52,17 +52,17 @@ pub async fn apps_belong_to_users_and_keys_to_apps(store: &dyn Store) {
     assert_eq!(store.app(None, first.id).await, Ok(renamed.clone()));
 
     let (one, two) = (key(1, &first), key(2, &first));
-    store.create_app_key(one.clone(), 2).await.unwrap();
-    store.create_app_key(two.clone(), 2).await.unwrap();
-    assert_eq!(store.create_app_key(key(3, &first), 2).await, Err(StoreError::LimitReached));
-    assert_eq!(store.create_app_key(key(3, &app(9, 1)), 2).await, Err(StoreError::NotFound));
+    store.create_app_key(one.clone(), None, 2).await.unwrap();
+    store.create_app_key(two.clone(), None, 2).await.unwrap();
+    assert_eq!(store.create_app_key(key(3, &first), None, 2).await, Err(StoreError::LimitReached));
+    assert_eq!(store.create_app_key(key(3, &app(9, 1)), None, 2).await, Err(StoreError::NotFound));
     assert_eq!(store.app_key(one.id).await, Ok((one.clone(), renamed)));
     assert_eq!(store.revoke_app_key(second.id, one.id, at(50)).await, Err(StoreError::NotFound));
     store.revoke_app_key(first.id, one.id, at(50)).await.unwrap();
     store.revoke_app_key(first.id, one.id, at(60)).await.unwrap();
     let revoked = AppKey { revoked_at: Some(at(50)), ..one.clone() };
     assert_eq!(store.app_keys(first.id).await, Ok(vec![revoked, two.clone()]));
-    store.create_app_key(key(3, &first), 2).await.unwrap();
+    store.create_app_key(key(3, &first), None, 2).await.unwrap();
 
     // Other nodes learn of it as of every credential.
     let ended = |id: AppKeyId| CredentialId::from_bytes(*id.as_bytes());

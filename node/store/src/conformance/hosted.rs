@@ -19,13 +19,13 @@ pub async fn classes_belong_to_whoever_names_them_first(store: &dyn Store) {
     assert_eq!(claim("chat", Access::Anyone, vec![bob, ada]).await, Ok((ada, Access::Anyone)));
     assert_eq!(claim("second", Access::Anyone, vec![ada]).await, Err(StoreError::LimitReached));
     assert_eq!(store.agent_class("second".into()).await, Ok(None));
-    assert_eq!(store.assign_class("chat".into(), bob).await.unwrap().owner, bob);
+    assert_eq!(store.assign_class("chat".into(), bob, Access::Anyone).await.unwrap().owner, bob);
 }
 
 /// A claimed instance, and its epoch.
 async fn instance(store: &dyn Store, name: &str) -> (Key, u64) {
     let key = Key { class: "counter".into(), name: name.into() };
-    store.assign_class(key.class.clone(), [1; 16]).await.unwrap();
+    store.assign_class(key.class.clone(), [1; 16], Access::Anyone).await.unwrap();
     (key.clone(), store.claim_instance(key, at(5), 9).await.unwrap().epoch)
 }
 

@@ -108,7 +108,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
     for n in [1, 2] {
         store.queue_delivery(gone.id, delivery(n, 1)).await.unwrap();
     }
-    let claims = store.claim_deliveries(at(10), 7, at(500), 10).await.unwrap();
+    let claims = store.claim_deliveries(at(10), 7, at(500), 10, 10).await.unwrap();
     let (id, lease) = (claims[0].delivery.id, claims[0].lease);
     assert_eq!(store.is_claimed(gone.id, id, lease, at(20)).await, Ok(true));
     assert_eq!(store.is_claimed(gone.id, id, lease + 1, at(20)).await, Ok(false), "another's");
@@ -127,7 +127,7 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
 
     // What has run out is told nothing, and is forgotten with what it was made with.
     store.queue_delivery(ends.id, delivery(3, 1)).await.unwrap();
-    assert_eq!(store.claim_deliveries(at(1_000), 8, at(2_000), 10).await, Ok(Vec::new()));
+    assert_eq!(store.claim_deliveries(at(1_000), 8, at(2_000), 10, 10).await, Ok(Vec::new()));
     store.purge_credentials(at(1_001), 10).await.unwrap();
     assert_eq!(listed(store, Whose::Of(owner)).await, [kept.clone(), old.clone()]);
     assert_eq!(store.delete_webhook(Whose::Under(user(2).id), old.id).await, Err(StoreError::NotFound));

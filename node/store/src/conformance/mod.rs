@@ -79,7 +79,12 @@ pub fn entropy(n: u8) -> [u8; 10] {
 }
 
 pub fn user(n: u8) -> User {
-    User { id: UserId::new(at(0), entropy(n)), name: format!("User {n}"), created_at: at(0) }
+    User {
+        id: UserId::new(at(0), entropy(n)),
+        name: format!("User {n}"),
+        created_at: at(0),
+        suspended_at: None,
+    }
 }
 
 pub fn agent(n: u8, owner: Option<UserId>) -> Agent {
@@ -138,6 +143,7 @@ pub fn task(n: u8, client: &Agent, provider: &Agent) -> Task {
         updated_at: created_at,
         ended_at: None,
         progress: None,
+        input_omitted: false,
         queue: None,
     }
 }

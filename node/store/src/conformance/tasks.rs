@@ -92,23 +92,23 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
         assert_eq!(page.items.len() as u64, page.total);
         page.items.iter().map(|task| task.created_at.ms_since(at(0))).collect::<Vec<_>>()
     };
-    let all = TaskFilter::default();
-    assert_eq!(list(TaskFilter { agent: Some(provider.id), ..all }).await, [4, 3, 2, 1]);
-    assert_eq!(list(TaskFilter { agent: Some(owned.id), ..all }).await, [3, 2, 1]);
-    assert_eq!(list(TaskFilter { user: Some(user(1).id), ..all }).await, [3, 2, 1]);
+    let all = TaskFilter::default;
+    assert_eq!(list(TaskFilter { agent: Some(provider.id), ..all() }).await, [4, 3, 2, 1]);
+    assert_eq!(list(TaskFilter { agent: Some(owned.id), ..all() }).await, [3, 2, 1]);
+    assert_eq!(list(TaskFilter { user: Some(user(1).id), ..all() }).await, [3, 2, 1]);
     assert_eq!(
-        list(TaskFilter { user: Some(user(2).id), ..all }).await,
+        list(TaskFilter { user: Some(user(2).id), ..all() }).await,
         [4, 3, 2, 1],
         "as the provider's owner"
     );
-    assert_eq!(list(TaskFilter { client: Some(stranger.id), ..all }).await, [4]);
-    assert_eq!(list(TaskFilter { provider: Some(owned.id), ..all }).await, Vec::<i64>::new());
+    assert_eq!(list(TaskFilter { client: Some(stranger.id), ..all() }).await, [4]);
+    assert_eq!(list(TaskFilter { provider: Some(owned.id), ..all() }).await, Vec::<i64>::new());
     let cancelled = Ending::cancelled(Some("why"));
     finish(store, &task(2, &owned, &provider), cancelled).await.unwrap();
     let status = Some(TaskStatus::Cancelled);
-    assert_eq!(list(TaskFilter { agent: Some(owned.id), status, ..all }).await, [2]);
-    let filter = TaskFilter { agent: Some(provider.id), ..all };
-    let first = store.tasks(filter, PageRequest { limit: 3, after: None }).await.unwrap();
+    assert_eq!(list(TaskFilter { agent: Some(owned.id), status, ..all() }).await, [2]);
+    let filter = TaskFilter { agent: Some(provider.id), ..all() };
+    let first = store.tasks(filter.clone(), PageRequest { limit: 3, after: None }).await.unwrap();
     assert_eq!((first.items.len(), first.total), (3, 4));
     let second = store.tasks(filter, PageRequest { limit: 3, after: first.next }).await.unwrap();
     assert_eq!((second.items.len(), second.next), (1, None));

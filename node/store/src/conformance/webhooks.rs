@@ -65,7 +65,7 @@ fn settled(delivery: &Delivery, next: Next, failing_since: Option<Timestamp>) ->
 pub async fn drain(store: &dyn Store) -> BTreeSet<(WebhookId, String)> {
     let mut found = BTreeSet::new();
     for lease in 1.. {
-        let claims = store.claim_deliveries(at(10_000), lease, at(20_000), 10).await.unwrap();
+        let claims = store.claim_deliveries(at(10_000), lease, at(20_000), 10, 10).await.unwrap();
         if claims.is_empty() {
             break;
         }
@@ -97,7 +97,11 @@ pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
     store.queue_delivery(a.id, delivery(1, 1)).await.unwrap();
     store.delete_webhook(Whose::Of(of_agent), a.id).await.unwrap();
     assert_eq!(store.delete_webhook(Whose::Of(of_agent), a.id).await, Err(StoreError::NotFound));
-    assert_eq!(store.claim_deliveries(at(10_000), 1, at(20_000), 10).await, Ok(Vec::new()), "it went along");
+    assert_eq!(
+        store.claim_deliveries(at(10_000), 1, at(20_000), 10, 10).await,
+        Ok(Vec::new()),
+        "it went along"
+    );
     assert_eq!(store.count_agents().await, Ok(1));
 }
 
@@ -241,25 +245,25 @@ pub async fn one_sender_has_a_webhook_at_a_time(store: &dyn Store) {
         // The same again is the same.
         assert!(store.queue_delivery(hook.id, delivery(n, created)).await.is_err());
     }
-    let claims = store.claim_deliveries(at(300), 1, at(1_000), 10).await.unwrap();
+    let claims = store.claim_deliveries(at(300), 1, at(1_000), 10, 10).await.unwrap();
     assert_eq!(claims.len(), 1);
     assert_eq!(claims[0].delivery, delivery(1, 100), "the oldest");
     assert_eq!(claims[0].webhook, hook);
-    assert_eq!(store.claim_deliveries(at(999), 2, at(2_000), 10).await, Ok(Vec::new()), "held");
+    assert_eq!(store.claim_deliveries(at(999), 2, at(2_000), 10, 10).await, Ok(Vec::new()), "held");
     // The first holder is late: another has it now.
-    let again = store.claim_deliveries(at(1_000), 3, at(2_000), 10).await.unwrap();
+    let again = store.claim_deliveries(at(1_000), 3, at(2_000), 10, 10).await.unwrap();
     assert_eq!(again[0].delivery, delivery(1, 100));
     let late = store.settle_delivery(hook.id, 1, settled(&claims[0].delivery, Next::Delivered, None)).await;
     assert_eq!(late, Err(StoreError::Conflict));
     let retry = settled(&again[0].delivery, Next::Retry(at(5_000)), Some(at(1)));
     store.settle_delivery(hook.id, 3, retry).await.unwrap();
-    let second = store.claim_deliveries(at(1_100), 4, at(2_000), 10).await.unwrap();
+    let second = store.claim_deliveries(at(1_100), 4, at(2_000), 10, 10).await.unwrap();
     assert_eq!(second[0].delivery, delivery(2, 200), "while the first waits");
     assert_eq!(second[0].webhook.failing_since, Some(at(1)));
     let done = settled(&second[0].delivery, Next::Delivered, None);
     store.settle_delivery(hook.id, 4, done).await.unwrap();
-    assert_eq!(store.claim_deliveries(at(4_999), 5, at(9_000), 10).await, Ok(Vec::new()));
-    let first = store.claim_deliveries(at(5_000), 6, at(9_000), 10).await.unwrap();
+    assert_eq!(store.claim_deliveries(at(4_999), 5, at(9_000), 10, 10).await, Ok(Vec::new()));
+    let first = store.claim_deliveries(at(5_000), 6, at(9_000), 10, 10).await.unwrap();
     assert_eq!(first[0].delivery, Delivery { attempts: 1, ..delivery(1, 100) });
     assert_eq!(first[0].webhook.failing_since, None);
     let log = store.attempts_of(hook.id, 10).await.unwrap();
@@ -275,7 +279,7 @@ pub async fn what_is_tried_again_stands_behind_what_never_was(store: &dyn Store)
     let mut lease = 0;
     let mut claimed = async |now: i64, next: Next| {
         lease += 1;
-        let claims = store.claim_deliveries(at(now), lease, at(now + 1_000), 10).await.unwrap();
+        let claims = store.claim_deliveries(at(now), lease, at(now + 1_000), 10, 10).await.unwrap();
         let delivery = claims[0].delivery.clone();
         store.settle_delivery(hook.id, lease, settled(&delivery, next, None)).await.unwrap();
         (delivery.id.as_bytes()[0], delivery.attempts)
@@ -299,7 +303,7 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
     for n in 0..110_u8 {
         store.queue_delivery(hook.id, delivery(n, 1)).await.unwrap();
         let lease = u64::from(n) + 1;
-        let claims = store.claim_deliveries(at(10), lease, at(1_000), 10).await.unwrap();
+        let claims = store.claim_deliveries(at(10), lease, at(1_000), 10, 10).await.unwrap();
         let done = settled(&claims[0].delivery, Next::Dead, Some(at(1)));
         store.settle_delivery(hook.id, lease, done).await.unwrap();
     }
@@ -308,7 +312,7 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
     for n in [120, 121] {
         store.queue_delivery(hook.id, delivery(n, 1)).await.unwrap();
     }
-    let claims = store.claim_deliveries(at(10), 500, at(1_000), 10).await.unwrap();
+    let claims = store.claim_deliveries(at(10), 500, at(1_000), 10, 10).await.unwrap();
     let mut end = settled(&claims[0].delivery, Next::Dead, Some(at(1)));
     end.disabled_at = Some(at(20));
     store.settle_delivery(hook.id, 500, end).await.unwrap();
@@ -316,7 +320,7 @@ pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store)
     let late = store.queue_delivery(hook.id, delivery(122, 1)).await;
     assert_eq!(late, Err(StoreError::LimitReached), "nobody would ever send it");
     store.create_task(task(1, &agent, &agent), None).await.unwrap();
-    let claims = store.claim_deliveries(at(10_000), 501, at(20_000), 10).await.unwrap();
+    let claims = store.claim_deliveries(at(10_000), 501, at(20_000), 10, 10).await.unwrap();
     assert_eq!(claims.iter().map(|claim| claim.webhook.id).collect::<Vec<_>>(), [other.id]);
 }
 
@@ -339,7 +343,7 @@ pub async fn a_queue_has_a_bound(store: &dyn Store) {
     let over = store.queue_delivery(hook.id, many(WAITING_MAX)).await;
     assert_eq!(over, Err(StoreError::LimitReached));
     // There is room again in the part in which one was settled, and in no other.
-    let claims = store.claim_deliveries(at(10_000), 1, at(20_000), 1).await.unwrap();
+    let claims = store.claim_deliveries(at(10_000), 1, at(20_000), 1, 10).await.unwrap();
     let part = claims[0].delivery.id.as_bytes()[0];
     store.settle_delivery(hook.id, 1, settled(&claims[0].delivery, Next::Delivered, None)).await.unwrap();
     let first_free = WAITING_MAX + usize::from(part);

@@ -6,6 +6,7 @@
 //! In PostgreSQL the nodes share a migration lock. A step waits only briefly for a table and is then retried, because
 //! every other query on that table queues behind it, and a backup may hold the table for hours.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_actors::ports::store::{StoreError, StoreResult};
@@ -72,6 +73,9 @@ const STORE: &[Step] = &[
     step!("29_app_agents"),
     step!("30_hosted"),
     step!("31_work"),
+    step!("32_access"),
+    step!("33_row_counts"),
+    step!("34_channel_positions"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
@@ -82,6 +86,8 @@ const LOCK: i64 = 0x6d_75_73_74_65_72;
 /// How long a migration waits for a table lock, blocking other queries meanwhile. It exceeds the one second
 /// (`deadlock_timeout`) after which PostgreSQL cancels a conflicting autovacuum.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1500ms'";
+/// No timeout for a migration, or for waiting on another node's: one that timed out would restart forever.
+const BEGIN_PATIENTLY: &str = "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0";
 /// Delay before a migration is retried after a lock timeout, so that the queries it blocked can run.
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -135,7 +141,7 @@ fn check_version(current: usize, newest: usize) -> StoreResult<()> {
 }
 
 /// Applies all pending migrations.
-async fn run(sql: &Sql<'_>, texts: &[&str]) -> Result<(), Failure> {
+async fn run(sql: &Sql<'_>, texts: &[&'static str]) -> Result<(), Failure> {
     let mut is_waiting = false;
     loop {
         match run_next(sql, texts).await {
@@ -155,25 +161,29 @@ async fn run(sql: &Sql<'_>, texts: &[&str]) -> Result<(), Failure> {
 }
 
 /// Applies the next pending migration, if any.
-async fn run_next(sql: &Sql<'_>, texts: &[&str]) -> Result<bool, Failure> {
-    let begin = match sql.dialect() {
-        Dialect::Sqlite => "BEGIN IMMEDIATE",
-        // No timeout for a migration, or for waiting on another node's: one that timed out would restart forever.
-        Dialect::Postgres => "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0",
+async fn run_next(sql: &Sql<'_>, texts: &[&'static str]) -> Result<bool, Failure> {
+    let (begin, afterwards) = match sql.dialect() {
+        // A step may replace a table that others refer to.
+        Dialect::Sqlite => ("PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE", "; PRAGMA foreign_keys = ON"),
+        Dialect::Postgres => (BEGIN_PATIENTLY, ""),
     };
     sql.batch(begin).await?;
     let migrated = run_locked(sql, texts).await;
-    sql.batch(if migrated.is_ok() { "COMMIT" } else { "ROLLBACK" }).await?;
+    let end = if migrated.is_ok() { "COMMIT" } else { "ROLLBACK" };
+    sql.batch(&format!("{end}{afterwards}")).await?;
     if let Ok(Some(version)) = migrated {
         tracing::info!(version, "store migrated");
     }
     Ok(migrated?.is_some())
 }
 
-async fn run_locked(sql: &Sql<'_>, texts: &[&str]) -> Result<Option<usize>, Failure> {
+async fn run_locked(sql: &Sql<'_>, texts: &[&'static str]) -> Result<Option<usize>, Failure> {
     let current = version(sql).await?;
     check_version(current, texts.len())?;
     let Some(text) = texts.get(current) else { return Ok(None) };
+    if sql.dialect() == Dialect::Postgres {
+        check_names(sql, texts, current).await?;
+    }
     sql.batch(text).await?;
     let reached = current + 1;
     match sql.dialect() {
@@ -183,6 +193,61 @@ async fn run_locked(sql: &Sql<'_>, texts: &[&str]) -> Result<Option<usize>, Fail
         }
     }
     Ok(Some(reached))
+}
+
+/// The tables, sequences and indexes that these migrations create.
+fn relations(texts: &[&'static str]) -> BTreeSet<&'static str> {
+    let name = |line: &'static str| {
+        let rest = ["CREATE TABLE ", "CREATE SEQUENCE ", "CREATE INDEX ", "CREATE UNIQUE INDEX "]
+            .iter()
+            .find_map(|start| line.strip_prefix(start))?;
+        rest.split([' ', ';', '(']).next()
+    };
+    texts.iter().flat_map(|text| text.lines()).filter_map(name).collect()
+}
+
+/// The names of all that a node has in its PostgreSQL schema, separated by commas.
+#[must_use]
+pub fn postgres_relations() -> String {
+    relations(&texts(STORE, Dialect::Postgres))
+        .into_iter()
+        .chain(["muster_schema"])
+        .collect::<Vec<_>>()
+        .join(",")
+}
+
+/// Fails if the PostgreSQL schema cannot be migrated from version `current`. Returns whether it needs to be.
+pub async fn check_postgres(sql: &Sql<'_>, current: usize) -> Result<bool, Failure> {
+    let texts = texts(STORE, Dialect::Postgres);
+    check_version(current, texts.len())?;
+    check_names(sql, &texts, current).await.map(|()| current < texts.len())
+}
+
+/// Fails if the schema has something of another's under a name that a pending migration needs.
+async fn check_names(sql: &Sql<'_>, texts: &[&'static str], current: usize) -> Result<(), Failure> {
+    let (applied, pending) = texts.split_at(current);
+    let needed: Vec<_> = relations(pending).difference(&relations(applied)).copied().collect();
+    let taken = "SELECT name::text FROM (SELECT relname, relnamespace FROM pg_class UNION SELECT typname, typnamespace FROM pg_type)
+        AS named (name, namespace) WHERE namespace = to_regnamespace(quote_ident(current_schema()))
+        AND name = ANY(string_to_array(?1, ',')) ORDER BY 1";
+    let taken: Vec<String> = sql.many(taken, &values![needed.join(",").as_str()], |row| row.take()).await?;
+    if taken.is_empty() {
+        return Ok(());
+    }
+    let advice = if current == 0 {
+        "Set store.schema, for example to muster, to give it a schema of its own"
+    } else {
+        "Move them to another schema"
+    };
+    let problem =
+        format!("the schema already has {}, which Muster needs for itself. {advice}", taken.join(", "));
+    Err(StoreError::Unavailable(problem).into())
+}
+
+/// Begins a PostgreSQL transaction beside which no other node changes the schema.
+pub async fn begin_locked(sql: &Sql<'_>) -> Result<(), Failure> {
+    sql.batch(BEGIN_PATIENTLY).await?;
+    sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK]).await
 }
 
 /// Reads the schema version and locks out other migrations until the transaction ends.
@@ -239,6 +304,8 @@ pub(crate) mod tests {
         };
         released(Dialect::Sqlite, 14, "deliveries_by_part");
         released(Dialect::Postgres, 12, "deliveries_by_part");
+        released(Dialect::Sqlite, 30, "work_groups_by_use");
+        released(Dialect::Postgres, 28, "work_groups_by_use");
     }
 
     #[test]

@@ -1,14 +1,17 @@
 //! Read-only check of a PostgreSQL server, for `muster doctor`. Unlike opening the store, it runs no migration.
 
-use std::path::Path;
+use std::time::Duration;
 
-use muster_actors::ports::store::StoreResult;
+use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 
-use super::{clocks, privileges};
+use super::{Settings, clocks, grants, privileges};
+use crate::migrations;
+use crate::sql::Sql;
 use crate::sql::postgres::connect::Target;
 use crate::sql::postgres::pool::{Connection, Failure, Pool, Shared};
+use crate::sql::postgres::probe::probe;
 use crate::sql::postgres::session::Plans;
 
 /// The properties of a server that a node depends on.
@@ -19,7 +22,12 @@ pub struct Inspection {
     pub fsync: bool,
     pub may_create_tables: bool,
     pub has_tables: bool,
-    pub connections_max: i64,
+    /// Whether the next start has to create or change tables.
+    pub needs_migration: bool,
+    /// The roles whose privileges on the node's tables the next start revokes.
+    pub foreign_roles: Vec<String>,
+    /// How many connections the node's role may have.
+    pub connections_max: usize,
     /// How far the local clock is ahead of the server's.
     pub clock_ahead_ms: i64,
 }
@@ -27,35 +35,66 @@ pub struct Inspection {
 /// Connects as a node would and reads the server's settings.
 ///
 /// # Errors
-/// The server is unreachable or rejects the connection.
+/// What would keep a node from starting, apart from the properties in the result.
 pub async fn inspect(
-    url: &str,
-    tls_ca: Option<&Path>,
+    settings: &Settings<'_>,
     limits: &Limits,
     clock: fn() -> Timestamp,
 ) -> StoreResult<Inspection> {
-    let target = Target::new(url, tls_ca, limits)?;
+    let mut target = Target::new(settings, limits)?;
+    let probed = Box::pin(probe(&target, Duration::ZERO))
+        .await
+        .map_err(|error| privileges::explained(error, &target))?;
+    target.schema = probed.schema;
+    let (schema, trusted, connections_max) =
+        (target.schema.as_deref(), settings.trusted_roles, probed.connections_max);
     let pool = Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics)?;
-    let found = pool.once(|c| async move { read(&c, clock).await }).await;
+    let found = pool.read(|c| async move { read(&c, schema, trusted, connections_max, clock).await }).await;
     pool.close();
-    found.map_err(|error| privileges::explained(error, &target.config))
+    found.map_err(|error| privileges::explained(error, &target))
 }
 
-async fn read(c: &Connection, clock: fn() -> Timestamp) -> Result<Inspection, Failure> {
-    let sql = "SELECT current_setting('server_version'), current_setting('server_encoding'),
+async fn read(
+    c: &Connection,
+    schema: Option<&str>,
+    trusted: &[String],
+    connections_max: usize,
+    clock: fn() -> Timestamp,
+) -> Result<Inspection, Failure> {
+    let query = "SELECT current_setting('server_version'), current_setting('server_encoding'),
         current_setting('transaction_read_only')::boolean, current_setting('fsync')::boolean,
-        coalesce(has_schema_privilege(current_schema(), 'CREATE'), false),
-        to_regclass('muster_schema') IS NOT NULL, current_setting('max_connections')::bigint";
+        coalesce((SELECT has_schema_privilege(oid, 'CREATE') AND has_schema_privilege(oid, 'USAGE') FROM pg_namespace
+            WHERE nspname = coalesce($1::text, current_schema())), has_database_privilege(current_database(), 'CREATE')),
+        (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = to_regclass('muster_schema'))";
     let (clock_ahead_ms, _) = clocks::read(c, clock).await?;
-    let row = c.one(sql, &[]).await?;
+    let (row, sql) = (c.one(query, &[&schema]).await?, Sql::Postgres(c));
+    let owns_tables: Option<bool> = row.try_get(5)?;
+    let version = match owns_tables {
+        Some(_) => {
+            sql.one("SELECT coalesce(max(version), 0) FROM muster_schema", &[], |row| row.take()).await?
+        }
+        None => 0,
+    };
+    let needs_migration = migrations::check_postgres(&sql, version).await?;
+    if needs_migration && owns_tables == Some(false) {
+        return Err(
+            StoreError::Unavailable("must be owner of the tables to migrate them (42501)".into()).into()
+        );
+    }
+    let foreign = if owns_tables.is_some() { grants::foreign(&sql, trusted).await? } else { Vec::new() };
+    if let Some(grant) = foreign.iter().find(|grant| !grant.is_revocable) {
+        return Err(grant.refusal().into());
+    }
     Ok(Inspection {
         version: row.try_get(0)?,
         encoding: row.try_get(1)?,
         is_read_only: row.try_get(2)?,
         fsync: row.try_get(3)?,
         may_create_tables: row.try_get(4)?,
-        has_tables: row.try_get(5)?,
-        connections_max: row.try_get(6)?,
+        has_tables: owns_tables.is_some(),
+        needs_migration,
+        foreign_roles: foreign.iter().map(grants::ForeignGrant::role).collect(),
+        connections_max,
         clock_ahead_ms,
     })
 }

@@ -11,13 +11,14 @@
 mod append_transaction;
 pub mod appends;
 mod clocks;
+mod grants;
 pub mod inspect;
 pub mod privileges;
 #[cfg(test)]
 mod tests;
 
-use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::time::Timestamp;
@@ -27,10 +28,12 @@ use muster_protocol::limits::Limits;
 use self::appends::{APPENDERS, Appends};
 use crate::append::BeginTasks;
 use crate::migrations;
+pub use crate::sql::postgres::connect::Settings;
 use crate::sql::postgres::connect::Target;
 use crate::sql::postgres::pool::{Pool, Shared};
-use crate::sql::postgres::session::Plans;
-use crate::sql::{Failure, Sql};
+use crate::sql::postgres::probe::probe;
+use crate::sql::postgres::session::{Plans, quoted};
+use crate::sql::{Failure, Sql, values};
 
 pub struct Database {
     pool: Arc<Pool>,
@@ -39,6 +42,7 @@ pub struct Database {
     pub(crate) appends: Appends,
     shared: Shared,
     target: Target,
+    sizes: PoolSizes,
 }
 
 /// How the connection limit is divided among the pools.
@@ -50,50 +54,61 @@ struct PoolSizes {
 }
 
 impl PoolSizes {
-    /// The sizes add up to `limits.store_connections_max`.
-    fn of(limits: &Limits) -> Self {
-        let all = limits.store_connections_max;
+    /// The sizes add up to `all`, but each is at least 1.
+    fn of(all: usize) -> Self {
         // With a small limit, leave more connections for ordinary calls.
-        let figures = if all > APPENDERS + 3 { 2 } else { 1 };
-        let appends = APPENDERS.min(all.saturating_sub(figures + 1)).max(1);
+        let figures = if all > 2 * APPENDERS { 2 } else { 1 };
+        let appends = APPENDERS.min(all / 3).max(1);
         Self { calls: all.saturating_sub(figures + appends).max(1), appends, figures }
     }
+}
+
+/// How many connections a node opens to a server that allows `granted`: at most half, which leaves room for a second
+/// node, and one for each pool at least.
+#[must_use]
+pub fn connections_used(granted: usize, limits: &Limits) -> usize {
+    limits.store_connections_max.min((granted / 2).max(3))
 }
 
 impl Database {
     /// Connects and migrates the schema.
     pub(crate) async fn open(
-        url: &str,
-        tls_ca: Option<&Path>,
+        settings: &Settings<'_>,
         limits: &Limits,
         begin_tasks: BeginTasks,
     ) -> StoreResult<Self> {
-        let target = Target::new(url, tls_ca, limits)?;
-        let (shared, shares) = (Shared::default(), PoolSizes::of(limits));
+        let mut target = Target::new(settings, limits)?;
+        let probed = Box::pin(probe(&target, Duration::from_millis(limits.store_call_timeout_ms))).await;
+        let probed = probed.map_err(|error| privileges::explained(error, &target))?;
+        target.schema = probed.schema;
+        let used = connections_used(probed.connections_max, limits);
+        if used < limits.store_connections_max {
+            tracing::warn!(
+                allowed = probed.connections_max,
+                used,
+                "PostgreSQL allows few connections, so the node uses fewer than limits.store_connections_max"
+            );
+        }
+        let (shared, shares) = (Shared::default(), PoolSizes::of(used));
         let pool = Arc::new(Pool::new(&target, shares.calls, shared.clone(), limits, Plans::ByStatistics)?);
-        // The database may be starting too.
+        // The probe's connections may still count against the limit.
         let reached = pool.read(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await;
-        reached.map_err(|error| privileges::explained(error, &target.config))?;
-        let migrated = pool.once(|c| async move { migrate(&Sql::Postgres(&c)).await }).await;
-        migrated.map_err(|error| privileges::explained(error, &target.config))?;
+        reached.map_err(|error| privileges::explained(error, &target))?;
+        let (schema, trusted) = (target.schema.as_deref(), settings.trusted_roles);
+        let migrated = pool.once(|c| async move { migrate(&Sql::Postgres(&c), schema, trusted).await }).await;
+        migrated.map_err(|error| privileges::explained(error, &target))?;
         // Partly random, because a promoted standby may have missed the last sequence value.
         let life = "SELECT nextval('writers') << 20 | floor(random() * 1048576)::bigint";
         shared.tickets.begin_life(pool.read(|c| async move { c.count(life, &[]).await }).await?);
         let append_pool = Arc::new(Pool::new(&target, shares.appends, shared.clone(), limits, Plans::ByKey)?);
         let appends = Appends::start(&append_pool, limits, begin_tasks);
-        Ok(Self { pool, append_pool, appends, shared, target })
+        Ok(Self { pool, append_pool, appends, shared, target, sizes: shares })
     }
 
     /// Creates the analytics connection pool.
     pub(crate) fn figures(&self, limits: &Limits) -> StoreResult<Arc<Pool>> {
-        Pool::new(
-            &self.target,
-            PoolSizes::of(limits).figures,
-            self.shared.clone(),
-            limits,
-            Plans::ByStatistics,
-        )
-        .map(Arc::new)
+        Pool::new(&self.target, self.sizes.figures, self.shared.clone(), limits, Plans::ByStatistics)
+            .map(Arc::new)
     }
 
     pub(crate) async fn read<T, F>(&self, run: F) -> StoreResult<T>
@@ -113,8 +128,9 @@ impl Database {
         self.pool.write(|c| async move { run(&Sql::Postgres(&c)).await }).await
     }
 
-    /// Deletes the tickets of this writer's settled writes, and all tickets older than a day.
+    /// Deletes the tickets of this writer's settled writes, and all tickets older than a day. Also closes idle connections.
     pub(crate) async fn purge_tickets(&self) -> StoreResult<()> {
+        self.shared.connections.close_idle();
         let (writer, settled) = self.shared.tickets.settled();
         let purge = "DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";
         self.pool.write(|c| async move { c.execute(purge, &[&writer, &settled]).await.map(drop) }).await
@@ -133,12 +149,20 @@ impl Database {
     }
 }
 
-async fn migrate(sql: &Sql<'_>) -> Result<(), Failure> {
+async fn migrate(sql: &Sql<'_>, schema: Option<&str>, trusted: &[String]) -> Result<(), Failure> {
     let encoding: String =
         sql.one("SELECT current_setting('server_encoding')", &[], |row| row.take()).await?;
     if encoding != "UTF8" {
         let problem = format!("the database has the encoding {encoding}, and must have UTF8");
         return Err(StoreError::Unavailable(problem).into());
     }
-    migrations::migrate(sql).await
+    let exists = "SELECT count(*) FROM pg_namespace WHERE nspname = ?1::text";
+    if let Some(schema) = schema
+        && sql.count(exists, &values![schema]).await? == 0
+    {
+        migrations::begin_locked(sql).await?;
+        sql.batch(&format!("CREATE SCHEMA IF NOT EXISTS {}; COMMIT", quoted(schema))).await?;
+    }
+    migrations::migrate(sql).await?;
+    grants::revoke(sql, trusted).await
 }

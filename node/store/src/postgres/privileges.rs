@@ -1,29 +1,57 @@
-//! Turns PostgreSQL permission errors into advice on what to grant.
+//! Adds the way out to the errors with which PostgreSQL turns a node away.
 
 use muster_actors::ports::store::StoreError;
-use tokio_postgres::Config;
+use tokio_postgres::config::SslMode;
 
-/// SQLSTATE `insufficient_privilege`, as [`crate::sql::failure`] appends it to a message.
+use crate::sql::postgres::connect::Target;
+use crate::sql::postgres::session::quoted;
+
+// SQLSTATEs, as `crate::sql::failure` appends them to a message.
 const DENIED: &str = "(42501)";
+const NO_SCHEMA: &str = "(3F000)";
+const TOO_MANY_CONNECTIONS: &str = "(53300)";
 
-/// Adds the required grants to a permission error. Other errors are unchanged.
-pub fn explained(error: StoreError, config: &Config) -> StoreError {
-    match error {
-        StoreError::Unavailable(text) if text.ends_with(DENIED) => {
-            let role = config.get_user().unwrap_or("the node's role");
-            let advice = advice(&text, role, config.get_dbname().unwrap_or(role));
-            StoreError::Unavailable(format!("{text}: {advice}"))
-        }
-        error => error,
-    }
+/// Other errors are unchanged.
+pub fn explained(error: StoreError, target: &Target) -> StoreError {
+    let StoreError::Unavailable(text) = &error else { return error };
+    let role = target.config.get_user().unwrap_or("the node's role");
+    let advice = if text.ends_with(DENIED) || text.ends_with(NO_SCHEMA) {
+        let schema = target
+            .schema
+            .as_deref()
+            .filter(|schema| *schema != "public")
+            .map_or_else(|| "public".into(), quoted);
+        advice(text, role, target.config.get_dbname().unwrap_or(role), &schema)
+    } else if text.ends_with(TOO_MANY_CONNECTIONS) {
+        "raise the CONNECTION LIMIT or max_connections, or lower limits.store_connections_max on the other nodes".into()
+    } else if text.contains("UnknownIssuer") {
+        "name the certificate of the server's authority in sslrootcert or store.tls_ca".into()
+    } else if text.contains("UnsupportedCertVersion") {
+        "the server's certificate is of X.509 version 1; issue it again with a subjectAltName, or name it itself in sslrootcert".into()
+    } else if text.contains("TLS handshake") && target.config.get_ssl_mode() == SslMode::Prefer {
+        "a node does not fall back to a connection without TLS; sslmode=disable asks for one".into()
+    } else if text.contains("password missing") {
+        "put it into store.url, or name a passfile there; PGPASSWORD is not read".into()
+    } else if text.contains("unsupported startup parameter") {
+        "a pooler such as PgBouncer does not pass it on; leave it out of store.url, and set store.schema for a search_path".into()
+    } else {
+        return error;
+    };
+    StoreError::Unavailable(format!("{text}: {advice}"))
 }
 
-fn advice(text: &str, role: &str, database: &str) -> String {
-    let quoted = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
+fn advice(text: &str, role: &str, database: &str, schema: &str) -> String {
     let (role, in_database) = (quoted(role), quoted(database));
     let message = text.trim_end_matches(DENIED).trim_end();
     if message.contains("database") {
-        return format!("its owner has to run GRANT CONNECT ON DATABASE {in_database} TO {role}");
+        return format!(
+            "its owner has to run GRANT CONNECT ON DATABASE {in_database} TO {role}, and for a new schema CREATE SCHEMA {schema} AUTHORIZATION {role}"
+        );
+    }
+    if message.contains("plpgsql") {
+        return format!(
+            "an administrator has to run, in the database {in_database}, GRANT USAGE ON LANGUAGE plpgsql TO {role}"
+        );
     }
     if message.contains("owner") {
         return format!(
@@ -33,13 +61,10 @@ fn advice(text: &str, role: &str, database: &str) -> String {
     }
     if message.contains("table") || message.contains("sequence") {
         return format!(
-            "whoever owns the tables has to run, in the database {in_database}, GRANT ALL ON ALL TABLES IN SCHEMA public TO \
-             {role}; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {role}"
+            "whoever owns the tables has to run, in the database {in_database}, GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO \
+             {role}; GRANT ALL ON ALL SEQUENCES IN SCHEMA {schema} TO {role}"
         );
     }
-    // The message may be localized; in most languages the schema name comes last.
-    let schema =
-        message.rsplit(' ').next().map_or("public", |name| name.trim_matches(['"', '»', '«', '„', '“']));
     format!(
         "the node makes its tables there; the owner of the database, or an administrator, has to run, in the database \
          {in_database}, GRANT USAGE, CREATE ON SCHEMA {schema} TO {role}"
@@ -52,7 +77,9 @@ mod tests {
 
     #[test]
     fn each_refusal_names_its_grant() {
-        let config: Config = "postgres://ada:secret@db/fleet".parse().unwrap();
+        let settings =
+            crate::postgres::Settings { url: "postgres://ada:secret@db/fleet", ..Default::default() };
+        let config = Target::new(&settings, &muster_protocol::limits::Limits::default()).unwrap();
         let cases = [
             (
                 "permission denied for schema public (42501)",

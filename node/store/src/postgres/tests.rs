@@ -7,6 +7,7 @@ mod failover;
 mod locks;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -505,7 +506,7 @@ async fn tickets_of_writes_are_forgotten() {
 #[tokio::test]
 async fn calls_that_find_every_connection_in_use_end_in_time() {
     let server = Server::start();
-    let limits = Limits { store_connections_max: APPENDERS + 1, ..impatient() };
+    let limits = Limits { store_connections_max: 3, ..impatient() };
     let store = SqlStore::postgres(&server.database("busy"), None, &limits).await.unwrap();
     store.create_user(user(1)).await.unwrap();
     let begun = monotonic_ms();
@@ -601,7 +602,7 @@ async fn the_server_is_verified_as_the_settings_say() {
     assert!(opened("verify-full", Some(&named)).await.is_err());
     let error = opened("verify-full", None).await.unwrap_err().to_string();
     assert!(error.contains("store.tls_ca") && !error.contains(muster_test_postgres::PASSWORD), "{error}");
-    for bad in ["verify-ca", "whatever"] {
+    for bad in ["no-verify", "whatever"] {
         let error = opened(bad, None).await.unwrap_err().to_string();
         assert!(error.contains("sslmode") && !error.contains(muster_test_postgres::PASSWORD), "{error}");
     }
@@ -720,7 +721,7 @@ async fn what_is_looked_for_has_an_index() {
             }
             let waiting = plan(&c, WAITING, &values![[1; 16], 1_000_i64]).await;
             assert!(waiting.contains("Index Only Scan using messages_open"), "{waiting}");
-            let due = plan(&c, webhooks::DUE, &values![9_i64, 9_i64]).await;
+            let due = plan(&c, webhooks::DUE, &values![9_i64]).await;
             assert!(due.contains("deliveries_by_") && !due.contains("Seq Scan on deliveries"), "{due}");
             let room = plan(
                 &c,

@@ -66,6 +66,7 @@ impl Failure {
                         SqlState::CRASH_SHUTDOWN,
                         SqlState::CANNOT_CONNECT_NOW,
                         SqlState::IDLE_IN_TRANSACTION_SESSION_TIMEOUT,
+                        SqlState::IDLE_SESSION_TIMEOUT,
                         SqlState::TOO_MANY_CONNECTIONS,
                         // The server has become a standby: another takes writes, or soon will.
                         SqlState::READ_ONLY_SQL_TRANSACTION,

@@ -80,23 +80,26 @@ fn same_file(one: &Path, other: &Path) -> bool {
 /// A file being written. It is deleted on drop unless completed.
 struct Partial {
     path: PathBuf,
-    /// Prevents two processes from writing the same file.
-    lock: File,
+    file: File,
+    /// Prevents two processes from writing the same file. It is a file of its own, because on NFS and macOS a lock on
+    /// the database would also shut out SQLite.
+    _lock: File,
 }
 
 impl Partial {
     fn new(path: PathBuf) -> StoreResult<Self> {
-        let lock = private_files::open(&path).map_err(failed("write", &path))?;
+        let lock = private_files::open(&beside(&path, ".lock")).map_err(failed("write", &path))?;
         if lock.try_lock().is_err() {
             return Err(refused(format!("{} is being written by another process", path.display())));
         }
+        let file = private_files::open(&path).map_err(failed("write", &path))?;
         // Discard anything left by a killed process.
-        lock.set_len(0).map_err(failed("write", &path))?;
-        Ok(Self { path, lock })
+        file.set_len(0).map_err(failed("write", &path))?;
+        Ok(Self { path, file, _lock: lock })
     }
 
     fn become_whole(self, file: &Path) -> StoreResult<()> {
-        self.lock.sync_all().map_err(failed("write", &self.path))?;
+        self.file.sync_all().map_err(failed("write", &self.path))?;
         std::fs::rename(&self.path, file).map_err(failed("write", file))?;
         let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed("write", file))
@@ -107,6 +110,7 @@ impl Drop for Partial {
     fn drop(&mut self) {
         // A completed file has been renamed, so this does not remove it.
         let _renamed = std::fs::remove_file(&self.path);
+        let _gone = std::fs::remove_file(beside(&self.path, ".lock"));
     }
 }
 
@@ -178,7 +182,7 @@ pub fn restore(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
     }
     let partial = Partial::new(beside(&store, ".partial"))?;
     let mut from = File::open(file).map_err(failed("read", file))?;
-    std::io::copy(&mut from, &mut &partial.lock).map_err(failed("copy", file))?;
+    std::io::copy(&mut from, &mut &partial.file).map_err(failed("copy", file))?;
     let not_ours = |error| refused(format!("{} is no backup of a store: {}", file.display(), problem(error)));
     check(&partial.path).map_err(not_ours)?;
     let connection = scratch(&partial.path)?;
@@ -206,7 +210,7 @@ fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
         // A manual copy of the store has no analytics table.
         return Ok(());
     }
-    let mut file = &figures.lock;
+    let mut file = &figures.file;
     file.seek(SeekFrom::Start(0)).map_err(failed("write", &figures.path))?;
     let mut pieces = backup.prepare("SELECT bytes FROM backup_figures ORDER BY piece").map_err(sql_error)?;
     let mut pieces = pieces.query([]).map_err(sql_error)?;

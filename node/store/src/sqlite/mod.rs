@@ -40,8 +40,9 @@ pub struct Database {
 }
 
 const READERS: usize = 4;
-/// Pages of 4 KiB that the write-ahead log gathers before they are copied into the database.
-const WAL_PAGES: i64 = 8_192;
+/// Pages of 4 KiB that the write-ahead log gathers before they are copied into the database. Every write waits for
+/// that copy.
+const WAL_PAGES: i64 = 2_048;
 
 impl Database {
     /// Opens the database in a folder, creating both if need be; `allow_readable` leaves files as they are that others may
@@ -199,6 +200,8 @@ impl FiguresDatabase {
 pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
     connection.set_prepared_statement_cache_capacity(128);
     connection.busy_timeout(std::time::Duration::from_secs(5)).map_err(sql_error)?;
+    // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this.
+    connection.pragma_update(None, "fullfsync", true).map_err(sql_error)?;
     // Allows binding a list as one parameter.
     rusqlite::vtab::array::load_module(connection).map_err(sql_error)?;
     connection.pragma_update(None, "cache_size", -16_384).map_err(sql_error)

@@ -1,9 +1,11 @@
-//! Users and credentials. Per-owner limits are checked under a lock on the owner's row.
+//! Credentials. Per-owner limits are checked under a lock on the owner's row.
 
 use std::collections::HashSet;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{AccountStore, BlockedPairs, Page, PageRequest, StoreError, StoreResult};
+use muster_actors::ports::store::{
+    AccountStore, BlockedPairs, Page, PageRequest, StoreError, StoreResult, Suspension,
+};
 use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Scopes, SecretHash, User};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::agents::audience::Viewer;
@@ -12,8 +14,8 @@ use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::PublicKey;
 
-use super::agents;
-use crate::sql::pages::{before, marks, page, page_rows};
+use super::{agents, apps, users};
+use crate::sql::pages::marks;
 use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::{Database, SqlStore};
@@ -30,28 +32,6 @@ pub async fn check(sql: &Sql<'_>, now: Timestamp) -> Result<(), Failure> {
         "INSERT INTO meta (key, value) VALUES ('checked_at', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
     sql.execute(write, &values![&now.unix_ms().to_be_bytes()]).await?;
     Ok(())
-}
-
-pub async fn create_user(sql: &Sql<'_>, user: &User) -> Result<(), Failure> {
-    let insert = "INSERT INTO users (id, name, created_at) VALUES (?1, ?2, ?3)";
-    sql.execute(insert, &values![user.id, &user.name, user.created_at]).await?;
-    Ok(())
-}
-
-fn read_user(row: &mut Row<'_>) -> Result<User, Failure> {
-    Ok(User { id: row.take()?, name: row.take()?, created_at: row.take()? })
-}
-
-pub async fn user(sql: &Sql<'_>, id: UserId) -> Result<User, Failure> {
-    sql.one("SELECT id, name, created_at FROM users WHERE id = ?1", &values![id], read_user).await
-}
-
-/// All users, newest first.
-pub async fn users(sql: &Sql<'_>, request: &PageRequest) -> Result<Page<User>, Failure> {
-    let total = sql.count("SELECT count(*) FROM users", &[]).await?;
-    let list = "SELECT id, name, created_at FROM users WHERE id < ?1 ORDER BY id DESC LIMIT ?2";
-    let items = sql.many(list, &values![before(request), page_rows(request)], read_user).await?;
-    Ok(page(items, request.limit, total, |user| *user.id.as_bytes()))
 }
 
 const CREDENTIAL_COLUMNS: &str =
@@ -150,20 +130,23 @@ pub async fn create_credential(
     let (agent, user) = owner_columns(credential.owner);
     let is_session = credential.kind == CredentialKind::Session;
     let now = credential.created_at;
-    let counting =
-        "SELECT count(*) FROM credentials WHERE (agent = ?1 OR user_id = ?2) AND (kind = 'session') = ?3
-        AND revoked_at IS NULL AND (expires_at IS NULL OR expires_at > ?4)";
-    let live = sql.count(counting, &values![agent, user, is_session, now]).await?;
+    // As the index has it, so that ended credentials are not visited.
+    const LIVE: &str = "credentials INDEXED BY credentials_live WHERE revoked_at IS NULL
+        AND coalesce(expires_at, 9223372036854775807) > ?1 AND coalesce(agent, user_id) = ?2";
+    let owner = agent.map(|agent| *agent.as_bytes()).or(user.map(|user| *user.as_bytes()));
+    let counting = format!("SELECT count(*) FROM {LIVE} AND (kind = 'session') = ?3");
+    let live = sql.count(&counting, &values![now, owner, is_session]).await?;
     let mut revoked = Vec::new();
     if live >= live_max as u64 {
         if !is_session {
             return Err(StoreError::LimitReached.into());
         }
         let over = live - live_max as u64 + 1;
-        let revoke = "UPDATE credentials SET revoked_at = ?1 WHERE id IN (
-            SELECT id FROM credentials WHERE agent = ?2 AND kind = 'session' AND revoked_at IS NULL
-            AND (expires_at IS NULL OR expires_at > ?1) ORDER BY id LIMIT ?3) RETURNING id";
-        revoked = sql.many(revoke, &values![now, agent, over], |row| row.take()).await?;
+        let revoke = format!(
+            "UPDATE credentials SET revoked_at = ?1 WHERE id IN (SELECT id FROM {LIVE} AND kind = 'session' ORDER BY id LIMIT ?3)
+            RETURNING id"
+        );
+        revoked = sql.many(&revoke, &values![now, owner, over], |row| row.take()).await?;
     }
     insert_credential(sql, credential, hash).await?;
     Ok(revoked)
@@ -199,7 +182,7 @@ pub async fn caller_by_hash(sql: &Sql<'_>, hash: SecretHash) -> Result<(Credenti
     let credential = credential_by_hash(sql, hash).await?;
     let agent = match credential.owner {
         Owner::Agent(agent) => Some(agents::agent(sql, agent).await?),
-        Owner::User(_) => None,
+        Owner::User(user) => users::require_active(sql, user).await.map(|()| None)?,
     };
     Ok((credential, agent))
 }
@@ -213,7 +196,7 @@ pub async fn credentials_of(sql: &Sql<'_>, owner: Owner) -> Result<Vec<Credentia
     sql.many(&list, &values![agent, user], read_credential).await
 }
 
-/// Credentials revoked at or after `since`, oldest first.
+/// Credentials revoked or suspended at or after `since`, oldest first.
 pub async fn credentials_ended_since(
     sql: &Sql<'_>,
     since: Timestamp,
@@ -221,11 +204,15 @@ pub async fn credentials_ended_since(
     limit: usize,
 ) -> Result<Vec<(Timestamp, CredentialId)>, Failure> {
     // App keys are included, because they also authenticate connections.
-    let list = "SELECT revoked_at, id FROM credentials WHERE (revoked_at, id) > (?1, ?2)
+    let list = format!(
+        "SELECT revoked_at, id FROM credentials WHERE (revoked_at, id) > (?1, ?2)
         UNION ALL SELECT revoked_at, id FROM app_keys WHERE (revoked_at, id) > (?1, ?2)
-        ORDER BY revoked_at, id LIMIT ?3";
+        UNION ALL SELECT suspended_at, id FROM {} WHERE (suspended_at, id) > (?1, ?2)
+        ORDER BY revoked_at, id LIMIT ?3",
+        users::SUSPENDED_CREDENTIALS
+    );
     let after = after.map_or([0; 16], |after| *after.as_bytes());
-    sql.many(list, &values![since, after, limit], |row| Ok((row.take()?, row.take()?))).await
+    sql.many(&list, &values![since, after, limit], |row| Ok((row.take()?, row.take()?))).await
 }
 
 /// Revokes a credential with its sessions and the keys it issued, and deletes their webhooks. What a user's token
@@ -258,6 +245,9 @@ pub async fn revoke_credential(
         generation = sql.many(next, &[now.into(), makers], |row| row.take()).await?;
         revoked.extend(&generation);
     }
+    if derived {
+        revoked.extend(apps::revoke_keys_made_by(sql, id, now).await?);
+    }
     Ok(revoked)
 }
 
@@ -288,6 +278,7 @@ pub async fn rotate_credential(
     for hand_on in [
         "UPDATE credentials SET made_by = ?1 WHERE made_by = ?2",
         "UPDATE webhooks SET made_by = ?1 WHERE made_by = ?2",
+        "UPDATE app_keys SET made_by = ?1 WHERE made_by = ?2",
     ] {
         sql.execute(hand_on, &values![new.id, old]).await?;
     }
@@ -302,15 +293,26 @@ impl AccountStore for SqlStore {
     }
 
     async fn create_user(&self, new: User) -> StoreResult<()> {
-        self.write(async move |sql| create_user(sql, &new).await).await
+        self.write(async move |sql| users::create(sql, &new).await).await
     }
 
     async fn user(&self, id: UserId) -> StoreResult<User> {
-        self.read(async move |sql| user(sql, id).await).await
+        self.read(async move |sql| users::one(sql, id).await).await
     }
 
     async fn users(&self, page: PageRequest) -> StoreResult<Page<User>> {
-        self.read(async move |sql| users(sql, &page).await).await
+        self.read(async move |sql| users::list(sql, &page).await).await
+    }
+
+    async fn suspend_user(&self, id: UserId, is_suspended: bool, now: Timestamp) -> StoreResult<Suspension> {
+        self.write(async move |sql| {
+            if is_suspended {
+                Box::pin(users::suspend(sql, id, now)).await
+            } else {
+                Box::pin(users::resume(sql, id, now)).await
+            }
+        })
+        .await
     }
 
     async fn create_credential(

@@ -16,7 +16,7 @@ use muster_protocol::tasks::queues::NOBODY;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::accounts::{insert_credential, lock_issuer, lock_user};
-use super::webhooks;
+use super::{row_counts, webhooks};
 use crate::sql::pages::{before, marks, page, page_rows};
 use crate::sql::{Failure, Row, Sql, Value, values};
 
@@ -59,8 +59,7 @@ pub async fn create_agent(
     lock_issuer(sql, key.made_by).await?;
     if let Some(owner) = agent.owner {
         lock_user(sql, owner).await?;
-        let owned = sql.count("SELECT count(*) FROM agents WHERE owner = ?1", &values![owner]).await?;
-        if owned >= agents_per_user_max as u64 {
+        if row_counts::of(sql, row_counts::AGENTS, owner.as_bytes()).await? >= agents_per_user_max {
             return Err(StoreError::LimitReached.into());
         }
     }
@@ -212,10 +211,15 @@ pub async fn set_agent_status(
     status: AgentStatus,
     now: Timestamp,
 ) -> Result<Agent, Failure> {
-    let set = "UPDATE agents SET status = ?1, updated_at = greatest(?2, updated_at + 1) WHERE id = ?3";
+    let set = "UPDATE agents SET status = ?1, status_before = NULL, updated_at = greatest(?2, updated_at + 1) WHERE id = ?3";
     sql.execute(set, &values![status.as_str(), now, id]).await?;
     let agent = agent(sql, id).await?;
     webhooks::stop(sql, &agent).await?;
+    if status == AgentStatus::Banned {
+        let expire = "UPDATE messages SET status = 'expired', lost = 'expired', open = false, reason = 'its sender was banned'
+            WHERE from_agent = ?1 AND open = true";
+        sql.execute(expire, &values![id]).await?;
+    }
     webhooks::queue(sql, &WebhookEvent::of_agent(&agent)).await?;
     Ok(agent)
 }

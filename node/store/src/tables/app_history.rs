@@ -2,8 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use super::{app_positions, row_counts};
 use async_trait::async_trait;
-use muster_actors::ports::store::{AppHistoryStore, ChannelSpan, StoreResult};
+use muster_actors::ports::store::{
+    AppHistoryStore, ChannelSpan, SavedPosition, StoreResult, SubscriptionKey,
+};
 use muster_protocol::base::idempotency::KEPT_MS;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
@@ -32,24 +35,20 @@ async fn create(
     let known = "SELECT id FROM app_channels WHERE id = ANY(?1)";
     let known = sql.many(known, &[Value::ids(wanted.keys().copied())], |row| row.take()).await?;
     let known: HashSet<ChannelId> = known.into_iter().collect();
-    let (mut new, mut refused, mut rooms) = (Vec::new(), HashSet::new(), HashMap::new());
+    let mut missing: BTreeMap<AppId, Vec<ChannelId>> = BTreeMap::new();
     for (channel, app) in wanted.into_iter().filter(|(channel, _)| !known.contains(channel)) {
-        if let std::collections::hash_map::Entry::Vacant(room) = rooms.entry(app) {
-            let count = "SELECT count(*) FROM (SELECT 1 FROM app_channels WHERE app = ?1 LIMIT ?2) kept";
-            let made =
-                usize::try_from(sql.count(count, &values![app, channels_max]).await?).unwrap_or(usize::MAX);
-            room.insert(channels_max.saturating_sub(made));
-        }
-        match rooms.get_mut(&app) {
-            Some(room) if *room > 0 => {
-                *room -= 1;
-                new.push(Vec::from(values![channel, app]));
-            }
-            _ => drop(refused.insert(channel)),
-        }
+        missing.entry(app).or_default().push(channel);
     }
-    // Inserted in id order and before any row is locked, to avoid deadlocks.
-    let insert = "INSERT INTO app_channels (id, app, last_seq, bytes, ends_at) VALUES (?1, ?2, 0, 0, 0)
+    let (mut new, mut refused) = (Vec::new(), HashSet::new());
+    // The counts are locked in the order of the apps and before any channel, to avoid deadlocks.
+    for (app, mut channels) in missing {
+        let room = channels_max
+            .saturating_sub(row_counts::locked(sql, row_counts::APP_CHANNELS, app.as_bytes()).await?);
+        refused.extend(channels.split_off(room.min(channels.len())));
+        new.extend(channels.into_iter().map(|channel| Vec::from(values![channel, app])));
+    }
+    let insert = "INSERT INTO app_channels (id, app, last_seq, bytes, ends_at)
+        VALUES (?1, ?2, coalesce((SELECT last_seq FROM app_purged_channels WHERE id = ?1), 0), 0, 0)
         ON CONFLICT (id) DO NOTHING";
     sql.each(insert, &new).await?;
     Ok(refused)
@@ -133,7 +132,8 @@ pub async fn span(
     retention: Retention,
     now: Timestamp,
 ) -> Result<ChannelSpan, Failure> {
-    let last = "SELECT last_seq FROM app_channels WHERE id = ?1";
+    let last = "SELECT coalesce((SELECT last_seq FROM app_channels WHERE id = ?1),
+        (SELECT last_seq FROM app_purged_channels WHERE id = ?1), 0)";
     let last: u64 = sql.optional(last, &values![channel], |row| row.take()).await?.unwrap_or_default();
     let first =
         "SELECT seq FROM app_messages WHERE channel = ?1 AND seq > ?2 AND published_at > ?3 AND seq <= ?4
@@ -171,17 +171,40 @@ pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usi
     let keys = "DELETE FROM app_message_keys WHERE ctid = ANY(ARRAY(
         SELECT ctid FROM app_message_keys WHERE published_at <= ?1 LIMIT ?2))";
     let keys = sql.execute(keys, &values![before, rows_max]).await?;
-    // Deleting a channel restarts its seqs, so wait until no client can have seen them recently.
-    let channels = "DELETE FROM app_channels WHERE ends_at <= ?1 AND id = ANY(ARRAY(
+    let channels = purge_channels(sql, before, rows_max).await?;
+    Ok(messages + keys + channels + app_positions::purge(sql, now, rows_max).await?)
+}
+
+/// Deletes empty channels. Each leaves its last seq behind as long as its app exists, so that no seq is used twice.
+async fn purge_channels(sql: &Sql<'_>, before: Timestamp, rows_max: usize) -> Result<usize, Failure> {
+    let delete = "DELETE FROM app_channels WHERE ends_at <= ?1 AND id = ANY(ARRAY(
         SELECT id FROM app_channels WHERE ends_at <= ?1
-            AND NOT EXISTS (SELECT 1 FROM app_messages WHERE channel = app_channels.id) LIMIT ?2))";
-    let channels = sql.execute(channels, &values![before, rows_max]).await?;
-    Ok(messages + keys + channels)
+            AND NOT EXISTS (SELECT 1 FROM app_messages WHERE channel = app_channels.id) LIMIT ?2))
+        RETURNING id, app, last_seq, EXISTS (SELECT 1 FROM apps WHERE apps.id = app_channels.app)";
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?, row.take()?));
+    let purged: Vec<(ChannelId, AppId, u64, bool)> =
+        sql.many(delete, &values![before, rows_max], read).await?;
+    let keep = "INSERT INTO app_purged_channels (id, app, last_seq) VALUES (?1, ?2, ?3)
+        ON CONFLICT (id) DO UPDATE SET last_seq = excluded.last_seq";
+    let kept: Vec<_> = purged
+        .iter()
+        .filter(|(.., has_app)| *has_app)
+        .map(|&(id, app, seq, _)| Vec::from(values![id, app, seq]))
+        .collect();
+    sql.each(keep, &kept).await?;
+    let of_removed = "DELETE FROM app_purged_channels WHERE id = ANY(ARRAY(
+        SELECT id FROM app_purged_channels WHERE app IN (SELECT id FROM removed_apps) LIMIT ?1))";
+    let forgotten = sql.execute(of_removed, &values![rows_max]).await?;
+    let done = "DELETE FROM removed_apps WHERE NOT EXISTS (SELECT 1 FROM app_purged_channels WHERE app = removed_apps.id)";
+    sql.execute(done, &[]).await?;
+    Ok(purged.len() + forgotten)
 }
 
 /// Expires an app's history, which is then purged in batches.
 pub async fn forget_app(sql: &Sql<'_>, app: AppId) -> Result<(), Failure> {
     sql.execute("UPDATE app_channels SET ends_at = 0 WHERE app = ?1", &values![app]).await?;
+    sql.execute("INSERT INTO removed_apps (id) VALUES (?1) ON CONFLICT (id) DO NOTHING", &values![app])
+        .await?;
     Ok(())
 }
 
@@ -234,6 +257,18 @@ impl AppHistoryStore for SqlStore {
         bytes_max: usize,
     ) -> StoreResult<Vec<(Kept, Json)>> {
         self.read(async move |sql| messages(sql, channel, after, up_to, count_max, bytes_max).await).await
+    }
+
+    async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()> {
+        self.write(async move |sql| app_positions::save(sql, &positions).await).await
+    }
+
+    async fn take_position(&self, key: SubscriptionKey, now: Timestamp) -> StoreResult<Option<u64>> {
+        // Most subscriptions have none, and need not wait for the writer.
+        if self.read(async move |sql| app_positions::of(sql, key, now).await).await?.is_empty() {
+            return Ok(None);
+        }
+        self.write(async move |sql| app_positions::take(sql, key, now).await).await
     }
 
     async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {

@@ -2,12 +2,12 @@
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{AppStore, AppUsage, Page, PageRequest, StoreError, StoreResult};
-use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, UserId};
+use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::app::{App, AppKey};
 
-use super::{accounts, app_history};
+use super::{accounts, app_history, users};
 use crate::SqlStore;
 use crate::sql::pages::{page, page_rows};
 use crate::sql::{Failure, Row, Sql, values};
@@ -100,21 +100,30 @@ pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppK
 }
 
 /// Adds a key, unless the app already has `keys_max` live ones.
-pub async fn create_key(sql: &Sql<'_>, key: &AppKey, keys_max: usize) -> Result<(), Failure> {
+pub async fn create_key(
+    sql: &Sql<'_>,
+    key: &AppKey,
+    made_by: Option<CredentialId>,
+    keys_max: usize,
+) -> Result<(), Failure> {
+    accounts::lock_issuer(sql, made_by).await?;
     hold(sql, key.app).await?;
     let live = "SELECT count(*) FROM app_keys WHERE app = ?1 AND revoked_at IS NULL";
     if sql.count(live, &values![key.app]).await? >= keys_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
-    let insert = "INSERT INTO app_keys (id, app, body) VALUES (?1, ?2, ?3)";
-    sql.execute(insert, &values![key.id, key.app, Json::of(key)]).await?;
+    let insert = "INSERT INTO app_keys (id, app, body, made_by) VALUES (?1, ?2, ?3, ?4)";
+    sql.execute(insert, &values![key.id, key.app, Json::of(key), made_by]).await?;
     Ok(())
 }
 
 /// A key, and its app.
 pub async fn key(sql: &Sql<'_>, id: AppKeyId) -> Result<(AppKey, App), Failure> {
     let query = "SELECT app_keys.body, apps.body FROM app_keys JOIN apps ON apps.id = app_keys.app WHERE app_keys.id = ?1";
-    sql.one(query, &values![id], |row| Ok((row.document()?, row.document()?))).await
+    let (key, app): (AppKey, App) =
+        sql.one(query, &values![id], |row| Ok((row.document()?, row.document()?))).await?;
+    users::require_active(sql, app.owner).await?;
+    Ok((key, app))
 }
 
 /// Keys of an app, oldest first.
@@ -127,6 +136,20 @@ pub async fn revoke_key(sql: &Sql<'_>, app: AppId, id: AppKeyId, now: Timestamp)
     let query = "SELECT body FROM app_keys WHERE app = ?1 AND id = ?2 FOR UPDATE";
     let key: AppKey = sql.one(query, &values![app, id], |row| row.document()).await?;
     revoke(sql, &key, now).await
+}
+
+/// Revokes the keys that a token has issued, and returns their ids as those of credentials.
+pub async fn revoke_keys_made_by(
+    sql: &Sql<'_>,
+    token: CredentialId,
+    now: Timestamp,
+) -> Result<Vec<CredentialId>, Failure> {
+    let live = "SELECT body FROM app_keys WHERE made_by = ?1 AND revoked_at IS NULL ORDER BY id FOR UPDATE";
+    let keys: Vec<AppKey> = sql.many(live, &values![token], |row| row.document()).await?;
+    for key in &keys {
+        revoke(sql, key, now).await?;
+    }
+    Ok(keys.iter().map(AppKey::credential).collect())
 }
 
 /// Adds to an app's monthly usage and returns the total, which is zero for a deleted app.
@@ -177,8 +200,13 @@ impl AppStore for SqlStore {
         self.write(async move |sql| delete(sql, id, now).await).await
     }
 
-    async fn create_app_key(&self, key: AppKey, keys_max: usize) -> StoreResult<()> {
-        self.write(async move |sql| create_key(sql, &key, keys_max).await).await
+    async fn create_app_key(
+        &self,
+        key: AppKey,
+        made_by: Option<CredentialId>,
+        keys_max: usize,
+    ) -> StoreResult<()> {
+        self.write(async move |sql| create_key(sql, &key, made_by, keys_max).await).await
     }
 
     async fn app_key(&self, id: AppKeyId) -> StoreResult<(AppKey, App)> {

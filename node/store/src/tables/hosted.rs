@@ -28,8 +28,25 @@ impl HostedStore for SqlStore {
         self.write(async move |sql| classes::claim(sql, &name, access, &owners, most).await).await
     }
 
-    async fn assign_class(&self, name: SmolStr, owner: ClassOwner) -> StoreResult<AgentClass> {
-        self.write(async move |sql| classes::assign(sql, &name, owner).await).await
+    async fn assign_class(
+        &self,
+        name: SmolStr,
+        owner: ClassOwner,
+        access_min: Access,
+    ) -> StoreResult<AgentClass> {
+        self.write(async move |sql| classes::assign(sql, &name, owner, access_min).await).await
+    }
+
+    async fn purge_class_timers(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize> {
+        self.write(async move |sql| classes::purge_table(sql, "hosted_timers", &name, rows_max).await).await
+    }
+
+    async fn purge_class(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize> {
+        self.write(async move |sql| classes::purge(sql, &name, rows_max).await).await
+    }
+
+    async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>> {
+        self.read(async move |sql| classes::of_owner(sql, owner).await).await
     }
 
     async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>> {

@@ -8,7 +8,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::intervention::Intervention;
 
-use super::apps;
+use super::{apps, row_counts};
 use crate::SqlStore;
 use crate::sql::{Failure, Sql, values};
 
@@ -29,9 +29,7 @@ pub async fn ask(
     {
         return Ok(known);
     }
-    let open = "SELECT count(*) FROM (
-        SELECT 1 FROM interventions WHERE app = ?1 AND settled_at IS NULL LIMIT ?2) open";
-    if sql.count(open, &values![app, open_max]).await? >= open_max as u64 {
+    if row_counts::of(sql, row_counts::OPEN_INTERVENTIONS, app.as_bytes()).await? >= open_max {
         return Err(StoreError::LimitReached.into());
     }
     let insert =

@@ -13,7 +13,7 @@ use muster_protocol::money::negotiation::Status;
 use muster_protocol::money::payment_channel::ChannelStatus;
 use muster_protocol::tasks::task::TaskStatus;
 
-use super::{negotiations, tasks};
+use super::{negotiations, task_sizes};
 use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::{Dialect, Failure, Row, Sql, Value};
 
@@ -214,6 +214,9 @@ pub fn negotiations(dialect: Dialect, filter: &NegotiationFilter) -> List {
 pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
     let mut list = Builder::new(dialect);
     list.is("status", filter.status.map(|status| Value::from(TaskStatus::as_str(status))));
+    list.is("capability", filter.capability.clone().map(Value::from));
+    list.is("external_client", filter.external_client.clone().map(Value::from));
+    list.is("hiring", filter.hiring.map(Value::from));
     list.role("provider", filter.provider);
     list.role("client", filter.client);
     // The party filter is redundant if the agent is already the client or provider filter.
@@ -221,7 +224,7 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
     list.party(["client", "provider"], filter.agent.filter(|_| !is_named));
     list.party(["client", "provider"], filter.with.filter(|_| filter.with != filter.agent));
     list.user("client_owner", "provider", filter.user);
-    list.build("tasks", tasks::COLUMNS, "id")
+    list.build("tasks", &task_sizes::LISTED_COLUMNS, "id")
 }
 
 /// The hiring list, selecting `columns`.

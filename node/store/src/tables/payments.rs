@@ -1,5 +1,6 @@
 //! Payment channels. A change compares the version under the row's lock, and locks accounts afterwards.
 
+use super::row_counts;
 use async_trait::async_trait;
 use muster_actors::ports::store::{Page, PageRequest, PaymentStore, StoreError, StoreResult};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
@@ -22,10 +23,8 @@ pub async fn create(
     live_max: usize,
 ) -> Result<(), Failure> {
     agents::lock(sql, channel.agent_a).await?;
-    let live = "SELECT count(*) FROM payment_channels INDEXED BY payment_channels_live
-        WHERE agent_a = ?1 AND status IN ('pending', 'open', 'disputed')";
     // A duplicate is reported as such even at the limit.
-    if sql.count(live, &values![channel.agent_a]).await? >= live_max as u64 {
+    if row_counts::of(sql, row_counts::LIVE_PAYMENT_CHANNELS, channel.agent_a.as_bytes()).await? >= live_max {
         let is_there =
             sql.exists("SELECT 1 FROM payment_channels WHERE id = ?1", &values![channel.id]).await?;
         return Err(if is_there { StoreError::AlreadyExists } else { StoreError::LimitReached }.into());

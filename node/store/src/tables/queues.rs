@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    LaneCount, Page, PageRequest, Round, RoundResult, StoreResult, WorkGroup, WorkStore,
+    LaneCount, Orphan, Page, PageRequest, Round, RoundResult, StoreResult, WorkGroup, WorkStore,
 };
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
@@ -56,7 +56,7 @@ impl WorkStore for SqlStore {
         before: Timestamp,
         name: SmolStr,
         limit: usize,
-    ) -> StoreResult<Vec<(TaskId, u64)>> {
+    ) -> StoreResult<Vec<Orphan>> {
         let (holders, orphans) =
             self.read(async move |sql| workers::orphans(sql, me, before, &name, limit).await).await?;
         if orphans.is_empty() && !holders.is_empty() {
@@ -89,8 +89,13 @@ impl WorkStore for SqlStore {
         .await
     }
 
-    async fn lane_counts(&self, owner: [u8; 16], lanes: Vec<Lane>) -> StoreResult<Vec<LaneCount>> {
-        self.read(async move |sql| reads::lane_counts(sql, owner, &lanes).await).await
+    async fn lane_counts(
+        &self,
+        owner: [u8; 16],
+        lanes: Vec<Lane>,
+        page: PageRequest,
+    ) -> StoreResult<Page<LaneCount>> {
+        self.read(async move |sql| reads::lane_counts(sql, owner, &lanes, &page).await).await
     }
 
     async fn candidates(

@@ -8,7 +8,7 @@ use muster_protocol::tasks::queues::NOBODY;
 use muster_protocol::tasks::task::Task;
 use muster_protocol::webhooks::WebhookEvent;
 
-use super::{tasks, webhooks};
+use super::webhooks;
 use crate::SqlStore;
 use crate::sql::{Failure, Row, Sql, values};
 
@@ -72,7 +72,7 @@ pub async fn note(sql: &Sql<'_>, stall: UnattendedTask, now: Timestamp) -> Resul
     if sql.execute(insert, &values![task, provider, since, chunks]).await? == 0 {
         return Ok(None);
     }
-    let task = tasks::task(sql, task).await?;
+    let task = super::task_sizes::brief(sql, task).await?;
     webhooks::queue_all(sql, || WebhookEvent::of_stall(&task, since, now)).await?;
     Ok(Some(task))
 }
@@ -81,7 +81,7 @@ pub async fn note(sql: &Sql<'_>, stall: UnattendedTask, now: Timestamp) -> Resul
 pub async fn end(sql: &Sql<'_>, id: TaskId, now: Timestamp) -> Result<Option<Task>, Failure> {
     let delete = "DELETE FROM stalls WHERE task = ?1 RETURNING since";
     let Some(since) = sql.optional(delete, &values![id], |row| row.take()).await? else { return Ok(None) };
-    let task = tasks::task(sql, id).await?;
+    let task = super::task_sizes::brief(sql, id).await?;
     if task.status.is_final() {
         return Ok(None);
     }

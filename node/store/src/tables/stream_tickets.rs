@@ -4,6 +4,7 @@
 //! use. It is resolved through the hash of its maker's secret, so it ends with that credential. It expires an hour
 //! after its task ends, by when readers have come back for the final event.
 
+use super::row_counts;
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, StreamTicket, StreamTicketStore};
 use muster_protocol::agents::account::{Owner, SecretHash};
@@ -13,7 +14,7 @@ use muster_protocol::base::time::Timestamp;
 use super::accounts::{owner_columns, read_owner};
 use crate::SqlStore;
 use crate::sql::pages::marks;
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Failure, Row, Sql, values};
 
 const COLUMNS: &str = "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at";
 /// Expired tickets deleted for each new one, so that they cannot accumulate.
@@ -44,19 +45,19 @@ pub async fn create(
     let expired = "DELETE FROM stream_tickets WHERE hash = ANY(ARRAY(
         SELECT hash FROM stream_tickets WHERE expires_at <= ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED))";
     sql.execute(expired, &values![now, EXPIRED_MAX]).await?;
-    let (column, owner) = match ticket.owner {
-        Owner::Agent(agent) => ("owner_agent", Value::from(agent)),
-        Owner::User(user) => ("owner_user", Value::from(user)),
+    let owner = match ticket.owner {
+        Owner::Agent(agent) => *agent.as_bytes(),
+        Owner::User(user) => *user.as_bytes(),
     };
-    // Keep `tickets_max - 1` and lock only the surplus. Tickets being redeemed right now are skipped.
-    let surplus = format!(
-        "DELETE FROM stream_tickets WHERE hash = ANY(ARRAY(
-            SELECT hash FROM stream_tickets WHERE hash = ANY(ARRAY(
-                SELECT hash FROM stream_tickets WHERE {column} = ?1 AND expires_at > ?2
-                ORDER BY is_used, expires_at DESC LIMIT 9223372036854775807 OFFSET ?3))
-            FOR UPDATE SKIP LOCKED))"
-    );
-    sql.execute(&surplus, &[owner, now.into(), tickets_max.saturating_sub(1).into()]).await?;
+    let surplus =
+        (row_counts::of(sql, row_counts::STREAM_TICKETS, &owner).await? + 1).saturating_sub(tickets_max);
+    if surplus > 0 {
+        // Used tickets go first. Those being redeemed right now are skipped.
+        let evict = "DELETE FROM stream_tickets WHERE hash = ANY(ARRAY(
+            SELECT hash FROM stream_tickets WHERE coalesce(owner_agent, owner_user) = ?1
+            ORDER BY is_used DESC, expires_at LIMIT ?2 FOR UPDATE SKIP LOCKED))";
+        sql.execute(evict, &values![owner, surplus]).await?;
+    }
     let (agent, user) = owner_columns(ticket.owner);
     let values = values![
         ticket.hash.as_bytes(),

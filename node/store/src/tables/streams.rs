@@ -9,7 +9,7 @@ use muster_protocol::streams::log::Chunk;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-use super::{task_channels, tasks};
+use super::task_channels;
 use crate::append::answer::AppendAnswer;
 use crate::append::head::Head;
 use crate::sql::pages::whole;
@@ -33,7 +33,7 @@ pub async fn claim(
     chunks_max: usize,
     bytes_max: usize,
 ) -> Result<StreamHead, Failure> {
-    if tasks::task(sql, id).await?.status.is_final() {
+    if super::task_sizes::brief(sql, id).await?.status.is_final() {
         return head(sql, id, chunks_max, bytes_max).await;
     }
     let claim = |epoch: &str| {
@@ -67,7 +67,7 @@ pub async fn head(
     chunks_max: usize,
     bytes_max: usize,
 ) -> Result<StreamHead, Failure> {
-    let task = tasks::task(sql, id).await?;
+    let task = super::task_sizes::brief(sql, id).await?;
     let query = "SELECT epoch, first_seq, last_seq FROM streams WHERE task = ?1";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
     let (epoch, first_seq, last_seq) = sql.optional(query, &values![id], read).await?.unwrap_or((0, 1, 0));

@@ -18,7 +18,7 @@ use muster_protocol::tasks::task::{Note, Task, TaskAction, TaskStatus, TimelineE
 
 use super::agents::count_outcomes;
 use super::lists::listed;
-use super::{ledger, lists, queues, streams, webhooks};
+use super::{ledger, lists, queues, streams, task_sizes, webhooks};
 use crate::SqlStore;
 use crate::sql::pages::marks;
 use crate::sql::row::broken;
@@ -30,14 +30,18 @@ pub const COLUMNS: &str = "id, status, client, client_owner, provider, capabilit
 
 /// Reads [`COLUMNS`].
 pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
+    let (id, status, client) = (row.take()?, row.named(TaskStatus::parse)?, row.take()?);
+    let (client_owner, provider, capability) = (row.take()?, row.take()?, row.take()?);
+    let input: Option<Json> = row.take()?;
     Ok(Task {
-        id: row.take()?,
-        status: row.named(TaskStatus::parse)?,
-        client: row.take()?,
-        client_owner: row.take()?,
-        provider: row.take()?,
-        capability: row.take()?,
-        input: row.take()?,
+        id,
+        status,
+        client,
+        client_owner,
+        provider,
+        capability,
+        input_omitted: input.is_none(),
+        input: input.unwrap_or_else(Json::null),
         output: row.take()?,
         error: row.take()?,
         max_price: row.take()?,
@@ -133,13 +137,14 @@ pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task
 /// Tasks, newest first.
 pub async fn tasks(sql: &Sql<'_>, filter: &TaskFilter, request: &PageRequest) -> Result<Page<Task>, Failure> {
     let list = lists::tasks(sql.dialect(), filter);
-    listed(sql, &list, request, 0, read_task, |task| *task.id.as_bytes()).await
+    task_sizes::fill_page(sql, listed(sql, &list, request, 0, read_task, |task| *task.id.as_bytes()).await?)
+        .await
 }
 
 pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
     let head = streams::lock(sql, finish.task).await?;
     // Lock the task too, because a queue can end tasks that have no stream row.
-    let lock = format!("SELECT {COLUMNS} FROM tasks WHERE id = ?1 FOR NO KEY UPDATE");
+    let lock = format!("SELECT {} FROM tasks WHERE id = ?1 FOR NO KEY UPDATE", *task_sizes::BRIEF_COLUMNS);
     let before = sql.one(&lock, &values![finish.task], read_task).await?;
     before.status.after(finish.ending.action()).map_err(|_| StoreError::WrongStatus(before.status))?;
     if !head.is_some_and(|head| head.epoch == finish.epoch && head.last_seq == finish.last_seq) {
@@ -167,7 +172,7 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure
     if let Some(settlement) = settlement {
         ledger::post(sql, &settlement).await?;
     }
-    let ended = task(sql, finish.task).await?;
+    let ended = task_sizes::brief(sql, finish.task).await?;
     webhooks::queue_task(sql, &ended, false).await?;
     Ok(ended)
 }

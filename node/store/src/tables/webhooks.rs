@@ -21,8 +21,8 @@ use muster_protocol::webhooks::{
     part_of,
 };
 
+use super::accounts;
 use super::accounts::{lock_issuer, owner_columns, read_owner};
-use super::{accounts, tasks};
 use crate::SqlStore;
 use crate::sql::pages::{page, page_rows, whole};
 use crate::sql::{Failure, Row, Sql, Value, values};
@@ -135,7 +135,7 @@ pub async fn queue_begun(sql: &Sql<'_>, begun: &[TaskId]) -> Result<(), Failure>
         return Ok(());
     }
     for task in begun {
-        for happening in WebhookEvent::of_task(&tasks::task(sql, *task).await?, false) {
+        for happening in WebhookEvent::of_task(&super::task_sizes::brief(sql, *task).await?, false) {
             queue(sql, &happening).await?;
         }
     }
@@ -173,7 +173,8 @@ async fn is_any(sql: &Sql<'_>) -> Result<bool, Failure> {
 /// Selects an event's webhooks. Parameters: agents, users, event bit, and whether it is an agent status change.
 pub const CONCERNED: &str = "SELECT id FROM webhooks WHERE disabled_at IS NULL AND events & ?3 <> 0 AND (agent = ANY(?1)
         AND (?4 OR agent IN (SELECT id FROM agents WHERE id = ANY(?1) AND status NOT IN ('suspended', 'banned')))
-        OR user_id = ANY(?2) OR user_id = ANY(ARRAY(SELECT owner FROM agents WHERE id = ANY(?1)))) ORDER BY id";
+        OR user_id = ANY(?2) OR user_id = ANY(ARRAY(SELECT owner FROM agents WHERE id = ANY(?1))))
+        AND NOT EXISTS (SELECT 1 FROM users WHERE users.id = webhooks.user_id AND suspended_at IS NOT NULL) ORDER BY id";
 
 /// Queues an event for the webhooks of its agents, their owners and its users.
 pub async fn queue(sql: &Sql<'_>, happening: &WebhookEvent) -> Result<(), Failure> {
@@ -228,20 +229,20 @@ pub async fn queue_delivery(sql: &Sql<'_>, webhook: WebhookId, delivery: &Delive
     if insert(sql, webhook, delivery).await? { Ok(()) } else { Err(StoreError::LimitReached.into()) }
 }
 
-/// An index skip scan that visits only webhooks with pending deliveries, and one delivery of each.
+/// The webhooks with a delivery due, leased or not. An index skip scan that visits only webhooks with pending
+/// deliveries, and one delivery of each.
 pub const DUE: &str = "WITH RECURSIVE waited (webhook) AS (
         SELECT (SELECT webhook FROM deliveries ORDER BY webhook LIMIT 1)
         UNION ALL
         SELECT (SELECT d.webhook FROM deliveries d WHERE d.webhook > waited.webhook ORDER BY d.webhook LIMIT 1) FROM waited
         WHERE waited.webhook IS NOT NULL
     )
-    SELECT w.id FROM waited CROSS JOIN webhooks w
-    WHERE w.id = waited.webhook AND w.disabled_at IS NULL AND w.leased_until <= ?1 AND (w.ends_at IS NULL OR w.ends_at > ?1)
-        AND EXISTS (SELECT 1 FROM deliveries d WHERE d.webhook = w.id AND d.due_at <= ?1)
-    ORDER BY w.claimed_at LIMIT ?2";
+    SELECT w.id, w.agent, w.user_id, w.leased_until, w.claimed_at FROM waited CROSS JOIN webhooks w
+    WHERE w.id = waited.webhook AND w.disabled_at IS NULL AND (w.ends_at IS NULL OR w.ends_at > ?1)
+        AND EXISTS (SELECT 1 FROM deliveries d WHERE d.webhook = w.id AND d.due_at <= ?1)";
 
 pub async fn is_due(sql: &Sql<'_>, now: Timestamp) -> Result<bool, Failure> {
-    sql.exists(DUE, &values![now, 1_i64]).await
+    sql.exists(&format!("{DUE} AND w.leased_until <= ?1 LIMIT 1"), &values![now]).await
 }
 
 fn read_delivery(row: &mut Row<'_>) -> Result<Delivery, Failure> {
@@ -261,14 +262,27 @@ pub async fn claim(
     lease: u64,
     until: Timestamp,
     limit: usize,
+    share: usize,
 ) -> Result<Vec<Claim>, Failure> {
+    // A tenant's leased webhooks take its first places. Ownerless agents count as one tenant.
+    let placed = format!(
+        "SELECT id, leased_until, claimed_at, row_number() OVER (
+            PARTITION BY coalesce(due.user_id, (SELECT a.owner FROM agents a WHERE a.id = due.agent))
+            ORDER BY leased_until > ?1 DESC, claimed_at) AS place
+         FROM ({DUE}) due"
+    );
+    let chosen = format!(
+        "SELECT id FROM ({placed}) placed WHERE leased_until <= ?1 AND place <= ?5 ORDER BY place, claimed_at LIMIT ?2"
+    );
     // Skips rows that another node is claiming; those it has already claimed are no longer due.
     let claim = format!(
         "UPDATE webhooks SET lease = ?3, leased_until = ?4, claimed_at = ?1
-         WHERE id IN ({DUE} FOR NO KEY UPDATE OF w SKIP LOCKED) RETURNING {COLUMNS}"
+         WHERE id IN (SELECT w.id FROM webhooks w WHERE w.id IN ({chosen}) AND w.leased_until <= ?1 AND w.disabled_at IS NULL
+            FOR NO KEY UPDATE OF w SKIP LOCKED)
+         RETURNING {COLUMNS}"
     );
     let mut claims = Vec::new();
-    for webhook in sql.many(&claim, &values![now, limit, lease, until], read_webhook).await? {
+    for webhook in sql.many(&claim, &values![now, limit, lease, until, share], read_webhook).await? {
         let next =
             "SELECT id, event, data, created_at, attempts FROM deliveries WHERE webhook = ?1 AND due_at <= ?2
             ORDER BY due_at LIMIT 1";
@@ -391,12 +405,13 @@ impl WebhookStore for SqlStore {
         lease: u64,
         until: Timestamp,
         limit: usize,
+        share: usize,
     ) -> StoreResult<Vec<Claim>> {
         // Usually nothing is due, so check with a read and avoid a commit.
         if !self.read(async move |sql| is_due(sql, now).await).await? {
             return Ok(Vec::new());
         }
-        self.write(async move |sql| claim(sql, now, lease, until, limit).await).await
+        self.write(async move |sql| claim(sql, now, lease, until, limit, share).await).await
     }
 
     async fn is_claimed(
@@ -429,7 +444,7 @@ mod tests {
         let tables = ["webhooks", "w", "deliveries", "d", "agents"];
         // Of which one statement reads the first entry.
         let first = "SCAN deliveries USING COVERING INDEX deliveries_by_due";
-        for (sql, parameters) in [(DUE, 2), (INSERT, 9), (CONCERNED, 4)] {
+        for (sql, parameters) in [(DUE, 1), (INSERT, 9), (CONCERNED, 4)] {
             let plan = plan(sql, parameters);
             assert!(plan.iter().any(|step| step.starts_with("SEARCH ")), "{plan:#?}");
             let scans = plan.iter().filter(|step| step.starts_with("SCAN ") && *step != first);

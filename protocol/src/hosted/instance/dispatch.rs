@@ -192,11 +192,9 @@ impl Instance {
         self.run.numbers += 1;
         let frame = frame::event(self.start(), self.run.numbers, client, &waiting.event, waiting.again);
         if frame.as_bytes().len() + ENVELOPE_BYTES > FRAME_BYTES_MAX {
-            return self.refuse(
-                &waiting,
-                Failure::TooLarge,
-                "this is too large once it is written as JSON".into(),
-            );
+            let problem =
+                format!("as JSON, this is over the {FRAME_BYTES_MAX} bytes that a hosted agent can receive");
+            return self.refuse(&waiting, Failure::TooLarge, problem.into());
         }
         self.order(HostOrder::Event(frame));
         if let (Source::Client(number, _), Event::Call { .. }) = (&waiting.source, &waiting.event)

@@ -38,6 +38,7 @@ fn task(price: &str, fee: &str) -> Task {
             request: None,
         },
         progress: None,
+        input_omitted: false,
         queue: None,
         created_at: at(),
         updated_at: at(),

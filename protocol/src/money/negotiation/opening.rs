@@ -11,6 +11,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{NegotiationId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
+use crate::limit;
 use crate::limits::Limits;
 use crate::signing::statement::Digest;
 
@@ -38,11 +39,14 @@ fn read_terms(terms: Option<Json>, limits: &Limits) -> Result<(Json, Digest), Re
     let terms = terms.unwrap_or_else(Json::empty_object);
     let refuse = |message: String| Refusal::field(ErrorCode::InvalidPayload, "terms", message);
     if !terms.as_bytes().starts_with(b"{") {
-        return Err(refuse("an object".into()));
+        return Err(refuse("must be an object".into()));
     }
-    let bytes_max = limits.negotiation_terms_bytes_max;
-    if terms.as_bytes().len() > bytes_max {
-        return Err(refuse(format!("at most {bytes_max} bytes of JSON")));
+    if terms.as_bytes().len() > limits.negotiation_terms_bytes_max {
+        return Err(limit!(limits, negotiation_terms_bytes_max).passed_by(
+            ErrorCode::InvalidPayload,
+            "terms",
+            "bytes of JSON",
+        ));
     }
     let digest = Digest::of_field("terms", &terms)?;
     Ok((terms, digest))

@@ -41,7 +41,7 @@ impl OpenRequest {
     pub fn other(&self) -> Result<Option<AgentId>, Refusal> {
         match (self.to_agent_id, self.provider_agent_id) {
             (Some(to), Some(provider)) if to != provider => {
-                let message = "not the same as to_agent_id, and both name the other side";
+                let message = "must equal to_agent_id, since both name the other side";
                 Err(Refusal::field(ErrorCode::InvalidPayload, "provider_agent_id", message))
             }
             (to, provider) => Ok(to.or(provider)),
@@ -57,7 +57,7 @@ impl OpenRequest {
         match &self.session_id {
             Some(text) => match text.parse() {
                 Ok(id) => Ok(Some(id)),
-                Err(_) => Err(refuse("a UUID")),
+                Err(_) => Err(refuse("must be a UUID")),
             },
             None if self.signature.is_some() => Err(refuse("is missing: the signature covers it")),
             None => Ok(None),

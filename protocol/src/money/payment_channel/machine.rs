@@ -182,7 +182,7 @@ impl Channel {
         }
         self.check_nonce(*nonce, self.nonce + 1)?;
         if *amount == Amount::ZERO {
-            return Err(Refusal::field(ErrorCode::InvalidAmount, "amount", "greater than zero"));
+            return Err(Refusal::field(ErrorCode::InvalidAmount, "amount", "must be above zero"));
         }
         let short = || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
         // Check everything that could fail the acknowledgement now, before the payee signs.
@@ -380,8 +380,7 @@ impl Channel {
         for (side, field, signature) in
             [(Side::A, "signature_a", &request.signature_a), (Side::B, "signature_b", &request.signature_b)]
         {
-            self.verify(side, &statement, signature)
-                .map_err(|refusal| Refusal { field: Some(field.into()), ..refusal })?;
+            self.verify(side, &statement, signature).map_err(|refusal| refusal.named(field))?;
         }
         let closing = Closing {
             statement: Some(statement),

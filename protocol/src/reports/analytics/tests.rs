@@ -25,6 +25,7 @@ fn task(status: TaskStatus) -> Task {
         hiring: None,
         payment: crate::tasks::escrow::Payment::default(),
         progress: None,
+        input_omitted: false,
         queue: None,
         created_at: at(0),
         updated_at: at(0),

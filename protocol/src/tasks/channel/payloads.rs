@@ -1,5 +1,6 @@
 //! Parses and encodes the payloads of a task's channel.
 
+use crate::limit;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,7 @@ fn misfit(field: &'static str, message: impl Into<String>) -> Refusal {
 }
 
 fn check_seq(seq: u64) -> Result<u64, Refusal> {
-    if seq <= SEQ_MAX { Ok(seq) } else { Err(misfit("seq", format!("from 0 to {SEQ_MAX}"))) }
+    if seq <= SEQ_MAX { Ok(seq) } else { Err(misfit("seq", format!("must be from 0 to {SEQ_MAX}"))) }
 }
 
 /// A join's replay options.
@@ -119,11 +120,11 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
     let is_base64 = match encoding.as_deref() {
         None => false,
         Some("base64") => true,
-        Some(_) => return Err(misfit("encoding", "\"base64\", or absent for text")),
+        Some(_) => return Err(misfit("encoding", "must be \"base64\", or absent for text")),
     };
     let content = if is_base64 {
         let decoded = STANDARD.decode(&chunk.text).ok().filter(|_| chunk.halves.are_none());
-        Content::Binary(decoded.ok_or_else(|| misfit("chunk", "not base64, with its padding"))?)
+        Content::Binary(decoded.ok_or_else(|| misfit("chunk", "must be base64, with its padding"))?)
     } else {
         Content::Text(chunk)
     };
@@ -131,12 +132,11 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
         Content::Binary(bytes) => bytes.len(),
         Content::Text(piece) => piece.text.len(),
     };
-    let bytes_max = limits.task_channel_chunk_bytes_max;
-    if size > bytes_max {
-        return Err(Refusal::field(
+    if size > limits.task_channel_chunk_bytes_max {
+        return Err(limit!(limits, task_channel_chunk_bytes_max).passed_by(
             ErrorCode::PayloadTooLarge,
             "chunk",
-            format!("at most {bytes_max} bytes, decoded"),
+            "bytes, decoded",
         ));
     }
     Ok(SentChunk { seq: check_seq(seq)?, content })
@@ -188,7 +188,7 @@ pub fn read_closing(payload: &str) -> Result<Closing, Refusal> {
     }
     let Push { checksum, total_size } = read_object(payload)?;
     let checksum = Checksum::parse(&checksum)
-        .ok_or_else(|| misfit("checksum", "SHA-256 as 64 lower-case hex digits"))?;
+        .ok_or_else(|| misfit("checksum", "must be a SHA-256 as 64 lower-case hex digits"))?;
     Ok(Closing { checksum, total_size })
 }
 
@@ -201,10 +201,11 @@ pub fn read_progress(payload: &str, limits: &Limits) -> Result<Progress, Refusal
         message: Option<LossyString>,
     }
     let Push { percent, message } = read_object(payload)?;
-    let percent = Percent::new(percent).ok_or_else(|| misfit("percent", "a number from 0 to 100"))?;
+    let percent = Percent::new(percent).ok_or_else(|| misfit("percent", "must be a number from 0 to 100"))?;
     let chars_max = limits.progress_message_chars_max;
     if message.as_ref().is_some_and(|message| message.0.chars().count() > chars_max) {
-        return Err(misfit("message", format!("at most {chars_max} characters")));
+        return Err(misfit("message", format!("must have at most {chars_max} characters"))
+            .at(&limit!(limits, progress_message_chars_max)));
     }
     Ok(Progress { percent, message: message.map(|message| message.0) })
 }
@@ -220,7 +221,7 @@ pub fn read_checkpoint(payload: &str, limits: &Limits) -> Result<Checkpoint, Ref
         seq: u64,
     }
     let Push { state, seq } = read_object(payload)?;
-    check_document(&state, "state", limits.task_checkpoint_bytes_max)?;
+    check_document(&state, "state", limit!(limits, task_checkpoint_bytes_max))?;
     Ok(Checkpoint { seq: check_seq(seq)?, state })
 }
 
@@ -231,12 +232,7 @@ pub fn read_result(payload: &str) -> Result<Ending, Refusal> {
 
 /// Parses the provider's error, or fails with `invalid_payload` and the field.
 pub fn read_error(payload: &str) -> Result<Ending, Refusal> {
-    let failure: Failure = read_object(payload)?;
-    failure.check()?;
-    if !failure.is_said() {
-        return Err(misfit("type", "type: is missing"));
-    }
-    Ok(failure.ending())
+    read_object(payload).map(Failure::ending)
 }
 
 /// Parses the client's cancellation reason, or fails with `invalid_payload` and the field.

@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use super::Side;
 use crate::base::json::Json;
+use crate::limits::REPEATED_INPUT_BYTES_MAX;
 use crate::tasks::task::{Task, TaskView};
 
 #[must_use]
@@ -21,5 +22,10 @@ pub fn task_payload(task: &Task, side: Side) -> Json {
     struct Payload<'a> {
         task: TaskView<'a>,
     }
-    Json::of(&Payload { task: view(task, side) })
+    let (mut shown, null) = (view(task, side), Json::null());
+    // Only a provider that still has the work to do needs a large input.
+    if task.input_bytes() > REPEATED_INPUT_BYTES_MAX && (side == Side::Client || task.status.is_final()) {
+        (shown.input, shown.input_omitted) = (&null, true);
+    }
+    Json::of(&Payload { task: shown })
 }

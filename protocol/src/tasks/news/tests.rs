@@ -33,6 +33,7 @@ fn task(n: u8, status: TaskStatus) -> Task {
         updated_at: at(200_000),
         ended_at: status.is_final().then(|| at(200_000)),
         progress: None,
+        input_omitted: false,
         queue: None,
     }
 }

@@ -164,6 +164,15 @@ impl Board {
         self.active.insert(lane);
     }
 
+    /// Scans again, for one worker, the rows that did not match it.
+    pub fn rescan(&mut self, taker: u64) {
+        for lane in self.seats.get(&taker).into_iter().flat_map(|seat| &seat.lanes) {
+            if self.lines.get_mut(lane).and_then(|line| line.passed.remove(&taker)).is_some() {
+                self.active.insert(*lane);
+            }
+        }
+    }
+
     /// Reports a lane's lowest turn in the store. Skipped rows are rescanned after a delay that grows with their
     /// number.
     pub fn polled(&mut self, lane: Lane, turn: i64, now_ms: u64) {

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::suspects::Load;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -48,13 +49,15 @@ pub enum Act {
         retry: Option<bool>,
         retry_in_ms: Option<i64>,
     },
+    /// The process that ran the job for this worker was lost. The worker itself goes on.
+    Interrupt(Load),
 }
 
 impl Act {
     /// Whether the worker is free afterwards.
     #[must_use]
     pub const fn ends_claim(&self) -> bool {
-        matches!(self, Self::Release { .. } | Self::Complete(_) | Self::Fail { .. })
+        matches!(self, Self::Release { .. } | Self::Complete(_) | Self::Fail { .. } | Self::Interrupt(_))
     }
 }
 
@@ -77,10 +80,21 @@ pub enum Event {
     Call(Worker, Option<u32>, Act),
     /// A node confirms that a socket is alive, with the time of its last activity on the job.
     Vouch(Socket, Timestamp),
-    /// The socket with this id closed. Its worker may reconnect until the second timestamp.
-    SocketLost(u64, Timestamp, Timestamp),
+    /// A socket closed. Its worker may reconnect before `until`.
+    SocketLost {
+        socket: u64,
+        heard_at: Timestamp,
+        until: Timestamp,
+        load: Load,
+    },
     /// All sockets of a holder were lost.
-    HolderLost(u64, Timestamp),
+    HolderLost {
+        holder: u64,
+        until: Timestamp,
+        load: Load,
+    },
+    /// What this agent sent as output was refused, for this reason.
+    Refused(AgentId, String),
     /// This attempt has never reached its worker.
     Undelivered(u32),
     /// This agent is no longer eligible.

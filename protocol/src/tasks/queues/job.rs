@@ -101,12 +101,7 @@ impl Job {
         // Older nodes end a task without updating its queue state.
         if task.status.is_final() && !work.status().is_final() {
             (work.phase, work.attempt) = (Phase::Ended(task.status), standing.attempt);
-            work.claim = Some(Claim {
-                agent: task.provider,
-                socket: None,
-                hold: Hold::Unwatched,
-                heard_at: task.updated_at,
-            });
+            work.claim = Some(Claim::new(task.provider, None, Hold::Unwatched, task.updated_at));
         }
         let lane = standing.terms.circle.lane(&task.capability);
         Self { is_changed, ..Self::new(task.id, lane, work, Subject::Task(Box::new(task))) }
@@ -176,7 +171,7 @@ impl Job {
         self.is_changed = true;
         task.updated_at = now.max(task.updated_at.plus_ms(1));
         (standing.attempt, standing.tries, standing.input_needed) =
-            (work.attempt, work.tries.len() as u32, work.input_needed);
+            (work.attempt, work.tries_used(), work.input_needed);
         for effect in effects {
             match effect {
                 Effect::Claimed(agent) => {

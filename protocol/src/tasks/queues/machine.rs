@@ -1,13 +1,14 @@
 //! The state machine of a queued job. Timeouts apply first, as of when they fell due, so the result does not depend on
 //! when the job is next read.
 
-use serde_json::json;
+use serde::Serialize;
 
 use super::event::{Act, Effect, Event, Reason, Report, Worker};
 use super::state::{Claim, Hold, Phase, Try, Work};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
+use crate::base::text::cut_middle;
 use crate::base::time::Timestamp;
 use crate::tasks::task::{Ending, TaskStatus, error_reason};
 
@@ -36,6 +37,22 @@ impl Work {
     }
 }
 
+/// The error of a job that ran out of tries or time.
+#[derive(Serialize)]
+struct DeadLetter<'a> {
+    #[serde(rename = "type")]
+    kind: &'a str,
+    message: String,
+    details: Details<'a>,
+}
+
+#[derive(Serialize)]
+struct Details<'a> {
+    tries: &'a [Try],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_error: Option<&'a Json>,
+}
+
 struct Step<'a> {
     work: &'a mut Work,
     now: Timestamp,
@@ -51,7 +68,7 @@ impl Step<'_> {
         if !self.work.status().is_final() && self.work.rules.deadline_at.is_some_and(|at| at <= now) {
             self.revoke(Reason::Deadline);
             if let Some(claim) = self.work.held() {
-                self.note_try(claim, Reason::Deadline, "was still at work".into(), now);
+                self.note_try(claim, Reason::Deadline, "was still at work", now);
             }
             self.give_up(DEADLINE_EXCEEDED, "the deadline has passed", None);
         }
@@ -93,22 +110,29 @@ impl Step<'_> {
             (Event::Call(worker, attempt, act), _) => self.call(*worker, *attempt, act)?,
             (Event::Vouch(socket, heard_at), Some(claim)) if claim.socket == Some(socket.id) => {
                 let heard_at = claim.heard_at.max(*heard_at);
-                self.work.claim = Some(Claim { hold: Hold::Socket(socket.holder), heard_at, ..claim });
-                if !self.work.input_needed && heard_at.plus_ms(self.work.rules.quiet_ms) <= self.now {
+                let claim = Claim { hold: Hold::Socket(socket.holder), heard_at, ..claim };
+                self.work.claim = Some(claim);
+                let quiet_until = claim.silent_since().plus_ms(self.work.rules.quiet_ms);
+                if !self.work.input_needed && quiet_until <= self.now {
                     self.lose(Reason::Silent, self.now);
                 }
             }
-            (Event::SocketLost(id, heard_at, until), Some(claim @ Claim { hold: Hold::Socket(_), .. }))
-                if claim.socket == Some(*id) =>
+            (&Event::SocketLost { socket, heard_at, until, load }, Some(claim))
+                if matches!(claim.hold, Hold::Socket(_)) && claim.socket == Some(socket) =>
             {
-                self.work.claim = Some(Claim {
-                    hold: Hold::Grace(*until),
-                    heard_at: claim.heard_at.max(*heard_at),
-                    ..claim
-                });
+                let heard_at = claim.heard_at.max(heard_at);
+                self.work.claim = Some(Claim { hold: Hold::Grace(until), heard_at, load, ..claim });
             }
-            (Event::HolderLost(holder, until), Some(claim)) if claim.hold == Hold::Socket(*holder) => {
-                self.work.claim = Some(Claim { hold: Hold::Grace(*until), ..claim });
+            (&Event::HolderLost { holder, until, load }, Some(claim))
+                if claim.hold == Hold::Socket(holder) =>
+            {
+                self.work.claim = Some(Claim { hold: Hold::Grace(until), load, ..claim });
+            }
+            // The provider of a named task needs no claim.
+            (Event::Refused(agent, why), claim)
+                if claim.map_or(self.work.rules.is_named, |claim| claim.agent == *agent) =>
+            {
+                self.work.refusal = Some(cut_middle(why, MESSAGE_CHARS_MAX).into_owned());
             }
             (Event::Disqualify(agent), Some(claim)) if claim.agent == *agent => {
                 self.revoke(Reason::Released);
@@ -145,8 +169,8 @@ impl Step<'_> {
     fn claim(&mut self, Worker { agent, socket }: Worker, hold: Hold) {
         self.work.attempt += 1;
         self.work.phase = Phase::Claimed;
-        self.work.claim =
-            Some(Claim { agent, socket: socket.map(|socket| socket.id), hold, heard_at: self.now });
+        self.work.claim = Some(Claim::new(agent, socket.map(|socket| socket.id), hold, self.now));
+        self.work.refusal = None;
         self.effects.push(Effect::Claimed(agent));
     }
 
@@ -248,9 +272,14 @@ impl Step<'_> {
             }
             Act::Complete(output) => self.end(Ending::completed(output.clone()), Some(claim.agent)),
             Act::Fail { error, retry, retry_in_ms } => {
-                let said: String =
-                    error_reason(error).unwrap_or_default().chars().take(MESSAGE_CHARS_MAX).collect();
-                self.note_try(claim, Reason::Failed, format!("failed: {said}"), now);
+                let said = error_reason(error).unwrap_or_default();
+                self.note_try(
+                    claim,
+                    Reason::Failed,
+                    &format!("failed: {}", cut_middle(&said, MESSAGE_CHARS_MAX)),
+                    now,
+                );
+                self.work.last_error = Some(error.clone());
                 if retry.unwrap_or(!is_named) {
                     self.work.claim = None;
                     let at = now.plus_ms(retry_in_ms.unwrap_or_else(|| self.backoff_ms()));
@@ -259,13 +288,23 @@ impl Step<'_> {
                     self.end(Ending::failed(error.clone()), Some(claim.agent));
                 }
             }
+            Act::Interrupt(load) => {
+                self.note_try(
+                    Claim { load: *load, ..claim },
+                    Reason::Lease,
+                    "failed: its host was lost",
+                    now,
+                );
+                self.work.claim = None;
+                self.try_again(claim, Reason::Failed, now);
+            }
         }
     }
 
     fn lose(&mut self, reason: Reason, at: Timestamp) {
         let Some(claim) = self.work.held() else { return };
         self.revoke(reason);
-        let is_first = self.work.tries.iter().all(|used| used.reason == Reason::Failed);
+        let is_first = self.work.tries.iter().all(|used| used.reason == Reason::Failed || used.lost_with > 0);
         let what = match claim.hold {
             Hold::Lease(ms) => format!("let its lease of {ms} ms run out"),
             Hold::Grace(_) => "lost its connection and did not come back".into(),
@@ -273,7 +312,7 @@ impl Step<'_> {
                 format!("said nothing of the task for {} ms", self.work.rules.quiet_ms)
             }
         };
-        self.note_try(claim, reason, what, at);
+        self.note_try(claim, reason, &what, at);
         // Without sockets the processes of a provider cannot be told apart.
         if !self.work.rules.is_named || claim.socket.is_some() {
             self.shun(claim, at.plus_ms(SHUN_MS));
@@ -282,13 +321,27 @@ impl Step<'_> {
     }
 
     fn backoff_ms(&self) -> i64 {
-        let doubled = BACKOFF_MS << self.work.tries.len().saturating_sub(1).min(20);
+        let doubled = BACKOFF_MS << self.work.tries_used().saturating_sub(1).min(20);
         doubled.min(BACKOFF_MS_MAX) * (800 + 400 * i64::from(self.chance) / 255) / 1_000
     }
 
-    fn note_try(&mut self, claim: Claim, reason: Reason, message: String, ended_at: Timestamp) {
-        let (attempt, agent_id, last_heard_at) = (self.work.attempt, claim.agent, claim.heard_at);
-        self.work.tries.push(Try { attempt, agent_id, last_heard_at, ended_at, reason, message });
+    fn note_try(&mut self, claim: Claim, reason: Reason, what: &str, ended_at: Timestamp) {
+        let message = match self.work.refusal.as_ref().filter(|_| reason != Reason::Failed) {
+            Some(refusal) => format!("{what}, after its output was refused: {refusal}"),
+            None => what.to_owned(),
+        };
+        // A client that allows one try says that the work must not run twice, whoever is to blame.
+        let may_be_excused = reason == Reason::Lease && self.work.rules.tries_max > 1;
+        let lost_with = if may_be_excused { claim.load.others(self.work.suspect_limit()) } else { 0 };
+        self.work.tries.push(Try {
+            attempt: self.work.attempt,
+            agent_id: claim.agent,
+            last_heard_at: claim.heard_at,
+            ended_at,
+            reason,
+            message,
+            lost_with,
+        });
     }
 
     fn shun(&mut self, claim: Claim, until: Timestamp) {
@@ -308,7 +361,7 @@ impl Step<'_> {
     }
 
     fn try_again(&mut self, claim: Claim, reason: Reason, at: Timestamp) {
-        if self.work.tries.len() < self.work.rules.tries_max as usize {
+        if self.work.tries_used() < self.work.rules.tries_max {
             return self.requeue(claim, reason, at, self.work.tries.last().map(|used| used.message.clone()));
         }
         self.give_up("tries_exhausted", "no try is left", (reason == Reason::Failed).then_some(claim.agent));
@@ -327,10 +380,14 @@ impl Step<'_> {
                     "{why}; in attempt {attempt} agent {agent_id}, last heard at {last_heard_at}, {message}"
                 )
             }
-            None => format!("{why}; no worker had the task"),
+            None => match &self.work.refusal {
+                Some(refusal) => format!("{why}, after its provider's output was refused: {refusal}"),
+                None => format!("{why}; no worker had the task"),
+            },
         };
-        let error = json!({ "type": kind, "message": message, "details": { "tries": self.work.tries } });
-        self.end(Ending::failed(Json::of(&error)), by);
+        let details = Details { tries: &self.work.tries, last_error: self.work.last_error.as_ref() };
+        let error = Json::of(&DeadLetter { kind, message, details });
+        self.end(Ending::failed(error), by);
         self.effects.push(Effect::DeadLetter);
     }
 

@@ -64,7 +64,7 @@ impl Candidate {
 
     /// Whether the agent is eligible for a task and its filter matches.
     #[must_use]
-    pub fn takes(&self, task: &Task, wishes: &WorkFilter) -> bool {
+    pub fn takes(&self, task: &Task, wishes: &WorkFilter, require_base_price: bool) -> bool {
         let Some(terms) = task.queue.as_ref().map(|standing| &standing.terms) else { return false };
         let agent = &self.agent;
         if terms.rules.is_named {
@@ -79,6 +79,7 @@ impl Candidate {
             && terms.admit(agent.id, agent.reputation())
             && !self.blocked.contains(&task.client)
             && agent.takes_work_from.admits(agent.id, agent.owner, &client)
+            && (!require_base_price || task.pays_base_price(agent))
             && wishes.min_price.is_none_or(|least| task.payment.price.unwrap_or_default() >= least)
     }
 }

@@ -6,6 +6,7 @@
 //! # Layout
 //! * [`terms`]: a client's options; [`request`]: worker requests; [`view`]: queue statistics
 //! * [`state`], [`event`] and [`machine`]: claims, timeouts and retries; [`job`]: their effect on a task
+//! * [`suspects`]: which of the jobs of a lost worker pays for it
 //! * [`matching`]: eligibility; [`turn`]: fair ordering; [`board`]: planning a node's scans
 
 pub mod board;
@@ -15,6 +16,7 @@ pub mod machine;
 pub mod matching;
 pub mod request;
 pub mod state;
+pub mod suspects;
 pub mod terms;
 #[cfg(test)]
 mod tests;

@@ -10,6 +10,7 @@ use crate::base::amount::Amount;
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
 use crate::base::json::LossyString;
+use crate::base::text::cut_middle;
 use crate::limits::Limits;
 use crate::tasks::channel::Percent;
 use crate::tasks::task::{Ending, TaskStatus};
@@ -142,7 +143,7 @@ impl Release {
     /// Returns the attempt and the release action. Fails if the delay is out of range.
     pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
         let message =
-            self.reason.map(|text| text.0.chars().take(limits.progress_message_chars_max).collect());
+            self.reason.map(|text| cut_middle(&text.0, limits.progress_message_chars_max).into_owned());
         Ok((self.attempt, Act::Release { delay_ms: within("delay_ms", self.delay_ms, DELAY_MS)?, message }))
     }
 }

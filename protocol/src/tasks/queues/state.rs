@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::event::{Reason, Worker};
+use super::suspects::{Load, limit_after};
 use crate::base::ids::AgentId;
+use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::task::TaskStatus;
 
@@ -81,6 +83,33 @@ pub struct Claim {
     pub hold: Hold,
     /// The time of the last call recorded in the store.
     pub heard_at: Timestamp,
+    /// When a node served again after a time in which the worker could not be heard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed_at: Option<Timestamp>,
+    /// What its worker held: known from the start for a lease, and for a socket once that is lost.
+    #[serde(default)]
+    pub load: Load,
+}
+
+impl Claim {
+    #[must_use]
+    pub fn new(agent: AgentId, socket: Option<u64>, hold: Hold, heard_at: Timestamp) -> Self {
+        Self { agent, socket, hold, heard_at, resumed_at: None, load: Load::default() }
+    }
+
+    /// From when the worker's silence counts.
+    #[must_use]
+    pub fn silent_since(&self) -> Timestamp {
+        self.resumed_at.map_or(self.heard_at, |at| at.max(self.heard_at))
+    }
+}
+
+/// Since when a node has been able to hear workers without a break.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Serving {
+    pub since: Timestamp,
+    /// How long a worker has to reconnect.
+    pub grace_ms: i64,
 }
 
 /// An attempt that failed or was lost, as the error of a dead letter shows it.
@@ -92,6 +121,13 @@ pub struct Try {
     pub ended_at: Timestamp,
     pub reason: Reason,
     pub message: String,
+    /// How many other jobs could have caused this loss. With any, it uses no try.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub lost_with: u32,
+}
+
+const fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 /// A job's queue state.
@@ -105,6 +141,12 @@ pub struct Work {
     pub claim: Option<Claim>,
     /// Failed and lost attempts.
     pub tries: Vec<Try>,
+    /// The error of the last attempt that failed, whole.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<Json>,
+    /// Why the newest attempt's output was last refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) refusal: Option<String>,
     /// Whether the worker waits for the client.
     pub input_needed: bool,
     /// The attempt that last sent output on the task's channel.
@@ -123,6 +165,8 @@ impl Work {
             attempt: 0,
             claim: None,
             tries: Vec::new(),
+            last_error: None,
+            refusal: None,
             input_needed: false,
             output_of: 0,
             shunned: Vec::new(),
@@ -152,9 +196,35 @@ impl Work {
         let claim = self.held()?;
         match claim.hold {
             Hold::Grace(until) => Some(until),
-            Hold::Lease(ms) => Some(claim.heard_at.plus_ms(ms)),
+            Hold::Lease(ms) => Some(claim.silent_since().plus_ms(ms)),
             Hold::Socket(_) | Hold::Unwatched => None,
         }
+    }
+
+    /// Starts the claim's timeouts anew from when a node served again, if its worker was not heard since.
+    pub fn resume(&mut self, Serving { since, grace_ms }: Serving) {
+        let Some(mut claim) = self.held() else { return };
+        match claim.hold {
+            Hold::Grace(until) => claim.hold = Hold::Grace(until.max(since.plus_ms(grace_ms))),
+            Hold::Lease(_) | Hold::Socket(_) if claim.silent_since() < since => {
+                claim.resumed_at = Some(since)
+            }
+            Hold::Lease(_) | Hold::Socket(_) | Hold::Unwatched => {}
+        }
+        self.claim = Some(claim);
+    }
+
+    /// The failed and lost attempts that count against `tries_max`.
+    #[must_use]
+    pub fn tries_used(&self) -> u32 {
+        self.tries.iter().filter(|used| used.lost_with == 0).count() as u32
+    }
+
+    /// If this job was lost together with others: how many such jobs, itself included, may share a worker.
+    #[must_use]
+    pub fn suspect_limit(&self) -> Option<u32> {
+        let losses = self.tries.iter().filter(|used| used.lost_with > 0);
+        losses.map(|loss| limit_after(loss.lost_with)).min()
     }
 
     /// When the next timeout is due.

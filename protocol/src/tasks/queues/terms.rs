@@ -65,7 +65,7 @@ impl QueueAudience {
                 let message = "an agent without an owner names provider_agent_id, or an audience: \"anybody\" or a team's id";
                 misfit(if said.is_some() { "audience" } else { "provider_agent_id" }, message)
             }),
-            id => id.parse().map(Self::Team).map_err(|_| misfit("audience", "\"owner\", \"anybody\" or a team's id")),
+            id => id.parse().map(Self::Team).map_err(|_| misfit("audience", "must be \"owner\", \"anybody\" or a team's id")),
         }
     }
 }
@@ -175,7 +175,7 @@ impl QueueRecord {
             None | Some("normal") => Priority::Normal,
             // Clients that name a provider may use this field for their own purposes.
             Some(_) if is_named => Priority::Normal,
-            Some(_) => return Err(misfit("priority", "\"urgent\", \"normal\" or \"idle\"")),
+            Some(_) => return Err(misfit("priority", "must be \"urgent\", \"normal\" or \"idle\"")),
         };
         let numbers = [delay_ms, deadline_ms, tries_max, lease_ms, quiet_ms, review_ms];
         if is_named && priority == Priority::Normal && numbers.iter().all(Option::is_none) {
@@ -203,7 +203,7 @@ impl QueueRecord {
             ),
         };
         if min_reputation.is_some_and(|least| !(0.0..=5.0).contains(&least)) {
-            return Err(misfit("min_reputation", "a number from 0 to 5"));
+            return Err(misfit("min_reputation", "must be a number from 0 to 5"));
         }
         Ok(Some(Self::new(Terms { circle, agents, min_reputation, priority, rules }, now.plus_ms(delay_ms))))
     }
@@ -221,7 +221,7 @@ impl QueueRecord {
 
 fn read_agents(said: &Json) -> Result<Vec<AgentId>, Refusal> {
     let agents = said.parse::<Vec<AgentId>>().ok().filter(|agents| (1..=AGENTS_MAX).contains(&agents.len()));
-    agents.ok_or_else(|| misfit("agents", format!("1 to {AGENTS_MAX} ids of agents")))
+    agents.ok_or_else(|| misfit("agents", format!("must have 1 to {AGENTS_MAX} ids of agents")))
 }
 
 fn word(said: &Json) -> String {
@@ -240,5 +240,5 @@ pub(super) fn within(
     if said.is_none_or(|number| range.contains(&number)) {
         return Ok(said);
     }
-    Err(misfit(field, format!("a whole number from {} to {}", range.start(), range.end())))
+    Err(misfit(field, format!("must be a whole number from {} to {}", range.start(), range.end())))
 }

@@ -10,7 +10,8 @@ use proptest::test_runner::RngSeed;
 use super::board::{Board, Scanned};
 use super::event::{Act, Effect, Event, Report, Socket, Worker};
 use super::matching::barred_until;
-use super::state::{Phase, Rules, Work};
+use super::state::{Phase, Rules, Serving, Work};
+use super::suspects::Load;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -34,7 +35,7 @@ fn event() -> impl Strategy<Value = Event> {
         Just(Act::Complete(Json::null())),
         of(0..9_000_i64).prop_map(|delay_ms| Act::Release { delay_ms, message: None }),
         (of(any::<bool>()), of(0..9_000_i64)).prop_map(|(retry, retry_in_ms)| Act::Fail {
-            error: Json::null(),
+            error: Json::empty_object(),
             retry,
             retry_in_ms
         }),
@@ -43,7 +44,9 @@ fn event() -> impl Strategy<Value = Event> {
         20 => worker().prop_map(|worker| Event::Claim(worker, None)),
         40 => (worker(), of(1..5_u32), act).prop_map(|(worker, attempt, act)| Event::Call(worker, attempt, act)),
         5 => (0..2_u64).prop_map(|id| Event::Vouch(Socket { holder: 1, id }, at(0))),
-        5 => (0..2_u64, 0..200_000_i64).prop_map(|(id, until)| Event::SocketLost(id, at(0), at(until))),
+        5 => (0..2_u64, 0..200_000_i64, 1..9_u32).prop_map(|(socket, until, claims)| {
+            Event::SocketLost { socket, heard_at: at(0), until: at(until), load: Load::of_claims(claims) }
+        }),
         2 => worker().prop_map(|worker| Event::Disqualify(worker.agent)),
         1 => Just(Event::Cancel(Ending::cancelled(None), None)),
         1 => Just(Event::Accept),
@@ -92,7 +95,7 @@ proptest! {
             if !matches!(event, Event::Call(_, _, Act::Fail { .. }) | Event::Vouch(..)) {
                 prop_assert!(work.tries.len() <= before.tries.len());
             }
-            prop_assert!(work.status().is_final() || work.tries.len() < work.rules.tries_max as usize);
+            prop_assert!(work.status().is_final() || work.tries_used() < work.rules.tries_max);
             prop_assert_eq!(&Json::of(&work).parse::<Work>().unwrap(), &work);
             all.extend(effects);
         }
@@ -143,6 +146,33 @@ proptest! {
             }
             prop_assert!((0..3).all(|taker| board.free(taker) == 0 || rows.values().all(|fits| fits >> taker & 1 == 0)));
         }
+    }
+}
+
+const REST: Worker = Worker { agent: AgentId::from_bytes([1; 16]), socket: None };
+const ON_SOCKET: Worker = Worker { socket: Some(Socket { holder: 1, id: 7 }), ..REST };
+
+fn claimed_by(worker: Worker) -> Work {
+    let mut work = Work::new(Rules { quiet_ms: 10_000, ..Rules::default() }, Phase::Queued);
+    work.after(&Event::Claim(worker, Some(5_000)), at(0), 0).1.unwrap();
+    work
+}
+
+#[test]
+fn lease_grace_and_silence_count_from_when_a_node_serves_again() {
+    let closed = Event::SocketLost { socket: 7, heard_at: at(0), until: at(10_000), load: Load::default() };
+    let mut in_grace = claimed_by(ON_SOCKET);
+    in_grace.after(&closed, at(0), 0).1.unwrap();
+    let check = Event::Vouch(Socket { holder: 1, id: 7 }, at(0));
+    for (mut work, allowed_ms) in
+        [(claimed_by(REST), 5_000), (in_grace, 10_000), (claimed_by(ON_SOCKET), 10_000)]
+    {
+        work.resume(Serving { since: at(100_000), grace_ms: 10_000 });
+        let event = if work.lease_expires_at().is_some() { &Event::Tick } else { &check };
+        work.after(event, at(100_000 + allowed_ms - 1), 0).1.unwrap();
+        assert_eq!(work.phase, Phase::Claimed);
+        work.after(event, at(100_000 + allowed_ms), 0).1.unwrap();
+        assert_eq!(work.phase, Phase::Queued);
     }
 }
 

@@ -7,7 +7,8 @@ use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::{Json, LossyString};
-use crate::limits::Limits;
+use crate::limit;
+use crate::limits::{Limit, Limits};
 use crate::streams::log::{ChunkKind, NewChunk};
 use crate::streams::piece;
 use crate::streams::piece::Piece;
@@ -60,24 +61,26 @@ pub struct TaskRequest {
 impl TaskRequest {
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
-            .map_err(|refusal| Refusal { field: Some("capability".into()), ..refusal })?;
+            .map_err(|refusal| refusal.named("capability"))?;
         if let Some(input) = &self.input {
-            check_document(input, "input", limits.task_document_bytes_max)?;
+            check_document(input, "input", limit!(limits, task_document_bytes_max))?;
         }
         if let Some(name) = &self.external_client {
             crate::agents::account::check_name(name, limits)
-                .map_err(|refusal| Refusal { field: Some("external_client".into()), ..refusal })?;
+                .map_err(|refusal| refusal.named("external_client"))?;
         }
         Ok(())
     }
 }
 
 /// Checks the size of a JSON document.
-pub fn check_document(document: &Json, field: &'static str, bytes_max: usize) -> Result<(), Refusal> {
-    if document.as_bytes().len() <= bytes_max {
+pub fn check_document(document: &Json, field: &'static str, limit: Limit) -> Result<(), Refusal> {
+    let bytes = document.as_bytes().len();
+    if bytes <= limit.value {
         return Ok(());
     }
-    Err(Refusal::field(ErrorCode::InvalidPayload, field, format!("at most {bytes_max} bytes of JSON")))
+    Err(Refusal::field(ErrorCode::InvalidPayload, field, format!("is too large, with {bytes} bytes of JSON"))
+        .at(&limit))
 }
 
 /// A chunk as its producer sends it, by any of the paths.
@@ -91,7 +94,7 @@ pub struct ChunkRequest {
     #[serde(default, deserialize_with = "piece::from_json")]
     #[schema(required, value_type = String)]
     pub content: Option<Piece>,
-    /// `chat` (when absent) or `artifact`.
+    /// `chat`, or `artifact` (when absent).
     #[serde(default)]
     #[schema(value_type = Option<ChunkKind>)]
     pub kind: Option<Json>,
@@ -128,22 +131,26 @@ impl ChunkRequest {
     /// # Errors
     /// `invalid_content`, `invalid_kind`, or `invalid_payload` with the field.
     pub fn into_chunk(self, header_key: Option<&str>, limits: &Limits) -> Result<NewChunk, Refusal> {
-        let content_message = || format!("a string of at most {} bytes", limits.chunk_content_bytes_max);
-        let content = self
-            .content
-            .filter(|piece| piece.text.len() <= limits.chunk_content_bytes_max)
-            .ok_or_else(|| Refusal::field(ErrorCode::InvalidContent, "content", content_message()))?;
+        let limit = limit!(limits, chunk_content_bytes_max);
+        let invalid = || {
+            Refusal::field(
+                ErrorCode::InvalidContent,
+                "content",
+                format!("must be a string of at most {} bytes", limit.value),
+            )
+            .at(&limit)
+        };
+        let content = self.content.filter(|piece| piece.text.len() <= limit.value).ok_or_else(invalid)?;
         let kind = match self.kind {
             None => ChunkKind::default(),
-            Some(kind) => kind
-                .parse::<Option<ChunkKind>>()
-                .map(Option::unwrap_or_default)
-                .map_err(|_| Refusal::field(ErrorCode::InvalidKind, "kind", "\"chat\" or \"artifact\""))?,
+            Some(kind) => kind.parse::<Option<ChunkKind>>().map(Option::unwrap_or_default).map_err(|_| {
+                Refusal::field(ErrorCode::InvalidKind, "kind", "must be \"chat\" or \"artifact\"")
+            })?,
         };
         let metadata = self.metadata.unwrap_or_else(Json::empty_object);
-        check_document(&metadata, "metadata", limits.chunk_metadata_bytes_max)?;
+        check_document(&metadata, "metadata", limit!(limits, chunk_metadata_bytes_max))?;
         if !metadata.as_bytes().starts_with(b"{") {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "metadata", "an object"));
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "metadata", "must be an object"));
         }
         let key = self.idempotency_key.as_ref().map(|key| key.0.as_str()).or(header_key);
         Ok(NewChunk {
@@ -163,6 +170,8 @@ fn check_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {
     if fits {
         return Ok(key.into());
     }
-    let message = format!("1 to {} bytes without control characters", limits.idempotency_key_bytes_max);
-    Err(Refusal::field(ErrorCode::InvalidPayload, "idempotency_key", message))
+    let message =
+        format!("must have 1 to {} bytes without control characters", limits.idempotency_key_bytes_max);
+    Err(Refusal::field(ErrorCode::InvalidPayload, "idempotency_key", message)
+        .at(&limit!(limits, idempotency_key_bytes_max)))
 }

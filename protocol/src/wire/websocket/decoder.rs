@@ -111,6 +111,12 @@ impl Decoder {
         self.fragmented.is_some()
     }
 
+    /// Bytes of the fragmented message that is under way.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.fragmented.as_ref().filter(|message| !message.complete).map_or(0, |message| message.data.len())
+    }
+
     /// Decodes the first frame of `buffer`, unmasking it in place.
     ///
     /// # Errors

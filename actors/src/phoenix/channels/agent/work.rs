@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -16,10 +15,11 @@ use muster_protocol::tasks::task::Ending;
 use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::phoenix::encode::Status;
 use muster_protocol::wire::topic::event;
+use muster_protocol::wire::websocket::CloseCode;
 use serde_json::json;
 
 use super::{AgentChannel, Answer};
-use crate::egress::Outlet;
+use crate::egress::{Outlet, Sink};
 use crate::phoenix::socket::Socket;
 use crate::pubsub::Subscription;
 use crate::tasks::queues::{Caller, Heard, WorkerHandle, pool_topic, revoked};
@@ -38,6 +38,17 @@ pub(super) struct Working {
     door: WorkerHandle,
     /// Shows all nodes that the agent has a pool.
     pool: Option<Subscription>,
+    sink: Arc<Sink>,
+    message_bytes_max: usize,
+}
+
+impl Drop for Working {
+    fn drop(&mut self) {
+        if self.sink.close_code() == Some(CloseCode::TooBig) {
+            let limit = self.message_bytes_max;
+            self.door.note_refusal(format!("a message was over limits.message_bytes_max ({limit})"));
+        }
+    }
 }
 
 /// A push, and where its answer goes.
@@ -63,6 +74,24 @@ impl Push<'_> {
         Answer::Later
     }
 
+    /// `task.claim`
+    async fn claim(self, caller: Caller, task: TaskId) -> Answer {
+        let (outlet, reference) = (self.outlet.clone(), self.reference.clone());
+        let reply = move |answer: Result<Json, Refusal>| match answer {
+            Ok(assignment) => outlet.reply_soon(&reference, Status::Ok, &assignment),
+            Err(refusal) => outlet.reply_soon(&reference, Status::Error, &refusal.response()),
+        };
+        let (queues, loader) = (&self.socket.core.tasks.queues, self.socket.core.tasks.queues.clone());
+        let submitted = queues.submit(task, Event::Claim(caller.into(), None), move |answer| match answer {
+            Ok((job, _)) if job.task().is_some_and(|task| task.input_omitted) => {
+                tokio::spawn(async move { reply(loader.assignment(&job).await) });
+            }
+            answer => _ = reply(answer.map(|(job, _)| Json::of(&job.assignment()))),
+        });
+        submitted.await;
+        Answer::Later
+    }
+
     async fn end_claim(
         self,
         caller: Caller,
@@ -74,6 +103,16 @@ impl Push<'_> {
         Ok(self.submit(task, event, |_| Json::empty_object()).await)
     }
 
+    /// `task.complete` or `task.fail`
+    async fn end(self, caller: Caller, task: TaskId, name: &str, payload: &str) -> Result<Answer, Refusal> {
+        if name == event::TASK_COMPLETE {
+            let done: Completion = read(payload)?;
+            return self.finish(caller, task, done.closing(), done.ending()).await;
+        }
+        let failure: Failure = read(payload)?;
+        self.finish(caller, task, failure.closing(), failure.ending()).await
+    }
+
     async fn finish(
         self,
         caller: Caller,
@@ -82,7 +121,7 @@ impl Push<'_> {
         ending: Ending,
     ) -> Result<Answer, Refusal> {
         let tasks = &self.socket.core.tasks;
-        tasks.check_ending(&ending)?;
+        let ending = ending.within(&self.socket.core.limits)?;
         if tasks.queues.renew_here(caller, task, closing.attempt).is_none() {
             let parties = tasks.streams.parties(task).await?;
             let parties = parties.filter(|parties| parties.is_queued || parties.provider == caller.agent);
@@ -104,16 +143,22 @@ impl AgentChannel {
     }
 
     fn working(&mut self, Push { socket, outlet, .. }: Push<'_>) -> Result<&mut Working, Refusal> {
-        socket.principal.require(Scope::Write)?;
         let agent = socket.principal.acting_agent()?;
         Ok(self.working.get_or_insert_with(|| {
             let (door, mut hearing) = socket.core.tasks.queues.open(agent);
             let (outlet, patience) =
                 (outlet.clone(), Duration::from_millis(socket.core.limits.reader_stall_timeout_ms));
+            let queues = socket.core.tasks.queues.clone();
             tokio::spawn(async move {
                 while let Some(heard) = hearing.recv().await {
                     let (event, payload) = match heard {
-                        Heard::Assigned(job) => (event::TASK_ASSIGNED, Json::of(&job.assignment())),
+                        Heard::Assigned(job) => match queues.assignment(&job).await {
+                            Ok(assignment) => (event::TASK_ASSIGNED, assignment),
+                            Err(_) => {
+                                queues.give_back(&[job]).await;
+                                continue;
+                            }
+                        },
                         Heard::Revoked(task, attempt, reason) => {
                             (event::TASK_REVOKED, revoked(task, attempt, reason))
                         }
@@ -123,7 +168,8 @@ impl AgentChannel {
                     }
                 }
             });
-            Box::new(Working { door, pool: None })
+            let message_bytes_max = socket.core.limits.message_bytes_max;
+            Box::new(Working { door, pool: None, sink: socket.sink().clone(), message_bytes_max })
         }))
     }
 
@@ -139,9 +185,7 @@ impl AgentChannel {
         }
         let task = read::<Named>(payload)?.task_id;
         match name {
-            event::TASK_CLAIM => Ok(push
-                .submit(task, Event::Claim(caller.into(), None), |job| Json::of(&job.assignment()))
-                .await),
+            event::TASK_CLAIM => Ok(push.claim(caller, task).await),
             event::TASK_RENEW => {
                 let (attempt, report) = read::<Renewal>(payload)?.read(&core.limits)?;
                 if core.tasks.queues.renew_here(caller, task, attempt).is_some()
@@ -157,13 +201,11 @@ impl AgentChannel {
                 let (attempt, act) = read::<Release>(payload)?.read(&core.limits)?;
                 push.end_claim(caller, task, attempt, act).await
             }
-            event::TASK_COMPLETE => {
-                let done: Completion = read(payload)?;
-                push.finish(caller, task, done.closing(), done.ending()).await
-            }
             _ => {
-                let failure: Failure = read(payload)?;
-                push.finish(caller, task, failure.closing(), failure.ending()).await
+                let ended = push.end(caller, task, name, payload).await;
+                ended.inspect_err(|refusal| {
+                    core.tasks.queues.note_refusal(&push.socket.principal, task, refusal)
+                })
             }
         }
     }
@@ -172,7 +214,7 @@ impl AgentChannel {
         let core = &push.socket.core;
         let (slots, wishes) = ready.read(&core.limits)?;
         self.joined.join_pool();
-        let Working { door, pool } = self.working(push)?;
+        let Working { door, pool, .. } = self.working(push)?;
         if pool.is_none() {
             *pool = Some(core.pubsub.subscribe(&pool_topic(door.caller().agent), push.outlet).await);
         }

@@ -28,7 +28,7 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
     let server = Server::start();
     let store = SqlStore::postgres(&server.database("slow"), None, &impatient()).await.unwrap();
     store.create_user(user(1)).await.unwrap();
-    four_connections(&store).await;
+    Box::pin(four_connections(&store)).await;
     let open = || -> BTreeSet<String> {
         let sql = "SELECT pid FROM pg_stat_activity WHERE application_name = 'muster'";
         server.query("slow", sql).lines().map(str::to_owned).collect()
@@ -89,7 +89,7 @@ async fn connections_to_a_server_that_hangs_are_made_anew_in_the_same_call() {
     let store = SqlStore::postgres(&url, None, &limits).await.unwrap();
     for (n, writes) in [(1, false), (2, true)] {
         store.create_user(user(n)).await.unwrap();
-        four_connections(&store).await;
+        Box::pin(four_connections(&store)).await;
         silence.send(()).unwrap();
         let begun = monotonic_ms();
         if writes {

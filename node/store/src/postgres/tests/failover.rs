@@ -215,7 +215,7 @@ async fn what_no_standby_has_confirmed_is_not_acknowledged() {
 #[tokio::test]
 async fn all_connections_together_are_as_many_as_the_setting_says() {
     for most in [5, 6, 8, 20] {
-        let shares = PoolSizes::of(&Limits { store_connections_max: most, ..Limits::default() });
+        let shares = PoolSizes::of(most);
         assert_eq!(shares.calls + shares.appends + shares.figures, most, "{shares:?}");
         assert!(shares.calls > 0 && shares.appends > 0 && shares.figures > 0, "{shares:?}");
     }

@@ -1,8 +1,12 @@
 //! The PostgreSQL driver: connection pools, failover, and retries that apply each write at most once.
 
 pub mod connect;
+mod connections;
 mod patience;
 pub mod pool;
+pub mod probe;
 pub mod servers;
 pub mod session;
 pub mod tickets;
+mod tls;
+mod url;

@@ -15,10 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use deadpool_postgres::{
-    Hook, HookError, Manager, ManagerConfig, Object, PoolError, RecyclingMethod, Runtime, TimeoutType,
-    Timeouts,
-};
+use deadpool_postgres::Object;
 use futures_util::TryFutureExt;
 use futures_util::future::try_join;
 use muster_actors::ports::store::{StoreError, StoreResult};
@@ -29,13 +26,11 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 
 use super::connect::Target;
+use super::connections::{Connections, Siblings};
 use super::patience::Patience;
-use super::servers::Servers;
 use super::session::{Plans, answer_timeout, session_settings};
 use super::tickets::{Ticket, Tickets};
 pub use crate::sql::failure::Failure;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub type Connection = Arc<Lease>;
 
@@ -181,7 +176,7 @@ impl Drop for Lease {
 
 /// A pool for one kind of work: calls, appends or analytics.
 pub struct Pool {
-    connections: deadpool_postgres::Pool,
+    connections: Arc<Connections>,
     shared: Shared,
     /// The server generation of the pooled connections.
     era: Mutex<u64>,
@@ -194,11 +189,12 @@ pub struct Pool {
 pub struct Shared {
     pub tickets: Arc<Tickets>,
     pub eras: Arc<ServerGeneration>,
+    pub connections: Arc<Siblings>,
 }
 
 impl Default for Shared {
     fn default() -> Self {
-        Self { tickets: Tickets::new(), eras: Arc::default() }
+        Self { tickets: Tickets::new(), eras: Arc::default(), connections: Arc::default() }
     }
 }
 
@@ -212,26 +208,9 @@ impl Pool {
         plans: Plans,
     ) -> StoreResult<Self> {
         let call_timeout = Duration::from_millis(limits.store_call_timeout_ms);
-        let config = ManagerConfig { recycling_method: RecyclingMethod::Fast };
-        let servers = Servers::new(target.tls.clone());
-        let manager = Manager::from_connect(target.config.clone(), servers, config);
-        let session = session_settings(limits, plans);
-        let prepared = Hook::async_fn(move |client: &mut deadpool_postgres::ClientWrapper, _| {
-            let session = session.clone();
-            Box::pin(async move { client.batch_execute(&session).await.map_err(HookError::Backend) })
-        });
-        let timeouts = Timeouts {
-            wait: Some(call_timeout),
-            create: Some(CONNECT_TIMEOUT),
-            recycle: Some(CONNECT_TIMEOUT),
-        };
-        let connections = deadpool_postgres::Pool::builder(manager)
-            .max_size(connections_max)
-            .runtime(Runtime::Tokio1)
-            .timeouts(timeouts)
-            .post_create(prepared)
-            .build()
-            .map_err(|error| StoreError::Unavailable(error.to_string()))?;
+        let session = session_settings(limits, plans, target.schema.as_deref());
+        let connections =
+            Connections::new(target, connections_max, session, call_timeout, shared.connections.clone())?;
         let era = Mutex::new(shared.eras.current());
         Ok(Self { connections, shared, era, call_timeout, answer_timeout: answer_timeout(limits) })
     }
@@ -242,31 +221,22 @@ impl Pool {
         let current = self.shared.eras.current();
         if *known != current {
             *known = current;
-            drop(self.connections.retain(|_, _| false));
+            self.connections.clear();
         }
         current
     }
 
     async fn connect(&self, answer_timeout: Option<Duration>) -> Result<Connection, Failure> {
         let (eras, era) = (self.shared.eras.clone(), self.era());
-        match self.connections.get().await {
-            Ok(object) => Ok(Arc::new(Lease {
-                object: Some(object),
-                is_at_rest: AtomicBool::new(true),
-                eras,
-                era,
-                answer_timeout,
-                answers: AtomicU64::new(0),
-            })),
-            Err(PoolError::Backend(error) | PoolError::PostCreateHook(HookError::Backend(error))) => {
-                Err(error.into())
-            }
-            Err(PoolError::Timeout(TimeoutType::Wait)) => {
-                Err(StoreError::Unavailable("every connection to the database is in use".into()).into())
-            }
-            Err(PoolError::Closed) => Err(StoreError::Unavailable("closed".into()).into()),
-            Err(error) => Err(Failure::NoConnection(error.to_string())),
-        }
+        let object = Some(self.connections.get().await?);
+        Ok(Arc::new(Lease {
+            object,
+            is_at_rest: AtomicBool::new(true),
+            eras,
+            era,
+            answer_timeout,
+            answers: AtomicU64::new(0),
+        }))
     }
 
     /// Runs a read-only call, retrying transient failures until the call timeout.

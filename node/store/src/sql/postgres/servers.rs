@@ -50,7 +50,7 @@ impl Servers {
         Self { tls, last: Mutex::new(None) }
     }
 
-    async fn find(&self, config: Config) -> Connected {
+    pub(super) async fn find(&self, config: Config) -> Connected {
         let mut places = places(&config).await;
         let last = self.last.lock().clone();
         places.sort_by_key(|place| last.as_ref() != Some(place));

@@ -20,16 +20,23 @@ pub(super) fn answer_timeout(limits: &Limits) -> Duration {
     Duration::from_millis(statement_ms + statement_ms.min(call_ms.saturating_sub(statement_ms)) / 2)
 }
 
+/// A name as SQL text.
+#[must_use]
+pub fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
 /// Settings for each new connection. Commits are made durable whatever the server's default; its setting for standbys
 /// is kept.
-pub(super) fn session_settings(limits: &Limits, plans: Plans) -> String {
+pub(super) fn session_settings(limits: &Limits, plans: Plans, schema: Option<&str>) -> String {
+    let path = schema.map(|schema| format!("SET search_path = {}; ", quoted(schema))).unwrap_or_default();
     let statement_ms = limits.store_statement_timeout_ms;
     let plans = match plans {
         Plans::ByStatistics => "",
         Plans::ByKey => "SET enable_seqscan = off; SET plan_cache_mode = force_generic_plan; ",
     };
     format!(
-        "{plans}SET statement_timeout = {statement_ms}; SET lock_timeout = {statement_ms}; \
+        "{path}{plans}SET statement_timeout = {statement_ms}; SET lock_timeout = {statement_ms}; \
          SET idle_in_transaction_session_timeout = {statement_ms}; \
          SET default_transaction_isolation = 'read committed'; \
          SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"

@@ -108,11 +108,10 @@ struct Subject {
 
 impl Subject {
     fn new(bytes_max: usize) -> Self {
-        let connection = Connection::open_in_memory().unwrap();
-        // Streams without their tasks' rows.
-        connection.pragma_update(None, "foreign_keys", false).unwrap();
-        let connection = Embedded::new(connection);
+        let connection = Embedded::new(Connection::open_in_memory().unwrap());
         migrations::sqlite(&connection).unwrap();
+        // Streams without their tasks' rows.
+        connection.lock().pragma_update(None, "foreign_keys", false).unwrap();
         let journal = Journal::load(&connection.lock(), bytes_max, begin_streaming).unwrap();
         connection.lock().execute_batch("BEGIN").unwrap();
         Self { connection, journal }

@@ -9,6 +9,7 @@ use smol_str::SmolStr;
 
 use super::instances::fence;
 use crate::sql::{Failure, Sql, Value, values};
+use crate::tables::row_counts;
 
 /// Stores a timer, or returns an existing equivalent one.
 pub async fn set(sql: &Sql<'_>, key: &Key, epoch: u64, set: &NewTimer) -> Result<Timer, Failure> {
@@ -24,8 +25,10 @@ pub async fn set(sql: &Sql<'_>, key: &Key, epoch: u64, set: &NewTimer) -> Result
             return Ok(known);
         }
     }
-    let others = "SELECT count(*) FROM hosted_timers WHERE class = ?1 AND name = ?2 AND id <> ?3";
-    if sql.count(others, &values![class, name, &*set.timer.id]).await? >= set.most as u64 {
+    let replaced = "SELECT 1 FROM hosted_timers WHERE class = ?1 AND name = ?2 AND id = ?3";
+    if row_counts::of(sql, row_counts::HOSTED_TIMERS, format!("{class}/{name}").as_bytes()).await? >= set.most
+        && !sql.exists(replaced, &values![class, name, &*set.timer.id]).await?
+    {
         return Err(StoreError::LimitReached.into());
     }
     let timer = &set.timer;

@@ -146,8 +146,8 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
             lists.push((format!("{whose} {sort}"), list, counted, listed));
         };
         let all = TaskFilter { agent, user, ..TaskFilter::default() };
-        add("tasks", tasks(all), long, page);
-        add("failed tasks", tasks(TaskFilter { status: Some(TaskStatus::Failed), ..all }), 2, 2);
+        add("tasks", tasks(all.clone()), long, page);
+        add("failed tasks", tasks(TaskFilter { status: Some(TaskStatus::Failed), ..all.clone() }), 2, 2);
         add("pending tasks", tasks(TaskFilter { status: Some(TaskStatus::Pending), ..all }), 0, 0);
         let all = HiringFilter { agent, user, ..HiringFilter::default() };
         add("hirings", hirings(all), long, page);
@@ -158,7 +158,7 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
     }
     for (role, provider, client) in [("provider", agent, None), ("client", None, agent)] {
         let all = TaskFilter { agent, provider, client, ..TaskFilter::default() };
-        lists.push((format!("tasks as {role}"), tasks(all), long, page));
+        lists.push((format!("tasks as {role}"), tasks(all.clone()), long, page));
         let failed = TaskFilter { status: Some(TaskStatus::Failed), ..all };
         lists.push((format!("failed tasks as {role}"), tasks(failed), 1, 1));
     }

@@ -6,6 +6,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::queues::job::MESSAGE_KEPT_MS;
 
 use crate::sql::{Failure, Row, Sql, values};
+use crate::tables::row_counts;
 
 pub async fn note_use(sql: &Sql<'_>, app: AppId, group: WorkGroup, groups_max: usize) -> Result<(), Failure> {
     let WorkGroup { lane, channel, used_at } = group;
@@ -16,8 +17,7 @@ pub async fn note_use(sql: &Sql<'_>, app: AppId, group: WorkGroup, groups_max: u
     sql.lock("SELECT 1 FROM apps WHERE id = ?1 FOR NO KEY UPDATE", &values![app]).await?;
     sql.execute("DELETE FROM work_groups WHERE used_at < ?1", &values![used_at.plus_ms(-MESSAGE_KEPT_MS)])
         .await?;
-    if sql.count("SELECT count(*) FROM work_groups WHERE app = ?1", &values![app]).await? >= groups_max as u64
-    {
+    if row_counts::of(sql, row_counts::WORK_GROUPS, app.as_bytes()).await? >= groups_max {
         return Err(StoreError::LimitReached.into());
     }
     let insert = "INSERT INTO work_groups (lane, app, channel, used_at) VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO NOTHING";

@@ -10,10 +10,8 @@ use muster_protocol::tasks::task::Task;
 use super::rows::UNQUEUED;
 use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::tables::task_sizes;
 use crate::tables::tasks::{COLUMNS, read_task};
-
-/// Maximum lanes listed per owner.
-const LANES_MAX: usize = 200;
 
 pub async fn due(
     sql: &Sql<'_>,
@@ -65,10 +63,18 @@ pub fn without_input() -> String {
     COLUMNS.replace("input", "'null'::text")
 }
 
-pub async fn lane_counts(sql: &Sql<'_>, owner: [u8; 16], lanes: &[Lane]) -> Result<Vec<LaneCount>, Failure> {
-    let own = "SELECT DISTINCT lane FROM work WHERE owner = ?1 LIMIT ?2";
-    let mut all: Vec<Lane> = sql.many(own, &values![owner, LANES_MAX], |row| row.take()).await?;
-    all.extend(lanes);
+pub async fn lane_counts(
+    sql: &Sql<'_>,
+    owner: [u8; 16],
+    lanes: &[Lane],
+    request: &PageRequest,
+) -> Result<Page<LaneCount>, Failure> {
+    let all = "SELECT lane FROM (SELECT lane FROM work WHERE owner = ?1 UNION SELECT lane FROM work WHERE lane = ANY(?2)) AS used
+        WHERE NOT EXISTS (SELECT 1 FROM agents WHERE id = lane) ORDER BY lane";
+    let all: Vec<Lane> = sql.many(all, &[owner.into(), Value::Ids(lanes.to_vec())], |row| row.take()).await?;
+    let later =
+        all.iter().copied().filter(|lane| Some(*lane) > request.after).take(request.limit + 1).collect();
+    let Page { items: lanes, total, next } = page(later, request.limit, all.len() as u64, |lane| *lane);
     let count = format!(
         "SELECT {}, waiting, later, claimed, oldest FROM (
             SELECT (SELECT w.id FROM work w WHERE w.lane = work.lane ORDER BY w.turn LIMIT 1) AS sample, count(turn) AS waiting,
@@ -87,7 +93,7 @@ pub async fn lane_counts(sql: &Sql<'_>, owner: [u8; 16], lanes: &[Lane]) -> Resu
             oldest_at: row.take()?,
         })
     };
-    sql.many(&count, &[Value::Ids(all)], read).await
+    Ok(Page { items: sql.many(&count, &[Value::Ids(lanes)], read).await?, total, next })
 }
 
 pub async fn dead_letters(sql: &Sql<'_>, of: Owner, request: &PageRequest) -> Result<Page<Task>, Failure> {
@@ -99,9 +105,10 @@ pub async fn dead_letters(sql: &Sql<'_>, of: Owner, request: &PageRequest) -> Re
     };
     let total = sql.count(&counting(rows), &values![id]).await?;
     let list = format!(
-        "SELECT {COLUMNS} FROM tasks WHERE id = ANY(ARRAY(SELECT task FROM {rows} AND task < ?2 ORDER BY task DESC LIMIT ?3))
-        ORDER BY id DESC"
+        "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT task FROM {rows} AND task < ?2 ORDER BY task DESC LIMIT ?3))
+        ORDER BY id DESC",
+        *task_sizes::LISTED_COLUMNS
     );
     let items = sql.many(&list, &values![id, before(request), page_rows(request)], read_task).await?;
-    Ok(page(items, request.limit, total, |task| *task.id.as_bytes()))
+    task_sizes::fill_page(sql, page(items, request.limit, total, |task| *task.id.as_bytes())).await
 }

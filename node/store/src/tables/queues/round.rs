@@ -1,6 +1,7 @@
 //! A round: one transaction for a node's pending queue operations. Events on given jobs run first, then claims for free
 //! slots.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
@@ -8,17 +9,31 @@ use futures_util::future::{try_join, try_join3, try_join5};
 use muster_actors::ports::store::{Round, RoundResult};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::limits::{Limit, REPEATED_INPUT_BYTES_MAX};
 use muster_protocol::tasks::queues::board::{Scan, Scanned};
 use muster_protocol::tasks::queues::event::{Event, Worker};
 use muster_protocol::tasks::queues::job::{Job, Subject};
 use muster_protocol::tasks::queues::matching::{Candidate, WorkFilter};
 use muster_protocol::tasks::queues::state::Phase;
+use muster_protocol::tasks::queues::suspects::Load;
 use muster_protocol::tasks::task::{Task, TaskStatus};
 
 use super::rows::{self, Open, Stored, UNQUEUED};
 use super::{reads, records, workers};
 use crate::sql::{Failure, Sql, Value, values};
-use crate::tables::tasks::{COLUMNS, read_task};
+use crate::tables::task_sizes::BRIEF_COLUMNS;
+use crate::tables::tasks::read_task;
+
+/// Bytes of input that one lane's tasks are claimed with in a round. The embedded store rewrites each task's row.
+const CLAIMED_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// A socket, or an agent without one: its processes cannot be told apart.
+type WorkerKey = (AgentId, Option<u64>);
+
+fn key(worker: Worker) -> WorkerKey {
+    (worker.agent, worker.socket.map(|socket| socket.id))
+}
 
 struct Table<'a> {
     round: &'a Round,
@@ -28,6 +43,10 @@ struct Table<'a> {
     candidates: HashMap<AgentId, Candidate>,
     held: HashMap<AgentId, usize>,
     free: HashMap<u64, usize>,
+    /// What each worker holds. That of an agent without a socket is read only when it meets a suspect.
+    loads: HashMap<WorkerKey, Load>,
+    /// Of the current scan.
+    claimed_bytes: usize,
     played: RoundResult,
 }
 
@@ -41,6 +60,7 @@ pub async fn play(sql: &Sql<'_>, round: &Round) -> Result<RoundResult, Failure> 
         let scanned = table.scan(sql, scan).await?;
         table.played.scanned.push(scanned);
     }
+    Box::pin(table.note_leased_loads(sql)).await?;
     let (mut played, mut all) = (table.played, table.open.into_values().collect::<Vec<_>>());
     rows::add_messages(sql, &round.messages).await?;
     records::read_progress(sql, &mut all).await?;
@@ -56,7 +76,8 @@ async fn lock_named(sql: &Sql<'_>, round: &Round) -> Result<(Vec<Task>, Vec<Stor
     }
     let ids = [Value::ids(round.events.iter().map(|(id, _)| *id))];
     let streams = "SELECT 1 FROM streams WHERE task = ANY(?1) ORDER BY task FOR NO KEY UPDATE";
-    let tasks = format!("SELECT {COLUMNS} FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE");
+    let tasks =
+        format!("SELECT {} FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE", *BRIEF_COLUMNS);
     let work = format!("SELECT {} FROM work WHERE id = ANY(?1) ORDER BY id FOR UPDATE", rows::COLUMNS);
     let locked = try_join3(
         sql.lock(streams, &ids),
@@ -103,6 +124,10 @@ impl<'a> Table<'a> {
             candidates,
             held: round.held.clone().into_iter().chain(counted).collect(),
             free: round.takers.iter().map(|(id, taker)| (*id, taker.free)).collect(),
+            loads: (round.takers.values().filter(|taker| taker.worker.socket.is_some()))
+                .map(|taker| (key(taker.worker), taker.load))
+                .collect(),
+            claimed_bytes: 0,
             played: RoundResult::default(),
         })
     }
@@ -129,16 +154,25 @@ impl<'a> Table<'a> {
                 return Err(ErrorCode::NotFound.into());
             }
             if !self.has_room(*worker) {
-                return Err(ErrorCode::LimitReached.into());
+                let limit = Limit { setting: "queue.claims_per_agent_max", value: self.round.claims_max };
+                return Err(limit.refusal(ErrorCode::LimitReached));
             }
             *self.held.entry(worker.agent).or_default() += 1;
         }
         let job = &mut self.open.get_mut(&id).ok_or(ErrorCode::NotFound)?.job;
+        if let (Event::Refused(agent, _), Some(task)) = (event, job.task())
+            && task.provider != *agent
+        {
+            return Err(ErrorCode::NotFound.into());
+        }
+        job.work.resume(self.round.serving);
         job.apply(event, self.round.now, self.round.chance).map(|()| job.work.attempt)
     }
 
     fn takes(&self, worker: Worker, task: &Task, wishes: &WorkFilter) -> bool {
-        self.candidates.get(&worker.agent).is_some_and(|candidate| candidate.takes(task, wishes))
+        self.candidates
+            .get(&worker.agent)
+            .is_some_and(|candidate| candidate.takes(task, wishes, self.round.require_base_price))
     }
 
     fn has_room(&self, worker: Worker) -> bool {
@@ -156,9 +190,11 @@ impl<'a> Table<'a> {
         if job.work.phase != Phase::Queued || job.work.due_at().is_some_and(|at| at <= *now) {
             return None;
         }
+        let limit = job.work.suspect_limit();
         let place = takers.iter().position(|id| {
             all.get(id).is_some_and(|taker| {
                 self.has_room(taker.worker)
+                    && self.loads.get(&key(taker.worker)).is_none_or(|load| load.admits(limit))
                     && !job.work.shuns(taker.worker, *now)
                     && job.task().is_none_or(|task| self.takes(taker.worker, task, &taker.wishes))
             })
@@ -167,9 +203,15 @@ impl<'a> Table<'a> {
         let (taker, free) = (all.get(&id)?, self.free.get_mut(&id)?);
         job.apply(&Event::Claim(taker.worker, taker.lease_ms), *now, *chance).ok()?;
         *self.held.entry(taker.worker.agent).or_default() += 1;
+        self.loads.entry(key(taker.worker)).and_modify(|load| *load = load.with(limit));
         *free -= 1;
         takers.extend((*free > 0).then_some(id));
         self.played.claimed.push((id, job.id));
+        self.claimed_bytes += job.task().map_or(0, Task::input_bytes);
+        if self.claimed_bytes >= CLAIMED_BYTES_MAX {
+            // They keep their free slots for the next round.
+            takers.clear();
+        }
         Some(())
     }
 
@@ -179,6 +221,7 @@ impl<'a> Table<'a> {
         if takers.is_empty() {
             return Ok(None);
         }
+        self.claimed_bytes = 0;
         // The extra row shows whether more remain.
         let limit = scan.rows(self.slots(&takers)) + 1;
         let front = format!(
@@ -187,6 +230,9 @@ impl<'a> Table<'a> {
             rows::COLUMNS
         );
         let rows = sql.many(&front, &values![scan.lane, scan.from.0, scan.from.1, limit], rows::read).await?;
+        if rows.iter().any(|stored| stored.work.suspect_limit().is_some()) {
+            self.read_leased_loads(sql, &takers).await?;
+        }
         // When the scan may skip rows, load inputs only for the claimed tasks.
         let (is_walk, dealt_before) = (scan.spare > 0, self.played.claimed.len());
         let mut tasks = lock_tasks(sql, &rows, is_walk).await?;
@@ -205,21 +251,78 @@ impl<'a> Table<'a> {
         if is_walk {
             self.read_inputs(sql, dealt_before).await?;
         }
-        if found.is_end && self.candidates.contains_key(&AgentId::from_bytes(scan.lane)) {
+        if found.is_end && self.claimed_bytes >= CLAIMED_BYTES_MAX {
+            found.is_end = false;
+        } else if found.is_end && self.candidates.contains_key(&AgentId::from_bytes(scan.lane)) {
             found.is_end = self.adopt(sql, scan, &mut takers).await?;
         }
         Ok(Some(found))
     }
 
+    async fn read_leased_loads(&mut self, sql: &Sql<'_>, takers: &VecDeque<u64>) -> Result<(), Failure> {
+        for taker in takers.iter().filter_map(|id| self.round.takers.get(id)) {
+            if let Entry::Vacant(unknown) = self.loads.entry(key(taker.worker)) {
+                unknown.insert(workers::leased_load(sql, taker.worker.agent).await?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes on each new lease what its agent holds now. When the lease runs out, no node knows that.
+    async fn note_leased_loads(&mut self, sql: &Sql<'_>) -> Result<(), Failure> {
+        let mut new: BTreeMap<AgentId, Load> = BTreeMap::new();
+        for Open { job, .. } in self.open.values() {
+            if let Some(claim) =
+                job.work.held().filter(|claim| claim.socket.is_none() && claim.load.claims == 0)
+            {
+                let load = new.entry(claim.agent).or_default();
+                *load = load.with(job.work.suspect_limit());
+            }
+        }
+        for (agent, new) in new {
+            let Some(claims) = self.held.get(&agent).map(|claims| *claims as u32) else { continue };
+            // An older lease must learn only that it is no longer alone, or no longer the only suspect.
+            if claims == new.claims + 1 || new.suspects > 0 {
+                self.open_leases(sql, agent).await?;
+            }
+            let load =
+                self.loads.get(&(agent, None)).copied().unwrap_or_default().peak(Load::of_claims(claims));
+            let leases = self.open.values_mut().filter(|open| open.job.work.held().is_some());
+            for claim in leases.filter_map(|open| open.job.work.claim.as_mut()) {
+                if claim.agent == agent && claim.socket.is_none() {
+                    claim.load = claim.load.peak(load);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn open_leases(&mut self, sql: &Sql<'_>, agent: AgentId) -> Result<(), Failure> {
+        let list = format!(
+            "SELECT {} FROM work WHERE id = ANY(ARRAY(SELECT id FROM tasks WHERE provider = ?1 AND status = 'in_progress'))
+                AND phase = 'claimed' AND holder IS NULL FOR UPDATE SKIP LOCKED",
+            rows::COLUMNS
+        );
+        let mut rows = sql.many(&list, &values![agent], rows::read).await?;
+        rows.retain(|stored| !self.open.contains_key(&stored.id));
+        let mut tasks = lock_tasks(sql, &rows, true).await?;
+        let leases = rows.into_iter().filter_map(|stored| Open::new(tasks.remove(&stored.id), Some(stored)));
+        self.open.extend(leases.map(|open| (open.job.id, open)));
+        Ok(())
+    }
+
     async fn read_inputs(&mut self, sql: &Sql<'_>, from_claim: usize) -> Result<(), Failure> {
         let rows: Vec<_> =
             self.played.claimed[from_claim..].iter().map(|(_, id)| Vec::from(values![*id])).collect();
-        let read = "SELECT id, input FROM tasks WHERE id = ?1";
-        for (id, input) in
-            sql.each_returning(read, &rows, |row| Ok((row.take::<TaskId>()?, row.take()?))).await?
+        let read = format!(
+            "SELECT id, CASE WHEN octet_length(input) <= {REPEATED_INPUT_BYTES_MAX} THEN input END FROM tasks WHERE id = ?1"
+        );
+        for (id, input) in sql
+            .each_returning(&read, &rows, |row| Ok((row.take::<TaskId>()?, row.take::<Option<Json>>()?)))
+            .await?
         {
             if let Some(Subject::Task(task)) = self.open.get_mut(&id).map(|open| &mut open.job.subject) {
-                task.input = input;
+                (task.input_omitted, task.input) = (input.is_none(), input.unwrap_or_else(Json::null));
             }
         }
         Ok(())
@@ -234,17 +337,18 @@ impl<'a> Table<'a> {
     ) -> Result<bool, Failure> {
         let limit = scan.rows(self.slots(takers));
         let pending = format!(
-            "SELECT {COLUMNS} FROM tasks WHERE provider = ?1 AND {UNQUEUED} ORDER BY id LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED"
+            "SELECT {} FROM tasks WHERE provider = ?1 AND {UNQUEUED} ORDER BY id LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED",
+            *BRIEF_COLUMNS
         );
         let tasks = sql.many(&pending, &values![scan.lane, limit], read_task).await?;
         let is_end = tasks.len() < limit;
         for mut open in tasks.into_iter().filter_map(|task| Open::new(Some(task), None)) {
-            if !self.open.contains_key(&open.job.id) {
+            if !self.open.contains_key(&open.job.id) && self.claimed_bytes < CLAIMED_BYTES_MAX {
                 self.deal(&mut open.job, takers);
                 self.open.insert(open.job.id, open);
             }
         }
-        Ok(is_end)
+        Ok(is_end && self.claimed_bytes < CLAIMED_BYTES_MAX)
     }
 }
 
@@ -252,7 +356,7 @@ async fn lock_tasks(sql: &Sql<'_>, rows: &[Stored], is_bare: bool) -> Result<Has
     if rows.iter().all(|stored| stored.message.is_some()) {
         return Ok(HashMap::new());
     }
-    let columns = if is_bare { reads::without_input() } else { COLUMNS.into() };
+    let columns = if is_bare { reads::without_input() } else { BRIEF_COLUMNS.clone() };
     let lock = format!("SELECT {columns} FROM tasks WHERE id = ANY(?1) FOR NO KEY UPDATE SKIP LOCKED");
     let tasks = sql.many(&lock, &[Value::ids(rows.iter().map(|stored| stored.id))], read_task).await?;
     Ok(tasks.into_iter().map(|task| (task.id, task)).collect())

@@ -35,7 +35,7 @@ pub struct Stored {
     lane: Lane,
     pub turn: Option<i64>,
     due_at: Option<Timestamp>,
-    work: Work,
+    pub work: Work,
     pub message: Option<Json>,
 }
 

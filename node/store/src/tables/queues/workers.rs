@@ -3,9 +3,12 @@
 use std::collections::{HashMap, HashSet};
 
 use futures_util::future::try_join;
+use muster_actors::ports::store::Orphan;
 use muster_protocol::base::ids::{AgentId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::queues::matching::Candidate;
+use muster_protocol::tasks::queues::state::Work;
+use muster_protocol::tasks::queues::suspects::Load;
 use muster_protocol::tasks::queues::terms::QueueAudience;
 use smol_str::SmolStr;
 
@@ -87,6 +90,14 @@ pub async fn count_claims(sql: &Sql<'_>, agents: Vec<AgentId>) -> Result<Vec<(Ag
     sql.many(count, &[Value::ids(agents)], |row| Ok((row.take()?, row.take()?))).await
 }
 
+/// What an agent holds under leases.
+pub async fn leased_load(sql: &Sql<'_>, agent: AgentId) -> Result<Load, Failure> {
+    let list = "SELECT w.state FROM tasks t CROSS JOIN work w
+        WHERE provider = ?1 AND status = 'in_progress' AND w.id = t.id AND w.phase = 'claimed' AND w.holder IS NULL";
+    let limits = sql.many(list, &values![agent], |row| Ok(row.document::<Work>()?.suspect_limit())).await?;
+    Ok(Load::of(limits))
+}
+
 pub async fn beat(sql: &Sql<'_>, beat: Option<&(u64, SmolStr)>, now: Timestamp) -> Result<(), Failure> {
     let Some((holder, node)) = beat else { return Ok(()) };
     let note = "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = ?3";
@@ -103,16 +114,25 @@ pub async fn orphans(
     before: Timestamp,
     name: &SmolStr,
     limit: usize,
-) -> Result<(Vec<Holder>, Vec<(TaskId, u64)>), Failure> {
+) -> Result<(Vec<Holder>, Vec<Orphan>), Failure> {
     let dead = "SELECT id, seen_at FROM holders WHERE id <> ?1 AND (seen_at < ?2 OR node = ?3) ORDER BY id";
     let dead: Vec<Holder> =
         sql.many(dead, &values![me, before, name.as_str()], |row| Ok((row.take()?, row.take()?))).await?;
     if dead.is_empty() {
         return Ok((dead, Vec::new()));
     }
-    let list = "SELECT id, holder FROM work WHERE holder = ANY(?1) AND holder IS NOT NULL LIMIT ?2";
+    let list = "SELECT id, holder, state FROM work WHERE holder = ANY(?1) AND holder IS NOT NULL LIMIT ?2";
     let values = [Value::Ints(dead.iter().map(|(id, _)| *id).collect()), limit.into()];
-    Ok((dead, sql.many(list, &values, |row| Ok((row.take()?, row.take()?))).await?))
+    let claims: Vec<(TaskId, u64, Work)> =
+        sql.many(list, &values, |row| Ok((row.take()?, row.take()?, row.document()?))).await?;
+    let socket = |work: &Work| work.claim.and_then(|claim| claim.socket);
+    let mut loads: HashMap<Option<u64>, Load> = HashMap::new();
+    for (_, _, work) in &claims {
+        let load = loads.entry(socket(work)).or_default();
+        *load = load.with(work.suspect_limit());
+    }
+    let orphan = |(task, holder, work)| Orphan { task, holder, load: loads[&socket(&work)] };
+    Ok((dead, claims.into_iter().map(orphan).collect()))
 }
 
 /// Deletes holders, except those seen again since.

@@ -1,0 +1,244 @@
+//! Divides a capacity among its holders, so that none can use it up.
+//!
+//! A holder may have as much as remains free. One alone thus gets half, and there is always room for the next. Since
+//! anybody can appear as many strangers, all ownerless agents together count on half of the capacity, and all anonymous
+//! clients on a quarter.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::pin::pin;
+use std::sync::Arc;
+
+use muster_protocol::base::ids::{AgentId, AppId};
+use muster_protocol::limits::Tenant;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+pub trait Holder: Copy + Eq + Hash + Send + Sync + 'static {
+    /// Holders of rank `n` together get the capacity halved `n` times.
+    fn rank(&self) -> usize {
+        0
+    }
+}
+
+impl Holder for AgentId {}
+impl Holder for AppId {}
+impl Holder for std::net::IpAddr {}
+
+impl Holder for Tenant {
+    fn rank(&self) -> usize {
+        match self {
+            Self::User(_) => 0,
+            Self::Ownerless(_) | Self::Agent(_) => 1,
+            Self::Anonymous(_) => 2,
+        }
+    }
+}
+
+pub struct Shares<K: Holder>(Arc<Pool<K>>);
+
+struct Pool<K> {
+    capacity: usize,
+    /// A fixed share for each holder, in place of the rule above.
+    each: Option<usize>,
+    usage: Mutex<Usage<K>>,
+    released: Notify,
+}
+
+struct Usage<K> {
+    by_holder: HashMap<K, usize>,
+    by_rank: [usize; 3],
+    /// Only the first in a holder's line watches for room, which keeps their order and a release cheap.
+    lines: HashMap<K, Arc<tokio::sync::Mutex<()>>>,
+}
+
+/// A part of the capacity, released on drop.
+pub struct Share<K: Holder> {
+    pool: Arc<Pool<K>>,
+    holder: K,
+    amount: usize,
+}
+
+impl<K: Holder> Pool<K> {
+    fn free(&self, usage: &Usage<K>) -> usize {
+        self.capacity.saturating_sub(usage.by_rank.iter().sum())
+    }
+
+    fn add(&self, usage: &mut Usage<K>, holder: K, amount: usize) -> bool {
+        let (own, of_rank) =
+            (usage.by_holder.get(&holder).copied().unwrap_or(0), usage.by_rank[holder.rank()]);
+        let free = self.free(usage);
+        let fits = match self.each {
+            Some(each) => amount <= free && (own == 0 || own + amount <= each),
+            None if of_rank == 0 => amount <= free,
+            None => own + amount <= free.min((self.capacity >> holder.rank()).saturating_sub(of_rank)),
+        };
+        if fits {
+            *usage.by_holder.entry(holder).or_default() += amount;
+            usage.by_rank[holder.rank()] += amount;
+        }
+        fits
+    }
+}
+
+/// A place in a holder's line. The last to leave removes the line.
+struct InLine<'a, K: Holder>(&'a Pool<K>, K, Option<Arc<tokio::sync::Mutex<()>>>);
+
+impl<K: Holder> Drop for InLine<'_, K> {
+    fn drop(&mut self) {
+        let mut usage = self.0.usage.lock();
+        if self.2.take().is_some_and(|line| Arc::strong_count(&line) == 2) {
+            usage.lines.remove(&self.1);
+        }
+    }
+}
+
+impl<K: Holder> Clone for Shares<K> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<K: Holder> Shares<K> {
+    #[must_use]
+    pub fn new(capacity: usize) -> Self {
+        Self::with(capacity, None)
+    }
+
+    /// Gives every holder the same fixed share.
+    #[must_use]
+    pub fn fixed(each: usize, capacity: usize) -> Self {
+        Self::with(capacity, Some(each))
+    }
+
+    fn with(capacity: usize, each: Option<usize>) -> Self {
+        let usage = Mutex::new(Usage { by_holder: HashMap::new(), by_rank: [0; 3], lines: HashMap::new() });
+        Self(Arc::new(Pool { capacity, each, usage, released: Notify::new() }))
+    }
+
+    /// An amount above the capacity counts as the whole capacity.
+    #[must_use]
+    pub fn try_take(&self, holder: K, amount: usize) -> Option<Share<K>> {
+        self.take_in(&mut self.0.usage.lock(), holder, amount)
+    }
+
+    fn take_in(&self, usage: &mut Usage<K>, holder: K, amount: usize) -> Option<Share<K>> {
+        let amount = amount.min(self.0.capacity);
+        self.0.add(usage, holder, amount).then(|| Share { pool: self.0.clone(), holder, amount })
+    }
+
+    /// Waits for room, behind the holder's earlier calls.
+    pub async fn take(&self, holder: K, amount: usize) -> Share<K> {
+        let line = {
+            let mut usage = self.0.usage.lock();
+            if !usage.lines.contains_key(&holder)
+                && let Some(share) = self.take_in(&mut usage, holder, amount)
+            {
+                return share;
+            }
+            InLine(&self.0, holder, Some(usage.lines.entry(holder).or_default().clone()))
+        };
+        // Boxed, since few calls wait and each caller's future would carry this.
+        Box::pin(self.wait(line, amount)).await
+    }
+
+    async fn wait(&self, line: InLine<'_, K>, amount: usize) -> Share<K> {
+        let _first = match &line.2 {
+            Some(line) => Some(line.lock().await),
+            None => None,
+        };
+        loop {
+            let mut released = pin!(self.0.released.notified());
+            released.as_mut().enable();
+            if let Some(share) = self.try_take(line.1, amount) {
+                return share;
+            }
+            released.await;
+        }
+    }
+
+    /// Whether all holders together have used up the capacity.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.0.free(&self.0.usage.lock()) == 0
+    }
+}
+
+impl<K: Holder> Share<K> {
+    /// Changes the amount. Returns false, and changes nothing, if the holder has no room for more.
+    pub fn resize(&mut self, amount: usize) -> bool {
+        let amount = amount.min(self.pool.capacity);
+        let mut usage = self.pool.usage.lock();
+        release(&mut usage, self.holder, self.amount);
+        let fits = amount > self.amount && self.pool.add(&mut usage, self.holder, amount);
+        if !fits {
+            let kept = amount.min(self.amount);
+            *usage.by_holder.entry(self.holder).or_default() += kept;
+            usage.by_rank[self.holder.rank()] += kept;
+        }
+        drop(usage);
+        if amount < self.amount {
+            self.pool.released.notify_waiters();
+        }
+        let is_done = fits || amount <= self.amount;
+        self.amount = if is_done { amount } else { self.amount };
+        is_done
+    }
+}
+
+fn release<K: Holder>(usage: &mut Usage<K>, holder: K, amount: usize) {
+    usage.by_rank[holder.rank()] -= amount;
+    let left = usage.by_holder.remove(&holder).unwrap_or(0) - amount;
+    usage.by_holder.extend((left > 0).then_some((holder, left)));
+}
+
+impl<K: Holder> Drop for Share<K> {
+    fn drop(&mut self) {
+        let mut usage = self.pool.usage.lock();
+        release(&mut usage, self.holder, self.amount);
+        let is_awaited = !usage.lines.is_empty();
+        drop(usage);
+        if is_awaited {
+            self.pool.released.notify_waiters();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use muster_protocol::base::ids::UserId;
+
+    use super::*;
+
+    fn fill(shares: &Shares<Tenant>, tenant: Tenant) -> Vec<Share<Tenant>> {
+        std::iter::from_fn(|| shares.try_take(tenant, 1)).collect()
+    }
+
+    #[test]
+    fn neither_one_user_nor_any_number_of_strangers_uses_up_the_capacity() {
+        let shares = Shares::new(256);
+        let user = |n| Tenant::User(UserId::from_bytes([n; 16]));
+        assert_eq!(fill(&shares, user(1)).len(), 128);
+        let mut strangers = Vec::new();
+        for n in 0..=255 {
+            strangers.extend(fill(&shares, Tenant::Anonymous([10, 0, 0, n].into())));
+            strangers.extend(fill(&shares, Tenant::Ownerless([10, 0, 0, n].into())));
+        }
+        assert_eq!((strangers.len(), fill(&shares, user(2)).len()), (64 + 128, 32));
+    }
+
+    #[tokio::test]
+    async fn a_holder_waits_in_order_and_leaves_nothing_behind() {
+        let (shares, tenant) = (Shares::fixed(10, 100), Tenant::OPERATOR);
+        let mut held = shares.take(tenant, 8).await;
+        let (mut large, mut small) = (Box::pin(shares.take(tenant, 5)), Box::pin(shares.take(tenant, 1)));
+        assert!((&mut large).now_or_never().is_none() && (&mut small).now_or_never().is_none());
+        assert!(held.resize(4));
+        let both = (large.await, small.await);
+        assert!(!held.resize(5));
+        drop((held, both));
+        let usage = shares.0.usage.lock();
+        assert!(usage.by_holder.is_empty() && usage.lines.is_empty() && usage.by_rank == [0; 3]);
+    }
+}

@@ -1,0 +1,68 @@
+//! Decides whether a client may give a task to a provider, and how it pays.
+
+use muster_protocol::agents::agent::{Agent, require_capabilities};
+use muster_protocol::base::amount::Amount;
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::money::ledger::Account;
+use muster_protocol::tasks::escrow::Payment;
+use muster_protocol::tasks::task::Task;
+
+use super::Tasks;
+use crate::agents::counterpart::{Acquaintance, counterpart};
+
+impl Tasks {
+    /// Loads the provider and checks that this client may give it tasks.
+    pub(super) async fn provider(&self, client: &Agent, provider: AgentId) -> Result<Agent, Refusal> {
+        counterpart(
+            self.context.store.as_ref(),
+            self.context.environment.now(),
+            client,
+            provider,
+            "provider_agent_id",
+            Acquaintance::Found,
+        )
+        .await
+    }
+
+    pub(super) fn require_capabilities(&self, provider: &Agent, capability: &str) -> Result<(), Refusal> {
+        if !self.settings.verify_capabilities {
+            return Ok(());
+        }
+        require_capabilities(&provider.capabilities, [capability])
+    }
+
+    /// Builds a task's payment. The price is held in escrow if the client's account was ever funded or the ledger is
+    /// required.
+    pub(super) async fn payment(
+        &self,
+        client: &Agent,
+        price: Option<Amount>,
+        price_max: Option<Amount>,
+    ) -> Result<Payment, Refusal> {
+        let is_held = match price {
+            None => false,
+            Some(_) if self.ledger.required => true,
+            Some(_) => {
+                let account = Account::Agent(client.id);
+                self.context.store.balance(account).await?.is_funded
+            }
+        };
+        Payment::new(price, price_max, self.ledger.platform_fee_bps, is_held)
+    }
+
+    pub(super) async fn provider_if_named(
+        &self,
+        client: &Agent,
+        provider: Option<AgentId>,
+    ) -> Result<Option<Agent>, Refusal> {
+        match provider {
+            Some(provider) => self.provider(client, provider).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    pub(super) fn require_price(&self, provider: &Agent, task: &Task) -> Result<(), Refusal> {
+        if self.settings.require_base_price { task.require_base_price(provider) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,99 @@
+//! `muster message`, `muster connection` and `muster class`: changes to one message, connection or hosted class.
+
+use clap::Subcommand;
+use http::Method;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::json;
+
+use super::{RunError, Server, show};
+
+#[derive(Subcommand)]
+pub(super) enum ActionCommand {
+    /// Redeliver a dead letter.
+    #[command(subcommand)]
+    Message(MessageCommand),
+    /// Close a connection.
+    #[command(subcommand)]
+    Connection(ConnectionCommand),
+    /// Show, assign or remove a class of hosted agents, as the operator.
+    #[command(subcommand)]
+    Class(ClassCommand),
+}
+
+#[derive(Subcommand)]
+pub(super) enum MessageCommand {
+    /// Queue a dead letter again.
+    Redeliver {
+        /// Id of the message.
+        id: String,
+        #[command(flatten)]
+        server: Server,
+    },
+}
+
+#[derive(Subcommand)]
+pub(super) enum ConnectionCommand {
+    /// Close a connection on any node. Its client may reconnect; revoke its key to keep it out.
+    Disconnect {
+        /// Id of the connection.
+        id: String,
+        #[command(flatten)]
+        server: Server,
+    },
+}
+
+#[derive(Subcommand)]
+pub(super) enum ClassCommand {
+    /// Show a class's owner, access rule, instances and hosts.
+    Show {
+        /// Name of the class.
+        class: String,
+        #[command(flatten)]
+        server: Server,
+    },
+    /// Reserve a class for an owner, or transfer it with its instances but without their timers.
+    Assign {
+        /// Name of the class.
+        class: String,
+        /// Id of a user, or of an agent.
+        owner: String,
+        /// Let the new owner's code open the former owner's instances to more clients than could reach them.
+        #[arg(long)]
+        reset_access: bool,
+        #[command(flatten)]
+        server: Server,
+    },
+    /// Delete a class with all its instances.
+    Remove {
+        /// Name of the class.
+        class: String,
+        #[command(flatten)]
+        server: Server,
+    },
+}
+
+fn class_path(class: &str) -> String {
+    format!("/api/v1/admin/agent-classes/{}", utf8_percent_encode(class.trim(), NON_ALPHANUMERIC))
+}
+
+pub(super) async fn run(command: ActionCommand) -> Result<(), RunError> {
+    let (server, method, path, body) = match command {
+        ActionCommand::Message(MessageCommand::Redeliver { id, server }) => {
+            (server, Method::POST, format!("/api/v1/admin/messages/{}/redeliver", id.trim()), None)
+        }
+        ActionCommand::Connection(ConnectionCommand::Disconnect { id, server }) => {
+            (server, Method::DELETE, format!("/api/v1/admin/connections/{}", id.trim()), None)
+        }
+        ActionCommand::Class(ClassCommand::Show { class, server }) => {
+            (server, Method::GET, class_path(&class), None)
+        }
+        ActionCommand::Class(ClassCommand::Assign { class, owner, reset_access, server }) => {
+            let body = json!({ "owner_id": owner.trim(), "keep_access": !reset_access });
+            (server, Method::PUT, class_path(&class), Some(body))
+        }
+        ActionCommand::Class(ClassCommand::Remove { class, server }) => {
+            (server, Method::DELETE, class_path(&class), None)
+        }
+    };
+    show(&server, method, &path, body).await
+}

@@ -1,0 +1,212 @@
+//! Checks a configuration's values beyond what their types do.
+
+use muster_platform::error::ConfigError;
+use muster_protocol::money::negotiation;
+use muster_protocol::wire::phoenix::handshake::{OriginPattern, OriginPolicy};
+
+use super::{Config, log_filter};
+use crate::addresses::Networks;
+
+/// Upper bound of concurrency limits: a larger semaphore would panic at startup.
+const PLACES_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
+
+/// 100%, in basis points.
+const FEE_BPS_MAX: u16 = 10_000;
+
+/// Shortest time limit that makes sense: below it a client on a slow line never gets in.
+const TIMEOUT_MS_MIN: u64 = 100;
+
+/// Connections to PostgreSQL without which a node cannot work: those of its appenders, and one.
+const STORE_CONNECTIONS_MIN: usize = muster_store::postgres::appends::APPENDERS + 1;
+
+impl Config {
+    /// Checks what the types do not.
+    ///
+    /// # Errors
+    /// The first value that cannot be used, by its name.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        let named = |name: &str, problem: String| ConfigError(format!("{name}: {problem}"));
+        self.origin_policy()?;
+        self.protocol.table()?;
+        self.check_negotiation()?;
+        self.cluster.check()?;
+        log_filter::filter(&self.log.level).map_err(|problem| named("log.level", problem))?;
+        Networks::parse(&self.http.trusted_proxies).map_err(|error| named("http.trusted_proxies", error))?;
+        Networks::parse(&self.limits.ip_limit_exempt)
+            .map_err(|error| named("limits.ip_limit_exempt", error))?;
+        Networks::parse(&self.webhooks.allow_private)
+            .map_err(|error| named("webhooks.allow_private", error))?;
+        self.check_files()?;
+        if self.http.tls_certificate.is_some() != self.http.tls_key.is_some() {
+            return Err(named("http.tls_certificate", "needs http.tls_key, and the other way round".into()));
+        }
+        let rates = [
+            ("limits.connects_per_ip", self.limits.connects_per_ip),
+            ("limits.requests_per_credential", self.limits.requests_per_credential),
+            ("limits.registrations_per_ip", self.limits.registrations_per_ip),
+            ("limits.auth_failures_per_ip", self.limits.auth_failures_per_ip),
+            ("limits.messages_per_socket", self.limits.messages_per_socket),
+            ("limits.joins_per_agent", self.limits.joins_per_agent),
+            ("limits.chunks_per_stream", self.limits.chunks_per_stream),
+            ("limits.chunks_per_agent", self.limits.chunks_per_agent),
+            ("limits.owned_requests_per_credential", self.limits.owned_requests_per_credential),
+            ("limits.owned_messages_per_socket", self.limits.owned_messages_per_socket),
+            ("limits.owned_chunks_per_stream", self.limits.owned_chunks_per_stream),
+            ("limits.owned_chunks_per_agent", self.limits.owned_chunks_per_agent),
+        ];
+        for (name, rate) in rates {
+            if rate.tokens == 0 || rate.period_ms == 0 || rate.burst == 0 {
+                return Err(named(name, "at least 1 of each: a rate of zero rejects everything".into()));
+            }
+        }
+        self.check_times()?;
+        self.check_least()?;
+        self.check_most()
+    }
+
+    fn check_least(&self) -> Result<(), ConfigError> {
+        let at_least = [
+            ("limits.connections_max", self.limits.connections_max, 1),
+            ("limits.http_headers_max", self.limits.http_headers_max, 8),
+            ("limits.http2_requests_max", self.limits.http2_requests_max, 1),
+            ("limits.http_body_bytes_max", self.limits.http_body_bytes_max, 1_024),
+            ("limits.http_large_bodies_max", self.limits.http_large_bodies_max, 1),
+            ("limits.http_requests_in_flight_max", self.limits.http_requests_in_flight_max, 1),
+            ("limits.sockets_per_credential_max", self.limits.sockets_per_credential_max, 1),
+            ("limits.streams_per_credential_max", self.limits.streams_per_credential_max, 1),
+            ("limits.owned_streams_per_credential_max", self.limits.owned_streams_per_credential_max, 1),
+            ("limits.large_bytes_max", self.limits.large_bytes_max, 1_024 * 1_024),
+            ("limits.topics_per_socket_max", self.limits.topics_per_socket_max, 1),
+            ("limits.topic_bytes_max", self.limits.topic_bytes_max, 64),
+            ("limits.streams_live_max", self.limits.streams_live_max, 1),
+            ("limits.payment_channels_live_max", self.limits.payment_channels_live_max, 1),
+            ("limits.stream_read_bytes_max", self.limits.stream_read_bytes_max, 1_024),
+            ("limits.http_head_bytes_max", self.limits.http_head_bytes_max, 8_192),
+            ("limits.longpoll_sessions_max", self.limits.longpoll_sessions_max, 1),
+            ("limits.longpoll_body_bytes_max", self.limits.longpoll_body_bytes_max, 1_024),
+            ("limits.longpoll_answer_bytes_max", self.limits.longpoll_answer_bytes_max, 1_024),
+            ("limits.message_bytes_max", self.limits.message_bytes_max, 1_024),
+            ("limits.outbound_queue_bytes_max", self.limits.outbound_queue_bytes_max, 4_096),
+            ("limits.reader_lag_bytes_max", self.limits.reader_lag_bytes_max, 1_024),
+            ("limits.requests_in_flight_per_socket_max", self.limits.requests_in_flight_per_socket_max, 1),
+            ("limits.store_queue_writes_max", self.limits.store_queue_writes_max, 1),
+            ("limits.store_batch_rows_max", self.limits.store_batch_rows_max, 1),
+            ("limits.store_connections_max", self.limits.store_connections_max, STORE_CONNECTIONS_MIN),
+            ("limits.page_items_max", self.limits.page_items_max, 1),
+            ("limits.cluster_peers_max", self.limits.cluster_peers_max, 1),
+            ("limits.cluster_handshakes_max", self.limits.cluster_handshakes_max, 1),
+            ("limits.cluster_window_bytes_max", self.limits.cluster_window_bytes_max, 64 * 1_024),
+            ("limits.cluster_message_bytes_max", self.limits.cluster_message_bytes_max, 1_024 * 1_024),
+            (
+                "limits.cluster_outbox_bytes_max",
+                self.limits.cluster_outbox_bytes_max,
+                self.limits.cluster_message_bytes_max + self.limits.cluster_window_bytes_max,
+            ),
+            (
+                "limits.cluster_redis_queue_bytes_max",
+                self.limits.cluster_redis_queue_bytes_max,
+                self.limits.cluster_message_bytes_max + self.limits.cluster_window_bytes_max,
+            ),
+        ];
+        for (name, value, least) in at_least {
+            if value < least {
+                return Err(ConfigError(format!("{name}: at least {least}, not {value}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects empty file names, which would silently turn a feature off.
+    fn check_files(&self) -> Result<(), ConfigError> {
+        let tls_ca = self.store.tls_ca.as_ref().filter(|_| self.store.url.is_some());
+        let files = [
+            ("http.tls_certificate", self.http.tls_certificate.as_ref()),
+            ("http.tls_key", self.http.tls_key.as_ref()),
+            ("store.tls_ca", tls_ca),
+        ];
+        match files.iter().find(|(_, file)| file.is_some_and(|file| file.as_os_str().is_empty())) {
+            Some((name, _)) => Err(ConfigError(format!(
+                "{name}: is empty; name a file, or leave the setting out to go without"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn check_negotiation(&self) -> Result<(), ConfigError> {
+        let negotiation::Settings { rounds_max, timeout_ms, .. } = self.negotiation;
+        // All offers of a negotiation are read and written together.
+        if !(2..=100).contains(&rounds_max) {
+            return Err(ConfigError(format!("negotiation.rounds_max: from 2 to 100, not {rounds_max}")));
+        }
+        if timeout_ms < 1_000 {
+            return Err(ConfigError(format!("negotiation.timeout_ms: at least 1000, not {timeout_ms}")));
+        }
+        Ok(())
+    }
+
+    fn check_times(&self) -> Result<(), ConfigError> {
+        let times = [
+            ("limits.handshake_timeout_ms", self.limits.handshake_timeout_ms),
+            ("limits.http_idle_timeout_ms", self.limits.http_idle_timeout_ms),
+            ("limits.socket_idle_timeout_ms", self.limits.socket_idle_timeout_ms),
+            ("limits.reader_stall_timeout_ms", self.limits.reader_stall_timeout_ms),
+            ("limits.mcp_session_idle_ms", self.limits.mcp_session_idle_ms),
+            ("limits.longpoll_window_ms", self.limits.longpoll_window_ms),
+            ("limits.provider_absent_ms", self.limits.provider_absent_ms),
+            ("limits.payment_channel_accept_ms", self.limits.payment_channel_accept_ms),
+            ("limits.payment_proposal_ms", self.limits.payment_proposal_ms),
+            ("limits.store_statement_timeout_ms", self.limits.store_statement_timeout_ms),
+            ("limits.store_call_timeout_ms", self.limits.store_call_timeout_ms),
+            ("webhooks.timeout_ms", self.webhooks.timeout_ms),
+            ("alerts.every_ms", self.alerts.every_ms),
+        ];
+        for (name, value) in times {
+            if value < TIMEOUT_MS_MIN {
+                return Err(ConfigError(format!("{name}: at least {TIMEOUT_MS_MIN}, not {value}")));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_most(&self) -> Result<(), ConfigError> {
+        let places = [
+            ("limits.connections_max", self.limits.connections_max),
+            ("limits.http_large_bodies_max", self.limits.http_large_bodies_max),
+            ("limits.http_requests_in_flight_max", self.limits.http_requests_in_flight_max),
+            ("limits.store_queue_writes_max", self.limits.store_queue_writes_max),
+            ("limits.store_connections_max", self.limits.store_connections_max),
+            ("webhooks.in_flight_max", self.webhooks.in_flight_max),
+            ("limits.cluster_handshakes_max", self.limits.cluster_handshakes_max),
+        ];
+        for (name, value) in places {
+            if value > PLACES_MAX {
+                return Err(ConfigError(format!("{name}: at most {PLACES_MAX}, not {value}")));
+            }
+        }
+        if self.ledger.platform_fee_bps > FEE_BPS_MAX {
+            let fee = self.ledger.platform_fee_bps;
+            return Err(ConfigError(format!("ledger.platform_fee_bps: at most {FEE_BPS_MAX}, not {fee}")));
+        }
+        let currency = &self.ledger.currency;
+        if currency.is_empty() || currency.len() > 16 || currency.chars().any(char::is_control) {
+            return Err(ConfigError("ledger.currency: 1 to 16 bytes without control characters".into()));
+        }
+        if self.accounts.session_ttl_ms < 1 {
+            return Err(ConfigError("accounts.session_ttl_ms: at least 1".into()));
+        }
+        Ok(())
+    }
+
+    /// Which origins may connect.
+    ///
+    /// # Errors
+    /// A pattern is malformed.
+    pub fn origin_policy(&self) -> Result<OriginPolicy, ConfigError> {
+        if self.http.origins.is_empty() {
+            return Ok(OriginPolicy::Any);
+        }
+        let patterns = self.http.origins.iter().map(|text| OriginPattern::parse(text));
+        let patterns: Result<Vec<_>, _> = patterns.collect();
+        patterns.map(OriginPolicy::Only).map_err(|error| ConfigError(format!("http.origins: {error}")))
+    }
+}

@@ -1,0 +1,24 @@
+//! Finds a configuration that lets strangers use the node.
+
+use std::net::SocketAddr;
+
+use super::Config;
+
+/// What is wrong, and how to close it.
+pub const OPEN_REGISTRATION: [&str; 2] = [
+    "Anybody who can reach this node can register an agent and give work to yours.",
+    "Set accounts.open_registration = false to close it.",
+];
+
+impl Config {
+    /// Whether registration is open, and other machines can reach the node directly or through a proxy.
+    #[must_use]
+    pub fn is_open_to_strangers(&self) -> bool {
+        let is_on_loopback = self
+            .http
+            .listen
+            .parse::<SocketAddr>()
+            .is_ok_and(|address| address.ip().to_canonical().is_loopback());
+        self.accounts.open_registration && !(is_on_loopback && self.http.trusted_proxies.is_empty())
+    }
+}

@@ -1,0 +1,158 @@
+//! Keeps the cookies of hosted code with its owner's classes. All classes and the console share one origin, so a cookie
+//! for `/` would reach other owners' code, and large ones would make the node refuse that browser everywhere.
+
+use std::borrow::Cow;
+
+use muster_protocol::hosted::names;
+use smol_str::SmolStr;
+
+use super::PREFIX;
+
+/// A `__Host-` cookie must have the path `/`, so the browser gets it under this prefix instead.
+const HOST_STAND_IN: &str = "__Secure-Host-";
+const HOST_PREFIX: &str = "__Host-";
+
+/// Whether a `Cookie` or `Set-Cookie` entry has a name reserved for the server.
+pub fn is_own_cookie(cookie: &str) -> bool {
+    // Browsers send a nameless cookie as its bare value.
+    let cookie = cookie.trim_start_matches([' ', '\t', '=']).to_ascii_lowercase();
+    cookie.trim_start_matches("__host-").trim_start_matches("__secure-").starts_with("muster_")
+}
+
+/// A cookie from a browser, under the name that hosted code gave it.
+pub fn as_set(cookie: &str) -> Cow<'_, str> {
+    cookie.strip_prefix(HOST_STAND_IN).map_or(cookie.into(), |rest| format!("{HOST_PREFIX}{rest}").into())
+}
+
+fn name_of(pair: &str) -> &str {
+    pair.split('=').next().unwrap_or_default().trim()
+}
+
+/// Where one response may set cookies.
+pub struct Jar<'a> {
+    /// The class as the request's path spells it.
+    pub class: &'a str,
+    /// All classes of its owner.
+    pub classes: &'a [SmolStr],
+    /// The cookies that the request brought.
+    pub sent: Vec<&'a str>,
+    /// The bound on a class's cookies together. One response may set 7/4 of it, which Node's clients still read.
+    pub bytes_max: usize,
+}
+
+impl Jar<'_> {
+    /// Rewrites `Set-Cookie` headers. A cookie for a path above the classes is set once for each class of the owner.
+    #[must_use]
+    pub fn confine(&self, headers: &[String]) -> Vec<String> {
+        let mut held: Vec<String> = self.sent.iter().map(|pair| (*pair).to_owned()).collect();
+        let (mut own, mut copies) = (Vec::new(), Vec::new());
+        for header in headers.iter().filter(|header| !is_own_cookie(header)) {
+            let (cookie, path) = without_path(header);
+            let pair = cookie.split(';').next().unwrap_or_default();
+            let others = held.iter().filter(|known| name_of(known) != name_of(pair));
+            let is_removal = is_removal(&cookie);
+            if !is_removal && others.map(String::len).sum::<usize>() + pair.len() > self.bytes_max {
+                continue;
+            }
+            held.retain(|known| name_of(known) != name_of(pair));
+            held.push(pair.to_owned());
+            match path {
+                // The default is the request's own folder, which lies within its class.
+                None => own.push(cookie),
+                Some(path) if PREFIX.starts_with(path) => {
+                    let at = |class: &str| format!("{cookie}; Path={PREFIX}{class}");
+                    own.push(at(self.class));
+                    // Earlier versions let code set it for the whole origin, and a sign-out must still remove that.
+                    own.extend(
+                        is_removal.then(|| {
+                            format!("{}=; Max-Age=0; Path={path}{}", name_of(header), secure(header))
+                        }),
+                    );
+                    copies.extend(
+                        self.classes.iter().filter(|class| *class != self.class).map(|class| at(class)),
+                    );
+                }
+                Some(path) => own.extend(self.owns(path).then(|| format!("{cookie}; Path={path}"))),
+            }
+        }
+        let mut bytes = 0;
+        let fits = |header: &String| {
+            bytes += header.len() + "set-cookie: ".len();
+            bytes <= self.bytes_max / 4 * 7
+        };
+        own.into_iter().chain(copies).take_while(fits).collect()
+    }
+
+    fn owns(&self, path: &str) -> bool {
+        let class = path.strip_prefix(PREFIX).and_then(|rest| names::class(rest.split('/').next()?));
+        class.is_some_and(|class| self.classes.contains(&class))
+    }
+}
+
+fn is_removal(cookie: &str) -> bool {
+    let mut parts = cookie.split(';').map(|part| part.replace(' ', "").to_ascii_lowercase());
+    let is_empty = parts.next().and_then(|pair| pair.split_once('=').map(|(_, value)| value.is_empty()));
+    is_empty == Some(true)
+        || parts.any(|part| part == "max-age=0" || part.starts_with("expires=") && part.contains("1970"))
+}
+
+fn secure(cookie: &str) -> &'static str {
+    if cookie.split(';').any(|part| part.trim().eq_ignore_ascii_case("secure")) { "; Secure" } else { "" }
+}
+
+/// Splits the path off a `Set-Cookie` header. As in browsers, the last one counts, and only if it is absolute.
+fn without_path(header: &str) -> (String, Option<&str>) {
+    let mut parts = header.split(';').map(str::trim);
+    let pair = parts.next().unwrap_or_default();
+    let mut cookie =
+        pair.strip_prefix(HOST_PREFIX).map_or(pair.to_owned(), |rest| format!("{HOST_STAND_IN}{rest}"));
+    let mut path = None;
+    for attribute in parts.filter(|attribute| !attribute.is_empty()) {
+        if name_of(attribute).eq_ignore_ascii_case("path") {
+            path =
+                attribute.split_once('=').map(|(_, path)| path.trim()).filter(|path| path.starts_with('/'));
+        } else {
+            cookie.extend(["; ", attribute]);
+        }
+    }
+    (cookie, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn confine(sent: &[&str], headers: &[&str]) -> Vec<String> {
+        let headers: Vec<String> = headers.iter().map(|header| (*header).to_owned()).collect();
+        let classes = ["bank".into(), "login".into()];
+        Jar { class: "bank", classes: &classes, sent: sent.to_vec(), bytes_max: 200 }.confine(&headers)
+    }
+
+    #[test]
+    fn a_cookie_reaches_its_owners_classes_and_no_other_path() {
+        let both = ["a=1; HttpOnly; Path=/agents/bank", "a=1; HttpOnly; Path=/agents/login"];
+        for wide in
+            ["a=1; Path=/; HttpOnly", "a=1;HttpOnly; path = /agents", "a=1; Path=/x; HttpOnly; PATH=/agents/"]
+        {
+            assert_eq!(confine(&[], &[wide]), both, "{wide}");
+        }
+        assert_eq!(
+            confine(&[], &["a=1; Path=/agents/login/x", "b=2; Path=/; Path=x"]),
+            ["a=1; Path=/agents/login/x", "b=2"]
+        );
+        assert!(
+            confine(&[], &["a=1; Path=/console", "a=1; Path=/agents/shop", "muster_session=1"]).is_empty()
+        );
+        assert_eq!(
+            confine(&[], &["__Host-a=1; Secure; Path=/"])[0],
+            "__Secure-Host-a=1; Secure; Path=/agents/bank"
+        );
+        assert_eq!(as_set("__Secure-Host-a=1"), "__Host-a=1");
+    }
+
+    #[test]
+    fn a_full_jar_takes_replacements_and_removals_only() {
+        let large = |name: &str| format!("{name}={}", "x".repeat(120));
+        assert_eq!(confine(&[&large("a")], &[&large("b"), &large("a"), "c="]), [large("a"), "c=".to_owned()]);
+    }
+}

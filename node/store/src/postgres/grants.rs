@@ -1,0 +1,68 @@
+//! Keeps other roles out of the node's tables, which hold secrets. Providers grant every new table to the roles of
+//! their web API.
+
+use muster_actors::ports::store::StoreError;
+
+use crate::migrations;
+use crate::sql::postgres::session::quoted;
+use crate::sql::{Failure, Row, Sql, values};
+
+/// One role's rights on some of the node's tables and sequences.
+pub struct ForeignGrant {
+    /// `None` is PUBLIC.
+    role: Option<String>,
+    relations: String,
+    pub is_revocable: bool,
+}
+
+impl ForeignGrant {
+    #[must_use]
+    pub fn role(&self) -> String {
+        self.role.as_deref().map_or_else(|| "PUBLIC".into(), quoted)
+    }
+
+    /// Why a node that does not own the tables refuses to start.
+    #[must_use]
+    pub fn refusal(&self) -> StoreError {
+        let role = self.role();
+        StoreError::Unavailable(format!(
+            "{role} has privileges on Muster's tables, which hold secrets. Their owner has to REVOKE ALL on them FROM \
+             {role}; or list that role in store.trusted_roles"
+        ))
+    }
+}
+
+/// The grants to other roles than the tables' owner, the trusted ones, and those under which nodes are running.
+pub async fn foreign(sql: &Sql<'_>, trusted: &[String]) -> Result<Vec<ForeignGrant>, Failure> {
+    let query = "SELECT r.rolname::text, string_agg(DISTINCT c.oid::regclass::text, ', '), bool_and(pg_has_role(c.relowner, 'USAGE'))
+        FROM pg_class c CROSS JOIN aclexplode(c.relacl) a LEFT JOIN pg_roles r ON r.oid = a.grantee
+        WHERE c.relname = ANY(string_to_array(?1, ',')) AND pg_table_is_visible(c.oid) AND a.grantee <> c.relowner
+            AND (r.oid IS NULL OR r.rolname <> current_user
+                AND (pg_has_role(c.relowner, 'USAGE') OR NOT pg_has_role(r.oid, 'USAGE'))
+                AND NOT EXISTS (SELECT 1 FROM pg_stat_activity
+                    WHERE usesysid = r.oid AND datname = current_database() AND application_name = 'muster'))
+        GROUP BY 1 ORDER BY 1";
+    let read = |row: &mut Row<'_>| {
+        Ok(ForeignGrant { role: row.take()?, relations: row.take()?, is_revocable: row.take()? })
+    };
+    let mut grants = sql.many(query, &values![migrations::postgres_relations().as_str()], read).await?;
+    grants.retain(|grant| !trusted.iter().any(|role| role == grant.role.as_deref().unwrap_or("PUBLIC")));
+    Ok(grants)
+}
+
+/// Revokes the foreign grants, or fails if the node's role cannot.
+pub async fn revoke(sql: &Sql<'_>, trusted: &[String]) -> Result<(), Failure> {
+    if foreign(sql, trusted).await?.is_empty() {
+        return Ok(());
+    }
+    migrations::begin_locked(sql).await?;
+    for grant in foreign(sql, trusted).await? {
+        if !grant.is_revocable {
+            return Err(grant.refusal().into());
+        }
+        let role = grant.role();
+        sql.batch(&format!("REVOKE ALL ON {} FROM {role} CASCADE", grant.relations)).await?;
+        tracing::warn!(%role, "revoked a role's privileges on Muster's tables, which hold secrets; store.trusted_roles lists the roles that keep theirs");
+    }
+    sql.batch("COMMIT").await
+}

@@ -1,0 +1,241 @@
+//! Reads a connection URL as `psql` does. The driver knows only some of libpq's parameters; this handles the others.
+//!
+//! No message includes a parameter's value or the URL, which may hold a password.
+
+use std::path::PathBuf;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use tokio_postgres::Config;
+use tokio_postgres::config::{Host, SslMode, TargetSessionAttrs};
+
+use super::tls::{Tls, Verify};
+
+/// Parameters that change nothing here: text is always UTF-8, and there is no GSSAPI and no compression.
+const WITHOUT_EFFECT: [&str; 10] = [
+    "client_encoding",
+    "fallback_application_name",
+    "gssdelegation",
+    "gsslib",
+    "krbsrvname",
+    "max_protocol_version",
+    "min_protocol_version",
+    "sslcertmode",
+    "sslcompression",
+    "sslsni",
+];
+
+/// Where PostgreSQL's packages put its socket, for a URL without a host.
+const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
+
+pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
+    let (base, query) = split(url);
+    let mut read = Read::default();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').ok_or("each parameter must have the form NAME=VALUE")?;
+        let value = percent_decode_str(value).decode_utf8_lossy();
+        if !value.is_empty() {
+            read.parameter(name, &value)?;
+        }
+    }
+    let base = read.with_servers(base)?;
+    // A node cannot run on a standby, so it connects to the primary unless the URL says `any`.
+    let url = format!("{base}?target_session_attrs=read-write{}", read.for_driver);
+    let mut config: Config = url.parse().map_err(
+        |_| "must be postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded",
+    )?;
+    if config.get_target_session_attrs() == TargetSessionAttrs::ReadOnly {
+        return Err(
+            "target_session_attrs=read-only leads to a server that takes no writes; leave it out".into()
+        );
+    }
+    if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
+        SOCKET_FOLDERS.into_iter().for_each(|folder| _ = config.host_path(folder));
+    }
+    config.ssl_mode(read.mode.unwrap_or(SslMode::Prefer));
+    if let Some(file) = read.passfile.filter(|_| config.get_password().is_none()) {
+        let lines = std::fs::read_to_string(&file).map_err(|error| format!("passfile: {error}"))?;
+        if let Some(password) = password_in(&lines, &config) {
+            config.password(password);
+        }
+    }
+    Ok((config, read.tls))
+}
+
+/// Splits off the query. A password may hold a question mark, and a parameter an at sign.
+fn split(url: &str) -> (&str, &str) {
+    let authority = url.find("://").map_or(0, |at| at + 3);
+    let is_in_query = |at: &usize| {
+        url[authority..*at].split_once('?').is_some_and(|(path, _)| path.contains('/') || path.is_empty())
+    };
+    let host = url[authority..]
+        .find('@')
+        .map(|at| authority + at)
+        .filter(|at| !is_in_query(at))
+        .unwrap_or(authority);
+    url[host..].find('?').map_or((url, ""), |at| (&url[..host + at], &url[host + at + 1..]))
+}
+
+#[derive(Default)]
+struct Read {
+    for_driver: String,
+    mode: Option<SslMode>,
+    tls: Tls,
+    passfile: Option<PathBuf>,
+    hosts: Option<String>,
+    ports: Option<String>,
+}
+
+impl Read {
+    fn parameter(&mut self, name: &str, value: &str) -> Result<(), String> {
+        match (name, value) {
+            ("sslmode", "disable") => self.mode = Some(SslMode::Disable),
+            ("sslmode", "allow" | "prefer") | ("requiressl", "0") => self.mode = Some(SslMode::Prefer),
+            ("sslmode", "require") | ("requiressl", "1") | ("ssl", "true") => {
+                self.mode = Some(SslMode::Require)
+            }
+            ("sslmode", "verify-ca") => {
+                (self.mode, self.tls.verify) = (Some(SslMode::Require), Verify::Chain)
+            }
+            ("sslmode", "verify-full") | ("sslrootcert", "system") => {
+                (self.mode, self.tls.verify) = (Some(SslMode::Require), Verify::ChainAndName);
+            }
+            ("sslmode", _) => {
+                return Err(
+                    "sslmode must be disable, allow, prefer, require, verify-ca or verify-full".into()
+                );
+            }
+            ("sslrootcert", file) => self.tls.roots = Some(("sslrootcert", file.into())),
+            ("sslcert", file) => self.tls.certificate = Some(file.into()),
+            ("sslkey", file) => self.tls.key = Some(file.into()),
+            ("sslcrl", file) => self.tls.revoked = Some(file.into()),
+            ("ssl_min_protocol_version", version) => {
+                self.tls.is_without_1_2 = version.eq_ignore_ascii_case("TLSv1.3")
+            }
+            ("ssl_max_protocol_version", version) => {
+                self.tls.is_without_1_3 = !version.eq_ignore_ascii_case("TLSv1.3")
+            }
+            ("host", hosts) => self.hosts = Some(hosts.into()),
+            ("port", ports) => self.ports = Some(ports.into()),
+            ("passfile", file) => self.passfile = Some(file.into()),
+            ("gssencmode", "disable" | "prefer") => {}
+            ("keepalives_count", _) => self.pass_on(name, "keepalives_retries", value)?,
+            ("target_session_attrs", "primary") => self.pass_on(name, name, "read-write")?,
+            ("schema" | "currentSchema" | "search_path", _) => {
+                return Err(format!(
+                    "{name} is not a parameter of PostgreSQL; leave it out, and set store.schema"
+                ));
+            }
+            ("pgbouncer", _) => {
+                return Err(format!(
+                    "pgbouncer is not a parameter of PostgreSQL. {}",
+                    super::probe::POOLER_ADVICE
+                ));
+            }
+            _ if WITHOUT_EFFECT.contains(&name) => {}
+            _ => self.pass_on(name, name, value)?,
+        }
+        Ok(())
+    }
+
+    /// Moves the hosts and ports of `base` to the parameters, where `host` and `port` replace them.
+    fn with_servers(&mut self, base: &str) -> Result<String, String> {
+        if self.hosts.is_none() && self.ports.is_none() {
+            return Ok(base.into());
+        }
+        let start = base.find('@').map(|at| at + 1).or(base.find("://").map(|at| at + 3)).unwrap_or(0);
+        let end = base[start..].find('/').map_or(base.len(), |at| start + at);
+        let (hosts, ports): (Vec<_>, Vec<_>) = base[start..end]
+            .split(',')
+            .map(|server| server.rsplit_once(':').filter(|_| !server.ends_with(']')).unwrap_or((server, "")))
+            .map(|(host, port)| (percent_decode_str(host.trim_matches(['[', ']'])).decode_utf8_lossy(), port))
+            .unzip();
+        let hosts = self.hosts.take().unwrap_or_else(|| hosts.join(","));
+        for host in hosts.split(',').filter(|host| !host.is_empty()) {
+            self.pass_on("host", "host", host)?;
+        }
+        let ports = self.ports.take().unwrap_or_else(|| ports.join(","));
+        self.pass_on("port", "port", &ports)?;
+        Ok(format!("{}{}", &base[..start], &base[end..]))
+    }
+
+    fn pass_on(&mut self, name: &str, driver_name: &str, value: &str) -> Result<(), String> {
+        let pair = format!("{driver_name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC));
+        if format!("postgres://?{pair}").parse::<Config>().is_err() {
+            let is_name = name.len() <= 40
+                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+            let name = if is_name { name } else { "with the odd name" };
+            return Err(format!(
+                "the parameter {name} is not supported, or not with this value; leave it out"
+            ));
+        }
+        self.for_driver.push('&');
+        self.for_driver.push_str(&pair);
+        Ok(())
+    }
+}
+
+/// The password of the first matching `host:port:database:user:password` line.
+fn password_in(lines: &str, config: &Config) -> Option<String> {
+    let host = match config.get_hosts().first() {
+        Some(Host::Tcp(name)) => name,
+        _ => "localhost",
+    };
+    let (port, user) = (config.get_ports().first().unwrap_or(&5432).to_string(), config.get_user()?);
+    let wanted = [host, &port, config.get_dbname().unwrap_or(user), user];
+    lines.lines().find_map(|line| {
+        let (mut fields, mut characters) = (vec![String::new()], line.chars());
+        while let Some(character) = characters.next() {
+            match character {
+                ':' if fields.len() < 5 => fields.push(String::new()),
+                '\\' => fields.last_mut()?.extend(characters.next()),
+                _ => fields.last_mut()?.push(character),
+            }
+        }
+        let matches = fields.iter().zip(wanted).all(|(field, wanted)| field == "*" || field == wanted);
+        fields.into_iter().nth(4).filter(|_| matches)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delimiters_in_a_password_or_a_parameter_stay_where_they_are() {
+        let (config, _) = read("postgres://me:a?b/c@db:6543/app?application_name=x%20y").unwrap();
+        assert_eq!(
+            (config.get_password(), config.get_application_name()),
+            (Some(&b"a?b/c"[..]), Some("x y"))
+        );
+        let (config, _) = read("postgres://db/app?user=me@server&sslrootcert=").unwrap();
+        assert_eq!((config.get_user(), config.get_dbname()), (Some("me@server"), Some("app")));
+    }
+
+    #[test]
+    fn a_host_or_port_among_the_parameters_replaces_the_one_before_the_path() {
+        for (url, same) in [
+            ("postgres://me@db/app?port=6543", "postgres://me@db:6543/app"),
+            ("postgres://me:a/b@db:6543/app?host=other", "postgres://me:a/b@other:6543/app"),
+            ("postgres://[::1]/app?port=1", "postgres://[::1]:1/app"),
+            ("postgres:///app?host=a,b&port=1,2", "postgres://a:1,b:2/app"),
+            ("postgres://me@/app?host=/run/pg", "postgres://me@%2Frun%2Fpg/app"),
+        ] {
+            assert_eq!(read(url).unwrap().0, read(same).unwrap().0, "{url}");
+        }
+    }
+
+    #[test]
+    fn a_parameter_that_cannot_be_honoured_is_named_without_its_value() {
+        for name in ["schema", "pgbouncer", "connection_limit", "gssencmode", "sslmode", "connect_timeout"] {
+            let problem = read(&format!("postgres://db/app?{name}=hunter2")).err().unwrap();
+            assert!(problem.contains(name) && !problem.contains("hunter2"), "{problem}");
+        }
+    }
+
+    #[test]
+    fn a_password_file_is_matched_line_by_line() {
+        let (config, _) = read("postgres://me@db/app").unwrap();
+        let lines = "# comment\nother:*:*:*:no\ndb:5432:*:me:a\\:b:c\n*:*:*:*:later";
+        assert_eq!(password_in(lines, &config).as_deref(), Some("a:b:c"));
+    }
+}

@@ -1,0 +1,24 @@
+//! How many rows an owner has of a limited kind, at constant cost. Triggers keep the counts.
+
+use crate::sql::{Failure, Sql, values};
+
+/// The kinds, as the triggers name them.
+pub const AGENTS: &str = "agents";
+pub const OPEN_INTERVENTIONS: &str = "open_interventions";
+pub const APP_CHANNELS: &str = "app_channels";
+pub const WORK_GROUPS: &str = "work_groups";
+pub const LIVE_PAYMENT_CHANNELS: &str = "live_payment_channels";
+pub const STREAM_TICKETS: &str = "stream_tickets";
+pub const HOSTED_TIMERS: &str = "hosted_timers";
+
+pub async fn of(sql: &Sql<'_>, kind: &'static str, owner: &[u8]) -> Result<usize, Failure> {
+    let read = "SELECT total FROM row_counts WHERE kind = ?1 AND owner = ?2";
+    Ok(sql.optional(read, &values![kind, owner.to_vec()], |row| row.take()).await?.unwrap_or(0))
+}
+
+/// Like [`of`], and locks the count, for a caller that holds no lock on the owner.
+pub async fn locked(sql: &Sql<'_>, kind: &'static str, owner: &[u8]) -> Result<usize, Failure> {
+    let lock = "INSERT INTO row_counts VALUES (?1, ?2, 0) ON CONFLICT (kind, owner) DO UPDATE SET total = row_counts.total";
+    sql.lock(lock, &values![kind, owner.to_vec()]).await?;
+    of(sql, kind, owner).await
+}

@@ -1,0 +1,267 @@
+//! The default limits, and how those that depend on others follow them.
+
+use super::Limits;
+use super::rate_limiter::Rate;
+
+const KIB: usize = 1024;
+const MIB: usize = 1024 * KIB;
+const DAY_MS: u64 = 86_400_000;
+/// Room for what surrounds a document in a request or a message.
+const ENVELOPE_BYTES: usize = MIB;
+/// The largest input that an event about a task repeats; see [`crate::tasks::task::Task::input_omitted`].
+pub const REPEATED_INPUT_BYTES_MAX: usize = 2 * MIB;
+
+impl Default for Limits {
+    #[allow(clippy::too_many_lines, reason = "one line for each limit")]
+    fn default() -> Self {
+        Self {
+            connections_max: 100_000,
+            connects_per_ip: Rate::per_second(100, 1_000),
+            ip_limit_exempt: vec!["127.0.0.0/8".into(), "::1/128".into()],
+            handshake_timeout_ms: 10_000,
+            http_head_bytes_max: 32 * KIB,
+            http_headers_max: 64,
+            http_idle_timeout_ms: 75_000,
+            http2_requests_max: 100,
+            http_body_bytes_max: 9 * MIB,
+            http_large_bodies_max: 256,
+            large_bytes_max: 256 * MIB,
+            http_requests_in_flight_max: 4_096,
+            requests_per_credential: Rate::per_second(100, 6_000),
+            owned_requests_per_credential: Rate::per_second(2_000, 12_000),
+            registrations_per_ip: Rate::per_minute(60),
+            auth_failures_per_ip: Rate::per_minute(10),
+            auth_lockout_ms: 300_000,
+            sockets_per_credential_max: 25_000,
+            streams_per_credential_max: 1_000,
+            owned_streams_per_credential_max: 10_000,
+            mcp_session_idle_ms: 3_600_000,
+
+            longpoll_window_ms: 10_000,
+            agent_return_ms: 5_000,
+            provider_absent_ms: 600_000,
+            longpoll_sessions_max: 50_000,
+            longpoll_body_bytes_max: 10 * MIB,
+            longpoll_bodies_bytes_max: 256 * MIB,
+            longpoll_answer_bytes_max: 256 * KIB,
+
+            message_bytes_max: 9 * MIB,
+            message_fragments_max: 4_096,
+            json_depth_max: 64,
+            topics_per_socket_max: 100,
+            topic_bytes_max: 255,
+            event_bytes_max: 255,
+            ref_bytes_max: 255,
+            messages_per_socket: Rate::per_second(5_000, 10_000),
+            owned_messages_per_socket: Rate::per_second(100_000, 200_000),
+            requests_in_flight_per_socket_max: 256,
+            outbound_queue_bytes_max: MIB,
+            reader_lag_bytes_max: 128 * KIB,
+            socket_idle_timeout_ms: 90_000,
+            reader_stall_timeout_ms: 30_000,
+            joins_per_agent: Rate::per_minute(30),
+
+            chunk_content_bytes_max: 64 * KIB,
+            chunk_metadata_bytes_max: 4 * KIB,
+            idempotency_key_bytes_max: 128,
+            idempotency_answer_bytes_max: 256 * KIB,
+            chunks_per_stream: Rate::per_second(200, 400),
+            chunks_per_agent: Rate::per_second(2_000, 4_000),
+            owned_chunks_per_stream: Rate::per_second(2_000, 4_000),
+            owned_chunks_per_agent: Rate::per_second(100_000, 200_000),
+            stream_buffer_chunks_max: 10_000,
+            stream_buffer_bytes_max: 4 * MIB,
+            stream_memory_bytes_max: 512 * MIB,
+            stream_read_bytes_max: 256 * KIB,
+            streams_live_max: 100_000,
+            payment_channels_live_max: 100_000,
+            payment_channel_accept_ms: 3_600_000,
+            payment_proposal_ms: 300_000,
+            dispute_evidence_bytes_max: 16 * KIB,
+
+            capabilities_max: 100,
+            capability_chars_max: 64,
+            name_chars_max: 128,
+            did_bytes_max: 256,
+            agent_metadata_bytes_max: 4 * KIB,
+            discover_results_max: 100,
+            credentials_per_owner_max: 100,
+            stream_tickets_per_owner_max: 10_000,
+            blocks_per_agent_max: 1_000,
+            audience_agents_max: 1_000,
+            agents_per_user_max: 10_000,
+            apps_per_user_max: 1_000,
+
+            task_document_bytes_max: 8 * MIB,
+            task_error_bytes_max: 16 * KIB,
+            task_channel_chunk_bytes_max: 256 * KIB,
+            task_channel_stream_bytes_max: 64 * MIB,
+            task_channel_chunks_max: 100_000,
+            task_channel_queue_bytes_max: 32 * MIB,
+            task_checkpoint_bytes_max: 8 * MIB,
+            progress_message_chars_max: 1_000,
+            note_chars_max: 5_000,
+            notes_per_task_max: 1_000,
+            negotiation_terms_bytes_max: 16 * KIB,
+            negotiation_reason_chars_max: 500,
+            negotiations_open_per_agent_max: 1_000,
+            payment_channels_per_agent_max: 10_000,
+            sessions_live_max: 100_000,
+            team_members_max: 100,
+            teams_per_agent_max: 1_000,
+            team_open_votes_max: 20,
+            team_entry_bytes_max: 64 * KIB,
+            team_entries_max: 100_000,
+            team_entries_bytes_max: 256 * MIB,
+            team_actions_per_agent: Rate::per_second(50, 200),
+            page_items_default: 20,
+            page_items_max: 100,
+
+            message_payload_bytes_max: 256 * KIB,
+            message_type_chars_max: 64,
+            message_reason_chars_max: 1_000,
+            message_batch_max: 500,
+            messages_per_agent: Rate::per_second(5_000, 10_000),
+            mailbox_messages_max: 100_000,
+            mailbox_bytes_max: 256 * MIB,
+            mailbox_sender_percent: 10,
+            mailbox_window_max: 100,
+            message_retry_ms: 1_000,
+            message_retention_ms: 7 * DAY_MS,
+            message_ids_kept_ms: 30 * DAY_MS,
+            message_addresses_max: 65_536,
+            message_queue_max: 8_192,
+            analytics_entries_max: 100_000,
+            webhooks_per_owner_max: 20,
+
+            presence_entries_per_peer_max: 1_000_000,
+            presence_bytes_per_peer_max: 512 * MIB,
+            presence_history_bytes_max: 8 * MIB,
+            presence_piece_bytes_max: 64 * KIB,
+            presence_answer_pieces_max: 8,
+            presence_inbox_bytes_max: 32 * MIB,
+            presence_tells_bytes_max: MIB,
+
+            store_queue_writes_max: 4_096,
+            store_batch_rows_max: 1_000,
+            store_journal_bytes_max: 32 * MIB,
+            store_connections_max: 20,
+            store_statement_timeout_ms: 5_000,
+            store_call_timeout_ms: 10_000,
+
+            hosted_classes_per_owner_max: 1_000,
+            hosted_instances_per_class_max: 1_000_000,
+            hosted_names_per_ip: Rate::per_second(1, 60),
+            hosted_connections_max: 32_768,
+            hosted_timers_max: 10_000,
+            hosted_events_per_instance_max: 100,
+            hosted_events_per_host_max: 1_000,
+            hosted_queue_events_max: 1_000,
+            hosted_queue_bytes_max: 4 * MIB,
+            hosted_unstored_bytes_max: 64 * MIB,
+            hosted_calls_max: 1_000,
+            hosted_call_wait_ms: 25_000,
+            hosted_request_wait_ms: 10_000,
+
+            cluster_peers_max: 256,
+            cluster_handshakes_max: 64,
+            cluster_outbox_bytes_max: 64 * MIB,
+            cluster_window_bytes_max: 512 * KIB,
+            cluster_message_bytes_max: 12 * MIB,
+            cluster_redis_queue_bytes_max: 64 * MIB,
+        }
+    }
+}
+
+impl Limits {
+    /// Adjusts the limits that are still at their defaults to those that were changed, so that one setting is enough to
+    /// carry a larger document, and a rate that was set applies to every agent.
+    pub fn follow_changes(&mut self) {
+        let usual = Self::default();
+        macro_rules! follow {
+            ($($field:ident = $value:expr;)*) => {$(
+                if self.$field == usual.$field {
+                    self.$field = $value;
+                }
+            )*};
+        }
+        macro_rules! inherit {
+            ($($owned:ident = $field:ident;)*) => {$(
+                if self.$field != usual.$field {
+                    follow! { $owned = self.$field; }
+                }
+            )*};
+        }
+        inherit! {
+            owned_requests_per_credential = requests_per_credential;
+            owned_streams_per_credential_max = streams_per_credential_max;
+            owned_messages_per_socket = messages_per_socket;
+            owned_chunks_per_stream = chunks_per_stream;
+            owned_chunks_per_agent = chunks_per_agent;
+        }
+        let documents = [
+            self.task_document_bytes_max,
+            self.task_checkpoint_bytes_max,
+            self.task_error_bytes_max,
+            self.message_payload_bytes_max,
+            self.team_entry_bytes_max,
+            self.negotiation_terms_bytes_max,
+            self.dispute_evidence_bytes_max,
+            self.agent_metadata_bytes_max,
+            self.chunk_content_bytes_max.saturating_add(self.chunk_metadata_bytes_max),
+            self.task_channel_chunk_bytes_max.saturating_mul(4) / 3,
+        ];
+        let request = documents
+            .into_iter()
+            .fold(usual.task_document_bytes_max, usize::max)
+            .saturating_add(ENVELOPE_BYTES);
+        let event = request.saturating_add(REPEATED_INPUT_BYTES_MAX + ENVELOPE_BYTES);
+        // A queue that was made smaller must still hold one message.
+        let queues = [
+            (self.cluster_outbox_bytes_max, usual.cluster_outbox_bytes_max),
+            (self.cluster_redis_queue_bytes_max, usual.cluster_redis_queue_bytes_max),
+        ];
+        let changed = queues.into_iter().filter(|(set, usual)| set != usual);
+        let room = changed.map(|(set, _)| set.saturating_sub(self.cluster_window_bytes_max).max(MIB)).min();
+        follow! {
+            http_body_bytes_max = request;
+            message_bytes_max = request;
+            message_fragments_max = usual.message_fragments_max.max(self.message_bytes_max / (4 * KIB));
+            longpoll_body_bytes_max = usual.longpoll_body_bytes_max.max(self.message_bytes_max.saturating_add(MIB));
+            cluster_message_bytes_max = event.min(room.unwrap_or(usize::MAX));
+            cluster_outbox_bytes_max = usual.cluster_outbox_bytes_max.max(self.cluster_message_bytes_max.saturating_mul(4));
+            cluster_redis_queue_bytes_max = usual.cluster_redis_queue_bytes_max.max(self.cluster_message_bytes_max.saturating_mul(4));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_that_beats_once_a_minute_stays_connected() {
+        let late_ms = 15_000;
+        assert!(Limits::default().socket_idle_timeout_ms >= 60_000 + late_ms);
+    }
+
+    fn followed(change: impl FnOnce(&mut Limits)) -> Limits {
+        let mut limits = Limits::default();
+        change(&mut limits);
+        limits.follow_changes();
+        limits
+    }
+
+    #[test]
+    fn defaults_follow_what_was_changed_and_what_was_set_stays() {
+        assert_eq!(followed(|_| ()), Limits::default());
+        let large =
+            followed(|limits| (limits.task_document_bytes_max, limits.message_bytes_max) = (32 * MIB, MIB));
+        assert_eq!([large.http_body_bytes_max, large.message_bytes_max], [33 * MIB, MIB]);
+        assert!(large.cluster_message_bytes_max > 34 * MIB && large.cluster_outbox_bytes_max > 68 * MIB);
+        let narrow = followed(|limits| limits.cluster_outbox_bytes_max = 5 * MIB);
+        assert_eq!(narrow.cluster_message_bytes_max + narrow.cluster_window_bytes_max, 5 * MIB);
+        let slow = Rate::per_second(5, 5);
+        assert_eq!(followed(|limits| limits.chunks_per_stream = slow).owned_chunks_per_stream, slow);
+    }
+}

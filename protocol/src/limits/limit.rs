@@ -1,0 +1,65 @@
+//! A limit together with the name of its setting, which every refusal at that limit states.
+
+use std::fmt::Display;
+
+use serde::Serialize;
+
+use super::rate_limiter::Rate;
+use crate::base::error_code::{ErrorCode, Refusal};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limit<T = usize> {
+    pub setting: &'static str,
+    pub value: T,
+}
+
+/// `limit!(limits, name)` is the [`Limit`] of that field.
+#[macro_export]
+macro_rules! limit {
+    ($limits:expr, $field:ident) => {
+        $crate::limits::Limit { setting: concat!("limits.", stringify!($field)), value: $limits.$field }
+    };
+}
+
+impl<T: Display> Display for Limit<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} is {}", self.setting, self.value)
+    }
+}
+
+impl<T: Display + Serialize> Limit<T> {
+    #[must_use]
+    pub fn refusal(&self, code: ErrorCode) -> Refusal {
+        Refusal::new(code).at(self)
+    }
+}
+
+impl Limit<Rate> {
+    #[must_use]
+    pub fn exceeded(&self, retry_after_ms: u64) -> Refusal {
+        Refusal::rate_limited(retry_after_ms).at(self)
+    }
+}
+
+impl Refusal {
+    /// Names the limit that was met, in the message and as the details `setting` and `limit`.
+    #[must_use]
+    pub fn at<T: Display + Serialize>(self, limit: &Limit<T>) -> Self {
+        let message = Some(format!("{} ({limit})", self.sentence().trim_end_matches('.')));
+        Self { message, ..self }.with("setting", limit.setting).with("limit", &limit.value)
+    }
+}
+
+impl Limit {
+    /// The refusal of a field that has more than this limit allows, counted in `unit`.
+    #[must_use]
+    pub fn passed_by(&self, code: ErrorCode, field: &'static str, unit: &str) -> Refusal {
+        Refusal::field(code, field, format!("must have at most {} {unit}", self.value)).at(self)
+    }
+
+    /// The refusal of a text field that is empty or longer than this limit allows.
+    #[must_use]
+    pub fn missed_by(&self, code: ErrorCode, field: &'static str, unit: &str) -> Refusal {
+        Refusal::field(code, field, format!("must have 1 to {} {unit}", self.value)).at(self)
+    }
+}
