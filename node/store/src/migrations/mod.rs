@@ -76,6 +76,7 @@ const STORE: &[Step] = &[
     step!("32_access"),
     step!("33_row_counts"),
     step!("34_channel_positions"),
+    step!("35_large_rows", sqlite),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
@@ -306,6 +307,25 @@ pub(crate) mod tests {
         released(Dialect::Postgres, 12, "deliveries_by_part");
         released(Dialect::Sqlite, 30, "work_groups_by_use");
         released(Dialect::Postgres, 28, "work_groups_by_use");
+    }
+
+    #[test]
+    fn tables_that_are_replaced_keep_their_columns_indexes_triggers_and_references() {
+        let (database, all) = (in_memory(), texts(STORE, Dialect::Sqlite));
+        let step = all.iter().position(|text| text.contains("new_tasks")).unwrap();
+        let shape = "SELECT type || name FROM sqlite_schema WHERE sql IS NOT NULL
+            UNION SELECT t.name || c.name || c.type || c.\"notnull\" || coalesce(c.dflt_value, '')
+                FROM sqlite_schema t, pragma_table_info(t.name) c
+            UNION SELECT t.name || k.\"from\" || k.\"table\" FROM sqlite_schema t, pragma_foreign_key_list(t.name) k
+            UNION SELECT 'checked' || foreign_keys FROM pragma_foreign_keys";
+        let shape_at = |version: usize| -> Vec<String> {
+            let sql = Sql::Sqlite(&database);
+            ready(run(&sql, &all[..version])).unwrap();
+            ready(sql.many(shape, &[], |row| row.take())).unwrap()
+        };
+        let before = shape_at(step);
+        assert!(before.contains(&"checked1".into()));
+        assert_eq!(shape_at(step + 1), before);
     }
 
     #[test]
