@@ -101,6 +101,9 @@ impl Database {
         let life = "SELECT nextval('writers') << 20 | floor(random() * 1048576)::bigint";
         shared.tickets.begin_life(pool.read(|c| async move { c.count(life, &[]).await }).await?);
         let append_pool = Arc::new(Pool::new(&target, shares.appends, shared.clone(), limits, Plans::ByKey)?);
+        // Now, before the other pool can take all that a pooler has.
+        let reached = append_pool.read(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await;
+        reached.map_err(|error| privileges::explained(error, &target))?;
         let appends = Appends::start(&append_pool, limits, begin_tasks);
         Ok(Self { pool, append_pool, appends, shared, target, sizes: shares })
     }

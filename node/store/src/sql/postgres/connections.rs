@@ -9,14 +9,16 @@ use deadpool_postgres::{
 };
 use muster_actors::ports::store::{StoreError, StoreResult};
 use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_postgres::error::SqlState;
 
 use super::connect::Target;
+use super::permits::Permits;
 use super::servers::Servers;
 use crate::sql::failure::Failure;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// For a store that has connections already: the call is better served by one of those than by waiting longer.
+/// For a pool that has connections already: the call is better served by one of those than by waiting longer.
 const CONNECT_ANOTHER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A pool that was refused a connection grows by one this often, so that few calls meet the next refusal.
 const GROW_EVERY: Duration = Duration::from_secs(10);
@@ -29,8 +31,16 @@ pub struct Siblings(Mutex<Vec<Weak<Connections>>>);
 
 pub(super) struct Connections {
     pool: deadpool_postgres::Pool,
-    size_max: usize,
+    /// Limits the borrowed connections. The pool's own `resize` does not keep it from opening more.
+    permits: Arc<Permits>,
+    wait: Duration,
     siblings: Arc<Siblings>,
+}
+
+/// A connection, which returns to its pool before its permit does.
+pub(super) struct Borrowed {
+    pub object: Object,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Connections {
@@ -59,17 +69,25 @@ impl Connections {
             .post_create(prepared)
             .build()
             .map_err(|error| StoreError::Unavailable(error.to_string()))?;
-        let connections = Arc::new(Self { pool, size_max, siblings });
+        let connections = Arc::new(Self { pool, permits: Arc::new(Permits::new(size_max)), wait, siblings });
         connections.siblings.0.lock().push(Arc::downgrade(&connections));
         Ok(connections)
     }
 
-    pub async fn get(&self) -> Result<Object, Failure> {
+    pub async fn get(&self) -> Result<Borrowed, Failure> {
+        let permit = tokio::time::timeout(self.wait, self.permits.acquire()).await;
+        let permit = permit.map_err(|_| self.failure(PoolError::Timeout(TimeoutType::Wait)))?;
+        let permit = permit.ok_or_else(|| self.failure(PoolError::Closed))?;
         let mut timeouts = self.pool.timeouts();
-        if self.pool.status().available == 0 && self.siblings.have_any() {
+        if self.pool.status().size > 0 {
             timeouts.create = Some(CONNECT_ANOTHER_TIMEOUT);
         }
-        self.pool.timeout_get(&timeouts).await.map_err(|error| match error {
+        let object = self.pool.timeout_get(&timeouts).await.map_err(|error| self.failure(error))?;
+        Ok(Borrowed { object, _permit: permit })
+    }
+
+    fn failure(&self, error: PoolError) -> Failure {
+        match error {
             PoolError::Backend(error) | PoolError::PostCreateHook(HookError::Backend(error)) => {
                 if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
                     self.make_do();
@@ -86,7 +104,7 @@ impl Connections {
                 Failure::NoConnection(error.to_string())
             }
             error => Failure::NoConnection(error.to_string()),
-        })
+        }
     }
 
     /// Makes calls wait for the connections that the pool has. If it has none, the largest sibling gives one up.
@@ -104,24 +122,20 @@ impl Connections {
     }
 
     fn shrink(&self, size: usize) {
-        let allowed = self.pool.status().max_size;
-        if size >= allowed {
+        if !self.permits.lower_to(size) {
             return;
         }
-        self.pool.resize(size);
-        if allowed == self.size_max {
-            tracing::warn!(
-                size,
-                "PostgreSQL or its pooler grants no more connections; raise its limit, or lower limits.store_connections_max"
-            );
-            let (pool, size_max) = (self.pool.clone(), self.size_max);
-            tokio::spawn(async move {
-                while !pool.is_closed() && pool.status().max_size < size_max {
-                    tokio::time::sleep(GROW_EVERY).await;
-                    pool.resize(pool.status().max_size + 1);
-                }
-            });
-        }
+        tracing::warn!(
+            size,
+            "PostgreSQL or its pooler grants no more connections; raise its limit, or lower limits.store_connections_max"
+        );
+        let permits = Arc::downgrade(&self.permits);
+        tokio::spawn(async move {
+            tokio::time::sleep(GROW_EVERY).await;
+            while permits.upgrade().is_some_and(|permits| permits.raise()) {
+                tokio::time::sleep(GROW_EVERY).await;
+            }
+        });
     }
 
     /// Closes the connections that are not in use.
@@ -130,6 +144,7 @@ impl Connections {
     }
 
     pub fn close(&self) {
+        self.permits.close();
         self.pool.close();
     }
 }
@@ -137,10 +152,6 @@ impl Connections {
 impl Siblings {
     fn all(&self) -> Vec<Arc<Connections>> {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
-    }
-
-    fn have_any(&self) -> bool {
-        self.all().iter().any(|sibling| sibling.pool.status().size > 0)
     }
 
     /// Closes idle connections, all but one of each pool.

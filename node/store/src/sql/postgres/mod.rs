@@ -3,6 +3,7 @@
 pub mod connect;
 mod connections;
 mod patience;
+mod permits;
 pub mod pool;
 pub mod probe;
 pub mod servers;

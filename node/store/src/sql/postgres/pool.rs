@@ -26,7 +26,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 
 use super::connect::Target;
-use super::connections::{Connections, Siblings};
+use super::connections::{Borrowed, Connections, Siblings};
 use super::patience::Patience;
 use super::session::{Plans, answer_timeout, session_settings};
 use super::tickets::{Ticket, Tickets};
@@ -72,7 +72,7 @@ impl ServerGeneration {
 
 /// A borrowed connection. It is discarded if a statement may still be running or its server was abandoned.
 pub struct Lease {
-    object: Option<Object>,
+    object: Option<Borrowed>,
     is_at_rest: AtomicBool,
     eras: Arc<ServerGeneration>,
     era: u64,
@@ -84,7 +84,10 @@ pub struct Lease {
 
 impl Lease {
     fn object(&self) -> Result<&Object, Failure> {
-        self.object.as_ref().ok_or_else(|| Failure::NoConnection("closed".into()))
+        self.object
+            .as_ref()
+            .map(|borrowed| &borrowed.object)
+            .ok_or_else(|| Failure::NoConnection("closed".into()))
     }
 
     /// Waits for one reply. The server times out every statement, so a longer silence means that it hangs.
@@ -168,7 +171,7 @@ impl Drop for Lease {
     fn drop(&mut self) {
         let is_at_rest = *self.is_at_rest.get_mut() && self.eras.current() == self.era;
         match self.object.take() {
-            Some(object) if !is_at_rest => drop(Object::take(object)),
+            Some(object) if !is_at_rest => drop(Object::take(object.object)),
             _ => {}
         }
     }

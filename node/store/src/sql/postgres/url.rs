@@ -81,8 +81,8 @@ struct Read {
     mode: Option<SslMode>,
     tls: Tls,
     passfile: Option<PathBuf>,
-    hosts: Option<String>,
-    ports: Option<String>,
+    hosts: Vec<String>,
+    ports: Vec<String>,
 }
 
 impl Read {
@@ -114,8 +114,8 @@ impl Read {
             ("ssl_max_protocol_version", version) => {
                 self.tls.is_without_1_3 = !version.eq_ignore_ascii_case("TLSv1.3")
             }
-            ("host", hosts) => self.hosts = Some(hosts.into()),
-            ("port", ports) => self.ports = Some(ports.into()),
+            ("host", hosts) => self.hosts.push(hosts.into()),
+            ("port", ports) => self.ports.push(ports.into()),
             ("passfile", file) => self.passfile = Some(file.into()),
             ("gssencmode", "disable" | "prefer") => {}
             ("keepalives_count", _) => self.pass_on(name, "keepalives_retries", value)?,
@@ -139,7 +139,7 @@ impl Read {
 
     /// Moves the hosts and ports of `base` to the parameters, where `host` and `port` replace them.
     fn with_servers(&mut self, base: &str) -> Result<String, String> {
-        if self.hosts.is_none() && self.ports.is_none() {
+        if self.hosts.is_empty() && self.ports.is_empty() {
             return Ok(base.into());
         }
         let start = base.find('@').map(|at| at + 1).or(base.find("://").map(|at| at + 3)).unwrap_or(0);
@@ -149,11 +149,11 @@ impl Read {
             .map(|server| server.rsplit_once(':').filter(|_| !server.ends_with(']')).unwrap_or((server, "")))
             .map(|(host, port)| (percent_decode_str(host.trim_matches(['[', ']'])).decode_utf8_lossy(), port))
             .unzip();
-        let hosts = self.hosts.take().unwrap_or_else(|| hosts.join(","));
+        let hosts = if self.hosts.is_empty() { hosts.join(",") } else { self.hosts.join(",") };
         for host in hosts.split(',').filter(|host| !host.is_empty()) {
             self.pass_on("host", "host", host)?;
         }
-        let ports = self.ports.take().unwrap_or_else(|| ports.join(","));
+        let ports = if self.ports.is_empty() { ports.join(",") } else { self.ports.join(",") };
         self.pass_on("port", "port", &ports)?;
         Ok(format!("{}{}", &base[..start], &base[end..]))
     }
@@ -218,6 +218,7 @@ mod tests {
             ("postgres://me:a/b@db:6543/app?host=other", "postgres://me:a/b@other:6543/app"),
             ("postgres://[::1]/app?port=1", "postgres://[::1]:1/app"),
             ("postgres:///app?host=a,b&port=1,2", "postgres://a:1,b:2/app"),
+            ("postgres:///app?host=a&port=1&host=b&port=2", "postgres://a:1,b:2/app"),
             ("postgres://me@/app?host=/run/pg", "postgres://me@%2Frun%2Fpg/app"),
         ] {
             assert_eq!(read(url).unwrap().0, read(same).unwrap().0, "{url}");
