@@ -71,7 +71,7 @@ describe("publishing", { concurrency: true }, () => {
       await becomes(() => messages(reader).map(({ channel, data }) => [channel, data]), [["room?last=20", 1], ["room?last=20", 2]]);
       assert.equal((await app.call("GET", "/channels/room%3Flast=20/peers")).body.peers.length, 1);
       await app.namespace("kept", { history_messages: 10 });
-      for (const channel of ["kept?lats=5", "kept?slots=2"]) assert.equal((await reader.ask({ type: "subscribe", channel })).code, "invalid_request");
+      for (const channel of ["kept?last=5&colour=red", "kept?last=5&slots=2"]) assert.equal((await reader.ask({ type: "subscribe", channel })).code, "invalid_request");
     });
   });
 

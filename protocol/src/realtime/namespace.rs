@@ -1,6 +1,5 @@
 //! Namespaces enable history and work-sharing groups by channel prefix. Both extend the hosted service's protocol.
 
-use crate::base::spelling::is_nearly;
 use crate::base::whole_numbers;
 use crate::tasks::queues::request::SLOTS_MAX;
 use serde::{Deserialize, Serialize};
@@ -105,9 +104,7 @@ pub fn is_group(name: &str) -> bool {
 pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Problem>)> {
     let (channel, query) = name.split_once('?').filter(|(channel, _)| !channel.is_empty())?;
     let params = Params::parse(query).ok()?;
-    let is_wish = |name: &str| {
-        ["since", "last", "group", "slots"].iter().any(|wish| is_nearly(&name.to_ascii_lowercase(), wish))
-    };
+    let is_wish = |name: &str| ["since", "last", "group"].iter().any(|wish| wish.eq_ignore_ascii_case(name));
     if !params.iter().any(|(name, _)| is_wish(name)) {
         return None;
     }
@@ -167,6 +164,8 @@ mod tests {
             ("?group=a", None),
             ("who?", None),
             ("who?me", None),
+            ("map?lat=52", None),
+            ("shop?slots=3", None),
             ("jobs?Group= a", Some(("jobs", wishes(None, Some("a"))))),
             ("jobs?group=", Some(("jobs", Err(INVALID_GROUP)))),
             ("jobs?last=x", Some(("jobs", Err(INVALID_LAST)))),
