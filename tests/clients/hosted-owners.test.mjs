@@ -19,8 +19,9 @@ describe("an owner's classes", () => {
   test("cookies are set for the owner's classes alone, and their bytes are bounded", async () => {
     const paths = (await setCookies(["session=1; Path=/", "theirs=1; Path=/agents/shop", "console=1; Path=/console"])).map((cookie) => cookie.split("Path=")[1]);
     assert.deepEqual(paths.sort(), ["/agents/bank", "/agents/support", "/agents/vault"]);
-    assert.ok((await setCookies(["session=; Max-Age=0; Path=/"])).includes("session=; Max-Age=0; Path=/"), "one from before the upgrade can be removed");
-    const large = await setCookies(range(6).map((n) => `c${n}=${"x".repeat(3_000)}`));
+    const removed = await setCookies(["session=; Max-Age=0; Path=/"]);
+    assert.deepEqual(removed.map((cookie) => cookie.split("Path=")[1]).sort(), paths);
+    const large = await setCookies(range(6).map((n) => `c${n}=${"x".repeat(3_000)}; Max-Age=86400; Expires=Thu, 01 Jan 1970 00:00:00 GMT`));
     assert.equal(large.length, 2);
   });
 

@@ -62,12 +62,6 @@ impl Jar<'_> {
                 Some(path) if PREFIX.starts_with(path) => {
                     let at = |class: &str| format!("{cookie}; Path={PREFIX}{class}");
                     own.push(at(self.class));
-                    // Earlier versions let code set it for the whole origin, and a sign-out must still remove that.
-                    own.extend(
-                        is_removal.then(|| {
-                            format!("{}=; Max-Age=0; Path={path}{}", name_of(header), secure(header))
-                        }),
-                    );
                     copies.extend(
                         self.classes.iter().filter(|class| *class != self.class).map(|class| at(class)),
                     );
@@ -89,15 +83,21 @@ impl Jar<'_> {
     }
 }
 
+/// As in browsers, the last `Max-Age` counts, and `Expires` only without one.
 fn is_removal(cookie: &str) -> bool {
-    let mut parts = cookie.split(';').map(|part| part.replace(' ', "").to_ascii_lowercase());
-    let is_empty = parts.next().and_then(|pair| pair.split_once('=').map(|(_, value)| value.is_empty()));
-    is_empty == Some(true)
-        || parts.any(|part| part == "max-age=0" || part.starts_with("expires=") && part.contains("1970"))
-}
-
-fn secure(cookie: &str) -> &'static str {
-    if cookie.split(';').any(|part| part.trim().eq_ignore_ascii_case("secure")) { "; Secure" } else { "" }
+    let last = |name: &str| {
+        let attributes = cookie.split(';').skip(1).filter_map(|part| part.split_once('='));
+        attributes
+            .filter(|(known, _)| known.trim().eq_ignore_ascii_case(name))
+            .last()
+            .map(|(_, value)| value.trim())
+    };
+    match last("max-age") {
+        Some(age) => age == "0",
+        None => {
+            last("expires").is_some_and(|date| date.eq_ignore_ascii_case("Thu, 01 Jan 1970 00:00:00 GMT"))
+        }
+    }
 }
 
 /// Splits the path off a `Set-Cookie` header. As in browsers, the last one counts, and only if it is absolute.
