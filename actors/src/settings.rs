@@ -85,7 +85,8 @@ pub struct StreamSettings {
     pub acknowledge: Acknowledge,
     /// How long a finished stream stays in memory for late joiners, in milliseconds.
     pub finished_replay_ms: u64,
-    /// How long a stream without readers and producers stays in memory, in milliseconds.
+    /// How long a stream without readers and producers stays in memory, in milliseconds. Above half of
+    /// `limits.streams_live_max`, unused streams stay for a quarter of this, also finished ones.
     pub idle_unload_ms: u64,
     /// How long the store keeps the chunks of a task that has ended, in milliseconds.
     pub retention_ms: u64,

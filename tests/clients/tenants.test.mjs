@@ -37,10 +37,13 @@ test("connections stop short of a low limit of open files, so workers and probes
   assert.match(String(await once(probe, "data")), /^HTTP\/1.1 200/);
 });
 
-test("unused streams give way when the node is half full", async (t) => {
-  const server = await Server.start({ set: ["limits.streams_live_max=10"] });
+test("finished streams give way when the node is half full", async (t) => {
+  const server = await Server.start({ set: ["limits.streams_live_max=10", "stream.idle_unload_ms=4000"] });
   t.after(() => server.end());
   const { client, provider } = await cast(server);
-  const emit = async () => (await server.emit(await server.task(client, provider), provider, "x")).status === 202;
-  for (let n = 0; n < 12; n += 1) await until("there is room for a stream", emit, 30_000);
+  for (let n = 0; n < 12; n += 1) {
+    const task = await server.task(client, provider);
+    await until("there is room for a stream", async () => (await server.emit(task, provider, "x")).status === 202, 30_000);
+    await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: n } });
+  }
 });

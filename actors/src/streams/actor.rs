@@ -347,7 +347,9 @@ impl State {
                 0
             }
             // Or one tenant could fill the node by touching many streams once.
-            _ if self.registry.live.lock().len() > self.registry.context.limits.streams_live_max / 2 => 0,
+            _ if self.registry.live.lock().len() > self.registry.context.limits.streams_live_max / 2 => {
+                self.registry.settings.idle_unload_ms / 4
+            }
             Some(_) => self.registry.settings.finished_replay_ms,
             None => self.registry.settings.idle_unload_ms,
         };
