@@ -66,6 +66,8 @@ impl Database {
         connection.pragma_update(None, "synchronous", "FULL").map_err(sql_error)?;
         // Concurrent streams dirty the same pages repeatedly, so rarer checkpoints copy fewer pages.
         connection.pragma_update(None, "wal_autocheckpoint", WAL_PAGES).map_err(sql_error)?;
+        // Or the log's file would keep the size of the largest transaction, such as a migration.
+        connection.pragma_update(None, "journal_size_limit", 8 * WAL_PAGES * 4_096).map_err(sql_error)?;
         connection.pragma_update(None, "foreign_keys", true).map_err(sql_error)?;
         configure(&connection)?;
         let connection = Embedded::new(connection);
