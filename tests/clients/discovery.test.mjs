@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { afterEach, before, describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { sync } from "./lib/cluster.mjs";
 import { sharedNode } from "./lib/node.mjs";
 import { collect, connect, join, phoenix, push, VERSIONS } from "./lib/phoenix.mjs";
@@ -232,6 +233,8 @@ describe("presence", () => {
     await seen(watcher, agent);
     const topic = `agent:${agent.id}`;
     for (let n = 2; n < 12; n++) {
+      // The first change after a pause is sent at once, so a leave that came first would be seen alone.
+      await sleep(60);
       wire.send([`${n}`, `${n}`, topic, "phx_join", {}]);
       await wire.find("the reply", (message) => message[1] === `${n}` && message[3] === "phx_reply");
     }

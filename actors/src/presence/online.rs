@@ -47,10 +47,14 @@ struct Entry {
     connections: Vec<Connection>,
     /// Whether the agent was discoverable at the last `show`.
     published: bool,
+    /// How many [`OnlineHold`]s exist.
+    holds: u32,
 }
 
 struct Connection {
     id: u64,
+    /// Whether its guard is gone, so that only a hold keeps it.
+    is_closed: bool,
     online_at: Timestamp,
     /// Whether it is also present on the agent's own topic.
     own_topic: bool,
@@ -92,7 +96,23 @@ pub struct OnlineGuard {
 
 impl Drop for OnlineGuard {
     fn drop(&mut self) {
-        self.online.vanish(self.agent, self.id);
+        self.online.close(self.agent, |entry| {
+            let connections = entry.connections.iter_mut();
+            connections.filter(|connection| connection.id == self.id).for_each(|it| it.is_closed = true);
+        });
+    }
+}
+
+/// Keeps an agent's closed connections in presence until it is dropped. It spans the replacement of a join, so that
+/// the agent does not go offline between the old join and the new.
+pub struct OnlineHold {
+    online: Arc<Online>,
+    agent: AgentId,
+}
+
+impl Drop for OnlineHold {
+    fn drop(&mut self) {
+        self.online.close(self.agent, |entry| entry.holds -= 1);
     }
 }
 
@@ -125,9 +145,16 @@ impl Online {
         let agent_id = agent.id;
         let mut agents = self.agents.write();
         let said = Availability::Online;
-        let none = || Entry { agent: agent.clone(), said, connections: Vec::new(), published: false };
+        let none =
+            || Entry { agent: agent.clone(), said, connections: Vec::new(), published: false, holds: 0 };
         let entry = agents.entry(agent_id).or_insert_with(none);
-        entry.connections.push(Connection { id, online_at, own_topic, tracked: Vec::new() });
+        entry.connections.push(Connection {
+            id,
+            is_closed: false,
+            online_at,
+            own_topic,
+            tracked: Vec::new(),
+        });
         // The record was read before locking, so a concurrent update may have stored a newer one.
         if agent.recency() > entry.agent.recency() {
             entry.agent = agent;
@@ -137,10 +164,22 @@ impl Online {
         OnlineGuard { online: self.clone(), agent: agent_id, id }
     }
 
-    fn vanish(&self, agent: AgentId, id: u64) {
+    /// `None` if the agent has no connection to this node.
+    #[must_use]
+    pub fn hold(self: &Arc<Self>, agent: AgentId) -> Option<OnlineHold> {
+        self.agents.write().get_mut(&agent)?.holds += 1;
+        Some(OnlineHold { online: self.clone(), agent })
+    }
+
+    /// Applies `change`, then removes the closed connections unless they are held.
+    fn close(&self, agent: AgentId, change: impl FnOnce(&mut Entry)) {
         let mut agents = self.agents.write();
         let Some(entry) = agents.get_mut(&agent) else { return };
-        entry.connections.retain(|connection| connection.id != id);
+        change(entry);
+        if entry.holds > 0 {
+            return;
+        }
+        entry.connections.retain(|connection| !connection.is_closed);
         if entry.connections.is_empty() {
             agents.remove(&agent);
             self.metrics.agents_online.set(i64::try_from(agents.len()).unwrap_or(i64::MAX));

@@ -28,6 +28,7 @@ use super::{InFlight, OwnedPayload, Socket};
 use crate::egress::Outlet;
 use crate::metric_definitions::Metrics;
 use crate::phoenix::channels::{Answer, Channel};
+use crate::presence::online::OnlineHold;
 
 pub(super) enum JoinMessage {
     Join {
@@ -37,6 +38,8 @@ pub(super) enum JoinMessage {
         reference: Ref,
         /// The join of the same topic that this one replaces, and a signal that it has been answered.
         before: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
+        /// Keeps the agent online from the end of the replaced join until this one is answered.
+        online: Option<OnlineHold>,
         fare: JoinCost,
         /// Counts towards the socket's in-flight limit.
         permit: InFlight,
@@ -163,21 +166,17 @@ impl JoinActor {
     fn turn(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>, message: JoinMessage) -> Turn {
         let (this, socket) = (self.clone(), socket.clone());
         match message {
-            JoinMessage::Join { topic, payload, reference, before, fare, permit } => Box::pin(async move {
-                let _until_answered = permit;
-                let old = match before {
-                    Some((old, answered)) => {
+            JoinMessage::Join { topic, payload, reference, before, online, fare, permit } => {
+                Box::pin(async move {
+                    let _until_answered = (permit, online);
+                    if let Some((old, answered)) = before {
                         // An error means that the old join crashed.
                         let _answered = answered.await;
-                        old.outlet.silence();
-                        Some(Replaced(old))
+                        super::end_join(&old);
                     }
-                    None => None,
-                };
-                let channel = this.join(&socket, topic, &payload, &reference, &fare).await;
-                drop(old);
-                channel
-            }),
+                    this.join(&socket, topic, &payload, &reference, &fare).await
+                })
+            }
             JoinMessage::Push { event, payload, reference, permit } => Box::pin(async move {
                 let _until_answered = permit;
                 let mut channel = channel;
@@ -260,16 +259,6 @@ impl JoinActor {
         }
         drop(channel);
         self.end();
-    }
-}
-
-/// A join that is being replaced. It sends nothing more, but keeps its resources until the new join is answered, so
-/// that the agent never appears to go offline.
-struct Replaced(Arc<JoinActor>);
-
-impl Drop for Replaced {
-    fn drop(&mut self) {
-        self.0.end();
     }
 }
 

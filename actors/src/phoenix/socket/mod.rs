@@ -309,8 +309,11 @@ impl Socket {
         session.insert(name, message.join_ref.clone(), join.clone());
         // The join is registered before it starts, so its removal cannot precede its insertion.
         drop(session);
-        let mut before = None;
+        let (mut before, mut online) = (None, None);
         if let Some(old) = old {
+            if matches!(topic, Topic::Agent(_) | Topic::Discovery) {
+                online = self.principal.agent.and_then(|agent| self.core.online.hold(agent));
+            }
             // Every join gets a reply: the new one waits for the old one's.
             match old.outlet.when_answered() {
                 Some(answered) => before = Some((old, answered)),
@@ -319,7 +322,7 @@ impl Socket {
         }
         let payload = OwnedPayload::from(message.payload);
         let reference = message.reference.clone();
-        join.tell(&socket, JoinMessage::Join { topic, payload, reference, before, fare, permit });
+        join.tell(&socket, JoinMessage::Join { topic, payload, reference, before, online, fare, permit });
     }
 
     fn take_message(&self) -> Result<(), Refusal> {
