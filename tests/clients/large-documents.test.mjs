@@ -106,7 +106,9 @@ test("100 tasks of 5 MB at once pass within the memory that the limits imply", a
   const [server, open] = [await Server.start(), []];
   t.after(() => (open.forEach((close) => close()), server.end()));
   const [fleet, input, doors] = [await Fleet.make(server, open), text(5_000_000), Object.values(DOORS)];
-  await Promise.all(range(100).map(() => fleet.give({ input }).then(() => undefined)));
+  // Encoded once: doing it 100 times keeps this process from its new connections until the node closes them as silent.
+  const raw = Buffer.from(JSON.stringify({ capability: fleet.capability, input }));
+  await Promise.all(range(100).map(() => server.ok("POST", "/api/v1/tasks", { key: fleet.client.key, raw }).then(() => undefined)));
   const agents = await inBatches(100, () => fleet.agent());
   assert.deepEqual(await Promise.all(agents.map((agent, n) => doors[n % doors.length](fleet, agent))), agents.map(() => undefined));
   const peakMiB = Number(/VmHWM:\s+(\d+)/.exec(readFileSync(`/proc/${server.process.pid}/status`, "utf8"))[1]) / 1_024;
