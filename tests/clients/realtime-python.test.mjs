@@ -25,9 +25,10 @@ describe("PyPI metered-realtime 1.0.2", () => {
       assert.equal((await other.next("message")).data, "é".repeat(32_767));
       assert.equal((await other.ask({ type: "send", to: "worker", data: { n: 1 } })).type, "ack");
       assert.deepEqual((await other.next("direct")).data, { answer: { n: 1 } });
+      // Taken first: the worker may be back before this process sees the node ready.
+      const before = worker.events.length;
       await server.kill();
       await server.startAgain();
-      const before = worker.events.length;
       assert.equal((await worker.told("connected", before)).again, true);
       await worker.told("presence", before);
       const again = await app.peer("planner", { peerMetadata: { role: "planner" } });
