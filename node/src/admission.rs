@@ -28,7 +28,7 @@ const LARGE_WRITE_BYTES: usize = 1024 * 1024;
 const BYTES_PER_PAUSE_MS: usize = 40 * 1024;
 /// How long a tenant counts as active after a turn.
 const ACTIVE_MS: u64 = 5_000;
-/// How long a request waits for room in its tenant's share.
+/// How long a request waits for room while none of its tenant's earlier requests gets any.
 const WAIT: Duration = Duration::from_secs(30);
 
 /// A pool, and the setting that sizes it.
@@ -46,8 +46,8 @@ impl Pool {
     /// `overloaded`: the whole pool is in use, or the tenant's share stays full.
     pub async fn take(&self, tenant: Tenant, amount: usize) -> Result<Share<Tenant>, Refusal> {
         let wait = if self.shares.is_full() { Duration::ZERO } else { WAIT };
-        let taken = tokio::time::timeout(wait, self.shares.take(tenant, amount)).await;
-        taken.map_err(|_| self.limit.refusal(ErrorCode::Overloaded))
+        let taken = self.shares.take_unless_stuck(tenant, amount, wait).await;
+        taken.ok_or_else(|| self.limit.refusal(ErrorCode::Overloaded))
     }
 
     /// For a caller that may wait without end.
@@ -127,13 +127,13 @@ impl Admission {
             Some(bytes) if bytes > LARGE_WRITE_BYTES => (&self.large_writes, 1, bytes / BYTES_PER_PAUSE_MS),
             Some(bytes) => (&self.writes, 1 + bytes / BYTES_PER_WRITE, 0),
         };
-        let late = |_| {
+        let late = || {
             Refusal::saying(
                 ErrorCode::Overloaded,
                 "earlier requests of the same owner are still running; retry later",
             )
         };
-        let turn = tokio::time::timeout(WAIT, turns.take(tenant, weight)).await.map_err(late)?;
+        let turn = turns.take_unless_stuck(tenant, weight, WAIT).await.ok_or_else(late)?;
         if has_neighbour && pause_ms > 0 {
             tokio::time::sleep(Duration::from_millis(pause_ms as u64)).await;
         }

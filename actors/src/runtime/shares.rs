@@ -8,6 +8,8 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use muster_protocol::base::ids::{AgentId, AppId};
 use muster_protocol::limits::Tenant;
@@ -49,7 +51,14 @@ struct Usage<K> {
     by_holder: HashMap<K, usize>,
     by_rank: [usize; 3],
     /// Only the first in a holder's line watches for room, which keeps their order and a release cheap.
-    lines: HashMap<K, Arc<tokio::sync::Mutex<()>>>,
+    lines: HashMap<K, Arc<Line>>,
+}
+
+#[derive(Default)]
+struct Line {
+    first: tokio::sync::Mutex<()>,
+    /// How many have got their share after waiting.
+    served: AtomicU64,
 }
 
 /// A part of the capacity, released on drop.
@@ -82,7 +91,7 @@ impl<K: Holder> Pool<K> {
 }
 
 /// A place in a holder's line. The last to leave removes the line.
-struct InLine<'a, K: Holder>(&'a Pool<K>, K, Option<Arc<tokio::sync::Mutex<()>>>);
+struct InLine<'a, K: Holder>(&'a Pool<K>, K, Option<Arc<Line>>);
 
 impl<K: Holder> Drop for InLine<'_, K> {
     fn drop(&mut self) {
@@ -142,15 +151,34 @@ impl<K: Holder> Shares<K> {
         Box::pin(self.wait(line, amount)).await
     }
 
+    /// Like [`Self::take`], but gives up once the holder's line has stood still for `patience`. A deadline for the whole
+    /// wait would refuse the end of a burst on a slow machine, though all before it passed.
+    pub async fn take_unless_stuck(&self, holder: K, amount: usize, patience: Duration) -> Option<Share<K>> {
+        let served =
+            || self.0.usage.lock().lines.get(&holder).map_or(0, |line| line.served.load(Ordering::Relaxed));
+        let mut taking = pin!(self.take(holder, amount));
+        loop {
+            let before = served();
+            match tokio::time::timeout(patience, &mut taking).await {
+                Ok(share) => return Some(share),
+                Err(_) if served() == before => return None,
+                Err(_) => {}
+            }
+        }
+    }
+
     async fn wait(&self, line: InLine<'_, K>, amount: usize) -> Share<K> {
         let _first = match &line.2 {
-            Some(line) => Some(line.lock().await),
+            Some(line) => Some(line.first.lock().await),
             None => None,
         };
         loop {
             let mut released = pin!(self.0.released.notified());
             released.as_mut().enable();
             if let Some(share) = self.try_take(line.1, amount) {
+                if let Some(line) = &line.2 {
+                    line.served.fetch_add(1, Ordering::Relaxed);
+                }
                 return share;
             }
             released.await;
@@ -207,6 +235,7 @@ impl<K: Holder> Drop for Share<K> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use futures_util::future::join_all;
     use muster_protocol::base::ids::UserId;
 
     use super::*;
@@ -226,6 +255,19 @@ mod tests {
             strangers.extend(fill(&shares, Tenant::Ownerless([10, 0, 0, n].into())));
         }
         assert_eq!((strangers.len(), fill(&shares, user(2)).len()), (64 + 128, 32));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wait_is_given_up_only_when_its_line_stands_still() {
+        let shares = Shares::fixed(1, 100);
+        let patience = Duration::from_secs(30);
+        let hold_for = async |seconds| {
+            let share = shares.take_unless_stuck(Tenant::OPERATOR, 1, patience).await;
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            share.is_some()
+        };
+        assert_eq!(join_all([20; 5].map(&hold_for)).await, [true; 5]);
+        assert_eq!(join_all([40; 3].map(&hold_for)).await, [true, false, false]);
     }
 
     #[tokio::test]
