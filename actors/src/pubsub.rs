@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
@@ -74,6 +75,8 @@ impl OfOutlet for Listening {
 }
 
 struct Shard {
+    /// Subscriptions that are still in the inbox.
+    subscribing: AtomicUsize,
     inbox: Inbox<Command>,
     topics: Mutex<HashMap<SmolStr, Roster<Recipient>>>,
     listening: Mutex<HashMap<SmolStr, Roster<Listening>>>,
@@ -119,6 +122,7 @@ impl PubSub {
                 inbox: Inbox::new(INBOX_COMMANDS_MAX),
                 topics: Mutex::default(),
                 listening: Mutex::default(),
+                subscribing: AtomicUsize::new(0),
                 metrics: metrics.clone(),
             })
         };
@@ -152,7 +156,9 @@ impl PubSub {
     }
 
     async fn enter(self: &Arc<Self>, topic: SmolStr, outlet: OutletId, command: Command) -> Subscription {
-        let _closed = self.shard(&topic).inbox.push_always(command);
+        let shard = self.shard(&topic);
+        shard.subscribing.fetch_add(1, Ordering::SeqCst);
+        let _closed = shard.inbox.push_always(command);
         let waits = if self.is_clustered {
             let mut table = self.interests.lock();
             let (wanted, known) = table.interests.want(&topic);
@@ -179,6 +185,17 @@ impl PubSub {
             self.publish_elsewhere(topic, event, &payload);
         }
         self.publish_here(topic.into(), event.into(), payload);
+    }
+
+    /// Like [`Self::publish`], but builds the payload only if the topic may have a subscriber.
+    pub fn publish_with(&self, topic: &str, event: &'static str, payload: impl FnOnce() -> Json) {
+        if self.shard(topic).may_have_subscribers(topic)
+            || self.is_clustered && !self.wanted_by(topic).is_empty()
+        {
+            self.publish(topic, event, payload());
+        } else {
+            self.metrics.published.inc();
+        }
     }
 
     /// Closes the joins of all subscribers on every node, as if they had left.
@@ -288,6 +305,13 @@ impl Table {
 }
 
 impl Shard {
+    /// Never waits: the shard holds these locks while it delivers.
+    fn may_have_subscribers(&self, topic: &str) -> bool {
+        self.subscribing.load(Ordering::SeqCst) > 0
+            || self.topics.try_lock().is_none_or(|topics| topics.contains_key(topic))
+            || self.listening.try_lock().is_none_or(|listening| listening.contains_key(topic))
+    }
+
     fn work(&self) {
         let commands = self.inbox.take();
         let mut topics = self.topics.lock();
@@ -300,10 +324,12 @@ impl Shard {
                 Command::Subscribe { topic, outlet } => {
                     self.deliver(&mut topics, &mut waiting, &topic);
                     topics.entry(topic).or_default().insert(Recipient::new(outlet));
+                    self.subscribing.fetch_sub(1, Ordering::SeqCst);
                 }
                 Command::Listen { topic, listening } => {
                     self.deliver(&mut topics, &mut waiting, &topic);
                     self.listening.lock().entry(topic).or_default().insert(listening);
+                    self.subscribing.fetch_sub(1, Ordering::SeqCst);
                 }
                 Command::Unsubscribe { topic, outlet } => {
                     self.deliver(&mut topics, &mut waiting, &topic);

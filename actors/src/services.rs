@@ -36,6 +36,7 @@ use crate::tasks::Tasks;
 use crate::tasks::channel::TaskChannels;
 use crate::tasks::handoffs::Handoffs;
 use crate::tasks::news::News;
+use crate::tasks::queues::Sweeper;
 use crate::tasks::stalls::Stalls;
 use crate::teams::Teams;
 use crate::webhooks::Webhooks;
@@ -54,6 +55,7 @@ pub struct Core {
     pub task_channels: TaskChannels,
     pub news: Arc<News>,
     pub tasks: Arc<Tasks>,
+    pub sweeper: Sweeper,
     pub handoffs: Arc<Handoffs>,
     pub stalls: Stalls,
     pub messages: Messages,

@@ -67,7 +67,7 @@ pub struct QueueSettings {
 impl Default for QueueSettings {
     fn default() -> Self {
         Self {
-            grace_ms: muster_protocol::tasks::queues::machine::GRACE_MS,
+            grace_ms: muster_protocol::tasks::lifecycle::machine::GRACE_MS,
             open_per_owner_max: 100_000,
             claims_per_agent_max: 4_000,
             waiting_claims_per_credential_max: 16,

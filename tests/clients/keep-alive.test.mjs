@@ -6,7 +6,7 @@ import http from "node:http";
 import net from "node:net";
 import { after, before, test } from "node:test";
 import { muster } from "./lib/cli.mjs";
-import { leniently, Server, sleep, until } from "./lib/server.mjs";
+import { cast, leniently, Server, sleep, until } from "./lib/server.mjs";
 
 const HEAD_MS = 700;
 const IDLE_MS = 3_000;
@@ -32,6 +32,22 @@ const answers = ({ text }) => text.split("HTTP/1.1 200").length - 1;
 test("the default is above the minute of load balancers", async () => {
   const { stdout } = await muster(["config"]);
   assert.ok(Number(/http_idle_timeout_ms = (\d+)/.exec(stdout)[1]) > 70_000);
+});
+
+test("an event stream keeps its connection only for a client that asks, and is no EventSource", async () => {
+  const { client, provider, task } = await cast(server);
+  await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: {} });
+  const read = async (headers) => {
+    const one = await line();
+    one.socket.write(`GET /api/v1/tasks/${task.id}/stream HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nX-API-Key: ${client.key}\r\n${headers}\r\n`);
+    await until("the stream's end", () => one.text.endsWith("0\r\n\r\n"));
+    return one;
+  };
+  for (const headers of ["", "Connection: keep-alive\r\nCache-Control: no-cache\r\n"]) assert.match((await read(headers)).text, /connection: close/);
+  const kept = await read("Connection: keep-alive\r\n");
+  kept.socket.write(REQUEST);
+  await until("a second answer", () => answers(kept) === 2);
+  kept.socket.destroy();
 });
 
 test("a pause between two requests may be longer than a head may take", async () => {

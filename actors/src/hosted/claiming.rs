@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::hosted::relay::Failure;
-use muster_protocol::tasks::queues::event::Act;
+use muster_protocol::tasks::lifecycle::event::Act;
 use muster_protocol::tasks::queues::matching::WorkFilter;
 use muster_protocol::tasks::queues::request::Closing;
 use muster_protocol::tasks::queues::suspects::Load;
@@ -15,27 +15,27 @@ use tokio_util::sync::CancellationToken;
 
 use super::marketplace::{Running, StandIn};
 use super::task_runner::refused;
-use crate::tasks::queues::{Caller, Heard, Reach};
+use crate::tasks::queues::{Caller, WorkSource, WorkerEvent};
 
 const AGAIN_IN: Duration = Duration::from_millis(250);
 
 /// Claims tasks until the stand-in ends, then keeps running claims until they finish.
 pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
     let (hosted, key) = (&stand_in.hosted, &stand_in.key);
-    let (door, mut hearing) = hosted.core.tasks.queues.open(stand_in.agent);
+    let (worker, mut events) = hosted.core.tasks.queues.workers.register(stand_in.agent);
     let (mut claims, mut slots) = (HashMap::<(TaskId, u32), CancellationToken>::new(), 0);
     while !stand_in.ended.is_cancelled() || !claims.is_empty() || slots > 0 {
         let may_claim = !stand_in.ended.is_cancelled() && (slots > 0 || hosted.may_claim(key).await);
         let wanted = if may_claim { stand_in.slots() } else { 0 };
         if wanted != slots
-            && let Ok(reach) = door.reach(WorkFilter::default()).await.map(Reach::without_named)
+            && let Ok(source) = worker.source(WorkFilter::default()).await.map(WorkSource::without_named)
         {
-            door.take(wanted, reach);
+            worker.set_slots(wanted, source);
             slots = wanted;
         }
-        match tokio::time::timeout(AGAIN_IN, hearing.recv()).await {
-            Ok(Some(Heard::Assigned(job))) => {
-                let (stand_in, caller) = (stand_in.clone(), door.caller());
+        match tokio::time::timeout(AGAIN_IN, events.recv()).await {
+            Ok(Some(WorkerEvent::Assigned(job))) => {
+                let (stand_in, caller) = (stand_in.clone(), worker.caller());
                 let over = claims.entry((job.id, job.work.attempt)).or_default().clone();
                 tokio::spawn(async move {
                     let (Some(task), _over) = (job.task(), over.clone().drop_guard()) else { return };
@@ -46,7 +46,7 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
                     running.lock().remove(&task.id);
                 });
             }
-            Ok(Some(Heard::Revoked(task, attempt, _))) => {
+            Ok(Some(WorkerEvent::Revoked(task, attempt, _))) => {
                 claims.get(&(task, attempt)).into_iter().for_each(CancellationToken::cancel)
             }
             Ok(None) => return,
@@ -89,6 +89,7 @@ impl StandIn {
         let Ok(act) = act else { return };
         while tasks
             .queues
+            .calls
             .call(caller, task.id, Some(attempt), act.clone())
             .await
             .is_err_and(|refusal| refusal.code.retryable())

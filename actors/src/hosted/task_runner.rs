@@ -72,7 +72,7 @@ pub(super) fn refused(refusal: &Refusal) -> Ending {
 fn is_given(task: &Task) -> bool {
     task.queue
         .as_ref()
-        .is_none_or(|standing| standing.terms.rules.is_named && standing.available_at <= task.updated_at)
+        .is_none_or(|record| record.terms.rules.is_named && record.available_at <= task.updated_at)
 }
 
 async fn acknowledged(acknowledgement: Acknowledgement) -> Result<u64, Refusal> {

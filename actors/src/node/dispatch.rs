@@ -32,7 +32,7 @@ impl Receiver for Dispatcher {
                 actors.core.streams.node_changed(&node);
                 actors.polls_missed(&node);
                 actors.realtime.missed();
-                actors.core.tasks.queues.missed();
+                actors.core.tasks.queues.hints.missed();
                 actors.hosted.node_lost(&node);
             }
         }
@@ -76,7 +76,7 @@ impl Actors {
         self.core.streams.node_changed(node);
         self.core.task_channels.missed();
         self.realtime.missed();
-        self.core.tasks.queues.missed();
+        self.core.tasks.queues.hints.missed();
         self.core.notices.missed();
         self.core.mailboxes.missed();
         self.core.usage.node_up();

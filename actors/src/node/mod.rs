@@ -40,7 +40,7 @@ impl Actors {
             core.streams.child(),
             core.sockets.child(),
             core.mailboxes.child(),
-            core.tasks.queues.child(),
+            crate::tasks::queues::Dispatcher::child(&core.tasks),
             core.payments.child(),
             core.negotiations.child(),
             core.teams.child(),

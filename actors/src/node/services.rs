@@ -34,7 +34,7 @@ use crate::tasks::Tasks;
 use crate::tasks::channel::TaskChannels;
 use crate::tasks::handoffs::Handoffs;
 use crate::tasks::news::News;
-use crate::tasks::queues::Queues;
+use crate::tasks::queues::{Queues, Sweeper};
 use crate::tasks::stalls::Stalls;
 use crate::teams::Teams;
 use crate::webhooks::Webhooks;
@@ -63,9 +63,9 @@ pub(super) fn build(parts: Parts) -> Core {
     let changes = AgentChanges::new(&context, notices.clone(), presence.clone());
     let task_channels = TaskChannels::new(&context);
     let news = News::new(&context);
-    let tasks = Arc::new_cyclic(|tasks| Tasks {
+    let tasks = Arc::new(Tasks {
         context: context.clone(),
-        queues: Queues::new(&context, tasks.clone(), parts.queue),
+        queues: Queues::new(&context, &streams, online.clone(), parts.queue),
         news: news.clone(),
         streams: streams.clone(),
         online: online.clone(),
@@ -75,11 +75,11 @@ pub(super) fn build(parts: Parts) -> Core {
         settings: parts.tasks,
     });
     let queues = tasks.queues.clone();
-    streams.serve(queues.clone());
-    let _once = notices.on_agent_changed.set(Box::new(move |agent| queues.agent_changed(agent)));
+    let _once = notices.on_agent_changed.set(Box::new(move |agent| queues.hints.agent_changed(agent)));
     let handoffs = Arc::new(Handoffs::new(tasks.clone()));
     let mailboxes = Mailboxes::new(&context, analytics.clone());
     Core {
+        sweeper: Sweeper::new(&tasks),
         accounts: Accounts::new(&context, notices.clone()),
         agents: Directory::new(&context, notices.clone()),
         stalls: Stalls::new(

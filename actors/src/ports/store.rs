@@ -62,7 +62,7 @@ pub use self::stream_tickets::{StreamTicket, StreamTicketStore};
 pub use self::task_channel::{ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore};
 pub use self::teams::TeamStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookStore, Whose};
-pub use self::work::{LaneCount, Orphan, Round, RoundResult, Taker, WorkGroup, WorkStore};
+pub use self::work::{LaneCount, Orphan, WorkGroup, WorkStore};
 
 /// Why a transaction failed. Nothing was changed, unless the database became unreachable during the commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -177,6 +177,7 @@ pub struct HiringFilter {
 pub struct StreamHead {
     /// The fencing token of the latest claim; 0 if the stream was never claimed or has ended.
     pub epoch: u64,
+    /// Without its input.
     pub task: Task,
     /// Seq of the newest chunk; 0 if none was ever appended.
     pub last_seq: u64,
@@ -375,6 +376,8 @@ pub trait TaskStore: Send + Sync + 'static {
     /// `AlreadyExists`: the request named in its payment has already created a task.
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()>;
     async fn task(&self, id: TaskId) -> StoreResult<Task>;
+    /// For a caller that sends the task to nobody.
+    async fn task_without_input(&self, id: TaskId) -> StoreResult<Task>;
     /// The task created by a request with an idempotency key.
     async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task>;
     async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>>;

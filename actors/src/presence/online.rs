@@ -17,7 +17,7 @@ use muster_protocol::agents::audience::{Audience, RestrictedVisibility, Viewer};
 use muster_protocol::agents::discovery::{Availability, Found, PresenceFields, Query};
 use muster_protocol::agents::presence::Facts;
 use muster_protocol::agents::status;
-use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::wire::topic::{DISCOVERY, UNPUBLISHED, agent_topic};
@@ -289,6 +289,11 @@ impl Online {
         found.sort_by(|a, b| a.order(b, query.sort_by));
         found.truncate(limit);
         found
+    }
+
+    /// The owner of an agent that is connected to this node.
+    pub(crate) fn local_owner(&self, agent: AgentId) -> Option<UserId> {
+        self.agents.read().get(&agent)?.agent.owner
     }
 
     /// Whether this node runs the cluster's singleton jobs.

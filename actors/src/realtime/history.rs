@@ -129,8 +129,11 @@ impl Realtime {
     ) -> Result<(), Problem> {
         let PeerMessage { by, from, metadata, data } = outgoing;
         let said = say(by, from, metadata, data, None);
-        let copies =
-            if features.groups { self.queues.copies(app, channel, || said.clone())? } else { Vec::new() };
+        let copies = if features.groups {
+            self.queues.groups.copies(app, channel, || said.clone())?
+        } else {
+            Vec::new()
+        };
         let share =
             self.history.waiting_bytes.try_take(app, said.as_bytes().len()).ok_or(Problem::BackendError)?;
         let now = self.context.environment.now();
@@ -183,7 +186,10 @@ impl Realtime {
         if let Some(Stored::New(kept)) = stored {
             let message = |channel: Option<&str>| with_kept(&publication.said, &kept, channel);
             self.spread(publication.app, &channel, has_groups, message);
-            publication.copies.iter().for_each(|copy| self.queues.queued(copy.lane, turn::first(copy.now)));
+            publication
+                .copies
+                .iter()
+                .for_each(|copy| self.queues.hints.queued(copy.lane, turn::first(copy.now)));
         }
         answer.give(stored.ok_or(Problem::HistoryFull));
     }

@@ -73,7 +73,7 @@ impl Realtime {
         }
         let PeerMessage { by, from, metadata, data } = message;
         let copies = if features.groups {
-            self.queues.copies(app, channel, || say(by, from, metadata, data, None))?
+            self.queues.groups.copies(app, channel, || say(by, from, metadata, data, None))?
         } else {
             Vec::new()
         };
@@ -84,6 +84,7 @@ impl Realtime {
         }
         let answer = later();
         self.queues
+            .groups
             .queue(app, copies, move |queued| answer(queued.map(|()| None).or(Err(Problem::BackendError))));
         Ok(false)
     }

@@ -9,15 +9,15 @@ use muster_protocol::base::ids::AgentId;
 use muster_protocol::realtime::frame::{Said, add_delivery};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::Delivery;
-use muster_protocol::tasks::queues::event::{Act, Event};
-use muster_protocol::tasks::queues::job::{Job, Subject};
+use muster_protocol::tasks::lifecycle::event::{Act, Event};
+use muster_protocol::tasks::lifecycle::job::{Job, Subject};
 use muster_protocol::tasks::queues::{Lane, id_of};
 use muster_protocol::wire::websocket::encoder;
 
 use super::peer::Peer;
 use super::subscribing::Asked;
 use crate::egress::{Class, Outcome};
-use crate::tasks::queues::{Caller, Heard, Reach, WorkerHandle};
+use crate::tasks::queues::{Caller, WorkSource, WorkerEvent, WorkerHandle};
 
 /// How often an idle member marks its group as in use.
 const STILL_HERE: Duration = Duration::from_secs(60);
@@ -27,17 +27,17 @@ const LOOK_FOR_ROOM: Duration = Duration::from_secs(1);
 
 /// A member's registration as a worker on its group's queue.
 pub(super) struct Slots {
-    door: WorkerHandle,
+    worker: WorkerHandle,
     lane: Lane,
 }
 
 impl Slots {
     pub fn set(&self, slots: usize) {
-        self.door.take(slots, Reach::of_group(self.lane));
+        self.worker.set_slots(slots, WorkSource::of_group(self.lane));
     }
 
     pub fn caller(&self) -> (Caller, Lane) {
-        (self.door.caller(), self.lane)
+        (self.worker.caller(), self.lane)
     }
 }
 
@@ -53,21 +53,27 @@ impl Peer {
             return Ok(None);
         };
         let queues = &self.realtime.core.tasks.queues;
-        let lane = queues.use_group(self.app(), &asked.channel, &group).await?;
-        let (door, mut hearing) = queues.open(self.as_worker());
+        let lane = queues.groups.use_group(self.app(), &asked.channel, &group).await?;
+        let (worker, mut events) = queues.workers.register(self.as_worker());
         let (peer, asked) = (self.clone(), asked.clone());
         tokio::spawn(async move {
             loop {
-                match tokio::time::timeout(STILL_HERE, hearing.recv()).await {
-                    Ok(Some(Heard::Assigned(job))) => peer.deliver(&asked, &job).await,
+                match tokio::time::timeout(STILL_HERE, events.recv()).await {
+                    Ok(Some(WorkerEvent::Assigned(job))) => peer.deliver(&asked, &job).await,
                     Ok(None) => return,
-                    Ok(Some(Heard::Revoked(..))) | Err(_) => {}
+                    Ok(Some(WorkerEvent::Revoked(..))) | Err(_) => {}
                 }
-                let _next_time =
-                    peer.realtime.core.tasks.queues.use_group(peer.app(), &asked.channel, &group).await;
+                let _next_time = peer
+                    .realtime
+                    .core
+                    .tasks
+                    .queues
+                    .groups
+                    .use_group(peer.app(), &asked.channel, &group)
+                    .await;
             }
         });
-        Ok(Some(Slots { door, lane }))
+        Ok(Some(Slots { worker, lane }))
     }
 
     async fn deliver(&self, asked: &Asked, job: &Job) {
@@ -85,7 +91,7 @@ impl Peer {
     /// The subscription of this connection that holds a delivery. Renews its claim.
     fn holder(&self, callers: &[(Caller, Lane)], Delivery { id, attempt }: Delivery) -> Option<Caller> {
         let mut callers = callers.iter().map(|(caller, _)| *caller);
-        callers.find(|caller| self.realtime.queues.renew_here(*caller, id, None) == Some(attempt))
+        callers.find(|caller| self.realtime.queues.calls.renew_in_memory(*caller, id, None) == Some(attempt))
     }
 
     /// Whether an answer is exempt from the connection's rate, because the server chose how many deliveries to make.
@@ -113,13 +119,13 @@ impl Peer {
         }
         let event = Event::Call(holder.unwrap_or_else(|| self.as_worker().into()).into(), Some(attempt), act);
         let (peer, request) = (self.clone(), request.map(Box::<str>::from));
-        queues.submit_now(id, event, move |answer| match answer {
+        queues.calls.submit_now(id, event, move |answer| match answer {
             Ok((job, _)) => {
                 // The renewed claim belonged to a previous connection; move it to this one.
                 if let Some((caller, _)) =
                     callers.iter().find(|(_, lane)| *lane == job.lane && job.work.held().is_some())
                 {
-                    peer.realtime.core.tasks.queues.submit_now(
+                    peer.realtime.core.tasks.queues.calls.submit_now(
                         id,
                         Event::Call((*caller).into(), Some(attempt), Act::Hold),
                         drop,

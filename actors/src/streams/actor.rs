@@ -248,6 +248,7 @@ impl State {
                 }
                 self.stored(myself, upto, epoch, result);
             }
+            Command::Updated { task, last_seq } => self.updated(*task, last_seq).await,
             Command::Changed => self.read_again().await,
             Command::Finish { ending, by, provider, again, reply } => {
                 self.finish_or_forward(myself, ending, again, by, provider, reply).await;

@@ -84,6 +84,11 @@ pub(super) enum Command {
     Stalled(Option<Timestamp>),
     /// The work queue may have changed the task's record.
     Changed,
+    /// The record that this node's queues have just committed, and the store's last seq at that moment.
+    Updated {
+        task: Box<Task>,
+        last_seq: Option<u64>,
+    },
     /// The task's record, read from the store.
     TaskRead(Result<Box<Task>, StoreError>),
     /// An ended task's record and last chunks, read from the store.

@@ -31,17 +31,17 @@ impl Streams {
         self.emit_at(principal, None, task, chunk, key, ack).await;
     }
 
-    /// Like [`Self::emit`]. `door` identifies the connection if it is a queue worker.
+    /// Like [`Self::emit`]. `worker` identifies the connection if it is a queue worker.
     pub(crate) async fn emit_at(
         &self,
         principal: &Principal,
-        door: Option<u64>,
+        worker: Option<u64>,
         task: TaskId,
         chunk: ChunkRequest,
         key: Option<&str>,
         ack: Ack,
     ) {
-        let (mut handle, chunk, by) = match self.admit(principal, door, task, chunk, key).await {
+        let (mut handle, chunk, by) = match self.admit(principal, worker, task, chunk, key).await {
             Ok(admitted) => admitted,
             Err(refusal) => return self.refuse_chunk(ack, &refusal),
         };
@@ -88,7 +88,7 @@ impl Streams {
     async fn admit(
         &self,
         principal: &Principal,
-        door: Option<u64>,
+        worker: Option<u64>,
         task: TaskId,
         chunk: ChunkRequest,
         key: Option<&str>,
@@ -111,12 +111,11 @@ impl Streams {
             None => (None, Box::pin(self.parties(task)).await?),
         };
         let chunk = if parties.is_some_and(|parties| parties.is_queued) {
-            let attempt = Box::pin(self.renew(principal, door, task, chunk.attempt)).await?;
+            let attempt = Box::pin(self.renew(principal, worker, task, chunk.attempt)).await?;
             let claim = ChunkClaim { attempt, resume: chunk.resume == Some(true), is_last: false };
             let note = |refusal: &Refusal| {
                 registry
-                    .queues
-                    .get()
+                    .queues()
                     .into_iter()
                     .for_each(|queues| queues.chunk_refused(principal, task, refusal));
             };
@@ -143,14 +142,13 @@ impl Streams {
     async fn renew(
         &self,
         principal: &Principal,
-        door: Option<u64>,
+        worker: Option<u64>,
         task: TaskId,
         attempt: Option<u32>,
     ) -> Result<u32, Refusal> {
         principal.require(Scope::Write)?;
-        let (queues, agent) =
-            self.registry.queues.get().zip(principal.agent).ok_or(ErrorCode::Unauthorized)?;
-        queues.renew_claim(agent, door, task, attempt).await.map_err(|refusal| match refusal.code {
+        let (queues, agent) = self.registry.queues().zip(principal.agent).ok_or(ErrorCode::Unauthorized)?;
+        queues.renew_claim(agent, worker, task, attempt).await.map_err(|refusal| match refusal.code {
             ErrorCode::NotFound | ErrorCode::Forbidden => ErrorCode::Unauthorized.into(),
             _ => refusal,
         })

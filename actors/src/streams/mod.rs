@@ -13,6 +13,7 @@ mod peer_messages;
 pub(crate) mod queued;
 mod reader;
 mod registry;
+mod unopened;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -101,6 +102,7 @@ impl Streams {
         Self {
             registry: Arc::new(Registry {
                 live: Mutex::default(),
+                unopened: unopened::Unopened::default(),
                 supervisor: RwLock::default(),
                 queues: OnceLock::new(),
                 agent_buckets: Buckets::new(context.limits.chunks_per_agent),
@@ -145,8 +147,11 @@ impl Streams {
         if let Some(handle) = self.live_handle(task) {
             return Ok(Some(*handle.parties.read()));
         }
+        if let Some(parties) = self.registry.unopened.parties(task) {
+            return Ok(Some(parties));
+        }
         // One read whether or not the task exists, so timing reveals nothing to an unauthorised caller.
-        match self.registry.context.store.task(task).await {
+        match self.registry.context.store.task_without_input(task).await {
             Ok(task) => Ok(Some(task.parties())),
             Err(StoreError::NotFound) => Ok(None),
             Err(error) => Err(error.into()),
@@ -223,6 +228,7 @@ impl Streams {
 
     /// Grants a client agent's new owner access to the live streams of its tasks.
     pub fn owned(&self, client: AgentId, owner: UserId) {
+        self.registry.unopened.clear();
         self.registry.claims.fetch_add(1, Ordering::Release);
         for handle in self.registry.live.lock().values().filter_map(|slot| slot.get()) {
             let mut parties = handle.parties.write();
@@ -276,7 +282,7 @@ impl Streams {
         let (mut reply, mut answer) = oneshot::channel();
         loop {
             let handle = self.open(task).await?;
-            match handle.inbox.push_always(command(reply)) {
+            match handle.send(command(reply)) {
                 // A dropped reply means that the stream crashed.
                 Ok(()) => return answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())),
                 Err(_) => {
@@ -319,7 +325,7 @@ impl Streams {
             && self.registry.claims.load(Ordering::Acquire) != claims
         {
             // A user may have claimed the client agent while the stream was opening.
-            let owner = self.registry.context.store.task(task).await?.client_owner;
+            let owner = self.registry.context.store.task_without_input(task).await?.client_owner;
             handle.parties.write().client_owner = owner;
         }
         if opened.is_err() {
@@ -333,6 +339,9 @@ impl Streams {
 
     async fn start(&self, task: TaskId) -> Result<Arc<Handle>, Refusal> {
         let registry = &self.registry;
+        if let Some(head) = registry.unopened.take(task) {
+            return registry.start(head, true).await;
+        }
         let (chunks_max, bytes_max) = registry.head_bounds();
         if registry.context.cluster.is_alone() {
             let head = registry.context.store.claim_stream(task, chunks_max, bytes_max).await?;

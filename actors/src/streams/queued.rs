@@ -1,11 +1,12 @@
 //! The interface between streams and work queues.
 
-use std::sync::Arc;
+use std::sync::Weak;
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::streams::log::{ChunkClaim, NewChunk};
+use muster_protocol::tasks::task::Task;
 
 use super::Streams;
 use super::ack::Ack;
@@ -19,7 +20,7 @@ pub(crate) trait WorkClaims: Send + Sync {
     async fn renew_claim(
         &self,
         agent: AgentId,
-        door: Option<u64>,
+        worker: Option<u64>,
         task: TaskId,
         attempt: Option<u32>,
     ) -> Result<u32, Refusal>;
@@ -30,12 +31,36 @@ pub(crate) trait WorkClaims: Send + Sync {
 
 impl Streams {
     /// Sets the queues that validate claims for chunks of queued tasks.
-    pub(crate) fn serve(&self, queues: Arc<dyn WorkClaims>) {
+    pub(crate) fn serve(&self, queues: Weak<dyn WorkClaims>) {
         let _once = self.registry.queues.set(queues);
     }
 
-    /// Notifies a live stream that the queue has changed its task. `provider` is the current one, if known.
+    /// Prepares the stream of a task that is about to be stored. Returns whether the stream must be stored with it: not in
+    /// a cluster, where its owner claims it.
+    pub(crate) fn prepare(&self, task: &Task) -> bool {
+        let is_alone = self.registry.context.cluster.is_alone();
+        if is_alone {
+            self.registry.unopened.add(task);
+        }
+        is_alone
+    }
+
+    /// Gives a stream the record that this node has just committed, and the store's last seq if that is known.
+    pub(crate) fn updated(&self, task: &Task, last_seq: Option<u64>) {
+        self.registry.unopened.update(task);
+        self.notify(task.id, Some(task.provider), || Command::Updated {
+            task: Box::new(task.without_input()),
+            last_seq,
+        });
+    }
+
+    /// Has a stream read its task again. `provider` is the current one, if known.
     pub(crate) fn changed(&self, task: TaskId, provider: Option<AgentId>) {
+        self.registry.unopened.take(task);
+        self.notify(task, provider, || Command::Changed);
+    }
+
+    fn notify(&self, task: TaskId, provider: Option<AgentId>, command: impl FnOnce() -> Command) {
         let Some(slot) = self.registry.live.lock().get(&task).cloned() else { return };
         let Some(handle) = slot.get() else {
             // The stream is still opening, possibly with a stale record.
@@ -45,15 +70,17 @@ impl Streams {
         };
         if let Some(provider) = provider {
             let mut parties = handle.parties.write();
-            (parties.provider, parties.is_queued) = (provider, true);
+            parties.provider = provider;
+            parties.is_queued = true;
         }
-        let _stream_gone = handle.inbox.push_always(Command::Changed);
+        let _stream_gone = handle.send(command());
     }
 
     /// Waits until the store has the chunks that were emitted here, and those that were acknowledged anywhere.
     pub(crate) async fn flush(&self, task: TaskId, by: AgentId, claim: ChunkClaim) -> Result<(), Refusal> {
         let registry = &self.registry;
         let handle = match self.live_handle(task) {
+            Some(handle) if handle.is_flushed() => return Ok(()),
             Some(handle) => handle,
             None if registry.settings.acknowledge == Acknowledge::Memory
                 && !registry.context.cluster.is_alone() =>

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
@@ -20,6 +20,7 @@ use super::ack::Peer;
 use super::actor::{Arguments, StreamActor};
 use super::command::{Command, Reading};
 use super::queued::WorkClaims;
+use super::unopened::Unopened;
 use super::{Handle, INBOX_COMMANDS_MAX, Slot, Tail};
 use crate::context::Context;
 use crate::ports::store::StreamHead;
@@ -33,9 +34,10 @@ pub(super) struct Registry {
     pub context: Arc<Context>,
     /// Task ids are chosen by the server, so a fast hash is safe.
     pub live: Mutex<HashMap<TaskId, Arc<Slot>, RandomState>>,
+    pub unopened: Unopened,
     pub supervisor: RwLock<Option<ActorCell>>,
     /// Set later, because the queues are built after the streams.
-    pub queues: OnceLock<Arc<dyn WorkClaims>>,
+    pub queues: OnceLock<Weak<dyn WorkClaims>>,
     pub agent_buckets: Buckets<AgentId>,
     pub memory: AtomicUsize,
     /// Counts agents claimed by users, to detect a claim that races with opening a stream.
@@ -66,6 +68,10 @@ pub(super) struct Release {
 const RELEASE_MS: u64 = 1_000;
 
 impl Registry {
+    pub fn queues(&self) -> Option<Arc<dyn WorkClaims>> {
+        self.queues.get()?.upgrade()
+    }
+
     /// A number unique within this process.
     pub fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed)
@@ -163,10 +169,10 @@ impl Registry {
     /// Reads a task's record, and sends it to the stream's actor.
     pub fn read_task(self: Arc<Self>, handle: Arc<Handle>) {
         tokio::spawn(async move {
-            let mut read = self.context.store.task(handle.task).await;
+            let mut read = self.context.store.task_without_input(handle.task).await;
             if read.is_err() {
                 tokio::time::sleep(Duration::from_millis(READ_AGAIN_MS)).await;
-                read = self.context.store.task(handle.task).await;
+                read = self.context.store.task_without_input(handle.task).await;
             }
             let command = match read {
                 // The ending must follow the last chunk, which the owner may not have sent yet.

@@ -85,7 +85,7 @@ impl Handoffs {
 
     /// Announces the task created by a handoff message.
     pub(crate) fn created(&self, task: &Task) {
-        self.tasks.tell_created(task);
+        self.tasks.notify_created(task);
     }
 
     /// Loads a message's handoff and its task. The caller must check authorisation.

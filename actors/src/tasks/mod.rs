@@ -24,9 +24,9 @@ use muster_protocol::tasks::channel::Side;
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::escrow::{Payment, RequestHash};
 use muster_protocol::tasks::hiring::{FailureReason, HireRequest, Hiring, HiringStatus};
+use muster_protocol::tasks::lifecycle::event::Event as WorkEvent;
 use muster_protocol::tasks::news::Change;
 use muster_protocol::tasks::queues::NOBODY;
-use muster_protocol::tasks::queues::event::Event as WorkEvent;
 use muster_protocol::tasks::queues::request::Closing;
 use muster_protocol::tasks::queues::terms::QueueRecord;
 use muster_protocol::tasks::task::{Ending, Note, Task, TaskRequest, TaskStatus, check_note};
@@ -37,7 +37,7 @@ use self::news::News;
 use self::queues::Queues;
 use crate::agents::notices::Notices;
 use crate::context::Context;
-use crate::ports::store::StoreError;
+use crate::ports::store::{StoreError, StoreResult};
 use crate::presence::online::Online;
 use crate::reports::analytics::Analytics;
 use crate::settings::{LedgerSettings, TaskSettings};
@@ -63,7 +63,7 @@ impl Tasks {
     /// A field is invalid; the provider is unknown, inactive, or blocks or is blocked by the client; the price exceeds
     /// the client's maximum or balance.
     pub async fn create(
-        &self,
+        self: &Arc<Self>,
         client: &Agent,
         request: TaskRequest,
         key: Option<RequestHash>,
@@ -72,25 +72,31 @@ impl Tasks {
         let provider = self.provider_if_named(client, request.provider_agent_id).await?;
         provider.iter().try_for_each(|provider| self.require_capabilities(provider, &request.capability))?;
         let payment = self.payment(client, request.price, request.max_price).await?;
-        let (payment, now) = (Payment { request: key, ..payment }, self.context.environment.now());
-        let terms = QueueRecord::asked(&request, client.owner, now)?;
-        let mut task = Task {
-            payment,
-            ..self.new_task(client, request.provider_agent_id.unwrap_or(NOBODY), request, now)
-        };
+        let payment = Payment { request: key, ..payment };
+        let now = self.context.environment.now();
+        let terms = QueueRecord::requested(&request, client.owner, now)?;
+        let mut task = Task { payment, ..self.new_task(client, request, now) };
         provider.iter().try_for_each(|provider| self.require_price(provider, &task))?;
         if let Some(terms) = terms {
             self.set_terms(&mut task, terms).await?;
         }
-        self.give(task).await
+        self.submit(task).await
     }
 
-    async fn give(&self, task: Task) -> Result<Task, Refusal> {
-        if let Some(made) = self.make(&task, None).await? {
-            return Ok(made);
-        }
-        self.tell_created(&task);
-        Ok(task)
+    /// Stores and announces a new task. Returns it as it was created, even if a worker has claimed it since.
+    async fn submit(self: &Arc<Self>, task: Task) -> Result<Task, Refusal> {
+        let task = Arc::new(task);
+        let notify = {
+            let tasks = self.clone();
+            let task = task.clone();
+            move || tasks.notify_created(&task)
+        };
+        let stored = match task.queue {
+            Some(_) => self.queues.submissions.submit(task.clone(), notify).await,
+            None => self.context.store.create_task(Task::clone(&task), None).await.map(|()| notify()),
+        };
+        let earlier = self.created_earlier(&task, stored).await?;
+        Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(task)))
     }
 
     /// Creates a hiring and its task. The hiring fails if the agent is offline, unless the request sets `queue`.
@@ -119,7 +125,7 @@ impl Tasks {
         let id = HiringId::new(now, self.context.environment.id_entropy());
         let payment = self.payment(client, request.price, request.max_price).await?;
         let payment = Payment { request: key, ..payment };
-        let mut task = Task { hiring: Some(id), payment, ..self.new_task(client, agent.id, request, now) };
+        let mut task = Task { hiring: Some(id), payment, ..self.new_task(client, request, now) };
         self.require_price(&agent, &task)?;
         self.fail_if_absent(&mut task, queue);
         let hiring = Hiring {
@@ -133,26 +139,22 @@ impl Tasks {
             created_at: task.created_at,
             updated_at: task.created_at,
         };
-        if let Some(made) = self.make(&task, Some(&hiring)).await? {
+        let stored = self.context.store.create_task(task.clone(), Some(hiring.clone())).await;
+        if let Some(made) = self.created_earlier(&task, stored).await? {
             let hiring = made.hiring.ok_or(ErrorCode::Internal)?;
             return Ok((self.context.store.hiring(hiring).await?, made));
         }
-        self.tell_given(&task, Some(&hiring));
+        self.notify_submitted(&task, Some(&hiring));
         Ok((hiring, task))
     }
 
-    /// Stores a new task. If this is a retry of a request that already created one, returns that task instead.
-    async fn make(&self, task: &Task, hiring: Option<&Hiring>) -> Result<Option<Task>, Refusal> {
-        let made = if task.queue.is_some() && hiring.is_none() {
-            self.context.store.queue_task(task.clone()).await.map(|turn| self.queues.created(task, turn))
-        } else {
-            self.context.store.create_task(task.clone(), hiring.cloned()).await
-        };
-        match (made, task.payment.request) {
+    /// If storing failed because an earlier try of the same request has created a task: that task.
+    async fn created_earlier(&self, task: &Task, stored: StoreResult<()>) -> Result<Option<Task>, Refusal> {
+        match (stored, task.payment.request) {
             (Err(StoreError::AlreadyExists), Some(request)) => {
                 self.context.store.task_of_request(request).await.map(Some).map_err(Refusal::from)
             }
-            (made, _) => made.map(|()| None).map_err(Refusal::from),
+            (stored, _) => stored.map(|()| None).map_err(Refusal::from),
         }
     }
 
@@ -172,19 +174,8 @@ impl Tasks {
         self.await_return(&agent, queue).await;
         let payment = self.payment(client, old.payment.price, old.max_price).await?;
         let now = self.context.environment.now();
-        let mut task = Task {
-            id: TaskId::new(now, self.context.environment.id_entropy()),
-            status: TaskStatus::Pending,
-            output: None,
-            error: None,
-            payment,
-            created_at: now,
-            updated_at: now,
-            ended_at: None,
-            progress: None,
-            queue: self.usual_terms(old.provider, now),
-            ..old
-        };
+        let terms = self.usual_terms(old.provider, now);
+        let mut task = Task { payment, queue: terms, ..old.retry(self.new_id(now), now) };
         self.require_price(&agent, &task)?;
         self.fail_if_absent(&mut task, queue);
         let hiring =
@@ -192,7 +183,7 @@ impl Tasks {
                 StoreError::Conflict => Refusal::from(ErrorCode::HiringNotActive),
                 other => other.into(),
             })?;
-        self.tell_given(&task, Some(&hiring));
+        self.notify_submitted(&task, Some(&hiring));
         Ok((hiring, task))
     }
 
@@ -226,16 +217,16 @@ impl Tasks {
         if self.streams.parties(task).await?.is_some_and(|parties| parties.is_queued) {
             return queued::task_of(match provider.filter(|_| ending.status != TaskStatus::Cancelled) {
                 Some(worker) => {
-                    self.queues.call(worker.into(), task, closing.attempt, closing.act(ending)?).await?
+                    self.queues.calls.call(worker.into(), task, closing.attempt, closing.act(ending)?).await?
                 }
-                None => self.queues.ask(task, WorkEvent::Cancel(ending, by)).await?,
+                None => self.queues.calls.apply(task, WorkEvent::End(ending, by)).await?,
             });
         }
         let task = self.streams.finish(task, ending, by, provider).await?;
         if task.queue.is_some() {
             self.ended_beside_queue(task.id).await;
         }
-        self.tell_ended(&task, by).await;
+        self.notify_ended_fully(&task, by).await;
         Ok(task)
     }
 
@@ -244,7 +235,7 @@ impl Tasks {
     /// # Errors
     /// It is not pending, or the new provider cannot take it.
     pub async fn reassign(&self, client: &Agent, task: TaskId, provider: AgentId) -> Result<Task, Refusal> {
-        let before = self.context.store.task(task).await?;
+        let before = self.context.store.task_without_input(task).await?;
         let provider = self.provider(client, provider).await?;
         self.require_capabilities(&provider, &before.capability)?;
         self.require_price(&provider, &before)?;
@@ -252,14 +243,14 @@ impl Tasks {
             Some(_) => self.reassign_queued(&before, provider.id).await?,
             None => self.streams.reassign(task, provider.id, client.id).await?,
         };
-        self.queues.given(task.provider);
+        self.queues.hints.provider_named(task.provider);
         // Unconditional: `before` may be stale, and a replaced provider must stop receiving events.
         channel::reassigned(&self.context.pubsub, &task);
         // The reassignment above has already notified the previous provider.
         let told = task_payload(&*self.with_input(&task).await?, Side::Provider);
         self.context.pubsub.publish(&agent_topic(task.provider), event::TASK_CREATED, told);
         if before.provider != task.provider {
-            self.tell_handoff(&task).await;
+            self.notify_handoff(&task).await;
             self.analytics.record(Event::TaskReassigned(&task));
         }
         Ok(task)
@@ -291,8 +282,8 @@ impl Tasks {
             .add_note(task.id, note.clone(), limit.value)
             .await
             .map_err(|error| error.at(limit))?;
-        if agent != Some(task.provider) && task.queue.as_ref().is_some_and(|standing| standing.input_needed) {
-            self.queues.ask(task.id, WorkEvent::Answer).await?;
+        if agent != Some(task.provider) && task.queue.as_ref().is_some_and(|record| record.input_needed) {
+            self.queues.calls.apply(task.id, WorkEvent::Answer).await?;
         }
         // The user's id is disclosed only to that user's own agents.
         let message = |user: Option<UserId>| {
@@ -331,37 +322,18 @@ impl Tasks {
     /// The price exceeds the client's maximum.
     pub(crate) fn paid_ahead(&self, client: &Agent, request: TaskRequest) -> Result<Task, Refusal> {
         let payment = Payment::new(request.price, request.max_price, self.ledger.platform_fee_bps, true)?;
-        let provider = request.provider_agent_id.ok_or(ErrorCode::Internal)?;
+        request.provider_agent_id.ok_or(ErrorCode::Internal)?;
         // The recipient accepts or declines a handoff explicitly, so no pool may claim it.
-        Ok(Task {
-            payment,
-            queue: None,
-            ..self.new_task(client, provider, request, self.context.environment.now())
-        })
+        Ok(Task { payment, queue: None, ..self.new_task(client, request, self.context.environment.now()) })
     }
 
-    fn new_task(&self, client: &Agent, provider: AgentId, request: TaskRequest, now: Timestamp) -> Task {
-        Task {
-            id: TaskId::new(now, self.context.environment.id_entropy()),
-            status: TaskStatus::Pending,
-            client: client.id,
-            client_owner: client.owner,
-            provider,
-            capability: request.capability,
-            input: request.input.unwrap_or_else(Json::null),
-            input_omitted: false,
-            output: None,
-            error: None,
-            max_price: request.max_price,
-            external_client: request.external_client,
-            hiring: None,
-            payment: Payment::default(),
-            created_at: now,
-            updated_at: now,
-            ended_at: None,
-            progress: None,
-            queue: self.usual_terms(provider, now),
-        }
+    fn new_id(&self, now: Timestamp) -> TaskId {
+        TaskId::new(now, self.context.environment.id_entropy())
+    }
+
+    fn new_task(&self, client: &Agent, request: TaskRequest, now: Timestamp) -> Task {
+        let task = request.into_task(self.new_id(now), client.id, client.owner, now);
+        Task { queue: self.usual_terms(task.provider, now), ..task }
     }
 
     /// Waits for an agent that has just lost its connection: its node was restarted, or its network changed.
@@ -381,23 +353,23 @@ impl Tasks {
         }
     }
 
-    pub(crate) fn tell_created(&self, task: &Task) {
-        self.tell_given(task, None);
+    pub(crate) fn notify_created(&self, task: &Task) {
+        self.notify_submitted(task, None);
     }
 
-    fn tell_given(&self, task: &Task, hiring: Option<&Hiring>) {
+    fn notify_submitted(&self, task: &Task, hiring: Option<&Hiring>) {
         self.analytics.record(Event::TaskCreated(task));
         self.news.tell(task, hiring, Change::Given(task.updated_at), None);
         if task.status.is_final() {
             self.analytics.record(Event::TaskEnded(task));
             self.news.tell(task, hiring, Change::Ended, None);
         } else if task.provider != NOBODY {
-            self.queues.given(task.provider);
+            self.queues.hints.provider_named(task.provider);
         }
     }
 
     /// Publishes an update for the handoff that created the task, if any.
-    async fn tell_handoff(&self, task: &Task) {
+    async fn notify_handoff(&self, task: &Task) {
         match self.context.store.handoff_of_task(task.id).await {
             Ok(Some(handoff)) => handoffs::tell(&self.context.pubsub, &handoff, task),
             Ok(None) => {}
@@ -416,15 +388,15 @@ impl Tasks {
     }
 
     /// Records and announces a task's end. `by` is the agent that ended it, if any.
-    pub(crate) fn tell_end(&self, task: &Task, hiring: Option<&Hiring>, by: Option<AgentId>) {
+    pub(crate) fn notify_ended(&self, task: &Task, hiring: Option<&Hiring>, by: Option<AgentId>) {
         self.count_earned(task);
         self.analytics.record(Event::TaskEnded(task));
         self.news.tell(task, hiring, Change::Ended, by);
         channel::ended(&self.context.pubsub, task);
     }
 
-    /// Like `tell_end`, but loads the hiring first and also publishes handoff and reputation updates.
-    pub(crate) async fn tell_ended(&self, task: &Task, by: Option<AgentId>) {
+    /// Like `notify_ended`, but loads the hiring first and also publishes handoff and reputation updates.
+    pub(crate) async fn notify_ended_fully(&self, task: &Task, by: Option<AgentId>) {
         let hiring = match task.hiring {
             Some(hiring) => match self.context.store.hiring(hiring).await {
                 Ok(hiring) => Some(hiring),
@@ -435,8 +407,8 @@ impl Tasks {
             },
             None => None,
         };
-        self.tell_end(task, hiring.as_ref(), by);
-        self.tell_handoff(task).await;
+        self.notify_ended(task, hiring.as_ref(), by);
+        self.notify_handoff(task).await;
         // Show the provider's new reputation to its watchers.
         if self.online.contains(task.provider) {
             match self.context.store.agent(task.provider).await {

@@ -81,8 +81,9 @@ impl News {
     ) {
         for reader in news::readers(task) {
             for (event, about) in news::events(reader, task, change, ended_by) {
-                if let Some(payload) = payload(reader, about, task, hiring) {
-                    self.context.pubsub.publish(&topic_of(reader), event, payload);
+                if matches!(about, About::Task) || hiring.is_some() {
+                    let payload = || payload(reader, about, task, hiring).unwrap_or_else(Json::null);
+                    self.context.pubsub.publish_with(&topic_of(reader), event, payload);
                 }
             }
         }

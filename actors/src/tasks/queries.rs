@@ -24,6 +24,11 @@ impl Tasks {
         self.context.store.task(id).await
     }
 
+    /// For a caller that sends the task to nobody.
+    pub async fn get_without_input(&self, id: TaskId) -> StoreResult<Task> {
+        self.context.store.task_without_input(id).await
+    }
+
     pub async fn list(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>> {
         self.context.store.tasks(filter, page).await
     }

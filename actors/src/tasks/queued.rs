@@ -1,16 +1,20 @@
 //! The parts of the task lifecycle that are specific to queued tasks.
 
+use std::sync::Arc;
+
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::channel::Side;
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::escrow::{Payment, RequestHash};
-use muster_protocol::tasks::queues::event::Event;
+use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::queues::terms::{DEADLINE_MS_MAX, QueueAudience, QueueRecord};
 use muster_protocol::tasks::queues::{NOBODY, turn};
-use muster_protocol::tasks::task::{Task, TaskRequest, TaskStatus};
+use muster_protocol::tasks::task::{Task, TaskStatus};
 use muster_protocol::wire::topic::{agent_topic, event};
 
 use super::Tasks;
@@ -34,14 +38,14 @@ impl Tasks {
         task: &mut Task,
         mut asked: Box<QueueRecord>,
     ) -> Result<(), Refusal> {
-        if let QueueAudience::Team(team) = asked.terms.circle {
+        if let QueueAudience::Team(team) = asked.terms.audience {
             match self.context.store.team(team).await.map_err(Refusal::from) {
                 Ok(team) if team.has(task.client) => {}
                 Err(refusal) if refusal.code.retryable() => return Err(refusal),
                 _ => return Err(Refusal::field(ErrorCode::NotFound, "audience", "you are in no such team")),
             }
         }
-        self.queues.admit(turn::owner_of(task)).await?;
+        self.queues.quota.admit(turn::owner_of(task)).await?;
         let usual = self
             .usual_terms(task.provider, asked.available_at)
             .and_then(|usual| usual.terms.rules.deadline_at);
@@ -54,34 +58,48 @@ impl Tasks {
     ///
     /// # Errors
     /// The task has another status; otherwise as for [`Self::create`].
-    pub async fn again(&self, client: &Agent, old: Task, key: Option<RequestHash>) -> Result<Task, Refusal> {
+    pub async fn again(
+        self: &Arc<Self>,
+        client: &Agent,
+        old: Task,
+        key: Option<RequestHash>,
+    ) -> Result<Task, Refusal> {
         if !matches!(old.status, TaskStatus::Failed | TaskStatus::Cancelled) {
             return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, old.status.as_str()));
         }
-        let standing = old.queue.unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
+        let record =
+            old.queue.clone().unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
         let named =
-            self.provider_if_named(client, standing.terms.rules.is_named.then_some(old.provider)).await?;
+            self.provider_if_named(client, record.terms.rules.is_named.then_some(old.provider)).await?;
         let provider = named.as_ref().map_or(NOBODY, |named| named.id);
         let payment =
             Payment { request: key, ..self.payment(client, old.payment.price, old.max_price).await? };
-        let Task { capability, input, max_price, external_client, .. } = old;
-        let request = TaskRequest {
-            capability,
-            input: Some(input),
-            max_price,
-            external_client,
-            ..TaskRequest::default()
+        let now = self.context.environment.now();
+        let terms = record.for_retry(old.id, old.created_at, now);
+        let mut task = Task {
+            client: client.id,
+            client_owner: client.owner,
+            provider,
+            payment,
+            hiring: None,
+            ..old.retry(self.new_id(now), now)
         };
-        let mut task =
-            Task { payment, ..self.new_task(client, provider, request, self.context.environment.now()) };
         named.iter().try_for_each(|named| self.require_price(named, &task))?;
-        let terms = standing.again(old.id, old.created_at, task.created_at);
         self.set_terms(&mut task, terms).await?;
-        self.give(task).await
+        self.submit(task).await
+    }
+
+    /// A claim as its worker gets it. A large input is loaded only now, so that it does not wait in memory.
+    pub async fn assignment(&self, job: &Job) -> Result<Json, Refusal> {
+        let Some(task) = job.task() else { return Ok(Json::null()) };
+        let whole = self.with_input(task).await?;
+        Ok(Json::of(&job.assignment().map(|assignment| Assignment { task: whole.view(), ..assignment })))
     }
 
     pub(super) async fn reassign_queued(&self, before: &Task, provider: AgentId) -> Result<Task, Refusal> {
-        let task = task_of(self.queues.ask(before.id, Event::Reassign(provider)).await?)?;
+        let task = task_of(
+            self.queues.calls.apply(before.id, Event::Reassign { provider, by: before.client }).await?,
+        )?;
         if ![NOBODY, provider].contains(&before.provider) {
             self.context.pubsub.publish(
                 &agent_topic(before.provider),
@@ -98,7 +116,7 @@ impl Tasks {
     /// The task is not completed.
     pub async fn accept(&self, task: Task) -> Result<Task, Refusal> {
         match (&task.queue, task.status) {
-            (Some(_), _) => task_of(self.queues.ask(task.id, Event::Accept).await?),
+            (Some(_), _) => task_of(self.queues.calls.apply(task.id, Event::Accept).await?),
             (None, TaskStatus::Completed) => Ok(task),
             (None, status) => Err(Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str())),
         }
@@ -106,7 +124,7 @@ impl Tasks {
 
     /// Handles the race in which a pool claimed a task just as its stream ended it.
     pub(super) async fn ended_beside_queue(&self, task: TaskId) {
-        self.queues.submit(task, Event::Tick, drop).await;
-        self.queues.tell_doubt(vec![task]);
+        self.queues.calls.submit(task, Event::Tick, drop).await;
+        self.queues.hints.may_have_changed([task]);
     }
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 #[derive(Clone)]
 pub(super) struct Checked {
     pub credential: Arc<Credential>,
-    /// The owning agent, if any. Cached only during a lockout.
+    /// The owning agent, if any. Cached only during a lockout, or by [`Memory::remember_with_agent`].
     pub agent: Option<Arc<Agent>>,
     /// The user whose credential or agent it is.
     pub user: Option<UserId>,
@@ -77,6 +77,8 @@ pub(super) struct Memory {
 
 /// The cache is cleared when it exceeds this.
 const KNOWN_MAX: usize = 65_536;
+/// Metadata and capabilities of an agent whose record is kept.
+const AGENT_BYTES_MAX: usize = 2_048;
 /// Bound on cached unknown secrets.
 const STRANGERS_MAX: usize = 16_384;
 /// How long a secret is cached as unknown.
@@ -93,6 +95,16 @@ impl Memory {
             *known = HashMap::new();
         }
         known.insert(*hash.as_bytes(), what);
+    }
+
+    /// Keeps the agent's record too, unless that is large.
+    pub fn remember_with_agent(&self, hash: &SecretHash, checked: &Checked) {
+        let bytes = |agent: &Agent| {
+            agent.metadata.as_bytes().len() + agent.capabilities.iter().map(String::len).sum::<usize>()
+        };
+        if checked.agent.as_deref().is_some_and(|agent| bytes(agent) <= AGENT_BYTES_MAX) {
+            self.remember(hash, Known::Live(checked.clone()));
+        }
     }
 
     /// Whether the agent was read after this lookup. It is thus remembered as long as that lookup is.

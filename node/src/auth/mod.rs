@@ -144,6 +144,28 @@ impl Authenticator {
         self.as_agent(checked, choice, from).await
     }
 
+    /// Like [`Self::caller`], for the requests that every task makes. A lone node sees each revocation and each change of a
+    /// profile, so it may remember the check. The agent's task counts can then be a second old.
+    pub async fn frequent_caller(
+        &self,
+        secret: Option<&Secret>,
+        choice: Option<&str>,
+        from: IpAddr,
+    ) -> Result<Caller, Refusal> {
+        let Some(hash) = secret.filter(|_| self.core.cluster.is_alone()).map(Secret::hash) else {
+            return self.caller(secret, choice, from).await;
+        };
+        let checked = match self.memory.recall(&hash) {
+            Some(Known::Live(checked)) if self.is_recent(&checked, true, from) => checked,
+            _ => {
+                let checked = self.identify(secret, from, true).await?;
+                self.memory.remember_with_agent(&hash, &checked);
+                checked
+            }
+        };
+        self.as_agent(checked, choice, from).await
+    }
+
     /// Like [`Self::caller`] without the agent's record, so that the whole check is remembered.
     pub async fn principal(
         &self,
@@ -324,7 +346,7 @@ impl Authenticator {
         };
         let (credential, agent) = (Arc::new(credential), agent.map(Arc::new));
         let checked = Checked { credential, agent, user, may_act, as_of, changes, at_ms: now_ms };
-        // Agent records are large, so they are cached only during a lockout.
+        // Agent records are large, so here they are cached only during a lockout.
         let kept = checked.agent.clone().filter(|_| lockout.is_some());
         self.memory.remember(&hash, Known::Live(Checked { agent: kept, ..checked.clone() }));
         Ok(Found::Live(checked))

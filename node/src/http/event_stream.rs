@@ -50,6 +50,8 @@ struct EventStream {
     /// When the provider went offline, as last reported to the reader.
     stalled_since: Option<Timestamp>,
     state: State,
+    /// Whether the last read reached the tail, so that the next has to wait for a change.
+    is_caught_up: bool,
     /// Read from the log, but not yet passed to the connection.
     unsent: Bytes,
     ended: Arc<Ended>,
@@ -123,6 +125,7 @@ pub async fn open(
     app: &Arc<App>,
     principal: &Principal,
     origin: &Origin,
+    headers: &HeaderMap,
     task: TaskId,
     after: Option<u64>,
 ) -> Result<Response<Body>, Refusal> {
@@ -149,6 +152,7 @@ pub async fn open(
         tail,
         stalled_since: None,
         state: State::Joining,
+        is_caught_up: false,
         unsent: Bytes::new(),
         ended,
         _registered: registered,
@@ -159,9 +163,20 @@ pub async fn open(
     });
     let mut response = Response::new(Body::from_stream(parts));
     set_headers(response.headers_mut());
-    // Clients that ignore chunk framing detect the end only when the connection closes.
-    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    if !may_keep_connection(headers) {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
     Ok(response)
+}
+
+/// Whether the connection may serve further requests, which saves a caller one connection for each task.
+///
+/// Clients that ignore chunk framing detect the end only when the connection closes. Python's `sseclient` does so although
+/// it asks for `keep-alive`; like every imitation of `EventSource` it also sends `Cache-Control`.
+fn may_keep_connection(request: &HeaderMap) -> bool {
+    let asks =
+        request.get(CONNECTION).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
+    asks && !request.contains_key(CACHE_CONTROL)
 }
 
 /// Sets the headers common to all event streams.
@@ -253,6 +268,16 @@ impl EventStream {
             if self.state == State::Done || self.ended.token.is_cancelled() {
                 return None;
             }
+            if std::mem::take(&mut self.is_caught_up) {
+                tokio::select! {
+                    () = self.ended.token.cancelled() => return None,
+                    changed = self.tail.changed() => if changed.is_err() {
+                        // The stream's actor was evicted or crashed, so reopen it.
+                        self.tail = self.app.core.streams.tail(self.task).await.ok()?;
+                    },
+                    () = tokio::time::sleep(KEEP_ALIVE) => return Some(Bytes::from_static(b": keep-alive\n\n")),
+                }
+            }
             // Marked before the read, so that a concurrent append is not missed.
             self.tail.mark_unchanged();
             let bytes_max = self.app.config.limits.stream_read_bytes_max;
@@ -272,18 +297,11 @@ impl EventStream {
             if !part.is_empty() {
                 return Some(part.into());
             }
-            tokio::select! {
-                () = self.ended.token.cancelled() => return None,
-                changed = self.tail.changed() => if changed.is_err() {
-                    // The stream's actor was evicted or crashed, so reopen it.
-                    self.tail = self.app.core.streams.tail(self.task).await.ok()?;
-                },
-                () = tokio::time::sleep(KEEP_ALIVE) => return Some(Bytes::from_static(b": keep-alive\n\n")),
-            }
         }
     }
 
     fn write(&mut self, reading: Reading) -> Vec<u8> {
+        self.is_caught_up = reading.chunks.last().is_none_or(|(seq, _)| *seq == reading.last_seq);
         let mut out = Vec::new();
         if self.state == State::Joining {
             self.state = State::Reading;

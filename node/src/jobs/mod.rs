@@ -61,13 +61,13 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("app usage", EveryMs(1_000), WarnOnce, |app| app.realtime.flush().await?),
         job!("token expiry", After(|app| Box::pin(app.realtime.wait_for_expiry())), Warn, |app| app.realtime.end_expired()),
         // Hosts and workers that are still connected go on working during a drain.
-        job!("work queues", Continuous, Warn, |app| app.core.tasks.queues.run().await)
+        job!("work queues", Continuous, Warn, |app| app.core.sweeper.run().await)
             .during_drain(has_connections),
-        job!("silent workers", EveryMs(1_000), Debug, |app| app.core.tasks.queues.every_second())
+        job!("silent workers", EveryMs(1_000), Debug, |app| app.core.sweeper.check_silent_workers())
             .during_drain(has_connections),
-        job!("claims", EveryMs(1_000), Debug, |app| app.core.tasks.queues.check_claims().await?)
+        job!("claims", EveryMs(1_000), Debug, |app| app.core.sweeper.check_claims().await?)
             .during_drain(has_connections),
-        job!("queue caches", EveryMs(5_000), Debug, |app| app.core.tasks.queues.refresh_caches().await?)
+        job!("queue caches", EveryMs(5_000), Debug, |app| app.core.sweeper.refresh_caches().await?)
             .during_drain(has_connections),
         job!("hosts", EveryMsOrAfter(500, |app| Box::pin(app.hosted.wait_for_hosts())), Warn, |app| app.hosted.tick())
             .during_drain(has_connections),

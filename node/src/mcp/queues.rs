@@ -102,7 +102,7 @@ pub(super) async fn call(
             };
             let jobs = claim_for(app, caller, &request, gone, false).await?;
             match jobs.first() {
-                Some(job) => app.core.tasks.queues.assignment(job).await?,
+                Some(job) => app.core.tasks.assignment(job).await?,
                 None => Json::of(&json!({ "task": null })),
             }
         }

@@ -248,7 +248,7 @@ impl AgentTools {
             && ["complete_task", "fail_task"].contains(&name)
             && let Ok(task) = id::<OfTask, _>(arguments)
         {
-            self.app.core.tasks.queues.note_refusal(&caller.principal, task, refusal);
+            self.app.core.tasks.queues.calls.note_refusal(&caller.principal, task, refusal);
         }
         if let (Ok(answer), Some(share)) = (&outcome, share) {
             // It is sent twice, as text and as structured content. The turn bounds the answers that wait here.

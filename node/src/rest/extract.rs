@@ -79,6 +79,25 @@ pub(super) async fn caller(parts: &Parts, app: &App, scope: Scope) -> Result<Cal
     Ok(caller)
 }
 
+/// The caller of a request that every task makes; see [`crate::auth::Authenticator::frequent_caller`].
+pub struct FrequentCaller(pub Caller);
+
+impl FromRequestParts<Arc<App>> for FrequentCaller {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        let origin = origin(parts)?;
+        if let Some(operator) = super::operator::reading(app, parts, origin.address).await? {
+            return Ok(Self(operator));
+        }
+        let secret = presented_secret(&parts.headers);
+        let caller =
+            app.auth.frequent_caller(secret.as_ref(), choice(&parts.headers), origin.address).await?;
+        admit(app, &caller.principal, scope_of(parts), &origin)?;
+        Ok(Self(caller))
+    }
+}
+
 /// The agent that a user wants to act as. A non-text header matches none.
 fn choice(headers: &HeaderMap) -> Option<&str> {
     headers.get("x-agent-id").map(|value| value.to_str().unwrap_or("?"))

@@ -10,8 +10,8 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::queues::event::{Act, Event, Worker};
-use muster_protocol::tasks::queues::job::{Assignment, Job};
+use muster_protocol::tasks::lifecycle::event::{Act, Event, Worker};
+use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::queues::request::{LeaseRequest, Release, Renewal, WorkRequest};
 use muster_protocol::tasks::queues::view::QueueView;
 use muster_protocol::tasks::task::TaskView;
@@ -39,9 +39,9 @@ pub async fn claim_for(
     let (queues, agent) = (&app.core.tasks.queues, caller.acting()?.id);
     let wait = app.core.connections.waiting(&caller.principal, "claim", app.closing.child_token());
     let over = async { gone.run_until_cancelled(wait.ended().cancelled()).await.unwrap_or_default() };
-    let jobs = queues.claim(agent, caller.principal.credential, request, over).await?;
+    let jobs = queues.workers.claim(agent, caller.principal.credential, request, over).await?;
     if gone.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
-        queues.give_back(&jobs).await;
+        queues.calls.release_undelivered(&jobs).await;
         // The caller has disconnected. This error lets a retry with the same idempotency key run again.
         return Err(ErrorCode::ReaderStalled.into());
     }
@@ -61,7 +61,7 @@ pub async fn claim(
     let jobs = claim_for(&app, &caller, &request, &gone, key.is_some()).await?;
     let mut assignments = Vec::new();
     for job in &jobs {
-        assignments.push(app.core.tasks.queues.assignment(job).await?);
+        assignments.push(app.core.tasks.assignment(job).await?);
     }
     Answer::ok(&assignments)
 }
@@ -77,8 +77,8 @@ pub async fn claim_one(
     Body(lease): Body<LeaseRequest>,
 ) -> Handled {
     let worker = Worker { agent: caller.acting()?.id, socket: None };
-    let (job, _) = app.core.tasks.queues.ask(id, Event::Claim(worker, lease.read()?)).await?;
-    Answer::ok(&app.core.tasks.queues.assignment(&job).await?)
+    let (job, _) = app.core.tasks.queues.calls.apply(id, Event::Claim(worker, lease.read()?)).await?;
+    Answer::ok(&app.core.tasks.assignment(&job).await?)
 }
 
 /// A renewed claim.
@@ -91,7 +91,7 @@ pub struct Renewed {
 pub async fn renew_for(app: &App, caller: &Caller, id: TaskId, renewal: Renewal) -> Result<Renewed, Refused> {
     let (attempt, report) = renewal.read(&app.config.limits)?;
     let (job, _) =
-        app.core.tasks.queues.call(caller.acting()?.id.into(), id, attempt, Act::Renew(report)).await?;
+        app.core.tasks.queues.calls.call(caller.acting()?.id.into(), id, attempt, Act::Renew(report)).await?;
     Ok(Renewed { lease_expires_at: job.work.lease_expires_at() })
 }
 
@@ -114,7 +114,7 @@ pub async fn release_for(
     release: Release,
 ) -> Result<Released, Refused> {
     let (attempt, act) = release.read(&app.config.limits)?;
-    app.core.tasks.queues.call(caller.acting()?.id.into(), id, attempt, act).await?;
+    app.core.tasks.queues.calls.call(caller.acting()?.id.into(), id, attempt, act).await?;
     Ok(Released {})
 }
 
@@ -171,5 +171,5 @@ pub async fn list_queues(app: State, caller: Caller, Params(page): Params<PagePa
         .agent
         .as_ref()
         .map_or(Viewer { agent: None, owner: caller.principal.user }, |agent| agent.viewer());
-    Answer::page(&app.core.tasks.queues.list(&viewer, page).await?, Json::of)
+    Answer::page(&app.core.tasks.queues.stats.list(&viewer, page).await?, Json::of)
 }

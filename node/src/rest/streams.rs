@@ -168,7 +168,7 @@ pub async fn read_for(
         Some(Place::End(_)) => Some(0),
     };
     if reads_events {
-        return Ok(event_stream::open(app, principal, origin, task, after).await?);
+        return Ok(event_stream::open(app, principal, origin, headers, task, after).await?);
     }
     let bytes_max = app.config.limits.stream_buffer_bytes_max;
     let reading = app.core.streams.read(task, after, bytes_max).await?;

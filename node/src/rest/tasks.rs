@@ -11,7 +11,7 @@ use muster_protocol::tasks::task::{Ending, Note, Task, TaskRequest, TaskStatus, 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Body, Id, Key, PageParams, Params, State};
+use super::extract::{Body, FrequentCaller, Id, Key, PageParams, Params, State};
 use super::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::auth::Caller;
@@ -74,9 +74,9 @@ pub async fn in_role(app: &App, caller: &Caller, id: TaskId, role: Role) -> Resu
 
 /// The provider on whose behalf the caller ends a task. A worker that lost its lease may still be in time.
 pub async fn provider_of(app: &App, caller: &Caller, id: TaskId) -> Result<AgentId, Refused> {
-    let task = app.core.tasks.get(id).await?;
+    let task = app.core.tasks.get_without_input(id).await?;
     let has_had_it =
-        |agent: &AgentId| task.queue.as_ref().is_some_and(|standing| standing.workers.contains(agent));
+        |agent: &AgentId| task.queue.as_ref().is_some_and(|record| record.workers.contains(agent));
     if let Some(worker) = caller.principal.agent.filter(has_had_it) {
         return Ok(worker);
     }
@@ -100,14 +100,19 @@ pub struct NewTask<'a> {
 impl<'a> NewTask<'a> {
     /// As its client sees it.
     pub async fn of(app: &App, task: &'a Task) -> Self {
-        Self { queue: app.core.tasks.queues.outlook(task).await, task: task.client_view() }
+        Self { queue: app.core.tasks.queues.stats.outlook(task).await, task: task.client_view() }
     }
 }
 
 /// Creates a task for the caller's agent: for a provider, or for whoever has its capability.
 #[utoipa::path(post, path = "/api/v1/tasks", request_body = TaskRequest,
     responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
-pub async fn create(app: State, caller: Caller, Key(key): Key, Body(request): Body<TaskRequest>) -> Handled {
+pub async fn create(
+    app: State,
+    FrequentCaller(caller): FrequentCaller,
+    Key(key): Key,
+    Body(request): Body<TaskRequest>,
+) -> Handled {
     let task = app.core.tasks.create(caller.acting()?, request, key).await?;
     Answer::created(&NewTask::of(&app, &task).await)
 }

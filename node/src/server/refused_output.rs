@@ -45,8 +45,8 @@ impl Output {
         };
         let queues = &app.core.tasks.queues;
         match self.task {
-            Some(task) => queues.note_refusal(&principal, task, refusal),
-            None => queues.note_refusal_on_all(&principal, refusal).await,
+            Some(task) => queues.calls.note_refusal(&principal, task, refusal),
+            None => queues.calls.note_refusal_on_all(&principal, refusal).await,
         }
     }
 }

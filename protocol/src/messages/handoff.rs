@@ -356,7 +356,8 @@ impl HandoffRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tasks::escrow::Payment;
+
+    use crate::tasks::fixture::TaskBuilder;
 
     fn at(ms: i64) -> Timestamp {
         Timestamp::from_unix_ms(ms)
@@ -368,25 +369,10 @@ mod tests {
 
     fn task(status: TaskStatus, provider: AgentId) -> Task {
         Task {
-            id: TaskId::new(at(1), [7; 10]),
             status,
-            client: agent(1),
-            client_owner: None,
-            provider,
-            capability: "code".into(),
             input: serde_json::from_str(r#"{ "a" : 1.0 }"#).unwrap(),
-            output: None,
-            error: None,
             max_price: Amount::parse("1").ok(),
-            external_client: None,
-            hiring: None,
-            payment: Payment::default(),
-            created_at: at(1),
-            updated_at: at(1),
-            ended_at: None,
-            progress: None,
-            input_omitted: false,
-            queue: None,
+            ..TaskBuilder::new(TaskId::new(at(1), [7; 10]), agent(1)).created_at(at(1)).direct(provider)
         }
     }
 

@@ -13,6 +13,7 @@ use crate::base::idempotency::{Hash, hash};
 use crate::base::ids::{AppId, MessageId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
+use crate::tasks::lifecycle::job::Job;
 use crate::tasks::queues::Lane;
 
 /// Maximum history size per channel. Beyond it, old messages are dropped regardless of count and age limits.
@@ -70,6 +71,13 @@ pub struct GroupMessage {
     pub lane: Lane,
     pub said: Json,
     pub now: Timestamp,
+}
+
+impl GroupMessage {
+    #[must_use]
+    pub fn job(&self) -> Job {
+        Job::new_message(self.id, self.app, self.lane, self.said.clone(), self.now)
+    }
 }
 
 /// The end of a channel's history.

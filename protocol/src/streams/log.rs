@@ -252,6 +252,12 @@ impl StreamLog {
         Some(self.append(NewChunk::empty(), now))
     }
 
+    /// Whether all that was appended is durable, and no half of a character waits for its other half.
+    #[must_use]
+    pub fn is_flushed(&self) -> bool {
+        self.half.is_none() && self.last_seq <= self.durable_seq()
+    }
+
     /// Forgets the chunks after `last_seq`, which were never durable.
     pub fn truncate(&mut self, last_seq: u64) {
         while self.last_seq > last_seq {

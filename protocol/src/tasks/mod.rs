@@ -2,7 +2,10 @@
 
 pub mod channel;
 pub mod escrow;
+#[doc(hidden)]
+pub mod fixture;
 pub mod hiring;
+pub mod lifecycle;
 pub mod news;
 pub mod outcome;
 pub mod queues;

@@ -1,4 +1,4 @@
-//! The task record, its lifecycle as a pure state machine, and its views.
+//! The task record, its statuses and its views.
 
 mod request;
 
@@ -93,7 +93,7 @@ pub struct Task {
     pub provider: AgentId,
     pub capability: String,
     pub input: Json,
-    /// Whether `input` is left out here, being over [`REPEATED_INPUT_BYTES_MAX`].
+    /// Whether `input` is left out here: it is over [`REPEATED_INPUT_BYTES_MAX`], or this copy is sent to nobody.
     pub input_omitted: bool,
     /// Set on completion.
     pub output: Option<Json>,
@@ -151,6 +151,39 @@ impl Task {
         if self.input_omitted { 2 * REPEATED_INPUT_BYTES_MAX } else { self.input.as_bytes().len() }
     }
 
+    /// A copy for those who only follow its state.
+    #[must_use]
+    pub fn without_input(&self) -> Self {
+        Self { input: Json::null(), input_omitted: true, ..self.clone() }
+    }
+
+    /// A new direct task with the same parties and content, and no payment yet.
+    #[must_use]
+    pub fn retry(self, id: TaskId, now: Timestamp) -> Self {
+        // Without `..`, so that a new field is either kept or reset on purpose.
+        Self {
+            id,
+            status: TaskStatus::Pending,
+            client: self.client,
+            client_owner: self.client_owner,
+            provider: self.provider,
+            capability: self.capability,
+            input: self.input,
+            input_omitted: self.input_omitted,
+            output: None,
+            error: None,
+            max_price: self.max_price,
+            external_client: self.external_client,
+            hiring: self.hiring,
+            payment: Payment::default(),
+            created_at: now,
+            updated_at: now,
+            ended_at: None,
+            progress: None,
+            queue: None,
+        }
+    }
+
     /// The view for the client and its owner.
     #[must_use]
     pub fn client_view(&self) -> TaskView<'_> {
@@ -160,32 +193,54 @@ impl Task {
     /// The view for any party. It omits the client's maximum price.
     #[must_use]
     pub fn view(&self) -> TaskView<'_> {
-        let queue = self.queue.as_deref();
+        // Without `..`, so that a new field is either shown or left out on purpose.
+        let Self {
+            id,
+            status,
+            client,
+            client_owner: _,
+            provider,
+            capability,
+            input,
+            input_omitted,
+            output,
+            error,
+            max_price: _,
+            external_client,
+            hiring,
+            payment,
+            created_at,
+            updated_at,
+            ended_at,
+            progress,
+            queue,
+        } = self;
+        let queue = queue.as_deref();
         TaskView {
-            id: self.id,
-            status: self.status,
-            client_agent_id: self.client,
-            provider_agent_id: Some(self.provider).filter(|provider| *provider != NOBODY),
-            capability: &self.capability,
-            input: &self.input,
-            input_omitted: self.input_omitted,
-            output: self.output.as_ref(),
-            error_reason: self.error.as_ref().and_then(error_reason),
-            error: self.error.as_ref(),
-            progress_percent: self.progress.as_ref().map(|progress| progress.percent.get()),
-            progress_message: self.progress.as_ref().and_then(|progress| progress.message.as_deref()),
+            id: *id,
+            status: *status,
+            client_agent_id: *client,
+            provider_agent_id: Some(*provider).filter(|provider| *provider != NOBODY),
+            capability,
+            input,
+            input_omitted: *input_omitted,
+            output: output.as_ref(),
+            error_reason: error.as_ref().and_then(error_reason),
+            error: error.as_ref(),
+            progress_percent: progress.as_ref().map(|progress| progress.percent.get()),
+            progress_message: progress.as_ref().and_then(|progress| progress.message.as_deref()),
             max_price: None,
-            external_client: self.external_client.as_deref(),
-            hiring_id: self.hiring,
-            price: self.payment.price,
-            escrow: self.payment.escrow,
-            created_at: self.created_at,
-            updated_at: self.updated_at,
-            completed_at: self.ended_at,
+            external_client: external_client.as_deref(),
+            hiring_id: *hiring,
+            price: payment.price,
+            escrow: payment.escrow,
+            created_at: *created_at,
+            updated_at: *updated_at,
+            completed_at: *ended_at,
             attempt: queue.map(|queue| queue.attempt),
             tries: queue.map(|queue| queue.tries),
             priority: queue.map(|queue| queue.terms.priority),
-            audience: queue.map(|queue| queue.terms.circle.shown()),
+            audience: queue.map(|queue| queue.terms.audience.shown()),
             available_at: queue.map(|queue| queue.available_at),
             deadline_at: queue.and_then(|queue| queue.terms.rules.deadline_at),
             input_needed: queue.map(|queue| queue.input_needed),
@@ -393,6 +448,7 @@ pub fn check_note(content: &str, limits: &Limits) -> Result<(), Refusal> {
 mod tests {
     use super::*;
     use crate::streams::log::{ChunkKind, NewChunk};
+    use crate::tasks::fixture::TaskBuilder;
 
     #[test]
     fn final_states_are_final_and_begun_work_stays_where_it_is() {
@@ -413,28 +469,9 @@ mod tests {
     #[test]
     fn a_final_state_stands_whatever_the_clocks_show() {
         let at = Timestamp::from_unix_ms;
-        let request = r#"{"provider_agent_id":"00000000-0000-7000-8000-000000000002","capability":"code"}"#;
-        let request: TaskRequest = serde_json::from_str(request).unwrap();
-        let task = |status, ms| Task {
-            id: TaskId::from_bytes([1; 16]),
-            status,
-            client: AgentId::from_bytes([1; 16]),
-            client_owner: None,
-            provider: request.provider_agent_id.unwrap(),
-            capability: request.capability.clone(),
-            input: Json::null(),
-            output: None,
-            error: None,
-            max_price: None,
-            external_client: None,
-            hiring: None,
-            payment: Payment::default(),
-            created_at: at(0),
-            updated_at: at(ms),
-            ended_at: None,
-            progress: None,
-            input_omitted: false,
-            queue: None,
+        let task = |status, ms| {
+            let builder = TaskBuilder::new(TaskId::from_bytes([1; 16]), AgentId::from_bytes([1; 16]));
+            Task { status, updated_at: at(ms), ..builder.direct(AgentId::from_bytes([2; 16])) }
         };
         let (pending, begun) = (task(TaskStatus::Pending, 30_000), task(TaskStatus::InProgress, 30_001));
         assert!(begun.supersedes(&pending) && !pending.supersedes(&begun));

@@ -18,8 +18,8 @@ use crate::base::time::Timestamp;
 use crate::messages::message::{Message, MessageStatus};
 use crate::money::ledger::{Account, Entry, EntryKind};
 use crate::money::payment_channel::{Channel, ChannelStatus};
-use crate::tasks::queues::event::Effect;
-use crate::tasks::queues::job::Job;
+use crate::tasks::lifecycle::event::Effect;
+use crate::tasks::lifecycle::job::Job;
 use crate::tasks::task::{Task, TaskStatus, TaskView};
 
 /// An event to deliver to webhooks.
@@ -48,7 +48,7 @@ impl WebhookEvent {
         Self::of_kinds(task, kinds)
     }
 
-    /// The events for a queued task's changes.
+    /// The events for a job's changes.
     #[must_use]
     pub fn of_job(job: &Job) -> Vec<Self> {
         let Some(task) = job.task() else { return Vec::new() };
@@ -62,7 +62,12 @@ impl WebhookEvent {
             Effect::DeadLetter => vec![EventKind::TaskDeadLetter],
             _ => Vec::new(),
         };
-        Self::of_kinds(task, job.effects.iter().flat_map(kinds).collect())
+        let mut events =
+            job.as_created.as_deref().map(|created| Self::of_task(created, true)).unwrap_or_default();
+        if !job.effects.is_empty() {
+            events.extend(Self::of_kinds(task, job.effects.iter().flat_map(kinds).collect()));
+        }
+        events
     }
 
     fn of_kinds(task: &Task, kinds: Vec<EventKind>) -> Vec<Self> {

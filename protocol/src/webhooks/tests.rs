@@ -5,6 +5,7 @@ use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::money::ledger;
 use crate::money::ledger::{Account, Entry};
+use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::task::Task;
 
 fn at(ms: i64) -> Timestamp {
@@ -38,25 +39,14 @@ fn delivery(attempts: u32) -> Delivery {
 
 fn task(status: TaskStatus, output: Option<Json>) -> Task {
     Task {
-        id: TaskId::new(at(0), [0; 10]),
         status,
-        client: AgentId::from_bytes([1; 16]),
-        client_owner: Some(UserId::from_bytes([3; 16])),
-        provider: AgentId::from_bytes([2; 16]),
-        capability: "code".into(),
         input: Json::of("secret input"),
         output,
-        error: None,
-        max_price: None,
-        external_client: None,
-        hiring: None,
-        payment: crate::tasks::escrow::Payment::default(),
-        progress: None,
-        input_omitted: false,
-        queue: None,
-        created_at: at(0),
         updated_at: at(5),
-        ended_at: None,
+        ..TaskBuilder::new(TaskId::new(at(0), [0; 10]), AgentId::from_bytes([1; 16]))
+            .owned_by(Some(UserId::from_bytes([3; 16])))
+            .created_at(at(0))
+            .direct(AgentId::from_bytes([2; 16]))
     }
 }
 

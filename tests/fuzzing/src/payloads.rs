@@ -46,7 +46,7 @@ fn work(text: &str, limits: &Limits) {
     never_echoes(text, |text| read_object::<Renewal>(text).and_then(|said| said.read(limits)).err());
     never_echoes(text, |text| read_object::<Release>(text).and_then(|said| said.read(limits)).err());
     never_echoes(text, |text| {
-        read_object(text).and_then(|said| QueueRecord::asked(&said, None, Timestamp::default())).err()
+        read_object(text).and_then(|said| QueueRecord::requested(&said, None, Timestamp::default())).err()
     });
 }
 

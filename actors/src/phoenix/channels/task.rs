@@ -19,7 +19,7 @@ use muster_protocol::tasks::channel::payloads::{
 };
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::channel::{Direction, Side};
-use muster_protocol::tasks::queues::event::Act;
+use muster_protocol::tasks::lifecycle::event::Act;
 use muster_protocol::tasks::queues::request::Closing;
 use muster_protocol::tasks::task::Ending;
 use muster_protocol::wire::phoenix::Ref;
@@ -86,7 +86,7 @@ impl TaskChannel {
     ) -> Result<Answer, Refusal> {
         let answer = self.handle(socket, outlet, name, payload, reference).await;
         if let (Err(refusal), Some(_)) = (&answer, self.joined.claim) {
-            socket.core.tasks.queues.note_refusal(&socket.principal, self.joined.task, refusal);
+            socket.core.tasks.queues.calls.note_refusal(&socket.principal, self.joined.task, refusal);
         }
         answer
     }
@@ -154,10 +154,11 @@ impl TaskChannel {
         self.joined.require(Side::Provider)?;
         let (queues, &Joined { task, agent, claim, .. }) = (&socket.core.tasks.queues, &self.joined);
         let said: Claimed = read_object(payload.json()?.as_str())?;
-        let attempt = queues.renew(agent.into(), task, said.attempt.or(claim.flatten())).await?;
+        let attempt = queues.calls.renew(agent.into(), task, said.attempt.or(claim.flatten())).await?;
         if name == event::OUTPUT_STREAM && self.output_of != attempt {
             socket.core.task_channels.settle(task).await;
             queues
+                .calls
                 .call(agent.into(), task, Some(attempt), Act::Output { resume: said.resume == Some(true) })
                 .await?;
             self.output_of = attempt;

@@ -5,34 +5,19 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::Owner;
-use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::realtime::log::{ChannelId, GroupMessage};
+use muster_protocol::realtime::log::ChannelId;
+use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::Lane;
-use muster_protocol::tasks::queues::board::{Scan, Scanned};
-use muster_protocol::tasks::queues::event::{Event, Worker};
-use muster_protocol::tasks::queues::job::Job;
-use muster_protocol::tasks::queues::matching::{Candidate, WorkFilter};
-use muster_protocol::tasks::queues::state::Serving;
+use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
+use muster_protocol::tasks::queues::matching::Candidate;
 use muster_protocol::tasks::queues::suspects::Load;
 use muster_protocol::tasks::queues::terms::QueueAudience;
 use muster_protocol::tasks::task::Task;
 use smol_str::SmolStr;
 
 use super::{Page, PageRequest, StoreResult};
-
-/// A worker with free slots.
-#[derive(Clone, Debug)]
-pub struct Taker {
-    pub worker: Worker,
-    /// Requested lease duration.
-    pub lease_ms: Option<i64>,
-    pub wishes: Arc<WorkFilter>,
-    pub free: usize,
-    /// What its socket holds. For a worker without one, the store finds out.
-    pub load: Load,
-}
 
 /// A claim whose node is dead.
 #[derive(Clone, Copy, Debug)]
@@ -41,43 +26,6 @@ pub struct Orphan {
     pub holder: u64,
     /// What the claim's socket held.
     pub load: Load,
-}
-
-/// A node's pending queue operations, applied in one transaction.
-#[derive(Clone, Debug, Default)]
-pub struct Round {
-    pub now: Timestamp,
-    pub serving: Serving,
-    pub chance: u8,
-    /// Heartbeat: the claim holder's id and its node's name.
-    pub beat: Option<(u64, SmolStr)>,
-    /// Events for specific tasks, applied in order.
-    pub events: Vec<(TaskId, Event)>,
-    /// Scans for work to claim, run after the events.
-    pub scans: Vec<Scan>,
-    pub takers: HashMap<u64, Taker>,
-    /// Claims held by each agent's sockets on this node. The store does the counting for agents not listed.
-    pub held: HashMap<AgentId, usize>,
-    /// Per agent.
-    pub claims_max: usize,
-    /// The setting `tasks.require_base_price`.
-    pub require_base_price: bool,
-    pub messages: Vec<GroupMessage>,
-}
-
-/// The result of a [`Round`].
-#[derive(Clone, Debug, Default)]
-pub struct RoundResult {
-    /// Per event: the latest attempt number after applying it, or the rejection.
-    pub answers: Vec<Result<u32, Refusal>>,
-    /// Per scan: its result, or `None` if no slot was free.
-    pub scanned: Vec<Option<Scanned>>,
-    /// Pairs of taker id and claimed task.
-    pub claimed: Vec<(u64, TaskId)>,
-    /// The current state of every job referenced or changed.
-    pub jobs: HashMap<TaskId, Arc<Job>>,
-    /// The lowest turn of newly queued work, by lane.
-    pub queued: HashMap<Lane, i64>,
 }
 
 /// Task counts of one lane.
@@ -105,11 +53,13 @@ pub struct WorkGroup {
 
 #[async_trait]
 pub trait WorkStore: Send + Sync + 'static {
-    /// Like `create_task`. Returns the task's turn if it is waiting for a worker.
-    async fn queue_task(&self, task: Task) -> StoreResult<Option<i64>>;
+    /// Like `create_task`, for [`Job::new_task`]. Returns the task's turn if it waits for a worker. No job of its lane
+    /// waits below the turn `floor`.
+    async fn queue_task(&self, job: Box<Job>, floor: i64) -> StoreResult<Option<i64>>;
 
-    /// Applies a round. Tasks end and payments settle in the same transaction.
-    async fn play(&self, round: Arc<Round>) -> StoreResult<RoundResult>;
+    /// Locks what a batch concerns, has `muster-protocol`'s assigner decide, and writes the result. Tasks end and payments
+    /// settle in the same transaction.
+    async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult>;
 
     /// Work that may be due before a time, and when; earliest first.
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<Vec<(TaskId, Timestamp)>>;
@@ -133,8 +83,8 @@ pub trait WorkStore: Send + Sync + 'static {
     /// The tasks at the front of a lane.
     async fn front_of(&self, lane: Lane, limit: usize) -> StoreResult<Vec<Task>>;
 
-    /// Capped at [`super::COUNTED_MAX`].
-    async fn count_waiting(&self, lane: Lane) -> StoreResult<u64>;
+    /// Jobs that wait from the turn `floor` on. Capped at [`super::COUNTED_MAX`].
+    async fn count_waiting(&self, lane: Lane, floor: i64) -> StoreResult<u64>;
 
     /// How much open work a user, an agent without an owner or an app has.
     async fn count_open(&self, owner: [u8; 16]) -> StoreResult<u64>;
@@ -155,7 +105,8 @@ pub trait WorkStore: Send + Sync + 'static {
     ) -> StoreResult<HashMap<AgentId, Candidate>>;
 
     /// Filters `agents` to those in the audience.
-    async fn agents_within(&self, circle: QueueAudience, agents: Vec<AgentId>) -> StoreResult<Vec<AgentId>>;
+    async fn agents_within(&self, audience: QueueAudience, agents: Vec<AgentId>)
+    -> StoreResult<Vec<AgentId>>;
 
     /// The claims of these agents on tasks that name no provider, each with its capability.
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>>;

@@ -1,7 +1,7 @@
 //! The stream of a queued task.
 //!
 //! Claims change and the task ends in the queue's batched transaction; going through the stream's actor would take two
-//! transactions per task. The stream is flushed before, notified afterwards, and then reads the store. It therefore
+//! transactions per task. The stream is flushed before and notified afterwards. It therefore
 //! shows readers only committed chunks, and refuses chunks of earlier attempts.
 
 use std::time::Duration;
@@ -9,8 +9,8 @@ use std::time::Duration;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::streams::log::ChunkClaim;
-use muster_protocol::tasks::queues::machine::claim_lost;
-use muster_protocol::tasks::task::{TaskAction, TaskStatus};
+use muster_protocol::tasks::lifecycle::machine::claim_lost;
+use muster_protocol::tasks::task::{Task, TaskAction, TaskStatus};
 
 use super::{Role, State};
 use crate::ports::store::StoreResult;
@@ -23,7 +23,7 @@ impl State {
     /// Checks that `claim` is the task's current claim.
     pub(super) fn check_claim(&self, by: AgentId, claim: ChunkClaim) -> Result<(), Refusal> {
         self.task.status.after(TaskAction::Emit)?;
-        let newest = self.task.queue.as_ref().map_or(0, |standing| standing.attempt);
+        let newest = self.task.queue.as_ref().map_or(0, |record| record.attempt);
         if (by, claim.attempt, self.task.status) == (self.task.provider, newest, TaskStatus::InProgress) {
             return Ok(());
         }
@@ -47,6 +47,30 @@ impl State {
         }
     }
 
+    /// Whether this node owns the stream, and the store has all that was emitted.
+    pub(super) fn is_flushed(&self) -> bool {
+        matches!(self.role, Role::Owner(_))
+            && self.log.is_flushed()
+            && self.held.is_empty()
+            && self.acks.is_empty()
+    }
+
+    /// Takes a record that this node has committed. An end is read from the store unless the log is known to match it.
+    pub(super) async fn updated(&mut self, task: Task, last_seq: Option<u64>) {
+        let matches_store = self.is_flushed() && last_seq == Some(self.log.last_seq());
+        if !matches!(self.role, Role::Owner(_)) || task.status.is_final() && !matches_store {
+            return self.read_again().await;
+        }
+        let is_news = task.updated_at != self.task.updated_at;
+        // The end must follow the last chunk.
+        self.show();
+        self.task_read(Ok(task));
+        self.parties_changed();
+        if is_news {
+            self.tell_changed();
+        }
+    }
+
     /// Reloads the task, and schedules a retry on failure.
     pub(super) async fn read_again(&mut self) {
         self.is_outdated = self.ending.is_none() && Box::pin(self.take_record()).await.is_err();
@@ -60,7 +84,7 @@ impl State {
     }
 
     async fn take_record(&mut self) -> StoreResult<()> {
-        let task = self.registry.context.store.task(self.task.id).await?;
+        let task = self.registry.context.store.task_without_input(self.task.id).await?;
         let is_news = task.updated_at != self.task.updated_at;
         if task.status.is_final() {
             let (chunks_max, bytes_max) = self.registry.head_bounds();

@@ -64,7 +64,7 @@ impl State {
         provider: Option<AgentId>,
     ) -> Result<Task, Refusal> {
         if again && self.ending.as_ref() == Some(&ending) {
-            return Ok(self.task.clone());
+            return Ok(self.registry.context.store.task(self.task.id).await?);
         }
         // Checked earlier, but the task may have been reassigned since.
         if provider.is_some_and(|provider| provider != self.task.provider) {
@@ -103,7 +103,7 @@ impl State {
         again: bool,
     ) -> Result<Task, Refusal> {
         if again && self.task.provider == provider {
-            return Ok(self.task.clone());
+            return Ok(self.registry.context.store.task(self.task.id).await?);
         }
         self.task.status.after(TaskAction::Reassign)?;
         let now = self.registry.context.environment.now();

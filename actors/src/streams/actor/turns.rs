@@ -55,6 +55,24 @@ impl Handle {
         Ok(())
     }
 
+    /// Queues a command whatever the inbox holds. A read or a new record seldom has to wait, so the caller takes that turn,
+    /// and must hold no lock.
+    #[allow(clippy::result_large_err, reason = "as for `feed`")]
+    pub(in crate::streams) fn send(self: &Arc<Self>, command: Command) -> Result<(), Refused<Command>> {
+        if !matches!(command, Command::Read { .. } | Command::Updated { .. }) {
+            return self.inbox.push_always(command);
+        }
+        self.inbox.push_quietly(command)?;
+        inline::scope(|| self.prompt());
+        Ok(())
+    }
+
+    /// Whether the stream is at rest, and the store has all that was emitted.
+    pub(in crate::streams) fn is_flushed(&self) -> bool {
+        let Some(parked) = self.parked.try_lock() else { return false };
+        matches!(&*parked, Parked::Idle(stream) if stream.state.is_flushed()) && self.inbox.is_empty()
+    }
+
     /// Has the commands handled that were queued quietly.
     pub(in crate::streams) fn prompt(self: &Arc<Self>) {
         if !inline::is_open() {

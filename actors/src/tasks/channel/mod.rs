@@ -67,13 +67,15 @@ fn tell(pubsub: &PubSub, task: TaskId, event: &'static str, told: &Told) {
 /// Notifies both sides that the task has completed, failed or been cancelled.
 pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
     let Some(event) = end_event(task.status) else { return };
+    let publish = |to, side| {
+        let told = || Json::of(&Told { to, of: None, payload: task_payload(task, side) });
+        pubsub.publish_with(&task_channel_topic(task.id), event, told);
+    };
     if task.max_price.is_none() {
-        let payload = task_payload(task, Side::Provider);
-        return tell(pubsub, task.id, event, &Told { to: Audience::Both, of: None, payload });
+        return publish(Audience::Both, Side::Provider);
     }
     for side in [Side::Client, Side::Provider] {
-        let payload = task_payload(task, side);
-        tell(pubsub, task.id, event, &Told { to: Audience::Only(side), of: None, payload });
+        publish(Audience::Only(side), side);
     }
 }
 
@@ -232,7 +234,7 @@ impl TaskChannels {
         }
         let facts = facts_of(&state.task);
         let is_begun = facts.status != TaskStatus::Pending;
-        let claim = state.task.queue.as_ref().map(|standing| is_begun.then_some(standing.attempt));
+        let claim = state.task.queue.as_ref().map(|record| is_begun.then_some(record.attempt));
         let mut joined = Joined {
             task,
             agent,

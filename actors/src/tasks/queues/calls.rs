@@ -1,48 +1,74 @@
-//! Submits calls about a queued task, such as renewing or ending a claim, to the queue actor.
+//! Submits calls about a queued task, such as renewing or ending a claim, to the dispatcher.
+
+use std::sync::Arc;
 
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::streams::log::ChunkClaim;
+use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Socket, Worker};
+use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::NOBODY;
-use muster_protocol::tasks::queues::event::{Act, Event, Report, Socket, Worker};
 use tokio::sync::oneshot;
 
-use super::rounds::EVENTS_MAX;
-use super::{Answered, CALL_BYTES_PER_AGENT, Command, Queues, Reply};
+use super::command::{Answered, BATCH_MAX, Command, Reply};
+use super::state::QueueState;
+use crate::runtime::shares::Shares;
+use crate::streams::Streams;
 use crate::streams::queued::WorkClaims;
 
+/// Bytes of one agent's calls that wait for the store.
+const CALL_BYTES_PER_AGENT: usize = 8 * 1024 * 1024;
+/// The same of all agents together.
+const CALL_BYTES_MAX: usize = 32 * CALL_BYTES_PER_AGENT;
 /// Chunks within this time of a renewal do not renew again, so a lease may expire this much early.
-pub(super) const RENEWED_MS: i64 = 250;
+const RENEWED_MS: i64 = 250;
+
+/// A renewal that the store has.
+#[derive(Clone, Copy)]
+pub(super) struct Renewal {
+    caller: Caller,
+    /// The attempt that the caller named.
+    named: Option<u32>,
+    attempt: u32,
+    at: Timestamp,
+}
+
+impl Renewal {
+    pub fn is_recent(&self, now: Timestamp) -> bool {
+        now.ms_since(self.at).abs() < RENEWED_MS
+    }
+}
 
 /// The caller of an operation on a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub agent: AgentId,
     /// Its worker id on this node; `None` for a request without a socket.
-    pub door: Option<u64>,
+    pub worker_id: Option<u64>,
 }
 
 impl From<AgentId> for Caller {
     fn from(agent: AgentId) -> Self {
-        Self { agent, door: None }
+        Self { agent, worker_id: None }
     }
 }
 
 impl From<Caller> for Worker {
     fn from(caller: Caller) -> Self {
-        // The worker table fills in the holder when it adds the call to a round.
-        Self { agent: caller.agent, socket: caller.door.map(|id| Socket { holder: 0, id }) }
+        // The worker table fills in the holder when it adds the call to a batch.
+        Self { agent: caller.agent, socket: caller.worker_id.map(|id| Socket { holder: 0, id }) }
     }
 }
 
-/// What a call takes of its agent's share, which holds at most one round's worth.
+/// What a call takes of its agent's share, which holds at most one batch's worth.
 fn weight(bytes: usize) -> usize {
-    bytes.max(CALL_BYTES_PER_AGENT / EVENTS_MAX)
+    bytes.max(CALL_BYTES_PER_AGENT / BATCH_MAX)
 }
 
 /// Whose share an event counts against. Timeouts and the calls of clients have one together.
-fn holder(event: &Event) -> AgentId {
+fn share_owner(event: &Event) -> AgentId {
     match event {
         Event::Call(worker, ..) | Event::Claim(worker, _) => worker.agent,
         Event::Refused(agent, _) => *agent,
@@ -50,19 +76,19 @@ fn holder(event: &Event) -> AgentId {
     }
 }
 
-impl<T> Reply<T> {
-    pub(super) fn new(
-        room: impl Send + 'static,
-        then: impl FnOnce(Result<T, Refusal>) + Send + 'static,
-    ) -> Self {
-        Self(Some(Box::new(move |answer| {
-            drop(room);
-            then(answer);
-        })))
-    }
+pub struct Calls {
+    state: Arc<QueueState>,
+    streams: Streams,
+    /// One agent delays the others by at most one batch.
+    shares: Shares<AgentId>,
 }
 
-impl Queues {
+impl Calls {
+    pub(super) fn new(state: &Arc<QueueState>, streams: &Streams) -> Self {
+        let shares = Shares::fixed(CALL_BYTES_PER_AGENT, CALL_BYTES_MAX);
+        Self { state: state.clone(), streams: streams.clone(), shares }
+    }
+
     /// Enqueues an event, in order. Waits only for queue capacity; `then` receives the result.
     pub async fn submit(
         &self,
@@ -77,9 +103,9 @@ impl Queues {
             _ => 0,
         };
         // The embedded store rewrites a task's whole row.
-        let input_bytes = self.desk.lock().held.get(&task).map_or(0, |held| held.input_bytes);
-        let room = self.room.take(holder(&event), weight(output_bytes + input_bytes)).await;
-        self.send(Command::Happen(task, event, Reply::new(room, then)));
+        let input_bytes = self.state.workers.lock().held.get(&task).map_or(0, |held| held.input_bytes);
+        let share = self.shares.take(share_owner(&event), weight(output_bytes + input_bytes)).await;
+        self.state.send(Command::Apply(task, event, Reply::new(share, then)));
     }
 
     /// Like [`Self::submit`], but fails with `overloaded` instead of waiting.
@@ -89,8 +115,8 @@ impl Queues {
         event: Event,
         then: impl FnOnce(Result<Answered, Refusal>) + Send + 'static,
     ) {
-        match self.room.try_take(holder(&event), weight(0)) {
-            Some(room) => self.send(Command::Happen(task, event, Reply::new(room, then))),
+        match self.shares.try_take(share_owner(&event), weight(0)) {
+            Some(share) => self.state.send(Command::Apply(task, event, Reply::new(share, then))),
             None => then(Err(ErrorCode::Overloaded.into())),
         }
     }
@@ -106,19 +132,20 @@ impl Queues {
 
     /// Like [`Self::note_refusal`] for a request that was not read, and so may concern any of the worker's claims.
     pub async fn note_refusal_on_all(&self, principal: &Principal, refusal: &Refusal) {
-        let claims = self.context.store.claims_of(principal.agent.into_iter().collect()).await;
+        let claims = self.state.context.store.claims_of(principal.agent.into_iter().collect()).await;
         claims.into_iter().flatten().for_each(|(task, ..)| self.note_refusal(principal, task, refusal));
     }
 
     /// Submits several events and returns their results once all are committed.
-    pub async fn ask_all(&self, events: Vec<(TaskId, Event)>) -> Vec<Result<Answered, Refusal>> {
-        let (mut asked, mut answers) = (Vec::new(), Vec::new());
+    pub async fn apply_all(&self, events: Vec<(TaskId, Event)>) -> Vec<Result<Answered, Refusal>> {
+        let mut pending = Vec::new();
         for (task, event) in events {
             let (reply, answer) = oneshot::channel();
             self.submit(task, event, move |answer| drop(reply.send(answer))).await;
-            asked.push(answer);
+            pending.push(answer);
         }
-        for answer in asked {
+        let mut answers = Vec::new();
+        for answer in pending {
             answers.push(answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())));
         }
         answers
@@ -128,8 +155,8 @@ impl Queues {
     ///
     /// # Errors
     /// The state machine rejects the event, or the store fails.
-    pub async fn ask(&self, task: TaskId, event: Event) -> Result<Answered, Refusal> {
-        self.ask_all(vec![(task, event)]).await.pop().ok_or(ErrorCode::Internal)?
+    pub async fn apply(&self, task: TaskId, event: Event) -> Result<Answered, Refusal> {
+        self.apply_all(vec![(task, event)]).await.pop().ok_or(ErrorCode::Internal)?
     }
 
     /// Builds the event for a worker's call. If it ends the claim, first waits until earlier chunks are stored.
@@ -141,9 +168,9 @@ impl Queues {
         act: Act,
     ) -> Result<Event, Refusal> {
         if act.ends_claim() {
-            let known = attempt.or_else(|| self.renew_here(caller, task, None));
+            let known = attempt.or_else(|| self.renew_in_memory(caller, task, None));
             let claim = ChunkClaim { attempt: known.unwrap_or(1), resume: true, is_last: true };
-            self.tasks()?.streams.flush(task, caller.agent, claim).await?;
+            self.streams.flush(task, caller.agent, claim).await?;
         }
         Ok(Event::Call(caller.into(), attempt, act))
     }
@@ -159,15 +186,16 @@ impl Queues {
         attempt: Option<u32>,
         act: Act,
     ) -> Result<Answered, Refusal> {
-        self.ask(task, self.after_chunks_stored(caller, task, attempt, act).await?).await
+        self.apply(task, self.after_chunks_stored(caller, task, attempt, act).await?).await
     }
 
     /// Renews in memory a claim held by a local socket. Returns its attempt.
-    pub fn renew_here(&self, caller: Caller, task: TaskId, attempt: Option<u32>) -> Option<u32> {
-        let mut desk = self.desk.lock();
-        let held = desk.held.get_mut(&task).filter(|held| held.agent == caller.agent && !held.is_ending)?;
-        attempt.map_or(caller.door == Some(held.taker), |attempt| attempt == held.attempt).then(|| {
-            held.heard_at = self.context.environment.now();
+    pub fn renew_in_memory(&self, caller: Caller, task: TaskId, attempt: Option<u32>) -> Option<u32> {
+        let mut workers = self.state.workers.lock();
+        let held =
+            workers.held.get_mut(&task).filter(|held| held.agent == caller.agent && !held.is_ending)?;
+        attempt.map_or(caller.worker_id == Some(held.worker), |attempt| attempt == held.attempt).then(|| {
+            held.heard_at = self.state.now();
             held.attempt
         })
     }
@@ -176,24 +204,31 @@ impl Queues {
     ///
     /// # Errors
     /// The state machine rejects the renewal, or the store fails.
-    pub async fn renew(&self, caller: Caller, task: TaskId, attempt: Option<u32>) -> Result<u32, Refusal> {
-        let now = self.context.environment.now();
-        let lately = || {
-            let ((by, named, meant), at) = *self.desk.lock().renewed.get(&task)?;
-            ((by, named) == (caller, attempt) && now.ms_since(at).abs() < RENEWED_MS).then_some(meant)
-        };
-        if let Some(attempt) = self.renew_here(caller, task, attempt).or_else(lately) {
+    pub async fn renew(&self, caller: Caller, task: TaskId, named: Option<u32>) -> Result<u32, Refusal> {
+        if let Some(attempt) = self.renew_in_memory(caller, task, named) {
             return Ok(attempt);
         }
-        let (_, meant) =
-            self.ask(task, Event::Call(caller.into(), attempt, Act::Renew(Report::default()))).await?;
-        self.desk.lock().renewed.insert(task, ((caller, attempt, meant), now));
-        Ok(meant)
+        let at = self.state.now();
+        let last = self.state.workers.lock().renewals.get(&task).copied();
+        if let Some(last) =
+            last.filter(|last| last.caller == caller && last.named == named && last.is_recent(at))
+        {
+            return Ok(last.attempt);
+        }
+        let (_, attempt) =
+            self.apply(task, Event::Call(caller.into(), named, Act::Renew(Report::default()))).await?;
+        self.state.workers.lock().renewals.insert(task, Renewal { caller, named, attempt, at });
+        Ok(attempt)
+    }
+
+    /// Releases claims that were never delivered to their worker.
+    pub async fn release_undelivered(&self, jobs: &[Arc<Job>]) {
+        self.apply_all(jobs.iter().map(|job| (job.id, Event::Undelivered(job.work.attempt))).collect()).await;
     }
 }
 
 #[async_trait::async_trait]
-impl WorkClaims for Queues {
+impl WorkClaims for Calls {
     fn chunk_refused(&self, principal: &Principal, task: TaskId, refusal: &Refusal) {
         self.note_refusal(principal, task, refusal);
     }
@@ -201,10 +236,10 @@ impl WorkClaims for Queues {
     async fn renew_claim(
         &self,
         agent: AgentId,
-        door: Option<u64>,
+        worker: Option<u64>,
         task: TaskId,
         attempt: Option<u32>,
     ) -> Result<u32, Refusal> {
-        self.renew(Caller { agent, door }, task, attempt).await
+        self.renew(Caller { agent, worker_id: worker }, task, attempt).await
     }
 }

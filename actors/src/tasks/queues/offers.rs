@@ -2,6 +2,7 @@
 //! all.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::agents::discovery::Availability;
@@ -17,8 +18,9 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
 
-use super::Queues;
+use super::state::QueueState;
 use crate::runtime::rate_limits::Buckets;
+use crate::tasks::Tasks;
 
 /// Agents per batch of offers, and the delay before the next batch.
 const AGENTS_AT_ONCE: usize = 8;
@@ -39,73 +41,87 @@ pub fn pool_topic(agent: AgentId) -> String {
     part(&agent_topic(agent), "pool")
 }
 
-pub(super) struct Offers {
-    hinted: Mutex<HashSet<Lane>>,
+/// Lanes in which work was queued since the last offers.
+#[derive(Default)]
+pub(super) struct LanesToOffer {
+    lanes: Mutex<HashSet<Lane>>,
     wake: Notify,
-    rate: Rate,
-    rates: Buckets<AgentId>,
 }
 
-impl Offers {
-    pub fn new(rate: Rate) -> Self {
-        Self { hinted: Mutex::default(), wake: Notify::new(), rate, rates: Buckets::new(rate) }
-    }
-
-    pub fn hint(&self, lane: Lane) {
-        let mut hinted = self.hinted.lock();
-        if hinted.len() < LANES_AT_ONCE && hinted.insert(lane) {
+impl LanesToOffer {
+    pub fn add(&self, lane: Lane) {
+        let mut lanes = self.lanes.lock();
+        if lanes.len() < LANES_AT_ONCE && lanes.insert(lane) {
             self.wake.notify_one();
         }
     }
 }
 
 /// By task and attempt: the agents that got an offer, and when the next offers are due.
-type Asked = HashMap<(TaskId, u32), (HashSet<AgentId>, u64)>;
+type Offered = HashMap<(TaskId, u32), (HashSet<AgentId>, u64)>;
 
-impl Queues {
-    pub(super) async fn make_offers(&self) {
-        let (mut asked, mut after, mut walk_at_ms) = (Asked::new(), Lane::default(), 0_u64);
+pub(super) struct Offers {
+    tasks: Arc<Tasks>,
+    state: Arc<QueueState>,
+    rate: Rate,
+    rates: Buckets<AgentId>,
+}
+
+impl Offers {
+    pub fn new(tasks: &Arc<Tasks>) -> Self {
+        let state = tasks.queues.state.clone();
+        let rate = state.settings.offers_per_agent;
+        Self { tasks: tasks.clone(), state, rate, rates: Buckets::new(rate) }
+    }
+
+    /// Makes offers until the future is dropped.
+    pub async fn run(&self) {
+        let hinted = &self.tasks.queues.hints.lanes_to_offer;
+        let mut offered = Offered::new();
+        let mut after = Lane::default();
+        let mut walk_at_ms = 0_u64;
         loop {
-            let until_walk =
-                Duration::from_millis(walk_at_ms.saturating_sub(self.context.environment.monotonic_ms()));
-            let _quiet = tokio::time::timeout(until_walk, self.offers.wake.notified()).await;
-            let mut lanes = std::mem::take(&mut *self.offers.hinted.lock());
+            let until_walk = Duration::from_millis(walk_at_ms.saturating_sub(self.state.monotonic_ms()));
+            let _quiet = tokio::time::timeout(until_walk, hinted.wake.notified()).await;
+            let mut lanes = std::mem::take(&mut *hinted.lanes.lock());
             tokio::time::sleep(Duration::from_millis(SLOTS_FIRST_MS)).await;
-            let now_ms = self.context.environment.monotonic_ms();
+            let now_ms = self.state.monotonic_ms();
             let walks = now_ms >= walk_at_ms;
             if walks {
                 walk_at_ms = now_ms + AGAIN_MS;
-                asked.retain(|_, (_, next_ms)| now_ms < *next_ms + REMEMBERED_MS);
+                offered.retain(|_, (_, next_ms)| now_ms < *next_ms + REMEMBERED_MS);
             }
-            if !self.tasks().is_ok_and(|tasks| tasks.online.is_first_of_nodes()) {
+            if !self.tasks.online.is_first_of_nodes() {
                 continue;
             }
             if walks {
-                let found = self.context.store.lanes_after(after, LANES_AT_ONCE).await.unwrap_or_default();
+                let found =
+                    self.state.context.store.lanes_after(after, LANES_AT_ONCE).await.unwrap_or_default();
                 after = found.get(LANES_AT_ONCE - 1).copied().unwrap_or_default();
                 lanes.extend(found);
             }
             for lane in lanes {
-                if let Err(refusal) = self.offer_front(lane, &mut asked, now_ms).await {
+                if let Err(refusal) = self.offer_front(lane, &mut offered, now_ms).await {
                     tracing::debug!(%refusal, "cannot offer tasks");
                     break;
                 }
             }
             // Spend about a twentieth of the time on offers, whatever the backlog.
-            let took_ms = self.context.environment.monotonic_ms() - now_ms;
+            let took_ms = self.state.monotonic_ms() - now_ms;
             tokio::time::sleep(Duration::from_millis((20 * took_ms).min(5 * AGAIN_MS))).await;
         }
     }
 
-    async fn offer_front(&self, lane: Lane, asked: &mut Asked, now_ms: u64) -> Result<(), Refusal> {
-        let (tasks, mut by_client) = (self.tasks()?, HashMap::new());
-        let waited = self.context.environment.now().plus_ms(-(SLOTS_FIRST_MS as i64) / 2);
-        for task in self.context.store.front_of(lane, FRONT).await? {
-            let Some(standing) = task.queue.as_ref().filter(|standing| !standing.terms.rules.is_named) else {
+    async fn offer_front(&self, lane: Lane, offered: &mut Offered, now_ms: u64) -> Result<(), Refusal> {
+        let tasks = &self.tasks;
+        let mut by_client = HashMap::new();
+        let waited = self.state.now().plus_ms(-(SLOTS_FIRST_MS as i64) / 2);
+        for task in self.state.context.store.front_of(lane, FRONT).await? {
+            let Some(record) = task.queue.as_ref().filter(|record| !record.terms.rules.is_named) else {
                 break;
             };
-            let key = (task.id, standing.attempt);
-            if standing.available_at > waited || asked.get(&key).is_some_and(|(_, next_ms)| now_ms < *next_ms)
+            let key = (task.id, record.attempt);
+            if record.available_at > waited || offered.get(&key).is_some_and(|(_, next_ms)| now_ms < *next_ms)
             {
                 continue;
             }
@@ -114,20 +130,23 @@ impl Queues {
                     agent: Some(task.client),
                     owner: task.client_owner,
                 };
-                let mut able = self.able(&task, &client).await?;
-                able.retain(|found| {
+                let mut workers = tasks.queues.stats.online_workers(&task, &client).await?;
+                workers.retain(|found| {
                     found.status == Availability::Online
                         && tasks.context.pubsub.has_subscribers(&agent_topic(found.id))
                         && !tasks.context.pubsub.has_subscribers(&pool_topic(found.id))
                 });
-                unknown.insert(able);
+                unknown.insert(workers);
             }
-            let Some(able) = by_client.get(&task.client).filter(|able| !able.is_empty()) else { continue };
-            let (before, next_ms) = asked.entry(key).or_default();
+            let Some(workers) = by_client.get(&task.client).filter(|workers| !workers.is_empty()) else {
+                continue;
+            };
+            let (before, next_ms) = offered.entry(key).or_default();
             *next_ms = now_ms + AGAIN_MS;
-            let new = able.iter().map(|found| found.id).filter(|id| {
-                !before.contains(id) && self.offers.rates.wait_ms(*id, self.offers.rate, now_ms) == 0
-            });
+            let new = workers
+                .iter()
+                .map(|found| found.id)
+                .filter(|id| !before.contains(id) && self.rates.wait_ms(*id, self.rate, now_ms) == 0);
             let new: Vec<AgentId> = new.take(READ_MAX).collect();
             before.extend(self.offer(&task, new, now_ms).await?);
         }
@@ -141,10 +160,8 @@ impl Queues {
         mut agents: Vec<AgentId>,
         now_ms: u64,
     ) -> Result<Vec<AgentId>, Refusal> {
-        let (tasks, candidates) = (
-            self.tasks()?,
-            self.context.store.candidates(agents.clone(), self.context.environment.now()).await?,
-        );
+        let tasks = &self.tasks;
+        let candidates = self.state.context.store.candidates(agents.clone(), self.state.now()).await?;
         let view = task.view();
         let offer = Json::of(&json!({
             "task_id": task.id, "capability": task.capability, "price": view.price, "priority": view.priority,
@@ -152,18 +169,18 @@ impl Queues {
         }));
         let mut made = 0;
         agents.retain(|agent| {
-            let takes = |candidate: &Candidate| {
-                candidate.takes(task, &WorkFilter::default(), tasks.settings.require_base_price)
+            let may_claim = |candidate: &Candidate| {
+                candidate.may_claim(task, &WorkFilter::default(), tasks.settings.require_base_price)
             };
-            if !candidates.get(agent).is_some_and(takes) {
+            if !candidates.get(agent).is_some_and(may_claim) {
                 return true;
             }
-            let is_asked = made < AGENTS_AT_ONCE && self.offers.rates.take(*agent, now_ms).is_ok();
-            if is_asked {
+            let is_offered = made < AGENTS_AT_ONCE && self.rates.take(*agent, now_ms).is_ok();
+            if is_offered {
                 made += 1;
                 tasks.context.pubsub.publish(&agent_topic(*agent), event::TASK_OFFERED, offer.clone());
             }
-            is_asked
+            is_offered
         });
         Ok(agents)
     }

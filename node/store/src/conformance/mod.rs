@@ -16,6 +16,7 @@ mod messages;
 mod negotiations;
 mod news;
 mod payments;
+mod queues;
 mod stalls;
 mod stream_tickets;
 mod streams;
@@ -35,9 +36,9 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
 use muster_protocol::streams::log::Chunk;
-use muster_protocol::tasks::escrow::Payment;
+use muster_protocol::tasks::fixture::TaskBuilder;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
-use muster_protocol::tasks::task::{Note, Task, TaskStatus};
+use muster_protocol::tasks::task::{Note, Task};
 use muster_test_postgres::Server;
 use tokio::sync::oneshot;
 
@@ -126,25 +127,11 @@ pub async fn add_agent(store: &dyn Store, n: u8, owner: Option<UserId>) -> Agent
 pub fn task(n: u8, client: &Agent, provider: &Agent) -> Task {
     let created_at = at(i64::from(n));
     Task {
-        id: TaskId::new(created_at, entropy(n)),
-        status: TaskStatus::Pending,
-        client: client.id,
-        client_owner: client.owner,
-        provider: provider.id,
-        capability: "code".into(),
         input: Json::of(&serde_json::json!({ "n": n })),
-        output: None,
-        error: None,
-        max_price: None,
-        external_client: None,
-        hiring: None,
-        payment: Payment::default(),
-        created_at,
-        updated_at: created_at,
-        ended_at: None,
-        progress: None,
-        input_omitted: false,
-        queue: None,
+        ..TaskBuilder::new(TaskId::new(created_at, entropy(n)), client.id)
+            .owned_by(client.owner)
+            .created_at(created_at)
+            .direct(provider.id)
     }
 }
 
@@ -289,6 +276,10 @@ macro_rules! conformance_of {
             negotiations: negotiations_change_by_compare_and_set, a_negotiation_has_one_agreement,
                 negotiations_are_listed_by_party_and_bounded, negotiations_that_are_over_are_due;
             teams: votes_fall_due, knowledge_is_found_by_its_words;
+            queues: a_task_that_finds_a_worker_is_stored_claimed, a_stream_stored_with_its_task_is_fenced_and_purged_like_any,
+                priority_orders_tasks_within_and_across_batches, batches_at_once_claim_each_task_once,
+                ends_at_once_are_each_counted_once, an_input_is_read_only_for_a_task_that_changes,
+                a_pool_claims_its_providers_direct_tasks;
             stalls: a_stall_is_noted_once_and_ends_with_its_task;
             news: news_is_what_was_given_or_has_ended_since;
             handoffs: handoffs_happen_whole_or_not_at_all, handoffs_are_answered_once, what_becomes_of_a_message_becomes_of_its_handoff;

@@ -77,6 +77,7 @@ const STORE: &[Step] = &[
     step!("33_row_counts"),
     step!("34_channel_positions"),
     step!("35_large_rows", sqlite),
+    step!("36_pending_outcomes"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -64,7 +64,8 @@ pub(super) async fn append_all<'a>(
 /// The keys of these appends that stored chunks already use.
 async fn taken_keys(sql: &Sql<'_>, appends: &[Append]) -> Result<HashSet<(TaskId, String)>, Failure> {
     let (mut of, mut keys) = (Vec::new(), Vec::new());
-    for append in appends {
+    // A first chunk is accepted only by a stream that has none, and so no keys.
+    for append in appends.iter().filter(|append| append.chunks.first().is_some_and(|first| first.seq > 1)) {
         for key in append.chunks.iter().filter_map(|chunk| chunk.idempotency_key.as_deref()) {
             of.push(append.task);
             keys.push(key);
@@ -163,7 +164,7 @@ fn insert<'a>(appends: &'a [Append], verdict: &AppendPlan) -> Option<LastStateme
     // `= ANY` lets the planner use the key, however small it believes the table to be.
     let sql = "WITH added AS (INSERT INTO chunks (task, seq, key, body)
             SELECT * FROM unnest($1::uuid[], $2::bigint[], $3::text[], $4::bytea[])),
-        firsts AS (UPDATE tasks SET has_chunks = true WHERE id = ANY($5))
+        firsts AS (UPDATE tasks SET has_chunks = true WHERE id = ANY($5) AND NOT has_chunks)
         UPDATE streams SET last_seq = x.seq FROM unnest($6::uuid[], $7::bigint[]) x (task, seq)
         WHERE streams.task = x.task AND streams.task = ANY($6)";
     let parameters: Vec<Box<dyn ToSql + Send + Sync>> = vec![

@@ -24,7 +24,7 @@ use crate::append::queue::{BATCH_LINGER, Queue, Taker};
 use crate::sql::Sql;
 use crate::sql::postgres::pool::{Connection, Pool};
 
-/// Transactions of appends at once, each on its own connection.
+/// The most transactions of appends at once, each on its own connection.
 pub const APPENDERS: usize = 4;
 /// Bytes per transaction, measured by [`Append::weight`]; a single append may exceed it.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -60,12 +60,13 @@ pub struct Appends {
 
 impl Appends {
     #[must_use]
-    pub fn start(pool: &Arc<Pool>, limits: &Limits, begin_tasks: BeginTasks) -> Self {
+    pub fn start(pool: &Arc<Pool>, appenders: usize, limits: &Limits, begin_tasks: BeginTasks) -> Self {
         // Half of the places are the dispatcher's own.
         let places = limits.store_queue_writes_max.div_ceil(2).max(1);
         let (queue, taker) = Queue::new(places);
         let dispatcher = Dispatcher {
             pool: pool.clone(),
+            appenders,
             begin_tasks,
             taker,
             waiting: VecDeque::new(),
@@ -153,6 +154,7 @@ impl Batch {
 
 struct Dispatcher {
     pool: Arc<Pool>,
+    appenders: usize,
     begin_tasks: BeginTasks,
     taker: Taker<Waiting>,
     /// Taken from the queue, in its order.
@@ -234,7 +236,7 @@ impl Dispatcher {
         let linger = tokio::time::sleep(BATCH_LINGER);
         tokio::pin!(linger);
         loop {
-            let has_connection = self.running.len() < APPENDERS;
+            let has_connection = self.running.len() < self.appenders;
             tokio::select! {
                 biased;
                 ended = self.running.join_next_with_id() => {

@@ -37,7 +37,7 @@ use crate::sql::{Failure, Sql, values};
 
 pub struct Database {
     pool: Arc<Pool>,
-    /// A separate pool, so that appends do not wait for readers.
+    /// A separate pool, so that appends and the batches of queues do not wait for readers.
     append_pool: Arc<Pool>,
     pub(crate) appends: Appends,
     shared: Shared,
@@ -50,6 +50,8 @@ pub struct Database {
 struct PoolSizes {
     calls: usize,
     appends: usize,
+    /// How many of those the chunks use. The one that is left over is for the queues, which run one batch at a time.
+    appenders: usize,
     figures: usize,
 }
 
@@ -58,8 +60,9 @@ impl PoolSizes {
     fn of(all: usize) -> Self {
         // With a small limit, leave more connections for ordinary calls.
         let figures = if all > 2 * APPENDERS { 2 } else { 1 };
-        let appends = APPENDERS.min(all / 3).max(1);
-        Self { calls: all.saturating_sub(figures + appends).max(1), appends, figures }
+        let appenders = APPENDERS.min(all / 3).max(1);
+        let appends = appenders + usize::from(all > APPENDERS);
+        Self { calls: all.saturating_sub(figures + appends).max(1), appends, appenders, figures }
     }
 }
 
@@ -104,7 +107,7 @@ impl Database {
         // Now, before the other pool can take all that a pooler has.
         let reached = append_pool.read(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await;
         reached.map_err(|error| privileges::explained(error, &target))?;
-        let appends = Appends::start(&append_pool, limits, begin_tasks);
+        let appends = Appends::start(&append_pool, shares.appenders, limits, begin_tasks);
         Ok(Self { pool, append_pool, appends, shared, target, sizes: shares })
     }
 
@@ -129,6 +132,15 @@ impl Database {
     {
         let run = &run;
         self.pool.write(|c| async move { run(&Sql::Postgres(&c)).await }).await
+    }
+
+    /// Like [`Self::write`], on a connection that plans [`Plans::ByKey`].
+    pub(crate) async fn write_by_key<T, F>(&self, run: F) -> StoreResult<T>
+    where
+        F: AsyncFn(&Sql<'_>) -> Result<T, Failure>,
+    {
+        let run = &run;
+        self.append_pool.write(|c| async move { run(&Sql::Postgres(&c)).await }).await
     }
 
     /// Deletes the tickets of this writer's settled writes, and all tickets older than a day. Also closes idle connections.

@@ -15,6 +15,7 @@ pub mod row;
 pub mod sqlite;
 pub(crate) mod statement;
 pub mod value;
+mod writes;
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -29,6 +30,7 @@ pub use self::row::{Column, Row};
 use self::sqlite::{Embedded, sql_error};
 pub use self::value::Value;
 pub(crate) use self::value::values;
+pub(crate) use self::writes::Writes;
 
 /// Selects the text of the few statements that differ between the databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +65,22 @@ impl Sql<'_> {
                 Ok(usize::try_from(changed).unwrap_or(usize::MAX))
             }
         }
+    }
+
+    /// Runs independent calls, which share their round trips to PostgreSQL.
+    pub async fn pipelined<T>(
+        &self,
+        calls: Vec<impl Future<Output = Result<T, Failure>>>,
+    ) -> Result<Vec<T>, Failure> {
+        if self.dialect() == Dialect::Postgres {
+            return futures_util::future::try_join_all(calls).await;
+        }
+        // A join of many may yield, and SQLite's calls are polled only once.
+        let mut results = Vec::new();
+        for call in calls {
+            results.push(call.await?);
+        }
+        Ok(results)
     }
 
     /// Runs statements without values.
@@ -156,10 +174,7 @@ impl Sql<'_> {
         match (self, rows) {
             (_, []) => Ok(0),
             (_, [row]) => self.execute(sql, row).await,
-            (Self::Sqlite(connection), _) => {
-                let sql = statement::for_sqlite(sql);
-                rows.iter().try_fold(0, |changed, row| Ok(changed + connection.execute(&sql, row)?))
-            }
+            (Self::Sqlite(connection), _) => connection.each(&statement::for_sqlite(sql), rows),
             (Self::Postgres(connection), _) => {
                 let (sql, columns) = for_rows(connection, sql, rows).await?;
                 let changed = connection.execute(&sql, &value::borrowed(&columns)).await?;

@@ -32,6 +32,13 @@ pub enum Cell<'r> {
     Bytes(&'r [u8]),
 }
 
+impl<'r> Cell<'r> {
+    /// Fails on a type mismatch.
+    pub fn get<T: Column<'r>>(self) -> Result<T, Failure> {
+        T::from_cell(self).ok_or_else(broken)
+    }
+}
+
 type BoxedError = Box<dyn std::error::Error + Sync + Send>;
 
 impl<'r> FromSql<'r> for Cell<'r> {
@@ -64,7 +71,8 @@ pub fn broken() -> Failure {
 }
 
 impl<'r> Row<'r> {
-    fn cell(&mut self) -> Result<Cell<'r>, Failure> {
+    /// The next column, not yet converted.
+    pub fn cell(&mut self) -> Result<Cell<'r>, Failure> {
         match self {
             Self::Sqlite { row, next } => {
                 let cell = row.get_ref(*next).map_err(crate::sql::sqlite::sql_error)?;
@@ -87,7 +95,7 @@ impl<'r> Row<'r> {
 
     /// Reads the next column. Fails on a type mismatch.
     pub fn take<T: Column<'r>>(&mut self) -> Result<T, Failure> {
-        T::from_cell(self.cell()?).ok_or_else(broken)
+        self.cell()?.get()
     }
 
     /// Reads the next column as a name. Fails if `parse` does not recognise it.

@@ -1,6 +1,6 @@
 //! Runs statements on a SQLite connection.
 
-use muster_actors::ports::store::StoreError;
+use muster_actors::ports::store::{StoreError, StoreResult};
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use rusqlite::Connection;
 
@@ -27,6 +27,15 @@ impl Embedded {
         Ok(statement.execute(rusqlite::params_from_iter(values)).map_err(sql_error)?)
     }
 
+    /// Like [`Self::execute`], once for each row of values.
+    pub(crate) fn each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<usize, Failure> {
+        let connection = self.lock();
+        let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
+        rows.iter()
+            .map(|row| Ok(statement.execute(rusqlite::params_from_iter(row)).map_err(sql_error)?))
+            .sum()
+    }
+
     /// Reads a query's rows while `is_wanted` returns true.
     pub(crate) fn many<T>(
         &self,
@@ -48,6 +57,12 @@ impl Embedded {
         }
         Ok(rows)
     }
+}
+
+/// Runs a statement without values, compiled once.
+pub(crate) fn execute(connection: &Connection, sql: &str) -> StoreResult<()> {
+    connection.prepare_cached(sql).and_then(|mut statement| statement.execute([])).map_err(sql_error)?;
+    Ok(())
 }
 
 /// Maps a SQLite error to a store error.

@@ -44,6 +44,19 @@ pub fn for_rows(sql: &str, types: &[Type]) -> Arc<str> {
     kept(&ROWS, sql, |sql| rows_text(sql, types))
 }
 
+/// Raises the numbers of a PostgreSQL statement's parameters by `offset`.
+pub fn renumbered(sql: &str, offset: usize) -> String {
+    let mut parts = sql.split('$');
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let rest = part.trim_start_matches(|letter: char| letter.is_ascii_digit());
+        let number: usize = part[..part.len() - rest.len()].parse().unwrap_or(0);
+        // Writing into a String cannot fail.
+        let _written = write!(text, "${}{rest}", number + offset);
+    }
+    text
+}
+
 /// Replacements from PostgreSQL to SQLite syntax.
 const IN_SQLITE: &[(&str, &str)] = &[
     ("greatest(", "max("),

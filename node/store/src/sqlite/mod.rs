@@ -17,6 +17,7 @@ use muster_actors::ports::store::{Append, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, TransactionBehavior};
 use tokio::sync::oneshot;
 
@@ -201,6 +202,8 @@ impl FiguresDatabase {
 /// Settings of every connection.
 pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
     connection.set_prepared_statement_cache_capacity(128);
+    // Or SQLite plans with the values of parameters, and compiles such a statement again for every call.
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(sql_error)?;
     connection.busy_timeout(std::time::Duration::from_secs(5)).map_err(sql_error)?;
     // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this.
     connection.pragma_update(None, "fullfsync", true).map_err(sql_error)?;

@@ -27,7 +27,7 @@ pub fn begin(c: &Connection, task: TaskId, epoch: u64) -> StoreResult<()> {
     )
     .and_then(|mut s| s.execute(params![task.as_bytes(), epoch]))
     .map_err(sql_error)?;
-    c.prepare_cached("UPDATE tasks SET has_chunks = 1 WHERE id = ?1")
+    c.prepare_cached("UPDATE tasks SET has_chunks = 1 WHERE id = ?1 AND has_chunks = 0")
         .and_then(|mut s| s.execute([task.as_bytes()]))
         .map_err(sql_error)?;
     Ok(())

@@ -12,14 +12,13 @@ use muster_actors::ports::store::{Append, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
-use rusqlite::Connection;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::error::TryRecvError;
 
 use super::journal::Journal;
 use crate::append::answer::AppendAnswer;
 use crate::append::queue::{Queue, Taker};
-use crate::sql::sqlite::{Embedded, sql_error};
+use crate::sql::sqlite::{Embedded, execute};
 
 /// Replies to a write; the argument is the commit's error, if any.
 pub type Answer = Box<dyn FnOnce(Option<&StoreError>) + Send>;
@@ -280,9 +279,4 @@ fn changed_rows(database: &Embedded, run: Run) -> StoreResult<Option<Answer>> {
     }
     execute(connection, "RELEASE write")?;
     Ok(ran.map(|(_, answer)| answer))
-}
-
-fn execute(connection: &Connection, sql: &str) -> StoreResult<()> {
-    connection.prepare_cached(sql).and_then(|mut statement| statement.execute([])).map_err(sql_error)?;
-    Ok(())
 }

@@ -169,21 +169,27 @@ pub async fn purge_credentials(
     sql.execute(credentials, &values![ended_before, rows_max]).await
 }
 
-async fn credential_by_hash(sql: &Sql<'_>, hash: SecretHash) -> Result<Credential, Failure> {
-    let query = format!("SELECT {CREDENTIAL_COLUMNS}, hash FROM credentials WHERE hash = ?1");
-    let read = |row: &mut Row<'_>| Ok((read_credential(row)?, row.take::<SecretHash>()?));
-    let (credential, stored) = sql.one(&query, &values![hash.as_bytes()], read).await?;
-    // The index lookup is not constant-time; this comparison is.
-    if stored == hash { Ok(credential) } else { Err(StoreError::NotFound.into()) }
-}
-
-/// Like [`credential_by_hash`], but also loads the owning agent.
+/// A credential and, if an agent owns it, that agent.
 pub async fn caller_by_hash(sql: &Sql<'_>, hash: SecretHash) -> Result<(Credential, Option<Agent>), Failure> {
-    let credential = credential_by_hash(sql, hash).await?;
-    let agent = match credential.owner {
-        Owner::Agent(agent) => Some(agents::agent(sql, agent).await?),
-        Owner::User(user) => users::require_active(sql, user).await.map(|()| None)?,
+    let query = format!(
+        "SELECT * FROM (SELECT {CREDENTIAL_COLUMNS}, hash FROM credentials WHERE hash = ?1) c
+        LEFT JOIN (SELECT {} FROM agents WHERE id = (SELECT agent FROM credentials WHERE hash = ?1)) a ON true",
+        *agents::COLUMNS
+    );
+    let read = |row: &mut Row<'_>| {
+        let credential = read_credential(row)?;
+        // The index lookup is not constant-time; this comparison is.
+        if row.take::<SecretHash>()? != hash {
+            return Err(StoreError::NotFound.into());
+        }
+        let agent =
+            matches!(credential.owner, Owner::Agent(_)).then(|| agents::read_agent(row)).transpose()?;
+        Ok((credential, agent))
     };
+    let (credential, agent) = sql.one(&query, &values![hash.as_bytes()], read).await?;
+    if let Owner::User(user) = credential.owner {
+        users::require_active(sql, user).await?;
+    }
     Ok((credential, agent))
 }
 

@@ -1,10 +1,11 @@
 //! Agents and blocks.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
+use std::sync::LazyLock;
 
 use muster_actors::ports::store::{BlockedPairs, Page, PageRequest, StoreError};
 use muster_protocol::agents::account::{Credential, SecretHash};
-use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel, reputation};
+use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
 use muster_protocol::agents::audience::{Audience, Viewer};
 use muster_protocol::agents::capability::folded;
 use muster_protocol::agents::discovery::{Query, SortBy};
@@ -16,13 +17,19 @@ use muster_protocol::tasks::queues::NOBODY;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::accounts::{insert_credential, lock_issuer, lock_user};
-use super::{row_counts, webhooks};
+use super::{outcomes, row_counts, webhooks};
 use crate::sql::pages::{before, marks, page, page_rows};
 use crate::sql::{Failure, Row, Sql, Value, values};
 
 /// In the order used by [`read_agent`] and [`create_agent`].
-pub const COLUMNS: &str = "id, owner, name, did, capabilities, pricing_model, base_price, public_key, protocol_versions, \
-     metadata, status, tasks_completed, tasks_failed, created_at, updated_at, last_seen_at, visible_to, takes_work_from";
+fn columns(counts: &str) -> String {
+    format!(
+        "id, owner, name, did, capabilities, pricing_model, base_price, public_key, protocol_versions, metadata, status,
+        {counts}, created_at, updated_at, last_seen_at, visible_to, takes_work_from"
+    )
+}
+
+pub static COLUMNS: LazyLock<String> = LazyLock::new(|| columns(&outcomes::columns("agents")));
 
 /// Reads [`COLUMNS`].
 pub fn read_agent(row: &mut Row<'_>) -> Result<Agent, Failure> {
@@ -63,7 +70,7 @@ pub async fn create_agent(
             return Err(StoreError::LimitReached.into());
         }
     }
-    let columns = format!("{COLUMNS}, reputation");
+    let columns = format!("{}, reputation", columns("tasks_completed, tasks_failed"));
     let insert = format!("INSERT INTO agents ({columns}) VALUES ({})", marks(&columns));
     let values = values![
         agent.id,
@@ -105,7 +112,7 @@ pub async fn lock(sql: &Sql<'_>, id: AgentId) -> Result<(), Failure> {
 
 pub async fn agent(sql: &Sql<'_>, id: AgentId) -> Result<Agent, Failure> {
     sql.one(
-        &format!("SELECT {COLUMNS} FROM agents WHERE id = ?1 AND id <> ?2"),
+        &format!("SELECT {} FROM agents WHERE id = ?1 AND id <> ?2", *COLUMNS),
         &values![id, NOBODY],
         read_agent,
     )
@@ -118,7 +125,7 @@ pub async fn agent_by_did(sql: &Sql<'_>, did: &str) -> Result<Agent, Failure> {
         return Err(StoreError::NotFound.into());
     }
     sql.one(
-        &format!("SELECT {COLUMNS} FROM agents WHERE did = ?1 AND id <> ?2"),
+        &format!("SELECT {} FROM agents WHERE did = ?1 AND id <> ?2", *COLUMNS),
         &values![did, NOBODY],
         read_agent,
     )
@@ -128,7 +135,8 @@ pub async fn agent_by_did(sql: &Sql<'_>, did: &str) -> Result<Agent, Failure> {
 /// A user's agents, newest first.
 pub async fn agents_of(sql: &Sql<'_>, user: UserId, request: &PageRequest) -> Result<Page<Agent>, Failure> {
     let total = sql.count("SELECT count(*) FROM agents WHERE owner = ?1", &values![user]).await?;
-    let list = format!("SELECT {COLUMNS} FROM agents WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3");
+    let list =
+        format!("SELECT {} FROM agents WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3", *COLUMNS);
     let items = sql.many(&list, &values![user, before(request), page_rows(request)], read_agent).await?;
     Ok(page(items, request.limit, total, |agent| *agent.id.as_bytes()))
 }
@@ -141,7 +149,7 @@ pub async fn count(sql: &Sql<'_>) -> Result<u64, Failure> {
 /// All agents, newest first.
 pub async fn agents(sql: &Sql<'_>, request: &PageRequest) -> Result<Page<Agent>, Failure> {
     let total = count(sql).await?;
-    let list = format!("SELECT {COLUMNS} FROM agents WHERE id < ?1 AND id > ?3 ORDER BY id DESC LIMIT ?2");
+    let list = format!("SELECT {} FROM agents WHERE id < ?1 AND id > ?3 ORDER BY id DESC LIMIT ?2", *COLUMNS);
     let items = sql.many(&list, &values![before(request), page_rows(request), NOBODY], read_agent).await?;
     Ok(page(items, request.limit, total, |agent| *agent.id.as_bytes()))
 }
@@ -244,27 +252,6 @@ pub async fn set_last_seen(sql: &Sql<'_>, id: AgentId, now: Timestamp) -> Result
     Ok(())
 }
 
-/// Adds to each provider's counts of (completed, failed) tasks.
-pub async fn count_outcomes(sql: &Sql<'_>, outcomes: &BTreeMap<AgentId, (u64, u64)>) -> Result<(), Failure> {
-    if outcomes.is_empty() {
-        return Ok(());
-    }
-    let lock = "SELECT id, tasks_completed, tasks_failed FROM agents WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE";
-    let add = |row: &mut Row<'_>| {
-        let id: AgentId = row.take()?;
-        let more = outcomes.get(&id).copied().unwrap_or_default();
-        let (done, failed) = (row.take::<u64>()? + more.0, row.take::<u64>()? + more.1);
-        Ok(Vec::from(values![done, failed, reputation(done, failed), id]))
-    };
-    let rows = sql.many(lock, &[Value::ids(outcomes.keys().copied())], add).await?;
-    sql.each(
-        "UPDATE agents SET tasks_completed = ?1, tasks_failed = ?2, reputation = ?3 WHERE id = ?4",
-        &rows,
-    )
-    .await
-    .map(drop)
-}
-
 const fn order_by(sort: SortBy) -> &'static str {
     match sort {
         SortBy::Reputation => "reputation DESC, base_price, id",
@@ -282,10 +269,11 @@ pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
     };
     let order = order_by(sort);
     format!(
-        "SELECT {COLUMNS} FROM agents WHERE status = 'active' AND {able}
+        "SELECT {} FROM agents WHERE status = 'active' AND {able}
            AND reputation >= ?2 AND base_price >= ?3 AND base_price <= ?4 AND id <> ALL(?5)
            AND (visible_to = 'everybody' OR id = ?7 OR owner = ?8 OR strpos(visible_to, ?9) > 0)
-         ORDER BY {order} LIMIT ?6"
+         ORDER BY {order} LIMIT ?6",
+        *COLUMNS
     )
 }
 

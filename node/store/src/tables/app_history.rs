@@ -233,7 +233,7 @@ impl AppHistoryStore for SqlStore {
     ) -> StoreResult<Vec<Option<Stored>>> {
         self.write(async move |sql| {
             let stored = publish(sql, &publications, channels_max).await?;
-            crate::tables::queues::add_messages(sql, &copies_of(&publications, &stored)).await?;
+            crate::tables::jobs::entries::add_messages(sql, &copies_of(&publications, &stored)).await?;
             Ok(stored)
         })
         .await

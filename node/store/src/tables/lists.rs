@@ -13,7 +13,7 @@ use muster_protocol::money::negotiation::Status;
 use muster_protocol::money::payment_channel::ChannelStatus;
 use muster_protocol::tasks::task::TaskStatus;
 
-use super::{negotiations, task_sizes};
+use super::{negotiations, task_columns};
 use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::{Dialect, Failure, Row, Sql, Value};
 
@@ -224,7 +224,7 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
     list.party(["client", "provider"], filter.agent.filter(|_| !is_named));
     list.party(["client", "provider"], filter.with.filter(|_| filter.with != filter.agent));
     list.user("client_owner", "provider", filter.user);
-    list.build("tasks", &task_sizes::LISTED_COLUMNS, "id")
+    list.build("tasks", &task_columns::LISTED, "id")
 }
 
 /// The hiring list, selecting `columns`.

@@ -1,30 +1,27 @@
 //! Work queues. An operation on a given task waits for its locks, in this order: stream, task, work row, agents,
 //! accounts. A claim for the next available work skips locked rows.
 
+mod batch;
 mod groups;
 mod reads;
-mod records;
-mod round;
-mod rows;
 mod workers;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{
-    LaneCount, Orphan, Page, PageRequest, Round, RoundResult, StoreResult, WorkGroup, WorkStore,
-};
+use muster_actors::ports::store::{LaneCount, Orphan, Page, PageRequest, StoreResult, WorkGroup, WorkStore};
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::Lane;
+use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
 use muster_protocol::tasks::queues::matching::Candidate;
 use muster_protocol::tasks::queues::terms::QueueAudience;
 use muster_protocol::tasks::task::Task;
 use smol_str::SmolStr;
 
-pub use self::rows::{add_messages, add_task};
 use super::tasks;
 use crate::sql::pages::counting;
 use crate::sql::values;
@@ -32,17 +29,17 @@ use crate::{Database, SqlStore};
 
 #[async_trait]
 impl WorkStore for SqlStore {
-    async fn queue_task(&self, task: Task) -> StoreResult<Option<i64>> {
-        self.write(async move |sql| tasks::create_task(sql, &task, None).await).await
+    async fn queue_task(&self, job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
+        self.write(async move |sql| Box::pin(tasks::create_job(sql, Job::clone(&job), floor)).await).await
     }
 
-    async fn play(&self, round: Arc<Round>) -> StoreResult<RoundResult> {
+    async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
         // The journal checks appends against cached heads, so first settle the streams that may end.
-        let named = round.events.iter().map(|(task, _)| *task).collect();
-        let play = async move |sql: &crate::Sql<'_>| Box::pin(round::play(sql, &round)).await;
+        let named = batch.events.iter().map(|(task, _)| *task).collect();
+        let apply = async move |sql: &crate::Sql<'_>| Box::pin(batch::apply(sql, &batch)).await;
         match &self.database {
-            Database::Embedded(database) => database.write(named, play).await,
-            Database::Postgres(database) => database.write(play).await,
+            Database::Embedded(database) => database.write(named, apply).await,
+            Database::Postgres(database) => database.write_by_key(apply).await,
         }
     }
 
@@ -77,9 +74,9 @@ impl WorkStore for SqlStore {
         self.read(async move |sql| reads::front(sql, lane, limit).await).await
     }
 
-    async fn count_waiting(&self, lane: Lane) -> StoreResult<u64> {
-        let count = counting("work WHERE lane = ?1 AND turn IS NOT NULL");
-        self.read(async move |sql| sql.count(&count, &values![lane]).await).await
+    async fn count_waiting(&self, lane: Lane, floor: i64) -> StoreResult<u64> {
+        let count = counting("work WHERE lane = ?1 AND turn >= ?2");
+        self.read(async move |sql| sql.count(&count, &values![lane, floor]).await).await
     }
 
     async fn count_open(&self, owner: [u8; 16]) -> StoreResult<u64> {
@@ -106,8 +103,12 @@ impl WorkStore for SqlStore {
         self.read(async move |sql| workers::candidates(sql, &agents, now).await).await
     }
 
-    async fn agents_within(&self, circle: QueueAudience, agents: Vec<AgentId>) -> StoreResult<Vec<AgentId>> {
-        self.read(async move |sql| workers::within(sql, circle, &agents).await).await
+    async fn agents_within(
+        &self,
+        audience: QueueAudience,
+        agents: Vec<AgentId>,
+    ) -> StoreResult<Vec<AgentId>> {
+        self.read(async move |sql| workers::within(sql, audience, &agents).await).await
     }
 
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>> {

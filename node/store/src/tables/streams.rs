@@ -33,7 +33,7 @@ pub async fn claim(
     chunks_max: usize,
     bytes_max: usize,
 ) -> Result<StreamHead, Failure> {
-    if super::task_sizes::brief(sql, id).await?.status.is_final() {
+    if super::task_sizes::without_input(sql, id).await?.status.is_final() {
         return head(sql, id, chunks_max, bytes_max).await;
     }
     let claim = |epoch: &str| {
@@ -67,7 +67,7 @@ pub async fn head(
     chunks_max: usize,
     bytes_max: usize,
 ) -> Result<StreamHead, Failure> {
-    let task = super::task_sizes::brief(sql, id).await?;
+    let task = super::task_sizes::without_input(sql, id).await?;
     let query = "SELECT epoch, first_seq, last_seq FROM streams WHERE task = ?1";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
     let (epoch, first_seq, last_seq) = sql.optional(query, &values![id], read).await?.unwrap_or((0, 1, 0));
@@ -187,7 +187,7 @@ impl StreamStore for SqlStore {
         bytes_max: usize,
     ) -> StoreResult<StreamHead> {
         // Avoid a write for unknown or finished tasks.
-        if self.task(task).await?.status.is_final() {
+        if self.task_without_input(task).await?.status.is_final() {
             return self.stream_head(task, chunks_max, bytes_max).await;
         }
         // Ordered after queued appends, so that those of a stream actor that just crashed are included.

@@ -1,41 +1,23 @@
 //! Keeps large tasks from filling memory when many are read at once.
 
-use std::sync::LazyLock;
-
 use muster_actors::ports::store::Page;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
 use muster_protocol::tasks::task::Task;
 
-use super::tasks::{self, COLUMNS, read_task};
+use super::task_columns::{BRIEF, WITHOUT_INPUT, read_task};
+use super::tasks;
 use crate::sql::{Failure, Sql, values};
 
-/// A listed task with more input and output than this is read on its own.
-const LISTED_BYTES_MAX: usize = 64 * 1024;
 /// A page ends once its tasks have this many bytes.
 const PAGE_BYTES: usize = 8 * 1024 * 1024;
 
-/// [`COLUMNS`] without an input that events do not repeat.
-pub static BRIEF_COLUMNS: LazyLock<String> = LazyLock::new(|| {
-    COLUMNS.replace(
-        "input",
-        &format!("CASE WHEN octet_length(input) <= {REPEATED_INPUT_BYTES_MAX} THEN input END"),
-    )
-});
-
-/// [`COLUMNS`] without the documents of large tasks, which [`fill_page`] then reads.
-pub static LISTED_COLUMNS: LazyLock<String> = LazyLock::new(|| {
-    let if_small =
-        format!("CASE WHEN octet_length(input) + coalesce(octet_length(output), 0) <= {LISTED_BYTES_MAX}");
-    COLUMNS.replace(
-        "input, output",
-        &format!("{if_small} THEN input END AS input, {if_small} THEN output END AS output"),
-    )
-});
-
-/// A task by [`BRIEF_COLUMNS`].
+/// A task by [`BRIEF`].
 pub async fn brief(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
-    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1", *BRIEF_COLUMNS), &values![id], read_task).await
+    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1", *BRIEF), &values![id], read_task).await
+}
+
+pub async fn without_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
+    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1", *WITHOUT_INPUT), &values![id], read_task).await
 }
 
 /// Reads the large tasks of a page, and ends it early once it is full.

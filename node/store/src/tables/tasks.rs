@@ -1,137 +1,66 @@
 //! Tasks, hirings, timelines and notes. Every change of a task's state first locks the row of its stream.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use async_trait::async_trait;
-use futures_util::future::{BoxFuture, try_join};
+use futures_util::future::BoxFuture;
 use muster_actors::ports::store::{
     Finish, HiringFilter, Page, PageRequest, Reassign, StoreError, StoreResult, TaskFilter, TaskStore,
 };
 use muster_protocol::base::idempotency::KEPT_MS;
-use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
-use muster_protocol::base::json::Json;
+use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::channel::{Percent, Progress};
-use muster_protocol::tasks::escrow::{Escrow, Payment, RequestHash};
+use muster_protocol::tasks::escrow::RequestHash;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
-use muster_protocol::tasks::task::{Note, Task, TaskAction, TaskStatus, TimelineEntry};
+use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::queues::turn::START;
+use muster_protocol::tasks::task::{Note, Task, TaskStatus, TimelineEntry};
 
-use super::agents::count_outcomes;
+use super::jobs::{self, QueueChanges, locks, turns};
 use super::lists::listed;
-use super::{ledger, lists, queues, streams, task_sizes, webhooks};
+use super::task_columns::{WHOLE, read_task};
+use super::{lists, streams, task_sizes, webhooks};
 use crate::SqlStore;
 use crate::sql::pages::marks;
-use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, values};
 
-/// In the order used by [`read_task`] and [`insert_task`].
-pub const COLUMNS: &str = "id, status, client, client_owner, provider, capability, input, output, error, max_price, \
-     external_client, hiring, created_at, updated_at, ended_at, price, fee, escrow, progress_percent, progress_message, queue";
-
-/// Reads [`COLUMNS`].
-pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
-    let (id, status, client) = (row.take()?, row.named(TaskStatus::parse)?, row.take()?);
-    let (client_owner, provider, capability) = (row.take()?, row.take()?, row.take()?);
-    let input: Option<Json> = row.take()?;
-    Ok(Task {
-        id,
-        status,
-        client,
-        client_owner,
-        provider,
-        capability,
-        input_omitted: input.is_none(),
-        input: input.unwrap_or_else(Json::null),
-        output: row.take()?,
-        error: row.take()?,
-        max_price: row.take()?,
-        external_client: row.take()?,
-        hiring: row.take()?,
-        created_at: row.take()?,
-        updated_at: row.take()?,
-        ended_at: row.take()?,
-        payment: Payment {
-            request: None,
-            price: row.take()?,
-            fee: row.take()?,
-            escrow: row.named(Escrow::parse)?,
-        },
-        progress: read_progress(row)?,
-        queue: row.take::<Option<Json>>()?.map(|queue| queue.parse().map_err(|_| broken())).transpose()?,
-    })
-}
-
-fn read_progress(row: &mut Row<'_>) -> Result<Option<Progress>, Failure> {
-    let (percent, message) = (row.take::<Option<f64>>()?, row.take()?);
-    let Some(percent) = percent else { return Ok(None) };
-    Ok(Some(Progress { percent: Percent::new(percent).ok_or_else(broken)?, message }))
-}
-
-async fn insert_task(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
+/// Adds a new task in a transaction of its own. Returns its turn if it waits for a worker; none waits below `floor`.
+pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, Failure> {
+    let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
     if let Some(request) = &task.payment.request {
         // An expired idempotency key can be reused.
         let free = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
         sql.execute(free, &values![request, task.created_at.plus_ms(-KEPT_MS)]).await?;
     }
-    let columns = format!("{COLUMNS}, request");
-    let insert = format!("INSERT INTO tasks ({columns}) VALUES ({})", marks(&columns));
-    let values = values![
-        task.id,
-        task.status.as_str(),
-        task.client,
-        task.client_owner,
-        task.provider,
-        &task.capability,
-        &task.input,
-        task.output.as_ref(),
-        task.error.as_ref(),
-        task.max_price,
-        task.external_client.as_ref(),
-        task.hiring,
-        task.created_at,
-        task.updated_at,
-        task.ended_at,
-        task.payment.price,
-        task.payment.fee,
-        task.payment.escrow.as_str(),
-        task.progress.as_ref().map(|progress| progress.percent.get()),
-        task.progress.as_ref().and_then(|progress| progress.message.as_ref()),
-        task.queue.as_ref().map(Json::of),
-        task.payment.request.as_ref(),
-    ];
-    sql.execute(&insert, &values).await?;
-    Ok(())
+    if job.needs_turn() {
+        turns::lock_party(sql, &job).await?;
+    }
+    let floors = HashMap::from([(job.lane, floor)]);
+    let mut new = [job];
+    let turns = Box::pin(turns::take(sql, &new, &floors, task.created_at)).await?;
+    let queue = QueueChanges { turns, heartbeat: None };
+    jobs::save(sql, &mut new, &queue, task.created_at).await?;
+    Ok(queue.turns.get(&task.id).copied())
 }
 
-/// Adds a task and its hiring, if any. Returns its turn if it is queued.
-pub async fn create_task(
-    sql: &Sql<'_>,
-    task: &Task,
-    hiring: Option<&Hiring>,
-) -> Result<Option<i64>, Failure> {
-    insert_task(sql, task).await?;
-    add_timeline(sql, task.id, "task_created", task.created_at, Some(task.client)).await?;
-    if task.status == TaskStatus::Failed {
-        add_timeline(sql, task.id, "task_failed", task.created_at, None).await?;
+/// Adds a task and its hiring, if any.
+pub async fn create_task(sql: &Sql<'_>, task: &Task, hiring: Option<&Hiring>) -> Result<(), Failure> {
+    Box::pin(create_job(sql, Job::new_task(Arc::new(task.clone())), START.0)).await?;
+    match hiring {
+        Some(hiring) => insert_hiring(sql, hiring).await,
+        None => Ok(()),
     }
-    webhooks::queue_task(sql, task, true).await?;
-    if let Some(hiring) = hiring {
-        insert_hiring(sql, hiring).await?;
-    }
-    let turn = Box::pin(queues::add_task(sql, task)).await?;
-    for entry in task.entries_at_creation() {
-        ledger::post(sql, &entry).await?;
-    }
-    Ok(turn)
 }
 
 pub async fn task(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
-    sql.one(&format!("SELECT {COLUMNS} FROM tasks WHERE id = ?1"), &values![id], read_task).await
+    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1", *WHOLE), &values![id], read_task).await
 }
 
 /// The task created by the request with this idempotency key.
 pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task, Failure> {
-    sql.one(&format!("SELECT {COLUMNS} FROM tasks WHERE request = ?1"), &values![&request], read_task).await
+    sql.one(&format!("SELECT {} FROM tasks WHERE request = ?1", *WHOLE), &values![&request], read_task).await
 }
 
 /// Tasks, newest first.
@@ -141,108 +70,63 @@ pub async fn tasks(sql: &Sql<'_>, filter: &TaskFilter, request: &PageRequest) ->
         .await
 }
 
+/// A direct task after an event.
+fn decide(task: Task, event: &Event, now: Timestamp) -> Result<Job, StoreError> {
+    let status = task.status;
+    let mut job = Job::direct(task);
+    job.apply(event, now, 0).map_err(|_| StoreError::WrongStatus(status))?;
+    Ok(job)
+}
+
+async fn save(sql: &Sql<'_>, mut job: Job, now: Timestamp) -> Result<Task, Failure> {
+    jobs::save(sql, std::slice::from_mut(&mut job), &QueueChanges::default(), now).await?;
+    Ok(job.task().cloned().ok_or(StoreError::NotFound)?)
+}
+
 pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
     let head = streams::lock(sql, finish.task).await?;
-    // Lock the task too, because a queue can end tasks that have no stream row.
-    let lock = format!("SELECT {} FROM tasks WHERE id = ?1 FOR NO KEY UPDATE", *task_sizes::BRIEF_COLUMNS);
-    let before = sql.one(&lock, &values![finish.task], read_task).await?;
-    before.status.after(finish.ending.action()).map_err(|_| StoreError::WrongStatus(before.status))?;
+    let task = locks::direct(sql, finish.task).await?;
+    let job = decide(task, &Event::End(finish.ending.clone(), finish.by), finish.now)?;
     if !head.is_some_and(|head| head.epoch == finish.epoch && head.last_seq == finish.last_seq) {
         return Err(StoreError::Fenced.into());
     }
-    sql.execute("UPDATE streams SET closed = true WHERE task = ?1", &values![finish.task]).await?;
-    let (output, error) = finish.ending.documents();
-    let (settlement, escrow) = before.settlement(finish.ending.status, finish.now);
-    let end =
-        "UPDATE tasks SET status = ?1, output = ?2, error = ?3, updated_at = greatest(?4, updated_at + 1),
-            ended_at = greatest(?4, updated_at + 1), escrow = ?6
-        WHERE id = ?5";
-    let status = finish.ending.status;
-    sql.execute(end, &values![status.as_str(), output, error, finish.now, finish.task, escrow.as_str()])
-        .await?;
-    if let Some(hiring) = before.hiring {
-        sql.execute(TOUCH_HIRING, &values![hiring, finish.now]).await?;
-    }
-    // A cancellation does not affect the provider's reputation.
-    if status != TaskStatus::Cancelled {
-        let outcome = if status == TaskStatus::Completed { (1, 0) } else { (0, 1) };
-        count_outcomes(sql, &[(before.provider, outcome)].into()).await?;
-    }
-    add_timeline(sql, finish.task, finish.ending.timeline_event(), finish.now, finish.by).await?;
-    if let Some(settlement) = settlement {
-        ledger::post(sql, &settlement).await?;
-    }
-    let ended = task_sizes::brief(sql, finish.task).await?;
-    webhooks::queue_task(sql, &ended, false).await?;
-    Ok(ended)
+    Box::pin(save(sql, job, finish.now)).await
 }
 
 /// Reassigns a pending task to another provider.
 pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, Failure> {
-    let Reassign { task: id, epoch, provider, by, now } = *reassign;
-    let head = streams::lock(sql, id).await?;
-    let before = task(sql, id).await?;
-    before.status.after(TaskAction::Reassign).map_err(|_| StoreError::WrongStatus(before.status))?;
-    if head.is_none_or(|head| head.epoch != epoch) {
+    let head = streams::lock(sql, reassign.task).await?;
+    let before = locks::direct(sql, reassign.task).await?;
+    let former = before.provider;
+    let job =
+        decide(before, &Event::Reassign { provider: reassign.provider, by: reassign.by }, reassign.now)?;
+    if head.is_none_or(|head| head.epoch != reassign.epoch) {
         return Err(StoreError::Fenced.into());
     }
-    // Recheck the status: the task channel can start a task without locking its stream.
-    let give = "UPDATE tasks SET provider = ?1, updated_at = greatest(?2, updated_at + 1)
-        WHERE id = ?3 AND status = 'pending' AND queue IS NULL";
-    if sql.execute(give, &values![provider, now, id]).await? == 0 {
-        return Err(StoreError::WrongStatus(task(sql, id).await?.status).into());
+    // Its provider's pool has queued it meanwhile.
+    if job.record().is_some() {
+        return Err(StoreError::WrongStatus(TaskStatus::Pending).into());
     }
-    add_timeline(sql, id, "task_reassigned", now, Some(by)).await?;
-    if let Some(hiring) = before.hiring {
-        let hire = "UPDATE hirings SET agent = ?1, agent_did = (SELECT did FROM agents WHERE id = ?1),
-            updated_at = greatest(?2, updated_at) WHERE id = ?3";
-        sql.execute(hire, &values![provider, now, hiring]).await?;
-    }
-    let given = task(sql, id).await?;
-    webhooks::queue_reassigned(sql, &given, before.provider).await?;
+    Box::pin(save(sql, job, reassign.now)).await?;
+    // With an input of any size, which the new provider is sent.
+    let given = task(sql, reassign.task).await?;
+    webhooks::queue_reassigned(sql, &given, former).await?;
     Ok(given)
 }
 
-/// Moves pending tasks to `in_progress` at the given times, and returns those that changed. Started tasks are left
-/// alone, because several paths can start one.
+/// Starts pending tasks at the given times, and returns those that changed. Started tasks are left alone, because
+/// several paths can start one.
 pub async fn begin(sql: &Sql<'_>, begun: &[(TaskId, Timestamp)]) -> Result<Vec<TaskId>, Failure> {
-    let rows: Vec<_> = begun.iter().map(|(task, at)| Vec::from(values![*task, *at])).collect();
-    let begin = "UPDATE tasks SET status = 'in_progress', updated_at = greatest(?2, updated_at + 1)
-        WHERE id = ?1 AND status = 'pending' RETURNING id, provider, hiring";
-    let read = |row: &mut Row<'_>| {
-        Ok((row.take::<TaskId>()?, row.take::<AgentId>()?, row.take::<Option<HiringId>>()?))
-    };
-    let changed = sql.each_returning(begin, &rows, read).await?;
-    let at = |task: TaskId| begun.iter().find(|(begun, _)| *begun == task).map(|(_, at)| *at);
-    let hired = |(task, _, hiring): &(TaskId, AgentId, Option<HiringId>)| {
-        Some(Vec::from(values![(*hiring)?, at(*task)]))
-    };
-    let hired: Vec<_> = changed.iter().filter_map(hired).collect();
-    let told = changed.iter();
-    let told =
-        told.map(|(task, provider, _)| Vec::from(values![*task, at(*task), "task_started", *provider]));
-    let told: Vec<_> = told.collect();
-    // Pipelined, because a stream's first chunk waits for this.
-    try_join(sql.each(TOUCH_HIRING, &hired), sql.each(ADD_TIMELINE, &told)).await?;
-    let begun: Vec<TaskId> = changed.into_iter().map(|(task, ..)| task).collect();
-    webhooks::queue_begun(sql, &begun).await?;
-    Ok(begun)
-}
-
-const TOUCH_HIRING: &str = "UPDATE hirings SET updated_at = greatest(?2, updated_at) WHERE id = ?1";
-
-const ADD_TIMELINE: &str = "INSERT INTO timeline (task, entry, at, event, agent)
-    VALUES (?1, (SELECT coalesce(max(entry), 0) + 1 FROM timeline WHERE task = ?1), ?2, ?3, ?4)";
-
-async fn add_timeline(
-    sql: &Sql<'_>,
-    task: TaskId,
-    event: &str,
-    at: Timestamp,
-    agent: Option<AgentId>,
-) -> Result<(), Failure> {
-    sql.execute(ADD_TIMELINE, &values![task, at, event, agent]).await?;
-    Ok(())
+    let times: HashMap<TaskId, Timestamp> = begun.iter().copied().collect();
+    let Some(latest) = times.values().copied().max() else { return Ok(Vec::new()) };
+    let mut pending = locks::pending(sql, times.keys().copied().collect()).await?;
+    for job in &mut pending {
+        let provider = job.task().ok_or(StoreError::NotFound)?.provider;
+        let at = times.get(&job.id).copied().unwrap_or(latest);
+        job.apply(&Event::Start(provider), at, 0).map_err(|_| StoreError::Conflict)?;
+    }
+    jobs::save(sql, &mut pending, &QueueChanges::default(), latest).await?;
+    Ok(pending.iter().map(|job| job.id).collect())
 }
 
 /// A task's events, oldest first.
@@ -354,7 +238,11 @@ pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hi
     sql.lock("SELECT 1 FROM hirings WHERE id = ?1 FOR NO KEY UPDATE", &values![id]).await?;
     hiring(sql, id).await?.status.check_retry().map_err(|_| StoreError::Conflict)?;
     create_task(sql, task, None).await?;
-    add_timeline(sql, task.id, "task_retried", task.created_at, Some(task.client)).await?;
+    sql.execute(
+        jobs::EXTEND_TIMELINE,
+        &values![task.id, 1_u32, task.created_at, "task_retried", task.client],
+    )
+    .await?;
     let hire = "UPDATE hirings SET task = ?1, updated_at = greatest(?2, updated_at) WHERE id = ?3";
     sql.execute(hire, &values![task.id, task.created_at, id]).await?;
     hiring(sql, id).await
@@ -363,11 +251,15 @@ pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hi
 #[async_trait]
 impl TaskStore for SqlStore {
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()> {
-        self.write(async move |sql| create_task(sql, &task, hiring.as_ref()).await.map(drop)).await
+        self.write(async move |sql| create_task(sql, &task, hiring.as_ref()).await).await
     }
 
     async fn task(&self, id: TaskId) -> StoreResult<Task> {
         self.read(async move |sql| task(sql, id).await).await
+    }
+
+    async fn task_without_input(&self, id: TaskId) -> StoreResult<Task> {
+        self.read(async move |sql| task_sizes::without_input(sql, id).await).await
     }
 
     async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task> {
@@ -425,7 +317,7 @@ pub fn begin_streaming<'a>(
         let mut wrong = HashMap::new();
         for (id, _) in asked {
             if !begun.contains(id) {
-                let status = task(sql, *id).await?.status;
+                let status = task_sizes::without_input(sql, *id).await?.status;
                 // A task that another path already started is fine.
                 if status != TaskStatus::InProgress {
                     wrong.insert(*id, status);

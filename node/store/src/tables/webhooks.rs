@@ -13,7 +13,7 @@ use muster_actors::ports::store::{
 };
 use muster_protocol::agents::account::Owner;
 use muster_protocol::agents::agent::{Agent, AgentStatus};
-use muster_protocol::base::ids::{AgentId, DeliveryId, TaskId, WebhookId};
+use muster_protocol::base::ids::{AgentId, DeliveryId, WebhookId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::task::Task;
 use muster_protocol::webhooks::{
@@ -129,24 +129,6 @@ pub async fn stop(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Queues the webhook events for tasks that have started.
-pub async fn queue_begun(sql: &Sql<'_>, begun: &[TaskId]) -> Result<(), Failure> {
-    if begun.is_empty() || !is_any(sql).await? {
-        return Ok(());
-    }
-    for task in begun {
-        for happening in WebhookEvent::of_task(&super::task_sizes::brief(sql, *task).await?, false) {
-            queue(sql, &happening).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Queues the webhook events for a new or changed task.
-pub async fn queue_task(sql: &Sql<'_>, task: &Task, is_new: bool) -> Result<(), Failure> {
-    queue_all(sql, || WebhookEvent::of_task(task, is_new)).await
-}
-
 /// Queues the webhook events for a reassigned task.
 pub async fn queue_reassigned(sql: &Sql<'_>, task: &Task, before: AgentId) -> Result<(), Failure> {
     queue_all(sql, || WebhookEvent::of_reassignment(task, before)).await
@@ -157,7 +139,7 @@ pub async fn queue_all(
     sql: &Sql<'_>,
     happened: impl FnOnce() -> Vec<WebhookEvent> + Send,
 ) -> Result<(), Failure> {
-    if !is_any(sql).await? {
+    if !sql.exists(ANY, &[]).await? {
         return Ok(());
     }
     for happening in happened() {
@@ -166,14 +148,18 @@ pub async fn queue_all(
     Ok(())
 }
 
-async fn is_any(sql: &Sql<'_>) -> Result<bool, Failure> {
-    sql.exists("SELECT 1 FROM webhooks LIMIT 1", &[]).await
-}
+/// Finds a row if any webhook exists.
+pub const ANY: &str = "SELECT 1 FROM webhooks LIMIT 1";
 
 /// Selects an event's webhooks. Parameters: agents, users, event bit, and whether it is an agent status change.
-pub const CONCERNED: &str = "SELECT id FROM webhooks WHERE disabled_at IS NULL AND events & ?3 <> 0 AND (agent = ANY(?1)
-        AND (?4 OR agent IN (SELECT id FROM agents WHERE id = ANY(?1) AND status NOT IN ('suspended', 'banned')))
-        OR user_id = ANY(?2) OR user_id = ANY(ARRAY(SELECT owner FROM agents WHERE id = ANY(?1))))
+///
+/// A union, because `OR` needs a bitmap scan, which the connections of batches do not use.
+pub const CONCERNED: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
+            SELECT id FROM webhooks WHERE agent = ANY(ARRAY(
+                SELECT id FROM agents WHERE id = ANY(?1) AND (?4 OR status NOT IN ('suspended', 'banned'))))
+            UNION ALL SELECT id FROM webhooks WHERE user_id = ANY(?2)
+            UNION ALL SELECT id FROM webhooks WHERE user_id = ANY(ARRAY(SELECT owner FROM agents WHERE id = ANY(?1)))))
+        AND disabled_at IS NULL AND events & ?3 <> 0
         AND NOT EXISTS (SELECT 1 FROM users WHERE users.id = webhooks.user_id AND suspended_at IS NOT NULL) ORDER BY id";
 
 /// Queues an event for the webhooks of its agents, their owners and its users.

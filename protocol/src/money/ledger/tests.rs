@@ -1,8 +1,8 @@
 //! Tests that every operation sums to zero and has exactly one name.
 
 use super::*;
-use crate::base::json::Json;
 use crate::tasks::escrow::{Escrow, Payment, escrow_settle};
+use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::task::{Task, TaskStatus};
 
 fn at() -> Timestamp {
@@ -19,30 +19,14 @@ fn amount(text: &str) -> Amount {
 
 fn task(price: &str, fee: &str) -> Task {
     Task {
-        id: TaskId::new(at(), [9; 10]),
         status: TaskStatus::InProgress,
-        client: agent(1),
-        client_owner: None,
-        provider: agent(2),
-        capability: "code".into(),
-        input: Json::null(),
-        output: None,
-        error: None,
-        max_price: None,
-        external_client: None,
-        hiring: None,
         payment: Payment {
             price: Some(amount(price)),
             fee: amount(fee),
             escrow: Escrow::Held,
             request: None,
         },
-        progress: None,
-        input_omitted: false,
-        queue: None,
-        created_at: at(),
-        updated_at: at(),
-        ended_at: None,
+        ..TaskBuilder::new(TaskId::new(at(), [9; 10]), agent(1)).created_at(at()).direct(agent(2))
     }
 }
 

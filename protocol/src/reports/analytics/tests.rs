@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::base::ids::TaskId;
-use crate::base::json::Json;
+use crate::tasks::fixture::TaskBuilder;
 
 fn at(ms: i64) -> Timestamp {
     // 2023-11-14T22:13:20Z, a Tuesday.
@@ -11,25 +11,11 @@ fn at(ms: i64) -> Timestamp {
 
 fn task(status: TaskStatus) -> Task {
     Task {
-        id: TaskId::new(at(0), [0; 10]),
         status,
-        client: AgentId::from_bytes([1; 16]),
-        client_owner: None,
-        provider: AgentId::from_bytes([2; 16]),
-        capability: "code".into(),
-        input: Json::null(),
-        output: None,
-        error: None,
-        max_price: None,
-        external_client: None,
-        hiring: None,
-        payment: crate::tasks::escrow::Payment::default(),
-        progress: None,
-        input_omitted: false,
-        queue: None,
-        created_at: at(0),
-        updated_at: at(0),
         ended_at: Some(at(1_500)),
+        ..TaskBuilder::new(TaskId::new(at(0), [0; 10]), AgentId::from_bytes([1; 16]))
+            .created_at(at(0))
+            .direct(AgentId::from_bytes([2; 16]))
     }
 }
 

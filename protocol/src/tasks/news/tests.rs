@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::base::ids::{HiringId, UserId};
-use crate::tasks::escrow::Payment;
+use crate::tasks::fixture::TaskBuilder;
 
 fn at(ms: i64) -> Timestamp {
     Timestamp::from_unix_ms(ms)
@@ -16,25 +16,13 @@ const OWNER: UserId = UserId::from_bytes([9; 16]);
 
 fn task(n: u8, status: TaskStatus) -> Task {
     Task {
-        id: TaskId::from_bytes([n; 16]),
         status,
-        client: agent(1),
-        client_owner: Some(OWNER),
-        provider: agent(2),
-        capability: "code".into(),
-        input: Json::null(),
-        output: None,
-        error: None,
-        max_price: None,
-        external_client: None,
-        hiring: None,
-        payment: Payment::default(),
-        created_at: at(100_000),
         updated_at: at(200_000),
         ended_at: status.is_final().then(|| at(200_000)),
-        progress: None,
-        input_omitted: false,
-        queue: None,
+        ..TaskBuilder::new(TaskId::from_bytes([n; 16]), agent(1))
+            .owned_by(Some(OWNER))
+            .created_at(at(100_000))
+            .direct(agent(2))
     }
 }
 

@@ -44,16 +44,18 @@ impl WorkFilter {
 }
 
 impl Candidate {
-    fn circles(&self) -> impl Iterator<Item = QueueAudience> {
+    fn audiences(&self) -> impl Iterator<Item = QueueAudience> {
         let teams = self.teams.iter().copied().map(QueueAudience::Team);
         self.agent.owner.map(QueueAudience::Owner).into_iter().chain(teams).chain([QueueAudience::Anybody])
     }
 
     /// The lanes that may hold tasks for this agent, other than those that name a provider.
     #[must_use]
-    pub fn lanes(&self, wishes: &WorkFilter) -> Vec<Lane> {
-        let capabilities = self.agent.capabilities.iter().filter(|capability| wishes.cover(capability));
-        capabilities.flat_map(|capability| self.circles().map(|circle| circle.lane(capability))).collect()
+    pub fn lanes(&self, filter: &WorkFilter) -> Vec<Lane> {
+        let capabilities = self.agent.capabilities.iter().filter(|capability| filter.cover(capability));
+        capabilities
+            .flat_map(|capability| self.audiences().map(|audience| audience.lane(capability)))
+            .collect()
     }
 
     /// Whether it may keep a claimed task of this capability. An inactive agent may, but cannot claim new ones.
@@ -64,23 +66,23 @@ impl Candidate {
 
     /// Whether the agent is eligible for a task and its filter matches.
     #[must_use]
-    pub fn takes(&self, task: &Task, wishes: &WorkFilter, require_base_price: bool) -> bool {
-        let Some(terms) = task.queue.as_ref().map(|standing| &standing.terms) else { return false };
+    pub fn may_claim(&self, task: &Task, filter: &WorkFilter, require_base_price: bool) -> bool {
+        let Some(terms) = task.queue.as_ref().map(|record| &record.terms) else { return false };
         let agent = &self.agent;
         if terms.rules.is_named {
-            return agent.id == task.provider && agent.status.may_connect() && wishes.cover(&task.capability);
+            return agent.id == task.provider && agent.status.may_connect() && filter.cover(&task.capability);
         }
         let client = Viewer { agent: Some(task.client), owner: task.client_owner };
         agent.id != task.client
             && agent.status == AgentStatus::Active
             && has(&agent.capabilities, &task.capability)
-            && self.circles().any(|circle| circle == terms.circle)
-            && (terms.circle != QueueAudience::Anybody || !self.is_barred && agent.is_visible_to(&client))
+            && self.audiences().any(|audience| audience == terms.audience)
+            && (terms.audience != QueueAudience::Anybody || !self.is_barred && agent.is_visible_to(&client))
             && terms.admit(agent.id, agent.reputation())
             && !self.blocked.contains(&task.client)
             && agent.takes_work_from.admits(agent.id, agent.owner, &client)
             && (!require_base_price || task.pays_base_price(agent))
-            && wishes.min_price.is_none_or(|least| task.payment.price.unwrap_or_default() >= least)
+            && filter.min_price.is_none_or(|least| task.payment.price.unwrap_or_default() >= least)
     }
 }
 

@@ -1,25 +1,20 @@
 //! Work queues: one worker claims a task, another takes over if that one is lost, and there is one result.
 //!
-//! A *claim* is one worker's hold on a task. Claims are numbered from 1; that number is the *attempt*. A *try* is an
-//! attempt that failed or was lost. A *lane* is the queue for one capability and audience.
+//! A *lane* is the queue for one capability and audience. What happens to one task is in [`super::lifecycle`].
 //!
 //! # Layout
 //! * [`terms`]: a client's options; [`request`]: worker requests; [`view`]: queue statistics
-//! * [`state`], [`event`] and [`machine`]: claims, timeouts and retries; [`job`]: their effect on a task
+//! * [`planner`]: which lanes a node scans; [`batch`]: what it does in one transaction; [`assigner`]: who gets which job
+//! * [`matching`]: eligibility; [`turn`]: fair ordering
 //! * [`suspects`]: which of the jobs of a lost worker pays for it
-//! * [`matching`]: eligibility; [`turn`]: fair ordering; [`board`]: planning a node's scans
 
-pub mod board;
-pub mod event;
-pub mod job;
-pub mod machine;
+pub mod assigner;
+pub mod batch;
 pub mod matching;
+pub mod planner;
 pub mod request;
-pub mod state;
 pub mod suspects;
 pub mod terms;
-#[cfg(test)]
-mod tests;
 pub mod turn;
 pub mod view;
 

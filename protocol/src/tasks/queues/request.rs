@@ -2,7 +2,6 @@
 
 use serde::Deserialize;
 
-use super::event::{Act, Report};
 use super::matching::WorkFilter;
 use super::terms::{DELAY_MS, LEASE_MS, misfit, within};
 use crate::agents::agent::check_capabilities;
@@ -13,6 +12,7 @@ use crate::base::json::LossyString;
 use crate::base::text::cut_middle;
 use crate::limits::Limits;
 use crate::tasks::channel::Percent;
+use crate::tasks::lifecycle::event::{Act, Report};
 use crate::tasks::task::{Ending, TaskStatus};
 
 /// Maximum slots per connection.
@@ -43,11 +43,11 @@ impl Ready {
         if self.holding.as_ref().is_some_and(|holding| holding.len() > HOLDING_MAX) {
             return Err(misfit("holding", format!("at most {HOLDING_MAX} claims")));
         }
-        Ok((self.slots as usize, wishes(self.capabilities.clone(), self.min_price, limits)?))
+        Ok((self.slots as usize, filter(self.capabilities.clone(), self.min_price, limits)?))
     }
 }
 
-fn wishes(
+fn filter(
     capabilities: Option<Vec<String>>,
     min_price: Option<Amount>,
     limits: &Limits,
@@ -81,7 +81,7 @@ impl WorkRequest {
         within("lease_ms", self.lease_ms, LEASE_MS)?;
         let max = within("max", self.max, 1..=10)?.unwrap_or(1);
         let wait_ms = within("wait_ms", self.wait_ms, 0..=30_000)?.unwrap_or(0);
-        Ok((max as usize, wait_ms.unsigned_abs(), wishes(self.capabilities.clone(), self.min_price, limits)?))
+        Ok((max as usize, wait_ms.unsigned_abs(), filter(self.capabilities.clone(), self.min_price, limits)?))
     }
 }
 

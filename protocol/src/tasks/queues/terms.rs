@@ -4,16 +4,16 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::state::Rules;
 use super::{Lane, id_of};
 use crate::agents::capability::folded;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId, TeamId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
+use crate::tasks::lifecycle::state::Rules;
 use crate::tasks::task::TaskRequest;
 
-pub(super) const DAY_MS: i64 = 86_400_000;
+pub(crate) const DAY_MS: i64 = 86_400_000;
 pub(super) const DELAY_MS: RangeInclusive<i64> = 0..=30 * DAY_MS;
 pub(super) const LEASE_MS: RangeInclusive<i64> = 5_000..=3_600_000;
 /// The longest that a task may have until its deadline.
@@ -57,13 +57,13 @@ impl QueueAudience {
         }
     }
 
-    fn read(said: Option<&Json>, owner: Option<UserId>) -> Result<Self, Refusal> {
-        let word = said.map_or_else(|| "owner".into(), word);
+    fn read(value: Option<&Json>, owner: Option<UserId>) -> Result<Self, Refusal> {
+        let word = value.map_or_else(|| "owner".into(), word);
         match word.as_str() {
             "anybody" | "everybody" => Ok(Self::Anybody),
             "owner" => owner.map(Self::Owner).ok_or_else(|| {
                 let message = "an agent without an owner names provider_agent_id, or an audience: \"anybody\" or a team's id";
-                misfit(if said.is_some() { "audience" } else { "provider_agent_id" }, message)
+                misfit(if value.is_some() { "audience" } else { "provider_agent_id" }, message)
             }),
             id => id.parse().map(Self::Team).map_err(|_| misfit("audience", "must be \"owner\", \"anybody\" or a team's id")),
         }
@@ -71,7 +71,9 @@ impl QueueAudience {
 }
 
 /// Orders the tasks of one client among themselves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = TaskPriority)]
 pub enum Priority {
@@ -88,7 +90,8 @@ pub enum Priority {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Terms {
     /// Who may take it.
-    pub circle: QueueAudience,
+    #[serde(rename = "circle")]
+    pub audience: QueueAudience,
     /// Restricts the audience to these agents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agents: Option<Vec<AgentId>>,
@@ -157,12 +160,12 @@ impl QueueRecord {
     #[must_use]
     pub fn named(provider: AgentId, created_at: Timestamp, deadline_at: Option<Timestamp>) -> Box<Self> {
         let rules = Rules { is_named: true, deadline_at, ..Rules::default() };
-        let (circle, priority) = (QueueAudience::Provider(provider), Priority::Normal);
-        Self::new(Terms { circle, agents: None, min_reputation: None, priority, rules }, created_at)
+        let (audience, priority) = (QueueAudience::Provider(provider), Priority::Normal);
+        Self::new(Terms { audience, agents: None, min_reputation: None, priority, rules }, created_at)
     }
 
     /// The record for a request; `None` if it names a provider and uses no queue option.
-    pub fn asked(
+    pub fn requested(
         request: &TaskRequest,
         owner: Option<UserId>,
         now: Timestamp,
@@ -194,7 +197,7 @@ impl QueueRecord {
             quiet_ms: within("quiet_ms", quiet_ms, 10_000..=DAY_MS)?.unwrap_or(usual.quiet_ms),
             review_ms: within("review_ms", review_ms, DELAY_MS)?.unwrap_or(0),
         };
-        let (circle, agents, min_reputation) = match request.provider_agent_id {
+        let (audience, agents, min_reputation) = match request.provider_agent_id {
             Some(provider) => (QueueAudience::Provider(provider), None, None),
             None => (
                 QueueAudience::read(request.audience.as_ref(), owner)?,
@@ -205,27 +208,30 @@ impl QueueRecord {
         if min_reputation.is_some_and(|least| !(0.0..=5.0).contains(&least)) {
             return Err(misfit("min_reputation", "must be a number from 0 to 5"));
         }
-        Ok(Some(Self::new(Terms { circle, agents, min_reputation, priority, rules }, now.plus_ms(delay_ms))))
+        Ok(Some(Self::new(
+            Terms { audience, agents, min_reputation, priority, rules },
+            now.plus_ms(delay_ms),
+        )))
     }
 
     /// The record for a retry of the task, with the same time to its deadline and no delay.
     #[must_use]
-    pub fn again(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
-        let mut again = Self::new(self.terms.clone(), now);
-        again.terms.rules.deadline_at =
+    pub fn for_retry(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
+        let mut record = Self::new(self.terms.clone(), now);
+        record.terms.rules.deadline_at =
             self.terms.rules.deadline_at.map(|at| now.plus_ms(at.ms_since(created_at)));
-        again.retry_of = Some(task);
-        again
+        record.retry_of = Some(task);
+        record
     }
 }
 
-fn read_agents(said: &Json) -> Result<Vec<AgentId>, Refusal> {
-    let agents = said.parse::<Vec<AgentId>>().ok().filter(|agents| (1..=AGENTS_MAX).contains(&agents.len()));
+fn read_agents(value: &Json) -> Result<Vec<AgentId>, Refusal> {
+    let agents = value.parse::<Vec<AgentId>>().ok().filter(|agents| (1..=AGENTS_MAX).contains(&agents.len()));
     agents.ok_or_else(|| misfit("agents", format!("must have 1 to {AGENTS_MAX} ids of agents")))
 }
 
-fn word(said: &Json) -> String {
-    said.parse::<String>().unwrap_or_default().trim().to_lowercase()
+fn word(value: &Json) -> String {
+    value.parse::<String>().unwrap_or_default().trim().to_lowercase()
 }
 
 pub(super) fn misfit(field: &'static str, message: impl Into<String>) -> Refusal {
@@ -234,11 +240,11 @@ pub(super) fn misfit(field: &'static str, message: impl Into<String>) -> Refusal
 
 pub(super) fn within(
     field: &'static str,
-    said: Option<i64>,
+    value: Option<i64>,
     range: RangeInclusive<i64>,
 ) -> Result<Option<i64>, Refusal> {
-    if said.is_none_or(|number| range.contains(&number)) {
-        return Ok(said);
+    if value.is_none_or(|number| range.contains(&number)) {
+        return Ok(value);
     }
     Err(misfit(field, format!("must be a whole number from {} to {}", range.start(), range.end())))
 }

@@ -2,7 +2,7 @@
 //! and a single index gives the order.
 
 use super::id_of;
-use super::terms::QueueAudience;
+use super::terms::{Priority, QueueAudience};
 use crate::base::time::Timestamp;
 use crate::tasks::task::Task;
 
@@ -17,10 +17,42 @@ pub fn first(now: Timestamp) -> i64 {
     now.unix_ms() * 1_000
 }
 
-/// A new task's turn, given the lane's lowest and its client's highest at the same or a more urgent priority.
-#[must_use]
-pub fn next(lowest: Option<i64>, own_highest: Option<i64>, now: Timestamp) -> i64 {
-    lowest.max(own_highest).map_or_else(|| first(now), |turn| turn + 1)
+/// The lowest turn in a lane, and one party's highest at each priority.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Turns {
+    pub lowest: Option<i64>,
+    pub highest: [Option<i64>; 3],
+}
+
+impl Turns {
+    /// The turn of a job that is tried again. It has already waited, so it goes to the front.
+    #[must_use]
+    pub fn front(&self, now: Timestamp) -> i64 {
+        self.lowest.unwrap_or_else(|| first(now))
+    }
+
+    /// Takes the turn of a new job: behind its party's others of the same or a more urgent priority.
+    pub fn take(&mut self, priority: Priority, now: Timestamp) -> i64 {
+        let own = self.highest[..=priority as usize].iter().copied().max().flatten();
+        let turn = self.lowest.max(own).map_or_else(|| first(now), |turn| turn + 1);
+        self.highest[priority as usize] = Some(turn);
+        turn
+    }
+
+    /// The less urgent priorities at which the party has jobs.
+    #[must_use]
+    pub fn overtaken_by(&self, priority: Priority) -> Vec<Priority> {
+        let is_overtaken = |other: &Priority| *other > priority && self.highest[*other as usize].is_some();
+        [Priority::Normal, Priority::Idle].into_iter().filter(is_overtaken).collect()
+    }
+
+    /// The turn of an overtaken job that must come after `ahead`.
+    pub fn move_behind(&mut self, priority: Priority, turn: i64, ahead: i64) -> i64 {
+        let moved = turn.max(ahead + 1);
+        let highest = &mut self.highest[priority as usize];
+        *highest = Some(moved).max(*highest);
+        moved
+    }
 }
 
 /// Whose quota a task counts against: the client's owner, or the client if it has none.
@@ -31,9 +63,9 @@ pub fn owner_of(task: &Task) -> [u8; 16] {
 
 /// The unit of fairness in a task's lane. Shared lanes use the owner, so that more clients gain no extra turns.
 #[must_use]
-pub fn party_of(task: &Task, circle: QueueAudience) -> [u8; 16] {
-    let lane = circle.lane(&task.capability);
-    match (circle, &task.external_client) {
+pub fn party_of(task: &Task, audience: QueueAudience) -> [u8; 16] {
+    let lane = audience.lane(&task.capability);
+    match (audience, &task.external_client) {
         (QueueAudience::Anybody | QueueAudience::Provider(_), _) => id_of(&[&lane, &owner_of(task)]),
         (_, Some(name)) => id_of(&[&lane, &owner_of(task), name.as_bytes()]),
         (_, None) => id_of(&[&lane, task.client.as_bytes()]),

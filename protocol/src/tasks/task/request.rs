@@ -3,15 +3,19 @@
 use serde::Deserialize;
 use smol_str::SmolStr;
 
+use super::{Task, TaskStatus};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AgentId, TaskId};
+use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::{Json, LossyString};
+use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::{Limit, Limits};
 use crate::streams::log::{ChunkKind, NewChunk};
 use crate::streams::piece;
 use crate::streams::piece::Piece;
+use crate::tasks::escrow::Payment;
+use crate::tasks::queues::NOBODY;
 use crate::tasks::queues::terms::Priority;
 
 /// Creates a task.
@@ -59,6 +63,38 @@ pub struct TaskRequest {
 }
 
 impl TaskRequest {
+    /// The pending task, without its payment and its queue terms.
+    #[must_use]
+    pub fn into_task(
+        self,
+        id: TaskId,
+        client: AgentId,
+        client_owner: Option<UserId>,
+        now: Timestamp,
+    ) -> Task {
+        Task {
+            id,
+            status: TaskStatus::Pending,
+            client,
+            client_owner,
+            provider: self.provider_agent_id.unwrap_or(NOBODY),
+            capability: self.capability,
+            input: self.input.unwrap_or_else(Json::null),
+            input_omitted: false,
+            output: None,
+            error: None,
+            max_price: self.max_price,
+            external_client: self.external_client,
+            hiring: None,
+            payment: Payment::default(),
+            created_at: now,
+            updated_at: now,
+            ended_at: None,
+            progress: None,
+            queue: None,
+        }
+    }
+
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
             .map_err(|refusal| refusal.named("capability"))?;

@@ -7,9 +7,9 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::read;
+use muster_protocol::tasks::lifecycle::event::{Act, Event, Report};
+use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::outcome::{Completion, Failure};
-use muster_protocol::tasks::queues::event::{Act, Event, Report};
-use muster_protocol::tasks::queues::job::Job;
 use muster_protocol::tasks::queues::request::{Closing, Named, Ready, Release, Renewal};
 use muster_protocol::tasks::task::Ending;
 use muster_protocol::wire::phoenix::Ref;
@@ -22,7 +22,7 @@ use super::{AgentChannel, Answer};
 use crate::egress::{Outlet, Sink};
 use crate::phoenix::socket::Socket;
 use crate::pubsub::Subscription;
-use crate::tasks::queues::{Caller, Heard, WorkerHandle, pool_topic, revoked};
+use crate::tasks::queues::{Caller, WorkerEvent, WorkerHandle, pool_topic, revoked};
 
 pub(super) const EVENTS: [&str; 6] = [
     event::WORK_READY,
@@ -35,7 +35,7 @@ pub(super) const EVENTS: [&str; 6] = [
 
 /// A join's worker state, created by its first work queue event.
 pub(super) struct Working {
-    door: WorkerHandle,
+    worker: WorkerHandle,
     /// Shows all nodes that the agent has a pool.
     pool: Option<Subscription>,
     sink: Arc<Sink>,
@@ -46,7 +46,7 @@ impl Drop for Working {
     fn drop(&mut self) {
         if self.sink.close_code() == Some(CloseCode::TooBig) {
             let limit = self.message_bytes_max;
-            self.door.note_refusal(format!("a message was over limits.message_bytes_max ({limit})"));
+            self.worker.note_refusal(format!("a message was over limits.message_bytes_max ({limit})"));
         }
     }
 }
@@ -64,7 +64,7 @@ impl Push<'_> {
     async fn submit(self, task: TaskId, event: Event, response: fn(&Job) -> Json) -> Answer {
         let (outlet, reference) = (self.outlet.clone(), self.reference.clone());
         let queues = &self.socket.core.tasks.queues;
-        let submitted = queues.submit(task, event, move |answer| {
+        let submitted = queues.calls.submit(task, event, move |answer| {
             match answer {
                 Ok((job, _)) => outlet.reply_soon(&reference, Status::Ok, &response(&job)),
                 Err(refusal) => outlet.reply_soon(&reference, Status::Error, &refusal.response()),
@@ -81,13 +81,14 @@ impl Push<'_> {
             Ok(assignment) => outlet.reply_soon(&reference, Status::Ok, &assignment),
             Err(refusal) => outlet.reply_soon(&reference, Status::Error, &refusal.response()),
         };
-        let (queues, loader) = (&self.socket.core.tasks.queues, self.socket.core.tasks.queues.clone());
-        let submitted = queues.submit(task, Event::Claim(caller.into(), None), move |answer| match answer {
-            Ok((job, _)) if job.task().is_some_and(|task| task.input_omitted) => {
-                tokio::spawn(async move { reply(loader.assignment(&job).await) });
-            }
-            answer => _ = reply(answer.map(|(job, _)| Json::of(&job.assignment()))),
-        });
+        let (queues, loader) = (&self.socket.core.tasks.queues, self.socket.core.tasks.clone());
+        let submitted =
+            queues.calls.submit(task, Event::Claim(caller.into(), None), move |answer| match answer {
+                Ok((job, _)) if job.task().is_some_and(|task| task.input_omitted) => {
+                    tokio::spawn(async move { reply(loader.assignment(&job).await) });
+                }
+                answer => _ = reply(answer.map(|(job, _)| Json::of(&job.assignment()))),
+            });
         submitted.await;
         Answer::Later
     }
@@ -99,7 +100,8 @@ impl Push<'_> {
         attempt: Option<u32>,
         act: Act,
     ) -> Result<Answer, Refusal> {
-        let event = self.socket.core.tasks.queues.after_chunks_stored(caller, task, attempt, act).await?;
+        let event =
+            self.socket.core.tasks.queues.calls.after_chunks_stored(caller, task, attempt, act).await?;
         Ok(self.submit(task, event, |_| Json::empty_object()).await)
     }
 
@@ -122,7 +124,7 @@ impl Push<'_> {
     ) -> Result<Answer, Refusal> {
         let tasks = &self.socket.core.tasks;
         let ending = ending.within(&self.socket.core.limits)?;
-        if tasks.queues.renew_here(caller, task, closing.attempt).is_none() {
+        if tasks.queues.calls.renew_in_memory(caller, task, closing.attempt).is_none() {
             let parties = tasks.streams.parties(task).await?;
             let parties = parties.filter(|parties| parties.is_queued || parties.provider == caller.agent);
             if !parties.ok_or(ErrorCode::NotFound)?.is_queued {
@@ -138,28 +140,28 @@ impl Push<'_> {
 
 impl AgentChannel {
     /// The join's worker id, if it is registered as a worker.
-    pub(super) fn door(&self) -> Option<u64> {
-        self.working.as_ref()?.door.caller().door
+    pub(super) fn worker_id(&self) -> Option<u64> {
+        self.working.as_ref()?.worker.caller().worker_id
     }
 
     fn working(&mut self, Push { socket, outlet, .. }: Push<'_>) -> Result<&mut Working, Refusal> {
         let agent = socket.principal.acting_agent()?;
         Ok(self.working.get_or_insert_with(|| {
-            let (door, mut hearing) = socket.core.tasks.queues.open(agent);
+            let (worker, mut events) = socket.core.tasks.queues.workers.register(agent);
             let (outlet, patience) =
                 (outlet.clone(), Duration::from_millis(socket.core.limits.reader_stall_timeout_ms));
-            let queues = socket.core.tasks.queues.clone();
+            let tasks = socket.core.tasks.clone();
             tokio::spawn(async move {
-                while let Some(heard) = hearing.recv().await {
-                    let (event, payload) = match heard {
-                        Heard::Assigned(job) => match queues.assignment(&job).await {
+                while let Some(received) = events.recv().await {
+                    let (event, payload) = match received {
+                        WorkerEvent::Assigned(job) => match tasks.assignment(&job).await {
                             Ok(assignment) => (event::TASK_ASSIGNED, assignment),
                             Err(_) => {
-                                queues.give_back(&[job]).await;
+                                tasks.queues.calls.release_undelivered(&[job]).await;
                                 continue;
                             }
                         },
-                        Heard::Revoked(task, attempt, reason) => {
+                        WorkerEvent::Revoked(task, attempt, reason) => {
                             (event::TASK_REVOKED, revoked(task, attempt, reason))
                         }
                     };
@@ -169,7 +171,7 @@ impl AgentChannel {
                 }
             });
             let message_bytes_max = socket.core.limits.message_bytes_max;
-            Box::new(Working { door, pool: None, sink: socket.sink().clone(), message_bytes_max })
+            Box::new(Working { worker, pool: None, sink: socket.sink().clone(), message_bytes_max })
         }))
     }
 
@@ -179,7 +181,7 @@ impl AgentChannel {
         name: &str,
         payload: &str,
     ) -> Result<Answer, Refusal> {
-        let (core, caller) = (&push.socket.core, self.working(push)?.door.caller());
+        let (core, caller) = (&push.socket.core, self.working(push)?.worker.caller());
         if name == event::WORK_READY {
             return self.ready(push, &read(payload)?).await;
         }
@@ -188,7 +190,7 @@ impl AgentChannel {
             event::TASK_CLAIM => Ok(push.claim(caller, task).await),
             event::TASK_RENEW => {
                 let (attempt, report) = read::<Renewal>(payload)?.read(&core.limits)?;
-                if core.tasks.queues.renew_here(caller, task, attempt).is_some()
+                if core.tasks.queues.calls.renew_in_memory(caller, task, attempt).is_some()
                     && report == Report::default()
                 {
                     return Ok(Answer::Now(Json::of(&json!({ "lease_expires_at": null }))));
@@ -204,7 +206,7 @@ impl AgentChannel {
             _ => {
                 let ended = push.end(caller, task, name, payload).await;
                 ended.inspect_err(|refusal| {
-                    core.tasks.queues.note_refusal(&push.socket.principal, task, refusal)
+                    core.tasks.queues.calls.note_refusal(&push.socket.principal, task, refusal)
                 })
             }
         }
@@ -212,21 +214,21 @@ impl AgentChannel {
 
     async fn ready(&mut self, push: Push<'_>, ready: &Ready) -> Result<Answer, Refusal> {
         let core = &push.socket.core;
-        let (slots, wishes) = ready.read(&core.limits)?;
+        let (slots, filter) = ready.read(&core.limits)?;
         self.joined.join_pool();
-        let Working { door, pool, .. } = self.working(push)?;
+        let Working { worker, pool, .. } = self.working(push)?;
         if pool.is_none() {
-            *pool = Some(core.pubsub.subscribe(&pool_topic(door.caller().agent), push.outlet).await);
+            *pool = Some(core.pubsub.subscribe(&pool_topic(worker.caller().agent), push.outlet).await);
         }
-        let reach = door.reach(wishes).await?;
+        let source = worker.source(filter).await?;
         let lost = match &ready.holding {
-            Some(holding) => door.hold(holding).await,
+            Some(holding) => worker.hold(holding).await,
             None => Ok(Vec::new()),
         };
         // Reply before filling slots, or a worker stopping a lost task could stop a new claim of the same task.
         let answered = lost
             .map(|lost| push.outlet.reply(push.reference, Status::Ok, &Json::of(&json!({ "lost": lost }))));
-        door.take(slots, reach);
+        worker.set_slots(slots, source);
         answered?;
         Ok(Answer::Later)
     }

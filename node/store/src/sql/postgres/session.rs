@@ -8,7 +8,7 @@ use muster_protocol::limits::Limits;
 #[derive(Clone, Copy, Debug)]
 pub enum Plans {
     ByStatistics,
-    /// Once, and over an index. For statements that only name rows by their keys: a plan that reads the whole table is
+    /// Once, and over an index. For statements that find rows by keys or their ranges: a plan that reads the whole table is
     /// right while that is empty, and would be kept while it grows by thousands of rows a second.
     ByKey,
 }
@@ -33,7 +33,10 @@ pub(super) fn session_settings(limits: &Limits, plans: Plans, schema: Option<&st
     let statement_ms = limits.store_statement_timeout_ms;
     let plans = match plans {
         Plans::ByStatistics => "",
-        Plans::ByKey => "SET enable_seqscan = off; SET plan_cache_mode = force_generic_plan; ",
+        Plans::ByKey => {
+            "SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off; \
+             SET enable_sort = off; SET jit = off; SET plan_cache_mode = force_generic_plan; "
+        }
     };
     format!(
         "{path}{plans}SET statement_timeout = {statement_ms}; SET lock_timeout = {statement_ms}; \

@@ -34,7 +34,7 @@ pub use self::memtable::{Memtable, joined, newest};
 use super::streams;
 use crate::append::BeginTasks;
 use crate::append::head::Head;
-use crate::sql::sqlite::{Embedded, sql_error};
+use crate::sql::sqlite::{Embedded, execute, sql_error};
 use crate::sql::{Sql, ready};
 
 /// Minimum size of a fold slice, measured by [`Chunk::weight`].
@@ -323,7 +323,7 @@ impl Journal {
 /// One-time row changes for the first append of a stream or task.
 fn begin(database: &Embedded, append: &Append, is_first: bool, begin_tasks: BeginTasks) -> StoreResult<()> {
     let c = &*database.lock();
-    c.execute_batch("SAVEPOINT beginning").map_err(sql_error)?;
+    execute(c, "SAVEPOINT beginning")?;
     let mut begun = if is_first { streams::begin(c, append.task, append.epoch) } else { Ok(()) };
     if begun.is_ok() && append.begins_task {
         begun = ready(begin_tasks(&Sql::Sqlite(database), &[(append.task, append.now)])).and_then(|wrong| {
@@ -331,9 +331,9 @@ fn begin(database: &Embedded, append: &Append, is_first: bool, begin_tasks: Begi
         });
     }
     if begun.is_err() {
-        c.execute_batch("ROLLBACK TO beginning").map_err(sql_error)?;
+        execute(c, "ROLLBACK TO beginning")?;
     }
-    c.execute_batch("RELEASE beginning").map_err(sql_error)?;
+    execute(c, "RELEASE beginning")?;
     begun
 }
 

@@ -35,9 +35,12 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         }
         _ => select.with("a.status = ?", filter.status.clone()),
     }
-    let columns = "a.id, a.name, a.did, a.owner, a.status, a.capabilities, a.last_seen_at,
+    let columns = &format!(
+        "a.id, a.name, a.did, a.owner, a.status, a.capabilities, a.last_seen_at,
         (SELECT count(*) FROM tasks t WHERE t.provider = a.id AND t.status IN ('pending', 'in_progress')),
-        a.tasks_completed, a.tasks_failed";
+        {}",
+        crate::tables::outcomes::columns("a")
+    );
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Agent(AgentRow {
             id: row.take()?,

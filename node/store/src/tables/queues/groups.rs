@@ -3,7 +3,7 @@
 use muster_actors::ports::store::{StoreError, WorkGroup};
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::queues::job::MESSAGE_KEPT_MS;
+use muster_protocol::tasks::lifecycle::job::MESSAGE_KEPT_MS;
 
 use crate::sql::{Failure, Row, Sql, values};
 use crate::tables::row_counts;

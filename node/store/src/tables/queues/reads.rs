@@ -7,11 +7,11 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::task::Task;
 
-use super::rows::UNQUEUED;
 use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+use crate::tables::jobs::locks::CLAIMABLE_DIRECT;
+use crate::tables::task_columns::{LISTED, WITHOUT_INPUT, read_task};
 use crate::tables::task_sizes;
-use crate::tables::tasks::{COLUMNS, read_task};
 
 pub async fn due(
     sql: &Sql<'_>,
@@ -29,7 +29,7 @@ pub async fn lowest_turns(sql: &Sql<'_>, lanes: &[Lane], named: bool) -> Result<
     };
     let list = format!(
         "SELECT wanted.value, coalesce((SELECT min(turn) FROM work WHERE lane = wanted.value AND turn IS NOT NULL),
-            (SELECT 0::bigint FROM tasks WHERE ?2 AND provider = wanted.value AND {UNQUEUED} LIMIT 1)) FROM {wanted}"
+            (SELECT 0::bigint FROM tasks WHERE ?2 AND provider = wanted.value AND {CLAIMABLE_DIRECT} LIMIT 1)) FROM {wanted}"
     );
     let read = |row: &mut Row<'_>| Ok(Some(row.take::<Lane>()?).zip(row.take::<Option<i64>>()?));
     Ok(sql
@@ -54,13 +54,9 @@ pub async fn front(sql: &Sql<'_>, lane: Lane, limit: usize) -> Result<Vec<Task>,
     let list = format!(
         "SELECT {} FROM tasks WHERE id = ANY(ARRAY(
             SELECT id FROM work WHERE lane = ?1 AND turn IS NOT NULL ORDER BY turn, id LIMIT ?2)) ORDER BY id",
-        without_input()
+        *WITHOUT_INPUT
     );
     sql.many(&list, &values![lane, limit], read_task).await
-}
-
-pub fn without_input() -> String {
-    COLUMNS.replace("input", "'null'::text")
 }
 
 pub async fn lane_counts(
@@ -82,7 +78,7 @@ pub async fn lane_counts(
                 min(available_at) FILTER (WHERE turn IS NOT NULL) AS oldest
             FROM work WHERE lane = ANY(?1) AND phase <> 'in_review' GROUP BY lane
         ) AS counted JOIN tasks ON id = sample ORDER BY capability, id",
-        without_input()
+        *WITHOUT_INPUT
     );
     let read = |row: &mut Row<'_>| {
         Ok(LaneCount {
@@ -107,7 +103,7 @@ pub async fn dead_letters(sql: &Sql<'_>, of: Owner, request: &PageRequest) -> Re
     let list = format!(
         "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT task FROM {rows} AND task < ?2 ORDER BY task DESC LIMIT ?3))
         ORDER BY id DESC",
-        *task_sizes::LISTED_COLUMNS
+        *LISTED
     );
     let items = sql.many(&list, &values![id, before(request), page_rows(request)], read_task).await?;
     task_sizes::fill_page(sql, page(items, request.limit, total, |task| *task.id.as_bytes())).await

@@ -2,12 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 
-use futures_util::future::try_join;
 use muster_actors::ports::store::Orphan;
 use muster_protocol::base::ids::{AgentId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::lifecycle::state::Work;
 use muster_protocol::tasks::queues::matching::Candidate;
-use muster_protocol::tasks::queues::state::Work;
 use muster_protocol::tasks::queues::suspects::Load;
 use muster_protocol::tasks::queues::terms::QueueAudience;
 use smol_str::SmolStr;
@@ -27,13 +26,28 @@ pub async fn candidates(
     }
     let values = [Value::ids(agents.iter().copied()), now.into()];
     let records = format!(
-        "SELECT {COLUMNS}, (SELECT count(*) FROM work_strikes WHERE agent = agents.id AND barred_until > ?2)
-        FROM agents WHERE id = ANY(?1)"
+        "SELECT {}, (SELECT count(*) FROM work_strikes WHERE agent = agents.id AND barred_until > ?2),
+            coalesce((SELECT 1 FROM team_workers WHERE agent = agents.id LIMIT 1),
+                (SELECT 1 FROM blocks WHERE agent = agents.id LIMIT 1), (SELECT 1 FROM blocks WHERE other = agents.id LIMIT 1), 0)
+        FROM agents WHERE id = ANY(?1)",
+        *COLUMNS
     );
     let read = |row: &mut Row<'_>| {
-        let (agent, is_barred) = (read_agent(row)?, row.take::<i64>()? > 0);
-        Ok((agent.id, Candidate { agent, teams: Vec::new(), blocked: HashSet::new(), is_barred }))
+        let candidate = Candidate {
+            agent: read_agent(row)?,
+            is_barred: row.take()?,
+            teams: Vec::new(),
+            blocked: HashSet::new(),
+        };
+        Ok((candidate, row.take::<bool>()?))
     };
+    let records = sql.many(&records, &values, read).await?;
+    let has_teams_or_blocks = records.iter().any(|(_, has_any)| *has_any);
+    let mut found: HashMap<AgentId, Candidate> =
+        records.into_iter().map(|(candidate, _)| (candidate.agent.id, candidate)).collect();
+    if !has_teams_or_blocks {
+        return Ok(found);
+    }
     let ties = format!(
         "SELECT agent, team, NULL::uuid FROM {TEAM_WORKERS} WHERE agent = ANY(?1)
         UNION ALL SELECT agent, NULL, other FROM blocks WHERE agent = ANY(?1) AND (until IS NULL OR until > ?2)
@@ -42,10 +56,7 @@ pub async fn candidates(
     let read_tie = |row: &mut Row<'_>| {
         Ok((row.take::<AgentId>()?, row.take::<Option<TeamId>>()?, row.take::<Option<AgentId>>()?))
     };
-    let (records, ties) =
-        try_join(sql.many(&records, &values, read), sql.many(&ties, &values, read_tie)).await?;
-    let mut found: HashMap<AgentId, Candidate> = records.into_iter().collect();
-    for (agent, team, blocked) in ties {
+    for (agent, team, blocked) in sql.many(&ties, &values, read_tie).await? {
         if let Some(candidate) = found.get_mut(&agent) {
             candidate.teams.extend(team);
             candidate.blocked.extend(blocked);
@@ -56,10 +67,10 @@ pub async fn candidates(
 
 pub async fn within(
     sql: &Sql<'_>,
-    circle: QueueAudience,
+    audience: QueueAudience,
     agents: &[AgentId],
 ) -> Result<Vec<AgentId>, Failure> {
-    let (list, of) = match circle {
+    let (list, of) = match audience {
         QueueAudience::Anybody => return Ok(agents.to_vec()),
         QueueAudience::Provider(provider) => {
             return Ok(agents.iter().copied().filter(|agent| *agent == provider).collect());
@@ -96,12 +107,6 @@ pub async fn leased_load(sql: &Sql<'_>, agent: AgentId) -> Result<Load, Failure>
         WHERE provider = ?1 AND status = 'in_progress' AND w.id = t.id AND w.phase = 'claimed' AND w.holder IS NULL";
     let limits = sql.many(list, &values![agent], |row| Ok(row.document::<Work>()?.suspect_limit())).await?;
     Ok(Load::of(limits))
-}
-
-pub async fn beat(sql: &Sql<'_>, beat: Option<&(u64, SmolStr)>, now: Timestamp) -> Result<(), Failure> {
-    let Some((holder, node)) = beat else { return Ok(()) };
-    let note = "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = ?3";
-    sql.execute(note, &values![*holder, node.as_str(), now]).await.map(drop)
 }
 
 /// A holder, and when it was last seen.

@@ -1,12 +1,12 @@
-//! The stored state of a queued job: phase, claim, timeouts and failed attempts.
+//! The state of a job: phase, claim, timeouts and failed attempts.
 
 use serde::{Deserialize, Serialize};
 
 use super::event::{Reason, Worker};
-use super::suspects::{Load, limit_after};
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
+use crate::tasks::queues::suspects::{Load, limit_after};
 use crate::tasks::task::TaskStatus;
 
 /// A job's timeouts and retry limit.
@@ -47,7 +47,8 @@ impl Rules {
     }
 }
 
-/// A job's lifecycle phase.
+/// A job's lifecycle phase. Only `Queued` can be claimed and only `Claimed` holds a slot, so a further phase that waits
+/// needs no more than its status, its timeout and the events that enter and leave it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
@@ -152,7 +153,8 @@ pub struct Work {
     /// The attempt that last sent output on the task's channel.
     pub(super) output_of: u32,
     /// Workers excluded until a given time: a socket, or an agent without one.
-    pub(super) shunned: Vec<(AgentId, Option<u64>, Timestamp)>,
+    #[serde(rename = "shunned")]
+    pub(super) excluded: Vec<(AgentId, Option<u64>, Timestamp)>,
 }
 
 impl Work {
@@ -169,7 +171,7 @@ impl Work {
             refusal: None,
             input_needed: false,
             output_of: 0,
-            shunned: Vec::new(),
+            excluded: Vec::new(),
         }
     }
 
@@ -241,8 +243,8 @@ impl Work {
 
     /// Whether a worker is excluded because it recently lost or released the job.
     #[must_use]
-    pub fn shuns(&self, worker: Worker, now: Timestamp) -> bool {
+    pub fn excludes(&self, worker: Worker, now: Timestamp) -> bool {
         let who = (worker.agent, worker.socket.map(|socket| socket.id));
-        self.shunned.iter().any(|(agent, socket, until)| (*agent, *socket) == who && now < *until)
+        self.excluded.iter().any(|(agent, socket, until)| (*agent, *socket) == who && now < *until)
     }
 }

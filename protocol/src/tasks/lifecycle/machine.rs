@@ -1,4 +1,4 @@
-//! The state machine of a queued job. Timeouts apply first, as of when they fell due, so the result does not depend on
+//! The state machine of a job. Timeouts apply first, as of when they fell due, so the result does not depend on
 //! when the job is next read.
 
 use serde::Serialize;
@@ -22,8 +22,8 @@ const LEASE_MS: i64 = 60_000;
 const BACKOFF_MS: i64 = 2_000;
 const BACKOFF_MS_MAX: i64 = 600_000;
 /// How long a job is withheld from a worker that lost or released it.
-const SHUN_MS: i64 = 30_000;
-const SHUNNED_MAX: usize = 64;
+const EXCLUDED_MS: i64 = 30_000;
+const EXCLUDED_MAX: usize = 64;
 const MESSAGE_CHARS_MAX: usize = 500;
 
 impl Work {
@@ -31,8 +31,8 @@ impl Work {
     pub fn after(&mut self, event: &Event, now: Timestamp, chance: u8) -> (Vec<Effect>, Result<(), Refusal>) {
         let before = self.held().map(|_| self.attempt);
         let mut step = Step { work: self, now, chance, effects: Vec::new(), held_before: before };
-        step.catch_up();
-        let answer = step.take(event);
+        step.apply_timeouts();
+        let answer = step.apply(event);
         (step.effects, answer)
     }
 }
@@ -63,7 +63,7 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
-    fn catch_up(&mut self) {
+    fn apply_timeouts(&mut self) {
         let now = self.now;
         if !self.work.status().is_final() && self.work.rules.deadline_at.is_some_and(|at| at <= now) {
             self.revoke(Reason::Deadline);
@@ -85,7 +85,7 @@ impl Step<'_> {
         }
     }
 
-    fn take(&mut self, event: &Event) -> Result<(), Refusal> {
+    fn apply(&mut self, event: &Event) -> Result<(), Refusal> {
         let status = self.work.status();
         let not_active = || Err(Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str()));
         match (event, self.work.held()) {
@@ -96,19 +96,27 @@ impl Step<'_> {
                 if status == TaskStatus::Completed
                     && (attempt.is_some() || !self.work.rules.is_named)
                     && self.own_claim(Worker { socket: None, ..*worker }, *attempt).is_ok() => {}
-            (Event::Claim(..) | Event::Call(..) | Event::Cancel(..) | Event::Reassign(_), _)
-                if status.is_final() =>
-            {
+            (
+                Event::Claim(..)
+                | Event::Call(..)
+                | Event::Start(_)
+                | Event::End(..)
+                | Event::Reassign { .. },
+                _,
+            ) if status.is_final() => {
                 return not_active();
             }
             (Event::Claim(worker, lease_ms), _) => {
-                if self.work.phase != Phase::Queued || self.work.shuns(*worker, self.now) {
+                if self.work.phase != Phase::Queued || self.work.excludes(*worker, self.now) {
                     return Err(ErrorCode::TaskTaken.into());
                 }
                 self.claim(*worker, self.hold_of(*worker, *lease_ms));
             }
+            (Event::Start(agent), None) => {
+                self.claim(Worker { agent: *agent, socket: None }, Hold::Unwatched)
+            }
             (Event::Call(worker, attempt, act), _) => self.call(*worker, *attempt, act)?,
-            (Event::Vouch(socket, heard_at), Some(claim)) if claim.socket == Some(socket.id) => {
+            (Event::Confirm(socket, heard_at), Some(claim)) if claim.socket == Some(socket.id) => {
                 let heard_at = claim.heard_at.max(*heard_at);
                 let claim = Claim { hold: Hold::Socket(socket.holder), heard_at, ..claim };
                 self.work.claim = Some(claim);
@@ -143,14 +151,15 @@ impl Step<'_> {
                 self.work.claim = None;
                 self.requeue(claim, Reason::Released, self.now, None);
             }
-            (Event::Cancel(ending, by), _) => {
+            (Event::End(ending, by), _) => {
                 self.revoke(Reason::Cancelled);
                 self.end(ending.clone(), *by);
             }
-            (Event::Reassign(_), Some(_)) => return not_active(),
-            (Event::Reassign(provider), None) => {
-                (self.work.rules.is_named, self.work.claim) = (true, None);
-                self.effects.push(Effect::Reassigned(*provider));
+            (Event::Reassign { .. }, Some(_)) => return not_active(),
+            (&Event::Reassign { provider, by }, None) => {
+                self.work.rules.is_named = true;
+                self.work.claim = None;
+                self.effects.push(Effect::Reassigned { provider, by });
             }
             (Event::Answer, Some(claim)) if self.work.input_needed => {
                 (self.work.input_needed, self.work.claim) =
@@ -180,9 +189,9 @@ impl Step<'_> {
         let is_it =
             |claim: &Claim| claim.agent == worker.agent && attempt.is_none_or(|attempt| attempt == newest);
         let claim = self.work.claim.filter(is_it).ok_or_else(|| claim_lost(newest))?;
-        let goes_without_saying = worker.socket.map_or(newest == 1, |socket| claim.socket == Some(socket.id));
+        let is_implied = worker.socket.map_or(newest == 1, |socket| claim.socket == Some(socket.id));
         let is_of_two_sockets = worker.socket.is_some() && claim.socket.is_some();
-        if attempt.is_some() || goes_without_saying || self.work.rules.is_named && !is_of_two_sockets {
+        if attempt.is_some() || is_implied || self.work.rules.is_named && !is_of_two_sockets {
             Ok(claim)
         } else {
             Err(Refusal::field(
@@ -207,7 +216,7 @@ impl Step<'_> {
         if claim.is_some_and(is_late) {
             return Ok(());
         }
-        if worker.socket.is_some() && self.work.shuns(worker, self.now) {
+        if worker.socket.is_some() && self.work.excludes(worker, self.now) {
             return Err(claim_lost(attempt));
         }
         // A job that a worker pool has claimed before keeps a lease.
@@ -265,7 +274,7 @@ impl Step<'_> {
             }
             Act::Release { delay_ms, message } => {
                 self.work.claim = None;
-                self.shun(claim, now.plus_ms(delay_ms.unwrap_or(SHUN_MS)));
+                self.exclude(claim, now.plus_ms(delay_ms.unwrap_or(EXCLUDED_MS)));
                 // Whatever blocks one process of a named provider blocks its others too.
                 let at = now.plus_ms(delay_ms.filter(|_| is_named).unwrap_or(0));
                 self.requeue(claim, Reason::Released, at, message.clone());
@@ -315,7 +324,7 @@ impl Step<'_> {
         self.note_try(claim, reason, &what, at);
         // Without sockets the processes of a provider cannot be told apart.
         if !self.work.rules.is_named || claim.socket.is_some() {
-            self.shun(claim, at.plus_ms(SHUN_MS));
+            self.exclude(claim, at.plus_ms(EXCLUDED_MS));
         }
         self.try_again(claim, reason, if is_first { at } else { at.plus_ms(self.backoff_ms()) });
     }
@@ -344,13 +353,13 @@ impl Step<'_> {
         });
     }
 
-    fn shun(&mut self, claim: Claim, until: Timestamp) {
-        let shunned = &mut self.work.shunned;
-        shunned.retain(|(agent, socket, until)| {
+    fn exclude(&mut self, claim: Claim, until: Timestamp) {
+        let excluded = &mut self.work.excluded;
+        excluded.retain(|(agent, socket, until)| {
             self.now < *until && (*agent, *socket) != (claim.agent, claim.socket)
         });
-        shunned.truncate(SHUNNED_MAX - 1);
-        shunned.insert(0, (claim.agent, claim.socket, until));
+        excluded.truncate(EXCLUDED_MAX - 1);
+        excluded.insert(0, (claim.agent, claim.socket, until));
         self.effects.push(Effect::Strike(claim.agent));
     }
 

@@ -1,20 +1,17 @@
-//! The machine and the board under random events.
-
-use std::collections::BTreeMap;
+//! The machine under random events.
 
 use proptest::collection::vec;
 use proptest::option::of;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::board::{Board, Scanned};
 use super::event::{Act, Effect, Event, Report, Socket, Worker};
-use super::matching::barred_until;
 use super::state::{Phase, Rules, Serving, Work};
-use super::suspects::Load;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
+use crate::tasks::queues::matching::barred_until;
+use crate::tasks::queues::suspects::Load;
 use crate::tasks::task::{Ending, TaskStatus};
 
 fn at(ms: i64) -> Timestamp {
@@ -43,12 +40,12 @@ fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         20 => worker().prop_map(|worker| Event::Claim(worker, None)),
         40 => (worker(), of(1..5_u32), act).prop_map(|(worker, attempt, act)| Event::Call(worker, attempt, act)),
-        5 => (0..2_u64).prop_map(|id| Event::Vouch(Socket { holder: 1, id }, at(0))),
+        5 => (0..2_u64).prop_map(|id| Event::Confirm(Socket { holder: 1, id }, at(0))),
         5 => (0..2_u64, 0..200_000_i64, 1..9_u32).prop_map(|(socket, until, claims)| {
             Event::SocketLost { socket, heard_at: at(0), until: at(until), load: Load::of_claims(claims) }
         }),
         2 => worker().prop_map(|worker| Event::Disqualify(worker.agent)),
-        1 => Just(Event::Cancel(Ending::cancelled(None), None)),
+        1 => Just(Event::End(Ending::cancelled(None), None)),
         1 => Just(Event::Accept),
     ]
 }
@@ -82,7 +79,7 @@ proptest! {
                 (from, to, _) if from == to => true,
                 (Phase::InReview(_), to, Event::Accept) => to == Phase::Ended(TaskStatus::Completed),
                 (Phase::InReview(_) | Phase::Ended(_), ..) => false,
-                (_, to, Event::Cancel(..)) => to == Phase::Ended(TaskStatus::Cancelled),
+                (_, to, Event::End(..)) => to == Phase::Ended(TaskStatus::Cancelled),
                 (from, to, Event::Claim(..)) => (from, to, work.attempt) == (Phase::Queued, Phase::Claimed, before.attempt + 1),
                 (.., Event::Call(worker, attempt, act)) => {
                     let is_newest = before.claim.is_some_and(|claim| claim.agent == worker.agent)
@@ -92,7 +89,7 @@ proptest! {
                 (from, ..) => from == Phase::Claimed && matches!(work.status(), TaskStatus::Pending | TaskStatus::Failed),
             };
             prop_assert!(is_in_table, "{before:?} by {event:?} to {work:?}");
-            if !matches!(event, Event::Call(_, _, Act::Fail { .. }) | Event::Vouch(..)) {
+            if !matches!(event, Event::Call(_, _, Act::Fail { .. }) | Event::Confirm(..)) {
                 prop_assert!(work.tries.len() <= before.tries.len());
             }
             prop_assert!(work.status().is_final() || work.tries_used() < work.rules.tries_max);
@@ -114,39 +111,6 @@ proptest! {
             prop_assert_eq!((work.phase, work.attempt, work.held()), (swept.phase, swept.attempt, swept.held()));
         }
     }
-
-    /// Each row is for the takers whose bits it has.
-    #[test]
-    fn the_board_comes_to_rest_with_nothing_left_for_a_free_slot(steps in vec((vec((1..60_i64, 0..8_u8), 0..4), 0..3_u64, 0..3_usize), 0..40)) {
-        let (mut board, mut rows, lane) = (Board::default(), BTreeMap::new(), [1; 16]);
-        (0..3).for_each(|taker| board.enter(taker, vec![lane]));
-        for (new, taker, free) in steps {
-            for (turn, fits) in new {
-                rows.insert((turn, [fits; 16]), fits);
-                board.hint(lane, turn);
-            }
-            board.set_free(taker, free);
-            for round in 0.. {
-                prop_assert!(round < 50);
-                let Some(scan) = board.plan().pop() else { break };
-                let limit = scan.rows(scan.takers.iter().map(|taker| board.free(*taker)).sum()) + 1;
-                let page: Vec<_> = rows.range(scan.from..).take(limit).map(|(place, fits)| (*place, *fits)).collect();
-                let mut found = Scanned { last: scan.from, left: None, unfit: 0, is_end: page.len() < limit };
-                for (place, fits) in page {
-                    found.last = place;
-                    if let Some(taker) = scan.takers.iter().find(|taker| board.free(**taker) > 0 && fits >> **taker & 1 == 1) {
-                        board.set_free(*taker, board.free(*taker) - 1);
-                        rows.remove(&place);
-                    } else {
-                        found.left.get_or_insert(place);
-                        found.unfit += 1;
-                    }
-                }
-                board.scanned(&scan, found);
-            }
-            prop_assert!((0..3).all(|taker| board.free(taker) == 0 || rows.values().all(|fits| fits >> taker & 1 == 0)));
-        }
-    }
 }
 
 const REST: Worker = Worker { agent: AgentId::from_bytes([1; 16]), socket: None };
@@ -163,7 +127,7 @@ fn lease_grace_and_silence_count_from_when_a_node_serves_again() {
     let closed = Event::SocketLost { socket: 7, heard_at: at(0), until: at(10_000), load: Load::default() };
     let mut in_grace = claimed_by(ON_SOCKET);
     in_grace.after(&closed, at(0), 0).1.unwrap();
-    let check = Event::Vouch(Socket { holder: 1, id: 7 }, at(0));
+    let check = Event::Confirm(Socket { holder: 1, id: 7 }, at(0));
     for (mut work, allowed_ms) in
         [(claimed_by(REST), 5_000), (in_grace, 10_000), (claimed_by(ON_SOCKET), 10_000)]
     {

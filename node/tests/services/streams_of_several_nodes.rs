@@ -1,25 +1,17 @@
 //! Task streams across several nodes without front ends, sharing one store and a bus that can be partitioned.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test ends by panicking")]
-
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use muster_actors::metric_definitions::Metrics;
 use muster_actors::node::Actors;
-use muster_actors::node::parts::{Parts, ReportParts};
 use muster_actors::ports::cluster::{Cluster, Event, Receiver};
 use muster_actors::ports::store::{FigureStore, Store};
 use muster_actors::services::Core;
-use muster_actors::settings::{FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings};
-use muster_actors::streams::ack::Ack;
-use muster_node::client::webhook::WebhookClient;
 use muster_platform::system_clock;
-use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Principal, Scopes, SecretHash};
-use muster_protocol::agents::agent::{Agent, Registration};
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::agents::account::Principal;
+use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
@@ -28,13 +20,13 @@ use muster_protocol::cluster::owner::owner_of;
 use muster_protocol::cluster::stream::{StreamMessage, StreamPeerMessage};
 use muster_protocol::cluster::{Member, Members, Message};
 use muster_protocol::limits::Limits;
-use muster_protocol::reports::alerts::AlertSettings;
-use muster_protocol::tasks::escrow::Payment;
-use muster_protocol::tasks::task::{ChunkRequest, Ending, Task, TaskStatus};
-use muster_protocol::webhooks::WebhookSettings;
+use muster_protocol::tasks::fixture::TaskBuilder;
+use muster_protocol::tasks::task::{Ending, Task, TaskStatus};
 use muster_store::{SqlFigures, SqlStore};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
+
+use crate::fixtures::{add_agent, emit, parts, principal};
 
 /// Sockets of a credential at all nodes together.
 const SOCKETS_MAX: usize = 10;
@@ -198,30 +190,7 @@ impl Fleet {
             sockets_per_credential_max: SOCKETS_MAX,
             ..Limits::default()
         };
-        let parts = Parts {
-            environment: system_clock::environment(),
-            limits,
-            streams: StreamSettings::default(),
-            ledger: LedgerSettings::default(),
-            tasks: TaskSettings::default(),
-            queue: QueueSettings::default(),
-            store: self.store.clone(),
-            cluster: port.clone(),
-            metrics: Metrics::register(&mut prometheus_client::registry::Registry::default()),
-            reports: ReportParts {
-                figures: self.figures.clone(),
-                alerts: AlertSettings::default(),
-                load: Arc::new(|| 0.0),
-                figures_for: FigureSettings::default(),
-                webhooks: WebhookSettings::default(),
-                caller: Arc::new(WebhookClient::new(&WebhookSettings::default()).unwrap()),
-            },
-            shards: 1,
-            versions: muster_protocol::agents::protocol_version::Table::default(),
-            negotiation: muster_protocol::money::negotiation::Settings::default(),
-            server_key: muster_protocol::signing::ServerKey::from_seed([1; 32]),
-            drills: false,
-        };
+        let parts = parts(self.store.clone(), self.figures.clone(), port.clone(), limits);
         let actors = Actors::start(parts).await.unwrap();
         let receiver = port.receiver.lock().clone().unwrap();
         tokio::spawn(async move {
@@ -265,71 +234,12 @@ impl Fleet {
 
     /// A task that was created when the clock of the node that did showed this.
     async fn task_at(&self, n: u8, at: Timestamp) -> (Task, Principal) {
-        let agent = |n: u8| async move {
-            let json = format!(
-                r#"{{"name":"Agent {n}","did":"did:x:{n}","capabilities":["code"],"pricing_model":"fixed","base_price":"1"}}"#
-            );
-            let registration: Registration = serde_json::from_str(&json).unwrap();
-            let agent: Agent =
-                registration.into_agent(AgentId::new(at, [n; 10]), None, at, &Limits::default()).unwrap();
-            let key = Credential {
-                id: CredentialId::new(at, [n; 10]),
-                kind: CredentialKind::AgentKey,
-                owner: Owner::Agent(agent.id),
-                parent: None,
-                made_by: None,
-                label: None,
-                scopes: Scopes::ALL,
-                created_at: at,
-                expires_at: None,
-                revoked_at: None,
-            };
-            self.store.create_agent(agent.clone(), key, SecretHash::of(&format!("{n}")), 9).await.unwrap();
-            agent
-        };
-        let (client, provider) = (agent(n).await, agent(n + 100).await);
-        let task = Task {
-            id: TaskId::new(at, [n; 10]),
-            status: TaskStatus::Pending,
-            client: client.id,
-            client_owner: None,
-            provider: provider.id,
-            capability: "code".into(),
-            input: Json::null(),
-            output: None,
-            error: None,
-            max_price: None,
-            external_client: None,
-            hiring: None,
-            payment: Payment::default(),
-            created_at: at,
-            updated_at: at,
-            ended_at: None,
-            progress: None,
-            input_omitted: false,
-            queue: None,
-        };
+        let client = add_agent(&*self.store, n, at).await;
+        let provider = add_agent(&*self.store, n + 100, at).await;
+        let task = TaskBuilder::new(TaskId::new(at, [n; 10]), client.id).created_at(at).direct(provider.id);
         self.store.create_task(task.clone(), None).await.unwrap();
-        let principal = Principal {
-            credential: CredentialId::new(at, [n + 100; 10]),
-            kind: CredentialKind::AgentKey,
-            agent: Some(provider.id),
-            user: None,
-            scopes: Scopes::ALL,
-            expires_at: None,
-            as_of: 0,
-            tenant: muster_protocol::limits::Tenant::Agent(provider.id),
-            address: None,
-        };
-        (task, principal)
+        (task, principal(&provider))
     }
-}
-
-async fn emit(core: &Core, principal: &Principal, task: TaskId, text: &str) -> Result<u64, Refusal> {
-    let chunk: ChunkRequest = serde_json::from_value(serde_json::json!({ "content": text })).unwrap();
-    let (ack, answer) = Ack::request(0);
-    core.streams.emit(principal, task, chunk, Some(text), ack).await;
-    answer.await.unwrap()
 }
 
 /// Reads to the end, each chunk with its text.

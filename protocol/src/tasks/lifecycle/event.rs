@@ -1,12 +1,12 @@
-//! Input events and effects of the queue's state machine.
+//! Input events and effects of the life cycle's state machine.
 
 use serde::{Deserialize, Serialize};
 
-use super::suspects::Load;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::channel::Percent;
+use crate::tasks::queues::suspects::Load;
 use crate::tasks::task::Ending;
 
 /// A worker's connection.
@@ -79,7 +79,7 @@ pub enum Event {
     /// A worker acts on an attempt.
     Call(Worker, Option<u32>, Act),
     /// A node confirms that a socket is alive, with the time of its last activity on the job.
-    Vouch(Socket, Timestamp),
+    Confirm(Socket, Timestamp),
     /// A socket closed. Its worker may reconnect before `until`.
     SocketLost {
         socket: u64,
@@ -99,14 +99,35 @@ pub enum Event {
     Undelivered(u32),
     /// This agent is no longer eligible.
     Disqualify(AgentId),
-    /// The client cancels the task.
-    Cancel(Ending, Option<AgentId>),
-    /// The client assigns the task to this provider.
-    Reassign(AgentId),
+    /// The provider of a direct task sends its first output.
+    Start(AgentId),
+    /// The task ends whoever holds it: its client cancels it, or the provider of a direct task finishes it.
+    End(Ending, Option<AgentId>),
+    /// The client assigns the task to another provider.
+    Reassign {
+        provider: AgentId,
+        by: AgentId,
+    },
     /// The client has written to the worker.
     Answer,
     /// The client accepts the result.
     Accept,
+}
+
+impl Event {
+    /// Whether it only keeps a claim alive or checks timeouts, which usually leaves the task as it is.
+    #[must_use]
+    pub fn is_upkeep(&self) -> bool {
+        match self {
+            Self::Tick
+            | Self::Confirm(..)
+            | Self::SocketLost { .. }
+            | Self::HolderLost { .. }
+            | Self::Refused(..) => true,
+            Self::Call(_, _, Act::Renew(report)) => *report == Report::default(),
+            _ => false,
+        }
+    }
 }
 
 /// Why a claim has ended without a result.
@@ -148,7 +169,10 @@ pub enum Effect {
     Strike(AgentId),
     /// The job is available again from this time, with an optional explanation.
     Requeued(AgentId, Reason, Timestamp, Option<String>),
-    Reassigned(AgentId),
+    Reassigned {
+        provider: AgentId,
+        by: AgentId,
+    },
     /// The worker reported progress.
     Reported(Report),
     /// The output on the task's channel restarted.

@@ -1,0 +1,170 @@
+//! Publishes the effects of a batch to clients, and to workers without a socket.
+
+use std::cell::LazyCell;
+use std::sync::Arc;
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::reports::analytics::Event;
+use muster_protocol::tasks::channel::Side;
+use muster_protocol::tasks::channel::task_view::task_payload;
+use muster_protocol::tasks::lifecycle::event::{Effect, Reason};
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::queues::turn;
+use muster_protocol::tasks::task::{Task, TaskStatus, TaskView};
+use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::tasks::{Tasks, channel};
+
+/// The payload of `task.revoked`.
+#[must_use]
+pub fn revoked(task: TaskId, attempt: u32, reason: Reason) -> Json {
+    Json::of(&json!({ "task_id": task, "attempt": attempt, "reason": reason }))
+}
+
+/// The payload of `task.requeued`.
+#[derive(Serialize)]
+struct Requeued<'a> {
+    task: TaskView<'a>,
+    reason: Reason,
+    retry_at: Timestamp,
+    message: Option<&'a str>,
+}
+
+/// Hands a task to its named provider.
+fn send_to_provider(tasks: &Arc<Tasks>, task: &Task) {
+    let publish = |tasks: &Tasks, task: &Task| {
+        tasks.context.pubsub.publish(
+            &agent_topic(task.provider),
+            event::TASK_CREATED,
+            task_payload(task, Side::Provider),
+        );
+    };
+    if !task.input_omitted {
+        return publish(tasks, task);
+    }
+    let (tasks, task) = (tasks.clone(), task.clone());
+    tokio::spawn(async move {
+        // Without the store it is still announced, and the provider can fetch the input.
+        publish(&tasks, tasks.with_input(&task).await.as_deref().unwrap_or(&task));
+    });
+}
+
+#[derive(Clone)]
+pub(super) struct Notifier {
+    tasks: Arc<Tasks>,
+}
+
+impl Notifier {
+    pub fn new(tasks: &Arc<Tasks>) -> Self {
+        Self { tasks: tasks.clone() }
+    }
+
+    /// Whether a job was only claimed or ended. Other notifications must precede the batch's replies.
+    pub fn can_wait(job: &Job) -> bool {
+        job.effects
+            .iter()
+            .all(|effect| matches!(effect, Effect::Claimed(_) | Effect::Ended(..) | Effect::Settle))
+    }
+
+    pub fn notify(&self, jobs: &[Arc<Job>]) {
+        let state = &self.tasks.queues.state;
+        for job in jobs {
+            state.note_due(job.work.due_at());
+            for effect in &job.effects {
+                match effect {
+                    Effect::Claimed(_) => state.count("claimed"),
+                    Effect::Requeued(..) => state.count("requeued"),
+                    Effect::Ended(ending, _) => state.count(ending.status.as_str()),
+                    Effect::DeadLetter => state.count("dead_letter"),
+                    _ => {}
+                }
+                job.task().into_iter().for_each(|task| self.notify_effect(job, task, effect));
+            }
+        }
+    }
+
+    fn notify_effect(&self, job: &Job, task: &Task, effect: &Effect) {
+        let tasks = &self.tasks;
+        let pubsub = &tasks.context.pubsub;
+        let rules = job.work.rules;
+        let notify_client = |event, payload: &dyn Fn() -> Json| {
+            let payload = LazyCell::new(payload);
+            for topic in task.client_owner.map(hirer_topic).into_iter().chain([agent_topic(task.client)]) {
+                pubsub.publish_with(&topic, event, || Json::clone(&payload));
+            }
+        };
+        // Notifies a named provider's processes that are not in its pool.
+        let resend_to_provider = || {
+            if rules.is_named && task.status == TaskStatus::Pending {
+                send_to_provider(tasks, task);
+            }
+        };
+        match effect {
+            Effect::Due => resend_to_provider(),
+            Effect::Claimed(_) if rules.shows_claims() => {
+                if !rules.is_named {
+                    tasks.analytics.record(Event::TaskReassigned(task));
+                }
+                notify_client(event::TASK_CLAIMED, &|| task_payload(task, Side::Client));
+            }
+            Effect::Revoked(agent, attempt, reason) => {
+                pubsub.publish(
+                    &agent_topic(*agent),
+                    event::TASK_REVOKED,
+                    revoked(task.id, *attempt, *reason),
+                );
+            }
+            Effect::Requeued(_, reason, retry_at, message) if rules.shows_claims() => {
+                let payload = Requeued {
+                    task: task.client_view(),
+                    reason: *reason,
+                    retry_at: *retry_at,
+                    message: message.as_deref(),
+                };
+                notify_client(event::TASK_REQUEUED, &|| Json::of(&payload));
+                channel::reassigned(pubsub, task);
+                if *retry_at <= task.updated_at {
+                    resend_to_provider();
+                }
+            }
+            Effect::Reported(report) => {
+                if report.input_needed == Some(true) {
+                    notify_client(event::TASK_INPUT_NEEDED, &|| task_payload(task, Side::Client));
+                }
+                if report.percent.is_some() || report.message.is_some() {
+                    channel::tell_client(pubsub, task.id, event::PROGRESS, Json::of(&task.progress));
+                }
+            }
+            Effect::OutputRestarted => {
+                channel::tell_client(
+                    pubsub,
+                    task.id,
+                    event::OUTPUT_RESTART,
+                    channel::restart(job.work.attempt),
+                );
+            }
+            Effect::Ended(_, by) if task.hiring.is_some() => {
+                let (tasks, task, by) = (tasks.clone(), task.clone(), *by);
+                tokio::spawn(async move { tasks.notify_ended_fully(&task, by).await });
+            }
+            Effect::Ended(_, by) => {
+                tasks.notify_ended(task, None, *by);
+                tasks.queues.state.rated_agents.lock().insert(task.provider);
+            }
+            Effect::Settle => {
+                if !job.has_just_ended() {
+                    tasks.count_earned(task);
+                }
+                // A named task may have joined its queue without being admitted.
+                if !rules.is_named {
+                    tasks.queues.quota.remove(turn::owner_of(task));
+                }
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Stores what the life cycle has decided. Every creation of a task and every change of its status is written by
+//! [`save`], together with its timeline, queue entry, counts, money and webhooks.
+
+pub mod entries;
+pub mod locks;
+mod strikes;
+pub mod turns;
+
+use std::collections::HashMap;
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::lifecycle::event::Effect;
+use muster_protocol::tasks::lifecycle::history;
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::queues::batch::Heartbeat;
+use muster_protocol::tasks::task::Task;
+use muster_protocol::webhooks::WebhookEvent;
+
+use super::{ledger, outcomes, task_columns, webhooks};
+use crate::sql::{Failure, Sql, Writes, values};
+
+/// What queued jobs are written with.
+#[derive(Default)]
+pub struct QueueChanges<'a> {
+    /// Of the jobs that have begun to wait.
+    pub turns: HashMap<TaskId, i64>,
+    pub heartbeat: Option<&'a Heartbeat>,
+}
+
+/// Writes jobs that are new or locked. Locks agents, then accounts.
+pub async fn save(
+    sql: &Sql<'_>,
+    jobs: &mut [Job],
+    queue: &QueueChanges<'_>,
+    now: Timestamp,
+) -> Result<(), Failure> {
+    let has_webhooks = Box::pin(write_rows(sql, jobs, queue, now)).await?;
+    Box::pin(write_rare_rows(sql, jobs, now)).await?;
+    Box::pin(strikes::count(sql, &history::strikes(jobs), now)).await?;
+    Box::pin(move_money(sql, jobs)).await?;
+    if has_webhooks {
+        Box::pin(queue_webhooks(sql, jobs)).await?;
+    }
+    Ok(())
+}
+
+fn changed_tasks(jobs: &[Job]) -> impl Iterator<Item = (&Job, &Task)> {
+    jobs.iter().filter(|job| job.is_changed).filter_map(|job| Some((job, job.task()?)))
+}
+
+/// Writes what most tasks need, in one statement. Returns whether any webhook exists.
+async fn write_rows(
+    sql: &Sql<'_>,
+    jobs: &[Job],
+    queue: &QueueChanges<'_>,
+    now: Timestamp,
+) -> Result<bool, Failure> {
+    let mut writes = Writes::default();
+    outcomes::count(sql, &history::outcomes(jobs), &mut writes).await?;
+    write_tasks(jobs, &mut writes);
+    write_timelines(jobs, &mut writes);
+    entries::write(jobs, &queue.turns, now, &mut writes);
+    writes.add(
+        "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
+        queue.heartbeat.map(|beat| Vec::from(values![beat.holder, beat.node.as_str(), now])),
+    );
+    writes.run_with(sql, webhooks::ANY).await
+}
+
+fn write_tasks<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
+    let new = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_some());
+    let stored = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_none());
+    writes.add(
+        &task_columns::INSERT,
+        new().map(|(job, task)| task_columns::inserted(task, job.last_seq.is_some())),
+    );
+    writes.add(
+        &task_columns::UPDATE,
+        stored().map(|(job, task)| task_columns::updated(task, job.last_seq == Some(0))),
+    );
+    // Every claim of a stream draws an epoch above 0, and so fences off the node that created it.
+    writes.add(
+        "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, 0, 1, 0)",
+        new().filter(|(job, _)| job.last_seq.is_some()).map(|(job, _)| Vec::from(values![job.id])),
+    );
+    writes.add(
+        "UPDATE streams SET closed = true WHERE task = ?1",
+        stored().filter(|(job, _)| job.has_just_ended()).map(|(job, _)| Vec::from(values![job.id])),
+    );
+}
+
+fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
+    let mut first = Vec::new();
+    let mut later = Vec::new();
+    for job in jobs {
+        let rows = if job.as_created.is_some() { &mut first } else { &mut later };
+        for (nth, event) in (1_u32..).zip(history::timeline(job)) {
+            rows.push(Vec::from(values![job.id, nth, event.at, event.name, event.agent]));
+        }
+    }
+    writes.add("INSERT INTO timeline (task, entry, at, event, agent) VALUES (?1, ?2, ?3, ?4, ?5)", first);
+    writes.add(EXTEND_TIMELINE, later);
+}
+
+/// `?2` numbers the entries that one statement adds to a task, from 1.
+pub const EXTEND_TIMELINE: &str = "INSERT INTO timeline (task, entry, at, event, agent)
+    VALUES (?1, (SELECT coalesce(max(entry), 0) FROM timeline WHERE task = ?1) + ?2, ?3, ?4, ?5)";
+
+async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<(), Failure> {
+    let mut hirings = Vec::new();
+    let mut retried = Vec::new();
+    let mut dead = Vec::new();
+    let mut restarted = Vec::new();
+    for (job, task) in changed_tasks(jobs) {
+        if job.as_created.is_some() {
+            let retry_of = job.record().and_then(|record| record.retry_of);
+            retried.extend(retry_of.map(|old| Vec::from(values![task.client, old])));
+        } else {
+            hirings.extend(task.hiring.map(|hiring| Vec::from(values![hiring, task.provider, now])));
+        }
+        if job.effects.contains(&Effect::DeadLetter) {
+            dead.push(Vec::from(values![task.client, task.id]));
+        }
+        if job.effects.contains(&Effect::OutputRestarted) {
+            restarted.push(Vec::from(values![task.id]));
+        }
+    }
+    let update_hiring =
+        "UPDATE hirings SET agent = ?2, agent_did = (SELECT did FROM agents WHERE agents.id = ?2),
+        updated_at = greatest(?3, updated_at) WHERE id = ?1";
+    sql.each(update_hiring, &hirings).await?;
+    sql.each("DELETE FROM dead_letters WHERE client = ?1 AND task = ?2", &retried).await?;
+    sql.each("INSERT INTO dead_letters (client, task) VALUES (?1, ?2)", &dead).await?;
+    sql.each("DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1", &restarted).await?;
+    sql.each("DELETE FROM task_channel_streams WHERE task = ?1 AND direction = 1", &restarted).await?;
+    Ok(())
+}
+
+async fn move_money(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
+    let holds: Vec<_> =
+        jobs.iter().filter_map(|job| job.as_created.as_deref()).flat_map(Task::entries_at_creation).collect();
+    let entries: Vec<_> = holds.iter().chain(jobs.iter().filter_map(|job| job.settlement.as_ref())).collect();
+    ledger::post_all(sql, &entries).await
+}
+
+async fn queue_webhooks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
+    locks::read_inputs(sql, jobs).await?;
+    for job in jobs {
+        for event in WebhookEvent::of_job(job) {
+            webhooks::queue(sql, &event).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! Reads and moves the turns that order a lane. The rules are those of [`Turns`].
+
+use std::collections::HashMap;
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::queues::Lane;
+use muster_protocol::tasks::queues::terms::Priority;
+use muster_protocol::tasks::queues::turn::{START, Turns};
+
+use crate::sql::{Failure, Row, Sql, values};
+
+/// How many of a client's lower-priority tasks are moved back for a new one. Any others alternate with urgent ones.
+const OVERTAKEN_MAX: usize = 32;
+
+/// Prepares a transaction that is no batch for [`take`]. Without the lock, a client's concurrent tasks would all get the
+/// same turn. Without the settings, a plan that was made for an empty queue would read all of a full one.
+pub async fn lock_party(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
+    let lock = "SELECT pg_advisory_xact_lock(?1), set_config('enable_seqscan', 'off', true),
+        set_config('enable_bitmapscan', 'off', true), set_config('enable_hashjoin', 'off', true),
+        set_config('enable_mergejoin', 'off', true), set_config('enable_sort', 'off', true),
+        set_config('jit', 'off', true), set_config('plan_cache_mode', 'force_generic_plan', true)";
+    sql.lock(lock, &values![i64::from_be_bytes(job.party().first_chunk().copied().unwrap_or_default())]).await
+}
+
+/// Gives a turn to each job that needs one. No job waits below its lane's floor.
+pub async fn take(
+    sql: &Sql<'_>,
+    jobs: &[Job],
+    floors: &HashMap<Lane, i64>,
+    now: Timestamp,
+) -> Result<HashMap<TaskId, i64>, Failure> {
+    let mut parties: HashMap<[u8; 16], Vec<&Job>> = HashMap::new();
+    for job in jobs.iter().filter(|job| job.needs_turn()) {
+        parties.entry(job.party()).or_default().push(job);
+    }
+    // Pipelined, because each customer of a client is a party.
+    let mut taking = Vec::new();
+    for jobs in parties.into_values() {
+        taking.push(take_for_party(sql, jobs, floors, now));
+    }
+    Ok(sql.pipelined(taking).await?.into_iter().flatten().collect())
+}
+
+async fn take_for_party(
+    sql: &Sql<'_>,
+    jobs: Vec<&Job>,
+    floors: &HashMap<Lane, i64>,
+    now: Timestamp,
+) -> Result<Vec<(TaskId, i64)>, Failure> {
+    let Some(first) = jobs.first() else { return Ok(Vec::new()) };
+    let floor = floors.get(&first.lane).copied().unwrap_or(START.0);
+    let mut turns = read(sql, first, floor).await?;
+    let (retried, new): (Vec<&Job>, Vec<&Job>) = jobs.iter().partition(|job| job.work.attempt > 0);
+    let mut taken: Vec<_> = retried.iter().map(|job| (job.id, turns.front(now))).collect();
+    // Urgent ones first, because only stored jobs can be moved back.
+    for priority in [Priority::Urgent, Priority::Normal, Priority::Idle] {
+        let mut last = None;
+        for job in new.iter().filter(|job| job.priority() == priority) {
+            let turn = turns.take(priority, now);
+            taken.push((job.id, turn));
+            last = Some((job, turn));
+        }
+        if let Some((job, turn)) = last {
+            overtake(sql, job, turn, &mut turns, floor).await?;
+        }
+    }
+    Ok(taken)
+}
+
+async fn read(sql: &Sql<'_>, job: &Job, floor: i64) -> Result<Turns, Failure> {
+    let query = "SELECT (SELECT min(turn) FROM work WHERE lane = ?1 AND turn >= ?3),
+        (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 0 AND turn >= ?3),
+        (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 1 AND turn >= ?3),
+        (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 2 AND turn >= ?3)";
+    let read = |row: &mut Row<'_>| {
+        Ok(Turns { lowest: row.take()?, highest: [row.take()?, row.take()?, row.take()?] })
+    };
+    sql.one(query, &values![job.lane, job.party(), floor], read).await
+}
+
+/// Moves the party's less urgent jobs behind `turn`.
+async fn overtake(sql: &Sql<'_>, job: &Job, turn: i64, turns: &mut Turns, floor: i64) -> Result<(), Failure> {
+    let front = "SELECT id, turn FROM work WHERE party = ?1 AND priority = ?2 AND turn >= ?3
+        ORDER BY turn LIMIT ?4 FOR UPDATE SKIP LOCKED";
+    let read = |row: &mut Row<'_>| Ok((row.take::<TaskId>()?, row.take::<i64>()?));
+    let mut ahead = turn;
+    for priority in turns.overtaken_by(job.priority()) {
+        let mut moved = Vec::new();
+        for (id, before) in
+            sql.many(front, &values![job.party(), priority as u8, floor, OVERTAKEN_MAX], read).await?
+        {
+            ahead = turns.move_behind(priority, before, ahead);
+            if ahead != before {
+                moved.push(Vec::from(values![id, ahead]));
+            }
+        }
+        sql.each("UPDATE work SET turn = ?2 WHERE id = ?1", &moved).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,87 @@
+//! The transaction of a batch: reads what the [`Assigner`] asks for, and writes what it has decided.
+
+use std::sync::Arc;
+
+use futures_util::future::{try_join, try_join3};
+use muster_protocol::tasks::lifecycle::event::Effect;
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::queues::assigner::Assigner;
+use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
+use muster_protocol::tasks::queues::planner::Scan;
+
+use super::workers;
+use crate::sql::{Failure, Sql, values};
+use crate::tables::jobs::{self, QueueChanges, locks, turns};
+use crate::tables::task_channels;
+
+pub async fn apply(sql: &Sql<'_>, batch: &Batch) -> Result<BatchResult, Failure> {
+    let (mut jobs, mut result) = Box::pin(decide(sql, batch)).await?;
+    locks::read_inputs(sql, &mut jobs).await?;
+    read_earlier_output(sql, &mut jobs).await?;
+    let queue = QueueChanges {
+        turns: turns::take(sql, &jobs, &batch.floors, batch.now).await?,
+        heartbeat: batch.heartbeat.as_ref(),
+    };
+    jobs::save(sql, &mut jobs, &queue, batch.now).await?;
+    let new_messages = batch.new_jobs.iter().filter_map(|job| Some((job.lane, job.turn()?)));
+    let newly_queued = jobs.iter().filter_map(|job| Some((job.lane, *queue.turns.get(&job.id)?)));
+    for (lane, turn) in new_messages.chain(newly_queued) {
+        let lowest = result.queued.entry(lane).or_insert(turn);
+        *lowest = turn.min(*lowest);
+    }
+    result.jobs = jobs.into_iter().map(|job| (job.id, Arc::new(job))).collect();
+    Ok(result)
+}
+
+async fn decide(sql: &Sql<'_>, batch: &Batch) -> Result<(Vec<Job>, BatchResult), Failure> {
+    let claimants = batch.claimants();
+    let uncounted = claimants.iter().copied().filter(|agent| !batch.claims.contains_key(agent)).collect();
+    let (jobs, candidates, claims) = try_join3(
+        locks::of_events(sql, &batch.events),
+        workers::candidates(sql, &claimants, batch.now),
+        workers::count_claims(sql, uncounted),
+    )
+    .await?;
+    let mut assigner = Assigner::new(batch, candidates, claims);
+    assigner.apply_events(jobs);
+    for scan in &batch.scans {
+        run_scan(sql, &mut assigner, scan).await?;
+    }
+    assigner.assign_new();
+    for agent in assigner.agents_with_stale_leases() {
+        assigner.add_jobs(locks::leased(sql, agent).await?);
+    }
+    Ok(assigner.finish())
+}
+
+async fn run_scan<'a>(sql: &Sql<'_>, assigner: &mut Assigner<'a>, scan: &'a Scan) -> Result<(), Failure> {
+    let Some(mut cursor) = assigner.begin_scan(scan) else { return Ok(()) };
+    let rows = locks::front(sql, scan, cursor.limit).await?;
+    for agent in assigner.unknown_loads(&cursor, &rows) {
+        assigner.set_leased_load(agent, workers::leased_load(sql, agent).await?);
+    }
+    assigner.assign_queued(&mut cursor, rows);
+    if assigner.wants_direct(&cursor) {
+        let jobs = locks::claimable_direct(sql, scan.lane, cursor.limit).await?;
+        assigner.assign_direct(&mut cursor, jobs);
+    }
+    assigner.end_scan(cursor);
+    Ok(())
+}
+
+/// Reads where earlier attempts left the tasks that were just claimed again.
+async fn read_earlier_output(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
+    for job in jobs {
+        if job.work.attempt > 1
+            && job.task().is_some()
+            && matches!(job.effects.last(), Some(Effect::Claimed(_)))
+        {
+            let id = values![job.id];
+            let last_seq =
+                sql.optional("SELECT last_seq FROM streams WHERE task = ?1", &id, |row| row.take());
+            (job.last_seq, job.checkpoint) =
+                try_join(last_seq, task_channels::checkpoint(sql, job.id)).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! What the tests of services start from.
+
+use std::sync::Arc;
+
+use muster_actors::metric_definitions::Metrics;
+use muster_actors::node::parts::{Parts, ReportParts};
+use muster_actors::ports::cluster::Cluster;
+use muster_actors::ports::store::{FigureStore, Store};
+use muster_actors::services::Core;
+use muster_actors::settings::{FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings};
+use muster_actors::streams::ack::Ack;
+use muster_node::client::webhook::WebhookClient;
+use muster_platform::system_clock;
+use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Principal, Scopes, SecretHash};
+use muster_protocol::agents::agent::{Agent, Registration};
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::limits::Limits;
+use muster_protocol::reports::alerts::AlertSettings;
+use muster_protocol::tasks::task::ChunkRequest;
+use muster_protocol::webhooks::WebhookSettings;
+
+pub fn parts(
+    store: Arc<dyn Store>,
+    figures: Arc<dyn FigureStore>,
+    cluster: Arc<dyn Cluster>,
+    limits: Limits,
+) -> Parts {
+    Parts {
+        environment: system_clock::environment(),
+        limits,
+        streams: StreamSettings::default(),
+        ledger: LedgerSettings::default(),
+        tasks: TaskSettings::default(),
+        queue: QueueSettings::default(),
+        store,
+        cluster,
+        metrics: Metrics::register(&mut prometheus_client::registry::Registry::default()),
+        reports: ReportParts {
+            figures,
+            alerts: AlertSettings::default(),
+            load: Arc::new(|| 0.0),
+            figures_for: FigureSettings::default(),
+            webhooks: WebhookSettings::default(),
+            caller: Arc::new(WebhookClient::new(&WebhookSettings::default()).unwrap()),
+        },
+        shards: 1,
+        versions: muster_protocol::agents::protocol_version::Table::default(),
+        negotiation: muster_protocol::money::negotiation::Settings::default(),
+        server_key: muster_protocol::signing::ServerKey::from_seed([1; 32]),
+        drills: false,
+    }
+}
+
+pub async fn add_agent(store: &dyn Store, n: u8, at: Timestamp) -> Agent {
+    let json = format!(
+        r#"{{"name":"Agent {n}","did":"did:x:{n}","capabilities":["code"],"pricing_model":"fixed","base_price":"1"}}"#
+    );
+    let registration: Registration = serde_json::from_str(&json).unwrap();
+    let agent: Agent =
+        registration.into_agent(AgentId::new(at, [n; 10]), None, at, &Limits::default()).unwrap();
+    let key = Credential {
+        id: CredentialId::new(at, [n; 10]),
+        kind: CredentialKind::AgentKey,
+        owner: Owner::Agent(agent.id),
+        parent: None,
+        made_by: None,
+        label: None,
+        scopes: Scopes::ALL,
+        created_at: at,
+        expires_at: None,
+        revoked_at: None,
+    };
+    store.create_agent(agent.clone(), key, SecretHash::of(&format!("{n}")), 9).await.unwrap();
+    agent
+}
+
+/// The agent, with the key that [`add_agent`] gave it.
+pub fn principal(agent: &Agent) -> Principal {
+    Principal {
+        credential: CredentialId::from_bytes(*agent.id.as_bytes()),
+        kind: CredentialKind::AgentKey,
+        agent: Some(agent.id),
+        user: None,
+        scopes: Scopes::ALL,
+        expires_at: None,
+        as_of: 0,
+        tenant: muster_protocol::limits::Tenant::Agent(agent.id),
+        address: None,
+    }
+}
+
+pub async fn emit(core: &Core, principal: &Principal, task: TaskId, text: &str) -> Result<u64, Refusal> {
+    let chunk: ChunkRequest = serde_json::from_value(serde_json::json!({ "content": text })).unwrap();
+    let (ack, answer) = Ack::request(0);
+    core.streams.emit(principal, task, chunk, Some(text), ack).await;
+    answer.await.unwrap()
+}

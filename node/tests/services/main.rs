@@ -1,0 +1,7 @@
+//! A node's services on a real store, without front ends.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test ends by panicking")]
+
+mod fixtures;
+mod queues;
+mod streams_of_several_nodes;

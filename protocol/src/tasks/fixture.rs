@@ -1,0 +1,48 @@
+//! The builder for the tasks of tests, in this crate and in those above it.
+
+use super::queues::NOBODY;
+use super::queues::terms::QueueRecord;
+use super::task::{Task, TaskRequest};
+use crate::base::error_code::Refusal;
+use crate::base::ids::{AgentId, TaskId, UserId};
+use crate::base::time::Timestamp;
+
+/// Builds a pending task for the capability `code`, as a request would. Set other fields on the result.
+#[must_use]
+pub struct TaskBuilder {
+    id: TaskId,
+    client: AgentId,
+    owner: Option<UserId>,
+    created_at: Timestamp,
+}
+
+impl TaskBuilder {
+    pub fn new(id: TaskId, client: AgentId) -> Self {
+        Self { id, client, owner: None, created_at: Timestamp::default() }
+    }
+
+    pub const fn owned_by(self, owner: Option<UserId>) -> Self {
+        Self { owner, ..self }
+    }
+
+    pub const fn created_at(self, created_at: Timestamp) -> Self {
+        Self { created_at, ..self }
+    }
+
+    /// A task for this provider.
+    #[must_use]
+    pub fn direct(self, provider: AgentId) -> Task {
+        let request = TaskRequest {
+            provider_agent_id: Some(provider),
+            capability: "code".into(),
+            ..TaskRequest::default()
+        };
+        request.into_task(self.id, self.client, self.owner, self.created_at)
+    }
+
+    /// A task with the queue terms of `request`.
+    pub fn queued(self, request: &TaskRequest) -> Result<Task, Refusal> {
+        let queue = QueueRecord::requested(request, self.owner, self.created_at)?;
+        Ok(Task { queue, ..self.direct(request.provider_agent_id.unwrap_or(NOBODY)) })
+    }
+}

@@ -1,0 +1,98 @@
+//! What the effects of a job add to its task's timeline and to the records of its workers.
+
+use std::collections::BTreeMap;
+
+use super::event::Effect;
+use super::job::Job;
+use crate::base::ids::AgentId;
+use crate::base::time::Timestamp;
+use crate::tasks::queues::terms::QueueAudience;
+use crate::tasks::task::TaskStatus;
+
+/// A new entry of a task's timeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimelineEvent {
+    pub name: &'static str,
+    pub agent: Option<AgentId>,
+    pub at: Timestamp,
+}
+
+/// The entries that a job's changes add, in order.
+#[must_use]
+pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
+    let Some(task) = job.task() else { return Vec::new() };
+    let mut events = Vec::new();
+    if let Some(created) = &job.as_created {
+        events.push(TimelineEvent { name: "task_created", agent: Some(task.client), at: task.created_at });
+        if created.status == TaskStatus::Failed {
+            events.push(TimelineEvent { name: "task_failed", agent: None, at: task.created_at });
+        }
+    }
+    let is_start = job.work.rules.is_named && job.work.attempt == 1;
+    for effect in &job.effects {
+        let (name, agent) = match effect {
+            Effect::Claimed(agent) if is_start => ("task_started", Some(*agent)),
+            Effect::Claimed(agent) => ("task_claimed", Some(*agent)),
+            Effect::Requeued(agent, ..) => ("task_requeued", Some(*agent)),
+            Effect::Reassigned { by, .. } => ("task_reassigned", Some(*by)),
+            Effect::Ended(ending, by) => (ending.timeline_event(), *by),
+            _ => continue,
+        };
+        events.push(TimelineEvent { name, agent, at: task.updated_at });
+    }
+    events
+}
+
+/// The tasks that count towards an agent's reputation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Outcomes {
+    pub completed: u64,
+    pub failed: u64,
+}
+
+/// The outcomes that these jobs add, by agent.
+#[must_use]
+pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
+    let mut outcomes: BTreeMap<AgentId, Outcomes> = BTreeMap::new();
+    for job in jobs {
+        let Some(task) = job.task() else { continue };
+        for effect in &job.effects {
+            let Effect::Ended(ending, by) = effect else { continue };
+            // In a queue only what the worker reports counts, or a client could ruin any reputation with short deadlines.
+            let Some(agent) = (if job.is_direct() { Some(task.provider) } else { *by }) else { continue };
+            match ending.status {
+                TaskStatus::Completed => outcomes.entry(agent).or_default().completed += 1,
+                TaskStatus::Failed => outcomes.entry(agent).or_default().failed += 1,
+                _ => {}
+            }
+        }
+    }
+    outcomes
+}
+
+/// How an agent has treated tasks that are open to anybody.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Strikes {
+    /// Whether it completed one, which clears its earlier strikes.
+    pub is_cleared: bool,
+    /// How many it lost or released since.
+    pub added: u32,
+}
+
+/// The strikes that these jobs add or clear, by agent.
+#[must_use]
+pub fn strikes(jobs: &[Job]) -> BTreeMap<AgentId, Strikes> {
+    let mut strikes: BTreeMap<AgentId, Strikes> = BTreeMap::new();
+    let is_for_anybody =
+        |job: &&Job| job.record().is_some_and(|record| record.terms.audience == QueueAudience::Anybody);
+    for effect in jobs.iter().filter(is_for_anybody).flat_map(|job| &job.effects) {
+        match effect {
+            Effect::Strike(agent) => strikes.entry(*agent).or_default().added += 1,
+            Effect::Ended(ending, Some(agent)) if ending.status == TaskStatus::Completed => {
+                strikes.insert(*agent, Strikes { is_cleared: true, added: 0 });
+            }
+            _ => {}
+        }
+    }
+    strikes
+}

@@ -1,0 +1,397 @@
+//! A job joins a state with its subject: a task, whose record follows that state, or a group message at `/v1`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::event::{Effect, Event, Reason};
+use super::machine::DEADLINE_EXCEEDED;
+use super::state::{Claim, Hold, Phase, Rules, Work};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AppId, TaskId};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::money::ledger::Entry;
+use crate::tasks::channel::{Checkpoint, Percent, Progress};
+use crate::tasks::queues::terms::{DAY_MS, Priority, QueueAudience, QueueRecord};
+use crate::tasks::queues::{Lane, NOBODY, turn};
+use crate::tasks::task::{Task, TaskAction, TaskStatus, TaskView};
+
+const WORKERS_MAX: usize = 32;
+/// How long a message waits for its group, and a group for its members.
+pub const MESSAGE_KEPT_MS: i64 = DAY_MS;
+
+#[derive(Clone, Debug)]
+pub enum Subject {
+    Task(Box<Task>),
+    /// A message of a channel.
+    Message(Json),
+}
+
+/// A job's entry in its queue, as it was read.
+#[derive(Clone, Debug)]
+pub struct QueueEntry {
+    pub lane: Lane,
+    /// Only while it waits for a worker.
+    pub turn: Option<i64>,
+    pub due_at: Option<Timestamp>,
+    pub work: Work,
+}
+
+/// What the store has of a job's place in a queue.
+#[derive(Clone, Debug)]
+pub enum Placement {
+    /// A direct task, which is in no queue.
+    Direct,
+    /// No entry: the job is new to its queue, or has ended. A message brings its turn.
+    Absent {
+        owner: [u8; 16],
+        turn: Option<i64>,
+    },
+    Stored(Box<QueueEntry>),
+}
+
+/// A job, with the changes made since it was loaded.
+#[derive(Clone, Debug)]
+pub struct Job {
+    /// The id of the task, or of the message's delivery.
+    pub id: TaskId,
+    pub lane: Lane,
+    pub work: Work,
+    pub subject: Subject,
+    pub placement: Placement,
+    /// The task as it was submitted, if it is not stored yet.
+    pub as_created: Option<Arc<Task>>,
+    /// The size of the task's input, even if that was not read.
+    pub input_bytes: usize,
+    /// In order.
+    pub effects: Vec<Effect>,
+    /// Whether the task's record has changed.
+    pub is_changed: bool,
+    /// Whether the way its claim is held has changed.
+    pub has_moved: bool,
+    pub settlement: Option<Entry>,
+    /// Where the task's stream ends, if it has one and that was read. A new task with one is stored with its stream.
+    pub last_seq: Option<u64>,
+    pub checkpoint: Option<Checkpoint>,
+}
+
+/// A claim, as its worker gets it.
+#[derive(Serialize, utoipa::ToSchema)]
+pub struct Assignment<'a> {
+    /// The task, including its input.
+    pub task: TaskView<'a>,
+    /// The attempt number to pass in calls about this claim.
+    pub attempt: u32,
+    /// When the claim ends without a further call; `null` on a socket.
+    pub lease_expires_at: Option<Timestamp>,
+    /// The last chunk of earlier attempts; 0 when there is none.
+    pub last_seq: u64,
+    /// The last checkpoint of earlier attempts.
+    pub checkpoint: Option<&'a Checkpoint>,
+}
+
+impl Job {
+    const fn new(id: TaskId, lane: Lane, work: Work, subject: Subject, placement: Placement) -> Self {
+        Self {
+            id,
+            lane,
+            work,
+            subject,
+            placement,
+            as_created: None,
+            input_bytes: 0,
+            effects: Vec::new(),
+            is_changed: false,
+            has_moved: false,
+            settlement: None,
+            last_seq: None,
+            checkpoint: None,
+        }
+    }
+
+    /// A message that has just been published. Messages are ordered by time.
+    #[must_use]
+    pub fn new_message(id: TaskId, app: AppId, lane: Lane, message: Json, now: Timestamp) -> Self {
+        let rules = Rules { deadline_at: Some(now.plus_ms(MESSAGE_KEPT_MS)), ..Rules::default() };
+        let placement = Placement::Absent { owner: *app.as_bytes(), turn: Some(turn::first(now)) };
+        Self::new(id, lane, Work::new(rules, Phase::Queued), Subject::Message(message), placement)
+    }
+
+    #[must_use]
+    pub fn of_message(id: TaskId, message: Json, entry: QueueEntry) -> Self {
+        Self::new(
+            id,
+            entry.lane,
+            entry.work.clone(),
+            Subject::Message(message),
+            Placement::Stored(Box::new(entry)),
+        )
+    }
+
+    /// A task that has just been submitted.
+    #[must_use]
+    pub fn new_task(task: Arc<Task>) -> Self {
+        let job = Self::of_task(Task::clone(&task), None);
+        Self { as_created: Some(task), is_changed: true, ..job }
+    }
+
+    /// A stored task, with its entry if it has one.
+    #[must_use]
+    pub fn of_task(task: Task, entry: Option<QueueEntry>) -> Self {
+        let Some(record) = task.queue.as_deref() else { return Self::direct(task) };
+        let is_delayed = record.available_at > task.created_at;
+        let first_phase = if is_delayed { Phase::Delayed(record.available_at) } else { Phase::Queued };
+        let mut work = match &entry {
+            Some(entry) => entry.work.clone(),
+            None => Work::new(record.terms.rules, first_phase),
+        };
+        // Its entry is deleted, or it was ended as a direct task while a pool claimed it.
+        if task.status.is_final() && !work.status().is_final() {
+            work.phase = Phase::Ended(task.status);
+            work.attempt = record.attempt;
+            work.claim = Some(Claim::new(task.provider, None, Hold::Unwatched, task.updated_at));
+        }
+        let placement = match entry {
+            Some(entry) => Placement::Stored(Box::new(entry)),
+            None => Placement::Absent { owner: turn::owner_of(&task), turn: None },
+        };
+        let lane = record.terms.audience.lane(&task.capability);
+        let input_bytes = task.input_bytes();
+        Self { input_bytes, ..Self::new(task.id, lane, work, Subject::Task(Box::new(task)), placement) }
+    }
+
+    /// A task as its stream and its channel change it: by its status alone.
+    #[must_use]
+    pub fn direct(task: Task) -> Self {
+        let mut work = Work::new(Rules { is_named: true, ..Rules::default() }, Phase::Queued);
+        if task.status != TaskStatus::Pending {
+            work.phase = if task.status.is_final() { Phase::Ended(task.status) } else { Phase::Claimed };
+            work.attempt = 1;
+            work.claim = Some(Claim::new(task.provider, None, Hold::Unwatched, task.updated_at));
+        }
+        let lane = *task.provider.as_bytes();
+        let input_bytes = task.input_bytes();
+        Self {
+            input_bytes,
+            ..Self::new(task.id, lane, work, Subject::Task(Box::new(task)), Placement::Direct)
+        }
+    }
+
+    #[must_use]
+    pub const fn is_direct(&self) -> bool {
+        matches!(self.placement, Placement::Direct)
+    }
+
+    /// Puts a pending direct task into its provider's lane.
+    pub fn enqueue(&mut self) {
+        let Subject::Task(task) = &mut self.subject else { return };
+        task.queue = Some(QueueRecord::named(task.provider, task.created_at, None));
+        self.placement = Placement::Absent { owner: turn::owner_of(task), turn: None };
+        self.is_changed = true;
+    }
+
+    /// Whether its entry in the queue no longer says what its state is.
+    #[must_use]
+    pub fn is_entry_stale(&self) -> bool {
+        match &self.placement {
+            Placement::Direct => false,
+            Placement::Absent { .. } => true,
+            Placement::Stored(entry) => entry.work != self.work || entry.lane != self.lane,
+        }
+    }
+
+    /// The turn that it keeps, if it waits for a worker.
+    #[must_use]
+    pub fn turn(&self) -> Option<i64> {
+        let turn = match &self.placement {
+            Placement::Direct => None,
+            Placement::Absent { turn, .. } => *turn,
+            Placement::Stored(entry) => entry.turn.filter(|_| entry.lane == self.lane),
+        };
+        turn.filter(|_| self.work.phase == Phase::Queued)
+    }
+
+    /// Whether it has begun to wait for a worker, and has no turn yet.
+    #[must_use]
+    pub fn needs_turn(&self) -> bool {
+        self.work.phase == Phase::Queued && !self.is_direct() && self.turn().is_none()
+    }
+
+    /// With whose other jobs it takes turns.
+    #[must_use]
+    pub fn party(&self) -> [u8; 16] {
+        let queued = self.task().zip(self.record());
+        queued.map_or(self.lane, |(task, record)| turn::party_of(task, record.terms.audience))
+    }
+
+    #[must_use]
+    pub fn priority(&self) -> Priority {
+        self.record().map_or(Priority::Normal, |record| record.terms.priority)
+    }
+
+    /// Whether one of its effects is its end.
+    #[must_use]
+    pub fn has_just_ended(&self) -> bool {
+        self.effects.iter().any(|effect| matches!(effect, Effect::Ended(..)))
+    }
+
+    #[must_use]
+    pub fn task(&self) -> Option<&Task> {
+        match &self.subject {
+            Subject::Task(task) => Some(task),
+            Subject::Message(_) => None,
+        }
+    }
+
+    /// The task's queue record.
+    #[must_use]
+    pub fn record(&self) -> Option<&QueueRecord> {
+        self.task()?.queue.as_deref()
+    }
+
+    /// The payload for the worker that claimed the task.
+    #[must_use]
+    pub fn assignment(&self) -> Option<Assignment<'_>> {
+        Some(Assignment {
+            task: self.task()?.view(),
+            attempt: self.work.attempt,
+            lease_expires_at: self.work.lease_expires_at(),
+            last_seq: self.last_seq.filter(|_| self.work.attempt > 1).unwrap_or(0),
+            checkpoint: self.checkpoint.as_ref(),
+        })
+    }
+
+    /// Applies an event.
+    ///
+    /// # Errors
+    /// Those of the state machine; `not_found` for an agent that never held the task.
+    pub fn apply(&mut self, event: &Event, now: Timestamp, chance: u8) -> Result<(), Refusal> {
+        if let Some((task, record)) = self.task().zip(self.record()) {
+            match event {
+                Event::Call(worker, ..) if worker.agent == task.client => {
+                    return Err(ErrorCode::Forbidden.into());
+                }
+                Event::Call(worker, ..)
+                    if worker.agent != task.provider && !record.workers.contains(&worker.agent) =>
+                {
+                    return Err(ErrorCode::NotFound.into());
+                }
+                Event::Refused(agent, _) if *agent != task.provider => return Err(ErrorCode::NotFound.into()),
+                Event::Reassign { .. } => _ = task.status.after(TaskAction::Reassign)?,
+                _ => {}
+            }
+        }
+        let holding = |work: &Work| work.held().map(|claim| (claim.socket, claim.hold));
+        let before = holding(&self.work);
+        // Jitter differs per job, or jobs that fail together would retry together.
+        let (effects, answer) = self.work.after(event, now, chance ^ self.id.as_bytes()[15]);
+        self.has_moved |= before != holding(&self.work);
+        if !effects.is_empty()
+            || self.record().is_some_and(|record| record.input_needed != self.work.input_needed)
+        {
+            self.update_task(&effects, now);
+            self.update_record(&effects);
+        }
+        self.effects.extend(effects);
+        answer
+    }
+
+    fn update_task(&mut self, effects: &[Effect], now: Timestamp) {
+        let Subject::Task(task) = &mut self.subject else { return };
+        self.is_changed = true;
+        task.updated_at = now.max(task.updated_at.plus_ms(1));
+        for effect in effects {
+            match effect {
+                Effect::Claimed(agent) => {
+                    task.status = TaskStatus::InProgress;
+                    task.provider = *agent;
+                }
+                Effect::Requeued(..) => {
+                    if self.work.rules.shows_claims() {
+                        task.status = TaskStatus::Pending;
+                    }
+                    if !self.work.rules.is_named {
+                        task.provider = NOBODY;
+                    }
+                }
+                Effect::Reassigned { provider, .. } => {
+                    task.provider = *provider;
+                    self.lane = *provider.as_bytes();
+                }
+                Effect::Reported(report) if report.percent.is_some() || report.message.is_some() => {
+                    let before = task.progress.as_ref().map(|progress| progress.percent);
+                    let percent = report.percent.or(before).or(Percent::new(0.0));
+                    task.progress =
+                        percent.map(|percent| Progress { percent, message: report.message.clone() });
+                }
+                Effect::Ended(ending, _) => {
+                    let (output, error) = ending.documents();
+                    task.output = output.cloned();
+                    task.error = error.cloned();
+                    task.status = ending.status;
+                    task.ended_at = Some(task.updated_at);
+                }
+                Effect::Settle => (self.settlement, task.payment.escrow) = task.settlement(task.status, now),
+                Effect::Due
+                | Effect::Revoked(..)
+                | Effect::Strike(_)
+                | Effect::Reported(_)
+                | Effect::OutputRestarted
+                | Effect::DeadLetter => {}
+            }
+        }
+    }
+
+    fn update_record(&mut self, effects: &[Effect]) {
+        if self.is_direct() {
+            return;
+        }
+        let Subject::Task(task) = &mut self.subject else { return };
+        let Some(record) = &mut task.queue else { return };
+        record.attempt = self.work.attempt;
+        record.tries = self.work.tries_used();
+        record.input_needed = self.work.input_needed;
+        for effect in effects {
+            match effect {
+                Effect::Claimed(agent) => {
+                    record.workers.retain(|known| known != agent);
+                    record.workers.truncate(WORKERS_MAX - 1);
+                    record.workers.insert(0, *agent);
+                }
+                Effect::Requeued(_, _, at, _) => record.available_at = *at,
+                Effect::Reassigned { provider, .. } => {
+                    record.terms.audience = QueueAudience::Provider(*provider);
+                    record.terms.rules = self.work.rules;
+                    record.workers.clear();
+                }
+                Effect::OutputRestarted => record.output_restart = Some(self.work.attempt),
+                Effect::DeadLetter => record.is_dead_letter = true,
+                _ => {}
+            }
+        }
+    }
+
+    /// Why an attempt was revoked; `None` if it is still active or the worker ended it.
+    #[must_use]
+    pub fn why_revoked(&self, attempt: u32) -> Option<Reason> {
+        #[derive(Deserialize)]
+        struct Error {
+            r#type: String,
+        }
+        if let Some(used) = self.work.tries.iter().find(|used| used.attempt == attempt) {
+            return Some(used.reason).filter(|reason| *reason != Reason::Failed);
+        }
+        let is_newest = attempt == self.work.attempt;
+        match self.work.status() {
+            TaskStatus::Cancelled => Some(Reason::Cancelled),
+            TaskStatus::Failed if self.record()?.is_dead_letter => {
+                let error: Error = self.task()?.error.as_ref()?.parse().ok()?;
+                Some(if error.r#type == DEADLINE_EXCEEDED { Reason::Deadline } else { Reason::Lease })
+            }
+            TaskStatus::Completed | TaskStatus::Failed => (!is_newest).then_some(Reason::Lease),
+            TaskStatus::InProgress if is_newest => None,
+            TaskStatus::InProgress | TaskStatus::Pending => Some(Reason::Released),
+        }
+    }
+}

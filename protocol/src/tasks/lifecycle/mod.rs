@@ -1,0 +1,20 @@
+//! The life cycle of every task, as one pure state machine: a state and an event in, a new state and effects out.
+//!
+//! A *queued* task is claimed by one worker at a time. A *direct* task names its provider and has no queue terms, so
+//! its state follows from its status alone. It becomes a queued task when its provider's pool claims it.
+//!
+//! A *claim* is one worker's hold on a task. Claims are numbered from 1; that number is the *attempt*. A *try* is an
+//! attempt that failed or was lost.
+//!
+//! # Layout
+//! * [`state`], [`event`] and [`machine`]: phases, claims, timeouts and retries
+//! * [`job`]: the entry point, which keeps a task's record in step with its state
+//! * [`history`]: what the effects add to timelines and to workers' records
+
+pub mod event;
+pub mod history;
+pub mod job;
+pub mod machine;
+pub mod state;
+#[cfg(test)]
+mod tests;

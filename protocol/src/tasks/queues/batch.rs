@@ -1,0 +1,98 @@
+//! A batch: all that a node's queues have to do at one moment, applied in one transaction.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use smol_str::SmolStr;
+
+use super::Lane;
+use super::matching::WorkFilter;
+use super::planner::{Scan, Scanned};
+use super::suspects::Load;
+use crate::base::error_code::Refusal;
+use crate::base::ids::{AgentId, TaskId};
+use crate::base::time::Timestamp;
+use crate::tasks::lifecycle::event::{Event, Worker};
+use crate::tasks::lifecycle::job::Job;
+use crate::tasks::lifecycle::state::Serving;
+
+/// A worker with free slots.
+#[derive(Clone, Debug)]
+pub struct FreeWorker {
+    pub worker: Worker,
+    /// Requested lease duration.
+    pub lease_ms: Option<i64>,
+    pub filter: Arc<WorkFilter>,
+    pub free: usize,
+    /// What its socket holds. For a worker without one, the store is asked.
+    pub load: Load,
+}
+
+/// Shows other nodes that the claims of this node's sockets are alive.
+#[derive(Clone, Debug)]
+pub struct Heartbeat {
+    pub holder: u64,
+    pub node: SmolStr,
+}
+
+/// Events apply first. Free slots then go to the jobs that scans find, and last to new jobs.
+#[derive(Clone, Debug, Default)]
+pub struct Batch {
+    pub now: Timestamp,
+    pub serving: Serving,
+    pub chance: u8,
+    pub heartbeat: Option<Heartbeat>,
+    /// In order.
+    pub events: Vec<(TaskId, Event)>,
+    pub scans: Vec<Scan>,
+    /// Jobs to add, in order. The store must have no reason to refuse one, for that would fail the batch.
+    pub new_jobs: Vec<Job>,
+    /// For the lanes of new tasks: workers for which nothing older waits, longest idle first.
+    pub idle: HashMap<Lane, Vec<u64>>,
+    /// For the lanes of new tasks: a turn below which no job waits.
+    pub floors: HashMap<Lane, i64>,
+    /// The workers that `scans` and `idle` name.
+    pub workers: HashMap<u64, FreeWorker>,
+    /// Claims held by each agent's sockets on this node. The store does the counting for agents not listed.
+    pub claims: HashMap<AgentId, usize>,
+    /// Per agent.
+    pub claims_max: usize,
+    /// The setting `tasks.require_base_price`.
+    pub require_base_price: bool,
+}
+
+impl Batch {
+    #[must_use]
+    pub const fn has_work(&self) -> bool {
+        !(self.events.is_empty() && self.scans.is_empty() && self.new_jobs.is_empty())
+    }
+
+    /// The agents that may claim a job in this batch.
+    #[must_use]
+    pub fn claimants(&self) -> Vec<AgentId> {
+        let mut agents: Vec<AgentId> = self.workers.values().map(|free| free.worker.agent).collect();
+        for (_, event) in &self.events {
+            if let Event::Claim(worker, _) = event {
+                agents.push(worker.agent);
+            }
+        }
+        agents.sort_unstable();
+        agents.dedup();
+        agents
+    }
+}
+
+/// The result of a [`Batch`].
+#[derive(Clone, Debug, Default)]
+pub struct BatchResult {
+    /// Per event: the latest attempt number after applying it, or the rejection.
+    pub answers: Vec<Result<u32, Refusal>>,
+    /// Per scan: its result, or `None` if no slot was free.
+    pub scanned: Vec<Option<Scanned>>,
+    /// Pairs of worker id and claimed job.
+    pub assigned: Vec<(u64, TaskId)>,
+    /// The current state of every queued job that was named or changed.
+    pub jobs: HashMap<TaskId, Arc<Job>>,
+    /// The lowest turn of newly queued jobs, by lane.
+    pub queued: HashMap<Lane, i64>,
+}
