@@ -1,0 +1,64 @@
+// The main job: submit a task, a pooled worker streams its answer, the caller reads it. Muster takes turns with what
+// people build instead, on each store.
+//
+//   node main.mjs [embedded] [postgres]     BENCH_ROUNDS: 5 by default
+
+import { chats, firstToken, quantile, taskRate, warmUp } from "./scenarios.mjs";
+import { System } from "./systems.mjs";
+
+const ROUNDS = Number(process.env.BENCH_ROUNDS ?? 5);
+const atMost = (limit) => ({ text: `≤ ${limit}`, isMet: (ratio) => ratio <= limit });
+const atLeast = (limit) => ({ text: `≥ ${limit}`, isMet: (ratio) => ratio >= limit });
+
+const COMPARISONS = {
+  embedded: { other: "BullMQ", onPostgres: false, goals: { firstTokenMs: atMost(1), tasksPerSecond: atLeast(1.3), taskCpuMs: atMost(0.5) } },
+  postgres: { other: "graphile-worker", onPostgres: true, goals: { firstTokenMs: atMost(1.2), tasksPerSecond: atLeast(1.5), taskCpuMs: atMost(0.6) } },
+};
+
+const FIGURES = {
+  firstTokenMs: "submit to first token, p50, ms",
+  tasksPerSecond: "tasks a second, 64 in flight",
+  taskCpuMs: "servers' CPU a task, ms",
+  lagMs: "200 chats: token lag, p50, ms",
+  slowLagMs: "200 chats: token lag, p99, ms",
+  tokenCpuUs: "200 chats: servers' CPU a token, µs",
+};
+
+async function measure(start) {
+  const system = new System();
+  try {
+    await start(system);
+    await warmUp(system);
+    return { ...(await firstToken(system)), ...(await taskRate(system)), ...(await chats(system)) };
+  } finally {
+    await system.close();
+  }
+}
+
+async function compare(name) {
+  const comparison = COMPARISONS[name];
+  const ours = [];
+  const theirs = [];
+  for (let round = 0; round < ROUNDS; round += 1) {
+    ours.push(await measure((system) => system.startMuster(comparison)));
+    theirs.push(await measure((system) => system.startStack(comparison)));
+  }
+  console.log(`\n| | Muster, ${name} | ${comparison.other} stack | Ratio | Goal |\n| --- | --- | --- | --- | --- |`);
+  for (const [figure, label] of Object.entries(FIGURES)) {
+    const medians = [ours, theirs].map((rounds) => quantile(rounds.map((round) => round[figure]), 0.5));
+    const ratio = medians[0] / medians[1];
+    const goal = comparison.goals[figure];
+    const isMissed = goal && !goal.isMet(ratio);
+    if (isMissed) process.exitCode = 1;
+    const shown = medians.map((median) => Number(median.toPrecision(3)).toLocaleString("en"));
+    console.log(`| ${label} | ${shown.join(" | ")} | ${ratio.toFixed(2)} | ${goal?.text ?? ""}${isMissed ? ", **missed**" : ""} |`);
+  }
+}
+
+const names = process.argv.length > 2 ? process.argv.slice(2) : Object.keys(COMPARISONS);
+if (!names.every((name) => Object.hasOwn(COMPARISONS, name)) || !(ROUNDS >= 1)) {
+  console.error("usage: [BENCH_ROUNDS=5] scripts/bench main-job [embedded] [postgres]");
+  process.exit(2);
+}
+for (const name of names) await compare(name);
+process.exit();
