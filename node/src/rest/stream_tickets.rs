@@ -16,7 +16,7 @@ use muster_protocol::limits::Tenant;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::{FrequentCaller, Id, State, caller, read_query};
+use super::extract::{FrequentCaller, Id, State, caller, read_query, scope_of};
 use super::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
@@ -100,7 +100,11 @@ impl FromRequestParts<Arc<App>> for Reader {
         let shown = read_query::<Shown>(&parts.uri).ok().and_then(|shown| shown.ticket);
         // Only this server's own headers override a ticket, because gateways add unrelated keys.
         let Some(shown) = shown.filter(|_| own_secret(&parts.headers).is_none()) else {
-            return Ok(Self(FrequentCaller::from_request_parts(parts, app).await?.0.principal));
+            // A first read follows its task's submission. One that resumes is checked like any other request.
+            if parts.uri.query().is_none() && !comes_back(&parts.uri, &parts.headers) {
+                return Ok(Self(FrequentCaller::from_request_parts(parts, app).await?.0.principal));
+            }
+            return Ok(Self(caller(parts, app, scope_of(parts)).await?.principal));
         };
         let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
         let from = Origin::from_request_parts(parts, app).await?.address;

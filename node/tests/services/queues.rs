@@ -17,7 +17,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
-use muster_protocol::tasks::lifecycle::event::{Act, Reason};
+use muster_protocol::tasks::lifecycle::event::{Act, Event, Reason};
 use muster_protocol::tasks::queues::matching::WorkFilter;
 use muster_protocol::tasks::queues::request::Named;
 use muster_protocol::tasks::task::{Ending, Task, TaskRequest, TaskStatus};
@@ -68,6 +68,8 @@ impl Node {
     async fn worker(&self, slots: usize) -> Worker {
         let (handle, events) = self.core.tasks.queues.workers.register(self.provider.id);
         handle.set_slots(slots, handle.source(WorkFilter::default()).await.unwrap());
+        // Answered once the batch with the first scan is over.
+        self.core.tasks.queues.calls.apply(TaskId::from_bytes([0; 16]), Event::Tick).await.unwrap_err();
         Worker { handle, events }
     }
 

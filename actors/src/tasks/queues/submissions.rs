@@ -48,12 +48,15 @@ impl Submissions {
     ) -> StoreResult<()> {
         let mut job = Box::new(Job::new_task(task.clone()));
         job.last_seq = self.streams.prepare(&task).then_some(0);
+        let give_up_ms = self.state.monotonic_ms() + self.state.context.limits.store_call_timeout_ms;
         let stored = if !self.may_join_batch(&task) {
             self.store_alone(job, notify).await
         } else if self.store_in_batch(job, turn::owner_of(&task), notify.clone()).await {
             Ok(())
-        } else {
+        } else if self.state.monotonic_ms() < give_up_ms {
             self.store_again(&task, notify).await
+        } else {
+            Err(StoreError::Unavailable("the queues cannot be written".into()))
         };
         match &stored {
             Ok(()) => self.state.count("queued"),

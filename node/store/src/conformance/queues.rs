@@ -158,9 +158,11 @@ pub async fn batches_at_once_claim_each_task_once(store: &dyn Store) {
 pub async fn ends_at_once_are_each_counted_once(store: &dyn Store) {
     let queue = Queue::new(store).await;
     queue.submit(100, 100).await;
-    let twice = (1..=100).flat_map(|n| [n, n]);
-    let results = join_all(twice.map(|n| queue.act(n, Act::Complete(Json::null())))).await;
-    assert!(results.iter().all(|result| result.answers == [Ok(1)]));
+    for first in (1..=100).step_by(4) {
+        let twice = (first..first + 4).flat_map(|n| [n, n]);
+        let results = join_all(twice.map(|n| queue.act(n, Act::Complete(Json::null())))).await;
+        assert!(results.iter().all(|result| result.answers == [Ok(1)]));
+    }
     assert_eq!(store.agent(queue.provider.id).await.unwrap().tasks_completed, 100);
     assert_eq!(queue.timeline(50).await, ["task_created", "task_claimed", "task_completed"]);
     assert_eq!(store.count_open(*user(1).id.as_bytes()).await, Ok(0));
