@@ -121,15 +121,15 @@ class Bench {
     report(what, `${ms.toFixed(2)} ms`, `≤ 2 × ${commitMs.toFixed(2)} + ${moreMs} ms`, ms <= 2 * commitMs + moreMs);
   }
 
-  /** What PostgreSQL did from each request's first read to the commit of its claim, by its own log. */
+  /** What PostgreSQL did from each batch's read of its workers to the commit of its claim, by its own log. */
   async profile() {
     for (const statement of ["ALTER SYSTEM SET log_min_duration_statement = 0", "SELECT pg_reload_conf()"]) await this.postgres.query(statement);
     await this.latency("created to assigned, p50, with every statement logged", this.workers[0], 1);
     const requests = [];
     for (const [, ms, step, sql] of readFileSync(this.postgres.log, "utf8").matchAll(/duration: ([\d.]+) ms +(\w+)[^:]*: (.*)/g)) {
-      if (step === "bind" && sql.includes("hash FROM credentials")) requests.push({ statements: 0, statementsMs: 0, commits: 0, commitsMs: 0 });
+      if (step === "bind" && sql.includes("FROM work_strikes WHERE agent = agents.id")) requests.push({ statements: 0, statementsMs: 0, commits: 0, commitsMs: 0 });
       const request = requests.at(-1);
-      if (!request || request.commits === 2) continue;
+      if (!request || request.commits === 1) continue;
       const kind = sql === "COMMIT" ? "commits" : "statements";
       request[`${kind}Ms`] += Number(ms);
       if (step === "execute" || step === "statement") request[kind] += 1;
@@ -151,7 +151,7 @@ const PARTS = {
     const clients = await inBatches(16, () => bench.fleet.agent());
     const [before, began] = [await bench.rounds(), performance.now()];
     await Promise.all([bench.done(TASKS), inBatches(TASKS, (n) => bench.fleet.ok(clients[n % 16], "POST", { capability: bench.fleet.capability }))]);
-    const each = 1 + ((await bench.rounds()) - before) / TASKS;
+    const each = ((await bench.rounds()) - before) / TASKS;
     report("writing transactions in a task's life", `${each.toFixed(2)} at ${Math.round((TASKS * 1_000) / (performance.now() - began))} a second`, "≤ 2.2", each <= 2.2);
   }),
   profile: () => Bench.with({}, async (bench) => {

@@ -56,11 +56,15 @@ async fn the_chunks_of_many_streams_take_two_round_trips() {
     let _url = server.database("trips");
     let (proxy, trips) = counting_round_trips(server.port).await;
     let (store, streams) = with_streams(&proxy.url(&server, "trips"), 8).await;
+    // Prepares the lookup of keys, which a stream's first chunk does without.
+    for (id, epoch) in &streams {
+        append(&store, append_of(*id, *epoch, 2..=2)).await.unwrap();
+    }
     trips.store(0, Ordering::SeqCst);
-    let appends = streams.iter().map(|(id, epoch)| append(&store, append_of(*id, *epoch, 2..=3)));
+    let appends = streams.iter().map(|(id, epoch)| append(&store, append_of(*id, *epoch, 3..=4)));
     assert!(join_all(appends).await.iter().all(Result::is_ok));
     assert_eq!(trips.load(Ordering::SeqCst), 2);
-    assert_eq!(server.query("trips", "SELECT count(*) FROM chunks").trim(), "24");
+    assert_eq!(server.query("trips", "SELECT count(*) FROM chunks").trim(), "32");
     store.close().await;
 }
 
