@@ -52,7 +52,7 @@ impl Peer {
         let Some(group) = asked.wishes.group.clone().filter(|_| asked.wishes.slots.is_some()) else {
             return Ok(None);
         };
-        let queues = &self.realtime.core.tasks.queues;
+        let queues = &self.realtime.queues;
         let lane = queues.groups.use_group(self.app(), &asked.channel, &group).await?;
         let (worker, mut events) = queues.workers.register(self.as_worker());
         let (peer, asked) = (self.clone(), asked.clone());
@@ -63,14 +63,8 @@ impl Peer {
                     Ok(None) => return,
                     Ok(Some(WorkerEvent::Revoked(..))) | Err(_) => {}
                 }
-                let _next_time = peer
-                    .realtime
-                    .core
-                    .tasks
-                    .queues
-                    .groups
-                    .use_group(peer.app(), &asked.channel, &group)
-                    .await;
+                let _next_time =
+                    peer.realtime.queues.groups.use_group(peer.app(), &asked.channel, &group).await;
             }
         });
         Ok(Some(Slots { worker, lane }))
@@ -112,7 +106,7 @@ impl Peer {
         act: Act,
         request: Option<&str>,
     ) {
-        let (queues, callers) = (&self.realtime.core.tasks.queues, self.channels.lock().callers());
+        let (queues, callers) = (&self.realtime.queues, self.channels.lock().callers());
         let holder = self.holder(&callers, Delivery { id, attempt });
         if holder.is_some() && !act.ends_claim() {
             return self.acknowledge(request);
@@ -125,7 +119,7 @@ impl Peer {
                 if let Some((caller, _)) =
                     callers.iter().find(|(_, lane)| *lane == job.lane && job.work.held().is_some())
                 {
-                    peer.realtime.core.tasks.queues.calls.submit_now(
+                    peer.realtime.queues.calls.submit_now(
                         id,
                         Event::Call((*caller).into(), Some(attempt), Act::Hold),
                         drop,

@@ -69,12 +69,27 @@ pub(super) fn scope_of(parts: &Parts) -> Scope {
 
 /// Authenticates the caller, requires `scope` and applies the rate limit.
 pub(super) async fn caller(parts: &Parts, app: &App, scope: Scope) -> Result<Caller, Refused> {
+    authenticate(parts, app, scope, Check::Fresh).await
+}
+
+/// Whether a recent check of the same credential will do.
+#[derive(Clone, Copy)]
+enum Check {
+    Fresh,
+    Recent,
+}
+
+async fn authenticate(parts: &Parts, app: &App, scope: Scope, check: Check) -> Result<Caller, Refused> {
     let origin = origin(parts)?;
     if let Some(operator) = super::operator::reading(app, parts, origin.address).await? {
         return Ok(operator);
     }
     let secret = presented_secret(&parts.headers);
-    let caller = app.auth.caller(secret.as_ref(), choice(&parts.headers), origin.address).await?;
+    let choice = choice(&parts.headers);
+    let caller = match check {
+        Check::Fresh => app.auth.caller(secret.as_ref(), choice, origin.address).await?,
+        Check::Recent => app.auth.frequent_caller(secret.as_ref(), choice, origin.address).await?,
+    };
     admit(app, &caller.principal, scope, &origin)?;
     Ok(caller)
 }
@@ -86,15 +101,7 @@ impl FromRequestParts<Arc<App>> for FrequentCaller {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        let origin = origin(parts)?;
-        if let Some(operator) = super::operator::reading(app, parts, origin.address).await? {
-            return Ok(Self(operator));
-        }
-        let secret = presented_secret(&parts.headers);
-        let caller =
-            app.auth.frequent_caller(secret.as_ref(), choice(&parts.headers), origin.address).await?;
-        admit(app, &caller.principal, scope_of(parts), &origin)?;
-        Ok(Self(caller))
+        authenticate(parts, app, scope_of(parts), Check::Recent).await.map(Self)
     }
 }
 

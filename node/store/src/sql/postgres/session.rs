@@ -13,6 +13,17 @@ pub enum Plans {
     ByKey,
 }
 
+/// The planner's settings for [`Plans::ByKey`].
+pub const BY_KEY_SETTINGS: [(&str, &str); 7] = [
+    ("enable_seqscan", "off"),
+    ("enable_bitmapscan", "off"),
+    ("enable_hashjoin", "off"),
+    ("enable_mergejoin", "off"),
+    ("enable_sort", "off"),
+    ("jit", "off"),
+    ("plan_cache_mode", "force_generic_plan"),
+];
+
 /// The reply timeout of a statement: the server's timeout plus up to 50% for a busy machine, as far as the call timeout
 /// allows.
 pub(super) fn answer_timeout(limits: &Limits) -> Duration {
@@ -32,11 +43,8 @@ pub(super) fn session_settings(limits: &Limits, plans: Plans, schema: Option<&st
     let path = schema.map(|schema| format!("SET search_path = {}; ", quoted(schema))).unwrap_or_default();
     let statement_ms = limits.store_statement_timeout_ms;
     let plans = match plans {
-        Plans::ByStatistics => "",
-        Plans::ByKey => {
-            "SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off; \
-             SET enable_sort = off; SET jit = off; SET plan_cache_mode = force_generic_plan; "
-        }
+        Plans::ByStatistics => String::new(),
+        Plans::ByKey => BY_KEY_SETTINGS.map(|(name, value)| format!("SET {name} = {value}; ")).concat(),
     };
     format!(
         "{path}{plans}SET statement_timeout = {statement_ms}; SET lock_timeout = {statement_ms}; \

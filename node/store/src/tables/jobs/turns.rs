@@ -1,6 +1,7 @@
 //! Reads and moves the turns that order a lane. The rules are those of [`Turns`].
 
 use std::collections::HashMap;
+use std::sync::LazyLock;
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
@@ -9,6 +10,7 @@ use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::terms::Priority;
 use muster_protocol::tasks::queues::turn::{START, Turns};
 
+use crate::sql::postgres::session::BY_KEY_SETTINGS;
 use crate::sql::{Failure, Row, Sql, values};
 
 /// How many of a client's lower-priority tasks are moved back for a new one. Any others alternate with urgent ones.
@@ -17,11 +19,12 @@ const OVERTAKEN_MAX: usize = 32;
 /// Prepares a transaction that is no batch for [`take`]. Without the lock, a client's concurrent tasks would all get the
 /// same turn. Without the settings, a plan that was made for an empty queue would read all of a full one.
 pub async fn lock_party(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
-    let lock = "SELECT pg_advisory_xact_lock(?1), set_config('enable_seqscan', 'off', true),
-        set_config('enable_bitmapscan', 'off', true), set_config('enable_hashjoin', 'off', true),
-        set_config('enable_mergejoin', 'off', true), set_config('enable_sort', 'off', true),
-        set_config('jit', 'off', true), set_config('plan_cache_mode', 'force_generic_plan', true)";
-    sql.lock(lock, &values![i64::from_be_bytes(job.party().first_chunk().copied().unwrap_or_default())]).await
+    static LOCK: LazyLock<String> = LazyLock::new(|| {
+        let settings = BY_KEY_SETTINGS.map(|(name, value)| format!("set_config('{name}', '{value}', true)"));
+        format!("SELECT pg_advisory_xact_lock(?1), {}", settings.join(", "))
+    });
+    sql.lock(&LOCK, &values![i64::from_be_bytes(job.party().first_chunk().copied().unwrap_or_default())])
+        .await
 }
 
 /// Gives a turn to each job that needs one. No job waits below its lane's floor.
