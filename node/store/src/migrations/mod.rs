@@ -78,6 +78,7 @@ const STORE: &[Step] = &[
     step!("34_channel_positions"),
     step!("35_large_rows", sqlite),
     step!("36_pending_outcomes"),
+    step!("37_work_indexes", postgres),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

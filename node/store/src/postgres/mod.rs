@@ -134,6 +134,15 @@ impl Database {
         self.pool.write(|c| async move { run(&Sql::Postgres(&c)).await }).await
     }
 
+    /// Like [`Self::read`], on a connection that plans [`Plans::ByKey`]. For rare reads only: chunks wait for these.
+    pub(crate) async fn read_by_key<T, F>(&self, run: F) -> StoreResult<T>
+    where
+        F: AsyncFn(&Sql<'_>) -> Result<T, Failure>,
+    {
+        let run = &run;
+        self.append_pool.read(|c| async move { run(&Sql::Postgres(&c)).await }).await
+    }
+
     /// Like [`Self::write`], on a connection that plans [`Plans::ByKey`].
     pub(crate) async fn write_by_key<T, F>(&self, run: F) -> StoreResult<T>
     where

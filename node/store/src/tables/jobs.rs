@@ -85,7 +85,7 @@ fn write_tasks<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
         new().filter(|(job, _)| job.last_seq.is_some()).map(|(job, _)| Vec::from(values![job.id])),
     );
     writes.add(
-        "UPDATE streams SET closed = true WHERE task = ?1",
+        "UPDATE streams SET closed = true WHERE task IN (?1)",
         stored().filter(|(job, _)| job.has_just_ended()).map(|(job, _)| Vec::from(values![job.id])),
     );
 }

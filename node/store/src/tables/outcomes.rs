@@ -18,10 +18,11 @@ const COUNTED_PER_PENDING: u64 = 4;
 
 /// The two columns with the exact counts, for a query that calls the table of agents `agents`.
 pub fn columns(agents: &str) -> String {
+    // With `=` the planner expects one row, and so may read all versions and sort them.
     let exact = |count| {
         format!(
-            "{agents}.tasks_{count} + coalesce((SELECT {count} FROM pending_outcomes
-                WHERE pending_outcomes.agent = {agents}.id ORDER BY version DESC LIMIT 1), 0)"
+            "{agents}.tasks_{count} + coalesce((SELECT CASE WHEN p.agent = {agents}.id THEN {count} END
+                FROM pending_outcomes p WHERE p.agent <= {agents}.id ORDER BY p.agent DESC, version DESC LIMIT 1), 0)"
         )
     };
     ["completed", "failed"].map(exact).join(", ")
@@ -82,11 +83,11 @@ pub async fn count(
         pending_rows.push(Vec::from(values![agent, version, pending.completed, pending.failed]));
     }
     writes.add(
-        "UPDATE agents SET tasks_completed = ?2, tasks_failed = ?3, reputation = ?4 WHERE id = ?1",
+        "UPDATE agents SET tasks_completed = ?2, tasks_failed = ?3, reputation = ?4 WHERE id IN (?1)",
         agent_rows,
     );
     writes.add(
-        "UPDATE pending_outcomes SET version = version + 1, completed = ?3, failed = ?4 WHERE agent = ?1 AND version = ?2",
+        "UPDATE pending_outcomes SET version = version + 1, completed = ?3, failed = ?4 WHERE agent IN (?1) AND version = ?2",
         pending_rows,
     );
     Ok(())

@@ -19,6 +19,7 @@ use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
 use muster_protocol::tasks::queues::matching::Candidate;
 use muster_protocol::tasks::queues::terms::QueueAudience;
+use muster_protocol::tasks::queues::turn::START;
 use muster_protocol::tasks::task::Task;
 use smol_str::SmolStr;
 
@@ -63,7 +64,19 @@ impl WorkStore for SqlStore {
     }
 
     async fn lowest_turns(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>> {
-        self.read(async move |sql| reads::lowest_turns(sql, &lanes, named).await).await
+        let turns = self.read(async move |sql| reads::lowest_turns(sql, &lanes).await).await?;
+        let mut found: Vec<_> = turns.iter().filter_map(|(lane, turn)| Some((*lane, (*turn)?))).collect();
+        if named {
+            let empty: Vec<_> =
+                turns.iter().filter(|(_, turn)| turn.is_none()).map(|(lane, _)| *lane).collect();
+            let read = async move |sql: &crate::Sql<'_>| reads::with_direct_tasks(sql, &empty).await;
+            let providers = match &self.database {
+                Database::Embedded(_) => self.read(read).await?,
+                Database::Postgres(database) => database.read_by_key(read).await?,
+            };
+            found.extend(providers.into_iter().map(|provider| (provider, START.0)));
+        }
+        Ok(found)
     }
 
     async fn lanes_after(&self, after: Lane, limit: usize) -> StoreResult<Vec<Lane>> {

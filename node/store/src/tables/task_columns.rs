@@ -173,7 +173,7 @@ pub static UPDATE: LazyLock<String> = LazyLock::new(|| {
     format!(
         "UPDATE tasks SET {}, has_chunks = CASE WHEN ?2 AND has_chunks
             THEN (SELECT 1 FROM task_channel_chunks WHERE task = tasks.id LIMIT 1) IS NOT NULL ELSE has_chunks END
-        WHERE id = ?1",
+        WHERE id IN (?1)",
         changes.join(", ")
     )
 });

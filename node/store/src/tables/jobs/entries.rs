@@ -18,7 +18,7 @@ const INSERT: &str = "INSERT INTO work (id, lane, party, phase, available_at, tu
     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)";
 
 const UPDATE: &str = "UPDATE work SET lane = ?2, party = ?3, phase = ?4, available_at = ?5, turn = ?6, due_at = ?7, holder = ?8,
-    state = ?9 WHERE id = ?1";
+    state = ?9 WHERE id IN (?1)";
 
 /// `None` if an outer join found no entry.
 pub fn read(row: &mut Row<'_>) -> Result<Option<QueueEntry>, Failure> {
@@ -72,7 +72,7 @@ pub fn write<'a>(jobs: &'a [Job], turns: &HashMap<TaskId, i64>, now: Timestamp, 
     }
     writes.add(INSERT, new);
     writes.add(UPDATE, changed);
-    writes.add("DELETE FROM work WHERE id = ?1", ended);
+    writes.add("DELETE FROM work WHERE id IN (?1)", ended);
 }
 
 /// Queues messages for consumer groups.

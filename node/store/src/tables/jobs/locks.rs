@@ -19,8 +19,10 @@ use crate::sql::row::broken;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 use crate::tables::task_columns::{BRIEF, WITHOUT_INPUT, brief_if, read_task};
 
-/// Direct tasks that the provider's pool may claim. Handoffs are excluded, because they are accepted separately.
-pub const CLAIMABLE_DIRECT: &str = "status = 'pending' AND queue IS NULL AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id)";
+/// Selects the tasks that the providers `?1` work on. Under `Plans::ByKey`, ordering by provider rules out the index of
+/// all open tasks, which the planner prefers whenever its statistics show none.
+pub const IN_PROGRESS: &str = "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
+    WHERE provider = ANY(?1) AND status = 'in_progress' ORDER BY provider";
 
 /// Follows a task's columns. Neither database reads a value for its length.
 const INPUT_BYTES: &str = "octet_length(input)";
@@ -128,9 +130,10 @@ pub async fn front(sql: &Sql<'_>, scan: &Scan, limit: usize) -> Result<Vec<(Plac
 
 /// The jobs that an agent holds without a socket.
 pub async fn leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, Failure> {
-    let leased = "id = ANY(ARRAY(SELECT id FROM tasks WHERE provider = ?1 AND status = 'in_progress'))
-        AND phase = 'claimed' AND holder IS NULL FOR UPDATE SKIP LOCKED";
-    let rows = EntryRow::find(sql, leased, &values![agent]).await?;
+    let leased = format!(
+        "id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL FOR UPDATE SKIP LOCKED"
+    );
+    let rows = EntryRow::find(sql, &leased, &[Value::ids([agent])]).await?;
     let mut tasks = tasks_of(sql, &rows, &WITHOUT_INPUT).await?;
     Ok(rows.into_iter().filter_map(|row| row.into_job(&mut tasks)).collect())
 }
@@ -150,12 +153,26 @@ async fn tasks_of(
     Ok(tasks.into_iter().map(|row| (row.task.id, row)).collect())
 }
 
+/// The rest of a query for the direct tasks that a provider's pool may claim, oldest first. Handoffs are excluded,
+/// because they are accepted separately.
+pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
+    let provider = match sql.dialect() {
+        Dialect::Sqlite => provider.to_owned(),
+        // With a plain `=` the planner drops the order by provider, which is there for the reason given at `IN_PROGRESS`.
+        Dialect::Postgres => format!("ANY(ARRAY[{provider}])"),
+    };
+    format!(
+        "tasks WHERE provider = {provider} AND status = 'pending' AND queue IS NULL
+        AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id) ORDER BY provider, id"
+    )
+}
+
 /// The oldest direct tasks that a provider's pool may claim.
 pub async fn claimable_direct(sql: &Sql<'_>, provider: Lane, limit: usize) -> Result<Vec<Job>, Failure> {
     let lock = format!(
-        "SELECT {}, {INPUT_BYTES} FROM tasks WHERE provider = ?1 AND {CLAIMABLE_DIRECT}
-        ORDER BY id LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED",
-        *BRIEF
+        "SELECT {}, {INPUT_BYTES} FROM {} LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED",
+        *BRIEF,
+        claimable_direct_of(sql, "?1::uuid")
     );
     sql.many(&lock, &values![provider, limit], |row| Ok(TaskRow::read(row)?.into_job(None))).await
 }

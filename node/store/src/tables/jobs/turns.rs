@@ -99,7 +99,7 @@ async fn overtake(sql: &Sql<'_>, job: &Job, turn: i64, turns: &mut Turns, floor:
                 moved.push(Vec::from(values![id, ahead]));
             }
         }
-        sql.each("UPDATE work SET turn = ?2 WHERE id = ?1", &moved).await?;
+        sql.each("UPDATE work SET turn = ?2 WHERE id IN (?1)", &moved).await?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use muster_protocol::tasks::task::Task;
 
 use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
-use crate::tables::jobs::locks::CLAIMABLE_DIRECT;
+use crate::tables::jobs::locks::claimable_direct_of;
 use crate::tables::task_columns::{LISTED, WITHOUT_INPUT, read_task};
 use crate::tables::task_sizes;
 
@@ -22,22 +22,31 @@ pub async fn due(
     sql.many(list, &values![before, limit], |row| Ok((row.take()?, row.take()?))).await
 }
 
-pub async fn lowest_turns(sql: &Sql<'_>, lanes: &[Lane], named: bool) -> Result<Vec<(Lane, i64)>, Failure> {
-    let wanted = match sql.dialect() {
+/// The lanes `?1` as a table.
+fn wanted(sql: &Sql<'_>) -> &'static str {
+    match sql.dialect() {
         Dialect::Sqlite => "rarray(?1) AS wanted",
         Dialect::Postgres => "unnest(?1::uuid[]) AS wanted (value)",
-    };
+    }
+}
+
+/// `None` for a lane in which nothing waits.
+pub async fn lowest_turns(sql: &Sql<'_>, lanes: &[Lane]) -> Result<Vec<(Lane, Option<i64>)>, Failure> {
     let list = format!(
-        "SELECT wanted.value, coalesce((SELECT min(turn) FROM work WHERE lane = wanted.value AND turn IS NOT NULL),
-            (SELECT 0::bigint FROM tasks WHERE ?2 AND provider = wanted.value AND {CLAIMABLE_DIRECT} LIMIT 1)) FROM {wanted}"
+        "SELECT wanted.value, (SELECT min(turn) FROM work WHERE lane = wanted.value AND turn IS NOT NULL) FROM {}",
+        wanted(sql)
     );
-    let read = |row: &mut Row<'_>| Ok(Some(row.take::<Lane>()?).zip(row.take::<Option<i64>>()?));
-    Ok(sql
-        .many(&list, &[Value::Ids(lanes.to_vec()), named.into()], read)
-        .await?
-        .into_iter()
-        .flatten()
-        .collect())
+    sql.many(&list, &[Value::Ids(lanes.to_vec())], |row| Ok((row.take()?, row.take()?))).await
+}
+
+/// Those of these providers whose pools have direct tasks to claim.
+pub async fn with_direct_tasks(sql: &Sql<'_>, providers: &[Lane]) -> Result<Vec<Lane>, Failure> {
+    let list = format!(
+        "SELECT wanted.value FROM {} WHERE (SELECT id FROM {} LIMIT 1) IS NOT NULL",
+        wanted(sql),
+        claimable_direct_of(sql, "wanted.value")
+    );
+    sql.many(&list, &[Value::Ids(providers.to_vec())], |row| row.take()).await
 }
 
 /// Lists distinct lanes with an index skip scan.

@@ -13,6 +13,7 @@ use smol_str::SmolStr;
 
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::agents::{COLUMNS, read_agent};
+use crate::tables::jobs::locks::IN_PROGRESS;
 
 const TEAM_WORKERS: &str = "team_workers JOIN team_members USING (agent, team)";
 
@@ -96,16 +97,20 @@ pub async fn count_claims(sql: &Sql<'_>, agents: Vec<AgentId>) -> Result<Vec<(Ag
     if agents.is_empty() {
         return Ok(Vec::new());
     }
-    let count = "SELECT provider, count(*) FROM tasks t CROSS JOIN work w
-        WHERE provider = ANY(?1) AND status = 'in_progress' AND w.id = t.id AND w.phase = 'claimed' GROUP BY provider";
-    sql.many(count, &[Value::ids(agents)], |row| Ok((row.take()?, row.take()?))).await
+    let count = format!(
+        "SELECT (SELECT provider FROM tasks WHERE tasks.id = work.id), count(*) FROM work
+        WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' GROUP BY 1"
+    );
+    sql.many(&count, &[Value::ids(agents)], |row| Ok((row.take()?, row.take()?))).await
 }
 
 /// What an agent holds under leases.
 pub async fn leased_load(sql: &Sql<'_>, agent: AgentId) -> Result<Load, Failure> {
-    let list = "SELECT w.state FROM tasks t CROSS JOIN work w
-        WHERE provider = ?1 AND status = 'in_progress' AND w.id = t.id AND w.phase = 'claimed' AND w.holder IS NULL";
-    let limits = sql.many(list, &values![agent], |row| Ok(row.document::<Work>()?.suspect_limit())).await?;
+    let list = format!(
+        "SELECT state FROM work WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL"
+    );
+    let limits =
+        sql.many(&list, &[Value::ids([agent])], |row| Ok(row.document::<Work>()?.suspect_limit())).await?;
     Ok(Load::of(limits))
 }
 
