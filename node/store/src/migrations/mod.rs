@@ -22,6 +22,15 @@ pub struct Step {
     postgres: Option<&'static str>,
 }
 
+impl Step {
+    const fn text(&self, dialect: Dialect) -> Option<&'static str> {
+        match dialect {
+            Dialect::Sqlite => self.sqlite,
+            Dialect::Postgres => self.postgres,
+        }
+    }
+}
+
 macro_rules! text {
     ($name:literal, $dialect:literal) => {
         Some(include_str!(concat!("./", $name, ".", $dialect, ".sql")))
@@ -79,6 +88,7 @@ const STORE: &[Step] = &[
     step!("35_large_rows", sqlite),
     step!("36_pending_outcomes"),
     step!("37_work_indexes", postgres),
+    step!("38_node_formats", postgres),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
@@ -96,11 +106,40 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 /// The SQL of the steps that apply to a dialect.
 fn texts(steps: &[Step], dialect: Dialect) -> Vec<&'static str> {
-    let text = |step: &Step| match dialect {
-        Dialect::Sqlite => step.sqlite,
-        Dialect::Postgres => step.postgres,
-    };
-    steps.iter().filter_map(text).collect()
+    steps.iter().filter_map(|step| step.text(dialect)).collect()
+}
+
+/// The version of a database that has had all its migrations.
+#[must_use]
+pub fn newest(dialect: Dialect) -> usize {
+    texts(STORE, dialect).len()
+}
+
+/// How often `phrase` occurs in a database's migrations, for checks at compile time.
+pub(crate) const fn occurrences(dialect: Dialect, phrase: &str) -> usize {
+    let mut count = 0;
+    let mut steps = STORE;
+    while let [step, later @ ..] = steps {
+        if let Some(text) = step.text(dialect) {
+            count += occurrences_in(text.as_bytes(), phrase.as_bytes());
+        }
+        steps = later;
+    }
+    count
+}
+
+const fn occurrences_in(mut text: &[u8], phrase: &[u8]) -> usize {
+    let mut count = 0;
+    let mut matched = 0;
+    while let [byte, rest @ ..] = text {
+        matched = if *byte == phrase[matched] { matched + 1 } else { 0 };
+        if matched == phrase.len() {
+            count += 1;
+            matched = 0;
+        }
+        text = rest;
+    }
+    count
 }
 
 /// Brings a store to the newest version.
@@ -130,7 +169,7 @@ pub fn check(connection: &Connection) -> StoreResult<()> {
     if version == 0 || tables < 2 {
         return Err(StoreError::Unavailable("it has other tables".into()));
     }
-    check_version(version, texts(STORE, Dialect::Sqlite).len())
+    check_version(version, newest(Dialect::Sqlite))
 }
 
 fn check_version(current: usize, newest: usize) -> StoreResult<()> {
@@ -278,11 +317,6 @@ pub(crate) mod tests {
         let mut texts = texts(STORE, sql.dialect());
         texts.push(next);
         run(sql, &texts).await
-    }
-
-    /// How many there are for a database.
-    pub fn newest(dialect: Dialect) -> usize {
-        texts(STORE, dialect).len()
     }
 
     fn in_memory() -> Embedded {

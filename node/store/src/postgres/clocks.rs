@@ -1,9 +1,20 @@
-//! Clock skew between nodes: each records its offset from the database's clock.
+//! Clock skew between nodes: each records its offset from the database's clock, and with it the newest format
+//! of the store that it knows.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
 
+use crate::migrations;
+use crate::sql::Dialect;
+use crate::sql::pages::whole;
 use crate::sql::postgres::pool::{Connection, Failure};
+
+const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
+
+/// A condition: whether an active node does not know this format yet.
+pub fn any_node_before(format: usize) -> String {
+    format!("EXISTS (SELECT FROM clocks WHERE format < {format} AND {IS_ACTIVE})")
+}
 
 /// Measures how far the node's clock is ahead of the database's, and the uncertainty, in milliseconds.
 pub async fn read(c: &Connection, clock: fn() -> Timestamp) -> Result<(i64, i64), Failure> {
@@ -16,13 +27,13 @@ pub async fn read(c: &Connection, clock: fn() -> Timestamp) -> Result<(i64, i64)
 /// Records this node's offset and returns those of recently active nodes.
 pub async fn share(c: &Connection, node: &str, ahead_ms: i64, uncertain_ms: i64) -> Result<Clocks, Failure> {
     c.execute(
-        "INSERT INTO clocks (node, ahead_ms, at) VALUES ($1, $2, clock_timestamp())
-         ON CONFLICT (node) DO UPDATE SET ahead_ms = excluded.ahead_ms, at = excluded.at",
-        &[&node, &ahead_ms],
+        "INSERT INTO clocks (node, ahead_ms, at, format) VALUES ($1, $2, clock_timestamp(), $3)
+         ON CONFLICT (node) DO UPDATE SET ahead_ms = excluded.ahead_ms, at = excluded.at, format = excluded.format",
+        &[&node, &ahead_ms, &whole(migrations::newest(Dialect::Postgres))],
     )
     .await?;
-    let sql = "SELECT ahead_ms FROM clocks WHERE at > clock_timestamp() - interval '1 minute'";
-    let rows = c.query(sql, &[]).await?;
+    let sql = format!("SELECT ahead_ms FROM clocks WHERE {IS_ACTIVE}");
+    let rows = c.query(&sql, &[]).await?;
     let all_ahead_ms = rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?;
     Ok(Clocks { ahead_ms, uncertain_ms, all_ahead_ms })
 }

@@ -10,7 +10,7 @@
 
 mod append_transaction;
 pub mod appends;
-mod clocks;
+pub(crate) mod clocks;
 mod grants;
 pub mod inspect;
 pub mod privileges;

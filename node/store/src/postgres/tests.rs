@@ -31,7 +31,7 @@ use super::*;
 use crate::conformance::{
     self, add_agent, agent, append, at, credential, entropy, hash, hiring, note, task, user,
 };
-use crate::migrations::tests::newest;
+use crate::migrations::newest;
 use crate::sql::postgres::pool;
 use crate::sql::{Dialect, Value, values};
 use crate::tables::{accounts, messages, webhooks};

@@ -3,7 +3,7 @@
 //! While an old transaction is open, PostgreSQL keeps every version of a row, and a lookup by its key walks them all.
 //! Outcomes therefore go to `pending_outcomes`, whose key rises with each change: read backwards, its index has the live
 //! version first. Readers add that row to the agent's, so counts are exact. The agent's own row is updated only when its
-//! reputation changes, by which discovery sorts, or when it falls far behind, since older nodes read nothing else.
+//! reputation changes, by which discovery sorts, and while older nodes remain, since they read nothing else.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,13 @@ use muster_protocol::agents::agent::reputation;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::tasks::lifecycle::history::Outcomes;
 
+use crate::postgres::clocks::any_node_before;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, Writes, values};
 
-/// An agent's row has at least this many outcomes for each one that is pending.
+/// The first PostgreSQL format with `pending_outcomes`.
+const FORMAT: usize = 32;
+/// An agent's row has at least this many outcomes for each one that is pending. This is for nodes of the first release,
+/// which do not record themselves in the store.
 const COUNTED_PER_PENDING: u64 = 4;
 
 /// The two columns with the exact counts, for a query that calls the table of agents `agents`.
@@ -33,6 +37,7 @@ struct Counts {
     counted: Outcomes,
     pending: Outcomes,
     version: i64,
+    has_older_nodes: bool,
 }
 
 fn read(row: &mut Row<'_>) -> Result<Counts, Failure> {
@@ -41,6 +46,7 @@ fn read(row: &mut Row<'_>) -> Result<Counts, Failure> {
         counted: Outcomes { completed: row.take()?, failed: row.take()? },
         pending: Outcomes { completed: row.take()?, failed: row.take()? },
         version: row.take()?,
+        has_older_nodes: row.take()?,
     })
 }
 
@@ -65,10 +71,16 @@ pub async fn count(
             LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1 FOR UPDATE) p"
         }
     };
-    let lock = format!("SELECT id, tasks_completed, tasks_failed, completed, failed, version FROM {tables}");
+    let older = match sql.dialect() {
+        Dialect::Sqlite => "false".to_owned(),
+        Dialect::Postgres => any_node_before(FORMAT),
+    };
+    let lock = format!(
+        "SELECT id, tasks_completed, tasks_failed, completed, failed, version, {older} FROM {tables}"
+    );
     let mut agent_rows = Vec::new();
     let mut pending_rows = Vec::new();
-    for Counts { agent, counted, pending, version } in
+    for Counts { agent, counted, pending, version, has_older_nodes } in
         sql.many(&lock, &[Value::ids(outcomes.keys().copied())], read).await?
     {
         let mut pending = sum(pending, outcomes.get(&agent).copied().unwrap_or_default());
@@ -76,7 +88,7 @@ pub async fn count(
         let rating = reputation(total.completed, total.failed);
         let is_far_behind =
             (pending.completed + pending.failed) * COUNTED_PER_PENDING > counted.completed + counted.failed;
-        if is_far_behind || rating != reputation(counted.completed, counted.failed) {
+        if has_older_nodes || is_far_behind || rating != reputation(counted.completed, counted.failed) {
             agent_rows.push(Vec::from(values![agent, total.completed, total.failed, rating]));
             pending = Outcomes::default();
         }

@@ -1,5 +1,5 @@
 //! The columns of a task, declared once. Reading, writing and every list of columns go through [`Columns`] by name, so
-//! a field without its column, or a column without its field, does not compile.
+//! a field without its column, or a column without its field or its migrations, does not compile.
 
 use std::sync::LazyLock;
 
@@ -9,9 +9,10 @@ use muster_protocol::tasks::channel::{Percent, Progress};
 use muster_protocol::tasks::escrow::{Escrow, Payment};
 use muster_protocol::tasks::task::{Task, TaskStatus};
 
+use crate::migrations;
 use crate::sql::pages::marks;
 use crate::sql::row::{Cell, broken};
-use crate::sql::{Failure, Row, Value, values};
+use crate::sql::{Dialect, Failure, Row, Value, values};
 
 macro_rules! columns {
     (fixed: $($fixed:ident),*; changing: $($changing:ident),*;) => {
@@ -22,6 +23,8 @@ macro_rules! columns {
         }
 
         const NAMES: Columns<&str> = Columns { $($fixed: stringify!($fixed),)* $($changing: stringify!($changing),)* };
+
+        const COUNT: usize = [$(NAMES.$fixed,)* $(NAMES.$changing,)*].len();
 
         impl<T> Columns<T> {
             fn all(self) -> Vec<T> {
@@ -43,6 +46,21 @@ columns! {
     fixed: id, client, client_owner, capability, input, max_price, external_client, hiring, created_at, price, fee;
     changing: status, provider, output, error, updated_at, ended_at, escrow, progress_percent, progress_message, queue;
 }
+
+/// Columns that the first migration gives a task.
+const FIRST_COLUMNS: usize = 16;
+/// Columns that are not read with a task.
+const OTHER_COLUMNS: [&str; 2] = ["request", "has_chunks"];
+
+const fn is_migrated(dialect: Dialect) -> bool {
+    let added = migrations::occurrences(dialect, "ALTER TABLE tasks ADD COLUMN ");
+    FIRST_COLUMNS + added == COUNT + OTHER_COLUMNS.len()
+}
+
+const _: () = assert!(
+    is_migrated(Dialect::Sqlite) && is_migrated(Dialect::Postgres),
+    "a new column needs its name in this file, and `ALTER TABLE tasks ADD COLUMN` in a migration for each database"
+);
 
 /// Reads any of this module's lists of columns.
 pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
@@ -155,7 +173,7 @@ pub fn brief_if(condition: &str) -> String {
 
 /// Takes [`inserted`].
 pub static INSERT: LazyLock<String> = LazyLock::new(|| {
-    let columns = format!("{}, request, has_chunks", *WHOLE);
+    let columns = format!("{}, {}", *WHOLE, OTHER_COLUMNS.join(", "));
     format!("INSERT INTO tasks ({columns}) VALUES ({})", marks(&columns))
 });
 
