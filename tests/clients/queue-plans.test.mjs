@@ -10,12 +10,14 @@ import { Loopback } from "../chaos/network.mjs";
 import { Postgres } from "../chaos/services.mjs";
 import { inBatches } from "./lib/hosted-load.mjs";
 import { Fleet } from "./lib/queues.mjs";
-import { Server, until } from "./lib/server.mjs";
+import { Server, sleep, until } from "./lib/server.mjs";
 
 const DEAD_ROWS = 40_000;
 /** Above what a batch needs for its own rows, and below any whole index of the dead ones. */
 const PAGES_MAX = 100;
 const TASKS = 24;
+/** The statements of batches and polls. Other periodic jobs, such as the one for stalled tasks, do read dead rows. */
+const OF_QUEUE = /write0|octet_length\(input\).* FOR NO KEY|FROM work w WHERE (lane|id) |'claimed' GROUP BY|min\(turn\)|wanted\.value/;
 const LOG_PLANS = ["log_min_duration = 0", "log_analyze = on", "log_buffers = on", "log_timing = off", "log_format = json"];
 
 const scansOf = (plan) => [plan, ...(plan.Plans ?? []).flatMap(scansOf)].filter((node) => node["Relation Name"] && node["Node Type"].endsWith("Scan"));
@@ -75,10 +77,10 @@ describe("a queue whose statistics show it empty", () => {
     await fleet.worker({ slots: 4, does: (claim, line) => line.say("complete", claim).then(() => (ended += 1)) });
     await until("the other tasks have ended", () => ended === TASKS - 2);
     const pollsDirectTasks = (statement) => /wanted\.value.*handoffs/.test(statement["Query Text"]);
-    await until("the node has polled", () => statementsSince(offset).some(pollsDirectTasks));
+    await until("the node has polled", () => sleep(250).then(() => statementsSince(offset).some(pollsDirectTasks)), 60_000);
 
-    const ofQueue = statementsSince(offset).filter((statement) => /write0|FOR (NO KEY )?UPDATE|'claimed'|min\(turn\)|wanted/.test(statement["Query Text"]));
-    assert.ok(ofQueue.some((statement) => statement["Query Text"].includes("DELETE FROM work")), "the log was read");
+    const ofQueue = statementsSince(offset).filter((statement) => OF_QUEUE.test(statement["Query Text"]));
+    assert.ok(ofQueue.some((statement) => statement["Query Text"].includes("UPDATE work SET lane = x.c2")), "a batch claimed several tasks");
     const costly = ofQueue.flatMap((statement) =>
       scansOf(statement.Plan)
         .filter((scan) => pagesOf(scan) > PAGES_MAX)

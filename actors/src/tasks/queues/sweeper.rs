@@ -103,7 +103,7 @@ impl Sweeper {
         Ok(())
     }
 
-    /// Polls all lanes in one statement. It scans dead rows, so the interval grows with its duration.
+    /// Polls all lanes at once. That scans dead rows, so the interval grows with its duration.
     async fn poll(&self) {
         for nth in 0_u64.. {
             let lanes = self.state.workers.lock().planner.lanes();

@@ -343,6 +343,8 @@ pub(crate) mod tests {
         released(Dialect::Postgres, 12, "deliveries_by_part");
         released(Dialect::Sqlite, 30, "work_groups_by_use");
         released(Dialect::Postgres, 28, "work_groups_by_use");
+        // `tables::outcomes` names this one.
+        released(Dialect::Postgres, 32, "CREATE TABLE pending_outcomes");
     }
 
     #[test]

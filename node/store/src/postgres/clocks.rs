@@ -11,7 +11,8 @@ use crate::sql::postgres::pool::{Connection, Failure};
 
 const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
 
-/// A condition: whether an active node does not know this format yet.
+/// A condition: whether an active node does not know this format yet. A format counts PostgreSQL's migrations only, so
+/// it is lower than the number in the name of its file.
 pub fn any_node_before(format: usize) -> String {
     format!("EXISTS (SELECT FROM clocks WHERE format < {format} AND {IS_ACTIVE})")
 }

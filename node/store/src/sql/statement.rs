@@ -41,8 +41,8 @@ pub fn for_postgres(sql: &str) -> Arc<str> {
 
 /// Rewrites a statement for PostgreSQL to take many rows, as one array of each of `types`.
 ///
-/// `key IN (?1)` becomes a condition that cannot be hashed or merged, so each row is looked up by its key. With
-/// `key = ?1` the planner may instead read the whole index of a table that it believes to be empty.
+/// `key IN (?1)` becomes a condition that cannot be hashed or merged, so under `Plans::ByKey` each row is looked up
+/// by its key. With `key = ?1` the planner may read the whole index of a table that it believes to be empty.
 pub fn for_rows(sql: &str, types: &[Type]) -> Arc<str> {
     kept(&ROWS, sql, |sql| rows_text(sql, types))
 }

@@ -66,7 +66,7 @@ impl WorkStore for SqlStore {
     async fn lowest_turns(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>> {
         let turns = self.read(async move |sql| reads::lowest_turns(sql, &lanes).await).await?;
         let mut found: Vec<_> = turns.iter().filter_map(|(lane, turn)| Some((*lane, (*turn)?))).collect();
-        if named {
+        if named && found.len() < turns.len() {
             let empty: Vec<_> =
                 turns.iter().filter(|(_, turn)| turn.is_none()).map(|(lane, _)| *lane).collect();
             let read = async move |sql: &crate::Sql<'_>| reads::with_direct_tasks(sql, &empty).await;

@@ -87,8 +87,9 @@ pub async fn within(
 }
 
 pub async fn claims_of(sql: &Sql<'_>, agents: &[AgentId]) -> Result<Vec<(TaskId, AgentId, String)>, Failure> {
-    let list = "SELECT t.id, provider, capability FROM tasks t CROSS JOIN work w
-        WHERE provider = ANY(?1) AND status = 'in_progress' AND w.id = t.id AND w.lane <> provider";
+    let list =
+        "SELECT id, provider, capability FROM tasks WHERE provider = ANY(?1) AND status = 'in_progress'
+        AND provider <> (SELECT lane FROM work WHERE work.id = tasks.id)";
     sql.many(list, &[Value::ids(agents.iter().copied())], |row| Ok((row.take()?, row.take()?, row.take()?)))
         .await
 }
