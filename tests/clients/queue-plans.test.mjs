@@ -5,12 +5,10 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { readFileSync, statSync } from "node:fs";
 import { after, before, describe, test } from "node:test";
-import { forget, runFolder } from "../chaos/folders.mjs";
-import { Loopback } from "../chaos/network.mjs";
-import { Postgres } from "../chaos/services.mjs";
 import { inBatches } from "./lib/hosted-load.mjs";
+import { startOnOwnPostgres } from "./lib/own-postgres.mjs";
 import { Fleet } from "./lib/queues.mjs";
-import { Server, sleep, until } from "./lib/server.mjs";
+import { sleep, until } from "./lib/server.mjs";
 
 const DEAD_ROWS = 40_000;
 /** Above what a batch needs for its own rows, and below any whole index of the dead ones. */
@@ -24,22 +22,12 @@ const scansOf = (plan) => [plan, ...(plan.Plans ?? []).flatMap(scansOf)].filter(
 const pagesOf = (scan) => (scan["Shared Hit Blocks"] + scan["Shared Read Blocks"]) / scan["Actual Loops"];
 
 describe("a queue whose statistics show it empty", () => {
-  const folder = runFolder("queue-plans");
-  const open = [];
-  let postgres, server;
+  let postgres, server, open, stop;
   before(async () => {
-    const network = new Loopback();
-    postgres = await Postgres.start({ host: await network.host("postgres"), network, folder });
     const settings = ["session_preload_libraries = auto_explain", ...LOG_PLANS.map((setting) => `auto_explain.${setting}`)];
-    await postgres.query(settings.map((setting) => `ALTER ROLE muster SET ${setting}`).join(";"));
-    server = await Server.start({ env: { MUSTER_STORE_URL: postgres.url } });
+    ({ postgres, server, open, stop } = await startOnOwnPostgres("queue-plans", settings));
   });
-  after(async () => {
-    open.forEach((close) => close());
-    await server.end();
-    await postgres.close();
-    forget(folder);
-  });
+  after(() => stop());
 
   async function openTransaction() {
     const session = spawn(postgres.psql, ["-qAt", postgres.url], { stdio: ["pipe", "pipe", "inherit"] });

@@ -3,33 +3,21 @@
 import assert from "node:assert/strict";
 import { readFileSync, statSync } from "node:fs";
 import { after, before, describe, test } from "node:test";
-import { forget, runFolder } from "../chaos/folders.mjs";
-import { Loopback } from "../chaos/network.mjs";
-import { Postgres } from "../chaos/services.mjs";
 import { inBatches } from "./lib/hosted-load.mjs";
+import { startOnOwnPostgres } from "./lib/own-postgres.mjs";
 import { Fleet } from "./lib/queues.mjs";
-import { Server, sleep, until } from "./lib/server.mjs";
+import { sleep, until } from "./lib/server.mjs";
 
 /** Longer than a node remembers a credential or a queue's length. */
 const COLD_MS = 1_070;
 const SAMPLES_MAX = 60;
 
 describe("a task on PostgreSQL", () => {
-  const folder = runFolder("task-cost");
-  const open = [];
-  let postgres, server;
+  let postgres, server, open, stop;
   before(async () => {
-    const network = new Loopback();
-    postgres = await Postgres.start({ host: await network.host("postgres"), network, folder });
-    await postgres.query("ALTER ROLE muster SET log_statement = 'all'");
-    server = await Server.start({ env: { MUSTER_STORE_URL: postgres.url } });
+    ({ postgres, server, open, stop } = await startOnOwnPostgres("task-cost", ["log_statement = 'all'"]));
   });
-  after(async () => {
-    open.forEach((close) => close());
-    await server.end();
-    await postgres.close();
-    forget(folder);
-  });
+  after(() => stop());
 
   async function answer(claim, line) {
     await line.say("stream_chunk", claim, { content: "hello", idempotency_key: "1" });
