@@ -11,6 +11,7 @@ WORKDIR /src
 COPY Cargo.toml Cargo.lock rust-toolchain.toml ./
 COPY protocol protocol
 COPY actors actors
+COPY sdk/rust sdk/rust
 COPY node node
 COPY tests tests
 COPY scripts/notices scripts/

@@ -6,7 +6,7 @@ import globals from "globals";
 import typescript from "typescript-eslint";
 
 export default [
-  { ignores: ["**/node_modules/**", "target/**", "tests/fuzz/**", "actors/typescript/dist/**"] },
+  { ignores: ["**/node_modules/**", "target/**", "tests/fuzz/**", "sdk/typescript/dist/**"] },
   js.configs.recommended,
   {
     languageOptions: { ecmaVersion: 2024, sourceType: "module", globals: globals.node },
@@ -23,9 +23,9 @@ export default [
     },
   },
   ...typescript.config({
-    files: ["actors/typescript/src/**/*.ts"],
+    files: ["sdk/typescript/src/**/*.ts"],
     extends: [typescript.configs.recommendedTypeChecked],
-    languageOptions: { parserOptions: { projectService: true, tsconfigRootDir: fileURLToPath(new URL("../../actors/typescript", import.meta.url)) } },
+    languageOptions: { parserOptions: { projectService: true, tsconfigRootDir: fileURLToPath(new URL("../../sdk/typescript", import.meta.url)) } },
     rules: { "@typescript-eslint/no-unused-vars": ["error", { argsIgnorePattern: "^_" }] },
   }),
   { files: ["node/src/console/assets/*.js"], languageOptions: { globals: globals.browser } },

@@ -13,7 +13,7 @@ import { LATEST } from "./lib/phoenix.mjs";
 import { binary, Server } from "./lib/server.mjs";
 
 const require = createRequire(import.meta.url);
-const example = path.resolve(import.meta.dirname, "../../scripts/two-agents");
+const example = path.resolve(import.meta.dirname, "../../examples/two-agents");
 const packages = path.resolve(import.meta.dirname, "node_modules");
 
 test("two agents that never heard of each other agree, work, pay and part, while an owner watches", async () => {

@@ -108,7 +108,7 @@ describe("the package muster-agents", { concurrency: true }, () => {
     await assert.rejects(hosted("a() { 1 + ; }"), /slip\.mjs:2:\d+/);
     await assert.rejects(hosted("@callable a() {}"), /with parentheses/);
     await assert.rejects(hosted("static options = { access: 'credentials' };"), /Slip\.options\.access is/);
-    const command = ["npx", "--call", `node ../../actors/typescript/dist/cli.js ${temporary.file("slip.mjs")}; true`];
+    const command = ["npx", "--call", `node ../../sdk/typescript/dist/cli.js ${temporary.file("slip.mjs")}; true`];
     const hosting = await hosted("static options = { acess: 'credential' };", { command, cwd: local("."), env: { MUSTER_KEY: ` “${world.agent.key}”\r\n` } });
     await hosting.stop();
     assert.match(hosting.logs, /Slip\.options\.acess is unknown/);

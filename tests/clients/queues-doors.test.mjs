@@ -91,9 +91,9 @@ describe("the doors of queues", () => {
   });
 
   const WORKERS = {
-    "scripts/workers/worker.mjs": (code) => [process.execPath, "--input-type=module", "-e", code.replace('"phoenix"', '"phoenix-1.8.16"')],
-    "scripts/workers/worker.py": (code) => ["python3", "-c", code],
-    "actors/rust/examples/worker.rs": () => [path.join(process.env.TEST_RUST_AGENTS ?? path.join(path.dirname(binary()), "examples"), "worker")],
+    "examples/workers/worker.mjs": (code) => [process.execPath, "--input-type=module", "-e", code.replace('"phoenix"', '"phoenix-1.8.16"')],
+    "examples/workers/worker.py": (code) => ["python3", "-c", code],
+    "examples/workers/worker.rs": () => [path.join(process.env.TEST_RUST_AGENTS ?? path.join(path.dirname(binary()), "examples"), "worker")],
   };
   for (const [file, command] of Object.entries(WORKERS)) {
     test(`${file} is killed in mid-stream, and its next process finishes the task`, async () => {

@@ -5,8 +5,8 @@ import { createRequire } from "node:module";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 
-export const TYPESCRIPT = fileURLToPath(new URL("../../actors/typescript", import.meta.url));
-const RUST = fileURLToPath(new URL("../../actors/rust/src", import.meta.url));
+export const TYPESCRIPT = fileURLToPath(new URL("../../sdk/typescript", import.meta.url));
+const RUST = fileURLToPath(new URL("../../sdk/rust/src", import.meta.url));
 
 const lines = (names) => `${[...new Set(names)].sort().join("\n")}\n`;
 

@@ -307,7 +307,7 @@ describe("cargo install --git", () => {
   });
 
   test("git ignores nothing in the crates that make the binary", async () => {
-    const { stdout } = await run("git", ["ls-files", "--others", "--ignored", "--exclude-per-directory=.gitignore", "protocol", "actors/src", "actors/rust", "node"], { cwd: root });
+    const { stdout } = await run("git", ["ls-files", "--others", "--ignored", "--exclude-per-directory=.gitignore", "protocol", "actors/src", "sdk/rust", "node"], { cwd: root });
     assert.equal(stdout, "");
   });
 });

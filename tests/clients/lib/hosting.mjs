@@ -8,7 +8,7 @@ import WebSocket from "ws";
 import { until } from "./server.mjs";
 
 const here = path.dirname(fileURLToPath(import.meta.url));
-const library = path.join(here, "../../../actors/typescript/dist/cli.js");
+const library = path.join(here, "../../../sdk/typescript/dist/cli.js");
 
 /** A process with the agents of a file in tests/clients/hosted, or any `command` that prints "hosting …" when it is ready. */
 export class Hosting {

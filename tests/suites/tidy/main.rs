@@ -102,7 +102,7 @@ fn nothing_is_left_over() {
     .collect();
     let mut problems = Vec::new();
     for (path, text) in files(
-        &["protocol", "actors", "node", "tests", "scripts", "deploy", ".ci"],
+        &["protocol", "actors", "node", "sdk", "examples", "tests", "scripts", "deploy", ".ci"],
         &[".rs", ".mjs", ".sql", ".toml", "test", "run", "fuzz"],
     ) {
         for (number, line) in text.lines().enumerate() {

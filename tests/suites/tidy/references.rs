@@ -19,7 +19,8 @@ const TEXTS: [&str; 13] = [
     "Dockerfile",
     ".html",
 ];
-const FOLDERS: [&str; 7] = ["actors/", "deploy/", "docs/", "node/", "protocol/", "scripts/", "tests/"];
+const FOLDERS: [&str; 9] =
+    ["actors/", "deploy/", "docs/", "examples/", "node/", "protocol/", "scripts/", "sdk/", "tests/"];
 /// Made by builds or by users, so a fresh clone has none of them.
 const GENERATED: [&str; 7] =
     ["node_modules", "/target", "/dist", "/artifacts", "/coverage", "compose.env", "overlays/own"];
