@@ -175,3 +175,9 @@ impl Agent {
         }
     }
 }
+
+/// The size of a load: `short` in `scripts/test`, and `full` in `scripts/chaos full-size`.
+#[must_use]
+pub fn sized(short: u64, full: u64) -> u64 {
+    if std::env::var_os("TEST_FULL_SIZE").is_some() { full } else { short }
+}

@@ -1,4 +1,4 @@
-//! `kill -9` in the middle of 2,000 chunks a second, fifty times over.
+//! `kill -9` in the middle of 2,000 chunks a second: fifty times over in `scripts/chaos full-size`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
 #![allow(clippy::disallowed_methods, reason = "tests measure real time and read the environment")]
 
@@ -8,11 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use muster_node::client::phoenix::Channel;
-use muster_tests::{Agent, Node};
+use muster_tests::{Agent, Node, sized};
 use serde_json::json;
 
-const ROUNDS: u64 = 50;
-const ROUNDS_ON_POSTGRESQL: u64 = 10;
 const PRODUCERS: usize = 4;
 const STREAMS_PER_PRODUCER: usize = 5;
 /// Chunks of one stream a second: with 20 streams, 2,000 a second.
@@ -36,9 +34,10 @@ type Books = Arc<parking_lot::Mutex<Vec<Book>>>;
 /// What was acknowledged survives, seq has no gap and no repeat, and a retry with its key is no
 /// second chunk.
 #[tokio::test(flavor = "multi_thread")]
-async fn acknowledged_chunks_survive_fifty_kills_amid_two_thousand_a_second() {
-    let total = survive_kills(ROUNDS, &[]).await;
-    eprintln!("{total} acknowledged chunks survived {ROUNDS} kills");
+async fn acknowledged_chunks_survive_kills_amid_two_thousand_a_second() {
+    let rounds = sized(10, 50);
+    let total = survive_kills(rounds, &[]).await;
+    eprintln!("{total} acknowledged chunks survived {rounds} kills");
 }
 
 /// The same with PostgreSQL, where what the killed node had under way may still happen.
@@ -46,8 +45,9 @@ async fn acknowledged_chunks_survive_fifty_kills_amid_two_thousand_a_second() {
 async fn acknowledged_chunks_survive_kills_with_postgresql() {
     let server = muster_test_postgres::Server::start();
     let url = format!("store.url={}", server.database("muster"));
-    let total = survive_kills(ROUNDS_ON_POSTGRESQL, &[&url]).await;
-    eprintln!("{total} acknowledged chunks survived {ROUNDS_ON_POSTGRESQL} kills");
+    let rounds = sized(4, 10);
+    let total = survive_kills(rounds, &[&url]).await;
+    eprintln!("{total} acknowledged chunks survived {rounds} kills");
 }
 
 /// Gives how many chunks were acknowledged.

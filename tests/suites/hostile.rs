@@ -12,6 +12,7 @@ use muster_tests::raw::{CONTINUATION, PING, Raw, TEXT, frame, text};
 use muster_tests::siege::{
     KIB, MIB, NODE_BYTES, SOCKET_BYTES, Siege, metric, resident, until, while_beating,
 };
+use muster_tests::sized;
 use serde_json::json;
 
 /// No rate stands in the way of an attack on memory.
@@ -182,7 +183,7 @@ async fn topic_bombs() {
 /// Who asks and does not read is owed a bounded number of bytes, and then is not read either.
 #[tokio::test(flavor = "multi_thread")]
 async fn askers_that_do_not_read() {
-    const COUNT: u64 = 8;
+    let count = sized(3, 8);
     let siege = Siege::lay("askers that do not read", &[]).await;
     let beat = text(&format!(r#"[null,"{}","phoenix","heartbeat",{{}}]"#, "r".repeat(200)));
     let burst = beat.repeat(200);
@@ -191,8 +192,8 @@ async fn askers_that_do_not_read() {
     // Small replies wait each in a buffer of its own.
     let each = 2 * bytes(owed) + 256 * KIB + SOCKET_BYTES;
     siege
-        .attack(COUNT * each + NODE_BYTES, |siege| {
-            let mut open = siege.deaf_sockets(COUNT);
+        .attack(count * each + NODE_BYTES, |siege| {
+            let mut open = siege.deaf_sockets(count);
             // More than the kernels hold for both directions.
             let rounds = 64 * usize::try_from(MIB).unwrap() / burst.len();
             for socket in &mut open {
@@ -354,20 +355,20 @@ async fn polling_sessions_that_are_left() {
 /// Peers that ask by HTTP and read no answer are cut off, with a credential or without.
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_that_nobody_reads() {
-    const COUNT: u64 = 6;
+    let count = sized(2, 6);
     let siege = Siege::lay("answers that nobody reads", &["limits.reader_stall_timeout_ms=2000"]).await;
     let ask = b"POST /socket/agent/longpoll?token=x HTTP/1.1\r\nHost: test\r\nContent-Length: 0\r\n\r\n"
         .repeat(2_000);
     siege
-        .attack(COUNT * 2 * SOCKET_BYTES + NODE_BYTES, |siege| {
-            let mut deaf = siege.deaf_connections(COUNT);
+        .attack(count * 2 * SOCKET_BYTES + NODE_BYTES, |siege| {
+            let mut deaf = siege.deaf_connections(count);
             for connection in &mut deaf {
                 connection.pour(&ask, 50, CLOGGED);
             }
             deaf
         })
         .await;
-    let mut deaf = siege.deaf_connections(COUNT);
+    let mut deaf = siege.deaf_connections(count);
     for connection in &mut deaf {
         connection.pour(&ask, 50, CLOGGED);
     }

@@ -30,6 +30,12 @@ impl Server {
         Self::start_with(&[])
     }
 
+    /// The same for tests that neither crash it nor time its commits.
+    #[must_use]
+    pub fn start_without_fsync() -> Self {
+        Self::start_with(&["fsync=off", "full_page_writes=off"])
+    }
+
     /// The same with settings such as `ssl=on`.
     #[must_use]
     pub fn start_with(settings: &[&str]) -> Self {
@@ -137,6 +143,16 @@ impl Server {
     pub fn database(&self, name: &str) -> String {
         let output = self.psql("postgres", &format!("CREATE DATABASE {name} TEMPLATE template0"));
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        self.url(name)
+    }
+
+    /// Adds a copy of a database, whose connections are ended for that; gives the copy's URL.
+    #[must_use]
+    pub fn copy_database(&self, original: &str, name: &str) -> String {
+        let end =
+            format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{original}'");
+        let _ended = self.query("postgres", &end);
+        let _none = self.query("postgres", &format!("CREATE DATABASE {name} TEMPLATE {original}"));
         self.url(name)
     }
 

@@ -11,7 +11,7 @@ fn main() -> ExitCode {
         eprintln!("usage: muster-test-postgres COMMAND [ARGUMENT...]");
         return ExitCode::from(2);
     };
-    let server = Server::start();
+    let server = Server::start_without_fsync();
     let status =
         Command::new(program).args(words).env("TEST_MUSTER_STORE_URL", server.url("postgres")).status();
     drop(server);

@@ -209,7 +209,7 @@ macro_rules! one_server_a_part {
             $(
                 #[tokio::test]
                 async fn $part() {
-                    let server = muster_test_postgres::Server::start();
+                    let server = super::migrated_server().await;
                     $(
                         println!(stringify!($test));
                         let fixture = $open(&server, stringify!($test)).await;
@@ -220,7 +220,7 @@ macro_rules! one_server_a_part {
             )*
             #[tokio::test]
             async fn reopened() {
-                let server = muster_test_postgres::Server::start();
+                let server = super::migrated_server().await;
                 $($(
                     println!(stringify!($reopened));
                     super::$reopened_part::$reopened($open(&server, stringify!($reopened)).await).await;
@@ -311,8 +311,17 @@ async fn sqlite_folding() -> Fixture {
     sqlite_with(Limits { store_journal_bytes_max: 0, ..Limits::default() }).await
 }
 
+/// The database that each test gets a copy of: migrating takes longer than most tests.
+const MIGRATED: &str = "migrated";
+
+async fn migrated_server() -> Server {
+    let server = Server::start_without_fsync();
+    SqlStore::postgres(&server.database(MIGRATED), None, &Limits::default()).await.unwrap().close().await;
+    server
+}
+
 async fn postgres(server: &Server, database: &str) -> Fixture {
-    let url = server.database(database);
+    let url = server.copy_database(MIGRATED, database);
     Fixture::of(Box::new(move || {
         let url = url.clone();
         Box::pin(async move {

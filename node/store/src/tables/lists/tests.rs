@@ -222,7 +222,7 @@ fn touched(plan: &[String]) -> f64 {
 async fn lists_read_little_of_a_long_history_on_postgres() {
     /// A page of two sides passes through a few nodes of a plan; a scan of a history touches 20,000.
     const TOUCHED_MAX: f64 = 1_000.0;
-    let server = muster_test_postgres::Server::start();
+    let server = muster_test_postgres::Server::start_without_fsync();
     let url = server.database("lists");
     let store = SqlStore::postgres(&url, None, &Limits::default()).await.unwrap();
     let cast = cast(&store).await;
