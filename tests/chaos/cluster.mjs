@@ -5,6 +5,7 @@ import { execFile } from "node:child_process";
 import { mkdirSync } from "node:fs";
 import path from "node:path";
 import { promisify } from "node:util";
+import { send } from "../clients/lib/http.mjs";
 import { binary, freePort, Server, sleep, until } from "../clients/lib/server.mjs";
 import { Child, tail } from "./child.mjs";
 import { bestNetwork, Loopback, sweep } from "./network.mjs";
@@ -73,7 +74,7 @@ export class Node extends Server {
 
   async isReady() {
     if (!this.alive || this.paused) return false;
-    return (await fetch(`${this.url}/ready`, { signal: AbortSignal.timeout(2_000) }).catch(() => null))?.ok ?? false;
+    return (await send(`${this.url}/ready`, { signal: AbortSignal.timeout(2_000) }).catch(() => null))?.status === 200;
   }
 
   ready(ms = 60_000) {

@@ -22,7 +22,7 @@ const SERVER = `require("net").createServer((tcp) => tcp.on("error", () => {}).o
 const CLIENT = `const [, address, bytes] = process.argv; const begun = Date.now(); let got = 0;
 const tcp = require("net").connect(4000, address, () => tcp.write(bytes));
 tcp.on("data", (data) => (got += data.length) >= Number(bytes) && (console.log(Date.now() - begun), process.exit()));
-tcp.on("error", () => process.exit()); setTimeout(() => process.exit(), 8_000);`;
+tcp.on("error", () => process.exit()); setTimeout(() => process.exit(), 3_000);`;
 
 describe("namespaces", { skip: without ?? false }, () => {
   let network;
@@ -47,9 +47,7 @@ describe("namespaces", { skip: without ?? false }, () => {
     const child = spawn(words[0], words.slice(1), { stdio: ["ignore", "pipe", "inherit"] });
     let text = "";
     child.stdout.on("data", (data) => (text += data));
-    const timer = setTimeout(() => child.kill("SIGKILL"), 3_000);
     await new Promise((resolve) => child.on("close", resolve));
-    clearTimeout(timer);
     return text === "" ? null : Number(text);
   }
 

@@ -66,7 +66,7 @@ export class Postgres {
     }
     const make = new Child({
       name: "initdb", command: initdb, user: postgres.user, cwd: postgres.place, log: postgres.log,
-      args: ["-D", postgres.data, "-U", "muster", "-E", "UTF8", "--locale=C", "-A", "scram-sha-256", `--pwfile=${passwordFile}`],
+      args: ["-D", postgres.data, "-U", "muster", "-E", "UTF8", "--locale=C", "--no-sync", "-A", "scram-sha-256", `--pwfile=${passwordFile}`],
     });
     const { code } = await make.exited;
     if (code !== 0) throw new Error(`initdb failed; see ${postgres.log}`);

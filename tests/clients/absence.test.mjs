@@ -168,7 +168,7 @@ describe("a provider that is gone for long", () => {
   test("one that works over REST alone is not gone", { timeout: 120_000 }, async () => {
     const parties = await world.cast(world.two);
     const told = await listen(parties);
-    for (const end = Date.now() + 3 * ABSENT_MS; Date.now() < end; ) await world.one.emit(parties.task, parties.provider, "x");
+    for (const end = Date.now() + 3 * ABSENT_MS; Date.now() < end; await sleep(100)) await world.one.emit(parties.task, parties.provider, "x");
     assert.deepEqual(counts(told, "stalled"), each(told, 0));
     await until("it has stopped, and all are told", () => counts(told, "stalled").every((count) => count === 1));
     await world.three.emit(parties.task, parties.provider, "and on");

@@ -410,8 +410,9 @@ onAnalyticsNode("alerts", ["alerts.every_ms=200", "limits.message_retry_ms=20"],
     const all = await world.figures(client, "analytics:global");
     for (const one of [mine, ours, others, all]) assert.deepEqual(await one.ok("subscribe_alerts"), {});
     assert.deepEqual(await mine.ok("subscribe_alerts"), {}, "again is as once");
-    for (let n = 0; n < 4; n++) await world.fail(await server.task(client, agent), agent);
+    // Successes first, so that the rate is never that of an error when the node looks.
     for (let n = 0; n < 9; n++) await world.complete(await server.task(client, agent), agent);
+    for (let n = 0; n < 4; n++) await world.fail(await server.task(client, agent), agent);
     const warning = await until("a warning", () => mine.alerts[0]);
     assert.deepEqual(Object.keys(warning).sort(), ["agent_id", "at", "id", "message", "severity", "type"]);
     assert.deepEqual([warning.severity, warning.type, warning.agent_id], ["warning", "failure_rate", agent.id]);

@@ -8,7 +8,7 @@ import { promisify } from "node:util";
 import { inRepository } from "./lib/manual.mjs";
 import { binary } from "./lib/server.mjs";
 
-const bench = (...words) => promisify(execFile)(path.join(path.dirname(binary()), "muster-bench"), words, { cwd: inRepository("tests/clients") });
+const bench = (...words) => promisify(execFile)(path.join(path.dirname(binary()), "muster-bench"), ["--short-ms=200", ...words], { cwd: inRepository("tests/clients") });
 
 test("a peer gets a row beside the node's, with the CPU of the shell's child", async () => {
   const { stdout } = await bench("short", "fan-out-1000", "--peer", "cd bench; node peer.mjs; true");

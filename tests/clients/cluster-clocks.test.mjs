@@ -8,9 +8,10 @@ import { random } from "../chaos/scenario.mjs";
 import { onCluster } from "./lib/cluster.mjs";
 import { join, push } from "./lib/phoenix.mjs";
 import { leniently, sleep, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 
 /** scripts/chaos clocks does a thousand. */
-const TASKS = 150;
+const TASKS = sized(50, 150);
 const APART_MS = 30_000;
 
 describe("nodes whose clocks differ", () => {

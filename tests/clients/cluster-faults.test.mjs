@@ -7,6 +7,7 @@ import { metas, onCluster, sync } from "./lib/cluster.mjs";
 import { join, push, resuming } from "./lib/phoenix.mjs";
 import { assertStored, Producer, tryRest } from "./lib/producers.mjs";
 import { leniently, sleep, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 import { complete, log, range } from "./lib/streams.mjs";
 
 // Drains that tests wait for are short; the balancer has to see them all the same.
@@ -165,7 +166,7 @@ describe("nodes that are drained", () => {
         const { status, response } = await push(channel, "task.stream_chunk", { task_id: task.id, ...chunk }, 2_000);
         return status === "ok" ? response : { why: `${status} ${JSON.stringify(response)}` };
       };
-      const producers = [new Producer("rest", [(chunk) => tryRest(world.front, provider, task, chunk)], 20), new Producer("channel", [byChannel], 20)];
+      const producers = [new Producer("rest", [(chunk) => tryRest(world.front, provider, task, chunk)], sized(100, 20)), new Producer("channel", [byChannel], sized(100, 20))];
       const hirer = await viaBalancer(user, "/socket/hirer", user.token);
       const back = resuming(hirer.socket, task);
       assert.equal((await join(back.channel)).status, "ok");

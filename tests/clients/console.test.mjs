@@ -49,7 +49,7 @@ const row = (page, hasText) => page.getByRole("row").filter({ hasText });
 
 async function assertAccessible(page, rules) {
   await page.evaluate(axe.source);
-  const { violations } = await page.evaluate((runOnly) => window.axe.run({ preload: false, ...(runOnly && { runOnly }) }), rules);
+  const { violations } = await page.evaluate((runOnly) => window.axe.run({ preload: false, resultTypes: ["violations"], ...(runOnly && { runOnly }) }), rules);
   assert.deepEqual(violations.map(({ id, nodes }) => `${page.url()} ${id}: ${nodes[0].html}`), []);
 }
 

@@ -8,6 +8,7 @@ import { sharedNode } from "./lib/node.mjs";
 import { collect, connect, join, phoenix, push, VERSIONS } from "./lib/phoenix.mjs";
 import { DISCOVERY, Roster } from "./lib/roster.mjs";
 import { leniently, Server, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 import { MANY } from "./lib/streams.mjs";
 import { ok, Wire } from "./lib/wire.mjs";
 
@@ -379,7 +380,7 @@ describe("presence", () => {
     const watcher = await watch(server, user);
     const agent = await server.agent();
     const speaker = await watch(server, agent);
-    for (let round = 0; round < 60; round++) {
+    for (let round = 0; round < sized(20, 60); round++) {
       const capabilities = [`c${round}`];
       const [, joined] = await Promise.all([say(speaker, "announce", { capabilities }), appear(server, agent)]);
       const current = () => sync(watcher).of(agent.id);

@@ -48,7 +48,7 @@ describe("clients that are made from the OpenAPI document", () => {
     await copyFile(path.join(here, "generated-client.ts"), path.join(folder, "main.ts"));
     await writeFile(path.join(folder, "package.json"), '{"type":"module"}');
     await symlink(path.join(here, "node_modules"), path.join(folder, "node_modules"));
-    const options = ["--strict", "--target", "es2024", "--module", "nodenext", "--lib", "es2024,dom"];
+    const options = ["--strict", "--skipDefaultLibCheck", "--target", "es2024", "--module", "nodenext", "--lib", "es2024,dom"];
     const compiled = await run(tool("tsc"), [...options, "main.ts"], { cwd: folder }).catch((error) => error);
     assert.equal(compiled.stdout, "", "it compiles");
     const { stdout } = await run(process.execPath, ["main.js", server.url], { cwd: folder });

@@ -7,6 +7,7 @@ import { becomes, exchange, World } from "./lib/hosted-world.mjs";
 import { messages } from "./lib/hosting.mjs";
 import { Proxy } from "./lib/proxy.mjs";
 import { sleep, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 
 const FILE = "failing.mjs";
 
@@ -77,7 +78,7 @@ describe("hosts that are lost", { concurrency: true }, () => {
   test("hosts are restarted in turn, and every number is answered once and in order", async (t) => {
     const world = await World.ofTest(t);
     const hosts = [await world.host(FILE), await world.host(FILE), await world.host(FILE)];
-    const clients = await Promise.all(range(200).map((n) => world.ready("room", `room-${n % 20}`, { connectionTimeout: 30_000 })));
+    const clients = await Promise.all(range(sized(40, 200)).map((n) => world.ready("room", `room-${n % 20}`, { connectionTimeout: 30_000 })));
     let sent = 0, longest = 0;
     for (const one of clients) {
       let last = Date.now();

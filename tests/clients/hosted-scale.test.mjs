@@ -5,29 +5,31 @@ import { describe, test } from "node:test";
 import { inBatches, promised, range, rawClient, residentKiB } from "./lib/hosted-load.mjs";
 import { World } from "./lib/hosted-world.mjs";
 import { sleep, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 
 const FILE = "failing.mjs";
+const CONNECTIONS = sized(2_000, 10_000);
 const ABOUT = JSON.stringify({ type: "rpc", id: "1", method: "about", args: [] });
 const started = ({ logs }) => [...logs.matchAll(/^started (.+)$/gm)].map(([, name]) => name).sort();
 
 describe("hosted agents in numbers", () => {
-  test("10,000 idle connections outlast a time without any host", async (t) => {
+  test(`${CONNECTIONS} idle connections outlast a time without any host`, async (t) => {
     const world = await World.ofTest(t);
     const hosting = await world.host(FILE);
     const before = residentKiB(world.server.process.pid);
     const open = (n) => rawClient(`${world.server.ws}/agents/room/${n % 1_000}?_pk=${n}`);
-    const clients = await inBatches(10_000, open);
+    const clients = await inBatches(CONNECTIONS, open);
     await until("all are greeted", () => clients.every(({ isGreeted }) => isGreeted), 120_000);
     await hosting.stop();
     await sleep(Number(process.env.TEST_AGENTS_MS ?? 3_000));
     const opening = Date.now();
-    const late = await inBatches(100, (n) => open(10_000 + n));
+    const late = await inBatches(100, (n) => open(CONNECTIONS + n));
     assert.ok(Date.now() - opening < promised(4_000));
     const grown = residentKiB(world.server.process.pid) - before;
     t.diagnostic(`the node grew by ${grown} KiB`);
-    assert.ok(grown < 100 * 1024);
+    assert.ok(grown < (CONNECTIONS / 100) * 1024);
     const next = await world.host(FILE);
-    const chosen = range(100).map((n) => (n * 7_919) % 10_000);
+    const chosen = range(100).map((n) => (n * 7_919) % CONNECTIONS);
     for (const n of chosen) clients[n].send(ABOUT);
     await until("all are answered", () => chosen.every((n) => clients[n].heard.length > 0) && late.every(({ isGreeted }) => isGreeted), promised(2_000));
     assert.deepEqual(chosen.map((n) => Number(JSON.parse(clients[n].heard[0]).result.seat)), chosen);

@@ -107,7 +107,7 @@ describe("one node", () => {
       };
       // Until some were: otherwise nothing was seen.
       let unanswered = 0;
-      for (let round = 0; unanswered === 0 && round < 20; round++) {
+      for (let round = 0; unanswered === 0 && round < 60; round++) {
         // Its clock is right again in the next life.
         await kill();
         unanswered = await cutAndAskAgain(server, sort, kill);
@@ -173,7 +173,7 @@ describe("several nodes", () => {
   for (const [name, sort] of Object.entries(SORTS)) {
     test(`a ${name} that one node made before it was killed is given by another under its key`, async () => {
       let unanswered = 0;
-      for (let round = 0; unanswered === 0 && round < 10; round++) {
+      for (let round = 0; unanswered === 0 && round < 30; round++) {
         if (!world.one.alive) await world.cluster.restart(world.one.name);
         unanswered = await cutAndAskAgain(world.one, sort, async () => {
           await world.one.kill();

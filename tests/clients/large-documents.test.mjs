@@ -10,6 +10,7 @@ import { modern, said } from "./lib/mcp.mjs";
 import { Fleet } from "./lib/queues.mjs";
 import { cast, Server, until } from "./lib/server.mjs";
 import { sharedNode } from "./lib/node.mjs";
+import { sized } from "./lib/size.mjs";
 
 const MIB = 1 << 20;
 const PATIENCE_MS = 240_000;
@@ -102,14 +103,18 @@ test("an owned agent's chunks have a rate of their own, which a refusal names", 
   }
 });
 
-test("100 tasks of 5 MB at once pass within the memory that the limits imply", async (t) => {
-  const [server, open] = [await Server.start(), []];
+const TASKS = sized(12, 100);
+/** The short run lowers the limit, so that its tasks too are several times what is let in at once. */
+const LARGE_BYTES = sized([`limits.large_bytes_max=${32 * MIB}`], []);
+
+test(`${TASKS} tasks of 5 MB at once pass within the memory that the limits imply`, async (t) => {
+  const [server, open] = [await Server.start({ set: LARGE_BYTES }), []];
   t.after(() => (open.forEach((close) => close()), server.end()));
   const [fleet, input, doors] = [await Fleet.make(server, open), text(5_000_000), Object.values(DOORS)];
   // Encoded once: doing it 100 times keeps this process from its new connections until the node closes them as silent.
   const raw = Buffer.from(JSON.stringify({ capability: fleet.capability, input }));
-  await Promise.all(range(100).map(() => server.ok("POST", "/api/v1/tasks", { key: fleet.client.key, raw }).then(() => undefined)));
-  const agents = await inBatches(100, () => fleet.agent());
+  await Promise.all(range(TASKS).map(() => server.ok("POST", "/api/v1/tasks", { key: fleet.client.key, raw }).then(() => undefined)));
+  const agents = await inBatches(TASKS, () => fleet.agent());
   assert.deepEqual(await Promise.all(agents.map((agent, n) => doors[n % doors.length](fleet, agent))), agents.map(() => undefined));
   const peakMiB = Number(/VmHWM:\s+(\d+)/.exec(readFileSync(`/proc/${server.process.pid}/status`, "utf8"))[1]) / 1_024;
   t.diagnostic(`peak ${Math.round(peakMiB)} MiB`);

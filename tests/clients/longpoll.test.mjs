@@ -10,6 +10,7 @@ import { trackServers } from "./lib/cleanup.mjs";
 import { connectByPolling, NoUpgrades, opened, Poller, sendBy } from "./lib/longpoll.mjs";
 import { collect, connect, join, phoenix, push, resuming, VERSIONS } from "./lib/phoenix.mjs";
 import { cast, leniently, Server, sleep, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 import { metric, range, ROOMY } from "./lib/streams.mjs";
 import { took } from "./lib/time.mjs";
 
@@ -405,9 +406,10 @@ describe("long-polling and what ends it", () => {
 describe("long-polling under load", () => {
   test("a peer that reads no answers, however small, is cut off, without a credential too", async () => {
     const limited = await Server.start({ set: ["limits.reader_stall_timeout_ms=1500"] });
+    const peers = sized(3, 10);
     const deaf = [];
     try {
-      for (let n = 0; n < 10; n++) {
+      for (let n = 0; n < peers; n++) {
         const socket = net.connect(limited.port, "127.0.0.1");
         socket.on("error", () => {});
         await once(socket, "connect");
@@ -415,7 +417,7 @@ describe("long-polling under load", () => {
         socket.write("POST /socket/agent/longpoll?token=x HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n\n\n".repeat(40_000));
         deaf.push(socket);
       }
-      await until("some are held", async () => (await metric(limited, "muster_connections")) >= 10);
+      await until("some are held", async () => (await metric(limited, "muster_connections")) >= peers);
       // The one that asks is left.
       await until("they are cut off", async () => (await metric(limited, "muster_connections")) <= 2, 90_000);
     } finally {

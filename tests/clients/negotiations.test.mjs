@@ -14,6 +14,7 @@ import { collect, join, push } from "./lib/phoenix.mjs";
 import { assertRefused, restAt } from "./lib/rest.mjs";
 import { sleep, until } from "./lib/server.mjs";
 import { NO_TERMS, Signer, verifies } from "./lib/signer.mjs";
+import { sized } from "./lib/size.mjs";
 import { rate } from "./lib/streams.mjs";
 
 const EVENTS = ["offer", "negotiation_complete", "negotiation_rejected", "negotiation_expired"];
@@ -667,7 +668,7 @@ onNegotiationsNode("time and crashes", [], (world) => {
     for (let round = 0; round < 3; round++) {
       const [client, provider] = await world.pair();
       const ids = [];
-      for (let n = 0; n < 30; n++) {
+      for (let n = 0; n < sized(16, 30); n++) {
         const { id } = await world.open(client, provider, "80");
         await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 1, "100"));
         ids.push(id);

@@ -6,6 +6,7 @@ import { after, before, describe, test } from "node:test";
 import { onCluster } from "./lib/cluster.mjs";
 import { collect, join, push } from "./lib/phoenix.mjs";
 import { cast, Server, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 import { complete, Connections, emitters, log, ROOMY } from "./lib/streams.mjs";
 
 const CUT = "a😀b🚀🚀";
@@ -114,7 +115,7 @@ describe("pieces of a text on several nodes", () => {
     const { client, provider } = await world.cast(world.one);
     const wire = await world.appear(world.one, provider);
     const pieces = Array.from({ length: 60 }, (_, n) => `${n} `);
-    for (let round = 0; round < 40; round += 1) {
+    for (let round = 0; round < sized(10, 40); round += 1) {
       const task = await world.taskOf(world.one, client, provider);
       for (const content of pieces) {
         wire.send(["1", "2", `agent:${provider.id}`, "task.stream_chunk", { task_id: task.id, content }]);

@@ -12,6 +12,7 @@ import { listens, Postgres } from "../chaos/services.mjs";
 import { muster } from "./lib/cli.mjs";
 import { inBatches } from "./lib/hosted-load.mjs";
 import { cast, freePort, Server, sleep, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 
 const run = promisify(execFile);
 
@@ -45,7 +46,8 @@ describe("a managed PostgreSQL", () => {
   }
   async function assertWorks(server) {
     const { client, provider } = await cast(server);
-    const statuses = await inBatches(100, async () => (await server.emit(await server.task(client, provider), provider, "x")).status);
+    // More at once than the node has connections.
+    const statuses = await inBatches(sized(30, 100), async () => (await server.emit(await server.task(client, provider), provider, "x")).status);
     assert.deepEqual([...new Set(statuses)], [202]);
   }
 

@@ -9,17 +9,20 @@ import { credit, money } from "./lib/money.mjs";
 import { Fleet } from "./lib/queues.mjs";
 import { App } from "./lib/realtime.mjs";
 import { sleep } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 
 describe("queues on a cluster", () => {
   const world = onCluster({ balancer: false });
   const newFleet = () => Fleet.make(world.one, world.open);
 
-  test("1,000 tasks for 50 workers are each assigned once and completed once", async () => {
+  const TASKS = sized(200, 1_000);
+
+  test(`${TASKS} tasks for 50 workers are each assigned once and completed once`, async () => {
     const fleet = await newFleet();
     const client = await fleet.line(fleet.client);
     const workers = await inBatches(50, (n) => fleet.worker({ at: world.nodes[n % 3], does: (claim, line) => line.say("complete", claim) }));
-    const tasks = await inBatches(1_000, (n) => fleet.give({}, { at: world.nodes[n % 3] }));
-    await becomes(() => client.all("task.completed").length, 1_000, 120_000);
+    const tasks = await inBatches(TASKS, (n) => fleet.give({}, { at: world.nodes[n % 3] }));
+    await becomes(() => client.all("task.completed").length, TASKS, 120_000);
     for (const told of [client.all("task.completed"), workers.flatMap((line) => line.all("task.assigned"))]) {
       assert.deepEqual(told.map(({ task }) => task.id).sort(), tasks.map(({ id }) => id).sort());
     }

@@ -6,14 +6,16 @@ import { SignallingClient } from "@metered-ca/realtime";
 import { App } from "./lib/realtime.mjs";
 import { sockets } from "./lib/realtime-sdk.mjs";
 import { Server, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 
 /** All of them say this much, which is all a token may. */
 const METADATA = { about: "x".repeat(4_000) };
-const PEERS = 1_000;
+/** Even the small room says three times the 512 KiB that a first `presence` carries. */
+const PEERS = sized(400, 1_000);
 /** As many come at a time. */
 const AT_ONCE = 50;
 
-describe("a room of a thousand", () => {
+describe(`a room of ${PEERS}`, () => {
   let server;
   let app;
   const clients = [];

@@ -7,6 +7,7 @@ import { onNode } from "./lib/node.mjs";
 import { join, push } from "./lib/phoenix.mjs";
 import { RawSocket } from "./lib/raw.mjs";
 import { binary, cast, PATIENCE_MS, Server, sleep, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 import { complete, Connections, emitters, log, metric, range, rate, ROOMY } from "./lib/streams.mjs";
 
 const refused = (reason) => ({ status: "error", response: { reason } });
@@ -1083,7 +1084,7 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
     const reader = await connections.reader(server, user, task, () => ({ after_seq: last }), { rejoinAfterMs: () => 0, timeout: 2_000 });
     reader.channel.on("stream.chunk", (chunk) => (last = chunk.seq));
     let next = 1;
-    for (let round = 0; round < 200; round++) {
+    for (let round = 0; round < sized(30, 200); round++) {
       // Pushes that are on their way: those behind a crash go to the stream's next life.
       const pushing = [];
       for (let burst = 0; burst < 3; burst++) {

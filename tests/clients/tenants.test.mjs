@@ -11,10 +11,11 @@ import { inBatches } from "./lib/hosted-load.mjs";
 import { beside } from "./lib/neighbour.mjs";
 import { Line } from "./lib/queues.mjs";
 import { binary, cast, freePort, Server, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 
 for (const load of Object.keys(LOADS)) {
   test(`a tenant gets no refusal beside ${load}`, async () => {
-    const { refusals, steps } = await beside(load, 2_000);
+    const { refusals, steps } = await beside(load, sized(700, 2_000));
     assert.deepEqual(refusals, []);
     assert.ok(steps.some(({ name }) => name === "publish"));
   });

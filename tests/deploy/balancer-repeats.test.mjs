@@ -113,7 +113,9 @@ for (const [name, start] of Object.entries(BALANCERS)) {
 
   test(`${name} finds another node for every request that one takes no connection for`, async () => {
     const nodes = [await StandIn.start(), await StandIn.start(), await StandIn.start()];
-    const balancer = await start(nodes);
+    // A check that finds the node gone ends the requests that are trying it. This is about the time before that check.
+    const change = (text) => text.replace("check inter 1s fastinter 500ms", "check inter 1h");
+    const balancer = await (name === "haproxy" ? start(nodes, {}, { change }) : start(nodes));
     try {
       await nodes[1].end();
       const answers = await Promise.all(range(1, 60).map((n) => send(balancer, METHODS[n % METHODS.length], `/ordinary/${n}`)));

@@ -11,6 +11,7 @@ import { scratch } from "../clients/lib/cli.mjs";
 import { connectByPolling, Poller } from "../clients/lib/longpoll.mjs";
 import { collect, connect, join, push, VERSIONS } from "../clients/lib/phoenix.mjs";
 import { sleep, until } from "../clients/lib/server.mjs";
+import { sized } from "../clients/lib/size.mjs";
 import { readByCurl, readByFetch } from "../clients/lib/sse.mjs";
 import { complete, Connections, metric, range, rate, ROOMY } from "../clients/lib/streams.mjs";
 import { BALANCERS, Fleet, haproxyVariables, nginxFile } from "./lib/balancers.mjs";
@@ -326,7 +327,7 @@ for (const { name, kinds, told } of DRAINS) {
       const [going, ...staying] = fleet.servers;
       const held = await metric(going, "muster_sockets");
       assert.ok(held >= 1);
-      load = new Load(balancer, known, kinds);
+      load = new Load(balancer, known, kinds, sized(30, 5));
       await until("requests are under way", () => load.answered > 50);
       if (told) await balancer.takeOut(going);
       assert.deepEqual(await going.stop(), { code: 0, signal: null });

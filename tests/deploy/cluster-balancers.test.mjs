@@ -7,6 +7,7 @@ import { allHave, onCluster } from "../clients/lib/cluster.mjs";
 import { join, phoenix, resuming, VERSIONS } from "../clients/lib/phoenix.mjs";
 import { assertStored, Producer, tryRest } from "../clients/lib/producers.mjs";
 import { cast, leniently, sleep, until } from "../clients/lib/server.mjs";
+import { sized } from "../clients/lib/size.mjs";
 import { readByCurl, readByFetch, readByPackage } from "../clients/lib/sse.mjs";
 import { complete, emitters, log, metric, range } from "../clients/lib/streams.mjs";
 import { BALANCERS } from "./lib/balancers.mjs";
@@ -233,7 +234,7 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         for (const [kind, open] of Object.entries(KINDS)) for (const { parties, readers } of streams) readers.push({ kind, ...(await open(parties)) });
         for (const stream of streams) {
           const { provider, task } = stream.parties;
-          stream.producer = new Producer(`${stream.owner.name}-`, [(chunk) => tryRest(front, provider, task, chunk)], 20);
+          stream.producer = new Producer(`${stream.owner.name}-`, [(chunk) => tryRest(front, provider, task, chunk)], sized(80, 20));
         }
         const producers = streams.map(({ producer }) => producer);
         const more = (count) => Promise.all(producers.map((producer) => producer.more(count)));

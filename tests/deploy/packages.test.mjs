@@ -106,8 +106,8 @@ const AS_ROOT = await temporaryRoot().then(
 
 let printed;
 before(async () => {
-  // xz is slow on a debug build.
-  const env = { ...process.env, DPKG_DEB_COMPRESSOR_TYPE: "none" };
+  // Compressing a debug build is slow.
+  const env = { ...process.env, DPKG_DEB_COMPRESSOR_TYPE: "none", GZIP: "-1" };
   const { stdout } = await run(PACKAGE, ["--binary", path.resolve(binary()), "--output=the packages", "tar", " DEB\r", "oci"], { cwd: files.folder, env });
   printed = stdout.trim().split("\n");
 });

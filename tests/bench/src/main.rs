@@ -49,6 +49,9 @@ struct Arguments {
     /// Also measures this binary of Muster, such as a build from before a change.
     #[arg(long, value_name = "BINARY")]
     against: Vec<PathBuf>,
+    /// How long a load of a `short` run lasts, for tests of this program.
+    #[arg(long, hide = true, default_value_t = 1_500)]
+    short_ms: u64,
 }
 
 fn main() {
@@ -58,7 +61,7 @@ fn main() {
         [name, address] if name == "bare-http" => return bare_http::run(address),
         _ => {}
     }
-    let Arguments { mut words, peer, against } = Arguments::parse();
+    let Arguments { mut words, peer, against, short_ms } = Arguments::parse();
     let short = words.extract_if(.., |word| word == "short").count() > 0;
     let is_in = |word: &String, name: &str| name.contains(word.as_str());
     if let Some(word) = words.iter().find(|word| !scenarios::ALL.iter().any(|(name, _)| is_in(word, name))) {
@@ -71,7 +74,7 @@ fn main() {
     let sockets = usize::try_from(descriptors - SPARE_DESCRIPTORS).unwrap_or(usize::MAX).min(19_000);
     println!("{}; {descriptors} descriptors, so at most {sockets} sockets.", machine());
     let scale = if short {
-        let (time, pause) = (Duration::from_millis(1_500), Duration::from_secs(2));
+        let (time, pause) = (Duration::from_millis(short_ms), Duration::from_secs(2));
         Scale { time, many: sockets.min(4_000), pause, part: 0.1, contenders }
     } else {
         Scale {

@@ -171,13 +171,13 @@ export class Poller {
     return this.ask(topic, "phx_join", payload);
   }
 
-  /** Polls until `check` gives something true. */
+  /** Polls until `check` gives something true. The pauses stay short, for nothing arrives without a poll. */
   until(what, check) {
     return until(what, async () => {
       const value = check();
       if (!value) await this.get();
       return value;
-    });
+    }, PATIENCE_MS, 10);
   }
 
   /** Payloads of an event on a topic. */

@@ -1,6 +1,7 @@
 // Producers that lose no chunk: each is sent under its key until it is acknowledged, whatever becomes of nodes meanwhile.
 
 import assert from "node:assert/strict";
+import { send } from "./http.mjs";
 import { sleep, until } from "./server.mjs";
 import { log, range } from "./streams.mjs";
 
@@ -11,9 +12,9 @@ const ANSWER_MS = 12_000;
 export async function tryRest(node, provider, task, chunk) {
   const signal = AbortSignal.timeout(ANSWER_MS);
   const headers = { "content-type": "application/json", "x-api-key": provider.key };
-  const response = await fetch(`${node.url}/api/v1/tasks/${task.id}/chunk`, { method: "POST", headers, body: JSON.stringify(chunk), signal }).catch((error) => ({ why: error.cause?.code ?? error.name }));
+  const response = await send(`${node.url}/api/v1/tasks/${task.id}/chunk`, { method: "POST", headers, body: JSON.stringify(chunk), signal }).catch((error) => ({ why: error.cause?.code ?? error.name }));
   if (response.why) return response;
-  const text = await response.text().catch(() => "");
+  const { text } = response;
   if (response.status === 202 && text) return { seq: JSON.parse(text).data.seq };
   // A balancer's own 502 to 504 is no JSON.
   const why = `${response.status} ${text}`;

@@ -8,6 +8,7 @@ import os from "node:os";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
+import { send } from "./http.mjs";
 
 const root = path.resolve(path.dirname(fileURLToPath(import.meta.url)), "../../..");
 
@@ -31,19 +32,25 @@ export const PATIENCE_MS = 30_000;
  */
 export const leniently = (ms) => ms * 10;
 
-/** Waits until `check` gives something true; fails after `ms`. */
-export async function until(what, check, ms = PATIENCE_MS) {
-  const end = Date.now() + ms;
+/** Waits until `check` gives something true; fails after `ms`. The pauses of an async check grow up to `pauseMaxMs`. */
+export async function until(what, check, ms = PATIENCE_MS, pauseMaxMs = 100) {
+  const begun = Date.now();
   for (;;) {
-    const value = await check();
+    const checking = check();
+    const value = await checking;
     if (value) return value;
-    if (Date.now() > end) throw new Error(`timed out after ${ms} ms: ${what}`);
-    await sleep(10);
+    const waited = Date.now() - begun;
+    if (waited > ms) throw new Error(`timed out after ${ms} ms: ${what}`);
+    // A hundred requests a second would take half a core from what is waited for.
+    await sleep(checking instanceof Promise ? Math.min(10 + waited / 20, pauseMaxMs) : 10);
   }
 }
 
 /** Below those that connections get which go out: such a one might take a port before its server listens. Above 10080, which fetch refuses. */
 const PORTS = { first: 10_100, count: 22_000 };
+/** Files that run at once each have a range of them, so that none takes the port of another's node while that is down. */
+const [RANGE, RANGES] = (process.env.TEST_PORT_RANGE ?? "0/1").split("/").map(Number);
+const RANGE_SIZE = Math.floor(PORTS.count / RANGES);
 const given = new Set();
 
 const isFree = (port) =>
@@ -56,10 +63,11 @@ const isFree = (port) =>
 /** A port that nobody listens on; each time another. */
 export async function freePort() {
   for (;;) {
-    const port = PORTS.first + Math.floor(Math.random() * PORTS.count);
-    if (given.has(port) || !(await isFree(port))) continue;
+    const port = PORTS.first + RANGE * RANGE_SIZE + Math.floor(Math.random() * RANGE_SIZE);
+    if (given.size === RANGE_SIZE) throw new Error("all ports of this file's range were used");
+    if (given.has(port)) continue;
     given.add(port);
-    return port;
+    if (await isFree(port)) return port;
   }
 }
 
@@ -108,7 +116,7 @@ export class Server {
     this.exited.then(() => (gone = true));
     await until("the node is ready", async () => {
       if (gone) throw new Error(`the node ended:\n${this.logs}`);
-      return (await fetch(`${this.url}/ready`).catch(() => null))?.ok;
+      return (await send(`${this.url}/ready`).catch(() => null))?.status === 200;
     });
   }
 
@@ -145,13 +153,13 @@ export class Server {
     if (token) all.authorization = `Bearer ${token}`;
     if (agent) all["x-agent-id"] = agent;
     if (body !== undefined || raw !== undefined) all["content-type"] ??= "application/json";
-    const send = () => fetch(this.url + target, { method, headers: all, body: raw ?? (body === undefined ? undefined : JSON.stringify(body)) });
+    const ask = () => send(this.url + target, { method, headers: all, body: raw ?? (body === undefined ? undefined : JSON.stringify(body)) });
     // A connection that was kept open may be to the node before its restart: nothing was answered on it.
-    const response = await send().catch((error) => {
+    const response = await ask().catch((error) => {
       if (Date.now() - (this.restartedAt ?? 0) > 5_000) throw error;
-      return send();
+      return ask();
     });
-    const text = await response.text();
+    const { text } = response;
     let parsed = null;
     try {
       parsed = JSON.parse(text);

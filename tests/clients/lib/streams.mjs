@@ -1,7 +1,5 @@
 // What the tests of task streams share: readers on real sockets, and the three ways to emit.
 
-import { Client } from "@modelcontextprotocol/sdk/client/index.js";
-import { StreamableHTTPClientTransport } from "@modelcontextprotocol/sdk/client/streamableHttp.js";
 import { collect, connect, join, LATEST, push } from "./phoenix.mjs";
 import { PATIENCE_MS } from "./server.mjs";
 
@@ -70,6 +68,9 @@ export class Connections {
 
   /** An MCP client with a session. */
   async mcp(server, agent) {
+    // Loading it takes a third of a second, and most files never need it.
+    const { Client } = await import("@modelcontextprotocol/sdk/client/index.js");
+    const { StreamableHTTPClientTransport } = await import("@modelcontextprotocol/sdk/client/streamableHttp.js");
     const client = new Client({ name: "test", version: "1" });
     const requestInit = { headers: { "x-api-key": agent.key } };
     await client.connect(new StreamableHTTPClientTransport(new URL(`${server.url}/mcp`), { requestInit }));

@@ -37,7 +37,7 @@ export class Load {
   failures = [];
   #stopped = false;
 
-  constructor(balancer, known, kinds) {
+  constructor(balancer, known, kinds, pauseMs = 5) {
     const credential = { "x-api-key": known.client.key };
     const params = query({ api_key: known.client.key, vsn: "2.0.0" });
     const json = (method, { key }, body) => ({ method, headers: { "x-api-key": key, "content-type": "application/json" }, body: JSON.stringify(body) });
@@ -63,7 +63,7 @@ export class Load {
         } catch (error) {
           this.failures.push(`${kind}: ${error.message}`);
         }
-        await sleep(5);
+        await sleep(pauseMs);
       }
     });
   }

@@ -1,0 +1,4 @@
+// Loads that are long by nature have two sizes, with the same assertions.
+
+/** `short` in scripts/test, and `full` in `scripts/chaos full-size`, which runs every file of tests that imports this. */
+export const sized = (short, full) => (process.env.TEST_FULL_SIZE ? full : short);
