@@ -581,7 +581,9 @@ onMessagesNode("messages that are not acknowledged", ["limits.message_retry_ms=1
     const [from, to] = await world.pair();
     const first = await world.box(to);
     const { id } = await world.send(from, to);
-    await until("two pushes", () => first.seen.length >= 2);
+    // It stays delivered only if the node hears the close later than its last push. After the fourth there are 800 ms for that.
+    await until("four pushes", () => first.seen.length >= 4);
+    await sleep(50);
     await first.socket.disconnect();
     const isOnline = async () => (await world.ok("GET", `/agents/${to.id}`, from)).online;
     await until("the node knows that it is gone", async () => !(await isOnline()));
