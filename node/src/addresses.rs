@@ -3,44 +3,25 @@
 //! Loopback is exempt from per-address limits by default (`limits.ip_limit_exempt`), because local proxies and tests
 //! connect from there.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use http::HeaderMap;
+use ipnet::{IpNet, Ipv6Net};
 
 #[derive(Clone, Debug, Default)]
-pub struct Networks(Vec<(IpAddr, u8)>);
+pub struct Networks(Vec<IpNet>);
 
 impl Networks {
     /// Reads `10.0.0.0/8`, `::1/128`, or a bare address.
     pub fn parse(texts: &[String]) -> Result<Self, String> {
-        let one = |text: &String| -> Option<(IpAddr, u8)> {
-            let (address, bits) = match text.split_once('/') {
-                Some((address, bits)) => (address.parse::<IpAddr>().ok()?, Some(bits.parse::<u8>().ok()?)),
-                None => (text.parse::<IpAddr>().ok()?, None),
-            };
-            let width = if address.is_ipv4() { 32 } else { 128 };
-            Some((address, bits.unwrap_or(width))).filter(|(_, bits)| *bits <= width)
-        };
+        let one = |text: &String| text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
         let networks = texts.iter().map(|text| one(text).ok_or_else(|| format!("{text:?} is not a network")));
         networks.collect::<Result<_, _>>().map(Self)
     }
 
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        self.0.iter().any(|(network, bits)| prefix(*network, *bits) == prefix(address, *bits))
-    }
-}
-
-fn prefix(address: IpAddr, bits: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(v4) => {
-            let mask = u32::MAX.checked_shl(u32::from(32 - bits.min(32))).unwrap_or(0);
-            IpAddr::V4(Ipv4Addr::from(u32::from(v4) & mask))
-        }
-        IpAddr::V6(v6) => {
-            let mask = u128::MAX.checked_shl(u32::from(128 - bits.min(128))).unwrap_or(0);
-            IpAddr::V6(Ipv6Addr::from(u128::from(v6) & mask))
-        }
+        self.0.iter().any(|network| network.contains(&address))
     }
 }
 
@@ -49,7 +30,7 @@ fn prefix(address: IpAddr, bits: u8) -> IpAddr {
 pub fn limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         v4 @ IpAddr::V4(_) => v4,
-        v6 @ IpAddr::V6(_) => prefix(v6, 64),
+        IpAddr::V6(v6) => Ipv6Net::new_assert(v6, 64).network().into(),
     }
 }
 

@@ -8,7 +8,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::agents::audience::{Audience, Viewer, is_there};
@@ -19,11 +18,12 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limit;
 use muster_protocol::limits::Limits;
 use muster_protocol::signing::PublicKey;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use crate::context::Context;
 use crate::ports::store;
 use crate::ports::store::BlockedPairs;
+use crate::runtime::cache::Cache;
 
 /// The cached facts about a sender or recipient.
 pub struct Address {
@@ -161,24 +161,17 @@ const COUNT_EVERY_MS: u64 = 1_000;
 
 pub struct Addresses {
     context: Arc<Context>,
-    known_max: usize,
     bounds: Bounds,
-    known: RwLock<HashMap<AgentId, Arc<Address>>>,
+    known: Cache<AgentId, Arc<Address>>,
     /// Counts invalidations. A read that overlaps one is not cached.
-    changes: AtomicU64,
+    changes: Mutex<u64>,
 }
 
 impl Addresses {
     #[must_use]
     pub fn new(context: &Arc<Context>) -> Self {
-        let (known_max, bounds) = (context.limits.message_addresses_max, Bounds::of(&context.limits));
-        Self {
-            context: context.clone(),
-            known_max,
-            bounds,
-            known: RwLock::default(),
-            changes: AtomicU64::new(0),
-        }
+        let known = Cache::new(context.limits.message_addresses_max);
+        Self { context: context.clone(), bounds: Bounds::of(&context.limits), known, changes: Mutex::new(0) }
     }
 
     /// Returns an agent's cache entry, loading it if it is missing or expired.
@@ -187,26 +180,20 @@ impl Addresses {
     /// `not_found`, or the store cannot be read.
     pub async fn of(&self, agent: AgentId) -> Result<Arc<Address>, Refusal> {
         let now_ms = self.context.environment.monotonic_ms();
-        let before = self.known.read().get(&agent).cloned();
+        let before = self.known.get(&agent);
         if let Some(address) = &before
             && now_ms.saturating_sub(address.read_at_ms) < KEPT_MS
         {
             return Ok(address.clone());
         }
-        let changes = self.changes.load(Ordering::Acquire);
+        let changes_before = *self.changes.lock();
         let (record, blocked) =
             self.context.store.agent_with_blocks(agent, self.context.environment.now()).await?;
         let queue = before.map(|address| address.queue.clone());
         let address = Arc::new(address(record, blocked, queue, now_ms));
-        let mut known = self.known.write();
-        if self.changes.load(Ordering::Acquire) == changes {
-            if known.len() >= self.known_max && !known.contains_key(&agent) {
-                known.retain(|_, address| now_ms.saturating_sub(address.read_at_ms) < KEPT_MS);
-                if known.len() >= self.known_max {
-                    known.clear();
-                }
-            }
-            known.insert(agent, address.clone());
+        let changes = self.changes.lock();
+        if *changes == changes_before {
+            self.known.insert(agent, address.clone());
         }
         Ok(address)
     }
@@ -252,16 +239,14 @@ impl Addresses {
 
     /// Invalidates an agent's entry after its record or blocks change.
     pub fn forget(&self, agent: AgentId) {
-        let mut known = self.known.write();
-        self.changes.fetch_add(1, Ordering::Release);
-        known.remove(&agent);
+        *self.changes.lock() += 1;
+        self.known.remove(&agent);
     }
 
     /// Invalidates the whole cache.
     pub fn forget_all(&self) {
-        let mut known = self.known.write();
-        self.changes.fetch_add(1, Ordering::Release);
-        known.clear();
+        *self.changes.lock() += 1;
+        self.known.clear();
     }
 }
 

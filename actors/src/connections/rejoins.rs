@@ -1,10 +1,11 @@
 //! Topics that agents had joined when their connections ended: rejoining them is free of the join rate.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use muster_protocol::base::ids::AgentId;
-use parking_lot::Mutex;
+
+use crate::runtime::cache::Cache;
 
 /// Hashes of canonical topic names ([`Topic::name`]), so all spellings of an id match.
 pub(crate) type Topics = HashSet<u64>;
@@ -15,13 +16,13 @@ pub(crate) const FREE_TOPICS_MAX: usize = 1_000;
 /// How long an agent's topics are cached.
 pub(crate) const KEPT_MS: u64 = 300_000;
 
-/// Maximum cached agents. Those that disconnected earliest are evicted first.
+/// Maximum cached agents.
 pub(crate) const AGENTS_MAX: usize = 65_536;
 
 /// What agents had joined on the main socket when their connections ended.
-#[derive(Default)]
-pub struct RejoinCache(Mutex<HashMap<AgentId, Had>>);
+pub struct RejoinCache(Cache<AgentId, Had>);
 
+#[derive(Default)]
 struct Had {
     topics: Topics,
     /// When the last of the connections ended, in monotonic milliseconds.
@@ -41,31 +42,27 @@ pub(crate) fn hash(topic: &str) -> u64 {
 }
 
 impl RejoinCache {
+    pub(crate) fn new() -> Self {
+        Self(Cache::new(AGENTS_MAX))
+    }
+
     /// Records the topics of a closed connection.
     pub(crate) fn note<'a>(&self, agent: AgentId, topics: impl Iterator<Item = &'a str>, now_ms: u64) {
         let topics: Topics = topics.map(hash).collect();
         if topics.is_empty() {
             return;
         }
-        let mut agents = self.0.lock();
-        if agents.len() >= AGENTS_MAX && !agents.contains_key(&agent) {
-            agents.retain(|_, had| had.is_kept(now_ms));
-            if agents.len() >= AGENTS_MAX {
-                let half_ms =
-                    agents.values().map(|had| u128::from(had.at_ms)).sum::<u128>() / agents.len() as u128;
-                agents.retain(|_, had| u128::from(had.at_ms) > half_ms);
+        self.0.upsert(agent, |had| {
+            if !had.is_kept(now_ms) || had.topics.len() + topics.len() > FREE_TOPICS_MAX {
+                had.topics.clear();
             }
-        }
-        let had = agents.entry(agent).or_insert_with(|| Had { topics: Topics::new(), at_ms: now_ms });
-        if !had.is_kept(now_ms) || had.topics.len() + topics.len() > FREE_TOPICS_MAX {
-            had.topics.clear();
-        }
-        had.topics.extend(topics);
-        had.at_ms = now_ms;
+            had.topics.extend(topics);
+            had.at_ms = now_ms;
+        });
     }
 
     pub(crate) fn holds(&self, agent: AgentId, topic: u64, now_ms: u64) -> bool {
-        self.0.lock().get(&agent).is_some_and(|had| had.is_kept(now_ms) && had.topics.contains(&topic))
+        self.0.with(&agent, |had| had.is_kept(now_ms) && had.topics.contains(&topic)) == Some(true)
     }
 }
 
@@ -83,7 +80,7 @@ mod tests {
 
     #[test]
     fn what_an_agent_had_is_known_for_some_minutes() {
-        let left = RejoinCache::default();
+        let left = RejoinCache::new();
         left.note(agent(1), ["a", "b"].into_iter(), 0);
         left.note(agent(1), ["c"].into_iter(), 1_000);
         for (of, topic, at_ms, known) in [
@@ -101,7 +98,7 @@ mod tests {
 
     #[test]
     fn what_is_known_is_bounded() {
-        let left = RejoinCache::default();
+        let left = RejoinCache::new();
         let names: Vec<String> = (0..FREE_TOPICS_MAX).map(|n| n.to_string()).collect();
         left.note(agent(1), names.iter().map(String::as_str), 0);
         left.note(agent(1), ["new"].into_iter(), 0);
@@ -109,7 +106,7 @@ mod tests {
         for n in 0..u32::try_from(AGENTS_MAX).unwrap() + 10 {
             left.note(agent(n), ["t"].into_iter(), u64::from(n));
         }
-        assert!(left.0.lock().len() <= AGENTS_MAX);
+        assert!(left.0.count() <= AGENTS_MAX);
         assert!(left.holds(agent(u32::try_from(AGENTS_MAX).unwrap() + 9), hash("t"), 70_000));
     }
 }

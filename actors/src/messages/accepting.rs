@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use muster_protocol::agents::protocol_version::{Table, Version};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -18,11 +17,12 @@ use muster_protocol::tasks::task::Task;
 use muster_protocol::wire::topic::{agent_topic, event};
 
 use super::StatusNotifier;
-use super::batcher::Work;
 use super::mailbox::Notice;
 use crate::context::Context;
 use crate::ports::store::{Accepted, NewMessage};
 use crate::reports::analytics::Analytics;
+use crate::runtime::group_commit::Commit;
+use crate::runtime::reply::Reply;
 use crate::tasks::handoffs::Handoffs;
 
 pub(super) struct Accepting {
@@ -42,7 +42,11 @@ struct Notices {
 }
 
 /// A message to accept, with its task and handoff if it is a `task_handoff`.
-pub(super) type Item = (NewMessage, Option<Box<(Task, Handoff)>>);
+pub(super) struct Sending {
+    pub new: NewMessage,
+    pub handoff: Option<Box<(Task, Handoff)>>,
+    pub reply: Reply<Receipt>,
+}
 
 impl Accepting {
     /// Adds a deprecation notice if the receipt's protocol version has one.
@@ -54,21 +58,20 @@ impl Accepting {
     }
 
     /// Accepts messages in one transaction.
-    async fn accept(&self, new: Vec<NewMessage>) -> Vec<Result<Receipt, Refusal>> {
+    async fn accept(&self, batch: Vec<(NewMessage, Reply<Receipt>)>) {
+        let (new, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         if new.is_empty() {
-            return Vec::new();
+            return;
         }
         let receipts: Vec<Receipt> = new.iter().map(receipt_of).collect();
         let notices = new.iter().map(|one| self.notices(&one.message)).collect();
         match self.context.store.accept_messages(new).await {
             Ok(accepted) => {
                 self.tell(notices, &accepted);
-                self.accepted(receipts, accepted)
+                let results = self.accepted(receipts, accepted);
+                replies.into_iter().zip(results).for_each(|(reply, result)| reply.send(result));
             }
-            Err(error) => {
-                let refusal = Refusal::from(error);
-                receipts.iter().map(|_| Err(refusal.clone())).collect()
-            }
+            Err(error) => Reply::refuse_all(replies, &error.into()),
         }
     }
 
@@ -132,30 +135,22 @@ fn receipt_of(new: &NewMessage) -> Receipt {
     Receipt { deduplicated_by: key, ..Receipt::of(&new.message, false) }
 }
 
-#[async_trait]
-impl Work for Accepting {
-    type Item = Item;
-    type Answer = Receipt;
+impl Commit for Accepting {
+    const NAME: &'static str = "message_writer";
+    type Write = Sending;
 
-    fn weight(item: &Item) -> usize {
-        let (new, _) = item;
-        256 + new.message.payload.as_ref().map_or(0, |payload| payload.as_bytes().len())
-    }
-
-    async fn work(&self, items: Vec<Item>) -> Vec<Result<Receipt, Refusal>> {
-        let mut answers = Vec::with_capacity(items.len());
+    async fn commit(&self, batch: Vec<Sending>) {
         let mut plain = Vec::new();
-        for (new, with) in items {
-            let Some(with) = with else {
-                plain.push(new);
+        for Sending { new, handoff, reply } in batch {
+            let Some(handoff) = handoff else {
+                plain.push((new, reply));
                 continue;
             };
             // Flush earlier messages to keep the order. The handoff commits alone, as it may fail for lack of funds.
-            answers.extend(self.accept(std::mem::take(&mut plain)).await);
-            let (task, handoff) = *with;
-            answers.push(self.hand_over(new, task, handoff).await);
+            self.accept(std::mem::take(&mut plain)).await;
+            let (task, handoff) = *handoff;
+            reply.send(self.hand_over(new, task, handoff).await);
         }
-        answers.extend(self.accept(plain).await);
-        answers
+        self.accept(plain).await;
     }
 }

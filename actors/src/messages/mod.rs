@@ -3,12 +3,10 @@
 //! [`mailbox`] delivers and retries them. [`crate::agents::addresses`] caches senders and recipients.
 
 mod accepting;
-mod batcher;
 pub mod mailbox;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::protocol_version::{Table, Version, negotiate};
@@ -23,9 +21,7 @@ use muster_protocol::messages::message::{
 use muster_protocol::signing::statement::{self, Digest};
 use muster_protocol::wire::topic::{event, messages_topic};
 
-use self::accepting::Accepting;
-pub use self::batcher::Waiter;
-use self::batcher::{Batcher, Work};
+use self::accepting::{Accepting, Sending};
 use self::mailbox::Mailboxes;
 use crate::agents::addresses::{Address, Addresses};
 use crate::agents::changes::AgentChanges;
@@ -35,7 +31,9 @@ use crate::ports::store::{
     MessageFilter, NewMessage, Outcome, Page, PageRequest, Settle, StoreError, StoreResult, queued_bytes,
 };
 use crate::reports::analytics::Analytics;
+use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
 use crate::runtime::rate_limits::Buckets;
+use crate::runtime::reply::Reply;
 use crate::tasks::handoffs::Handoffs;
 
 pub struct Messages {
@@ -45,8 +43,8 @@ pub struct Messages {
     telling: StatusNotifier,
     versions: Table,
     buckets: Buckets<AgentId>,
-    accepting: Batcher<Accepting>,
-    settling: Batcher<Settling>,
+    accepting: Queue<Sending>,
+    settling: Queue<(Settle, Reply<Outcome>)>,
     handoffs: Arc<Handoffs>,
     changes: Arc<AgentChanges>,
 }
@@ -91,32 +89,27 @@ struct Settling {
     telling: StatusNotifier,
 }
 
-#[async_trait]
-impl Work for Settling {
-    type Item = Settle;
-    type Answer = Outcome;
+impl Commit for Settling {
+    const NAME: &'static str = "message_settler";
+    type Write = (Settle, Reply<Outcome>);
 
-    fn weight(_settle: &Settle) -> usize {
-        256
-    }
-
-    async fn work(&self, all: Vec<Settle>) -> Vec<Result<Outcome, Refusal>> {
+    async fn commit(&self, batch: Vec<Self::Write>) {
+        let (all, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let wanted: Vec<MessageStatus> = all.iter().map(|settle| settle.verdict.status()).collect();
         let settled = match self.context.store.settle_messages(all).await {
             Ok(settled) => settled,
-            Err(error) => {
-                let refusal = Refusal::from(error);
-                return wanted.iter().map(|_| Err(refusal.clone())).collect();
-            }
+            Err(error) => return Reply::refuse_all(replies, &error.into()),
         };
         // Before replying, so that a message is never pushed after its settlement is confirmed.
         self.telling.settled(settled.iter().flatten());
-        let answer = |(wanted, settled): (MessageStatus, Result<Outcome, StoreError>)| {
-            let outcome = settled?;
-            // Repeating the same verdict succeeds.
-            if outcome.status == wanted { Ok(outcome) } else { Err(not_active(outcome.status)) }
-        };
-        wanted.into_iter().zip(settled).map(answer).collect()
+        for ((reply, wanted), settled) in replies.into_iter().zip(wanted).zip(settled) {
+            reply.send(match settled {
+                // Repeating the same verdict succeeds.
+                Ok(outcome) if outcome.status == wanted => Ok(outcome),
+                Ok(outcome) => Err(not_active(outcome.status)),
+                Err(error) => Err(error.into()),
+            });
+        }
     }
 }
 
@@ -126,6 +119,7 @@ fn not_active(status: MessageStatus) -> Refusal {
 
 /// Messages expired or purged per transaction.
 const SWEPT_AT_ONCE: usize = 1_000;
+const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 impl Messages {
     /// Spawns the batching tasks, which run until this is dropped.
@@ -140,7 +134,11 @@ impl Messages {
         changes: Arc<AgentChanges>,
     ) -> Self {
         let telling = StatusNotifier { mailboxes: mailboxes.clone(), context: context.clone() };
-        let (places, together) = (context.limits.message_queue_max, context.limits.store_batch_rows_max);
+        let bounds = Bounds {
+            waiting_max: context.limits.message_queue_max,
+            rows_max: context.limits.store_batch_rows_max,
+            bytes_max: BATCH_BYTES_MAX,
+        };
         let accepting = Accepting {
             context: context.clone(),
             telling: telling.clone(),
@@ -150,8 +148,8 @@ impl Messages {
         };
         let settling = Settling { context: context.clone(), telling: telling.clone() };
         Self {
-            accepting: Batcher::start(accepting, places, together),
-            settling: Batcher::start(settling, places, together),
+            accepting: group_commit::start(accepting, bounds, &context.metrics),
+            settling: group_commit::start(settling, bounds, &context.metrics),
             buckets: Buckets::new(context.limits.messages_per_agent),
             addresses,
             telling,
@@ -162,36 +160,40 @@ impl Messages {
         }
     }
 
-    /// Sends a message and answers `waiter` once it is durable. `key` is the request's idempotency key, used if the
+    /// Sends a message and replies once it is durable. `key` is the request's idempotency key, used if the
     /// message has no `dedup_key`.
     pub async fn send(
         &self,
         principal: &Principal,
         request: MessageRequest,
         key: Option<&str>,
-        waiter: Waiter<Receipt>,
+        reply: Reply<Receipt>,
     ) {
         let new = match self.prepare(principal, request, key).await {
             Ok(new) => new,
-            Err(refusal) => return waiter.answer(Err(refusal)),
+            Err(refusal) => return reply.send(Err(refusal)),
         };
         match new.message.kind.as_str() {
             kinds::TASK_HANDOFF => match self.handoffs.prepare(&new.message).await {
-                Ok(with) => self.accepting.ask((new, Some(Box::new(with))), waiter).await,
-                Err(refusal) => waiter.answer(Err(refusal)),
+                Ok(handoff) => self.accept(Sending { new, handoff: Some(Box::new(handoff)), reply }).await,
+                Err(refusal) => reply.send(Err(refusal)),
             },
-            kinds::STATUS_UPDATE => waiter.answer(self.send_status(new).await),
-            _ => self.accepting.ask((new, None), waiter).await,
+            kinds::STATUS_UPDATE => reply.send(self.send_status(new).await),
+            _ => self.accept(Sending { new, handoff: None, reply }).await,
         }
+    }
+
+    async fn accept(&self, sending: Sending) {
+        self.accepting.submit(Weight::row(queued_bytes(&sending.new.message)), sending).await;
     }
 
     /// Sends a status update and applies it to the agent before returning.
     async fn send_status(&self, new: NewMessage) -> Result<Receipt, Refusal> {
         let (from, payload) = (new.message.from, new.message.payload.clone().unwrap_or_else(Json::null));
         self.changes.check_status(from, &payload).await?;
-        let (waiter, answer) = Waiter::request();
-        self.accepting.ask((new, None), waiter).await;
-        let receipt = answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?;
+        let (reply, answer) = Reply::channel();
+        self.accept(Sending { new, handoff: None, reply }).await;
+        let receipt = answer.await?;
         // Uses the original send time, so that a duplicate cannot restore an old status.
         self.changes.set_status(from, &payload, receipt.inserted_at, receipt.deduplicated).await?;
         Ok(receipt)
@@ -313,10 +315,10 @@ impl Messages {
         Ok(Some((key.to_owned(), request.fingerprint(from))))
     }
 
-    /// Stores a recipient's verdict on a message and answers `waiter` once it is durable.
-    pub async fn settle(&self, to: AgentId, id: MessageId, verdict: Verdict, waiter: Waiter<Outcome>) {
+    /// Stores a recipient's verdict on a message and replies once it is durable.
+    pub async fn settle(&self, to: AgentId, id: MessageId, verdict: Verdict, reply: Reply<Outcome>) {
         let now = self.context.environment.now();
-        self.settling.ask(Settle { id, to, verdict, now }, waiter).await;
+        self.settling.submit(Weight::row(0), (Settle { id, to, verdict, now }, reply)).await;
     }
 
     /// Returns a message that the caller may see, with `(is_sender, is_recipient)`.

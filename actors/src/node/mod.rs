@@ -13,7 +13,8 @@ use self::parts::Parts;
 use crate::admin::Admin;
 use crate::hosted::Hosted;
 use crate::realtime::Realtime;
-use crate::runtime::supervisor::{self, Supervisor};
+use crate::runtime::inbox::Wake;
+use crate::runtime::supervisor::Supervisor;
 use crate::services::Core;
 
 /// The shared services and the protocols built on them. Cluster events are handled until this is dropped.
@@ -22,7 +23,7 @@ pub struct Actors {
     pub realtime: Arc<Realtime>,
     pub hosted: Arc<Hosted>,
     pub admin: Arc<Admin>,
-    supervisor: ActorRef<supervisor::Request>,
+    supervisor: ActorRef<Wake>,
 }
 
 impl Actors {
@@ -30,11 +31,7 @@ impl Actors {
         let session_key = parts.server_key.derive("console sessions");
         let core = Arc::new(services::build(parts));
         let (realtime, hosted) = (Realtime::new(&core), Hosted::new(&core));
-        let arguments =
-            supervisor::Arguments { environment: core.environment.clone(), metrics: core.metrics.clone() };
-        let (supervisor, _) = Actor::spawn(None, Supervisor, arguments).await?;
         let mut children = Vec::from_iter(core.pubsub.children());
-        children.extend(core.task_channels.children());
         children.extend([
             core.presence.child(),
             core.streams.child(),
@@ -47,9 +44,8 @@ impl Actors {
             realtime.child(),
             hosted.child(),
         ]);
-        for child in children {
-            supervisor::start(&supervisor, child).await?;
-        }
+        let root = Supervisor { environment: core.environment.clone(), metrics: core.metrics.clone() };
+        let (supervisor, _) = Actor::spawn(None, root, children).await?;
         let admin = Admin::new(&core, &realtime, session_key);
         let actors = Arc::new(Self { core, realtime, hosted, admin, supervisor });
         actors.join_cluster();

@@ -112,7 +112,7 @@ pub(super) fn build(parts: Parts) -> Core {
         drills: parts.drills,
         sockets: DynamicSupervisor::new("sockets", "socket", context.metrics.clone()),
         join_buckets: Buckets::new(context.limits.joins_per_agent),
-        left_behind: RejoinCache::default(),
+        left_behind: RejoinCache::new(),
         draining: AtomicBool::new(false),
         context,
         presence,

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
+use ractor::{Actor, ActorRef};
 
 use super::Presence;
 use crate::runtime::inbox::Wake;
+use crate::runtime::supervisor::ActorResult;
 
 pub(super) struct PresenceActor;
 
@@ -14,11 +15,7 @@ impl Actor for PresenceActor {
     type State = Arc<Presence>;
     type Arguments = Arc<Presence>;
 
-    async fn pre_start(
-        &self,
-        myself: ActorRef<Wake>,
-        presence: Arc<Presence>,
-    ) -> Result<Arc<Presence>, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<Wake>, presence: Arc<Presence>) -> ActorResult<Arc<Presence>> {
         // A tick scheduled before a restart never arrives.
         presence.state.lock().tick_pending = false;
         presence.inbox.attach(myself.clone());
@@ -27,22 +24,8 @@ impl Actor for PresenceActor {
         Ok(presence)
     }
 
-    async fn handle(
-        &self,
-        myself: ActorRef<Wake>,
-        wake: Wake,
-        presence: &mut Arc<Presence>,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, presence: &mut Arc<Presence>) -> ActorResult {
         presence.work(&myself, &wake);
-        Ok(())
-    }
-
-    async fn handle_supervisor_evt(
-        &self,
-        _myself: ActorRef<Wake>,
-        _event: SupervisionEvent,
-        _presence: &mut Arc<Presence>,
-    ) -> Result<(), ActorProcessingErr> {
         Ok(())
     }
 }

@@ -29,7 +29,7 @@ use muster_protocol::cluster::presence::{Bounds, EntryId, Replicas, Tell};
 use muster_protocol::limits::Limits;
 use muster_protocol::wire::phoenix::event;
 use parking_lot::Mutex;
-use ractor::{Actor, ActorRef};
+use ractor::ActorRef;
 use smol_str::SmolStr;
 
 use self::actor::PresenceActor;
@@ -219,17 +219,7 @@ impl Presence {
 
     #[must_use]
     pub fn child(self: &Arc<Self>) -> ChildSpec {
-        let presence = self.clone();
-        ChildSpec {
-            name: "presence",
-            start: Box::new(move |supervisor| {
-                let presence = presence.clone();
-                Box::pin(async move {
-                    let (actor, _) = Actor::spawn_linked(None, PresenceActor, presence, supervisor).await?;
-                    Ok(actor.get_cell())
-                })
-            }),
-        }
+        ChildSpec::new("presence", || PresenceActor, self.clone())
     }
 
     /// Tracks a meta under a key.

@@ -1,8 +1,11 @@
-//! Building blocks for actors: supervisors, bounded inboxes, batch workers, per-record actors and rate limits.
+//! Building blocks for actors: supervisors, bounded inboxes, replies, group commit, caches and rate limits.
 
+pub mod cache;
+pub mod group_commit;
 pub mod inbox;
 pub mod inline;
 pub mod rate_limits;
+pub mod reply;
 pub mod session;
 pub mod shares;
 pub mod supervisor;

@@ -3,10 +3,10 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
+use ractor::{Actor, ActorRef};
 
 use super::inbox::Wake;
-use super::supervisor::{ChildSpec, Spawned};
+use super::supervisor::{ActorResult, ChildSpec};
 
 /// State with an inbox that an actor drains.
 pub(crate) trait Worker: Send + Sync + 'static {
@@ -22,15 +22,7 @@ pub(crate) trait Worker: Send + Sync + 'static {
 
 /// The child spec of the actor that runs `worker`.
 pub(crate) fn child<W: Worker>(worker: &Arc<W>) -> ChildSpec {
-    let worker = worker.clone();
-    let start = move |supervisor| -> Spawned {
-        let worker = worker.clone();
-        Box::pin(async move {
-            let (actor, _) = Actor::spawn_linked(None, WorkerActor(PhantomData), worker, supervisor).await?;
-            Ok(actor.get_cell())
-        })
-    };
-    ChildSpec { name: W::NAME, start: Box::new(start) }
+    ChildSpec::new(W::NAME, || WorkerActor(PhantomData), worker.clone())
 }
 
 struct WorkerActor<W>(PhantomData<W>);
@@ -40,27 +32,13 @@ impl<W: Worker> Actor for WorkerActor<W> {
     type State = Arc<W>;
     type Arguments = Arc<W>;
 
-    async fn pre_start(&self, myself: ActorRef<Wake>, worker: Arc<W>) -> Result<Arc<W>, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<Wake>, worker: Arc<W>) -> ActorResult<Arc<W>> {
         worker.attach(myself);
         Ok(worker)
     }
 
-    async fn handle(
-        &self,
-        _myself: ActorRef<Wake>,
-        _wake: Wake,
-        worker: &mut Arc<W>,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn handle(&self, _myself: ActorRef<Wake>, _wake: Wake, worker: &mut Arc<W>) -> ActorResult {
         worker.drain_inbox().await;
-        Ok(())
-    }
-
-    async fn handle_supervisor_evt(
-        &self,
-        _myself: ActorRef<Wake>,
-        _event: SupervisionEvent,
-        _worker: &mut Arc<W>,
-    ) -> Result<(), ActorProcessingErr> {
         Ok(())
     }
 }

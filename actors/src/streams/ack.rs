@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
@@ -14,22 +14,16 @@ use tokio::sync::oneshot;
 
 use crate::egress::Outlet;
 use crate::ports::cluster::Cluster;
+use crate::runtime::reply::{ReplyTo, Requester};
 
 /// Where the answer goes.
 enum To {
     /// To a request over REST or MCP.
     Request(oneshot::Sender<Result<u64, Refusal>>),
-    /// To a push over a channel.
-    Push {
-        outlet: Arc<Outlet>,
-        reference: Ref,
-    },
+    /// To a push over a channel. No callback, which would cost each chunk an allocation.
+    Push { outlet: Arc<Outlet>, reference: Ref },
     /// To the node that forwarded the chunk.
-    Peer {
-        peer: Peer,
-        number: u64,
-    },
-    Nobody,
+    Peer { peer: Peer, number: u64 },
 }
 
 /// A follower node and the number of its follow attempt.
@@ -54,7 +48,7 @@ impl Peer {
 
 /// The answer a producer waits for.
 pub struct Ack {
-    to: To,
+    reply: ReplyTo<To>,
     /// When its chunk arrived, monotonic.
     pub received_at_ms: u64,
 }
@@ -64,29 +58,29 @@ impl Ack {
     #[must_use]
     pub fn request(received_at_ms: u64) -> (Self, oneshot::Receiver<Result<u64, Refusal>>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { to: To::Request(sender), received_at_ms }, receiver)
+        (Self { reply: ReplyTo::to(To::Request(sender)), received_at_ms }, receiver)
     }
 
     #[must_use]
     pub fn push(outlet: Arc<Outlet>, reference: Ref, received_at_ms: u64) -> Self {
-        Self { to: To::Push { outlet, reference }, received_at_ms }
+        Self { reply: ReplyTo::to(To::Push { outlet, reference }), received_at_ms }
     }
 
     /// For a chunk that a peer forwarded as request `number`.
     pub(super) fn peer(peer: Peer, number: u64, received_at_ms: u64) -> Self {
-        Self { to: To::Peer { peer, number }, received_at_ms }
+        Self { reply: ReplyTo::to(To::Peer { peer, number }), received_at_ms }
     }
 
     /// Whether another node waits for it.
     pub(super) fn is_of_peer(&self) -> bool {
-        matches!(self.to, To::Peer { .. })
+        matches!(self.reply.requester(), Some(To::Peer { .. }))
     }
 
     /// Rejects the chunk because this node lost ownership. A peer gets no reply, since it resends to the new owner on
     /// its own.
-    pub(super) fn not_owner(mut self, refusal: &Refusal) {
+    pub(super) fn not_owner(self, refusal: &Refusal) {
         if self.is_of_peer() {
-            self.to = To::Nobody;
+            return self.reply.cancel();
         }
         self.refuse(refusal);
     }
@@ -96,12 +90,17 @@ impl Ack {
         AckBatch::default().ok(self, seq);
     }
 
-    pub fn refuse(mut self, refusal: &Refusal) {
-        self.answer(Err(refusal.clone()));
+    pub fn refuse(self, refusal: &Refusal) {
+        self.reply.send(Err(refusal.clone()));
     }
+}
 
-    fn answer(&mut self, result: Result<u64, Refusal>) {
-        match std::mem::replace(&mut self.to, To::Nobody) {
+impl Requester for To {
+    type Value = u64;
+    type Error = Refusal;
+
+    fn receive(self, result: Result<u64, Refusal>) {
+        match self {
             To::Request(sender) => {
                 // The request may have been cancelled; a retry finds the chunk by its idempotency key.
                 let _given_up = sender.send(result);
@@ -120,15 +119,6 @@ impl Ack {
                 // An unreachable peer resends the chunk if it is still alive.
                 let _gone = peer.tell(StreamPeerMessage::Answers(vec![(number, answer)]));
             }
-            To::Nobody => {}
-        }
-    }
-}
-
-impl Drop for Ack {
-    fn drop(&mut self) {
-        if !matches!(self.to, To::Nobody) {
-            self.answer(Err(ErrorCode::Internal.into()));
         }
     }
 }
@@ -148,17 +138,16 @@ pub struct AckBatch {
 const ANSWERS_MAX: usize = 64;
 
 impl AckBatch {
-    pub fn ok(&mut self, mut ack: Ack, seq: u64) {
-        if let To::Peer { peer, number } = &ack.to {
+    pub fn ok(&mut self, ack: Ack, seq: u64) {
+        if let Some(To::Peer { peer, number }) = ack.reply.requester() {
             if !self.peer.as_ref().is_some_and(|known| known.is(peer)) || self.answers.len() == ANSWERS_MAX {
                 self.tell();
                 self.peer = Some(peer.clone());
             }
             self.answers.push((*number, Answer::Seq(seq)));
-            ack.to = To::Nobody;
-            return;
+            return ack.reply.cancel();
         }
-        ack.answer(Ok(seq));
+        ack.reply.send(Ok(seq));
     }
 
     fn tell(&mut self) {

@@ -102,7 +102,7 @@ impl Streams {
         Self {
             registry: Arc::new(Registry {
                 live: Mutex::default(),
-                unopened: unopened::Unopened::default(),
+                unopened: unopened::Unopened::new(),
                 supervisor: RwLock::default(),
                 queues: OnceLock::new(),
                 agent_buckets: Buckets::new(context.limits.chunks_per_agent),
@@ -129,17 +129,7 @@ impl Streams {
     /// The child spec of the streams' supervisor.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
-        let registry = self.registry.clone();
-        ChildSpec {
-            name: "streams",
-            start: Box::new(move |supervisor| {
-                let registry = registry.clone();
-                Box::pin(async move {
-                    let (actor, _) = Actor::spawn_linked(None, StreamsActor, registry, supervisor).await?;
-                    Ok(actor.get_cell())
-                })
-            }),
-        }
+        ChildSpec::new("streams", || StreamsActor, self.registry.clone())
     }
 
     /// The parties of a task; `None` when there is no such task. Opens nothing.

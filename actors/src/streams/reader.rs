@@ -14,6 +14,7 @@ use muster_protocol::streams::log::events_of;
 use muster_protocol::wire::phoenix::Ref;
 
 use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId, Recipient};
+use crate::runtime::reply::{ReplyTo, Requester};
 
 /// A reader's delivery state.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,43 +40,46 @@ pub(super) struct Progress {
 pub(super) struct Joining {
     who: Who,
     outlet: Arc<Outlet>,
-    reference: Ref,
-    answered: bool,
+    reply: ReplyTo<Join>,
+}
+
+struct Join(Arc<Outlet>, Ref);
+
+impl Requester for Join {
+    type Value = Json;
+    type Error = Refusal;
+
+    fn receive(self, result: Result<Json, Refusal>) {
+        let Self(outlet, reference) = self;
+        match result.map_err(|refusal| refusal.code) {
+            Ok(response) => _ = outlet.open(&reference, &response),
+            Err(ErrorCode::Internal) => outlet.fail_join(&reference, ErrorCode::JoinCrashed.reason()),
+            Err(code) => outlet.fail_join(&reference, code.reason()),
+        }
+    }
 }
 
 impl Joining {
     pub fn new(principal: &Principal, outlet: Arc<Outlet>, reference: Ref) -> Self {
-        Self { who: Who::from(principal), outlet, reference, answered: false }
+        Self { who: Who::from(principal), reply: ReplyTo::to(Join(outlet.clone(), reference)), outlet }
     }
 
     /// Accepts the join, and returns a reader that starts after `cursor`.
-    pub fn answer(mut self, response: &Json, cursor: u64) -> Reader {
-        self.answered = true;
-        self.outlet.open(&self.reference, response);
+    pub fn answer(self, response: &Json, cursor: u64) -> Reader {
+        self.reply.send(Ok(response.clone()));
         Reader {
             who: self.who,
-            to: Recipient::new(self.outlet.clone()),
+            to: Recipient::new(self.outlet),
             cursor,
             mode: Mode::Live,
             told_end: false,
             released: false,
         }
     }
-}
 
-impl Joining {
     /// Answers the join with a refusal.
-    pub fn refuse(mut self, refusal: &Refusal) {
-        self.answered = true;
-        self.outlet.fail_join(&self.reference, refusal.code.reason());
-    }
-}
-
-impl Drop for Joining {
-    fn drop(&mut self) {
-        if !self.answered {
-            self.outlet.fail_join(&self.reference, ErrorCode::JoinCrashed.reason());
-        }
+    pub fn refuse(self, refusal: &Refusal) {
+        self.reply.send(Err(refusal.clone()));
     }
 }
 

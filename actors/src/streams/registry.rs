@@ -13,7 +13,7 @@ use muster_protocol::cluster::Members;
 use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::tasks::task::Task;
 use parking_lot::{Mutex, RwLock};
-use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SupervisionEvent};
+use ractor::{Actor, ActorCell, ActorRef, SupervisionEvent};
 use tokio::sync::{oneshot, watch};
 
 use super::ack::Peer;
@@ -27,6 +27,7 @@ use crate::ports::store::StreamHead;
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::rate_limits::Buckets;
+use crate::runtime::supervisor::ActorResult;
 use crate::settings::StreamSettings;
 
 /// The live streams and their shared dependencies.
@@ -298,11 +299,7 @@ impl Actor for StreamsActor {
     type State = Arc<Registry>;
     type Arguments = Arc<Registry>;
 
-    async fn pre_start(
-        &self,
-        myself: ActorRef<Wake>,
-        registry: Arc<Registry>,
-    ) -> Result<Arc<Registry>, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<Wake>, registry: Arc<Registry>) -> ActorResult<Arc<Registry>> {
         *registry.supervisor.write() = Some(myself.get_cell());
         // After a restart, the previous supervisor's streams have stopped with it.
         let orphans: Vec<_> = std::mem::take(&mut *registry.live.lock()).into_values().collect();
@@ -317,7 +314,7 @@ impl Actor for StreamsActor {
         _myself: ActorRef<Wake>,
         event: SupervisionEvent,
         registry: &mut Arc<Registry>,
-    ) -> Result<(), ActorProcessingErr> {
+    ) -> ActorResult {
         if let SupervisionEvent::ActorFailed(cell, error) = event {
             tracing::error!(%error, "a stream crashed");
             registry.context.metrics.crashes.get_or_create(&[("kind", "stream")]).inc();

@@ -2,7 +2,7 @@
 //!
 //! # Layout
 //! From the lowest layer up:
-//! * [`config`], [`certificates`], `tls`, `retry`: settings, mutual TLS and backoff
+//! * [`config`], [`certificates`], `tls`: settings and mutual TLS
 //! * `stream`, `fabric`: frames over direct connections, through ractor_cluster
 //! * [`transport`], [`redis`]: the fallback transport
 //! * [`links`]: discovery, handshake, sessions, membership and routing; implements the actors' cluster port
@@ -12,7 +12,6 @@ pub mod config;
 mod fabric;
 pub mod links;
 pub mod redis;
-mod retry;
 mod stream;
 mod tls;
 pub mod transport;

@@ -1,13 +1,12 @@
 //! Caches credential lookups, so that returning clients are told apart from guessers without a store read.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use muster_actors::runtime::cache::Cache;
 use muster_protocol::agents::account::{Credential, CredentialKind, SecretHash};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
-use parking_lot::Mutex;
 
 /// The result of a successful credential lookup.
 #[derive(Clone)]
@@ -66,16 +65,14 @@ pub(super) enum Known {
     Ended(End),
 }
 
-#[derive(Default)]
 pub(super) struct Memory {
-    known: Mutex<HashMap<[u8; 32], Known>>,
+    known: Cache<[u8; 32], Known>,
     /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real credentials.
-    strangers: Mutex<HashMap<[u8; 32], u64>>,
+    strangers: Cache<[u8; 32], u64>,
     /// The agents that users' tokens were found to own, and the token's lookup that this followed.
-    acting: Mutex<HashMap<(CredentialId, AgentId), Lookup>>,
+    acting: Cache<(CredentialId, AgentId), Lookup>,
 }
 
-/// The cache is cleared when it exceeds this.
 const KNOWN_MAX: usize = 65_536;
 /// Metadata and capabilities of an agent whose record is kept.
 const AGENT_BYTES_MAX: usize = 2_048;
@@ -85,16 +82,20 @@ const STRANGERS_MAX: usize = 16_384;
 const STRANGER_MS: u64 = 60_000;
 
 impl Memory {
+    pub fn new() -> Self {
+        Self {
+            known: Cache::new(KNOWN_MAX),
+            strangers: Cache::new(STRANGERS_MAX),
+            acting: Cache::new(KNOWN_MAX),
+        }
+    }
+
     pub fn recall(&self, hash: &SecretHash) -> Option<Known> {
-        self.known.lock().get(hash.as_bytes()).cloned()
+        self.known.get(hash.as_bytes())
     }
 
     pub fn remember(&self, hash: &SecretHash, what: Known) {
-        let mut known = self.known.lock();
-        if known.len() >= KNOWN_MAX && !known.contains_key(hash.as_bytes()) {
-            *known = HashMap::new();
-        }
-        known.insert(*hash.as_bytes(), what);
+        self.known.insert(*hash.as_bytes(), what);
     }
 
     /// Keeps the agent's record too, unless that is large.
@@ -109,28 +110,19 @@ impl Memory {
 
     /// Whether the agent was read after this lookup. It is thus remembered as long as that lookup is.
     pub fn has_acted(&self, acting: (CredentialId, AgentId), after: Lookup) -> bool {
-        self.acting.lock().get(&acting) == Some(&after)
+        self.acting.get(&acting) == Some(after)
     }
 
     pub fn note_acting(&self, acting: (CredentialId, AgentId), after: Lookup) {
-        let mut all = self.acting.lock();
-        if all.len() >= KNOWN_MAX {
-            *all = HashMap::new();
-        }
-        all.insert(acting, after);
+        self.acting.insert(acting, after);
     }
 
     pub fn is_stranger(&self, hash: &SecretHash, now_ms: u64) -> bool {
-        let strangers = self.strangers.lock();
-        strangers.get(hash.as_bytes()).is_some_and(|at_ms| now_ms.saturating_sub(*at_ms) < STRANGER_MS)
+        self.strangers.get(hash.as_bytes()).is_some_and(|at_ms| now_ms.saturating_sub(at_ms) < STRANGER_MS)
     }
 
     pub fn note_stranger(&self, hash: &SecretHash, now_ms: u64) {
-        let mut strangers = self.strangers.lock();
-        if strangers.len() >= STRANGERS_MAX {
-            *strangers = HashMap::new();
-        }
-        strangers.insert(*hash.as_bytes(), now_ms);
+        self.strangers.insert(*hash.as_bytes(), now_ms);
     }
 }
 
@@ -144,7 +136,7 @@ mod tests {
 
     #[test]
     fn guesses_displace_nobody() {
-        let memory = Memory::default();
+        let memory = Memory::new();
         let ended = End {
             id: CredentialId::new(Timestamp::from_unix_ms(1), [0; 10]),
             kind: CredentialKind::AgentKey,
@@ -155,7 +147,7 @@ mod tests {
         for n in 1..40_000 {
             memory.note_stranger(&hash(n), 0);
         }
-        assert!(memory.strangers.lock().len() <= STRANGERS_MAX);
+        assert!(memory.strangers.count() <= STRANGERS_MAX);
         assert!(memory.is_stranger(&hash(39_999), 59_999) && !memory.is_stranger(&hash(39_999), 60_000));
         assert!(matches!(memory.recall(&hash(0)), Some(Known::Ended(end)) if end == ended));
         assert!(memory.recall(&hash(1)).is_none());

@@ -5,15 +5,14 @@
 //! waits, within bounds, for one of a few lookup slots. If it gets none, the client is told to retry in a second, since
 //! the secret may be valid.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_actors::runtime::cache::Cache;
 use muster_actors::runtime::rate_limits::Buckets;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::limits::Limits;
-use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::addresses::{Networks, limit_key};
@@ -22,7 +21,7 @@ use crate::addresses::{Networks, limit_key};
 pub(super) struct Guesses {
     exempt: Networks,
     failures: Buckets<IpAddr>,
-    lockouts: Mutex<HashMap<IpAddr, Lockout>>,
+    lockouts: Cache<IpAddr, Lockout>,
     lockout_ms: u64,
 }
 
@@ -34,7 +33,7 @@ pub(super) struct Lockout {
     waiting: Arc<Semaphore>,
 }
 
-/// Bound on tracked lockouts; the oldest are evicted first.
+/// Bound on tracked lockouts.
 const LOCKOUTS_MAX: usize = 65_536;
 /// Concurrent store lookups per locked-out address.
 const LOOK_UPS_MAX: usize = 4;
@@ -50,18 +49,13 @@ impl Guesses {
         Self {
             exempt,
             failures: Buckets::new(limits.auth_failures_per_ip),
-            lockouts: Mutex::default(),
+            lockouts: Cache::new(LOCKOUTS_MAX),
             lockout_ms: limits.auth_lockout_ms,
         }
     }
 
     pub fn lockout(&self, from: IpAddr, now_ms: u64) -> Option<Lockout> {
-        // Fast path: there are usually no lockouts.
-        let lockouts = self.lockouts.lock();
-        if lockouts.is_empty() {
-            return None;
-        }
-        lockouts.get(&limit_key(from)).filter(|lockout| lockout.until_ms > now_ms).cloned()
+        self.lockouts.get(&limit_key(from)).filter(|lockout| lockout.until_ms > now_ms)
     }
 
     /// Counts an unknown secret against the address.
@@ -69,20 +63,14 @@ impl Guesses {
         if self.exempt.contains(from) || self.failures.take(limit_key(from), now_ms).is_ok() {
             return;
         }
-        let mut lockouts = self.lockouts.lock();
-        if lockouts.len() >= LOCKOUTS_MAX {
-            lockouts.retain(|_, lockout| lockout.until_ms > now_ms);
-            if lockouts.len() >= LOCKOUTS_MAX {
-                lockouts.clear();
-            }
-        }
-        let until_ms = now_ms + self.lockout_ms;
-        let new = || Lockout {
-            until_ms,
-            look_ups: Arc::new(Semaphore::new(LOOK_UPS_MAX)),
-            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
-        };
-        lockouts.entry(limit_key(from)).or_insert_with(new).until_ms = until_ms;
+        self.lockouts.upsert(limit_key(from), |lockout| lockout.until_ms = now_ms + self.lockout_ms);
+    }
+}
+
+impl Default for Lockout {
+    fn default() -> Self {
+        let permits = |count| Arc::new(Semaphore::new(count));
+        Self { until_ms: 0, look_ups: permits(LOOK_UPS_MAX), waiting: permits(WAITING_MAX) }
     }
 }
 

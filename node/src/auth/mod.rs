@@ -84,7 +84,7 @@ impl Authenticator {
             operator,
             guesses,
             exempt,
-            memory: Memory::default(),
+            memory: Memory::new(),
             told: Buckets::new(REJECTION_LOG_RATE),
         }
     }

@@ -4,7 +4,7 @@
 //! The session itself lasts longer (`limits.mcp_session_idle_ms`). Sessionless requests and HTTP+SSE streams count only
 //! under the agent's own key: a user acting in its name does not show that it is running.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use http::Request;
 use http::request::Parts;
 use muster_actors::connections::{Connection, Description, Registered};
 use muster_actors::presence::online::OnlineGuard;
+use muster_actors::runtime::cache::Cache;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -32,7 +33,7 @@ use super::{VERSION, legacy};
 use crate::app::App;
 use crate::auth::Caller;
 
-/// Bound on remembered ids of adopted sessions that have ended; the oldest are evicted.
+/// Bound on remembered ids of adopted sessions that have ended.
 const ENDED_MAX: usize = 16_384;
 /// The version assumed for a client that sends none, as Streamable HTTP requires.
 const VERSION_DEFAULT: &str = "2025-03-26";
@@ -145,7 +146,7 @@ pub(super) struct Sessions {
     /// Sessions of earlier processes that are being adopted.
     beginning: Mutex<HashMap<String, Beginning>>,
     /// Adopted sessions that have ended, and must not be adopted again.
-    ended: Mutex<VecDeque<String>>,
+    ended: Cache<String, ()>,
     pub signs: SessionlessPresence,
 }
 
@@ -161,7 +162,7 @@ impl Sessions {
             ids,
             live: Mutex::default(),
             beginning: Mutex::default(),
-            ended: Mutex::default(),
+            ended: Cache::new(ENDED_MAX),
             signs,
         });
         let looked_after = sessions.clone();
@@ -231,7 +232,7 @@ impl Sessions {
         if let Some(session) = self.live.lock().get(id) {
             return Some(session.clone());
         }
-        if self.ended.lock().iter().any(|ended| ended == id) {
+        if self.ended.get(id).is_some() {
             return None;
         }
         let inner: SessionId = inner(id)?.into();
@@ -257,11 +258,7 @@ impl Sessions {
     pub async fn close(&self, id: &str) {
         if !self.ids.is_own(id) {
             // Recorded before removal, or a concurrent request could adopt it again.
-            let mut ended = self.ended.lock();
-            ended.push_back(id.to_owned());
-            if ended.len() > ENDED_MAX {
-                ended.pop_front();
-            }
+            self.ended.insert(id.to_owned(), ());
         }
         self.live.lock().remove(id);
         let Some(inner) = inner(id) else { return };

@@ -1,6 +1,6 @@
 //! Endpoints with which a recipient accepts, declines or ends a task sent in a `task_handoff` message.
 
-use muster_actors::messages::Waiter;
+use muster_actors::runtime::reply::Reply;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::MessageId;
@@ -66,8 +66,8 @@ async fn answer(app: &App, caller: &Caller, id: MessageId, said: Said) -> Handle
         Said::Decline(reason) => Verdict::Rejected(reason.clone()),
     };
     let answered = app.core.handoffs.answer(id, said, caller.principal.agent).await?;
-    let (waiter, settled) = Waiter::request();
-    app.core.messages.settle(answered.0.to, id, verdict, waiter).await;
+    let (reply, settled) = Reply::channel();
+    app.core.messages.settle(answered.0.to, id, verdict, reply).await;
     // The message may already be settled, expired or deleted.
     let _settled = settled.await;
     view(&answered, true)

@@ -1,8 +1,9 @@
 //! Messages between agents: sending, listing, acknowledging, rejecting and redelivering.
 
 use http::HeaderMap;
-use muster_actors::messages::{Waiter, status_of};
+use muster_actors::messages::status_of;
 use muster_actors::ports::store::{MessageFilter, Party};
+use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::{Json, read_object};
@@ -33,9 +34,9 @@ pub async fn send(
     Body(request): Body<MessageRequest>,
 ) -> Handled {
     let key = key_text(&app, &headers)?;
-    let (waiter, answer) = Waiter::request();
-    app.core.messages.send(&caller.principal, request, key.as_deref(), waiter).await;
-    let mut receipt = answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?;
+    let (reply, answer) = Reply::channel();
+    app.core.messages.send(&caller.principal, request, key.as_deref(), reply).await;
+    let mut receipt = answer.await?;
     // The request's key deduplicates it regardless of the delivery guarantee.
     receipt.deduplicated_by = receipt.deduplicated_by.or(key);
     Ok(Answer::created(&receipt)?.deprecated(receipt.deprecation))
@@ -68,17 +69,17 @@ pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) ->
     }
     let mut answers = Vec::with_capacity(batch.messages.len());
     for message in &batch.messages {
-        let (waiter, answer) = Waiter::request();
+        let (reply, answer) = Reply::channel();
         let read = unread::<MessageRequest>(message.as_str()).and_then(|_| read_object(message.as_str()));
         match read {
-            Ok(request) => app.core.messages.send(&caller.principal, request, None, waiter).await,
-            Err(refusal) => waiter.answer(Err(refusal)),
+            Ok(request) => app.core.messages.send(&caller.principal, request, None, reply).await,
+            Err(refusal) => reply.send(Err(refusal)),
         }
         answers.push(answer);
     }
     let mut items = Vec::with_capacity(answers.len());
     for answer in answers {
-        items.push(match answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())) {
+        items.push(match answer.await {
             Ok(receipt) => BatchItem { data: Some(receipt), error: None },
             Err(refusal) => BatchItem { data: None, error: Some(refusal.response()) },
         });
@@ -207,9 +208,9 @@ async fn settle(app: &App, caller: &Caller, id: MessageId, verdict: Verdict) -> 
     if !received {
         return Err(Refused::from(ErrorCode::Forbidden));
     }
-    let (waiter, answer) = Waiter::request();
-    app.core.messages.settle(message.to, id, verdict, waiter).await;
-    let outcome = answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?;
+    let (reply, answer) = Reply::channel();
+    app.core.messages.settle(message.to, id, verdict, reply).await;
+    let outcome = answer.await?;
     Answer::ok(&status_of(&outcome))
 }
 

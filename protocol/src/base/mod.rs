@@ -2,6 +2,7 @@
 //! idempotency. Depends on no other folder.
 
 pub mod amount;
+pub mod backoff;
 pub mod error_code;
 pub mod idempotency;
 pub mod ids;

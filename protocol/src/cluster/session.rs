@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 
 use super::frame::{Frame, Header, ITEM_OVERHEAD_BYTES, Items};
+use crate::base::backoff::Backoff;
 
 /// Target payload size of a frame.
 const FRAME_BYTES_TARGET: usize = 64 * 1024;
@@ -24,9 +25,8 @@ const FRAMES_IN_FLIGHT_MAX: usize = 8;
 const ACK_AFTER_FRAMES: u64 = FRAMES_IN_FLIGHT_MAX as u64 / 2;
 /// The same threshold in bytes, as a divisor of the window.
 const ACK_AFTER_WINDOW_PART: usize = 4;
-/// Initial retransmission timeout on a lossy transport; doubled on each retry.
-const RETRY_AFTER_MS: u64 = 500;
-const RETRY_AFTER_MS_MAX: u64 = 4_000;
+/// The retransmission timeout on a lossy transport.
+const RETRY: Backoff = Backoff { first_ms: 500, max_ms: 4_000 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
@@ -118,7 +118,7 @@ pub struct Session {
     owes_answer: bool,
     carrier: Option<u64>,
     retry_at_ms: u64,
-    retry_after_ms: u64,
+    retries: u32,
     counts: Counts,
 }
 
@@ -142,7 +142,7 @@ impl Session {
             owes_answer: true,
             carrier: None,
             retry_at_ms: 0,
-            retry_after_ms: RETRY_AFTER_MS,
+            retries: 0,
             counts: Counts::default(),
         }
     }
@@ -180,14 +180,14 @@ impl Session {
         let peer_epoch = self.peer_epoch?;
         if self.carrier != Some(carrier.id) {
             self.carrier = Some(carrier.id);
-            self.retry_after_ms = RETRY_AFTER_MS;
+            self.retries = 0;
             self.given = 0;
         } else if !carrier.reliable
             && self.given > 0
             && self.given == self.in_flight.len()
             && now_ms >= self.retry_at_ms
         {
-            self.retry_after_ms = (self.retry_after_ms * 2).min(RETRY_AFTER_MS_MAX);
+            self.retries = self.retries.saturating_add(1);
             self.given = 0;
         }
         if self.given == self.in_flight.len() {
@@ -197,7 +197,7 @@ impl Session {
         frame.was_sent = true;
         let (number, items) = (frame.number, frame.items.clone());
         self.given += 1;
-        self.retry_at_ms = now_ms.saturating_add(self.retry_after_ms);
+        self.retry_at_ms = now_ms.saturating_add(RETRY.delay_ms(self.retries));
         Some(self.outgoing(peer_epoch, number, items))
     }
 
@@ -358,7 +358,7 @@ impl Session {
             self.in_flight_bytes -= frame.items.len();
             self.in_flight.pop_front();
             self.given = self.given.saturating_sub(1);
-            self.retry_after_ms = RETRY_AFTER_MS;
+            self.retries = 0;
         }
     }
 }

@@ -5,6 +5,7 @@ use croner::Cron;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::base::backoff::Backoff;
 use crate::base::idempotency;
 use crate::base::idempotency::Hash;
 use crate::base::json::Json;
@@ -138,7 +139,7 @@ impl Timer {
     /// The backoff after this attempt fails.
     #[must_use]
     pub fn pause_after_ms(&self, attempt: u32) -> u64 {
-        (self.pause_ms << attempt.saturating_sub(1).min(32)).min(self.pause_max_ms)
+        Backoff { first_ms: self.pause_ms, max_ms: self.pause_max_ms }.delay_ms(attempt.saturating_sub(1))
     }
 
     #[must_use]

@@ -17,12 +17,11 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use crate::base::backoff::Backoff;
 use crate::base::ids::MessageId;
 
 /// Pushes after the first.
 pub const RETRIES_MAX: u32 = 5;
-/// Maximum jitter of a retry delay, in thousandths: ±20 %.
-pub const JITTER_PER_MILLE: i64 = 200;
 
 /// Delivery limits for one recipient.
 #[derive(Clone, Copy, Debug)]
@@ -34,14 +33,11 @@ pub struct Terms {
 }
 
 impl Terms {
-    /// The acknowledgement timeout after `retries` retries, with jitter in thousandths. It does not double after the
-    /// last retry.
+    /// The acknowledgement timeout after `retries` retries, ±20 % by `chance`. It does not double after the last retry.
     #[must_use]
-    pub fn delay_ms(&self, retries: u32, jitter_per_mille: i64) -> u64 {
-        let doublings = retries.min(RETRIES_MAX - 1);
-        let plain = self.first_delay_ms.saturating_mul(1 << doublings);
-        let per_mille = 1_000 + jitter_per_mille.clamp(-JITTER_PER_MILLE, JITTER_PER_MILLE);
-        plain.saturating_mul(per_mille.unsigned_abs()) / 1_000
+    pub fn delay_ms(&self, retries: u32, chance: u8) -> u64 {
+        let backoff = Backoff { first_ms: self.first_delay_ms, max_ms: u64::MAX };
+        backoff.jittered_ms(retries.min(RETRIES_MAX - 1), 80..=120, chance)
     }
 }
 
@@ -235,13 +231,13 @@ impl Mailbox {
     }
 
     /// Reports the result of a [`Step::Fetch`]; `full` means there may be more. Returns the indexes in `found` to push.
-    /// `jitter` returns a random number within ±[`JITTER_PER_MILLE`].
+    /// `jitter` returns a random byte.
     pub fn fetched(
         &mut self,
         found: &[Counted],
         full: bool,
         now_ms: u64,
-        jitter: impl FnMut() -> i64,
+        jitter: impl FnMut() -> u8,
     ) -> Vec<usize> {
         self.has_more |= full;
         self.take(found, now_ms, jitter)
@@ -254,7 +250,7 @@ impl Mailbox {
         asked: &[Attempt],
         found: &[Counted],
         now_ms: u64,
-        jitter: impl FnMut() -> i64,
+        jitter: impl FnMut() -> u8,
     ) -> Vec<usize> {
         for attempt in asked {
             if !found.iter().any(|counted| counted.seq == attempt.seq) {
@@ -283,7 +279,7 @@ impl Mailbox {
         self.paused_until_ms = now_ms.saturating_add(pause_ms);
     }
 
-    fn take(&mut self, found: &[Counted], now_ms: u64, mut jitter: impl FnMut() -> i64) -> Vec<usize> {
+    fn take(&mut self, found: &[Counted], now_ms: u64, mut jitter: impl FnMut() -> u8) -> Vec<usize> {
         let mut pushed = Vec::with_capacity(found.len());
         for (at, counted) in found.iter().enumerate() {
             if self.settled.contains(&counted.id) {

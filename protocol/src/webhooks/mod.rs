@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::events::WebhookEvent;
 use crate::agents::account::Owner;
+use crate::base::backoff::Backoff;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{CredentialId, DeliveryId, WebhookId};
 use crate::base::json::Json;
@@ -328,9 +329,8 @@ pub fn after_attempt(
     let since = webhook.failing_since.unwrap_or(attempted.at);
     let disabled = now.ms_since(since) >= settings.disable_after_ms;
     let attempts = delivery.attempts.saturating_add(1);
-    let pause = settings.retry_base_ms.saturating_mul(1 << (attempts - 1).min(40)).min(settings.retry_max_ms);
-    // Jitter of ±25 %.
-    let pause = (pause / 4).saturating_mul(3) + (pause / 2).saturating_mul(u64::from(chance)) / 255;
+    let backoff = Backoff { first_ms: settings.retry_base_ms, max_ms: settings.retry_max_ms };
+    let pause = backoff.jittered_ms(attempts - 1, 75..=125, chance);
     let pause = pause.max(wait_ms.unwrap_or_default().min(settings.retry_max_ms));
     let end = delivery.created_at.plus_ms(settings.keep_trying_ms);
     let due = now.plus_ms(i64::try_from(pause.max(1)).unwrap_or(i64::MAX)).min(end);

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_protocol::messages::mailbox::{JITTER_PER_MILLE, Step};
+use muster_protocol::messages::mailbox::Step;
 use muster_protocol::reports::analytics::Event;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{Actor, ActorRef};
 
 use super::{Mailboxes, RegistryGuard, Todo};
 use crate::egress::Outlet;
 use crate::messages::StatusNotifier;
 use crate::ports::store::{Mail, StoreError};
 use crate::runtime::inbox::Wake;
+use crate::runtime::supervisor::ActorResult;
 
 /// Approximate bytes per store read.
 const BYTES_AT_ONCE: usize = 1024 * 1024;
@@ -43,11 +44,7 @@ impl Actor for MailboxActor {
     type State = State;
     type Arguments = RegistryGuard;
 
-    async fn pre_start(
-        &self,
-        myself: ActorRef<Wake>,
-        life: RegistryGuard,
-    ) -> Result<State, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<Wake>, life: RegistryGuard) -> ActorResult<State> {
         if !life.registry.context.cluster.is_alone() {
             // Jitter, so that mailboxes do not all poll at once.
             let more_ms = u64::from(u16::from_be_bytes(life.registry.context.environment.random())) % 1_000;
@@ -60,12 +57,7 @@ impl Actor for MailboxActor {
         Ok(State { life, timer: None })
     }
 
-    async fn handle(
-        &self,
-        myself: ActorRef<Wake>,
-        message: Wake,
-        state: &mut State,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn handle(&self, myself: ActorRef<Wake>, message: Wake, state: &mut State) -> ActorResult {
         match message {
             Wake::Work => state.life.live.inner.lock().woken = false,
             Wake::Tick => state.life.live.inner.lock().mailbox.news(),
@@ -185,15 +177,12 @@ impl State {
             &mut super::Inner,
             &[muster_protocol::messages::mailbox::Counted],
             u64,
-            &mut dyn FnMut() -> i64,
+            &mut dyn FnMut() -> u8,
         ) -> Vec<usize>,
     ) {
         let context = &self.life.registry.context;
         let counted: Vec<_> = found.iter().map(Mail::counted).collect();
-        let mut jitter = || {
-            let random = i64::from(u16::from_be_bytes(context.environment.random()));
-            random % (2 * JITTER_PER_MILLE + 1) - JITTER_PER_MILLE
-        };
+        let mut jitter = || u8::from_be_bytes(context.environment.random());
         let now_ms = context.environment.monotonic_ms();
         let full = {
             let mut inner = self.life.live.inner.lock();

@@ -17,9 +17,10 @@ use serde::Deserialize;
 use super::Answer;
 use crate::egress::Outlet;
 use crate::messages::mailbox::{Listening, Membership};
-use crate::messages::{Waiter, status_of};
+use crate::messages::status_of;
 use crate::phoenix::socket::{OwnedPayload, Socket};
 use crate::pubsub::Subscription;
+use crate::runtime::reply::Reply;
 
 pub struct MessagesChannel {
     agent: AgentId,
@@ -69,8 +70,8 @@ impl MessagesChannel {
             event::SEND_MESSAGE => {
                 let request: MessageRequest = read_object(payload.json()?.as_str())?;
                 let response = |receipt: &Receipt| Json::of(receipt);
-                let waiter = Waiter::push(outlet.clone(), reference.clone(), response);
-                messages.send(&socket.principal, request, None, waiter).await;
+                let reply = Reply::to_push(outlet.clone(), reference.clone(), response);
+                messages.send(&socket.principal, request, None, reply).await;
                 return Ok(Answer::Later);
             }
             event::ACKNOWLEDGE => Verdict::Acknowledged,
@@ -82,8 +83,8 @@ impl MessagesChannel {
             Verdict::Acknowledged => Verdict::Acknowledged,
             Verdict::Rejected(_) => Verdict::rejected(reason, &socket.core.limits)?,
         };
-        let waiter = Waiter::push(outlet.clone(), reference.clone(), status_of);
-        messages.settle(self.agent, message_id, verdict, waiter).await;
+        let reply = Reply::to_push(outlet.clone(), reference.clone(), status_of);
+        messages.settle(self.agent, message_id, verdict, reply).await;
         Ok(Answer::Later)
     }
 }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::websocket::CloseCode;
-use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, ActorRuntime, SupervisionEvent};
+use ractor::{Actor, ActorCell, ActorRef, ActorRuntime, SupervisionEvent};
 
 use super::Socket;
 use super::join::{JoinActor, JoinMessage, Turn};
 use crate::runtime::inbox::Wake;
+use crate::runtime::supervisor::ActorResult;
 
 /// The socket actor, while one of its joins is awake.
 #[derive(Default)]
@@ -40,11 +41,7 @@ impl Actor for SocketActor {
     type State = SocketState;
     type Arguments = Arc<Socket>;
 
-    async fn pre_start(
-        &self,
-        _myself: ActorRef<Wake>,
-        socket: Arc<Socket>,
-    ) -> Result<SocketState, ActorProcessingErr> {
+    async fn pre_start(&self, _myself: ActorRef<Wake>, socket: Arc<Socket>) -> ActorResult<SocketState> {
         Ok(SocketState { socket, asleep: false })
     }
 
@@ -53,7 +50,7 @@ impl Actor for SocketActor {
         myself: ActorRef<Wake>,
         event: SupervisionEvent,
         state: &mut SocketState,
-    ) -> Result<(), ActorProcessingErr> {
+    ) -> ActorResult {
         match event {
             SupervisionEvent::ActorFailed(_, error) => {
                 tracing::error!(%error, "a channel crashed");
@@ -97,35 +94,18 @@ impl Actor for AwakeJoin {
     type State = Waiting;
     type Arguments = Waiting;
 
-    async fn pre_start(
-        &self,
-        _myself: ActorRef<Wake>,
-        waiting: Waiting,
-    ) -> Result<Waiting, ActorProcessingErr> {
+    async fn pre_start(&self, _myself: ActorRef<Wake>, waiting: Waiting) -> ActorResult<Waiting> {
         Ok(waiting)
     }
 
     /// Here and not in `pre_start`, because a crash here is supervised.
-    async fn post_start(
-        &self,
-        myself: ActorRef<Wake>,
-        waiting: &mut Waiting,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn post_start(&self, myself: ActorRef<Wake>, waiting: &mut Waiting) -> ActorResult {
         while let Some(turn) = waiting.turn.take() {
             let channel = turn.await;
             waiting.turn = waiting.join.next_turn(&waiting.socket, channel);
         }
         waiting.done = true;
         myself.stop(None);
-        Ok(())
-    }
-
-    async fn handle_supervisor_evt(
-        &self,
-        _myself: ActorRef<Wake>,
-        _event: SupervisionEvent,
-        _waiting: &mut Waiting,
-    ) -> Result<(), ActorProcessingErr> {
         Ok(())
     }
 }

@@ -4,11 +4,12 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{Actor, ActorRef};
 
 use super::{Asked, RegistryGuard, Rules};
 use crate::ports::store::StoreError;
 use crate::runtime::inbox::Wake;
+use crate::runtime::supervisor::ActorResult;
 
 /// Maximum attempts per command under write conflicts.
 const ATTEMPTS_MAX: usize = 16;
@@ -36,22 +37,13 @@ impl<R: Rules> Actor for SessionActor<R> {
     type State = State<R>;
     type Arguments = RegistryGuard<R>;
 
-    async fn pre_start(
-        &self,
-        myself: ActorRef<Wake>,
-        life: RegistryGuard<R>,
-    ) -> Result<State<R>, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<Wake>, life: RegistryGuard<R>) -> ActorResult<State<R>> {
         life.inbox.attach(myself.clone());
         myself.send_interval(Duration::from_millis(IDLE_MS), || Wake::Tick);
         Ok(State { life, record: None, is_used: false })
     }
 
-    async fn handle(
-        &self,
-        myself: ActorRef<Wake>,
-        message: Wake,
-        state: &mut State<R>,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn handle(&self, myself: ActorRef<Wake>, message: Wake, state: &mut State<R>) -> ActorResult {
         match message {
             Wake::Work => {
                 state.is_used = true;

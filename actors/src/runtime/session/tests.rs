@@ -91,9 +91,7 @@ async fn node(shared: &Arc<Shared>, live_max: usize) -> Arc<Sessions<Counting>> 
         environment.clone(),
         metrics.clone(),
     );
-    let (supervisor, _) =
-        Actor::spawn(None, Supervisor, supervisor::Arguments { environment, metrics }).await.unwrap();
-    supervisor::start(&supervisor, sessions.child()).await.unwrap();
+    Actor::spawn(None, Supervisor { environment, metrics }, vec![sessions.child()]).await.unwrap();
     Arc::new(sessions)
 }
 

@@ -10,11 +10,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
+use ractor::{Actor, ActorRef};
 
 use super::{Arguments, State};
 use crate::runtime::inbox::{Refused, Wake};
 use crate::runtime::inline::{self, Deferred};
+use crate::runtime::supervisor::ActorResult;
 use crate::streams::Handle;
 use crate::streams::command::Command;
 
@@ -149,20 +150,12 @@ impl Actor for StreamActor {
     type State = Keeper;
     type Arguments = Arguments;
 
-    async fn pre_start(
-        &self,
-        actor: ActorRef<Wake>,
-        arguments: Arguments,
-    ) -> Result<Keeper, ActorProcessingErr> {
+    async fn pre_start(&self, actor: ActorRef<Wake>, arguments: Arguments) -> ActorResult<Keeper> {
         let handle = arguments.handle.clone();
         Ok(Keeper { handle, starting: Some(Box::new(Stream { state: State::new(arguments), actor })) })
     }
 
-    async fn post_start(
-        &self,
-        myself: ActorRef<Wake>,
-        keeper: &mut Keeper,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn post_start(&self, myself: ActorRef<Wake>, keeper: &mut Keeper) -> ActorResult {
         let Some(mut stream) = keeper.starting.take() else { return Ok(()) };
         keeper.handle.inbox.attach(myself.clone());
         stream.state.schedule_tick(&myself);
@@ -172,12 +165,7 @@ impl Actor for StreamActor {
         Ok(())
     }
 
-    async fn handle(
-        &self,
-        myself: ActorRef<Wake>,
-        wake: Wake,
-        keeper: &mut Keeper,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, keeper: &mut Keeper) -> ActorResult {
         let Some(mut stream) = keeper.take().await else { return Ok(()) };
         // Also on a tick, for the commands that were queued quietly.
         stream.state.work(&myself).await;
@@ -190,21 +178,8 @@ impl Actor for StreamActor {
     }
 
     /// A feeder's turn that stopped the actor still runs to its end.
-    async fn post_stop(
-        &self,
-        _myself: ActorRef<Wake>,
-        keeper: &mut Keeper,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn post_stop(&self, _myself: ActorRef<Wake>, keeper: &mut Keeper) -> ActorResult {
         drop(keeper.take().await);
-        Ok(())
-    }
-
-    async fn handle_supervisor_evt(
-        &self,
-        _myself: ActorRef<Wake>,
-        _event: SupervisionEvent,
-        _keeper: &mut Keeper,
-    ) -> Result<(), ActorProcessingErr> {
         Ok(())
     }
 }

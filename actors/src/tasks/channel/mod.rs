@@ -30,14 +30,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use self::feed::Feed;
-use self::writer::{Answer, Writer};
+use self::writer::Write;
 use super::stalls;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outlet, OutletId};
 use crate::ports::store::{ChunkRange, CloseStream, StoreError};
 use crate::pubsub::{PubSub, Subscription};
-use crate::runtime::supervisor::ChildSpec;
+use crate::runtime::group_commit::{Commit, Queue, Weight};
+use crate::runtime::reply::Reply;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -109,7 +110,7 @@ pub struct TaskChannels(Arc<Shared>);
 
 struct Shared {
     context: Arc<Context>,
-    writers: Vec<Arc<Writer>>,
+    writers: Vec<Queue<Write>>,
     /// Budget for chunks waiting to be stored; one permit is one KiB.
     room: Arc<Semaphore>,
     /// One feed per join.
@@ -185,16 +186,10 @@ impl TaskChannels {
     #[must_use]
     pub fn new(context: &Arc<Context>) -> Self {
         let room_kib = kib(context.limits.task_channel_queue_bytes_max).clamp(1, Semaphore::MAX_PERMITS);
-        let writer = || Writer::new(context);
-        let writers = (0..WRITERS).map(|_| writer()).collect();
+        let writers = (0..WRITERS).map(|_| writer::start(context)).collect();
         let room = Arc::new(Semaphore::new(room_kib));
         let (feeds, heard) = (Mutex::default(), Mutex::default());
         Self(Arc::new(Shared { writers, context: context.clone(), room, feeds, heard }))
-    }
-
-    /// The child specs of the writers.
-    pub fn children(&self) -> impl Iterator<Item = ChildSpec> {
-        self.0.writers.iter().map(Writer::child)
     }
 
     /// Called when publications from other nodes may have been lost: all joins resync from the store.
@@ -322,8 +317,9 @@ impl TaskChannels {
         let room = shared.room.clone().acquire_many_owned(wanted).await.map_err(|_| ErrorCode::Draining)?;
         let (task, by, now) = (joined.task, joined.agent, shared.context.environment.now());
         let digest = Checksum::of(&chunk.bytes);
-        let answer = Answer::new(outlet.clone(), reference.clone(), room);
-        self.writer(task).put(PutChunk { task, direction, by, chunk, digest, now }, answer);
+        let reply = Reply::to_push(outlet.clone(), reference.clone(), Json::clone).holding(room);
+        let put = Box::new(PutChunk { task, direction, by, chunk, digest, now });
+        self.writer(task).submit(Weight::row(put.chunk.bytes.len()), Write::Put(put, reply)).await;
         Ok(())
     }
 
@@ -344,10 +340,13 @@ impl TaskChannels {
 
     /// Waits until all earlier chunks are stored or rejected, so that later events cannot overtake them.
     pub async fn settle(&self, task: TaskId) {
-        self.writer(task).settle().await;
+        let (reply, settled) = Reply::channel();
+        self.writer(task).submit(Weight::row(0), Write::Barrier(reply)).await;
+        // A crash drops the pending chunks, which also settles them.
+        let _settled = settled.await;
     }
 
-    fn writer(&self, task: TaskId) -> &Arc<Writer> {
+    fn writer(&self, task: TaskId) -> &Queue<Write> {
         // The last byte of an id is random.
         &self.0.writers[usize::from(task.as_bytes()[15]) % WRITERS]
     }

@@ -3,144 +3,73 @@
 
 use std::sync::Arc;
 
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::channel::batch::PutChunk;
 use muster_protocol::tasks::channel::{StreamBounds, Taken};
-use muster_protocol::wire::phoenix::Ref;
-use muster_protocol::wire::phoenix::encode::Status;
-use ractor::ActorRef;
 use serde::Serialize;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::{Audience, Told, tell};
 use crate::context::Context;
-use crate::egress::Outlet;
-use crate::runtime::inbox::{Inbox, Wake};
-use crate::runtime::supervisor::ChildSpec;
-use crate::runtime::worker;
-use crate::runtime::worker::Worker;
+use crate::runtime::group_commit::{self, Bounds, Commit, Queue};
+use crate::runtime::reply::Reply;
 
-/// Chunks per transaction.
-const BATCH_CHUNKS_MAX: usize = 256;
-/// Approximate bytes per transaction.
-const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Waiting chunks are bounded by the permits that their replies hold.
+const BOUNDS: Bounds = Bounds { waiting_max: usize::MAX, rows_max: 256, bytes_max: 4 * 1024 * 1024 };
 
-/// The reply to a pushed chunk, sent on every path. Holds the chunk's share of the queue budget until then.
-pub(super) struct Answer {
-    outlet: Arc<Outlet>,
-    reference: Option<Ref>,
-    _room: OwnedSemaphorePermit,
+pub(super) enum Write {
+    Put(Box<PutChunk>, Reply<Json>),
+    /// Answered once all earlier chunks are stored or rejected.
+    Barrier(Reply<()>),
 }
 
-impl Answer {
-    pub fn new(outlet: Arc<Outlet>, reference: Ref, room: OwnedSemaphorePermit) -> Self {
-        Self { outlet, reference: Some(reference), _room: room }
-    }
-
-    fn give(mut self, result: Result<Json, Refusal>) {
-        self.say(result);
-    }
-
-    fn say(&mut self, result: Result<Json, Refusal>) {
-        let Some(reference) = self.reference.take() else { return };
-        match result {
-            Ok(response) => self.outlet.reply_soon(&reference, Status::Ok, &response),
-            Err(refusal) => self.outlet.reply_soon(&reference, Status::Error, &refusal.response()),
-        };
-    }
+pub(super) fn start(context: &Arc<Context>) -> Queue<Write> {
+    group_commit::start(Writer { context: context.clone() }, BOUNDS, &context.metrics)
 }
 
-impl Drop for Answer {
-    fn drop(&mut self) {
-        // The writer crashed or the node is shutting down. The chunk may or may not have been stored.
-        self.say(Err(ErrorCode::Internal.into()));
-    }
-}
-
-enum Item {
-    Put(Box<PutChunk>, Answer),
-    Settled(oneshot::Sender<()>),
-}
-
-/// A write queue, which survives restarts of its actor.
-pub(super) struct Writer {
+struct Writer {
     context: Arc<Context>,
-    inbox: Inbox<Item>,
-    bounds: StreamBounds,
+}
+
+impl Commit for Writer {
+    const NAME: &'static str = "task_channel_writer";
+    type Write = Write;
+
+    async fn commit(&self, batch: Vec<Write>) {
+        let mut puts = Vec::new();
+        for write in batch {
+            match write {
+                Write::Put(put, reply) => puts.push((*put, reply)),
+                Write::Barrier(reply) => {
+                    self.store(std::mem::take(&mut puts)).await;
+                    reply.send(Ok(()));
+                }
+            }
+        }
+        self.store(puts).await;
+    }
 }
 
 impl Writer {
-    pub fn new(context: &Arc<Context>) -> Arc<Self> {
-        // Bounded by the permits that each chunk holds.
-        Arc::new(Self {
-            inbox: Inbox::new(usize::MAX),
-            context: context.clone(),
-            bounds: StreamBounds::from(&*context.limits),
-        })
-    }
-
-    pub fn child(self: &Arc<Self>) -> ChildSpec {
-        worker::child(self)
-    }
-
-    pub fn put(&self, put: PutChunk, answer: Answer) {
-        // The inbox is never closed.
-        let _open = self.inbox.push_always(Item::Put(Box::new(put), answer));
-    }
-
-    /// Resolves once all earlier chunks are stored or rejected.
-    pub async fn settle(&self) {
-        let (sender, settled) = oneshot::channel();
-        let _open = self.inbox.push_always(Item::Settled(sender));
-        // A crash drops the pending chunks, which also settles them.
-        let _settled = settled.await;
-    }
-
-    async fn work(&self) {
-        let (mut puts, mut answers, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for item in self.inbox.take() {
-            match item {
-                Item::Put(put, answer) => {
-                    bytes += put.chunk.bytes.len();
-                    puts.push(*put);
-                    answers.push(answer);
-                    if puts.len() >= BATCH_CHUNKS_MAX || bytes >= BATCH_BYTES_MAX {
-                        self.store(std::mem::take(&mut puts), std::mem::take(&mut answers)).await;
-                        bytes = 0;
-                    }
-                }
-                Item::Settled(tell) => {
-                    self.store(std::mem::take(&mut puts), std::mem::take(&mut answers)).await;
-                    bytes = 0;
-                    let _gone = tell.send(());
-                }
-            }
-        }
-        self.store(puts, answers).await;
-    }
-
-    async fn store(&self, puts: Vec<PutChunk>, answers: Vec<Answer>) {
-        if puts.is_empty() {
+    async fn store(&self, batch: Vec<(PutChunk, Reply<Json>)>) {
+        if batch.is_empty() {
             return;
         }
-        match self.context.store.put_channel_chunks(puts.clone(), self.bounds).await {
+        let (puts, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        let bounds = StreamBounds::from(&*self.context.limits);
+        match self.context.store.put_channel_chunks(puts.clone(), bounds).await {
             Ok(results) => {
-                for ((put, answer), result) in puts.iter().zip(answers).zip(results) {
-                    answer.give(result.map(|taken| self.taken(put, taken)));
+                for ((put, reply), result) in puts.iter().zip(replies).zip(results) {
+                    reply.send(result.map(|taken| self.taken(put, taken)));
                 }
             }
-            Err(error) => {
-                let refusal = Refusal::from(error);
-                answers.into_iter().for_each(|answer| answer.give(Err(refusal.clone())));
-            }
+            Err(error) => Reply::refuse_all(replies, &error.into()),
         }
     }
 
     /// Publishes a newly stored chunk to the other side and returns the sender's reply.
     fn taken(&self, put: &PutChunk, taken: Taken) -> Json {
         #[derive(Serialize)]
-        struct Reply {
+        struct Response {
             seq: u64,
             #[serde(skip_serializing_if = "std::ops::Not::not")]
             duplicate: bool,
@@ -151,18 +80,6 @@ impl Writer {
             let told = Told { to, of: Some((direction, nth)), payload: put.chunk.payload() };
             tell(&self.context.pubsub, put.task, direction.chunk_event(), &told);
         }
-        Json::of(&Reply { seq: put.chunk.seq, duplicate: taken == Taken::Duplicate })
-    }
-}
-
-impl Worker for Writer {
-    const NAME: &'static str = "task_channel_writer";
-
-    fn attach(&self, actor: ActorRef<Wake>) {
-        self.inbox.attach(actor);
-    }
-
-    async fn drain_inbox(&self) {
-        self.work().await;
+        Json::of(&Response { seq: put.chunk.seq, duplicate: taken == Taken::Duplicate })
     }
 }

@@ -10,10 +10,10 @@ use muster_protocol::streams::log::ChunkClaim;
 use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Socket, Worker};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::NOBODY;
-use tokio::sync::oneshot;
 
-use super::command::{Answered, BATCH_MAX, Command, Reply};
+use super::command::{Answered, BATCH_MAX, Command};
 use super::state::QueueState;
+use crate::runtime::reply::Reply;
 use crate::runtime::shares::Shares;
 use crate::streams::Streams;
 use crate::streams::queued::WorkClaims;
@@ -105,7 +105,7 @@ impl Calls {
         // The embedded store rewrites a task's whole row.
         let input_bytes = self.state.workers.lock().held.get(&task).map_or(0, |held| held.input_bytes);
         let share = self.shares.take(share_owner(&event), weight(output_bytes + input_bytes)).await;
-        self.state.send(Command::Apply(task, event, Reply::new(share, then)));
+        self.state.send(Command::Apply(task, event, Reply::new(then).holding(share)));
     }
 
     /// Like [`Self::submit`], but fails with `overloaded` instead of waiting.
@@ -116,7 +116,7 @@ impl Calls {
         then: impl FnOnce(Result<Answered, Refusal>) + Send + 'static,
     ) {
         match self.shares.try_take(share_owner(&event), weight(0)) {
-            Some(share) => self.state.send(Command::Apply(task, event, Reply::new(share, then))),
+            Some(share) => self.state.send(Command::Apply(task, event, Reply::new(then).holding(share))),
             None => then(Err(ErrorCode::Overloaded.into())),
         }
     }
@@ -140,13 +140,13 @@ impl Calls {
     pub async fn apply_all(&self, events: Vec<(TaskId, Event)>) -> Vec<Result<Answered, Refusal>> {
         let mut pending = Vec::new();
         for (task, event) in events {
-            let (reply, answer) = oneshot::channel();
-            self.submit(task, event, move |answer| drop(reply.send(answer))).await;
+            let (reply, answer) = Reply::channel();
+            self.submit(task, event, move |answer| reply.send(answer)).await;
             pending.push(answer);
         }
         let mut answers = Vec::new();
         for answer in pending {
-            answers.push(answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())));
+            answers.push(answer.await);
         }
         answers
     }

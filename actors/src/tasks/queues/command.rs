@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::lifecycle::job::Job;
@@ -10,6 +9,7 @@ use muster_protocol::tasks::queues::Lane;
 use muster_protocol::tasks::queues::matching::Candidate;
 
 use super::worker_table::{Demand, Registration};
+use crate::runtime::reply::Reply;
 
 /// Events per batch; also the limit for new tasks, and for new messages.
 pub(super) const BATCH_MAX: usize = 500;
@@ -41,34 +41,3 @@ pub(super) enum Command {
 
 /// The job after an event was applied, and its latest attempt at that moment.
 pub type Answered = (Arc<Job>, u32);
-
-type Callback<T> = Box<dyn FnOnce(Result<T, Refusal>) + Send>;
-
-/// A reply callback. If dropped unanswered, it reports an internal error.
-pub(super) struct Reply<T>(Option<Callback<T>>);
-
-impl<T> Reply<T> {
-    pub const NONE: Self = Self(None);
-
-    /// `share` is held until the reply.
-    pub fn new(share: impl Send + 'static, then: impl FnOnce(Result<T, Refusal>) + Send + 'static) -> Self {
-        Self(Some(Box::new(move |answer| {
-            drop(share);
-            then(answer);
-        })))
-    }
-
-    pub fn send(mut self, answer: Result<T, Refusal>) {
-        if let Some(call) = self.0.take() {
-            call(answer);
-        }
-    }
-}
-
-impl<T> Drop for Reply<T> {
-    fn drop(&mut self) {
-        if let Some(call) = self.0.take() {
-            call(Err(ErrorCode::Internal.into()));
-        }
-    }
-}

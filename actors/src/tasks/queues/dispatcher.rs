@@ -10,12 +10,13 @@ use muster_protocol::tasks::queues::batch::{Batch, BatchResult, Heartbeat};
 use ractor::ActorRef;
 use tokio::task::JoinSet;
 
-use super::command::{Answered, BATCH_MAX, Command, Reply};
+use super::command::{Answered, BATCH_MAX, Command};
 use super::hints::Hints;
 use super::notifier::Notifier;
 use super::state::{QueueState, new_id};
 use super::worker_table::WorkerTable;
 use crate::runtime::inbox::Wake;
+use crate::runtime::reply::Reply;
 use crate::runtime::supervisor::ChildSpec;
 use crate::runtime::worker::{self, Worker};
 use crate::tasks::Tasks;
@@ -173,8 +174,8 @@ impl Dispatcher {
 
     async fn failed(&self, batch: &Batch, replies: Replies) {
         let refusal = Refusal::new(ErrorCode::StoreUnavailable);
-        replies.events.into_iter().for_each(|reply| reply.send(Err(refusal.clone())));
-        replies.additions.into_iter().for_each(|reply| reply.send(Err(refusal.clone())));
+        Reply::refuse_all(replies.events, &refusal);
+        Reply::refuse_all(replies.additions, &refusal);
         tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         self.hints.may_have_changed(batch.events.iter().map(|(task, _)| *task));
     }

@@ -13,11 +13,12 @@ use muster_protocol::tasks::lifecycle::job::MESSAGE_KEPT_MS;
 use muster_protocol::tasks::queues::{Lane, id_of};
 use parking_lot::Mutex;
 
-use super::command::{Command, Reply};
+use super::command::Command;
 use super::hints::Hints;
 use super::quota::Quota;
 use super::state::QueueState;
 use crate::ports::store::{StoreError, StoreResult, WorkGroup};
+use crate::runtime::reply::Reply;
 use crate::runtime::shares::Shares;
 
 /// Bytes of messages that wait for the store.
@@ -136,7 +137,7 @@ impl Groups {
         match self.shares.try_take(app, bytes) {
             Some(share) => self.state.send(Command::AddMessages(
                 copies.iter().map(GroupMessage::job).collect(),
-                Reply::new(share, then),
+                Reply::new(then).holding(share),
             )),
             None => then(Err(ErrorCode::Overloaded.into())),
         }

@@ -1,6 +1,6 @@
 //! Queue statistics. Counting takes linear time, so counts are cached briefly.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use muster_protocol::agents::audience::Viewer;
@@ -12,14 +12,15 @@ use muster_protocol::tasks::queues::matching::WorkFilter;
 use muster_protocol::tasks::queues::terms::QueueAudience;
 use muster_protocol::tasks::queues::view::{Outlook, QueueView};
 use muster_protocol::tasks::task::Task;
-use parking_lot::Mutex;
 
 use super::state::QueueState;
 use crate::ports::store::{Page, PageRequest};
 use crate::presence::online::Online;
+use crate::runtime::cache::Cache;
 
 /// Counts per second of a client's lane; further requests use the cached value.
 const FRESH_PER_SECOND: u32 = 5;
+const CACHED_MAX: usize = 16_384;
 
 #[derive(Clone)]
 struct LaneFigures {
@@ -39,16 +40,16 @@ pub struct Stats {
     state: Arc<QueueState>,
     online: Arc<Online>,
     /// By lane and client.
-    cache: Mutex<HashMap<(Lane, AgentId), Cached>>,
+    cache: Cache<(Lane, AgentId), Cached>,
 }
 
 impl Stats {
     pub(super) fn new(state: &Arc<QueueState>, online: Arc<Online>) -> Self {
-        Self { state: state.clone(), online, cache: Mutex::default() }
+        Self { state: state.clone(), online, cache: Cache::new(CACHED_MAX) }
     }
 
     pub(super) fn forget_old(&self, now_ms: u64) {
-        self.cache.lock().retain(|_, cached| cached.second + 1 >= now_ms / 1_000);
+        self.cache.retain(|cached| cached.second + 1 >= now_ms / 1_000);
     }
 
     /// Online agents that have the task's capability, are in its audience and are visible to `viewer`.
@@ -84,14 +85,14 @@ impl Stats {
 
     fn cached(&self, lane: Lane, client: AgentId) -> Option<LaneFigures> {
         let second = self.state.monotonic_ms() / 1_000;
-        let mut cache = self.cache.lock();
-        let cached = cache.entry((lane, client)).or_default();
-        cached.reads = if cached.second == second { cached.reads + 1 } else { 1 };
-        cached.second = second;
-        let figures = cached.figures.as_mut()?;
-        // Estimate one more waiting task, unless the queue was empty and so presumably keeps up.
-        figures.waiting += u64::from(figures.waiting > 1);
-        (cached.reads > FRESH_PER_SECOND).then(|| figures.clone())
+        self.cache.upsert((lane, client), |cached| {
+            cached.reads = if cached.second == second { cached.reads + 1 } else { 1 };
+            cached.second = second;
+            let figures = cached.figures.as_mut()?;
+            // Estimate one more waiting task, unless the queue was empty and so presumably keeps up.
+            figures.waiting += u64::from(figures.waiting > 1);
+            (cached.reads > FRESH_PER_SECOND).then(|| figures.clone())
+        })
     }
 
     async fn count(&self, lane: Lane, task: &Task) -> Result<LaneFigures, Refusal> {
@@ -107,7 +108,7 @@ impl Stats {
         };
         let client = Viewer { agent: Some(task.client), owner: task.client_owner };
         let figures = LaneFigures { waiting, workers: Arc::new(self.online_workers(task, &client).await?) };
-        self.cache.lock().entry((lane, task.client)).or_default().figures = Some(figures.clone());
+        self.cache.upsert((lane, task.client), |cached| cached.figures = Some(figures.clone()));
         Ok(figures)
     }
 

@@ -12,10 +12,11 @@ use muster_protocol::tasks::queues::turn;
 use muster_protocol::tasks::task::Task;
 use tokio::sync::oneshot;
 
-use super::command::{BATCH_MAX, Command, Reply};
+use super::command::{BATCH_MAX, Command};
 use super::hints::Hints;
 use super::state::QueueState;
 use crate::ports::store::{StoreError, StoreResult};
+use crate::runtime::reply::Reply;
 use crate::runtime::shares::Shares;
 use crate::streams::Streams;
 
@@ -107,13 +108,13 @@ impl Submissions {
     ) -> bool {
         let share = self.shares.take(AgentId::from_bytes(owner), 1).await;
         let (sender, stored) = oneshot::channel();
-        let reply = Reply::new(share, move |answer| {
+        let reply = Reply::new(move |answer| {
             if answer.is_ok() {
                 notify();
                 let _caller_gone = sender.send(());
             }
         });
-        self.state.send(Command::AddTask(job, reply));
+        self.state.send(Command::AddTask(job, reply.holding(share)));
         stored.await.is_ok()
     }
 }

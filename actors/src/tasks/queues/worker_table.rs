@@ -16,7 +16,8 @@ use muster_protocol::tasks::queues::suspects::Load;
 use tokio::sync::mpsc;
 
 use super::calls::Renewal;
-use super::command::{Answered, Reply};
+use super::command::Answered;
+use crate::runtime::reply::Reply;
 
 /// What a worker wants to claim.
 #[derive(Default)]
@@ -94,7 +95,7 @@ impl WorkerTable {
     }
 
     fn push_event(&mut self, task: TaskId, event: Event) {
-        self.events.push_back((task, event, Reply::NONE));
+        self.events.push_back((task, event, Reply::NOBODY));
     }
 
     pub fn register(&mut self, worker: u64, registration: Box<Registration>) {

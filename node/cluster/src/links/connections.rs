@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_protocol::base::backoff::Backoff;
 use muster_protocol::base::node_key::NodeKey;
 use rustls::pki_types::{CertificateDer, ServerName};
 use smol_str::SmolStr;
@@ -14,15 +15,13 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::nodes::Nodes;
 use super::preamble::{self, Failure};
-use crate::retry;
 use crate::stream::Io;
 use crate::tls::Certificates;
 
 /// Interval between checks for due dials.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
-/// First retry delay after a failed dial; doubled each time.
-const RETRY_AFTER_MS: u64 = 200;
-const RETRY_AFTER_MS_MAX: u64 = 3_000;
+/// The delay after a failed dial.
+const RETRY: Backoff = Backoff { first_ms: 200, max_ms: 3_000 };
 /// How long to skip an address that turned out to be this process.
 const SELF_DIAL_PAUSE_MS: u64 = 60_000;
 /// Interval between lookups of `cluster.dns`.
@@ -255,8 +254,8 @@ impl Dialler {
             self.nodes.metrics.connection(outcome(failure));
         }
         let nodes = self.nodes.clone();
-        let wait_ms =
-            |failures| retry::wait_ms(&nodes.environment, failures, RETRY_AFTER_MS, RETRY_AFTER_MS_MAX);
+        let [chance] = nodes.environment.random();
+        let wait_ms = |failures| RETRY.jittered_ms(failures, 50..=100, chance);
         let Some(target) = self.targets.get_mut(place) else { return };
         target.is_dialling = false;
         target.is_oneself = matches!(result, Err(Failure::Oneself));

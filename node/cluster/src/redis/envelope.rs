@@ -13,10 +13,11 @@
 //! Encrypting is as simple as signing, and hides agents' data from Redis, which can only lose or delay frames.
 //! Certificates, which tie a peer to a node name, apply to direct links only.
 
-use std::collections::HashMap;
+use std::sync::Arc;
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use muster_actors::runtime::cache::Cache;
 
 /// The format version, which is an envelope's first byte.
 const FORM: u8 = 1;
@@ -126,18 +127,15 @@ fn nonce(number: u64) -> Nonce {
 }
 
 /// A stream from which a valid envelope has been received.
+#[derive(Clone)]
 struct Known {
-    key: LessSafeKey,
+    key: Arc<LessSafeKey>,
     last: u64,
-    /// The envelope counter at its last use, for eviction.
-    turn: u64,
 }
 
 pub struct Opener {
     secret: Secret,
-    known: HashMap<Stream, Known>,
-    turn: u64,
-    streams_max: usize,
+    known: Cache<Stream, Known>,
 }
 
 /// A decrypted envelope.
@@ -151,7 +149,7 @@ pub struct Opened {
 impl Opener {
     #[must_use]
     pub fn new(secret: Secret) -> Self {
-        Self { secret, known: HashMap::new(), turn: 0, streams_max: STREAMS_MAX }
+        Self { secret, known: Cache::new(STREAMS_MAX) }
     }
 
     /// Decrypts an envelope received on `channel`. Rejects forged, replayed and malformed ones.
@@ -164,8 +162,8 @@ impl Opener {
         let stream: Stream = stream.try_into().map_err(|_| Refused::Malformed)?;
         let number = u64::from_be_bytes(number.try_into().map_err(|_| Refused::Malformed)?);
         let known = self.known.get(&stream);
-        let fresh = if known.is_some() { None } else { self.secret.key(&stream) };
-        let key = known.map(|known| &known.key).or(fresh.as_ref()).ok_or(Refused::Forged)?;
+        let key = known.as_ref().map(|known| known.key.clone());
+        let key = key.or_else(|| self.secret.key(&stream).map(Arc::new)).ok_or(Refused::Forged)?;
         let sealed = &mut envelope[HEAD_BYTES..];
         let length = key
             .open_in_place(nonce(number), Aad::from(authenticated), sealed)
@@ -174,27 +172,10 @@ impl Opener {
         if known.is_some_and(|known| number <= known.last) {
             return Err(Refused::Repeated);
         }
-        self.turn += 1;
-        let turn = self.turn;
-        if let Some(key) = fresh {
-            self.make_room();
-            self.known.insert(stream, Known { key, last: number, turn });
-        } else if let Some(known) = self.known.get_mut(&stream) {
-            (known.last, known.turn) = (number, turn);
-        }
+        self.known.insert(stream, Known { key, last: number });
         envelope.truncate(HEAD_BYTES + length);
         envelope.drain(..HEAD_BYTES);
         Ok(Opened { stream, frame: envelope })
-    }
-
-    fn make_room(&mut self) {
-        if self.known.len() < self.streams_max {
-            return;
-        }
-        let oldest = self.known.iter().min_by_key(|(_, known)| known.turn).map(|(stream, _)| *stream);
-        if let Some(oldest) = oldest {
-            self.known.remove(&oldest);
-        }
     }
 }
 
@@ -271,20 +252,20 @@ mod tests {
 
     #[test]
     fn forgeries_leave_nothing_behind_and_what_is_remembered_is_bounded() {
-        let mut opener = Opener { streams_max: 3, ..Opener::new(secret()) };
+        let mut opener = Opener { known: Cache::new(3), ..Opener::new(secret()) };
         for stream in 0..50 {
             let mut envelope = sealer(stream).seal(CHANNEL, b"x").unwrap();
             envelope[HEAD_BYTES] ^= 1;
             assert_eq!(open(&mut opener, CHANNEL, &envelope), Err(Refused::Forged));
         }
-        assert_eq!(opener.known.len(), 0);
+        assert_eq!(opener.known.count(), 0);
         let mut first = sealer(0);
         for stream in 1..50 {
             assert!(open(&mut opener, CHANNEL, &first.seal(CHANNEL, b"x").unwrap()).is_ok());
             assert!(open(&mut opener, CHANNEL, &sealer(stream).seal(CHANNEL, b"x").unwrap()).is_ok());
         }
-        assert_eq!(opener.known.len(), 3);
-        assert!(opener.known.contains_key(&[0; STREAM_BYTES]), "who speaks is remembered");
+        assert_eq!(opener.known.count(), 3);
+        assert!(opener.known.get(&[0; STREAM_BYTES]).is_some(), "who speaks is remembered");
     }
 
     proptest! {

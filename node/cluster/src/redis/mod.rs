@@ -21,6 +21,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use muster_actors::ports::environment::Environment;
 use muster_platform::error::{ConfigError, RunError};
+use muster_protocol::base::backoff::Backoff;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::frame::{FRAME_OVERHEAD_BYTES_MAX, ITEM_OVERHEAD_BYTES};
 use muster_protocol::limits::Limits;
@@ -35,7 +36,6 @@ use self::connect::Server;
 use self::envelope::{Opener, Refused, Sealer, Secret};
 use self::metric_definitions::RedisMetrics;
 use self::reach::Reach;
-use super::retry;
 use super::transport::{Inbound, Transport, TransportStatus};
 use crate::config::ClusterConfig;
 
@@ -45,10 +45,9 @@ const SECRET_BYTES_MIN: usize = 32;
 const BATCH_BYTES: usize = 512 * 1_024;
 /// Frames per publish batch.
 const BATCH_FRAMES_MAX: usize = 128;
-/// First reconnect delay; doubled after each connection that fails before it is stable.
-const RETRY_AFTER_MS: u64 = 200;
+/// The reconnect delay, which grows after each connection that fails before it is stable.
 /// Well below the time after which a silent node is considered down.
-const RETRY_AFTER_MS_MAX: u64 = 1_000;
+const RETRY: Backoff = Backoff { first_ms: 200, max_ms: 1_000 };
 /// A connection that lasts this long is stable.
 const STEADY_MS: u64 = 10_000;
 /// Minimum interval between log lines about rejected messages.
@@ -264,7 +263,8 @@ impl Inner {
             }
             *self.problem.lock() = problem;
             failures = if held_ms.is_some_and(|ms| ms >= STEADY_MS) { 0 } else { failures.saturating_add(1) };
-            let wait_ms = retry::wait_ms(&self.environment, failures, RETRY_AFTER_MS, RETRY_AFTER_MS_MAX);
+            let [chance] = self.environment.random();
+            let wait_ms = RETRY.jittered_ms(failures, 50..=100, chance);
             let wait = tokio::time::sleep(Duration::from_millis(wait_ms));
             if self.stop.run_until_cancelled(wait).await.is_none() {
                 return;

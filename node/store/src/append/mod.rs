@@ -1,12 +1,13 @@
 //! Types that the SQLite and PostgreSQL engines share for appending chunks to task streams.
 
-pub(crate) mod answer;
 pub mod head;
-pub(crate) mod queue;
 
 use std::collections::HashMap;
 
 use futures_util::future::BoxFuture;
+use muster_actors::ports::store::{Append, StoreError};
+use muster_actors::runtime::group_commit::Weight;
+use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::task::TaskStatus;
@@ -19,3 +20,10 @@ pub type BeginTasks = for<'a> fn(
     &'a Sql<'a>,
     &'a [(TaskId, Timestamp)],
 ) -> BoxFuture<'a, Result<HashMap<TaskId, TaskStatus>, Failure>>;
+
+pub(crate) fn weight(append: &Append) -> Weight {
+    Weight { rows: append.chunks.len(), is_awaited: append.is_awaited, ..Weight::row(append.weight()) }
+}
+
+/// The reply to an append, once its chunks are durable.
+pub(crate) type AppendReply = Reply<(), StoreError>;

@@ -1,26 +1,25 @@
-//! Group commit of chunks, across all streams.
+//! Commits the chunks of all streams.
 //!
 //! A transaction costs both sides far more than a chunk does, so it takes everything that waits, and the next begins when
-//! it has ended. If it takes longer than [`BATCH_LINGER`], the next begins beside it, with the streams that it does not
+//! it has ended. If it takes longer than [`LINGER`], the next begins beside it, with the streams that it does not
 //! have. Streams whose rows are locked, as by a paused node, are skipped and wait in a transaction of their own.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
-use muster_actors::ports::store::{Append, StoreError, StoreResult};
+use muster_actors::ports::store::{Append, StoreResult};
+use muster_actors::runtime::group_commit::{self, Batches, Bounds, LINGER, Queue, Weight};
 use muster_actors::runtime::inline;
+use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::append_transaction::{Locked, Results, append_all};
-use crate::append::BeginTasks;
-use crate::append::answer::AppendAnswer;
-use crate::append::queue::{BATCH_LINGER, Queue, Taker};
+use crate::append::{self, AppendReply, BeginTasks};
 use crate::sql::Sql;
 use crate::sql::postgres::pool::{Connection, Pool};
 
@@ -31,9 +30,9 @@ const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// An entry in the queue.
 enum Waiting {
-    Append(Append, AppendAnswer),
+    Append(Append, AppendReply),
     /// A barrier: signalled when the task's earlier entries are done.
-    Settled(TaskId, oneshot::Sender<()>),
+    Settled(TaskId, AppendReply),
 }
 
 impl Waiting {
@@ -41,13 +40,6 @@ impl Waiting {
         match self {
             Self::Append(append, _) => append.task,
             Self::Settled(task, _) => *task,
-        }
-    }
-
-    fn is_awaited(&self) -> bool {
-        match self {
-            Self::Append(append, _) => append.is_awaited,
-            Self::Settled(..) => true,
         }
     }
 }
@@ -61,17 +53,16 @@ pub struct Appends {
 impl Appends {
     #[must_use]
     pub fn start(pool: &Arc<Pool>, appenders: usize, limits: &Limits, begin_tasks: BeginTasks) -> Self {
-        // Half of the places are the dispatcher's own.
-        let places = limits.store_queue_writes_max.div_ceil(2).max(1);
-        let (queue, taker) = Queue::new(places);
+        let (queue, batches) = group_commit::queue(Bounds {
+            waiting_max: limits.store_queue_writes_max,
+            rows_max: limits.store_batch_rows_max,
+            bytes_max: BATCH_BYTES_MAX,
+        });
         let dispatcher = Dispatcher {
             pool: pool.clone(),
             appenders,
             begin_tasks,
-            taker,
-            waiting: VecDeque::new(),
-            places,
-            rows_max: limits.store_batch_rows_max,
+            batches,
             running: JoinSet::new(),
             busy: Vec::new(),
         };
@@ -79,16 +70,15 @@ impl Appends {
     }
 
     /// Queues an append, waiting for capacity.
-    pub async fn append(&self, append: Append, done: AppendAnswer) {
-        let is_awaited = append.is_awaited;
-        self.queue.submit(Waiting::Append(append, done), is_awaited).await;
+    pub async fn append(&self, append: Append, done: AppendReply) {
+        self.queue.submit(append::weight(&append), Waiting::Append(append, done)).await;
     }
 
     /// Waits for all appends already queued for the task. Fails if the store is closed.
     pub async fn settle(&self, task: TaskId) -> StoreResult<()> {
-        let (tell, told) = oneshot::channel();
-        self.queue.submit(Waiting::Settled(task, tell), true).await;
-        told.await.map_err(|_| StoreError::Unavailable("closed".into()))
+        let (reply, settled) = Reply::channel();
+        self.queue.submit(Weight::row(0), Waiting::Settled(task, reply)).await;
+        settled.await
     }
 
     /// Finishes what is queued and ends the dispatcher.
@@ -109,24 +99,24 @@ type Streams = HashSet<TaskId, RandomState>;
 #[derive(Default)]
 struct Batch {
     appends: Vec<Append>,
-    answers: Vec<AppendAnswer>,
-    barriers: Vec<(TaskId, oneshot::Sender<()>)>,
+    answers: Vec<AppendReply>,
+    barriers: Vec<(TaskId, AppendReply)>,
     streams: Streams,
 }
 
 impl Batch {
-    fn add(&mut self, append: Append, answer: AppendAnswer) {
+    fn add(&mut self, append: Append, answer: AppendReply) {
         self.streams.insert(append.task);
         self.appends.push(append);
         self.answers.push(answer);
     }
 
     /// Keeps a barrier until its stream's appends are done; without any, it is passed at once.
-    fn add_barrier(&mut self, task: TaskId, tell: oneshot::Sender<()>) {
+    fn add_barrier(&mut self, task: TaskId, reply: AppendReply) {
         if self.streams.contains(&task) {
-            self.barriers.push((task, tell));
+            self.barriers.push((task, reply));
         } else {
-            let _gone = tell.send(());
+            reply.send(Ok(()));
         }
     }
 
@@ -143,11 +133,11 @@ impl Batch {
                 continue;
             };
             // A panicking callback must not affect the other callbacks.
-            if catch_unwind(AssertUnwindSafe(|| answer.give(result))).is_err() {
+            if catch_unwind(AssertUnwindSafe(|| answer.send(result))).is_err() {
                 tracing::error!("an append's completion callback panicked");
             }
         }
-        self.barriers.into_iter().for_each(|(task, tell)| skipped.add_barrier(task, tell));
+        self.barriers.into_iter().for_each(|(task, reply)| skipped.add_barrier(task, reply));
         skipped
     }
 }
@@ -156,11 +146,7 @@ struct Dispatcher {
     pool: Arc<Pool>,
     appenders: usize,
     begin_tasks: BeginTasks,
-    taker: Taker<Waiting>,
-    /// Taken from the queue, in its order.
-    waiting: VecDeque<Waiting>,
-    places: usize,
-    rows_max: usize,
+    batches: Batches<Waiting>,
     /// Each ends with what it skipped.
     running: JoinSet<Batch>,
     /// The streams of each running transaction. A stream is in one at a time, which keeps its chunks in order.
@@ -169,46 +155,22 @@ struct Dispatcher {
 
 impl Dispatcher {
     async fn run(mut self) {
-        loop {
-            if self.waiting.is_empty() && self.running.is_empty() {
-                let Some(first) = self.taker.writes.recv().await else { return };
-                self.waiting.push_back(first);
-            }
-            self.take_queued();
-            let is_few = (1..self.rows_max.min(self.places)).contains(&self.waiting.len());
-            if is_few && !self.waiting.iter().any(Waiting::is_awaited) {
-                self.taker.linger().await;
-                self.take_queued();
-            }
-            let batch = self.next_batch();
+        while !self.running.is_empty() || self.batches.wait().await {
+            let batch = self.next_batch().await;
             self.begin(batch, Locked::Skip);
             self.pause().await;
         }
     }
 
-    fn take_queued(&mut self) {
-        while self.waiting.len() < self.places
-            && let Ok(next) = self.taker.writes.try_recv()
-        {
-            self.waiting.push_back(next);
-        }
-    }
-
     /// Takes the waiting entries of streams that are in no transaction.
-    fn next_batch(&mut self) -> Batch {
-        let (mut batch, mut rows, mut bytes) = (Batch::default(), 0, 0);
-        for waiting in std::mem::take(&mut self.waiting) {
-            let is_full = rows >= self.rows_max || bytes >= BATCH_BYTES_MAX;
-            if is_full || self.busy.iter().any(|(_, streams)| streams.contains(&waiting.task())) {
-                self.waiting.push_back(waiting);
-                continue;
-            }
+    async fn next_batch(&mut self) -> Batch {
+        let is_free =
+            |waiting: &Waiting| self.busy.iter().all(|(_, streams)| !streams.contains(&waiting.task()));
+        let mut batch = Batch::default();
+        for waiting in self.batches.next(is_free).await {
             match waiting {
-                Waiting::Settled(task, tell) => batch.add_barrier(task, tell),
-                Waiting::Append(append, answer) => {
-                    (rows, bytes) = (rows + append.chunks.len(), bytes + append.weight());
-                    batch.add(append, answer);
-                }
+                Waiting::Settled(task, reply) => batch.add_barrier(task, reply),
+                Waiting::Append(append, answer) => batch.add(append, answer),
             }
         }
         batch
@@ -233,7 +195,7 @@ impl Dispatcher {
 
     /// Waits until no transaction runs, or another may begin beside those that do.
     async fn pause(&mut self) {
-        let linger = tokio::time::sleep(BATCH_LINGER);
+        let linger = tokio::time::sleep(LINGER);
         tokio::pin!(linger);
         loop {
             let has_connection = self.running.len() < self.appenders;

@@ -3,32 +3,27 @@
 //! Statements are written for PostgreSQL, with `?1` for the first parameter. For SQLite, casts and lock clauses are
 //! removed, functions are renamed and lists become `rarray`. For PostgreSQL, `INDEXED BY` hints are removed.
 
-use std::collections::HashMap;
 use std::fmt::Write;
 use std::sync::{Arc, LazyLock};
 
-use parking_lot::RwLock;
+use muster_actors::runtime::cache::Cache;
 use tokio_postgres::types::Type;
 
 /// Bound on cached translations; more than the store has statements.
 const KEPT_MAX: usize = 4_096;
 
-type Kept = LazyLock<RwLock<HashMap<String, Arc<str>>>>;
+type Kept = LazyLock<Cache<String, Arc<str>>>;
 
-static SQLITE: Kept = LazyLock::new(RwLock::default);
-static POSTGRES: Kept = LazyLock::new(RwLock::default);
-static ROWS: Kept = LazyLock::new(RwLock::default);
+static SQLITE: Kept = LazyLock::new(|| Cache::new(KEPT_MAX));
+static POSTGRES: Kept = LazyLock::new(|| Cache::new(KEPT_MAX));
+static ROWS: Kept = LazyLock::new(|| Cache::new(KEPT_MAX));
 
 fn kept(kept: &Kept, sql: &str, make: impl FnOnce(&str) -> String) -> Arc<str> {
-    if let Some(made) = kept.read().get(sql) {
-        return made.clone();
-    }
-    let made: Arc<str> = make(sql).into();
-    let mut kept = kept.write();
-    if kept.len() < KEPT_MAX {
+    kept.get(sql).unwrap_or_else(|| {
+        let made: Arc<str> = make(sql).into();
         kept.insert(sql.to_owned(), made.clone());
-    }
-    made
+        made
+    })
 }
 
 pub fn for_sqlite(sql: &str) -> Arc<str> {

@@ -24,8 +24,8 @@ use tokio::sync::oneshot;
 use self::journal::{Journal, Memtable};
 use self::readers::Readers;
 use self::writer::{Answer, Write, Writer};
+use crate::append::AppendReply;
 use crate::append::BeginTasks;
-use crate::append::answer::AppendAnswer;
 use crate::migrations;
 use crate::sql::sqlite::{Embedded, sql_error};
 use crate::sql::{Failure, Sql, ready};
@@ -87,7 +87,7 @@ impl Database {
         &self.folder
     }
 
-    pub(crate) async fn append(&self, append: Append, done: AppendAnswer) {
+    pub(crate) async fn append(&self, append: Append, done: AppendReply) {
         self.writer.submit(Write::Append { append, done }).await;
     }
 

@@ -9,15 +9,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use muster_actors::ports::store::{Append, StoreError, StoreResult};
+use muster_actors::runtime::group_commit::{self, Batches, Bounds, Queue, Weight};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
-use tokio::sync::mpsc::error::TryRecvError;
 
 use super::journal::Journal;
-use crate::append::answer::AppendAnswer;
-use crate::append::queue::{Queue, Taker};
+use crate::append::{self, AppendReply};
 use crate::sql::sqlite::{Embedded, execute};
 
 /// Replies to a write; the argument is the commit's error, if any.
@@ -31,7 +30,7 @@ pub enum Write {
     Append {
         append: Append,
         /// Called once the chunks are durable, or with the error.
-        done: AppendAnswer,
+        done: AppendReply,
     },
     Rows {
         /// Tasks whose chunks must all be moved to the table first.
@@ -42,41 +41,25 @@ pub enum Write {
 }
 
 impl Write {
-    /// Approximate number of changed rows, for bounding a transaction.
-    fn rows(&self) -> usize {
+    /// Its bytes are those that it adds to the journal.
+    fn weight(&self) -> Weight {
         match self {
-            Self::Append { append, .. } => append.chunks.len(),
-            Self::Rows { .. } => 1,
-        }
-    }
-
-    /// Whether a caller is waiting for the commit.
-    fn is_awaited(&self) -> bool {
-        match self {
-            Self::Append { append, .. } => append.is_awaited,
-            Self::Rows { .. } => true,
-        }
-    }
-
-    /// Bytes added to the journal, measured by [`Append::weight`].
-    fn appended_bytes(&self) -> usize {
-        match self {
-            Self::Append { append, .. } => append.weight(),
-            Self::Rows { .. } => 0,
+            Self::Append { append, .. } => append::weight(append),
+            Self::Rows { .. } => Weight::row(0),
         }
     }
 }
 
 /// A reply to send after the transaction.
 enum Pending {
-    Append(AppendAnswer, StoreResult<()>),
+    Append(AppendReply, StoreResult<()>),
     Rows(Answer),
 }
 
 impl Pending {
     fn give(self, failed: Option<&StoreError>) {
         match self {
-            Self::Append(done, result) => done.give(result.and(failed.cloned().map_or(Ok(()), Err))),
+            Self::Append(done, result) => done.send(result.and(failed.cloned().map_or(Ok(()), Err))),
             Self::Rows(answer) => answer(failed),
         }
     }
@@ -91,9 +74,13 @@ pub struct Writer {
 impl Writer {
     /// Spawns the writer thread and its timer.
     pub fn start(connection: Embedded, journal: Journal, limits: &Limits) -> std::io::Result<Self> {
-        let (queue, writes) = Queue::new(limits.store_queue_writes_max);
+        let (queue, writes) = group_commit::queue(Bounds {
+            waiting_max: limits.store_queue_writes_max,
+            rows_max: limits.store_batch_rows_max,
+            bytes_max: usize::MAX,
+        });
         let (ready, started) = std::sync::mpsc::sync_channel(1);
-        let work = Work { connection, journal, is_in_doubt: false, rows_max: limits.store_batch_rows_max };
+        let work = Work { connection, journal, is_in_doubt: false };
         let thread = std::thread::Builder::new().name("store-writer".into()).spawn(move || {
             match tokio::runtime::Builder::new_current_thread().enable_time().build() {
                 Ok(timer) => {
@@ -109,8 +96,7 @@ impl Writer {
 
     /// Queues a write, waiting for capacity. If the writer is closed, the write's caller gets an error.
     pub async fn submit(&self, write: Write) {
-        let is_awaited = write.is_awaited();
-        self.queue.submit(write, is_awaited).await;
+        self.queue.submit(write.weight(), write).await;
     }
 
     /// Finishes what is queued and ends the thread.
@@ -135,12 +121,10 @@ struct Work {
     journal: Journal,
     /// Set after a failed transaction, until the journal has been reloaded.
     is_in_doubt: bool,
-    /// Maximum rows per transaction.
-    rows_max: usize,
 }
 
 impl Work {
-    fn run(mut self, timer: &Runtime, mut queue: Taker<Write>) {
+    fn run(mut self, timer: &Runtime, mut batches: Batches<Write>) {
         let mut due = {
             let _timers = timer.enter();
             tokio::time::interval(FOLD_EVERY)
@@ -149,51 +133,30 @@ impl Work {
         let mut folds_alone = false;
         loop {
             folds_alone &= self.journal.is_folding();
-            let mut batch = Vec::new();
-            match queue.writes.try_recv() {
-                Ok(write) => batch.push(write),
-                Err(TryRecvError::Disconnected) => break,
-                Err(TryRecvError::Empty) if folds_alone => {}
-                Err(TryRecvError::Empty) => {
-                    let arrived = timer.block_on(async {
-                        tokio::select! {
-                            biased;
-                            write = queue.writes.recv() => Some(write),
-                            _ = due.tick() => None,
-                        }
-                    });
-                    match arrived {
-                        Some(Some(write)) => batch.push(write),
-                        Some(None) => break,
-                        None => {
-                            self.journal.begin_fold(true);
-                            folds_alone = true;
-                            continue;
-                        }
+            if !folds_alone {
+                let is_open = timer.block_on(async {
+                    tokio::select! {
+                        biased;
+                        is_open = batches.wait() => Some(is_open),
+                        _ = due.tick() => None,
+                    }
+                });
+                match is_open {
+                    Some(true) => {}
+                    Some(false) => break,
+                    None => {
+                        self.journal.begin_fold(true);
+                        folds_alone = true;
+                        continue;
                     }
                 }
             }
-            let has_room = self.fill(&mut batch, &mut queue);
-            if has_room && !batch.is_empty() && !batch.iter().any(Write::is_awaited) {
-                timer.block_on(queue.linger());
-                self.fill(&mut batch, &mut queue);
-            }
+            let batch = timer.block_on(batches.next(|_| true));
             // A failed fold is retried when next due, not immediately.
             folds_alone &= self.commit(batch);
             self.journal.begin_fold(false);
         }
         self.end();
-    }
-
-    /// Adds queued writes to a batch. Returns whether it has room for more.
-    fn fill(&self, batch: &mut Vec<Write>, queue: &mut Taker<Write>) -> bool {
-        let mut rows: usize = batch.iter().map(Write::rows).sum();
-        while rows < self.rows_max {
-            let Ok(write) = queue.writes.try_recv() else { return true };
-            rows += write.rows();
-            batch.push(write);
-        }
-        false
     }
 
     /// Folds the whole journal, so that the next start has nothing to recover.
@@ -239,7 +202,7 @@ impl Work {
             self.is_in_doubt = false;
         }
         execute(connection, "BEGIN IMMEDIATE")?;
-        let appended = batch.iter().map(Write::appended_bytes).sum();
+        let appended = batch.iter().map(|write| write.weight().bytes).sum();
         journal.fold(connection, if batch.is_empty() { IDLE_SLICE_BYTES } else { appended })?;
         for write in batch {
             match write {

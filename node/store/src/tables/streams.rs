@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 
 use super::task_channels;
-use crate::append::answer::AppendAnswer;
+use crate::append::AppendReply;
 use crate::append::head::Head;
 use crate::sql::pages::whole;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
@@ -211,7 +211,7 @@ impl StreamStore for SqlStore {
     }
 
     async fn append_chunks(&self, append: Append, done: AppendDone) {
-        let done = AppendAnswer::new(done);
+        let done = AppendReply::to(done);
         match &self.database {
             Database::Embedded(database) => database.append(append, done).await,
             Database::Postgres(database) => database.appends.append(append, done).await,

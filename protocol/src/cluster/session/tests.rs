@@ -89,8 +89,8 @@ fn another_carrier_repeats_what_is_not_acknowledged_and_nothing_arrives_twice() 
     assert_eq!((again.number, again.items.clone()), (out.number, out.items));
     assert_eq!(b.receive(wire(&again)).items, Items::default());
     assert!(b.must_ack_now());
-    assert_eq!(a.poll(RETRY_AFTER_MS - 1, Carrier { id: 2, reliable: false }), None);
-    assert!(a.poll(RETRY_AFTER_MS, Carrier { id: 2, reliable: false }).is_some());
+    assert_eq!(a.poll(RETRY.first_ms - 1, Carrier { id: 2, reliable: false }), None);
+    assert!(a.poll(RETRY.first_ms, Carrier { id: 2, reliable: false }).is_some());
     a.receive(wire(&b.bare()));
     assert_eq!((a.frames_in_flight(), a.waiting_bytes()), (0, 0));
     assert_eq!(a.poll(99_999, Carrier { id: 2, reliable: false }), None);
@@ -321,7 +321,7 @@ impl World {
     /// From here on nothing is lost: all that was not given up has to arrive.
     fn settle(&mut self) {
         for _ in 0..200 {
-            self.now_ms += RETRY_AFTER_MS_MAX;
+            self.now_ms += RETRY.max_ms;
             for side in 0..2 {
                 let bare = wire(&self.sides[side].session.bare());
                 self.put(side, bare);

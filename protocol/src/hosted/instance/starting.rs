@@ -1,6 +1,7 @@
 //! Starts an instance: from the first queued event until a host is ready for it.
 
 use super::{Effect, Instance, Phase, Placement};
+use crate::base::backoff::Backoff;
 use crate::hosted::client;
 use crate::hosted::frame::{self, ToHost};
 use crate::hosted::relay::{Failure, HostOrder};
@@ -9,9 +10,9 @@ use crate::wire::websocket::CloseCode;
 
 /// Consecutive failed starts before queued events are rejected.
 const FAILED_STARTS_MAX: u32 = 5;
-/// Initial and maximum backoff between start attempts.
+/// The first delay between start attempts.
 pub(super) const RETRY_MS: u64 = 1_000;
-const RETRY_MAX_MS: u64 = 30_000;
+const BACKOFF: Backoff = Backoff { first_ms: RETRY_MS, max_ms: 30_000 };
 
 impl Instance {
     pub(super) fn start_if_needed(&mut self) {
@@ -91,7 +92,7 @@ impl Instance {
             return;
         }
         self.end_start();
-        self.retry_at_ms = self.now_ms + (RETRY_MS << self.failed_starts.min(5)).min(RETRY_MAX_MS);
+        self.retry_at_ms = self.now_ms + BACKOFF.delay_ms(self.failed_starts);
         self.failed_starts = self.failed_starts.saturating_add(1);
         if self.failed_starts >= FAILED_STARTS_MAX {
             self.refuse_all(Failure::NoStart, "the agent could not be started");

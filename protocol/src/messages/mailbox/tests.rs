@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::base::time::Timestamp;
 
+const NO_JITTER: u8 = 128;
 const TERMS: Terms = Terms { window: 4, first_delay_ms: 1_000 };
 
 fn id(n: u64) -> MessageId {
@@ -26,17 +27,17 @@ fn with(seqs: std::ops::RangeInclusive<u64>) -> Mailbox {
     assert_eq!(mailbox.step(0, true), Step::Fetch { known: vec![], room: 4 });
     let found: Vec<_> = seqs.map(|seq| counted(seq, 0)).collect();
     let all: Vec<_> = (0..found.len()).collect();
-    assert_eq!(mailbox.fetched(&found, false, 0, || 0), all);
+    assert_eq!(mailbox.fetched(&found, false, 0, || NO_JITTER), all);
     mailbox
 }
 
 /// 1, 2, 4, 8 and 16 s, 20 % more or less.
 #[test]
 fn delays_double() {
-    let delays: Vec<u64> = (0..=RETRIES_MAX).map(|retries| TERMS.delay_ms(retries, 0)).collect();
+    let delays: Vec<u64> = (0..=RETRIES_MAX).map(|retries| TERMS.delay_ms(retries, NO_JITTER)).collect();
     assert_eq!(delays, [1_000, 2_000, 4_000, 8_000, 16_000, 16_000]);
-    assert_eq!((TERMS.delay_ms(4, -200), TERMS.delay_ms(4, 200)), (12_800, 19_200));
-    assert_eq!((TERMS.delay_ms(0, -9_999), TERMS.delay_ms(0, 9_999)), (800, 1_200));
+    assert_eq!((TERMS.delay_ms(4, 0), TERMS.delay_ms(4, u8::MAX)), (12_800, 19_200));
+    assert_eq!((TERMS.delay_ms(0, 0), TERMS.delay_ms(0, u8::MAX)), (800, 1_200));
 }
 
 /// Five retries, and then it is given up.
@@ -45,13 +46,13 @@ fn a_message_is_pushed_six_times_and_then_given_up() {
     let mut mailbox = with(1..=1);
     let mut now_ms = 0;
     for retries in 0..RETRIES_MAX {
-        let due = now_ms + TERMS.delay_ms(retries, 0);
+        let due = now_ms + TERMS.delay_ms(retries, NO_JITTER);
         assert_eq!(mailbox.step(now_ms, true), Step::Wait(Some(due)));
         assert_eq!(mailbox.step(due - 1, true), Step::Wait(Some(due)));
         now_ms = due;
         let asked = vec![Attempt { seq: 1, retries }];
         assert_eq!(mailbox.step(now_ms, true), Step::Retry(asked.clone()));
-        assert_eq!(mailbox.retried(&asked, &[counted(1, retries + 1)], now_ms, || 0), [0]);
+        assert_eq!(mailbox.retried(&asked, &[counted(1, retries + 1)], now_ms, || NO_JITTER), [0]);
     }
     let pushed_ms = now_ms;
     now_ms += 16_000;
@@ -70,15 +71,15 @@ fn silence_is_no_want_of_an_acknowledgement() {
     mailbox.heard(500);
     let mut now_ms = 0;
     for retries in 0..RETRIES_MAX {
-        now_ms += TERMS.delay_ms(retries, 0);
+        now_ms += TERMS.delay_ms(retries, NO_JITTER);
         let asked: Vec<_> = (1..=2).map(|seq| Attempt { seq, retries }).collect();
         assert_eq!(mailbox.step(now_ms, true), Step::Retry(asked.clone()));
-        mailbox.retried(&asked, &[counted(1, retries + 1), counted(2, retries + 1)], now_ms, || 0);
+        mailbox.retried(&asked, &[counted(1, retries + 1), counted(2, retries + 1)], now_ms, || NO_JITTER);
     }
     // What came with the push says nothing of it.
     mailbox.heard(now_ms);
     now_ms += 16_000;
-    mailbox.fetched(&[counted(3, 0)], false, now_ms, || 0);
+    mailbox.fetched(&[counted(3, 0)], false, now_ms, || NO_JITTER);
     assert_eq!(mailbox.step(now_ms, true), Step::Wait(Some(now_ms + 1_000)), "looked at again, not given up");
     let last = |seq| Attempt { seq, retries: RETRIES_MAX };
     let mut gone = with(1..=2);
@@ -99,7 +100,7 @@ fn silence_is_no_want_of_an_acknowledgement() {
 fn a_sign_of_life_after_the_last_push_is_enough() {
     let mut mailbox = Mailbox::new(TERMS);
     mailbox.step(0, true);
-    mailbox.fetched(&[counted(1, RETRIES_MAX)], false, 100, || 0);
+    mailbox.fetched(&[counted(1, RETRIES_MAX)], false, 100, || NO_JITTER);
     assert_eq!(mailbox.step(50_000, true), Step::Wait(Some(51_000)));
     mailbox.heard(101);
     assert_eq!(mailbox.step(50_000, true), Step::Fail(vec![1]));
@@ -110,7 +111,7 @@ fn a_sign_of_life_after_the_last_push_is_enough() {
 fn who_comes_back_has_time_to_acknowledge() {
     let mut mailbox = Mailbox::new(TERMS);
     mailbox.step(0, true);
-    mailbox.fetched(&[counted(1, RETRIES_MAX)], false, 100, || 0);
+    mailbox.fetched(&[counted(1, RETRIES_MAX)], false, 100, || NO_JITTER);
     mailbox.heard(60_000);
     mailbox.pushed_again([1, 7].into_iter(), 60_001);
     assert_eq!(mailbox.step(60_001, true), Step::Wait(Some(76_001)), "as long as after the last push");
@@ -126,7 +127,7 @@ fn the_window_is_kept() {
     assert_eq!(mailbox.step(0, true), Step::Wait(Some(1_000)), "no room");
     assert!(mailbox.settle(id(2)), "there is more, and room for it now");
     assert_eq!(mailbox.step(0, true), Step::Fetch { known: vec![1, 3, 4], room: 1 });
-    assert_eq!(mailbox.fetched(&[counted(5, 0)], true, 0, || 0), [0]);
+    assert_eq!(mailbox.fetched(&[counted(5, 0)], true, 0, || NO_JITTER), [0]);
     assert_eq!(mailbox.behind(0, 10), [1, 3, 4, 5]);
     assert_eq!(mailbox.behind(1, 2), [3, 4]);
 }
@@ -145,12 +146,12 @@ fn an_acknowledgement_under_way_wins() {
     let mut mailbox = Mailbox::new(TERMS);
     mailbox.step(0, true);
     mailbox.settle(id(1));
-    assert_eq!(mailbox.fetched(&[counted(1, 0), counted(2, 0)], false, 0, || 0), [1]);
+    assert_eq!(mailbox.fetched(&[counted(1, 0), counted(2, 0)], false, 0, || NO_JITTER), [1]);
     assert!(!mailbox.is_under_way(1) && mailbox.is_under_way(2));
     let asked = vec![Attempt { seq: 2, retries: 0 }];
     assert_eq!(mailbox.step(1_000, true), Step::Retry(asked.clone()));
     mailbox.settle(id(2));
-    assert_eq!(mailbox.retried(&asked, &[counted(2, 1)], 1_000, || 0), Vec::<usize>::new());
+    assert_eq!(mailbox.retried(&asked, &[counted(2, 1)], 1_000, || NO_JITTER), Vec::<usize>::new());
     assert_eq!(mailbox.step(1_000, true), Step::Wait(None));
 }
 
@@ -159,7 +160,7 @@ fn what_is_pushed_at_most_once_takes_no_place() {
     let mut mailbox = Mailbox::new(TERMS);
     mailbox.step(0, true);
     let once = Counted { is_open: false, ..counted(1, 0) };
-    assert_eq!(mailbox.fetched(&[once, counted(2, 0)], false, 0, || 0), [0, 1]);
+    assert_eq!(mailbox.fetched(&[once, counted(2, 0)], false, 0, || NO_JITTER), [0, 1]);
     assert_eq!(mailbox.behind(0, 10), [2]);
 }
 
@@ -199,17 +200,17 @@ proptest! {
                         Step::Fetch { known, room } => {
                             prop_assert!(known.len() + room <= TERMS.window);
                             let found: Vec<_> = (1..12).filter(|seq| !known.contains(seq)).take(*room).map(|seq| counted(seq, 0)).collect();
-                            let places = mailbox.fetched(&found, true, now_ms, || 0);
+                            let places = mailbox.fetched(&found, true, now_ms, || NO_JITTER);
                             (found, places)
                         }
                         Step::Retry(asked) => {
                             for attempt in asked {
                                 let before = pushed_at.get(&attempt.seq).copied().unwrap_or(0);
-                                prop_assert!(now_ms >= before + TERMS.delay_ms(attempt.retries, 0));
+                                prop_assert!(now_ms >= before + TERMS.delay_ms(attempt.retries, NO_JITTER));
                                 prop_assert!(attempt.retries < RETRIES_MAX);
                             }
                             let found: Vec<_> = asked.iter().map(|attempt| counted(attempt.seq, attempt.retries + 1)).collect();
-                            let places = mailbox.retried(asked, &found, now_ms, || 0);
+                            let places = mailbox.retried(asked, &found, now_ms, || NO_JITTER);
                             (found, places)
                         }
                         Step::Fail(seqs) => {
@@ -406,8 +407,8 @@ impl World {
     fn answer(&mut self, UnderWay { node: at, step, found, full }: UnderWay) {
         let mailbox = self.nodes[at].mailbox.as_mut().unwrap();
         let places = match &step {
-            Step::Fetch { .. } => mailbox.fetched(&found, full, self.now_ms, || 0),
-            Step::Retry(asked) => mailbox.retried(asked, &found, self.now_ms, || 0),
+            Step::Fetch { .. } => mailbox.fetched(&found, full, self.now_ms, || NO_JITTER),
+            Step::Retry(asked) => mailbox.retried(asked, &found, self.now_ms, || NO_JITTER),
             Step::Fail(seqs) => {
                 mailbox.failed(seqs);
                 Vec::new()

@@ -5,6 +5,7 @@ use serde::Serialize;
 
 use super::event::{Act, Effect, Event, Reason, Report, Worker};
 use super::state::{Claim, Hold, Phase, Try, Work};
+use crate::base::backoff::Backoff;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
@@ -19,8 +20,7 @@ pub const DEADLINE_EXCEEDED: &str = "deadline_exceeded";
 pub const GRACE_MS: u32 = 10_000;
 
 const LEASE_MS: i64 = 60_000;
-const BACKOFF_MS: i64 = 2_000;
-const BACKOFF_MS_MAX: i64 = 600_000;
+const BACKOFF: Backoff = Backoff { first_ms: 2_000, max_ms: 600_000 };
 /// How long a job is withheld from a worker that lost or released it.
 const EXCLUDED_MS: i64 = 30_000;
 const EXCLUDED_MAX: usize = 64;
@@ -330,8 +330,7 @@ impl Step<'_> {
     }
 
     fn backoff_ms(&self) -> i64 {
-        let doubled = BACKOFF_MS << self.work.tries_used().saturating_sub(1).min(20);
-        doubled.min(BACKOFF_MS_MAX) * (800 + 400 * i64::from(self.chance) / 255) / 1_000
+        BACKOFF.jittered_ms(self.work.tries_used().saturating_sub(1), 80..=120, self.chance).cast_signed()
     }
 
     fn note_try(&mut self, claim: Claim, reason: Reason, what: &str, ended_at: Timestamp) {

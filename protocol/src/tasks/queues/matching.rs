@@ -8,13 +8,13 @@ use crate::agents::agent::{Agent, AgentStatus};
 use crate::agents::audience::Viewer;
 use crate::agents::capability::has;
 use crate::base::amount::Amount;
+use crate::base::backoff::Backoff;
 use crate::base::ids::{AgentId, TeamId};
 use crate::base::time::Timestamp;
 use crate::tasks::task::Task;
 
 const STRIKES_MAX: u32 = 5;
-const BARRED_MS: i64 = 60_000;
-const BARRED_MS_MAX: i64 = 3_600_000;
+const BARRED: Backoff = Backoff { first_ms: 60_000, max_ms: 3_600_000 };
 
 /// An agent and the facts that determine which tasks it may claim.
 #[derive(Clone, Debug)]
@@ -91,5 +91,5 @@ impl Candidate {
 pub fn barred_until(in_a_row: u32, now: Timestamp) -> Option<Timestamp> {
     let doublings =
         (in_a_row / STRIKES_MAX).checked_sub(1).filter(|_| in_a_row.is_multiple_of(STRIKES_MAX))?;
-    Some(now.plus_ms((BARRED_MS << doublings.min(6)).min(BARRED_MS_MAX)))
+    Some(now.plus_ms(BARRED.delay_ms(doublings).cast_signed()))
 }

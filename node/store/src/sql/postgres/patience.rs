@@ -3,18 +3,16 @@
 use std::time::Duration;
 
 use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_protocol::base::backoff::Backoff;
 
 use crate::sql::failure::Failure;
 
-/// First retry delay; doubled for each further retry.
-const PAUSE: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const BACKOFF: Backoff = Backoff { first_ms: 5, max_ms: 250 };
 /// Maximum attempts per call. The call timeout also applies.
 const TRIES_MAX: u32 = 100;
 
 /// The retry and backoff state of one call.
 pub(super) struct Patience {
-    pause: Duration,
     tries: u32,
     /// The error of the last attempt.
     last: Option<StoreError>,
@@ -22,7 +20,7 @@ pub(super) struct Patience {
 
 impl Patience {
     pub fn new() -> Self {
-        Self { pause: PAUSE, tries: 0, last: None }
+        Self { tries: 0, last: None }
     }
 
     /// Backs off after a transient failure. Returns the error if it is permanent or no attempts are left.
@@ -33,8 +31,7 @@ impl Patience {
         }
         tracing::debug!(?failure, tries = self.tries, "retrying a store call");
         self.last = Some(failure.into());
-        tokio::time::sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(Duration::from_millis(BACKOFF.delay_ms(self.tries - 1))).await;
         Ok(())
     }
 

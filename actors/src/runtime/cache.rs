@@ -1,0 +1,84 @@
+//! A bounded map that evicts its least recently used entry. It reads no clock: a value that ages holds its own time.
+
+use std::borrow::Borrow;
+use std::hash::{Hash, RandomState};
+
+use hashlink::LruCache;
+use parking_lot::Mutex;
+
+/// Closures run under the cache's lock, and must not use the same cache.
+pub struct Cache<K, V>(Mutex<LruCache<K, V, RandomState>>);
+
+impl<K: Eq + Hash, V> Cache<K, V> {
+    #[must_use]
+    pub fn new(entries_max: usize) -> Self {
+        // Peers choose some keys, so the hash must resist collisions.
+        Self(Mutex::new(LruCache::with_hasher(entries_max.max(1), RandomState::new())))
+    }
+
+    pub fn get<Q: Eq + Hash + ?Sized>(&self, key: &Q) -> Option<V>
+    where
+        K: Borrow<Q>,
+        V: Clone,
+    {
+        self.0.lock().get(key).cloned()
+    }
+
+    /// Reads or changes a value in place, if there is one.
+    pub fn with<T>(&self, key: &K, visit: impl FnOnce(&mut V) -> T) -> Option<T> {
+        self.0.lock().get_mut(key).map(visit)
+    }
+
+    /// Like [`Self::with`], but a missing value starts as the default.
+    pub fn upsert<T>(&self, key: K, visit: impl FnOnce(&mut V) -> T) -> T
+    where
+        V: Default,
+    {
+        let mut entries = self.0.lock();
+        let mut value = entries.remove(&key).unwrap_or_default();
+        let result = visit(&mut value);
+        entries.insert(key, value);
+        result
+    }
+
+    /// Returns the value that was replaced.
+    pub fn insert(&self, key: K, value: V) -> Option<V> {
+        self.0.lock().insert(key, value)
+    }
+
+    pub fn remove(&self, key: &K) -> Option<V> {
+        self.0.lock().remove(key)
+    }
+
+    pub fn retain(&self, mut stays: impl FnMut(&V) -> bool) {
+        self.0.lock().retain(|_, value| stays(value));
+    }
+
+    pub fn clear(&self) {
+        self.0.lock().clear();
+    }
+
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.0.lock().len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_cache_keeps_the_entries_that_are_in_use() {
+        let cache = Cache::new(3);
+        cache.insert(0, 7);
+        for key in 2..100 {
+            cache.insert(key, 0);
+            cache.upsert(1, |count| *count += 1);
+            assert_eq!(cache.get(&0), Some(7));
+        }
+        assert_eq!(cache.count(), 3);
+        assert_eq!(cache.get(&1), Some(98));
+        assert_eq!(cache.get(&98), None);
+    }
+}
