@@ -4,7 +4,6 @@
 //! Here a connection is an entry of a slab, and one round serves all that are ready. Writes need no loop: whoever has a
 //! frame sends it, and wakes the loop only for what the kernel did not take.
 
-mod direct;
 mod readiness;
 
 use std::io;
@@ -20,10 +19,6 @@ use parking_lot::Mutex;
 use slab::Slab;
 
 use self::readiness::{Change, Readiness};
-
-/// Connections of a node that tokio watches directly. Each takes about 400 bytes, and idle ones get there by their
-/// heartbeats, so the bound does not grow with the cores.
-const DIRECT_MAX: usize = 2_048;
 
 /// A connection, as its loop sees it.
 pub trait Driven: Send {
@@ -75,7 +70,7 @@ impl Loops {
         let count = count.max(1);
         let start = |_| {
             let inbox = Arc::<Inbox>::default();
-            let (readiness, wakeups) = (Readiness::new(DIRECT_MAX.div_ceil(count))?, wakeups.clone());
+            let (readiness, wakeups) = (Readiness::new()?, wakeups.clone());
             let (entries, spare) = (Slab::new(), Vec::new());
             tokio::spawn(Loop { inbox: inbox.clone(), readiness, entries, spare, wakeups }.run());
             Ok(inbox)
@@ -186,7 +181,7 @@ impl Loop {
     /// Adds the connections that the kernel reports to `due`.
     fn take_events(&mut self, due: &mut Vec<usize>) {
         let before = due.len();
-        let picked = self.readiness.take(|key, change| {
+        self.readiness.take(|key, change| {
             let Some(entry) = self.entries.get_mut(key) else { return };
             if change != Change::Writable {
                 entry.connection.note_readable(change == Change::Ended);
@@ -195,9 +190,6 @@ impl Loop {
                 due.push(key);
             }
         });
-        if let Some((key, entry)) = picked.and_then(|key| Some((key, self.entries.get(key)?))) {
-            self.readiness.watch_directly(key, entry.connection.tcp().as_raw_fd());
-        }
         self.wakeups.connection_by_kernel.inc_by((due.len() - before) as u64);
     }
 
@@ -227,7 +219,7 @@ impl Loop {
         let Entry { connection, bell } = self.entries.remove(key);
         bell.is_due.store(true, Ordering::Relaxed);
         // The descriptor stays open until the last writer has let go of the sink.
-        self.readiness.forget(key, connection.tcp().as_raw_fd());
+        self.readiness.forget(connection.tcp().as_raw_fd());
         end(connection);
     }
 }
@@ -246,7 +238,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    use super::readiness::{EVENTS_MAX, LONE_WAKES_MIN};
+    use super::readiness::EVENTS_MAX;
     use super::*;
 
     /// Echoes bytes, and panics at a `!`.
@@ -302,7 +294,7 @@ mod tests {
                 let mut client =
                     tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
                 loops.add(Box::new(Echo(listener.accept().await.unwrap().0.into_std().unwrap())));
-                for _ in 0..3 * LONE_WAKES_MIN {
+                for _ in 0..24 {
                     client.write_all(b"x").await.unwrap();
                     assert_eq!(client.read_u8().await.unwrap(), b'x');
                 }
