@@ -3,11 +3,13 @@
 use std::borrow::Cow;
 use std::sync::atomic::AtomicU64;
 
+use muster_actors::metric_definitions::{Label, histogram};
+use muster_actors::metrics;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
 /// Labels of a request: the route as written in the code, never the path as sent.
@@ -18,97 +20,38 @@ pub struct RequestLabels {
     pub status: u16,
 }
 
-pub struct HttpMetrics {
-    pub connections: Gauge,
-    pub connections_refused: Family<muster_actors::metric_definitions::Label, Counter>,
-    pub requests: Family<RequestLabels, Counter>,
-    pub request_seconds: Histogram,
-    pub event_streams: Gauge,
-    pub mcp_sessions: Gauge,
-    pub longpoll_sessions: Gauge,
-    pub backlog: BacklogGauges,
-}
-
-impl HttpMetrics {
-    pub fn register(registry: &mut Registry) -> Self {
-        let metrics = Self {
-            connections: Gauge::default(),
-            connections_refused: Family::default(),
-            requests: Family::default(),
-            request_seconds: Histogram::new(exponential_buckets(0.000_25, 2.0, 16)),
-            event_streams: Gauge::default(),
-            mcp_sessions: Gauge::default(),
-            longpoll_sessions: Gauge::default(),
-            backlog: BacklogGauges::register(registry),
-        };
-        registry.register("connections", "TCP connections open now", metrics.connections.clone());
-        registry.register(
-            "connections_refused",
-            "TCP connections rejected, by reason",
-            metrics.connections_refused.clone(),
-        );
-        registry.register(
-            "http_requests",
-            "HTTP requests by method, route and status",
-            metrics.requests.clone(),
-        );
-        registry.register_with_unit(
-            "http_request",
-            "Time from request headers to response headers",
-            Unit::Seconds,
-            metrics.request_seconds.clone(),
-        );
-        registry.register("event_streams", "Event streams (SSE) open now", metrics.event_streams.clone());
-        registry.register("mcp_sessions", "MCP sessions open now", metrics.mcp_sessions.clone());
-        registry.register(
-            "longpoll_sessions",
-            "Long-poll sessions open now; each is a socket too",
-            metrics.longpoll_sessions.clone(),
-        );
-        metrics
+metrics! {
+    pub struct HttpMetrics {
+        pub connections: Gauge = "connections", "TCP connections open now";
+        pub connections_refused: Family<Label, Counter> = "connections_refused",
+            "TCP connections rejected, by reason";
+        pub requests: Family<RequestLabels, Counter> = "http_requests",
+            "HTTP requests by method, route and status";
+        pub request_seconds: Histogram = "http_request" in Seconds,
+            "Time from request headers to response headers", histogram(0.000_25, 16);
+        pub event_streams: Gauge = "event_streams", "Event streams (SSE) open now";
+        pub mcp_sessions: Gauge = "mcp_sessions", "MCP sessions open now";
+        pub longpoll_sessions: Gauge = "longpoll_sessions",
+            "Long-poll sessions open now; each is a socket too";
+    }
+    with |registry| {
+        pub backlog: BacklogGauges = BacklogGauges::register(registry);
     }
 }
 
-/// Counted in the store, so every node reports the whole cluster's values.
-#[derive(Default)]
-pub struct BacklogGauges {
-    pub tasks_open: Family<[(&'static str, &'static str); 1], Gauge>,
-    pub tasks_waiting: Gauge,
-    pub tasks_stuck: Gauge,
-    pub queue_age: Gauge<f64, AtomicU64>,
-    pub messages_waiting: Gauge,
-    pub webhooks_due: Gauge,
-    /// The earliest time of the next refresh, on the monotonic clock. Locked during a refresh.
-    pub due_ms: tokio::sync::Mutex<u64>,
-}
-
-impl BacklogGauges {
-    fn register(registry: &mut Registry) -> Self {
-        let gauges = Self::default();
-        registry.register("tasks_open", "Open tasks in the cluster, by status", gauges.tasks_open.clone());
-        registry.register(
-            "tasks_waiting",
-            "Tasks in the cluster that wait in a queue",
-            gauges.tasks_waiting.clone(),
-        );
-        registry.register("tasks_stuck", "Tasks in the cluster that are stuck", gauges.tasks_stuck.clone());
-        registry.register_with_unit(
-            "queue_age",
-            "Wait of the oldest task in any queue",
-            Unit::Seconds,
-            gauges.queue_age.clone(),
-        );
-        registry.register(
-            "messages_waiting",
-            "Unacknowledged messages in the cluster",
-            gauges.messages_waiting.clone(),
-        );
-        registry.register(
-            "webhooks_due",
-            "Webhook deliveries in the cluster that are due",
-            gauges.webhooks_due.clone(),
-        );
-        gauges
+metrics! {
+    /// Counted in the store, so every node reports the whole cluster's values.
+    pub struct BacklogGauges {
+        pub tasks_open: Family<Label, Gauge> = "tasks_open", "Open tasks in the cluster, by status";
+        pub tasks_waiting: Gauge = "tasks_waiting", "Tasks in the cluster that wait in a queue";
+        pub tasks_stuck: Gauge = "tasks_stuck", "Tasks in the cluster that are stuck";
+        pub queue_age: Gauge<f64, AtomicU64> = "queue_age" in Seconds, "Wait of the oldest task in any queue";
+        pub messages_waiting: Gauge = "messages_waiting", "Unacknowledged messages in the cluster";
+        pub webhooks_due: Gauge = "webhooks_due", "Webhook deliveries in the cluster that are due";
+    }
+    with |_| {
+        /// The earliest time of the next refresh, on the monotonic clock. Locked during a refresh.
+        pub due_ms: tokio::sync::Mutex<u64> = 0.into();
     }
 }
 

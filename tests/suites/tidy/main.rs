@@ -188,7 +188,9 @@ fn protocol_libraries_stay_in_their_folders() {
 fn metrics_are_named_in_one_file_per_crate() {
     let mut problems = Vec::new();
     for (path, text) in sources() {
-        if text.contains(".register(\"") && !path.ends_with("metric_definitions.rs") {
+        if (text.contains(".register(\"") || text.contains("metrics! {"))
+            && !path.ends_with("metric_definitions.rs")
+        {
             problems.push(format!("{path} registers a metric"));
         }
     }

@@ -1,114 +1,44 @@
 //! The metrics of the links between nodes: name, unit, labels and help text, in one place.
 
-use muster_actors::metric_definitions::Label;
+use muster_actors::metric_definitions::{Label, histogram};
+use muster_actors::metrics;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::status::Status;
 use crate::redis::metric_definitions::RedisMetrics;
 
-#[derive(Clone)]
-pub struct ClusterMetrics {
-    nodes: Gauge,
-    isolated: Gauge,
-    links: Family<Label, Gauge>,
-    outbox_bytes: Gauge,
-    round_trip_seconds: Histogram,
-    dropped: Counter,
-    refused: Family<Label, Counter>,
-    connections: Family<Label, Counter>,
-    /// Messages queued for other nodes.
-    pub sent: Counter,
-    pub received: Counter,
-    /// Messages that this version does not know.
-    pub passed_over: Counter,
-    /// Session resets.
-    pub resets: Counter,
-    pub redis: RedisMetrics,
+metrics! {
+    #[derive(Clone)]
+    pub struct ClusterMetrics {
+        nodes: Gauge = "cluster_nodes", "Live nodes, including this one";
+        isolated: Gauge = "cluster_isolated", "1 while this node reaches none of its expected peers";
+        links: Family<Label, Gauge> = "cluster_links", "Links to live nodes, by the transport in use";
+        outbox_bytes: Gauge = "cluster_outbox" in Bytes, "Messages queued or in flight to other nodes";
+        // From 50 microseconds, as on one machine, to 3 seconds.
+        round_trip_seconds: Histogram = "cluster_round_trip" in Seconds,
+            "Round-trip time to other nodes", histogram(0.000_05, 16);
+        dropped: Counter = "cluster_messages_dropped",
+            "Queued messages dropped because their node went down or its outbox overflowed";
+        refused: Family<Label, Counter> = "cluster_frames_refused",
+            "Rejected frames from other nodes, by reason";
+        connections: Family<Label, Counter> = "cluster_connections",
+            "Connections with other nodes, by outcome";
+        pub sent: Counter = "cluster_messages_sent", "Messages queued for other nodes";
+        pub received: Counter = "cluster_messages_received", "Messages from other nodes";
+        pub passed_over: Counter = "cluster_messages_passed_over",
+            "Messages from other nodes that this version does not know";
+        pub resets: Counter = "cluster_session_resets", "Resets of sessions with other nodes";
+    }
+    with |registry| {
+        pub redis: RedisMetrics = RedisMetrics::register(registry);
+    }
 }
 
 impl ClusterMetrics {
-    pub fn register(registry: &mut Registry) -> Self {
-        let metrics = Self {
-            nodes: Gauge::default(),
-            isolated: Gauge::default(),
-            links: Family::default(),
-            outbox_bytes: Gauge::default(),
-            // From 50 microseconds, as on one machine, to 3 seconds.
-            round_trip_seconds: Histogram::new(exponential_buckets(0.000_05, 2.0, 16)),
-            dropped: Counter::default(),
-            refused: Family::default(),
-            connections: Family::default(),
-            sent: Counter::default(),
-            received: Counter::default(),
-            passed_over: Counter::default(),
-            resets: Counter::default(),
-            redis: RedisMetrics::register(registry),
-        };
-        metrics.register_nodes(registry);
-        metrics.register_messages(registry);
-        metrics
-    }
-
-    fn register_nodes(&self, registry: &mut Registry) {
-        registry.register("cluster_nodes", "Live nodes, including this one", self.nodes.clone());
-        registry.register(
-            "cluster_isolated",
-            "1 while this node reaches none of its expected peers",
-            self.isolated.clone(),
-        );
-        registry.register(
-            "cluster_links",
-            "Links to live nodes, by the transport in use",
-            self.links.clone(),
-        );
-        registry.register_with_unit(
-            "cluster_round_trip",
-            "Round-trip time to other nodes",
-            Unit::Seconds,
-            self.round_trip_seconds.clone(),
-        );
-        registry.register(
-            "cluster_connections",
-            "Connections with other nodes, by outcome",
-            self.connections.clone(),
-        );
-    }
-
-    fn register_messages(&self, registry: &mut Registry) {
-        registry.register_with_unit(
-            "cluster_outbox",
-            "Messages queued or in flight to other nodes",
-            Unit::Bytes,
-            self.outbox_bytes.clone(),
-        );
-        registry.register("cluster_messages_sent", "Messages queued for other nodes", self.sent.clone());
-        registry.register("cluster_messages_received", "Messages from other nodes", self.received.clone());
-        registry.register(
-            "cluster_messages_dropped",
-            "Queued messages dropped because their node went down or its outbox overflowed",
-            self.dropped.clone(),
-        );
-        registry.register(
-            "cluster_messages_passed_over",
-            "Messages from other nodes that this version does not know",
-            self.passed_over.clone(),
-        );
-        registry.register(
-            "cluster_frames_refused",
-            "Rejected frames from other nodes, by reason",
-            self.refused.clone(),
-        );
-        registry.register(
-            "cluster_session_resets",
-            "Resets of sessions with other nodes",
-            self.resets.clone(),
-        );
-    }
-
     pub fn dropped(&self, messages: u64) {
         self.dropped.inc_by(messages);
     }
