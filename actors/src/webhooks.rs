@@ -15,6 +15,7 @@ use muster_protocol::agents::account::Owner;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{CredentialId, DeliveryId, WebhookId};
 use muster_protocol::base::json::Json;
+use muster_protocol::base::text::hex;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limit;
 use muster_protocol::limits::Limit;
@@ -280,8 +281,4 @@ impl Webhooks {
     pub async fn delete(&self, whose: Whose, id: WebhookId) -> StoreResult<()> {
         self.context.store.delete_webhook(whose, id).await
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

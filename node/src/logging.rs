@@ -3,6 +3,7 @@
 
 use std::io::IsTerminal;
 
+use muster_actors::runtime::span;
 use muster_platform::error::ConfigError;
 use tracing_subscriber::filter::EnvFilter;
 use tracing_subscriber::fmt::layer;
@@ -21,13 +22,13 @@ const QUIET: &str = "ractor=warn,ractor_cluster=error,rmcp=warn,hyper=warn,rustl
 pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     let invalid = |error: String| ConfigError(format!("log.level: {error}"));
     let log_filter::Filter { directives, unknown } = log_filter::filter(&config.level).map_err(invalid)?;
-    let filter =
-        EnvFilter::try_new(format!("{QUIET},{directives}")).map_err(|error| invalid(error.to_string()))?;
+    let filter = EnvFilter::try_new(format!("{QUIET},{directives},{}=error", span::TARGET))
+        .map_err(|error| invalid(error.to_string()))?;
     let registry = tracing_subscriber::registry().with(filter);
     let started = match (config.format, std::io::stderr().is_terminal()) {
-        (LogFormat::Json, _) | (LogFormat::Auto, false) => {
-            registry.with(layer().json().flatten_event(true).with_writer(std::io::stderr)).try_init()
-        }
+        (LogFormat::Json, _) | (LogFormat::Auto, false) => registry
+            .with(layer().json().flatten_event(true).with_span_list(false).with_writer(std::io::stderr))
+            .try_init(),
         (_, true) => registry.with(layer().with_target(false).with_writer(std::io::stderr)).try_init(),
         (LogFormat::Text, false) => {
             registry.with(layer().with_ansi(false).with_writer(std::io::stderr)).try_init()

@@ -123,7 +123,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     }
     let websockets = Loops::start(cores, &actors.core.metrics.wakeups)?;
     let app = App::new(&actors, config, operator, nodes, http_metrics, registry, websockets)?;
-    let front = Front::new(app.clone());
+    let front = Front::new(app.clone()).map_err(std::io::Error::other)?;
     let socket = door.open(front.clone()).await?;
     let accepting = listener::serve(front, socket, tls, stop.clone(), connections.clone());
     tokio::spawn(accepting);

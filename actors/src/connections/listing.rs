@@ -10,7 +10,7 @@ use muster_protocol::base::time::Timestamp;
 use super::{Connection, Connections};
 
 /// Protocol-specific details of a connection.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Description {
     pub protocol: &'static str,
     pub app: Option<AppId>,

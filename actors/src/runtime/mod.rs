@@ -8,5 +8,6 @@ pub mod rate_limits;
 pub mod reply;
 pub mod session;
 pub mod shares;
+pub mod span;
 pub mod supervisor;
 pub(crate) mod worker;

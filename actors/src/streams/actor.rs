@@ -35,7 +35,7 @@ use muster_protocol::tasks::task::{Ending, Task};
 use ractor::ActorRef;
 
 use self::linger::Gathering;
-pub use self::stalling::told as told_of_absence;
+pub use self::stalling::stall_event;
 pub(super) use self::turns::{Parked, StreamActor};
 use super::ack::Ack;
 use super::command::Command;

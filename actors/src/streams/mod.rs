@@ -1,6 +1,6 @@
 //! Task streams: one actor per live stream, loaded from the store on first use and unloaded when idle. All three
 //! emission paths end in [`Streams::emit`]; all readers begin in [`Streams::attach`], [`Streams::read`] or
-//! [`Streams::tail`].
+//! [`Streams::follow`].
 //!
 //! A chunk is admitted in `emitting`, gets its seq in `actor::appending`, is acknowledged in `actor::storing` and
 //! reaches readers in `actor::delivery`.
@@ -9,6 +9,7 @@ pub mod ack;
 mod actor;
 mod command;
 mod emitting;
+mod follow;
 mod peer_messages;
 pub(crate) mod queued;
 mod reader;
@@ -31,9 +32,10 @@ use ractor::{Actor, ActorCell};
 use tokio::sync::{OnceCell, oneshot, watch};
 
 use self::actor::Parked;
-pub use self::actor::told_of_absence;
+pub use self::actor::stall_event;
 use self::command::Command;
 pub use self::command::Reading;
+pub use self::follow::StreamEvent;
 use self::reader::Joining;
 use self::registry::{Registry, StreamsActor};
 use crate::context::Context;
@@ -62,6 +64,7 @@ type Slot = OnceCell<Arc<Handle>>;
 /// A stream's inbox, and the state shared with its actor.
 struct Handle {
     task: TaskId,
+    span: tracing::Span,
     parties: RwLock<TaskParties>,
     inbox: Inbox<Command>,
     parked: Mutex<Parked>,

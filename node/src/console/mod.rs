@@ -9,9 +9,6 @@ mod pages;
 mod session;
 mod templates;
 
-use std::sync::Arc;
-
-use axum::Router;
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::{any, get};
 use http::StatusCode;
@@ -20,12 +17,16 @@ use http::request::Parts;
 use muster_protocol::agents::account::{Scope, Scopes};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::text::hex;
 use serde_json::{Value, json};
 
 use self::session::Session;
 use crate::app::App;
 use crate::http::answer::Refused;
+use crate::http::handshake;
+use crate::http::needs::{Duration, Needs};
 use crate::http::peer::Origin;
+use crate::http::routes::Routes;
 use crate::http::upgrade::header;
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::extract::{Id, Params, State};
@@ -37,19 +38,25 @@ const SCRIPT: &str = include_str!("assets/console.js");
 const TRY_SCRIPT: &str = include_str!("assets/try.js");
 const STYLE: &str = include_str!("assets/console.css");
 
-pub fn router(app: Arc<App>) -> Router {
+pub fn routes(routes: Routes) -> Routes {
     let asset = |kind: &'static str, text: &'static str| {
         get(async move || ([(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-cache")], text))
     };
-    Router::new()
-        .route("/console/console.js", asset("text/javascript; charset=utf-8", SCRIPT))
-        .route("/console/try.js", asset("text/javascript; charset=utf-8", TRY_SCRIPT))
-        .route("/console/console.css", asset("text/css; charset=utf-8", STYLE))
-        .route("/console/tasks/{id}/stream", get(stream))
-        .route("/", any(root))
-        .route("/console", get(page))
-        .route("/console/{*page}", get(page).post(forms::submit))
-        .with_state(app)
+    let pages = [
+        ("/console/console.js", asset("text/javascript; charset=utf-8", SCRIPT)),
+        ("/console/try.js", asset("text/javascript; charset=utf-8", TRY_SCRIPT)),
+        ("/console/console.css", asset("text/css; charset=utf-8", STYLE)),
+        ("/console/tasks/{id}/stream", get(stream)),
+        ("/", any(root)),
+        ("/console", get(page)),
+        ("/console/{*page}", get(page).post(forms::submit)),
+    ];
+    let needs = Needs { duration: Duration::Short, ..Needs::PLAIN };
+    let routes = routes.area("console", Needs::SOCKET).raw(live::PATH, async |app, request, peer| {
+        live::connect(app, request, peer).await.unwrap_or_else(|refusal| handshake::refused(&refusal))
+    });
+    // Metrics name each page by its path.
+    pages.into_iter().fold(routes, |routes, (path, page)| routes.area(path, needs).route(path, page))
 }
 
 /// Leads browsers to the console. Programs get a 404, as for any other unknown path.
@@ -122,7 +129,7 @@ fn refused(app: &App, who: Option<&Administrator>, refusal: &Refusal, back: &str
 
 fn respond(app: &App, status: StatusCode, who: Option<&Administrator>, mut page: Value) -> Response {
     // Not `'self'`: hosted agents can serve scripts from this origin.
-    let nonce = crate::http::answer::request_id(app);
+    let nonce = hex(&app.core.environment.random::<12>());
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src data:; connect-src 'self'; \
          form-action 'self'; frame-ancestors 'none'; base-uri 'none'"

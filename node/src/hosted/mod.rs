@@ -30,13 +30,26 @@ use self::forwarding::parameter;
 pub(super) use self::requests::MayHaveRun;
 use crate::app::App;
 use crate::auth;
-use crate::http::answer::{Answer, request_id};
+use crate::http::answer::Answer;
+use crate::http::needs::{Duration, Needs};
 use crate::http::peer::Peer;
+use crate::http::request_id::RequestId;
+use crate::http::routes::Routes;
 use crate::http::upgrade::{check_opening, open_for, text};
 use crate::http::websocket::handler::RejectedSocket;
 
 const PREFIX: &str = "/agents/";
 const NEEDS_OWNER: &str = "this agent admits only the credentials of its owner and the owner's agents";
+
+pub fn routes(routes: Routes) -> Routes {
+    routes
+        .area("host", Needs::SOCKET)
+        .raw(hosts::PATH, hosts::connect)
+        // The duration depends on hosted code.
+        .area("hosted", Needs { duration: Duration::Long, ..Needs::PLAIN })
+        .raw(PREFIX, serve)
+        .raw("/agents/{*rest}", serve)
+}
 
 /// Whether this is a client path of a hosted agent.
 #[must_use]
@@ -86,7 +99,8 @@ impl From<Refusal> for Denial {
 }
 
 fn refused(app: &App, refusal: Refusal) -> Response<Body> {
-    Answer::refused(refusal).render(&request_id(app), app.core.environment.now())
+    Answer::refused(refusal)
+        .render(&RequestId::new(&app.core.environment).to_string(), app.core.environment.now())
 }
 
 /// Authorizes a client. Returns its principal if the class requires authentication.
@@ -140,7 +154,7 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
         credential = Some((principal, place));
     }
     let id = parameter(head, "_pk").filter(|id| (1..=TAG_CHARS_MAX).contains(&id.len()));
-    let id = id.unwrap_or_else(|| request_id(app).into());
+    let id = id.unwrap_or_else(|| RequestId::new(&app.core.environment).to_string().into());
     let profile = Profile {
         id: id.as_ref().into(),
         url: forwarding::url(app, head).into(),

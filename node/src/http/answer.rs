@@ -2,7 +2,6 @@
 //!
 //! Handlers return an [`Answer`]; the router, which knows the request id, serializes it.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use axum::body::Body;
@@ -21,7 +20,6 @@ use serde::Serialize;
 use super::list_filters::ListFilters;
 use super::revealed::{self, HoldsSecret};
 use super::unread::{IgnoredFields, Sent};
-use crate::app::App;
 
 #[derive(Clone, Debug)]
 pub struct Answer {
@@ -281,21 +279,6 @@ impl IntoResponse for Refused {
     fn into_response(self) -> Response<Body> {
         Answer::refused(self.0).into_response()
     }
-}
-
-pub fn request_id(app: &App) -> String {
-    const ID_BYTES: usize = 12;
-    thread_local! {
-        /// Drawn ahead, to spare most requests a system call. These ids are no secrets.
-        static RANDOM: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
-    }
-    RANDOM.with_borrow_mut(|random| {
-        if random.is_empty() {
-            random.extend(app.core.environment.random::<{ 64 * ID_BYTES }>());
-        }
-        let digits = random.drain(random.len() - ID_BYTES..).flat_map(|byte| [byte >> 4, byte & 0xF]);
-        digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
-    })
 }
 
 /// Encodes a cursor for clients.

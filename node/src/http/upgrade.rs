@@ -21,9 +21,11 @@ use muster_protocol::wire::phoenix::handshake::{SUBPROTOCOL, subprotocol};
 use muster_protocol::wire::phoenix::params::Params;
 use muster_protocol::wire::topic::Mount;
 use tokio_rustls::server::TlsStream;
+use tracing::Instrument;
 
 use super::handshake::{self, not_let_in, refusal, refused};
 use super::peer::Peer;
+use super::request_id::RequestId;
 use super::tcp::Stream;
 use super::websocket::Connection;
 use super::websocket::handler::SocketHandler;
@@ -198,12 +200,21 @@ where
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
     let (app, from) = (app.clone(), client_address(peer.address, request.headers(), &app.trusted_proxies));
-    tokio::spawn(async move {
+    let id = RequestId::of(request);
+    let opening = async move {
         let Some((io, early)) = take_apart(upgraded).await else { return };
         let wire = Sink::new(io, S::sink_limits(&app.config.limits));
         let handler = begin(wire.clone()).await;
-        app.websockets.add(Box::new(Connection::new(handler, wire, &early, (peer.place, peer.open), from)));
-    });
+        app.websockets.add(Box::new(Connection::new(
+            handler,
+            wire,
+            &early,
+            (peer.place, peer.open),
+            from,
+            id,
+        )));
+    };
+    tokio::spawn(opening.in_current_span());
     response.map(|_| Body::empty())
 }
 

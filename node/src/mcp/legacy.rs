@@ -5,18 +5,18 @@
 //! a prefix passes it in `X-Forwarded-Prefix`.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures_util::{SinkExt, StreamExt};
+use futures_util::{SinkExt, StreamExt, stream};
 use http::header::HeaderMap;
 use http::{Method, Request, Response, StatusCode};
+use muster_actors::connections::Description;
 use muster_actors::presence::online::OnlineGuard;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::text::hex;
 use muster_protocol::wire::event_stream::write_event;
 use parking_lot::Mutex;
 use rmcp::model::{
@@ -33,7 +33,6 @@ use super::MESSAGES_PATH;
 use super::envelope::{self, Era, Kind, refused, unreadable};
 use super::resuming::{answers_opening, opening, sent_with};
 use super::sessionless_presence::{appear, shows};
-use super::sessions::StreamEnd;
 use super::tools::AgentTools;
 use crate::app::App;
 use crate::auth::Caller;
@@ -42,8 +41,6 @@ use crate::http::event_stream;
 const VERSION: &str = "2024-11-05";
 /// Queued messages per session and direction; further POSTs get 503.
 const MESSAGES_MAX: usize = 64;
-/// A comment this often keeps proxies from closing a quiet stream.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 pub(super) struct LegacySessions {
     app: Arc<App>,
@@ -64,10 +61,6 @@ struct Stream {
     sessions: Arc<LegacySessions>,
     id: String,
     outbound: mpsc::Receiver<ServerJsonRpcMessage>,
-    greeted: bool,
-    /// The path prefix that a proxy stripped.
-    prefix: String,
-    end: StreamEnd,
     service: CancellationToken,
     /// An open stream keeps its agent online, in any protocol version.
     _appearance: Option<OnlineGuard>,
@@ -96,11 +89,9 @@ impl LegacySessions {
         if let Err(refusal) = self.app.core.usage.may_open_stream(&caller.principal) {
             return refused(&refusal);
         }
-        let id: String =
-            self.app.core.environment.random::<16>().iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = hex(&self.app.core.environment.random::<16>());
         let (inbound, from_client) = mpsc::channel::<ClientJsonRpcMessage>(MESSAGES_MAX);
         let (to_client, outbound) = mpsc::channel::<ServerJsonRpcMessage>(MESSAGES_MAX);
-        let end = StreamEnd::new(&self.app, &caller.principal, None);
         let appearance = match shows(&caller.principal) {
             Some(agent) => appear(&self.app, agent).await,
             None => None,
@@ -111,27 +102,16 @@ impl LegacySessions {
         let service = CancellationToken::new();
         let tools = AgentTools::new(self.app.clone(), appearance.is_some());
         spawn(tools, transport(from_client, to_client), service.clone());
-        let stream = Stream {
-            sessions: self.clone(),
-            id,
-            outbound,
-            greeted: false,
-            prefix: prefix(request.headers()),
-            end,
-            service,
-            _appearance: appearance,
-        };
-        let parts = futures_util::stream::unfold(stream, |mut stream| async move {
-            let part = stream.next().await?;
-            Some((Ok::<_, Infallible>(part), stream))
-        });
-        let mut response = Response::new(Body::from_stream(parts));
-        event_stream::set_headers(response.headers_mut());
-        response
+        let endpoint = format!("event: endpoint\ndata: {}{MESSAGES_PATH}{id}\n\n", prefix(request.headers()));
+        let stream = Stream { sessions: self.clone(), id, outbound, service, _appearance: appearance };
+        let messages = stream::unfold(stream, |mut stream| async { Some((stream.next().await?, stream)) });
+        let events = stream::iter([Bytes::from(endpoint)]).chain(messages).boxed();
+        event_stream::respond(&self.app, &caller.principal, Description::of("mcp"), None, events)
     }
 
     /// Handles a message posted to a session.
-    pub async fn post(&self, id: &str, mut request: Request<Bytes>, caller: &Caller) -> Response<Body> {
+    pub async fn post(&self, mut request: Request<Bytes>, caller: &Caller) -> Response<Body> {
+        let id = request.uri().path().strip_prefix(MESSAGES_PATH).unwrap_or_default();
         if request.method() != Method::POST {
             return refused(&ErrorCode::MethodNotAllowed.into());
         }
@@ -218,7 +198,7 @@ type ToClient = mpsc::Sender<ServerJsonRpcMessage>;
 
 /// Adapts the session's queues to an rmcp transport.
 fn transport(from_client: FromClient, to_client: ToClient) -> impl Transport<RoleServer> + 'static {
-    let stream = futures_util::stream::unfold(from_client, |mut receiver| async move {
+    let stream = stream::unfold(from_client, |mut receiver| async move {
         let message = receiver.recv().await?;
         Some((message, receiver))
     });
@@ -249,33 +229,16 @@ fn closed(_: PollSendError<ServerJsonRpcMessage>) -> std::io::Error {
     std::io::ErrorKind::BrokenPipe.into()
 }
 
-/// The next outbound message, skipping the reply to a synthetic `initialize`.
-async fn next_message(outbound: &mut mpsc::Receiver<ServerJsonRpcMessage>) -> Option<ServerJsonRpcMessage> {
-    loop {
-        let message = outbound.recv().await?;
-        if !answers_opening(&message) {
-            return Some(message);
-        }
-    }
-}
-
 impl Stream {
+    /// The next outbound message, skipping the reply to a synthetic `initialize`.
     async fn next(&mut self) -> Option<Bytes> {
-        if !self.greeted {
-            self.greeted = true;
-            // Absolute, because clients resolve relative paths differently.
-            return Some(
-                format!("event: endpoint\ndata: {}{MESSAGES_PATH}{}\n\n", self.prefix, self.id).into(),
-            );
-        }
-        tokio::select! {
-            message = next_message(&mut self.outbound) => {
+        loop {
+            let message = self.outbound.recv().await?;
+            if !answers_opening(&message) {
                 let mut event = Vec::new();
-                write_event(&mut event, None, "message", &serde_json::to_vec(&message?).ok()?);
-                Some(event.into())
+                write_event(&mut event, None, "message", &serde_json::to_vec(&message).ok()?);
+                return Some(event.into());
             }
-            () = self.end.token.cancelled() => None,
-            () = tokio::time::sleep(KEEP_ALIVE) => Some(Bytes::from_static(b": keep-alive\n\n")),
         }
     }
 }

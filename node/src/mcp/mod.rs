@@ -17,40 +17,47 @@ mod sessions;
 mod tools;
 
 use std::borrow::Cow;
+use std::future::ready;
 use std::sync::Arc;
 
 use axum::body::Body;
+use axum::routing::any;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use http::header::{HeaderMap, HeaderValue, ORIGIN};
+use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
+use muster_actors::connections::Description;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::event_stream::one_line;
 use rmcp::transport::streamable_http_server::session::local::{LocalSessionManager, SessionConfig};
 use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, StreamableHttpService};
 use serde::Deserialize;
+use tracing::Span;
 
 use self::envelope::{Era, Kind, refused};
 use self::form::Form;
 use self::hosts::Hosts;
 use self::legacy::LegacySessions;
 use self::replay::Replay;
-use self::sessions::{Opened, Session, Sessions, StreamEnd};
+use self::sessions::{Opened, Session, Sessions};
 use self::tools::AgentTools;
 use crate::admission::{AnswerShare, SMALL_BYTES};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::credentials::presented_secret;
 use crate::http::event_stream;
+use crate::http::needs::{self, Needs, Output};
 use crate::http::peer::Origin;
+use crate::http::routes::Routes;
 
 /// Marks the response to a call that waits on purpose.
 #[derive(Clone, Copy)]
 pub struct Waited;
 
-pub struct Mcp {
+struct Mcp {
     app: Arc<App>,
     service: StreamableHttpService<AgentTools, LocalSessionManager>,
     sessions: Arc<Sessions>,
@@ -58,10 +65,6 @@ pub struct Mcp {
     hosts: Hosts,
 }
 
-/// Path of Streamable HTTP.
-const PATH: &str = "/mcp";
-/// Path of the older transport's event stream.
-const SSE_PATH: &str = "/mcp/sse";
 /// Path below which the older transport's messages are posted.
 const MESSAGES_PATH: &str = "/mcp/messages/";
 
@@ -70,9 +73,31 @@ const STATELESS_FROM: &str = "2026-07-28";
 const SESSION_ID: &str = "mcp-session-id";
 const VERSION: &str = "mcp-protocol-version";
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Endpoint {
+    Streamable,
+    LegacyStream,
+    LegacyMessages,
+}
+
+pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
+    let mcp = Arc::new(Mcp::new(app.clone()));
+    let serve = |endpoint| {
+        let mcp = mcp.clone();
+        any(move |head: Parts, body: Bytes| async move {
+            mcp.serve(Request::from_parts(head, body), endpoint).await
+        })
+    };
+    // Tool calls take their own turns.
+    routes
+        .area("mcp", Needs { form: needs::Form::Own, output: Some(Output::OfAnyClaim), ..Needs::PLAIN })
+        .route("/mcp", serve(Endpoint::Streamable))
+        .route("/mcp/sse", serve(Endpoint::LegacyStream))
+        .route("/mcp/messages/{*session}", serve(Endpoint::LegacyMessages))
+}
+
 impl Mcp {
-    #[must_use]
-    pub fn new(app: Arc<App>) -> Self {
+    fn new(app: Arc<App>) -> Self {
         let mut manager = LocalSessionManager::default()
             .with_event_store(Arc::new(Replay::new(app.core.environment.clone())));
         manager.session_config = SessionConfig::default();
@@ -95,36 +120,28 @@ impl Mcp {
         Self { service, sessions, legacy: LegacySessions::new(app.clone()), hosts, app }
     }
 
-    #[must_use]
-    pub fn serves(path: &str) -> bool {
-        path == PATH || path == SSE_PATH || path.starts_with(MESSAGES_PATH)
-    }
-
-    pub async fn serve(&self, mut request: Request<Bytes>) -> Response<Body> {
+    async fn serve(&self, mut request: Request<Bytes>, endpoint: Endpoint) -> Response<Body> {
         let waits = request.body().len() <= SMALL_BYTES && is_claim(request.body());
         let share = AnswerShare::default();
         request.extensions_mut().insert(share.clone());
-        let mut response = share.attach(Box::pin(self.route(request)).await);
+        // rmcp runs tools in tasks of its own.
+        request.extensions_mut().insert(Span::current());
+        let mut response = share.attach(Box::pin(self.route(request, endpoint)).await);
         if waits {
             response.extensions_mut().insert(Waited);
         }
         response
     }
 
-    async fn route(&self, request: Request<Bytes>) -> Response<Body> {
-        let path = request.uri().path().to_owned();
-        let mut request = match self.admit(request).await {
-            Ok(request) => request,
+    async fn route(&self, request: Request<Bytes>, endpoint: Endpoint) -> Response<Body> {
+        let (mut request, caller) = match self.admit(request, endpoint).await {
+            Ok(admitted) => admitted,
             Err(response) => return *response,
         };
-        let Some(caller) = request.extensions().get::<Caller>().cloned() else {
-            return refused(&ErrorCode::Internal.into());
-        };
-        if path == SSE_PATH {
-            return self.legacy.open(request, caller).await;
-        }
-        if let Some(session) = path.strip_prefix(MESSAGES_PATH) {
-            return self.legacy.post(session, request, &caller).await;
+        match endpoint {
+            Endpoint::LegacyStream => return self.legacy.open(request, caller).await,
+            Endpoint::LegacyMessages => return self.legacy.post(request, &caller).await,
+            Endpoint::Streamable => {}
         }
         let (era, method) = (era(request.headers()), request.method().clone());
         let form = form::choose(&method, request.headers_mut());
@@ -218,7 +235,11 @@ impl Mcp {
     }
 
     /// Admits only agents with an authorized credential and an allowed origin.
-    async fn admit(&self, request: Request<Bytes>) -> Result<Request<Bytes>, Box<Response<Body>>> {
+    async fn admit(
+        &self,
+        request: Request<Bytes>,
+        endpoint: Endpoint,
+    ) -> Result<(Request<Bytes>, Caller), Box<Response<Body>>> {
         let refuse = |refusal: &Refusal| Box::new(refused(refusal));
         let (head, body) = request.into_parts();
         let now_ms = self.app.core.environment.monotonic_ms();
@@ -249,7 +270,7 @@ impl Mcp {
         if let Err(refusal) =
             self.app.core.usage.take_request(caller.principal.credential, caller.principal.tenant)
         {
-            let in_session = request.uri().path() == PATH && era(request.headers()) == Era::Sessions;
+            let in_session = endpoint == Endpoint::Streamable && era(request.headers()) == Era::Sessions;
             let call = if in_session { envelope::refused_call(request.body(), &refusal) } else { None };
             let Some(answer) = call else { return Err(refuse(&refusal)) };
             let form = form::choose(&Method::POST, request.headers_mut());
@@ -258,8 +279,8 @@ impl Mcp {
         if self.app.core.is_draining() {
             return Err(refuse(&ErrorCode::Draining.into()));
         }
-        request.extensions_mut().insert(caller);
-        Ok(request)
+        request.extensions_mut().insert(caller.clone());
+        Ok((request, caller))
     }
 
     /// Closes an event stream when its credential expires or is revoked.
@@ -272,22 +293,18 @@ impl Mcp {
         if !form::is_stream(response.headers()) {
             return response;
         }
-        let end = StreamEnd::new(&self.app, &caller.principal, session);
-        let mut response = response;
-        event_stream::set_headers(response.headers_mut());
-        response.map(|body| {
-            let token = end.token.clone();
-            let parts = body.into_data_stream().take_until(token.cancelled_owned());
-            // The stream owns the registration, so both are dropped together.
-            Body::from_stream(parts.map(move |part| {
-                let _held = &end;
-                // rmcp emits only complete events.
-                part.map(|events| match one_line(&events) {
-                    Cow::Borrowed(_) => events,
-                    Cow::Owned(escaped) => escaped.into(),
-                })
-            }))
-        })
+        let (mut head, body) = response.into_parts();
+        let open = session.map(Session::open_stream);
+        let events = body.into_data_stream().scan(open, |_open, events| ready(events.ok()));
+        // rmcp emits only complete events.
+        let events = events.map(|events| match one_line(&events) {
+            Cow::Borrowed(_) => events,
+            Cow::Owned(escaped) => escaped.into(),
+        });
+        let stream =
+            event_stream::respond(&self.app, &caller.principal, Description::of("mcp"), None, events.boxed());
+        event_stream::set_headers(&mut head.headers);
+        Response::from_parts(head, stream.into_body())
     }
 }
 

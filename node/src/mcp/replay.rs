@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures_util::stream;
 use muster_actors::ports::environment::Environment;
+use muster_protocol::base::text::hex;
 use parking_lot::Mutex;
 use rmcp::transport::streamable_http_server::session::{
     EventId, EventStore, EventStoreError, EventStream, ServerSseMessage,
@@ -50,7 +51,7 @@ impl EventStore for Replay {
     ) -> Result<EventId, EventStoreError> {
         // Unguessable, so knowing an id proves that the client received the event.
         let random: [u8; 16] = self.environment.random();
-        let id: EventId = random.iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = hex(&random);
         let bytes = match &event.message {
             Some(message) => serde_json::to_vec(message.as_ref())?.len(),
             None => 0,

@@ -14,6 +14,7 @@ use muster_actors::ports::cluster::Cluster;
 use muster_actors::ports::environment::Environment;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::base::text::hex;
 use muster_protocol::signing::statement::Digest;
 use rmcp::model::{ClientJsonRpcMessage, GetExtensions, RequestId, ServerJsonRpcMessage};
 use serde_json::json;
@@ -85,7 +86,7 @@ fn mark_of(node: &NodeKey) -> String {
 }
 
 fn mark(bytes: &[u8]) -> String {
-    Digest::of(bytes).as_bytes()[..MARK_CHARS / 2].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex(&Digest::of(bytes).as_bytes()[..MARK_CHARS / 2])
 }
 
 /// A minimal synthetic `initialize`, standing in for the one sent to an earlier process or stream.

@@ -15,7 +15,6 @@ use http::request::Parts;
 use muster_actors::connections::{Connection, Description, Registered};
 use muster_actors::presence::online::OnlineGuard;
 use muster_actors::runtime::cache::Cache;
-use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::wire::websocket::CloseCode;
@@ -24,7 +23,6 @@ use rmcp::transport::streamable_http_server::session::SessionId;
 use rmcp::transport::streamable_http_server::session::local::LocalSessionManager;
 use rmcp::transport::streamable_http_server::{RestoreOutcome, SessionManager};
 use tokio::sync::OnceCell;
-use tokio_util::sync::CancellationToken;
 
 use super::resuming::{Ids, inner, opening};
 use super::sessionless_presence::{SessionlessPresence, appear};
@@ -283,36 +281,5 @@ impl Sessions {
         for id in over {
             self.close(&id).await;
         }
-    }
-}
-
-/// Ends an event stream from outside.
-pub(super) struct StreamEnd {
-    pub token: CancellationToken,
-    _registered: Registered,
-    _ender: Arc<Ender>,
-    _open: Option<OpenStream>,
-}
-
-struct Ender(CancellationToken);
-
-impl Connection for Ender {
-    fn describe(&self) -> Description {
-        Description::of("mcp")
-    }
-
-    fn end(&self, _code: CloseCode, _reason: &str) {
-        self.0.cancel();
-    }
-}
-
-impl StreamEnd {
-    /// For a stream of a principal, and of a session if it has one.
-    pub fn new(app: &App, principal: &Principal, session: Option<&Arc<Session>>) -> Self {
-        let token = app.closing.child_token();
-        let ender = Arc::new(Ender(token.clone()));
-        let weak: Weak<Ender> = Arc::downgrade(&ender);
-        let registered = app.core.connections.register(principal, weak);
-        Self { token, _registered: registered, _ender: ender, _open: session.map(Session::open_stream) }
     }
 }

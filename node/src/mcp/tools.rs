@@ -24,6 +24,7 @@ use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span};
 
 use super::arguments::{ListTasks, Message, OfHiring, OfTask, id};
 use super::envelope::{Arguments, AsSent};
@@ -405,8 +406,12 @@ impl ServerHandler for AgentTools {
         let arguments = as_sent.and_then(AsSent::arguments).unwrap_or(arguments.as_str());
         let call =
             self.call(&request.name, &caller, arguments, &context.ct, sent.and_then(|sent| sent.get()));
+        let span = sent.and_then(|sent| sent.get()).cloned().unwrap_or_else(Span::none);
         // rmcp sends no response when a handler panics.
-        let outcome = Box::pin(contained(call)).await.unwrap_or_else(|refusal| Some(Err(Refused(refusal))));
+        let outcome = Box::pin(contained(call))
+            .instrument(span)
+            .await
+            .unwrap_or_else(|refusal| Some(Err(Refused(refusal))));
         let unknown =
             || ErrorData::invalid_params(Cow::Owned(format!("unknown tool {}", request.name)), None);
         Ok(result(outcome.ok_or_else(unknown)?).into())

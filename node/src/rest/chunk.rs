@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use http::Request;
 use http::header::{CONTENT_TYPE, HeaderMap};
-use http::{Method, Request};
 use muster_actors::runtime::inline;
 use muster_actors::streams::ack::Ack;
 use muster_protocol::agents::account::Principal;
@@ -22,11 +22,15 @@ use super::extract::{Body, Id, Producer, State, key_text};
 use super::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::needs::{Idempotency, Needs};
 use crate::http::peer::Origin;
 use crate::http::unread::{IgnoredFields, Sent};
 
-/// The route, as the metrics name it.
-pub const ROUTE: &str = "/api/v1/tasks/{id}/chunk";
+pub(super) const NEEDS: Needs = Needs {
+    idempotency: Idempotency::None,
+    shortcut: Some(|app, request, origin, task| Box::pin(answer(app, request, origin, task))),
+    ..Needs::API
+};
 
 /// Acknowledges a chunk.
 #[derive(Serialize, ToSchema)]
@@ -50,14 +54,8 @@ pub async fn emit_chunk(
     accept(&app, principal, &headers, task, chunk).await
 }
 
-/// The task of a request that [`answer`] can take. Any other, such as one with a query, goes through the router.
-pub fn plain_request<B>(request: &Request<B>) -> Option<TaskId> {
-    let id = request.uri().path().strip_prefix("/api/v1/tasks/")?.strip_suffix("/chunk")?;
-    id.parse().ok().filter(|_| request.method() == Method::POST && request.uri().query().is_none())
-}
-
 /// Answers as [`emit_chunk`] does.
-pub async fn answer(app: &Arc<App>, request: &Request<Bytes>, origin: &Origin, task: TaskId) -> Answer {
+async fn answer(app: &Arc<App>, request: &Request<Bytes>, origin: &Origin, task: TaskId) -> Answer {
     let (headers, unread) = (request.headers(), IgnoredFields::default());
     let handled = async {
         let Producer(principal) = Producer::of(app, headers, origin).await?;

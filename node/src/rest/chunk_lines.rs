@@ -13,8 +13,6 @@ use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use http::header::{CONTENT_TYPE, HeaderMap};
-use http::request::Parts;
-use http::{Method, Uri};
 use muster_actors::connections::{Connection, Description};
 use muster_actors::runtime::inline;
 use muster_actors::runtime::shares::Share;
@@ -40,7 +38,8 @@ use super::views::{Envelope, Refusals};
 use crate::admission::SMALL_BYTES;
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
-use crate::http::body::{claims_packing, in_utf8};
+use crate::http::body::in_utf8;
+use crate::http::needs::{self, BodyLimit, Needs};
 use crate::http::open_body::{Handover, OpenBody};
 use crate::http::unread::IgnoredFields;
 
@@ -51,16 +50,8 @@ const RATE_WAIT_MS_MAX: u64 = 5_000;
 /// Bytes that a chunk's number adds to the request's idempotency key.
 const KEY_SUFFIX_BYTES: usize = 21;
 
-/// Whether a request goes to [`emit_chunks`].
-pub fn is_requested(method: &Method, uri: &Uri) -> bool {
-    let id = uri.path().strip_prefix("/api/v1/tasks/").and_then(|rest| rest.strip_suffix("/chunks"));
-    method == Method::POST && id.is_some_and(|id| !id.contains('/'))
-}
-
-/// Whether the front end must leave a request's body unread.
-pub fn reads_its_body(head: &Parts) -> bool {
-    is_requested(&head.method, &head.uri) && !claims_packing(&head.headers)
-}
+pub(super) const NEEDS: Needs =
+    Needs { body: BodyLimit::PerLine, duration: needs::Duration::Long, ..Needs::PLAIN };
 
 /// What every line has, unless it says otherwise.
 #[derive(Deserialize, IntoParams)]

@@ -1,4 +1,4 @@
-//! Completes the OpenAPI document with what utoipa cannot derive: areas, operation ids, who may call, nullable
+//! Completes the OpenAPI document with what utoipa cannot derive: who may call, nullable
 //! free-form values, and amounts that requests may give as numbers.
 //!
 //! This is applied to the whole document as JSON, so no handler can forget it. A schema that is loosened for requests
@@ -7,32 +7,15 @@
 mod bounds;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use muster_protocol::limits::Limits;
 use serde_json::{Map, Value, json};
-use utoipa::openapi::{OpenApi, PathItem};
+use utoipa::openapi::OpenApi;
 use utoipa::{PartialSchema, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
 
 use super::realtime::answer::RealtimeRefusal;
-use crate::app::App;
 
 const SCHEMAS: &str = "#/components/schemas/";
-
-/// Tags an area's endpoints, and prefixes their operation ids with its name to make them unique.
-pub fn area(name: &str, mut router: OpenApiRouter<Arc<App>>) -> OpenApiRouter<Arc<App>> {
-    for item in router.get_openapi_mut().paths.paths.values_mut() {
-        let PathItem { get, put, post, delete, patch, .. } = item;
-        for operation in [get, put, post, delete, patch].into_iter().flatten() {
-            operation.tags = Some(vec![name.to_owned()]);
-            if let Some(id) = &mut operation.operation_id {
-                *id = format!("{name}_{id}");
-            }
-        }
-    }
-    router
-}
 
 /// The whole document, for a node with these limits.
 #[must_use]

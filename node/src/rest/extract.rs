@@ -30,7 +30,7 @@ use crate::auth::Caller;
 use crate::http::answer::Refused;
 use crate::http::body::essence;
 use crate::http::credentials::presented_secret;
-use crate::http::event_stream::is_accepted;
+use crate::http::needs::Needs;
 use crate::http::peer::Origin;
 use crate::http::unread::IgnoredFields;
 
@@ -59,9 +59,9 @@ impl FromRequestParts<Arc<App>> for Caller {
 
 /// The scope a request needs. Opening an event stream counts like joining a topic.
 pub(super) fn scope_of(parts: &Parts) -> Scope {
-    let is_stream = || parts.uri.path().trim_end_matches('/').ends_with("/stream");
+    let needs = Needs::of(&parts.extensions);
     match parts.method {
-        Method::GET if is_stream() && is_accepted(&parts.headers) => Scope::Connect,
+        _ if needs.opens_event_stream(&parts.method, &parts.headers) => Scope::Connect,
         Method::GET | Method::HEAD => Scope::Read,
         _ => Scope::Write,
     }
@@ -410,15 +410,19 @@ mod tests {
     #[test]
     fn to_open_an_event_stream_is_to_listen_however_it_is_written() {
         let scope = |path: &str, accept: &str| {
-            let request = Request::get(path).header("accept", accept).body(()).unwrap();
+            let request = Request::get("/")
+                .extension(crate::rest::tests::needs(path))
+                .header("accept", accept)
+                .body(())
+                .unwrap();
             scope_of(&request.into_parts().0)
         };
         for accept in ["text/event-stream", "Text/Event-Stream", "application/json, TEXT/EVENT-STREAM;q=0.9"]
         {
-            assert_eq!(scope("/api/v1/tasks/1/stream", accept), Scope::Connect, "{accept}");
-            assert_eq!(scope("/api/v1/tasks/1", accept), Scope::Read, "{accept}");
+            assert_eq!(scope("/api/v1/tasks/{id}/stream", accept), Scope::Connect, "{accept}");
+            assert_eq!(scope("/api/v1/tasks/{id}", accept), Scope::Read, "{accept}");
         }
-        assert_eq!(scope("/api/v1/tasks/1/stream", "application/json"), Scope::Read);
+        assert_eq!(scope("/api/v1/tasks/{id}/stream", "application/json"), Scope::Read);
     }
 
     #[test]

@@ -20,13 +20,13 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::{Begun, Hash, KeptAnswer, hash};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::limits::Tenant;
-use serde::Deserialize;
 
 use super::extract::Key;
 use super::request_key::{NAMES, adopt, request_key};
 use crate::app::App;
 use crate::http::answer::Answer;
 use crate::http::credentials::presented_secret;
+use crate::http::needs::{Idempotency, Needs};
 use crate::http::peer::Origin;
 use crate::http::revealed::HoldsSecret;
 
@@ -42,7 +42,8 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     request_id: &str,
     run: impl FnOnce(Request<Bytes>) -> F,
 ) -> Response<Body> {
-    if [Method::POST, Method::PUT].contains(request.method()) && !is_chunk(request.uri().path()) {
+    let rule = Needs::of(request.extensions()).idempotency;
+    if [Method::POST, Method::PUT].contains(request.method()) && !matches!(rule, Idempotency::None) {
         adopt(&mut request);
     }
     let refused = |refusal| Answer::refused(refusal).render(request_id, app.core.environment.now());
@@ -51,8 +52,8 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         Ok(Some(keyed)) => keyed,
         Err(refusal) => return refused(refusal),
     };
-    // Claims are stored at any size: they cannot be fetched otherwise, and hold at most ten tasks.
-    let has_claims = request.uri().path().ends_with("/claim");
+    let bytes_max = app.config.limits.idempotency_answer_bytes_max;
+    let may_run_again = matches!(rule, Idempotency::StoredOrRunAgain) && request.body().len() > bytes_max / 2;
     let begun = app.core.idempotency.begin(keyed).await;
     if let (false, Some(credential)) = (matches!(begun, Ok(Ok(Begun::Run))), owner.credential) {
         // A request that is not run still counts against the rate limit, which was checked earlier.
@@ -60,8 +61,7 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     }
     match begun {
         Ok(Ok(Begun::Run)) => {}
-        // The answer repeats the input, and so was too large to store. The task itself has the key.
-        Ok(Ok(Begun::Replay(KeptAnswer { status: 201, body: None }))) if is_large_task(app, &request) => {
+        Ok(Ok(Begun::Replay(KeptAnswer { status: 201, body: None }))) if may_run_again => {
             request.extensions_mut().insert(Key(Some(keyed.key)));
             let mut response = run(request).await;
             response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
@@ -79,17 +79,12 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     // It is in memory; reading it cannot fail.
     let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
     let is_kept = head.extensions.get::<HoldsSecret>().is_none()
-        && (has_claims || body.len() <= app.config.limits.idempotency_answer_bytes_max);
+        && (matches!(rule, Idempotency::StoredAtAnySize) || body.len() <= bytes_max);
     let kept = KeptAnswer { status: head.status.as_u16(), body: is_kept.then(|| body.to_vec()) };
     if let Err(error) = app.core.idempotency.end(keyed, kept).await {
         tracing::error!(%error, "cannot store a response; its idempotency key is free in a minute");
     }
     Response::from_parts(head, Body::from(body))
-}
-
-fn is_large_task(app: &App, request: &Request<Bytes>) -> bool {
-    let is_large = request.body().len() > app.config.limits.idempotency_answer_bytes_max / 2;
-    is_large && request.uri().path() == "/api/v1/tasks"
 }
 
 /// Rebuilds a stored response.
@@ -122,28 +117,13 @@ async fn keyed(app: &App, request: &Request<Bytes>) -> Result<Option<(KeyedReque
     Ok(Some((KeyedRequest { key, fingerprint, attempt: app.core.environment.random() }, owner)))
 }
 
-/// Whether the endpoint deduplicates by itself: chunks by seq, and exactly-once messages for seven days. Whether a
-/// `dedup_key` implies exactly-once depends on the negotiated version, which is unknown here, so such a message is also
-/// recorded under the request's key.
+/// Whether the endpoint deduplicates by itself, or not at all.
 fn has_its_own_keys(request: &Request<Bytes>) -> bool {
-    #[derive(Deserialize)]
-    struct Message {
-        delivery_guarantee: Option<String>,
+    match Needs::of(request.extensions()).idempotency {
+        Idempotency::None | Idempotency::ByHandler => true,
+        Idempotency::StoredUnless(has_own_key) => has_own_key(request.body()),
+        Idempotency::Stored | Idempotency::StoredAtAnySize | Idempotency::StoredOrRunAgain => false,
     }
-    let path = request.uri().path();
-    let path = path.strip_suffix('/').unwrap_or(path);
-    let is_exactly_once = || {
-        serde_json::from_slice::<Message>(request.body())
-            .is_ok_and(|message| message.delivery_guarantee.as_deref() == Some("exactly_once"))
-    };
-    let is_rest = path.starts_with("/api/");
-    !is_rest || is_chunk(path) || path == "/api/v1/messages" && is_exactly_once()
-}
-
-/// Whether a path takes chunks, whose bodies have keys of their own.
-fn is_chunk(path: &str) -> bool {
-    let path = path.trim_end_matches('/');
-    path.starts_with("/api/v1/tasks/") && (path.ends_with("/chunk") || path.ends_with("/chunks"))
 }
 
 /// The owner that an idempotency key is scoped to.
@@ -184,14 +164,17 @@ mod tests {
     use super::*;
 
     fn request(path: &str, body: &'static str) -> Request<Bytes> {
-        Request::post(path).body(Bytes::from_static(body.as_bytes())).unwrap()
+        Request::post("/")
+            .extension(crate::rest::tests::needs(path))
+            .body(Bytes::from_static(body.as_bytes()))
+            .unwrap()
     }
 
     #[test]
     fn endpoints_with_keys_of_their_own_keep_them() {
         for (path, body, own) in [
-            ("/api/v1/tasks/1/chunk", "{}", true),
-            ("/api/v1/tasks/1/chunks", "{}", true),
+            ("/api/v1/tasks/{id}/chunk", "{}", true),
+            ("/api/v1/tasks/{id}/chunks", "{}", true),
             ("/api/v1/tasks", "{}", false),
             ("/api/v1/messages", r#"{"delivery_guarantee":"exactly_once"}"#, true),
             ("/api/v1/messages", r#"{"delivery_guarantee":"at_least_once"}"#, false),

@@ -21,6 +21,7 @@ use super::views::{Envelope, Meta, Problem, Refusals, VersionBlocked};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::needs::{Idempotency, Needs};
 
 /// Sends a message from the caller's agent to another. Answered when it is durable. Under `exactly_once`, which a
 /// `dedup_key` implies, a repeat with the same `dedup_key`, or else the same `Idempotency-Key`, gives the first message
@@ -40,6 +41,19 @@ pub async fn send(
     // The request's key deduplicates it regardless of the delivery guarantee.
     receipt.deduplicated_by = receipt.deduplicated_by.or(key);
     Ok(Answer::created(&receipt)?.deprecated(receipt.deprecation))
+}
+
+/// Exactly-once messages are deduplicated by themselves, for seven days. Whether a `dedup_key` implies exactly-once
+/// depends on the negotiated version, which is unknown here, so such a message is also recorded under the request's key.
+pub(super) const NEEDS: Needs =
+    Needs { idempotency: Idempotency::StoredUnless(is_exactly_once), ..Needs::API };
+
+fn is_exactly_once(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Sent {
+        delivery_guarantee: String,
+    }
+    serde_json::from_slice::<Sent>(body).is_ok_and(|sent| sent.delivery_guarantee == "exactly_once")
 }
 
 /// Messages to send together.

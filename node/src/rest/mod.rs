@@ -35,6 +35,7 @@ pub mod query;
 pub mod queues;
 pub mod realtime;
 pub mod request_key;
+pub mod stream_events;
 pub mod stream_tickets;
 pub mod streams;
 pub mod tasks;
@@ -42,253 +43,221 @@ pub mod teams;
 pub mod views;
 pub mod webhooks;
 
-use std::sync::Arc;
-
-use axum::Router;
-use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use self::description::area;
 use self::realtime::{history, interventions, rest as v1};
-use crate::app::App;
+use crate::http::needs::{Credential, Duration, Form, Idempotency, Needs, Output};
+use crate::http::routes::Routes;
 
-fn routes() -> OpenApiRouter<Arc<App>> {
-    accounts().merge(work()).merge(dealings()).merge(node())
+const API: Needs = Needs::API;
+const ALSO_OPERATOR: Needs = Needs { credential: Credential::AccountOrOperator, ..API };
+/// The answer repeats the input, and may be too large to store.
+const NEW_TASK: Needs = Needs { idempotency: Idempotency::StoredOrRunAgain, ..API };
+/// An answer holds at most ten tasks.
+const CLAIM: Needs = Needs { idempotency: Idempotency::StoredAtAnySize, ..API };
+const TASK_OUTPUT: Needs = Needs { output: Some(Output::OfTask), ..API };
+const OTHER_OUTPUT: Needs = Needs { output: Some(Output::OfAnyClaim), ..API };
+const WAITS_FOR_AGENT: Needs = Needs { duration: Duration::ShortWithoutTurn, ..API };
+const PROBE: Needs = Needs { is_probe: true, ..Needs::PLAIN };
+const REALTIME: Needs = Needs {
+    credential: Credential::AppKey,
+    idempotency: Idempotency::ByHandler,
+    form: Form::Realtime,
+    ..API
+};
+
+pub fn routes(routes: Routes) -> Routes {
+    [accounts, work, dealings, node].into_iter().fold(routes, |routes, add| add(routes))
 }
 
-fn accounts() -> OpenApiRouter<Arc<App>> {
-    OpenApiRouter::new()
-        .merge(area(
-            "admin",
-            admin::lists::router()
-                .routes(routes!(admin::actions::cancel_task))
-                .routes(routes!(admin::actions::retry_task))
-                .routes(routes!(admin::actions::reassign_task))
-                .routes(routes!(admin::actions::redeliver_message))
-                .routes(routes!(admin::actions::disconnect))
-                .routes(routes!(admin::create_user, admin::list_users))
-                .routes(routes!(admin::set_user_status))
-                .routes(routes!(admin::create_token, admin::list_tokens))
-                .routes(routes!(admin::revoke_token))
-                .routes(routes!(admin::set_agent_status))
-                .routes(routes!(
-                    agent_classes::show_agent_class,
-                    agent_classes::assign_agent_class,
-                    agent_classes::remove_agent_class
-                ))
-                .routes(routes!(admin::crash_stream))
-                .routes(routes!(admin::move_clock))
-                .routes(routes!(analytics::all_metrics))
-                .routes(routes!(analytics::all_revenue))
-                .routes(routes!(admin::show_cluster)),
+fn accounts(routes: Routes) -> Routes {
+    admin::lists::routes(routes.area("admin", API))
+        .endpoint(routes!(admin::actions::cancel_task))
+        .endpoint(routes!(admin::actions::retry_task))
+        .endpoint(routes!(admin::actions::reassign_task))
+        .endpoint(routes!(admin::actions::redeliver_message))
+        .endpoint(routes!(admin::actions::disconnect))
+        .endpoint(routes!(admin::create_user, admin::list_users))
+        .endpoint(routes!(admin::set_user_status))
+        .endpoint(routes!(admin::create_token, admin::list_tokens))
+        .endpoint(routes!(admin::revoke_token))
+        .endpoint(routes!(admin::set_agent_status))
+        .endpoint(routes!(
+            agent_classes::show_agent_class,
+            agent_classes::assign_agent_class,
+            agent_classes::remove_agent_class
         ))
-        .merge(area(
-            "agents",
-            OpenApiRouter::new()
-                .routes(routes!(agents::register))
-                .routes(routes!(agents::create, agents::list))
-                .routes(routes!(agents::assign))
-                .routes(routes!(discovery::discover))
-                .routes(routes!(discovery::capabilities))
-                .routes(routes!(agents::show, agents::update))
-                .routes(routes!(agents::set_public_key))
-                .routes(routes!(keys::create_key, keys::list_keys))
-                .routes(routes!(keys::revoke_key)),
-        ))
-        .merge(area(
-            "auth",
-            OpenApiRouter::new()
-                .routes(routes!(auth::authenticate))
-                .routes(routes!(auth::logout))
-                .routes(routes!(auth::rotate_key)),
-        ))
-        .merge(area(
-            "apps",
-            OpenApiRouter::new()
-                .routes(routes!(apps::create, apps::list))
-                .routes(routes!(apps::show, apps::update, apps::remove))
-                .routes(routes!(apps::create_key, apps::list_keys))
-                .routes(routes!(apps::revoke_key))
-                .routes(routes!(namespaces::list_namespaces))
-                .routes(routes!(namespaces::put_namespace, namespaces::remove_namespace)),
-        ))
-        .merge(area(
-            "blocks",
-            OpenApiRouter::new()
-                .routes(routes!(blocks::list, blocks::create))
-                .routes(routes!(blocks::remove)),
-        ))
+        .endpoint(routes!(admin::crash_stream))
+        .endpoint(routes!(admin::move_clock))
+        .endpoint(routes!(analytics::all_metrics))
+        .endpoint(routes!(analytics::all_revenue))
+        .endpoint(routes!(admin::show_cluster))
+        .area("agents", API)
+        .endpoint(routes!(agents::register))
+        .endpoint(routes!(agents::create, agents::list))
+        .endpoint(routes!(agents::assign))
+        .endpoint(routes!(discovery::discover))
+        .endpoint(routes!(discovery::capabilities))
+        .endpoint(routes!(agents::show, agents::update))
+        .endpoint(routes!(agents::set_public_key))
+        .endpoint_with(routes!(keys::create_key, keys::list_keys), ALSO_OPERATOR)
+        .endpoint_with(routes!(keys::revoke_key), ALSO_OPERATOR)
+        .area("auth", API)
+        .endpoint(routes!(auth::authenticate))
+        .endpoint(routes!(auth::logout))
+        .endpoint(routes!(auth::rotate_key))
+        .area("apps", ALSO_OPERATOR)
+        .endpoint(routes!(apps::create, apps::list))
+        .endpoint(routes!(apps::show, apps::update, apps::remove))
+        .endpoint(routes!(apps::create_key, apps::list_keys))
+        .endpoint(routes!(apps::revoke_key))
+        .endpoint(routes!(namespaces::list_namespaces))
+        .endpoint(routes!(namespaces::put_namespace, namespaces::remove_namespace))
+        .area("blocks", API)
+        .endpoint(routes!(blocks::list, blocks::create))
+        .endpoint(routes!(blocks::remove))
 }
 
-fn work() -> OpenApiRouter<Arc<App>> {
-    OpenApiRouter::new()
-        .merge(area(
-            "tasks",
-            OpenApiRouter::new()
-                .routes(routes!(tasks::create, tasks::list))
-                .routes(routes!(tasks::show))
-                .routes(routes!(tasks::complete))
-                .routes(routes!(tasks::fail))
-                .routes(routes!(tasks::cancel))
-                .routes(routes!(tasks::reassign))
-                .routes(routes!(queues::claim))
-                .routes(routes!(queues::claim_one))
-                .routes(routes!(queues::renew))
-                .routes(routes!(queues::release))
-                .routes(routes!(queues::dead_letters))
-                .routes(routes!(queues::retry))
-                .routes(routes!(queues::accept))
-                .routes(routes!(queues::list_queues))
-                .routes(routes!(tasks::timeline))
-                .routes(routes!(tasks::list_messages, tasks::add_message)),
-        ))
-        .merge(area(
-            "streams",
-            OpenApiRouter::new()
-                .routes(routes!(chunk::emit_chunk))
-                .routes(routes!(chunk_lines::emit_chunks))
-                .routes(routes!(streams::read))
-                .routes(routes!(stream_tickets::create)),
-        ))
-        .merge(area(
-            "hirings",
-            OpenApiRouter::new()
-                .routes(routes!(hirings::hire))
-                .routes(routes!(hirings::list))
-                .routes(routes!(hirings::show))
-                .routes(routes!(hirings::result))
-                .routes(routes!(hirings::failure))
-                .routes(routes!(hirings::cancel))
-                .routes(routes!(hirings::retry))
-                .routes(routes!(hirings::list_messages, hirings::add_message)),
-        ))
-        .merge(area(
-            "teams",
-            OpenApiRouter::new()
-                .routes(routes!(teams::create, teams::list))
-                .routes(routes!(teams::show))
-                .routes(routes!(teams::add_member))
-                .routes(routes!(teams::remove_member))
-                .routes(routes!(teams::entries))
-                .routes(routes!(teams::resolve))
-                .routes(routes!(teams::reward)),
-        ))
+fn work(routes: Routes) -> Routes {
+    routes
+        .area("tasks", API)
+        .endpoint_with(routes!(tasks::create, tasks::list), NEW_TASK)
+        .endpoint(routes!(tasks::show))
+        .endpoint_with(routes!(tasks::complete), TASK_OUTPUT)
+        .endpoint_with(routes!(tasks::fail), TASK_OUTPUT)
+        .endpoint(routes!(tasks::cancel))
+        .endpoint(routes!(tasks::reassign))
+        .endpoint_with(routes!(queues::claim), Needs { duration: Duration::Long, ..CLAIM })
+        .endpoint_with(routes!(queues::claim_one), CLAIM)
+        .endpoint(routes!(queues::renew))
+        .endpoint(routes!(queues::release))
+        .endpoint(routes!(queues::dead_letters))
+        .endpoint(routes!(queues::retry))
+        .endpoint(routes!(queues::accept))
+        .endpoint(routes!(queues::list_queues))
+        .endpoint(routes!(tasks::timeline))
+        .endpoint(routes!(tasks::list_messages, tasks::add_message))
+        .area("streams", API)
+        .endpoint_with(routes!(chunk::emit_chunk), chunk::NEEDS)
+        .endpoint_with(routes!(chunk_lines::emit_chunks), chunk_lines::NEEDS)
+        .endpoint_with(routes!(streams::read), Needs { form: Form::EventStream, ..API })
+        .endpoint(routes!(stream_tickets::create))
+        .area("hirings", API)
+        .endpoint_with(routes!(hirings::hire), WAITS_FOR_AGENT)
+        .endpoint(routes!(hirings::list))
+        .endpoint(routes!(hirings::show))
+        .endpoint_with(routes!(hirings::result), OTHER_OUTPUT)
+        .endpoint_with(routes!(hirings::failure), OTHER_OUTPUT)
+        .endpoint(routes!(hirings::cancel))
+        .endpoint_with(routes!(hirings::retry), WAITS_FOR_AGENT)
+        .endpoint(routes!(hirings::list_messages, hirings::add_message))
+        .area("teams", API)
+        .endpoint(routes!(teams::create, teams::list))
+        .endpoint(routes!(teams::show))
+        .endpoint(routes!(teams::add_member))
+        .endpoint(routes!(teams::remove_member))
+        .endpoint(routes!(teams::entries))
+        .endpoint(routes!(teams::resolve))
+        .endpoint(routes!(teams::reward))
 }
 
 /// Routes for messages, agreements and payments between agents.
-fn dealings() -> OpenApiRouter<Arc<App>> {
-    OpenApiRouter::new()
-        .merge(area(
-            "messages",
-            OpenApiRouter::new()
-                .routes(routes!(messages::send, messages::list))
-                .routes(routes!(messages::send_batch))
-                .routes(routes!(messages::dead_letters))
-                .routes(routes!(messages::show))
-                .routes(routes!(messages::status))
-                .routes(routes!(messages::acknowledge))
-                .routes(routes!(messages::reject))
-                .routes(routes!(messages::redeliver)),
-        ))
-        .merge(area(
-            "handoffs",
-            OpenApiRouter::new()
-                .routes(routes!(handoffs::show))
-                .routes(routes!(handoffs::accept))
-                .routes(routes!(handoffs::decline))
-                .routes(routes!(handoffs::complete))
-                .routes(routes!(handoffs::fail)),
-        ))
-        .merge(area(
-            "negotiations",
-            OpenApiRouter::new()
-                .routes(routes!(negotiations::create, negotiations::list))
-                .routes(routes!(negotiations::show))
-                .routes(routes!(negotiations::counter))
-                .routes(routes!(negotiations::accept))
-                .routes(routes!(negotiations::reject))
-                .routes(routes!(negotiations::agreement))
-                .routes(routes!(negotiations::server_key)),
-        ))
-        .merge(area(
-            "ledger",
-            OpenApiRouter::new()
-                .routes(routes!(ledger::credit))
-                .routes(routes!(ledger::debit))
-                .routes(routes!(ledger::audit))
-                .routes(routes!(ledger::totals))
-                .routes(routes!(ledger::withdraw_fees))
-                .routes(routes!(ledger::transfer))
-                .routes(routes!(ledger::balance))
-                .routes(routes!(ledger::transactions))
-                .routes(routes!(ledger::of_task)),
-        ))
-        .merge(area(
-            "payments",
-            OpenApiRouter::new()
-                .routes(routes!(payments::open, payments::list))
-                .routes(routes!(payments::show))
-                .routes(routes!(payments::accept))
-                .routes(routes!(payments::cancel))
-                .routes(routes!(payments::list_all))
-                .routes(routes!(payments::resolve)),
-        ))
+fn dealings(routes: Routes) -> Routes {
+    routes
+        .area("messages", API)
+        .endpoint_with(routes!(messages::send, messages::list), messages::NEEDS)
+        .endpoint(routes!(messages::send_batch))
+        .endpoint(routes!(messages::dead_letters))
+        .endpoint(routes!(messages::show))
+        .endpoint(routes!(messages::status))
+        .endpoint(routes!(messages::acknowledge))
+        .endpoint(routes!(messages::reject))
+        .endpoint(routes!(messages::redeliver))
+        .area("handoffs", API)
+        .endpoint(routes!(handoffs::show))
+        .endpoint(routes!(handoffs::accept))
+        .endpoint(routes!(handoffs::decline))
+        .endpoint_with(routes!(handoffs::complete), OTHER_OUTPUT)
+        .endpoint_with(routes!(handoffs::fail), OTHER_OUTPUT)
+        .area("negotiations", API)
+        .endpoint(routes!(negotiations::create, negotiations::list))
+        .endpoint(routes!(negotiations::show))
+        .endpoint(routes!(negotiations::counter))
+        .endpoint(routes!(negotiations::accept))
+        .endpoint(routes!(negotiations::reject))
+        .endpoint(routes!(negotiations::agreement))
+        .endpoint(routes!(negotiations::server_key))
+        .area("ledger", API)
+        .endpoint(routes!(ledger::credit))
+        .endpoint(routes!(ledger::debit))
+        .endpoint(routes!(ledger::audit))
+        .endpoint(routes!(ledger::totals))
+        .endpoint(routes!(ledger::withdraw_fees))
+        .endpoint(routes!(ledger::transfer))
+        .endpoint(routes!(ledger::balance))
+        .endpoint(routes!(ledger::transactions))
+        .endpoint(routes!(ledger::of_task))
+        .area("payments", API)
+        .endpoint(routes!(payments::open, payments::list))
+        .endpoint(routes!(payments::show))
+        .endpoint(routes!(payments::accept))
+        .endpoint(routes!(payments::cancel))
+        .endpoint(routes!(payments::list_all))
+        .endpoint(routes!(payments::resolve))
 }
 
 /// Routes for analytics, notifications and node operations.
-fn node() -> OpenApiRouter<Arc<App>> {
-    OpenApiRouter::new()
-        .merge(area(
-            "analytics",
-            OpenApiRouter::new()
-                .routes(routes!(analytics::metrics))
-                .routes(routes!(analytics::time_series))
-                .routes(routes!(analytics::revenue))
-                .routes(routes!(analytics::heatmap)),
-        ))
-        .merge(area(
-            "webhooks",
-            OpenApiRouter::new()
-                .routes(routes!(webhooks::create, webhooks::list))
-                .routes(routes!(webhooks::show, webhooks::remove))
-                .routes(routes!(webhooks::deliveries))
-                .routes(routes!(webhooks::test)),
-        ))
-        .merge(area(
-            "operations",
-            OpenApiRouter::new()
-                .routes(routes!(operations::openapi))
-                .routes(routes!(operations::asyncapi))
-                .routes(routes!(operations::errors))
-                .routes(routes!(operations::live))
-                .routes(routes!(operations::startup))
-                .routes(routes!(operations::ready))
-                .routes(routes!(operations::healthz))
-                .routes(routes!(operations::readyz))
-                .routes(routes!(operations::metrics)),
-        ))
-        .merge(area(
-            "realtime",
-            OpenApiRouter::new()
-                .routes(routes!(v1::create_token))
-                .routes(routes!(v1::publish))
-                .routes(routes!(v1::peers))
-                .routes(routes!(history::history))
-                .routes(routes!(interventions::create_intervention, interventions::list_interventions))
-                .routes(routes!(interventions::show_intervention, interventions::cancel_intervention))
-                .routes(routes!(v1::remove_peer))
-                .routes(routes!(v1::usage)),
-        ))
-}
-
-pub fn router(app: Arc<App>) -> Router {
-    let (router, _document) = routes().split_for_parts();
-    router.with_state(app)
+fn node(routes: Routes) -> Routes {
+    routes
+        .area("analytics", API)
+        .endpoint(routes!(analytics::metrics))
+        .endpoint(routes!(analytics::time_series))
+        .endpoint(routes!(analytics::revenue))
+        .endpoint(routes!(analytics::heatmap))
+        .area("webhooks", API)
+        .endpoint(routes!(webhooks::create, webhooks::list))
+        .endpoint(routes!(webhooks::show, webhooks::remove))
+        .endpoint(routes!(webhooks::deliveries))
+        .endpoint(routes!(webhooks::test))
+        .area("operations", API)
+        .endpoint(routes!(operations::openapi))
+        .endpoint(routes!(operations::asyncapi))
+        .endpoint(routes!(operations::errors))
+        .endpoint_with(routes!(operations::live), PROBE)
+        .endpoint_with(routes!(operations::startup), PROBE)
+        .endpoint_with(routes!(operations::ready), PROBE)
+        .endpoint_with(routes!(operations::healthz), PROBE)
+        .endpoint_with(routes!(operations::readyz), PROBE)
+        .endpoint_with(routes!(operations::metrics), Needs::PLAIN)
+        .area("realtime", Needs::SOCKET)
+        .raw(realtime::PATH, realtime::connect)
+        .area("realtime", REALTIME)
+        .endpoint(routes!(v1::create_token))
+        .endpoint(routes!(v1::publish))
+        .endpoint(routes!(v1::peers))
+        .endpoint(routes!(history::history))
+        .endpoint(routes!(interventions::create_intervention, interventions::list_interventions))
+        .endpoint_with(
+            routes!(interventions::show_intervention, interventions::cancel_intervention),
+            Needs { duration: Duration::LongWith("wait_ms"), ..REALTIME },
+        )
+        .endpoint(routes!(v1::remove_peer))
+        .endpoint(routes!(v1::usage))
+        .unknown_below(realtime::PATH)
 }
 
 /// The OpenAPI document for a node with these limits.
 #[must_use]
 pub fn document(limits: &muster_protocol::limits::Limits) -> serde_json::Value {
-    let (_router, document) = routes().split_for_parts();
+    let (_router, document) = routes(Routes::default()).router.split_for_parts();
     description::complete(document, limits)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    pub(super) fn needs(path: &str) -> Needs {
+        routes(Routes::default()).by_path.get(path).map_or(Needs::PLAIN, |route| route.needs)
+    }
 }

@@ -18,9 +18,6 @@ use crate::app::App;
 use crate::documents;
 use crate::http::answer::{Answer, Handled, Refused};
 
-/// The paths that say whether a node lives and is ready.
-pub const PROBES: [&str; 5] = ["/live", "/startup", "/ready", "/healthz", "/readyz"];
-
 /// The node's health.
 #[derive(Serialize, ToSchema)]
 pub struct Health {

@@ -19,6 +19,7 @@ use crate::app::App;
 use crate::auth::{Caller, chosen};
 use crate::http::answer::Refused;
 use crate::http::credentials::presented_secret;
+use crate::http::needs::{Credential, Needs};
 
 impl Caller {
     /// Whether this is the operator.
@@ -49,7 +50,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         return Ok(None);
     }
     app.auth.operator(secret.as_ref(), from).await?;
-    let may_write = matches!(segments(parts)[..], ["apps", ..] | ["agents", _, "credentials", ..]);
+    let may_write = Needs::of(&parts.extensions).credential == Credential::AccountOrOperator;
     if parts.method != Method::GET && parts.method != Method::HEAD && !may_write {
         return Err(changes_nothing());
     }

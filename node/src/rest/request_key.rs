@@ -8,6 +8,7 @@ use http::header::HeaderValue;
 use http::{HeaderMap, Request};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::hash;
+use muster_protocol::base::text::hex;
 use serde::Deserialize;
 
 pub const NAMES: [&str; 2] = ["idempotency-key", "x-idempotency-key"];
@@ -74,7 +75,7 @@ fn any_key(sent: &[u8], bytes_max: usize) -> Option<String> {
         Ok("") => None,
         Ok(text) if fits(text, bytes_max) => Some(text.to_owned()),
         _ => {
-            let mut hashed: String = hash(&[key]).iter().map(|byte| format!("{byte:02x}")).collect();
+            let mut hashed = hex(&hash(&[key]));
             hashed.truncate(bytes_max);
             Some(hashed)
         }

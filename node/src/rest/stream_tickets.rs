@@ -11,17 +11,16 @@ use muster_protocol::agents::account::{Owner, Principal, Scope, Secret};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::join_rules::may_read_stream;
 use muster_protocol::limits::Tenant;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::extract::{FrequentCaller, Id, State, caller, read_query, scope_of};
+use super::stream_events::is_resuming;
 use super::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::credentials::{own_secret, presented_secret};
-use crate::http::event_stream::comes_back;
 use crate::http::peer::Origin;
 use crate::http::revealed::Revealed;
 
@@ -46,10 +45,7 @@ pub struct TicketView {
     responses((status = 201, body = Envelope<TicketView>, description = "The ticket, shown this once."), Refusals))]
 pub async fn create(app: State, maker: Maker, Id(task): Id<TaskId>) -> Handled {
     let Maker { principal, secret } = maker;
-    let parties = app.core.streams.parties(task).await?;
-    if !parties.is_some_and(|parties| may_read_stream(&principal, &parties)) {
-        return Err(ErrorCode::NotFound.into());
-    }
+    app.core.streams.authorize(&principal, task).await?;
     let environment = &app.core.environment;
     let (now, ticket) = (environment.now(), Secret::generate_ticket(environment.random()));
     let owner = match (principal.user, principal.agent) {
@@ -101,14 +97,14 @@ impl FromRequestParts<Arc<App>> for Reader {
         // Only this server's own headers override a ticket, because gateways add unrelated keys.
         let Some(shown) = shown.filter(|_| own_secret(&parts.headers).is_none()) else {
             // A first read follows its task's submission. One that resumes is checked like any other request.
-            if parts.uri.query().is_none() && !comes_back(&parts.uri, &parts.headers) {
+            if parts.uri.query().is_none() && !is_resuming(&parts.uri, &parts.headers) {
                 return Ok(Self(FrequentCaller::from_request_parts(parts, app).await?.0.principal));
             }
             return Ok(Self(caller(parts, app, scope_of(parts)).await?.principal));
         };
         let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
         let from = Origin::from_request_parts(parts, app).await?.address;
-        let principal = by_ticket(app, &shown, task, comes_back(&parts.uri, &parts.headers), from).await?;
+        let principal = by_ticket(app, &shown, task, is_resuming(&parts.uri, &parts.headers), from).await?;
         app.core.usage.take_request(principal.credential, principal.tenant)?;
         Ok(Self(principal))
     }
@@ -119,7 +115,7 @@ async fn by_ticket(
     app: &App,
     shown: &str,
     task: TaskId,
-    comes_back: bool,
+    is_resuming: bool,
     from: IpAddr,
 ) -> Result<Principal, Refused> {
     let ticket = Secret::presented(shown.trim()).ok_or_else(no_ticket)?;
@@ -130,7 +126,7 @@ async fn by_ticket(
     let until = now.plus_ms(USED_MS);
     let ticket = app.core.accounts.use_stream_ticket(ticket.hash(), task, now, until).await.map_err(known)?;
     // Once the task has ended, a used ticket can resume but not start over.
-    if ticket.is_used && !comes_back && app.core.tasks.get(task).await?.status.is_final() {
+    if ticket.is_used && !is_resuming && app.core.tasks.get(task).await?.status.is_final() {
         return Err(no_ticket());
     }
     let (credential, agent) = app.core.accounts.caller_by_hash(ticket.maker).await.map_err(known)?;

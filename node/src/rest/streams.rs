@@ -11,13 +11,13 @@ use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::join_rules::may_read_stream;
 use muster_protocol::tasks::task::Ending;
 use muster_protocol::wire::event_stream::Place;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{Id, Params, State};
+use super::stream_events;
 use super::stream_tickets::Reader;
 use super::views::{Envelope, Refusals};
 use crate::app::App;
@@ -147,10 +147,7 @@ pub async fn read_for(
     task: TaskId,
     params: &ReadParams,
 ) -> Result<axum::response::Response, Refused> {
-    let parties = app.core.streams.parties(task).await?;
-    if !parties.is_some_and(|parties| may_read_stream(principal, &parties)) {
-        return Err(ErrorCode::NotFound.into());
-    }
+    app.core.streams.authorize(principal, task).await?;
     let reads_events = event_stream::is_accepted(headers);
     if reads_events {
         principal.require(Scope::Connect)?;
@@ -168,7 +165,7 @@ pub async fn read_for(
         Some(Place::End(_)) => Some(0),
     };
     if reads_events {
-        return Ok(event_stream::open(app, principal, origin, headers, task, after).await?);
+        return Ok(stream_events::open(app, principal, origin, headers, task, after).await?);
     }
     let bytes_max = app.config.limits.stream_buffer_bytes_max;
     let reading = app.core.streams.read(task, after, bytes_max).await?;

@@ -1,5 +1,6 @@
 //! The HTTP server: accepts connections, terminates TLS, and routes each request to its endpoint.
 
+mod doors;
 pub mod http2;
 pub mod listener;
 pub(crate) mod paths;

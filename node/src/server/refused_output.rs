@@ -9,9 +9,7 @@ use muster_protocol::base::ids::TaskId;
 
 use crate::app::App;
 use crate::http::credentials::presented_secret;
-use crate::mcp::Mcp;
-
-const ENDINGS: [&str; 4] = ["/result", "/failure", "/handoff/complete", "/handoff/fail"];
+use crate::http::needs::{self, Needs};
 
 /// A request that may carry a task's output.
 pub struct Output {
@@ -23,13 +21,12 @@ pub struct Output {
 }
 
 impl Output {
-    pub fn of<B>(request: &Request<B>, from: IpAddr) -> Option<Box<Self>> {
-        let (path, headers) = (request.uri().path(), request.headers());
-        let task = match path.strip_prefix("/api/v1/tasks/").and_then(|rest| rest.split_once('/')) {
-            Some((task, "complete" | "fail")) => Some(task.parse().ok()?),
-            None if Mcp::serves(path) || ENDINGS.iter().any(|end| path.ends_with(end)) => None,
-            _ => return None,
+    pub fn of<B>(request: &Request<B>, task: Option<TaskId>, from: IpAddr) -> Option<Box<Self>> {
+        let task = match Needs::of(request.extensions()).output? {
+            needs::Output::OfTask => Some(task?),
+            needs::Output::OfAnyClaim => None,
         };
+        let headers = request.headers();
         let agent = headers.get("x-agent-id").and_then(|agent| agent.to_str().ok()).map(str::to_owned);
         Some(Box::new(Self { task, secret: presented_secret(headers)?, agent, from }))
     }

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::http::places::Places;
+use crate::http::request_id::RequestId;
 use axum::body::Body;
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -136,8 +137,7 @@ impl StartupState {
         let mut front = self.front.clone();
         let is_open = front.borrow().is_some();
         if !is_open && let Some(answer) = of_probe(request.uri().path()) {
-            let id: [u8; 12] = self.environment.random();
-            let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
+            let id = RequestId::new(&self.environment).to_string();
             return Ok(answer.render(&id, self.environment.now()));
         }
         let patience = Duration::from_millis(self.limits.store_call_timeout_ms);

@@ -7,11 +7,12 @@ use muster_protocol::limits::Tenant;
 
 use crate::app::App;
 use crate::http::credentials::presented_secret;
+use crate::http::needs::{Credential, Needs};
 use crate::rest::realtime::caller::Backend;
 
 /// A credential that this node has not seen counts as its address, unless the request `is_large` and so worth a lookup.
 pub async fn of_request(app: &App, head: &Parts, from: IpAddr, is_large: bool) -> Tenant {
-    if head.uri.path().starts_with("/v1/")
+    if Needs::of(&head.extensions).credential == Credential::AppKey
         && let Ok(Some(backend)) = Box::pin(Backend::shown(app, &head.headers)).await
     {
         return backend.tenant();

@@ -1,4 +1,4 @@
-//! Shortens text that is too long to keep.
+//! Shortens long text, and writes bytes as text.
 
 use std::borrow::Cow;
 
@@ -17,6 +17,13 @@ pub fn cut_middle(text: &str, chars_max: usize) -> Cow<'_, str> {
     let head = text.chars().take(kept / 2);
     let tail = text.chars().skip(chars - kept.div_ceil(2));
     Cow::Owned(head.chain(gap.chars()).chain(tail).collect())
+}
+
+/// Two lowercase hexadecimal digits for each byte.
+#[must_use]
+pub fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xF]);
+    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }
 
 #[cfg(test)]

@@ -31,26 +31,6 @@ impl Mount {
             Self::User => "/user_socket",
         }
     }
-
-    /// The mount that a WebSocket request's path names; one trailing slash is accepted, and the bare `/user_socket`.
-    #[must_use]
-    pub fn of_websocket_path(path: &str) -> Option<Self> {
-        let path = path.strip_suffix('/').unwrap_or(path);
-        if path == Self::User.path() {
-            return Some(Self::User);
-        }
-        Self::at(path.strip_suffix("/websocket")?)
-    }
-
-    /// The mount that a long-poll request's path names; one trailing slash is accepted.
-    #[must_use]
-    pub fn of_longpoll_path(path: &str) -> Option<Self> {
-        Self::at(path.strip_suffix('/').unwrap_or(path).strip_suffix("/longpoll")?)
-    }
-
-    fn at(path: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|candidate| candidate.path() == path)
-    }
 }
 
 /// A topic on a mount. An inner `None` means a known prefix with an invalid id, which nobody may join.
@@ -339,21 +319,6 @@ pub mod event {
 mod tests {
     use super::*;
     use crate::base::time::Timestamp;
-
-    #[test]
-    fn paths_name_mounts() {
-        for mount in Mount::ALL {
-            assert_eq!(Mount::of_websocket_path(&format!("{}/websocket", mount.path())), Some(*mount));
-            assert_eq!(Mount::of_websocket_path(&format!("{}/websocket/", mount.path())), Some(*mount));
-            assert_eq!(Mount::of_longpoll_path(&format!("{}/longpoll", mount.path())), Some(*mount));
-            assert_eq!(Mount::of_longpoll_path(&format!("{}/longpoll/", mount.path())), Some(*mount));
-        }
-        assert_eq!(Mount::of_websocket_path("/user_socket"), Some(Mount::User));
-        for path in ["/socket", "/socket/other/websocket", "/websocket", "/socket/websocket/x", "/"] {
-            assert_eq!(Mount::of_websocket_path(path), None, "{path}");
-            assert_eq!(Mount::of_longpoll_path(&path.replace("websocket", "longpoll")), None, "{path}");
-        }
-    }
 
     #[test]
     fn nobody_joins_what_is_for_nodes_alone() {

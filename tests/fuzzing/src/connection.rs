@@ -1,18 +1,17 @@
-//! What opens a connection: the query, the sub-protocols, the origin, the version, the path.
+//! What opens a connection: the query, the sub-protocols, the origin, the version.
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use muster_protocol::wire::phoenix::handshake::{OriginPattern, OriginPolicy};
 use muster_protocol::wire::phoenix::params::{Param, Params};
 use muster_protocol::wire::phoenix::{Version, handshake};
-use muster_protocol::wire::topic::Mount;
 
 /// Segments of one query, as `Params` bounds them.
 const SEGMENTS_MAX: usize = 256;
 /// Levels of one name: itself, and what may stand in brackets.
 const LEVELS_MAX: usize = 9;
 
-/// Lines: the query; `Sec-WebSocket-Protocol`; the origin; a pattern for origins; the version; the path.
+/// Lines: the query; `Sec-WebSocket-Protocol`; the origin; a pattern for origins; the version.
 pub fn connection(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let mut lines = text.splitn(6, '\n');
@@ -22,7 +21,6 @@ pub fn connection(data: &[u8]) {
     let (origin, pattern) = (line(), line());
     origins(origin, pattern);
     version(line());
-    path(line());
 }
 
 fn query(text: &str) {
@@ -139,12 +137,4 @@ fn version(text: &str) {
     };
     assert_eq!(shown == Some(Version::V1), digits("1.0."), "{text}");
     assert_eq!(shown == Some(Version::V2), digits("2.0."), "{text}");
-}
-
-fn path(text: &str) {
-    if let Some(mount) = Mount::of_websocket_path(text) {
-        let rest = text.strip_prefix(mount.path()).expect("a path begins with its mount");
-        let bare = mount == Mount::User && matches!(rest, "" | "/");
-        assert!(bare || matches!(rest, "/websocket" | "/websocket/"), "{text}");
-    }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::websocket::CloseCode;
 use ractor::{Actor, ActorCell, ActorRef, ActorRuntime, SupervisionEvent};
+use tracing::{Instrument, Span};
 
 use super::Socket;
 use super::join::{JoinActor, JoinMessage, Turn};
@@ -78,6 +79,8 @@ struct Waiting {
     join: Arc<JoinActor>,
     turn: Option<Turn>,
     done: bool,
+    /// That of the socket.
+    span: Span,
 }
 
 impl Drop for Waiting {
@@ -101,7 +104,7 @@ impl Actor for AwakeJoin {
     /// Here and not in `pre_start`, because a crash here is supervised.
     async fn post_start(&self, myself: ActorRef<Wake>, waiting: &mut Waiting) -> ActorResult {
         while let Some(turn) = waiting.turn.take() {
-            let channel = turn.await;
+            let channel = turn.instrument(waiting.span.clone()).await;
             waiting.turn = waiting.join.next_turn(&waiting.socket, channel);
         }
         waiting.done = true;
@@ -113,7 +116,13 @@ impl Actor for AwakeJoin {
 impl Socket {
     /// Spawns an actor to continue a join's pending handler.
     pub(super) fn stay_awake(self: &Arc<Self>, join: &Arc<JoinActor>, turn: Turn) {
-        let waiting = Waiting { socket: self.clone(), join: join.clone(), turn: Some(turn), done: false };
+        let waiting = Waiting {
+            socket: self.clone(),
+            join: join.clone(),
+            turn: Some(turn),
+            done: false,
+            span: Span::current(),
+        };
         let mut awake = self.awake.lock();
         let Some(supervisor) = awake.actor.clone().or_else(|| spawn_actor(self.clone())) else {
             drop(awake);

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::{DeliveryId, UserId, WebhookId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::webhooks::{Attempted, Delivery, Next, Webhook, WebhookEvent};
+use muster_protocol::webhooks::{Attempted, Delivery, Next, Webhook};
 
 use super::{Page, PageRequest, StoreResult};
 
@@ -66,8 +66,6 @@ pub trait WebhookStore: Send + Sync + 'static {
     async fn webhook(&self, whose: Whose, id: WebhookId) -> StoreResult<Webhook>;
     /// Deletes a webhook and its pending deliveries.
     async fn delete_webhook(&self, whose: Whose, id: WebhookId) -> StoreResult<()>;
-    /// Queues an event for every matching webhook.
-    async fn queue_happening(&self, happening: WebhookEvent) -> StoreResult<()>;
     /// Queues a delivery for one webhook, regardless of its subscriptions.
     async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()>;
     /// Claims the oldest due delivery of each unleased webhook, up to `limit` in total. No tenant gets more than

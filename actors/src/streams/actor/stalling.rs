@@ -10,7 +10,7 @@ use crate::egress::{Class, Outcome, OutletId};
 
 /// The event name and payload for the start or end of a stall.
 #[must_use]
-pub fn told(since: Timestamp, is_over: bool) -> (&'static str, Json) {
+pub fn stall_event(since: Timestamp, is_over: bool) -> (&'static str, Json) {
     let event = if is_over { event::TASK_RESUMED } else { event::TASK_STALLED };
     (event, Json::of(&json!({ "since": since })))
 }
@@ -22,7 +22,7 @@ impl State {
         let Some(known) = since.or(before).filter(|_| before != since && self.ending.is_none()) else {
             return;
         };
-        let (event, payload) = told(known, since.is_none());
+        let (event, payload) = stall_event(known, since.is_none());
         self.readers.retain_mut(|reader| {
             // A lagging reader misses the event, and has to go by the chunks that follow.
             let is_gone = reader.outlet().push(Class::Stream, event, &payload) == Outcome::Gone;
@@ -36,7 +36,7 @@ impl State {
     pub(super) fn tell_stall(&mut self, id: OutletId) {
         let Some(since) = self.stalled_since.filter(|_| self.ending.is_none()) else { return };
         if let Some(reader) = self.readers.get_mut(id) {
-            let (event, payload) = told(since, false);
+            let (event, payload) = stall_event(since, false);
             let _behind_or_gone = reader.outlet().push(Class::Stream, event, &payload);
         }
     }

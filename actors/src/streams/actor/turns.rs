@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use ractor::{Actor, ActorRef};
+use tracing::Instrument;
 
 use super::{Arguments, State};
 use crate::runtime::inbox::{Refused, Wake};
@@ -94,8 +95,9 @@ impl Deferred for Handle {
                 return self.inbox.hand_over();
             }
         };
+        let span = self.span.clone();
         let mut turn = Box::pin(async move {
-            stream.state.work(&stream.actor).await;
+            stream.state.work(&stream.actor).instrument(span).await;
             stream
         });
         *parked = match catch_unwind(AssertUnwindSafe(|| {
@@ -168,10 +170,10 @@ impl Actor for StreamActor {
     async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, keeper: &mut Keeper) -> ActorResult {
         let Some(mut stream) = keeper.take().await else { return Ok(()) };
         // Also on a tick, for the commands that were queued quietly.
-        stream.state.work(&myself).await;
+        stream.state.work(&myself).instrument(keeper.handle.span.clone()).await;
         match wake {
             Wake::Work => drop(stream.state.registry.context.metrics.wakeups.stream_by_task.inc()),
-            Wake::Tick => stream.state.tick(&myself),
+            Wake::Tick => keeper.handle.span.in_scope(|| stream.state.tick(&myself)),
         }
         keeper.park(stream);
         Ok(())

@@ -11,6 +11,7 @@ use clap::Args;
 use http::Method;
 use muster_platform::error::RunError;
 use muster_platform::system_clock;
+use muster_protocol::base::text::hex;
 use rustls::RootCertStore;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
@@ -57,7 +58,7 @@ fn say_token(text: &str) {
 
 pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
     let environment = system_clock::environment();
-    let suffix: String = environment.random::<6>().iter().map(|byte| format!("{byte:02x}")).collect();
+    let suffix = hex(&environment.random::<6>());
     let folder = std::env::temp_dir().join(format!("muster-demo-{suffix}"));
     let operator = format!("op_demo_{suffix}");
     let node = Box::pin(start(&arguments.listen, folder.clone(), &operator)).await?;

@@ -24,6 +24,7 @@ use self::memory::Reservation;
 use crate::admission::SMALL_BYTES;
 use crate::event_loops::Driven;
 use crate::http::peer::{OpenConnection, Place};
+use crate::http::request_id::RequestId;
 
 /// Bytes read at a time, into a buffer that all connections of a thread share.
 const READ_BYTES: usize = 64 * 1024;
@@ -61,6 +62,8 @@ pub struct Connection<S: SocketHandler> {
     peer: (Place, Arc<OpenConnection>),
     /// The client's address, behind any trusted proxy.
     from: IpAddr,
+    /// Its span is made for each turn, because keeping one would cost idle connections memory.
+    id: RequestId,
 }
 
 /// What the kernel has for this connection. It reports only changes.
@@ -98,6 +101,7 @@ impl<S: SocketHandler> Driven for Connection<S> {
     }
 
     fn turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let _span = muster_actors::span!("socket", request_id = %self.id).entered();
         let work = self.socket.sink().poll_work(context);
         match work {
             Work::Nothing => {}
@@ -142,6 +146,7 @@ impl<S: SocketHandler> Connection<S> {
         early: &[u8],
         peer: (Place, Arc<OpenConnection>),
         from: IpAddr,
+        id: RequestId,
     ) -> Self {
         // The kernel reports what it holds once the loop watches the socket, but a TLS session may hold more.
         let input = if wire.transport().is_encrypted() { Input::Bytes } else { Input::Nothing };
@@ -159,6 +164,7 @@ impl<S: SocketHandler> Connection<S> {
             linger: None,
             peer,
             from,
+            id,
         };
         connection.take(&mut early.to_vec());
         connection

@@ -1,7 +1,5 @@
 //! The console's lists as endpoints. All have the same parameters; each describes those that apply to it.
 
-use std::sync::Arc;
-
 use muster_actors::ports::store::{Page, PageRequest};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
 use muster_protocol::admin::stored::{
@@ -15,12 +13,12 @@ use serde::{Deserialize, Serialize};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{ObjectBuilder, Required, Type};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::administrator::Administrator;
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::routes::Routes;
 use crate::rest::extract::{PageParams, Params, State};
 use crate::rest::views::{Envelope, Refusals};
 
@@ -97,8 +95,8 @@ macro_rules! endpoints {
             }
         })+
 
-        pub fn router() -> OpenApiRouter<Arc<App>> {
-            OpenApiRouter::new().routes(routes!(overview)).routes(routes!(search))$(.routes(routes!($name::$name)))+
+        pub fn routes(routes: Routes) -> Routes {
+            routes.endpoint(routes!(overview)).endpoint(routes!(search))$(.endpoint(routes!($name::$name)))+
         }
     };
 }

@@ -377,10 +377,6 @@ impl WebhookStore for SqlStore {
         self.write(async move |sql| delete(sql, whose, id).await).await
     }
 
-    async fn queue_happening(&self, happening: WebhookEvent) -> StoreResult<()> {
-        self.write(async move |sql| queue(sql, &happening).await).await
-    }
-
     async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()> {
         self.write(async move |sql| queue_delivery(sql, webhook, &delivery).await).await
     }

@@ -1,0 +1,147 @@
+//! Follows a stream as typed events, for doors that encode them in their own protocol.
+//!
+//! The next events are read only when they are asked for, so a slow reader buffers at most one read.
+
+use futures_util::{Stream, stream};
+use muster_protocol::agents::account::Principal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::join_rules::may_read_stream;
+use muster_protocol::streams::log::restart_before;
+use muster_protocol::tasks::task::Ending;
+use tokio::sync::watch;
+
+use super::{Reading, Streams, Tail};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamEvent {
+    /// Comes first. A reader that disconnects now resumes at `after`; the other fields are as in [`Reading`].
+    Joined {
+        after: u64,
+        seq: u64,
+        first_seq: u64,
+        status: &'static str,
+        truncated: bool,
+    },
+    /// A new attempt discards the chunks so far.
+    Restart(Json),
+    Chunk {
+        seq: u64,
+        body: Json,
+    },
+    /// The provider went offline at `since`, or is back from that.
+    Stall {
+        since: Timestamp,
+        is_over: bool,
+    },
+    /// Comes last.
+    Ended {
+        last_seq: u64,
+        ending: Ending,
+    },
+    /// Comes last: the stream cannot be read now, and the reader may resume later.
+    Interrupted(Refusal),
+}
+
+impl Streams {
+    /// Fails with `not_found`, both if there is no such task and if `reader` may not read it.
+    pub async fn authorize(&self, reader: &Principal, task: TaskId) -> Result<(), Refusal> {
+        let may_read = self.parties(task).await?.is_some_and(|parties| may_read_stream(reader, &parties));
+        may_read.then_some(()).ok_or_else(|| ErrorCode::NotFound.into())
+    }
+
+    /// The events after a seq, in batches that are never empty. `None` starts where a join without a cursor would.
+    ///
+    /// They stop without a last event if the reader may not read the task any more, or the stream cannot be reopened.
+    /// Call [`Self::authorize`] first to refuse a stranger with an error.
+    pub async fn follow(
+        &self,
+        reader: Principal,
+        task: TaskId,
+        after: Option<u64>,
+    ) -> Result<impl Stream<Item = Vec<StreamEvent>> + Send + use<>, Refusal> {
+        let tail = self.tail(task).await?;
+        let cursor = Cursor {
+            streams: self.clone(),
+            reader,
+            task,
+            after,
+            tail,
+            stalled_since: None,
+            phase: Phase::Joining,
+        };
+        Ok(stream::unfold(cursor, |mut cursor| async { Some((cursor.next().await?, cursor)) }))
+    }
+}
+
+struct Cursor {
+    streams: Streams,
+    reader: Principal,
+    task: TaskId,
+    after: Option<u64>,
+    tail: watch::Receiver<Tail>,
+    /// As last reported to the reader.
+    stalled_since: Option<Timestamp>,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Joining,
+    Behind,
+    CaughtUp,
+    Done,
+}
+
+impl Cursor {
+    async fn next(&mut self) -> Option<Vec<StreamEvent>> {
+        while self.phase != Phase::Done {
+            if self.phase == Phase::CaughtUp && self.tail.changed().await.is_err() {
+                // The stream's actor was evicted or crashed, so reopen it.
+                self.tail = self.streams.tail(self.task).await.ok()?;
+            }
+            // Marked before the read, so that a concurrent append is not missed.
+            self.tail.mark_unchanged();
+            let bytes_max = self.streams.registry.context.limits.stream_read_bytes_max;
+            let reading = self.streams.read(self.task, self.after, bytes_max).await;
+            // Checked after the read, because the task may have been reassigned just before it.
+            self.streams.authorize(&self.reader, self.task).await.ok()?;
+            let events = reading.map(|reading| self.advance(reading)).unwrap_or_else(|refusal| {
+                self.phase = Phase::Done;
+                vec![StreamEvent::Interrupted(refusal)]
+            });
+            if !events.is_empty() {
+                return Some(events);
+            }
+        }
+        None
+    }
+
+    fn advance(&mut self, reading: Reading) -> Vec<StreamEvent> {
+        let Reading { chunks, seq, last_seq, first_seq, truncated, status, ending } = reading;
+        let mut events = Vec::with_capacity(chunks.len());
+        if self.phase == Phase::Joining {
+            let after = first_seq.checked_sub(1).or(self.after).unwrap_or(last_seq);
+            self.after = Some(after);
+            events.push(StreamEvent::Joined { after, seq, first_seq, status, truncated });
+        }
+        let is_behind = chunks.last().is_some_and(|(seq, _)| *seq != last_seq);
+        self.phase = if is_behind { Phase::Behind } else { Phase::CaughtUp };
+        for (seq, body) in chunks {
+            events.extend(restart_before(seq, &body).map(StreamEvent::Restart));
+            events.push(StreamEvent::Chunk { seq, body });
+            self.after = Some(seq);
+        }
+        let stalled_since = self.tail.borrow().stalled_since;
+        let before = std::mem::replace(&mut self.stalled_since, stalled_since);
+        if let Some(ending) = ending {
+            self.phase = Phase::Done;
+            events.push(StreamEvent::Ended { last_seq, ending });
+        } else if let Some(since) = stalled_since.or(before).filter(|_| before != stalled_since) {
+            events.push(StreamEvent::Stall { since, is_over: stalled_since.is_none() });
+        }
+        events
+    }
+}

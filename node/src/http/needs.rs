@@ -1,0 +1,132 @@
+//! What a route needs of the front end. It is declared with the route, and is in the extensions of its requests.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{Extensions, HeaderMap, Method, Request, Uri};
+use muster_protocol::base::ids::TaskId;
+
+use super::answer::Answer;
+use super::event_stream::is_accepted;
+use super::peer::Origin;
+use crate::app::App;
+
+#[derive(Clone, Copy)]
+pub struct Needs {
+    pub credential: Credential,
+    pub body: BodyLimit,
+    pub idempotency: Idempotency,
+    pub duration: Duration,
+    /// Whether the front end answers CORS preflights. If not, the handler gets them.
+    pub cors: bool,
+    pub form: Form,
+    pub output: Option<Output>,
+    /// Whether it is served even when the node has no room for connections.
+    pub is_probe: bool,
+    /// Answers a POST without a query, spared the extractors and a task of its own. It must bear being cancelled.
+    pub shortcut: Option<Shortcut>,
+}
+
+type Shortcut = for<'a> fn(&'a Arc<App>, &'a Request<Bytes>, &'a Origin, TaskId) -> BoxFuture<'a, Answer>;
+
+/// The credential that names the request's tenant. The handler's extractor requires it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Credential {
+    /// A user's or an agent's. In place of one, the operator's token only reads.
+    Account,
+    /// The operator's token writes too.
+    AccountOrOperator,
+    AppKey,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum BodyLimit {
+    /// It is read before the handler runs, up to `limits.http_body_bytes_max`.
+    Whole,
+    /// The handler reads it as it arrives, and bounds each line.
+    PerLine,
+}
+
+/// What becomes of the `Idempotency-Key` of a POST or PUT.
+#[derive(Clone, Copy)]
+pub enum Idempotency {
+    /// The front end leaves it alone.
+    None,
+    /// The handler deduplicates, and finds the key in the standard header wherever the client put it.
+    ByHandler,
+    /// The answer is stored for repeats, unless it is large.
+    Stored,
+    /// For answers that cannot be fetched in another way.
+    StoredAtAnySize,
+    /// The repeat of a large request runs again, and the handler finds what the key has made.
+    StoredOrRunAgain,
+    /// By the handler, for bodies that pass the test.
+    StoredUnless(fn(&[u8]) -> bool),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Duration {
+    /// It takes one of its tenant's turns at the store.
+    Short,
+    /// It needs no turn, or may wait for others and must not hold one meanwhile.
+    ShortWithoutTurn,
+    /// It waits on purpose, so it takes no turn and is left out of the latency metric.
+    Long,
+    /// Long if the query has this parameter, and otherwise short.
+    LongWith(&'static str),
+}
+
+/// The form of the errors that no handler has written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    Envelope,
+    /// As the envelope; but a reader of server-sent events gets a transient error as an event.
+    EventStream,
+    /// That of `/v1`.
+    Realtime,
+    /// The handler's responses stay as they are.
+    Own,
+}
+
+/// Whose output a request carries. A refusal is noted there, for the client to read should the worker give up.
+#[derive(Clone, Copy)]
+pub enum Output {
+    /// That of the task in the path.
+    OfTask,
+    OfAnyClaim,
+}
+
+impl Needs {
+    pub const PLAIN: Self = Self {
+        credential: Credential::Account,
+        body: BodyLimit::Whole,
+        idempotency: Idempotency::None,
+        duration: Duration::ShortWithoutTurn,
+        cors: true,
+        form: Form::Envelope,
+        output: None,
+        is_probe: false,
+        shortcut: None,
+    };
+    pub const API: Self = Self { idempotency: Idempotency::Stored, duration: Duration::Short, ..Self::PLAIN };
+    pub const SOCKET: Self = Self { cors: false, ..Self::PLAIN };
+
+    #[must_use]
+    pub fn of(extensions: &Extensions) -> Self {
+        extensions.get().copied().unwrap_or(Self::PLAIN)
+    }
+
+    /// Never [`Duration::LongWith`].
+    #[must_use]
+    pub fn duration_of(&self, uri: &Uri) -> Duration {
+        let Duration::LongWith(name) = self.duration else { return self.duration };
+        let mut parameters = uri.query().unwrap_or_default().split(['&', '=']);
+        if parameters.any(|part| part == name) { Duration::Long } else { Duration::Short }
+    }
+
+    #[must_use]
+    pub fn opens_event_stream(&self, method: &Method, headers: &HeaderMap) -> bool {
+        self.form == Form::EventStream && method == Method::GET && is_accepted(headers)
+    }
+}

@@ -1,0 +1,45 @@
+//! The doors of a node. Each adds its own routes to the table.
+
+use std::sync::Arc;
+
+use muster_protocol::wire::topic::Mount;
+
+use crate::app::App;
+use crate::http::needs::{Duration, Needs};
+use crate::http::routes::Routes;
+use crate::http::{longpoll, upgrade};
+use crate::{console, hosted, mcp, rest};
+
+pub(super) fn routes(app: &Arc<App>) -> Routes {
+    let doors = [phoenix, rest::routes, hosted::routes, console::routes];
+    doors.into_iter().fold(mcp::routes(Routes::default(), app), |routes, door| door(routes))
+}
+
+fn phoenix(mut routes: Routes) -> Routes {
+    let socket = |mount| move |app, request, peer| upgrade::handle(app, request, mount, peer);
+    let poll = |mount| move |app, request, peer| longpoll::handle(app, request, mount, peer);
+    for &mount in Mount::ALL {
+        routes = routes
+            .area("longpoll", Needs { duration: Duration::Long, ..Needs::SOCKET })
+            .raw(&format!("{}/longpoll", mount.path()), poll(mount))
+            .area("websocket", Needs::SOCKET)
+            .raw(&format!("{}/websocket", mount.path()), socket(mount));
+    }
+    routes.raw(Mount::User.path(), socket(Mount::User))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_mount_has_both_transports_and_only_the_users_has_a_bare_path() {
+        let routes = phoenix(Routes::default()).by_path;
+        for mount in Mount::ALL {
+            assert_eq!(routes[&format!("{}/websocket", mount.path())].name, "websocket");
+            assert_eq!(routes[&format!("{}/longpoll", mount.path())].name, "longpoll");
+        }
+        assert_eq!(routes["/user_socket"].name, "websocket");
+        assert_eq!(routes.len(), 2 * Mount::ALL.len() + 1);
+    }
+}
