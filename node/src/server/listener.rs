@@ -20,6 +20,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use muster_protocol::limits::Limits;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -31,13 +32,13 @@ use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer};
 use crate::http::places::Places;
 use crate::http::read_timeout::{ConnectionActivity, Held, ReadTimeout, TimeoutKind};
-use crate::http::tcp::{Listener, Stream};
+use crate::http::tcp;
 use crate::http::write_timeout::{ConnectionAbort, WriteTimeoutStream};
 
 /// Accepts until `stop`, then lets the connections finish their requests.
 pub async fn serve(
     front: Arc<Front>,
-    listener: Listener,
+    listener: TcpListener,
     tls: Option<TlsAcceptor>,
     stop: CancellationToken,
     connections: TaskTracker,
@@ -47,7 +48,7 @@ pub async fn serve(
     loop {
         let (stream, address) = tokio::select! {
             () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
+            accepted = tcp::accept(&listener) => accepted,
         };
         let from = address.ip();
         let counted = Some(from).filter(|from| !app.trusted_proxies.contains(from.to_canonical()));
@@ -78,7 +79,7 @@ pub async fn serve(
 /// Serves a connection that may be a probe, for so short a time that others cannot keep probes out.
 async fn briefly(
     front: Arc<Front>,
-    stream: Stream,
+    stream: TcpStream,
     tls: Option<TlsAcceptor>,
     peer: Peer,
     stop: CancellationToken,
@@ -95,7 +96,7 @@ async fn briefly(
 
 async fn over_tls(
     front: Arc<Front>,
-    stream: Stream,
+    stream: TcpStream,
     acceptor: TlsAcceptor,
     peer: Peer,
     stop: CancellationToken,

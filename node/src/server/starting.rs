@@ -17,6 +17,7 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::limits::Limits;
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
@@ -30,14 +31,14 @@ use super::tls::over_http1_alone;
 use crate::http::answer::{Answer, Refused};
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer, Place};
-use crate::http::tcp::{Listener, Stream};
+use crate::http::tcp;
 use crate::http::write_timeout::ConnectionAbort;
 use crate::rest::operations;
 
 /// Accepts connections until the node is ready.
 pub struct StartupListener {
     opened: watch::Sender<Option<Arc<Front>>>,
-    accepting: JoinHandle<Listener>,
+    accepting: JoinHandle<TcpListener>,
 }
 
 /// State shared by connections accepted during startup.
@@ -70,7 +71,7 @@ impl StartupListener {
     /// Starts accepting connections.
     #[must_use]
     pub fn new(
-        socket: Listener,
+        socket: TcpListener,
         tls: Option<TlsAcceptor>,
         limits: &Limits,
         environment: &Environment,
@@ -85,13 +86,13 @@ impl StartupListener {
     }
 
     /// Releases waiting requests and returns the listener. Fails if the accept task panicked.
-    pub async fn open(self, front: Arc<Front>) -> Result<Listener, tokio::task::JoinError> {
+    pub async fn open(self, front: Arc<Front>) -> Result<TcpListener, tokio::task::JoinError> {
         self.opened.send_replace(Some(front));
         self.accepting.await
     }
 }
 
-async fn accept(socket: Listener, startup: StartupState, connections: TaskTracker) -> Listener {
+async fn accept(socket: TcpListener, startup: StartupState, connections: TaskTracker) -> TcpListener {
     let places = Places::new(startup.limits.connections_max);
     let mut opened = startup.front.clone();
     loop {
@@ -99,7 +100,7 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
             biased;
             // Also resolves if the sender is dropped because startup failed.
             _ = opened.changed() => return socket,
-            accepted = socket.accept() => accepted,
+            accepted = tcp::accept(&socket) => accepted,
         };
         let Some(place) = places.take(None) else { continue };
         let caller = Caller {
@@ -112,7 +113,7 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
     }
 }
 
-async fn connection(startup: StartupState, stream: Stream, caller: Caller) {
+async fn connection(startup: StartupState, stream: TcpStream, caller: Caller) {
     let Some(acceptor) = startup.tls.clone() else { return http(startup, stream, caller).await };
     let timeout = Duration::from_millis(startup.limits.handshake_timeout_ms);
     if let Ok(Ok(stream)) = tokio::time::timeout(timeout, acceptor.accept(stream)).await {
