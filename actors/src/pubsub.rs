@@ -24,7 +24,7 @@ use ractor::ActorRef;
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
-use crate::egress::{Burst, OfOutlet, Outcome, Outlet, OutletId, Recipient, Roster, batch};
+use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId, Roster, batch};
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
 use crate::runtime::inbox::{Inbox, Wake};
@@ -68,6 +68,12 @@ struct Listening {
     listener: Arc<dyn Listener>,
 }
 
+impl OfOutlet for Arc<Outlet> {
+    fn outlet_id(&self) -> OutletId {
+        self.id()
+    }
+}
+
 impl OfOutlet for Listening {
     fn outlet_id(&self) -> OutletId {
         self.outlet
@@ -78,7 +84,7 @@ struct Shard {
     /// Subscriptions that are still in the inbox.
     subscribing: AtomicUsize,
     inbox: Inbox<Command>,
-    topics: Mutex<HashMap<SmolStr, Roster<Recipient>>>,
+    topics: Mutex<HashMap<SmolStr, Roster<Arc<Outlet>>>>,
     listening: Mutex<HashMap<SmolStr, Roster<Listening>>>,
     metrics: Arc<Metrics>,
 }
@@ -323,7 +329,7 @@ impl Shard {
                 }
                 Command::Subscribe { topic, outlet } => {
                     self.deliver(&mut topics, &mut waiting, &topic);
-                    topics.entry(topic).or_default().insert(Recipient::new(outlet));
+                    topics.entry(topic).or_default().insert(outlet);
                     self.subscribing.fetch_sub(1, Ordering::SeqCst);
                 }
                 Command::Listen { topic, listening } => {
@@ -362,7 +368,7 @@ impl Shard {
     /// Flushes a topic's pending events. Runs before its subscribers change, so each gets exactly its own events.
     fn deliver(
         &self,
-        topics: &mut HashMap<SmolStr, Roster<Recipient>>,
+        topics: &mut HashMap<SmolStr, Roster<Arc<Outlet>>>,
         waiting: &mut HashMap<SmolStr, Vec<(Cow<'static, str>, Json)>>,
         topic: &SmolStr,
     ) {
@@ -387,11 +393,13 @@ impl Shard {
 }
 
 /// Sends events with one write per outlet. Removes closed outlets, and closes connections whose queue is full.
-fn broadcast(topic: &str, events: Vec<(&str, Json)>, outlets: &mut Roster<Recipient>, metrics: &Metrics) {
+fn broadcast(topic: &str, events: Vec<(&str, Json)>, outlets: &mut Roster<Arc<Outlet>>, metrics: &Metrics) {
     let count = events.len() as u64;
     let mut burst = Burst::new(topic, events);
     batch::scope(|| {
-        outlets.retain_mut(|recipient| close_if_full(burst.broadcast_to(recipient), recipient.outlet()))
+        outlets.retain_mut(|outlet| {
+            close_if_full(outlet.write(Class::Broadcast, &[burst.broadcast(outlet)]), outlet)
+        })
     });
     metrics.delivered.inc_by(count * outlets.len() as u64);
 }

@@ -1,21 +1,18 @@
 //! Sends the same events to many outlets, with one write per outlet.
 
-use std::num::NonZeroU64;
-
 use bytes::Bytes;
 use muster_protocol::base::json::Json;
 use muster_protocol::wire::phoenix::{Ref, Version, encode};
 use muster_protocol::wire::websocket::Opcode;
 use muster_protocol::wire::websocket::encoder::{push_header, push_text};
 
-use super::{Class, Outcome, Outlet, Recipient};
+use super::Outlet;
 
 /// A batch of one topic's events, encoded lazily and cached per wire form.
 pub struct Burst<'a> {
     topic: &'a str,
     events: Vec<(&'a str, Json)>,
     forms: Vec<(Form, Bytes)>,
-    keyed: Vec<(FormKey, Bytes)>,
 }
 
 /// The properties of an outlet that affect the encoded bytes.
@@ -41,30 +38,6 @@ impl Form {
     }
 }
 
-/// A common [`Form`] in one word: the version in the lowest byte, and above it the text of a short `join_ref`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FormKey(NonZeroU64);
-
-impl FormKey {
-    /// The key of an outlet's pushes, unless its reference is long or its topic is spelt unusually.
-    pub fn of(outlet: &Outlet) -> Option<Self> {
-        let (version, join_ref) = match outlet.version() {
-            Version::V1 => (1, ""),
-            Version::V2 if outlet.push_ref().is_null() => (2, ""),
-            Version::V2 => (2, outlet.push_ref().as_json()),
-        };
-        // JSON text has no zero bytes, so the padding is unambiguous.
-        let mut bytes = [version, 0, 0, 0, 0, 0, 0, 0];
-        bytes.get_mut(1..=join_ref.len())?.copy_from_slice(join_ref.as_bytes());
-        NonZeroU64::new(u64::from_le_bytes(bytes)).filter(|_| outlet.other_name().is_none()).map(Self)
-    }
-
-    /// The key of the same outlet's broadcasts.
-    fn without_ref(self) -> Option<Self> {
-        NonZeroU64::new(self.0.get() & 0xFF).map(Self)
-    }
-}
-
 /// Encodings cached per burst. Clients of one library number their joins alike, so few are needed. Further forms are
 /// encoded on each use.
 const FORMS_MAX: usize = 16;
@@ -72,7 +45,7 @@ const FORMS_MAX: usize = 16;
 impl<'a> Burst<'a> {
     #[must_use]
     pub fn new(topic: &'a str, events: Vec<(&'a str, Json)>) -> Self {
-        Self { topic, events, forms: Vec::new(), keyed: Vec::new() }
+        Self { topic, events, forms: Vec::new() }
     }
 
     /// Encodes the events as broadcasts, which carry no `join_ref`.
@@ -84,37 +57,6 @@ impl<'a> Burst<'a> {
     /// an earlier join.
     pub fn pushes(&mut self, outlet: &Outlet) -> Bytes {
         self.encoded(Form::of_pushes(outlet))
-    }
-
-    /// Writes [`Self::broadcast`] to a recipient.
-    pub fn broadcast_to(&mut self, recipient: &mut Recipient) -> Outcome {
-        let key = recipient.form.and_then(FormKey::without_ref);
-        self.write(recipient, Class::Broadcast, key, |outlet| Form::new(outlet, Ref::NULL))
-    }
-
-    /// Writes [`Self::pushes`] to a stream's reader.
-    pub fn push_to(&mut self, recipient: &mut Recipient) -> Outcome {
-        self.write(recipient, Class::Stream, recipient.form, Form::of_pushes)
-    }
-
-    fn write(
-        &mut self,
-        recipient: &mut Recipient,
-        class: Class,
-        key: Option<FormKey>,
-        form: impl FnOnce(&Outlet) -> Form,
-    ) -> Outcome {
-        if let Some((_, bytes)) = self.keyed.iter().find(|(known, _)| Some(*known) == key) {
-            return recipient.write(class, std::slice::from_ref(bytes));
-        }
-        let form = form(recipient.outlet());
-        let Some(key) = key.filter(|_| self.keyed.len() < FORMS_MAX) else {
-            return recipient.write(class, &[self.encoded(form)]);
-        };
-        let bytes = self.encode(&form);
-        let outcome = recipient.write(class, std::slice::from_ref(&bytes));
-        self.keyed.push((key, bytes));
-        outcome
     }
 
     fn encoded(&mut self, form: Form) -> Bytes {
@@ -166,6 +108,7 @@ mod tests {
     use super::super::sink::tests::{Pipe, sink};
     use super::*;
     use crate::egress::outlet::JoinRefs;
+    use crate::egress::{Class, Outcome};
 
     struct Nobody;
 
@@ -182,11 +125,11 @@ mod tests {
         refs.extend(["12345", "123456", "123457", "a long reference"].map(String::from));
         let mut burst = Burst::new("t", vec![("a", Json::null())]);
         for (id, join_ref) in (1..).zip(&refs) {
-            let mut recipient = Recipient::new(outlet(&sink, id, join_ref, None));
-            recipient.outlet().open(&Ref::from_text(join_ref), &Json::empty_object());
+            let recipient = outlet(&sink, id, join_ref, None);
+            recipient.open(&Ref::from_text(join_ref), &Json::empty_object());
             assert_eq!(
-                [burst.push_to(&mut recipient), burst.broadcast_to(&mut recipient)],
-                [Outcome::Taken; 2]
+                recipient.write(Class::Stream, &[burst.pushes(&recipient), burst.broadcast(&recipient)]),
+                Outcome::Taken
             );
             let pushed = format!(r#"["{join_ref}",null,"t","a",null]"#);
             assert_eq!(messages(&pipe)[1..], [&pushed, r#"[null,null,"t","a",null]"#]);

@@ -13,7 +13,7 @@
 //! * [`sink`]: the bounded write side of a connection, with its `transport`, `queue` and `bounds`
 //! * [`liveness`]: a connection's pings and idle detection
 //! * [`outlet`]: the write side of one join, open from the join reply to the join's end
-//! * [`fan_out`]: sends the same events to many outlets; [`roster`]: a set of subscribers; `recipient`: one of them
+//! * [`fan_out`]: sends the same events to many outlets; [`roster`]: a set of subscribers
 
 pub mod batch;
 mod bounds;
@@ -21,7 +21,6 @@ pub mod fan_out;
 pub mod liveness;
 pub mod outlet;
 mod queue;
-mod recipient;
 pub mod roster;
 pub mod sink;
 mod transport;
@@ -29,7 +28,6 @@ mod transport;
 pub use bounds::{Class, SinkLimits};
 pub use fan_out::Burst;
 pub use outlet::{Outlet, OutletId};
-pub use recipient::Recipient;
 pub use roster::{OfOutlet, Roster};
 pub use sink::{Outcome, Sink};
 pub use transport::Transport;

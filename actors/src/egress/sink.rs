@@ -14,7 +14,7 @@ use std::task::{Context, Waker};
 
 use bytes::Bytes;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::bounds::LARGE_FRAME_BYTES;
@@ -49,8 +49,6 @@ struct Inner {
     /// Total bytes accepted by the kernel. Distinguishes a stalled reader from a slow one.
     taken: u64,
     waker: Option<Waker>,
-    /// Counts [`Sink::write_with`], by which joins open and end.
-    changes: u32,
     state: State,
     /// Whether the connection's loop is busy and will flush when done.
     corked: bool,
@@ -147,41 +145,32 @@ impl Sink {
         parts: &[Bytes],
         still_wanted: impl FnOnce() -> bool,
     ) -> Outcome {
-        let inner = self.inner.lock();
+        let mut inner = self.inner.lock();
         if inner.state != State::Open || !still_wanted() {
             return Outcome::Gone;
         }
-        self.write_or_batch(inner, class, parts)
+        if let (Class::Stream | Class::Broadcast, [frames]) = (class, parts)
+            && frames.len() <= LARGE_FRAME_BYTES
+            && inner.may_write_now()
+            && batch::is_open()
+            && self.descriptor().is_some()
+        {
+            inner.is_batched = true;
+            drop(inner);
+            batch::add(self.clone(), frames.clone());
+            return Outcome::Taken;
+        }
+        self.write_locked(&mut inner, class, parts)
     }
 
     /// Runs `change` and writes the parts it returns under one lock, so no other write comes between them.
     pub fn write_with(&self, class: Class, change: impl FnOnce() -> Vec<Bytes>) -> Outcome {
         let mut inner = self.inner.lock();
-        inner.changes = inner.changes.wrapping_add(1);
         let parts = change();
         if inner.state != State::Open {
             return Outcome::Gone;
         }
         self.write_locked(&mut inner, class, &parts)
-    }
-
-    /// A number that changes with every [`Self::write_with`].
-    pub(super) fn changes(&self) -> u32 {
-        self.inner.lock().changes
-    }
-
-    /// Like [`Self::write`], unless [`Self::changes`] has moved on from `seen`.
-    pub(super) fn write_unchanged(
-        self: &Arc<Self>,
-        class: Class,
-        parts: &[Bytes],
-        seen: u32,
-    ) -> Option<Outcome> {
-        let inner = self.inner.lock();
-        if inner.state != State::Open {
-            return Some(Outcome::Gone);
-        }
-        (inner.changes == seen).then(|| self.write_or_batch(inner, class, parts))
     }
 
     /// Queues a reply, as one text frame, for the connection's loop to write after other ready tasks have run. This
@@ -214,26 +203,6 @@ impl Sink {
 
     fn has_room(&self, inner: &Inner) -> bool {
         inner.queued_bytes() <= self.limits.stream_max / 2
-    }
-
-    fn write_or_batch(
-        self: &Arc<Self>,
-        mut inner: MutexGuard<'_, Inner>,
-        class: Class,
-        parts: &[Bytes],
-    ) -> Outcome {
-        if let (Class::Stream | Class::Broadcast, [frames]) = (class, parts)
-            && frames.len() <= LARGE_FRAME_BYTES
-            && inner.may_write_now()
-            && batch::is_open()
-            && self.descriptor().is_some()
-        {
-            inner.is_batched = true;
-            drop(inner);
-            batch::add(self.clone(), frames.clone());
-            return Outcome::Taken;
-        }
-        self.write_locked(&mut inner, class, parts)
     }
 
     pub(super) fn descriptor(&self) -> Option<BorrowedFd<'_>> {

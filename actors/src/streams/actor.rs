@@ -281,7 +281,7 @@ impl State {
         }
         for mut reader in self.readers.take() {
             reader.released = true;
-            reader.outlet().fail(refusal.code.reason());
+            reader.outlet.fail(refusal.code.reason());
         }
         self.refuse_waiting(&refusal);
         self.registry.forget(&self.handle);
@@ -335,7 +335,7 @@ impl State {
             }
             metrics.readers_stalled.inc();
             reader.released = true;
-            reader.outlet().fail(ErrorCode::ReaderStalled.reason());
+            reader.outlet.fail(ErrorCode::ReaderStalled.reason());
             false
         });
         let idle_ms = now_ms.saturating_sub(self.active_at_ms);

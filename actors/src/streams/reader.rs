@@ -13,7 +13,7 @@ use muster_protocol::join_rules::Who;
 use muster_protocol::streams::log::events_of;
 use muster_protocol::wire::phoenix::Ref;
 
-use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId, Recipient};
+use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId};
 use crate::runtime::reply::{ReplyTo, Requester};
 
 /// A reader's delivery state.
@@ -69,7 +69,7 @@ impl Joining {
         self.reply.send(Ok(response.clone()));
         Reader {
             who: self.who,
-            to: Recipient::new(self.outlet),
+            outlet: self.outlet,
             cursor,
             mode: Mode::Live,
             told_end: false,
@@ -85,7 +85,7 @@ impl Joining {
 
 pub(super) struct Reader {
     pub who: Who,
-    pub to: Recipient,
+    pub outlet: Arc<Outlet>,
     /// Last seq it has been sent.
     pub cursor: u64,
     pub mode: Mode,
@@ -97,20 +97,16 @@ pub(super) struct Reader {
 
 impl OfOutlet for Reader {
     fn outlet_id(&self) -> OutletId {
-        self.to.outlet_id()
+        self.outlet.id()
     }
 }
 
 impl Reader {
-    pub fn outlet(&self) -> &Arc<Outlet> {
-        self.to.outlet()
-    }
-
     /// Writes chunks, and advances the cursor on success.
     pub fn send_chunks(&mut self, chunks: &[(u64, Json)]) -> Outcome {
         let events = events_of(chunks.iter().map(|(seq, body)| (*seq, body)));
-        let bytes = Burst::new(self.outlet().topic(), events).pushes(self.outlet());
-        let outcome = self.outlet().write(Class::Stream, &[bytes]);
+        let bytes = Burst::new(self.outlet.topic(), events).pushes(&self.outlet);
+        let outcome = self.outlet.write(Class::Stream, &[bytes]);
         if let (Outcome::Taken, Some((seq, _))) = (outcome, chunks.last()) {
             self.cursor = *seq;
         }
@@ -121,7 +117,7 @@ impl Reader {
     pub fn fall_behind(&mut self, now_ms: u64) {
         self.mode = Mode::WaitsForRoom(Box::new(Progress {
             since_ms: now_ms,
-            taken_bytes: self.outlet().sink().taken_bytes(),
+            taken_bytes: self.outlet.sink().taken_bytes(),
         }));
     }
 
@@ -129,7 +125,7 @@ impl Reader {
     pub fn is_stalled(&mut self, now_ms: u64, stall_ms: u64) -> bool {
         let Mode::WaitsForRoom(progress) = &self.mode else { return false };
         let Progress { since_ms, taken_bytes } = **progress;
-        if self.outlet().sink().taken_bytes() > taken_bytes {
+        if self.outlet.sink().taken_bytes() > taken_bytes {
             self.fall_behind(now_ms);
             return false;
         }
@@ -140,7 +136,7 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         if !self.released {
-            self.outlet().fail(ErrorCode::ChannelCrash.reason());
+            self.outlet.fail(ErrorCode::ChannelCrash.reason());
         }
     }
 }

@@ -110,3 +110,21 @@ fn a_join_without_a_join_ref_pushes_with_its_ref() {
         [r#"[null,"9","t","phx_reply",{"status":"ok","response":{}}]"#, r#"["9",null,"t","e",{}]"#]
     );
 }
+
+#[test]
+fn nothing_precedes_the_reply_or_follows_the_end_of_its_own_join() {
+    let (pipe, sink) = open_pipe();
+    let (own, other) = (outlet(&sink, 1, "1", None), outlet(&sink, 2, "2", None));
+
+    let write = |text: &str| own.write(Class::Stream, &[encoder::text(text.as_bytes())]);
+    assert_eq!([write("a"), write("b")], [Outcome::Taken; 2]);
+    assert!(messages(&pipe).is_empty(), "held while the join is pending");
+    own.open(&Ref::from_text("1"), &Json::empty_object());
+    assert_eq!(messages(&pipe)[1..], ["a", "b"]);
+    assert_eq!([write("c"), write("d")], [Outcome::Taken; 2]);
+    other.silence();
+    assert_eq!([write("e"), write("f")], [Outcome::Taken; 2]);
+    own.silence();
+    assert_eq!([write("g"), write("h")], [Outcome::Gone; 2]);
+    assert_eq!(messages(&pipe), ["c", "d", "e", "f"]);
+}

@@ -68,7 +68,7 @@ impl State {
                 slow.push(reader.outlet_id());
                 return true;
             }
-            match burst.push_to(&mut reader.to) {
+            match reader.outlet.write(Class::Stream, &[burst.pushes(&reader.outlet)]) {
                 Outcome::Taken => {
                     reader.cursor += fresh.len() as u64;
                     delivered += fresh.len() as u64;
@@ -77,7 +77,7 @@ impl State {
                 Outcome::Full => {
                     metrics.readers_lagged.inc();
                     reader.fall_behind(now_ms);
-                    self.handle.wake_when_drained(reader.outlet());
+                    self.handle.wake_when_drained(&reader.outlet);
                     true
                 }
                 Outcome::Gone => {
@@ -110,7 +110,7 @@ impl State {
         let reader = joining.answer(&Json::of(&response), cursor);
         // The task may have been reassigned since the reader was authorised.
         if !reader.who.may_read_stream(&self.task.parties()) {
-            reader.outlet().close();
+            reader.outlet.close();
         }
         let id = reader.outlet_id();
         self.readers.insert(reader);
@@ -176,10 +176,10 @@ impl State {
                 Read::End => match &self.ending {
                     Some(ending) if !reader.told_end => {
                         let (event, payload) = ending.event();
-                        let outcome = reader.outlet().push(Class::Stream, event, &payload);
+                        let outcome = reader.outlet.push(Class::Stream, event, &payload);
                         reader.told_end = outcome == Outcome::Taken;
                         if reader.told_end {
-                            reader.outlet().note_over();
+                            reader.outlet.note_over();
                         }
                         outcome
                     }
@@ -196,7 +196,7 @@ impl State {
                         self.registry.context.metrics.readers_lagged.inc();
                     }
                     reader.fall_behind(self.active_at_ms);
-                    self.handle.wake_when_drained(reader.outlet());
+                    self.handle.wake_when_drained(&reader.outlet);
                     return;
                 }
                 Outcome::Gone => {
@@ -213,7 +213,7 @@ impl State {
             Ok(chunks) => chunks,
             Err(error) => {
                 tracing::error!(%error, "cannot read a stream from the store");
-                reader.outlet().fail(ErrorCode::StoreUnavailable.reason());
+                reader.outlet.fail(ErrorCode::StoreUnavailable.reason());
                 self.detach(id);
                 return;
             }
@@ -228,7 +228,7 @@ impl State {
             self.registry.context.metrics.chunks_delivered.inc_by(chunks.len() as u64);
             if reader.send_chunks(&chunks) == Outcome::Full {
                 reader.fall_behind(self.active_at_ms);
-                self.handle.wake_when_drained(reader.outlet());
+                self.handle.wake_when_drained(&reader.outlet);
                 return;
             }
         }

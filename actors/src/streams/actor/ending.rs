@@ -130,7 +130,7 @@ impl State {
             let stays = reader.who.may_read_stream(&parties);
             if !stays {
                 reader.released = true;
-                reader.outlet().close();
+                reader.outlet.close();
             }
             stays
         });

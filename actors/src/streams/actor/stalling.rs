@@ -25,7 +25,7 @@ impl State {
         let (event, payload) = stall_event(known, since.is_none());
         self.readers.retain_mut(|reader| {
             // A lagging reader misses the event, and has to go by the chunks that follow.
-            let is_gone = reader.outlet().push(Class::Stream, event, &payload) == Outcome::Gone;
+            let is_gone = reader.outlet.push(Class::Stream, event, &payload) == Outcome::Gone;
             reader.released |= is_gone;
             !is_gone
         });
@@ -37,7 +37,7 @@ impl State {
         let Some(since) = self.stalled_since.filter(|_| self.ending.is_none()) else { return };
         if let Some(reader) = self.readers.get_mut(id) {
             let (event, payload) = stall_event(since, false);
-            let _behind_or_gone = reader.outlet().push(Class::Stream, event, &payload);
+            let _behind_or_gone = reader.outlet.push(Class::Stream, event, &payload);
         }
     }
 
