@@ -381,8 +381,8 @@ impl Shard {
         let Some(outlets) = topics.get_mut(topic) else { return };
         if events.iter().any(|(name, _)| name == event::CLOSE) {
             // This event name is reserved for `dismiss`.
-            outlets.retain_mut(|recipient| {
-                recipient.outlet().close();
+            outlets.retain_mut(|outlet| {
+                outlet.close();
                 false
             });
             return;

@@ -17,6 +17,8 @@ use muster_protocol::wire::websocket::encoder;
 use super::peer::Peer;
 use super::subscribing::Asked;
 use crate::egress::{Class, Outcome};
+use crate::runtime::reply::Reply;
+use crate::tasks::queues::Answered;
 use crate::tasks::queues::{Caller, WorkSource, WorkerEvent, WorkerHandle};
 
 /// How often an idle member marks its group as in use.
@@ -113,24 +115,28 @@ impl Peer {
         }
         let event = Event::Call(holder.unwrap_or_else(|| self.as_worker().into()).into(), Some(attempt), act);
         let (peer, request) = (self.clone(), request.map(Box::<str>::from));
-        queues.calls.submit_now(id, event, move |answer| match answer {
-            Ok((job, _)) => {
-                // The renewed claim belonged to a previous connection; move it to this one.
-                if let Some((caller, _)) =
-                    callers.iter().find(|(_, lane)| *lane == job.lane && job.work.held().is_some())
-                {
-                    peer.realtime.queues.calls.submit_now(
-                        id,
-                        Event::Call((*caller).into(), Some(attempt), Act::Hold),
-                        drop,
-                    );
+        queues.calls.submit_now(
+            id,
+            event,
+            Reply::<Answered>::new(move |answer| match answer {
+                Ok((job, _)) => {
+                    // The renewed claim belonged to a previous connection; move it to this one.
+                    if let Some((caller, _)) =
+                        callers.iter().find(|(_, lane)| *lane == job.lane && job.work.held().is_some())
+                    {
+                        peer.realtime.queues.calls.submit_now(
+                            id,
+                            Event::Call((*caller).into(), Some(attempt), Act::Hold),
+                            Reply::NOBODY,
+                        );
+                    }
+                    peer.acknowledge(request.as_deref());
                 }
-                peer.acknowledge(request.as_deref());
-            }
-            Err(Refusal { code, .. }) if code.retryable() => {
-                peer.refuse(Problem::BackendError, request.as_deref())
-            }
-            Err(_) => peer.refuse(Problem::ClaimLost, request.as_deref()),
-        });
+                Err(Refusal { code, .. }) if code.retryable() => {
+                    peer.refuse(Problem::BackendError, request.as_deref())
+                }
+                Err(_) => peer.refuse(Problem::ClaimLost, request.as_deref()),
+            }),
+        );
     }
 }

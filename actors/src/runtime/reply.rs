@@ -111,7 +111,11 @@ impl<T: Send + 'static> Reply<T> {
     }
 
     /// The reply to a push on a channel. Those of one transaction share few writes.
-    pub fn to_push(outlet: Arc<Outlet>, reference: Ref, response: fn(&T) -> Json) -> Self {
+    pub fn to_push(
+        outlet: Arc<Outlet>,
+        reference: Ref,
+        response: impl FnOnce(&T) -> Json + Send + 'static,
+    ) -> Self {
         Self::new(move |result| {
             match result {
                 Ok(value) => outlet.reply_soon(&reference, Status::Ok, &response(&value)),

@@ -19,6 +19,7 @@ use muster_protocol::wire::topic::{agent_topic, event};
 
 use super::Tasks;
 use super::queues::Answered;
+use crate::runtime::reply::Reply;
 
 pub(super) fn task_of(answered: Answered) -> Result<Task, Refusal> {
     let (job, _) = answered;
@@ -124,7 +125,7 @@ impl Tasks {
 
     /// Handles the race in which a pool claimed a task just as its stream ended it.
     pub(super) async fn ended_beside_queue(&self, task: TaskId) {
-        self.queues.calls.submit(task, Event::Tick, drop).await;
+        self.queues.calls.submit(task, Event::Tick, Reply::NOBODY).await;
         self.queues.hints.may_have_changed([task]);
     }
 }

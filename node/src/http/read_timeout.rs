@@ -9,8 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Body;
-use bytes::Bytes;
-use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use http_body_util::BodyExt;
 use muster_protocol::limits::Limits;
 use tokio::time::Sleep;
 
@@ -72,6 +71,16 @@ impl ConnectionActivity {
 
 /// Counts a request as in flight until dropped.
 pub struct InFlightRequest(Arc<ConnectionActivity>);
+
+impl InFlightRequest {
+    /// Keeps the request counted until its response body is dropped.
+    pub fn until_sent(self, body: Body) -> Body {
+        Body::new(body.map_err(move |error| {
+            let _held = &self;
+            error
+        }))
+    }
+}
 
 impl Drop for InFlightRequest {
     fn drop(&mut self) {
@@ -141,33 +150,6 @@ impl Future for ReadTimeout {
                 Phase::Busy => self.turn = None,
             }
         }
-    }
-}
-
-/// A response body that keeps its request counted as in flight.
-pub struct Held {
-    pub body: Body,
-    /// Held until the body is sent.
-    pub in_work: InFlightRequest,
-}
-
-impl HttpBody for Held {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(context)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }
 

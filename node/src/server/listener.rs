@@ -31,7 +31,7 @@ use crate::addresses::limit_key;
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer};
 use crate::http::places::Places;
-use crate::http::read_timeout::{ConnectionActivity, Held, ReadTimeout, TimeoutKind};
+use crate::http::read_timeout::{ConnectionActivity, ReadTimeout, TimeoutKind};
 use crate::http::tcp;
 use crate::http::write_timeout::{ConnectionAbort, WriteTimeoutStream};
 
@@ -159,7 +159,7 @@ pub(super) async fn over_http1<S, F, E>(
     let service = service_fn(|request: Request<Incoming>| {
         let in_work = pace.begin(!request.body().is_end_stream());
         let answered = answer(request);
-        async move { answered.await.map(|response| response.map(|body| Held { body, in_work })) }
+        async move { answered.await.map(|response| response.map(|body| in_work.until_sent(body))) }
     });
     let connection = pin!(builder.serve_connection(stream, service).with_upgrades());
     drive_connection(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout).await;
@@ -187,8 +187,8 @@ where
                 Err(refused) => *refused,
             };
             let response = if is_head { http2::head_alone(response) } else { response };
-            let response = response.map(|body| Held { body: answering.portions(body), in_work });
-            Ok::<Response<Held>, Infallible>(response)
+            let response = response.map(|body| in_work.until_sent(answering.portions(body)));
+            Ok::<_, Infallible>(response)
         }
     });
     let connection = pin!(builder.serve_connection(stream, service));

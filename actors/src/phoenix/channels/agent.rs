@@ -2,19 +2,14 @@
 
 mod work;
 
-use std::sync::Arc;
-
 use muster_protocol::agents::account::Owner;
 use muster_protocol::agents::discovery::View;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::tasks::task::ChunkRequest;
-use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::event;
 
-use super::{Answer, current_agent};
-use crate::egress::Outlet;
-use crate::phoenix::socket::{OwnedPayload, Socket};
+use super::{Answer, Push, current_agent};
 use crate::presence::Watching;
 use crate::presence::online::OnlineGuard;
 use crate::streams::ack::Ack;
@@ -28,11 +23,8 @@ pub struct AgentChannel {
 }
 
 impl AgentChannel {
-    pub(super) async fn join(
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        reference: &Ref,
-    ) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>) -> Result<Self, Refusal> {
+        let Push { socket, outlet, reference, .. } = push;
         let core = &socket.core;
         let changes = core.online.changes();
         let agent = current_agent(socket).await?;
@@ -46,24 +38,13 @@ impl AgentChannel {
     }
 
     /// Handles an event from the agent.
-    pub(super) async fn push(
-        &mut self,
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        name: &str,
-        payload: &OwnedPayload,
-        reference: &Ref,
-    ) -> Result<Answer, Refusal> {
+    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+        let Push { socket, outlet, payload, reference } = push;
         if name != event::TASK_STREAM_CHUNK {
             if !work::EVENTS.contains(&name) {
                 return Err(ErrorCode::UnknownEvent.into());
             }
-            return Box::pin(self.work(
-                work::Push { socket, outlet, reference },
-                name,
-                payload.json()?.as_str(),
-            ))
-            .await;
+            return Box::pin(self.work(push, name, payload.json()?.as_str())).await;
         }
         let chunk: ChunkRequest = read_object(payload.as_sent()?)?;
         let task = chunk.task()?;

@@ -1,18 +1,15 @@
 //! `analytics:…`: figures for one agent, a user's agents, or all agents.
 
-use std::sync::Arc;
-
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::join_rules;
 use muster_protocol::reports::analytics::{Interval, Metric, MetricsView, Period};
-use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{AnalyticsScope, event};
 use serde::Deserialize;
 
-use super::Answer;
-use crate::egress::{Class, Outlet};
+use super::{Answer, Push};
+use crate::egress::Class;
 use crate::phoenix::socket::{OwnedPayload, Socket};
 use crate::ports::store::StoreError;
 use crate::pubsub::Subscription;
@@ -42,12 +39,8 @@ async fn owner(socket: &Socket, scope: AnalyticsScope) -> Result<Option<UserId>,
 }
 
 impl AnalyticsChannel {
-    pub(super) async fn join(
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        scope: AnalyticsScope,
-        reference: &Ref,
-    ) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, scope: AnalyticsScope) -> Result<Self, Refusal> {
+        let Push { socket, outlet, reference, .. } = push;
         let owner = owner(socket, scope).await?;
         join_rules::may_see_figures(&socket.principal, scope, owner)?;
         let core = &socket.core;
@@ -74,13 +67,8 @@ impl AnalyticsChannel {
         Ok(Self { whose, sees_money, _stats: stats, alerts: None })
     }
 
-    pub(super) async fn push(
-        &mut self,
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        name: &str,
-        payload: &OwnedPayload,
-    ) -> Result<Answer, Refusal> {
+    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+        let Push { socket, outlet, payload, .. } = push;
         let figures = &socket.core.analytics;
         if name != event::SUBSCRIBE_ALERTS {
             // Queries share the rate limit of REST.

@@ -5,7 +5,6 @@
 //! a join, and one that moves it out as a leave.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::{Agent, check_capabilities, merge_metadata};
@@ -14,12 +13,10 @@ use muster_protocol::agents::discovery::{Availability, AvailabilityFilter, Found
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::{Json, read_object};
-use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{DISCOVERY, event};
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, require_may_connect};
-use crate::egress::Outlet;
+use super::{Answer, Push, require_may_connect};
 use crate::money::negotiations::discovery_topic;
 use crate::phoenix::socket::{OwnedPayload, Socket};
 use crate::presence::Watching;
@@ -35,12 +32,8 @@ pub struct DiscoveryChannel {
 }
 
 impl DiscoveryChannel {
-    pub(super) async fn join(
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        payload: &OwnedPayload,
-        reference: &Ref,
-    ) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>) -> Result<Self, Refusal> {
+        let Push { socket, outlet, payload, reference } = push;
         let core = &socket.core;
         let view = payload.json().map_or(Ok(View::Full), |payload| View::parse(payload.as_str()))?;
         let channel = if let Some(id) = socket.principal.agent {
@@ -61,12 +54,8 @@ impl DiscoveryChannel {
         Ok(channel)
     }
 
-    pub(super) async fn push(
-        &mut self,
-        socket: &Arc<Socket>,
-        name: &str,
-        payload: &OwnedPayload,
-    ) -> Result<Answer, Refusal> {
+    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+        let Push { socket, payload, .. } = push;
         let response = match name {
             event::DISCOVER => discover(socket, payload).await?,
             event::ANNOUNCE => announce(socket, payload).await?,

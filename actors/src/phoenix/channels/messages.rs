@@ -3,24 +3,18 @@
 //! Messages, signed or not, have their own rate (`limits.messages_per_agent`). The main socket's much lower
 //! `limits.joins_per_agent` covers only joins and control events.
 
-use std::sync::Arc;
-
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId};
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::messages::message::{MessageRequest, Receipt, Verdict};
-use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::event;
 use serde::Deserialize;
 
-use super::Answer;
-use crate::egress::Outlet;
+use super::{Answer, Push};
 use crate::messages::mailbox::{Listening, Membership};
 use crate::messages::status_of;
-use crate::phoenix::socket::{OwnedPayload, Socket};
 use crate::pubsub::Subscription;
-use crate::runtime::reply::Reply;
 
 pub struct MessagesChannel {
     agent: AgentId,
@@ -39,12 +33,8 @@ struct Named {
 }
 
 impl MessagesChannel {
-    pub(super) async fn join(
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        agent: AgentId,
-        reference: &Ref,
-    ) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, agent: AgentId) -> Result<Self, Refusal> {
+        let Push { socket, outlet, reference, .. } = push;
         let core = &socket.core;
         // Subscribe before fetching, so that other nodes already send their hints here.
         let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
@@ -57,20 +47,14 @@ impl MessagesChannel {
         Ok(Self { agent, _subscription: subscription, _membership: membership, _listening: listening })
     }
 
-    pub(super) async fn push(
-        &mut self,
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        name: &str,
-        payload: &OwnedPayload,
-        reference: &Ref,
-    ) -> Result<Answer, Refusal> {
+    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+        let Push { socket, payload, .. } = push;
         let messages = &socket.core.messages;
         let verdict = match name {
             event::SEND_MESSAGE => {
                 let request: MessageRequest = read_object(payload.json()?.as_str())?;
                 let response = |receipt: &Receipt| Json::of(receipt);
-                let reply = Reply::to_push(outlet.clone(), reference.clone(), response);
+                let reply = push.reply_later(response);
                 messages.send(&socket.principal, request, None, reply).await;
                 return Ok(Answer::Later);
             }
@@ -83,7 +67,7 @@ impl MessagesChannel {
             Verdict::Acknowledged => Verdict::Acknowledged,
             Verdict::Rejected(_) => Verdict::rejected(reason, &socket.core.limits)?,
         };
-        let reply = Reply::to_push(outlet.clone(), reference.clone(), status_of);
+        let reply = push.reply_later(status_of);
         messages.settle(self.agent, message_id, verdict, reply).await;
         Ok(Answer::Later)
     }

@@ -28,6 +28,7 @@ pub use self::discovery::find;
 use super::socket::{OwnedPayload, Socket};
 use crate::egress::Outlet;
 use crate::presence::online::OnlineGuard;
+use crate::runtime::reply::Reply;
 use crate::services::Core;
 
 /// The resources of a joined topic. Dropping it leaves the topic. Boxed, so that each join takes only its own size.
@@ -54,6 +55,22 @@ pub enum Channel {
     Team(Box<team::TeamChannel>),
 }
 
+/// What a client has sent on a topic: its join, or an event.
+#[derive(Clone, Copy)]
+pub struct Push<'a> {
+    pub socket: &'a Arc<Socket>,
+    pub outlet: &'a Arc<Outlet>,
+    pub payload: &'a OwnedPayload,
+    pub reference: &'a Ref,
+}
+
+impl Push<'_> {
+    /// The reply for a handler that returns [`Answer::Later`].
+    fn reply_later<T: Send + 'static>(self, response: impl FnOnce(&T) -> Json + Send + 'static) -> Reply<T> {
+        Reply::to_push(self.outlet.clone(), self.reference.clone(), response)
+    }
+}
+
 /// When a push is answered.
 pub enum Answer {
     Now(Json),
@@ -68,13 +85,8 @@ impl Channel {
     ///
     /// # Errors
     /// The join is rejected; no reply was sent and no resources are held.
-    pub async fn join(
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        topic: Topic,
-        payload: &OwnedPayload,
-        reference: &Ref,
-    ) -> Result<Self, Refusal> {
+    pub async fn join(push: Push<'_>, topic: Topic) -> Result<Self, Refusal> {
+        let socket = push.socket;
         let task = match topic {
             Topic::TaskStream(Some(task)) | Topic::Task(Some(task)) => {
                 socket.core.streams.parties(task).await?
@@ -83,76 +95,36 @@ impl Channel {
         };
         if let Topic::Analytics(scope) = topic {
             // The channel authorises this itself, because it depends on who owns the agent.
-            let channel = analytics::AnalyticsChannel::join(socket, outlet, scope, reference).await?;
+            let channel = analytics::AnalyticsChannel::join(push, scope).await?;
             return Ok(Self::Analytics(Box::new(channel)));
         }
         join_rules::may_join(&socket.principal, topic, task.as_ref())?;
-        match topic {
-            Topic::Agent(_) => {
-                agent::AgentChannel::join(socket, outlet, reference).await.map(Box::new).map(Self::Agent)
+        Ok(match topic {
+            Topic::Agent(_) => Self::Agent(agent::AgentChannel::join(push).await?.into()),
+            Topic::Hirer(Some(user)) => Self::Hirer(hirer::HirerChannel::join(push, user).await.into()),
+            Topic::TaskStream(Some(task)) => {
+                Self::TaskStream(task_stream::TaskStreamChannel::join(push, task).await?)
             }
-            Topic::Hirer(user) => {
-                let user = user.ok_or(ErrorCode::Unauthorized)?;
-                Ok(Self::Hirer(Box::new(hirer::HirerChannel::join(socket, outlet, user, reference).await)))
+            Topic::Task(Some(task)) => Self::Task(task::TaskChannel::join(push, task).await?.into()),
+            Topic::Messages(Some(agent)) => {
+                Self::Messages(messages::MessagesChannel::join(push, agent).await?.into())
             }
-            Topic::TaskStream(task) => {
-                let task = task.ok_or(ErrorCode::Unauthorized)?;
-                let channel =
-                    task_stream::TaskStreamChannel::join(socket, outlet, task, payload, reference).await?;
-                Ok(Self::TaskStream(channel))
+            Topic::Negotiation(Some(id)) => {
+                Self::Negotiation(negotiation::NegotiationChannel::join(push, id).await?.into())
             }
-            Topic::Task(task) => {
-                let task = task.ok_or(ErrorCode::Unauthorized)?;
-                task::TaskChannel::join(socket, outlet, task, payload, reference)
-                    .await
-                    .map(Box::new)
-                    .map(Self::Task)
-            }
-            Topic::Messages(agent) => {
-                let agent = agent.ok_or(ErrorCode::Unauthorized)?;
-                messages::MessagesChannel::join(socket, outlet, agent, reference)
-                    .await
-                    .map(Box::new)
-                    .map(Self::Messages)
-            }
-            Topic::Negotiation(id) => {
-                let id = id.ok_or(ErrorCode::Unauthorized)?;
-                negotiation::NegotiationChannel::join(socket, outlet, id, reference)
-                    .await
-                    .map(Box::new)
-                    .map(Self::Negotiation)
-            }
-            Topic::Payment(id) => {
-                let id = id.ok_or(ErrorCode::Unauthorized)?;
-                payment::PaymentChannel::join(socket, outlet, id, reference)
-                    .await
-                    .map(Box::new)
-                    .map(Self::Payment)
-            }
-            Topic::Team(team) => {
-                let team = team.ok_or(ErrorCode::Unauthorized)?;
-                team::TeamChannel::join(socket, outlet, team, reference).await.map(Box::new).map(Self::Team)
-            }
-            Topic::Discovery => discovery::DiscoveryChannel::join(socket, outlet, payload, reference)
-                .await
-                .map(Box::new)
-                .map(Self::Discovery),
-            Topic::Analytics(_) => Err(ErrorCode::Unauthorized.into()),
-        }
+            Topic::Payment(Some(id)) => Self::Payment(payment::PaymentChannel::join(push, id).await?.into()),
+            Topic::Team(Some(team)) => Self::Team(team::TeamChannel::join(push, team).await?.into()),
+            Topic::Discovery => Self::Discovery(discovery::DiscoveryChannel::join(push).await?.into()),
+            _ => return Err(ErrorCode::Unauthorized.into()),
+        })
     }
 
     /// Checks an event's scope, then handles it.
     ///
     /// # Errors
     /// The event is refused; nothing was changed.
-    pub async fn push(
-        &mut self,
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        event: &str,
-        payload: OwnedPayload,
-        reference: &Ref,
-    ) -> Result<Answer, Refusal> {
+    pub async fn push(&mut self, push: Push<'_>, event: &str) -> Result<Answer, Refusal> {
+        let socket = push.socket;
         if socket.core.drills && event == DRILL_EVENT {
             #[allow(clippy::panic, reason = "a crash drill crashes")]
             {
@@ -164,16 +136,14 @@ impl Channel {
         }
         // The others are boxed, or each chunk's future would be as large as the largest of theirs.
         match self {
-            Self::Agent(channel) => channel.push(socket, outlet, event, &payload, reference).await,
-            Self::Task(channel) => Box::pin(channel.push(socket, outlet, event, &payload, reference)).await,
-            Self::Discovery(channel) => Box::pin(channel.push(socket, event, &payload)).await,
-            Self::Messages(channel) => {
-                Box::pin(channel.push(socket, outlet, event, &payload, reference)).await
-            }
-            Self::Analytics(channel) => Box::pin(channel.push(socket, outlet, event, &payload)).await,
-            Self::Payment(channel) => Box::pin(channel.push(socket, event, &payload)).await,
-            Self::Negotiation(channel) => Box::pin(channel.push(socket, event, &payload)).await,
-            Self::Team(channel) => Box::pin(channel.push(socket, event, &payload)).await,
+            Self::Agent(channel) => channel.push(push, event).await,
+            Self::Task(channel) => Box::pin(channel.push(push, event)).await,
+            Self::Discovery(channel) => Box::pin(channel.push(push, event)).await,
+            Self::Messages(channel) => Box::pin(channel.push(push, event)).await,
+            Self::Analytics(channel) => Box::pin(channel.push(push, event)).await,
+            Self::Payment(channel) => Box::pin(channel.push(push, event)).await,
+            Self::Negotiation(channel) => Box::pin(channel.push(push, event)).await,
+            Self::Team(channel) => Box::pin(channel.push(push, event)).await,
             Self::Hirer(_) | Self::TaskStream(_) => Err(ErrorCode::UnknownEvent.into()),
         }
     }

@@ -1,20 +1,15 @@
 //! `negotiation:<id>`: offers between two agents. An offer goes to the other party, the outcome to both.
 
-use std::sync::Arc;
-
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::NegotiationId;
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::join_rules::may_join_between;
 use muster_protocol::money::negotiation::request::{AcceptRequest, OfferRequest, RejectRequest};
-use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::event;
 use serde_json::json;
 
-use super::{Answer, current_agent};
-use crate::egress::Outlet;
+use super::{Answer, Push, current_agent};
 use crate::money::negotiations::{completed, session, side_topic};
-use crate::phoenix::socket::{OwnedPayload, Socket};
 use crate::pubsub::Subscription;
 
 pub struct NegotiationChannel {
@@ -23,12 +18,8 @@ pub struct NegotiationChannel {
 }
 
 impl NegotiationChannel {
-    pub(super) async fn join(
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        id: NegotiationId,
-        reference: &Ref,
-    ) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, id: NegotiationId) -> Result<Self, Refusal> {
+        let Push { socket, outlet, reference, .. } = push;
         let core = &socket.core;
         let found = match core.negotiations.read(id).await {
             Ok(found) => Some(found),
@@ -46,12 +37,8 @@ impl NegotiationChannel {
         Ok(Self { id, _subscription: subscription })
     }
 
-    pub(super) async fn push(
-        &self,
-        socket: &Socket,
-        name: &str,
-        payload: &OwnedPayload,
-    ) -> Result<Answer, Refusal> {
+    pub(super) async fn push(&self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+        let Push { socket, payload, .. } = push;
         if ![event::OFFER, event::ACCEPT, event::REJECT].contains(&name) {
             return Err(ErrorCode::UnknownEvent.into());
         }

@@ -1,20 +1,15 @@
 //! `payment:<id>`: a payment channel, for its two agents.
 
-use std::sync::Arc;
-
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::join_rules;
 use muster_protocol::money::payment_channel::ChannelView;
 use muster_protocol::money::payment_channel::machine::Action;
-use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{event, part, payment_topic};
 use serde::Serialize;
 
-use super::Answer;
-use crate::egress::Outlet;
-use crate::phoenix::socket::{OwnedPayload, Socket};
+use super::{Answer, Push};
 use crate::pubsub::Subscription;
 
 pub struct PaymentChannel {
@@ -24,12 +19,8 @@ pub struct PaymentChannel {
 }
 
 impl PaymentChannel {
-    pub(super) async fn join(
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        id: PaymentChannelId,
-        reference: &Ref,
-    ) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, id: PaymentChannelId) -> Result<Self, Refusal> {
+        let Push { socket, outlet, reference, .. } = push;
         let payments = &socket.core.payments;
         join_rules::may_join_between(&socket.principal, payments.sides(id).await?)?;
         let agent = socket.principal.acting_agent()?;
@@ -45,12 +36,8 @@ impl PaymentChannel {
         Ok(Self { id, agent, _subscription: subscription })
     }
 
-    pub(super) async fn push(
-        &mut self,
-        socket: &Arc<Socket>,
-        name: &str,
-        payload: &OwnedPayload,
-    ) -> Result<Answer, Refusal> {
+    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+        let Push { socket, payload, .. } = push;
         let action = match name {
             event::PROPOSE_TRANSFER => Action::Propose(read_object(payload.json()?.as_str())?),
             event::ACKNOWLEDGE_TRANSFER => Action::Acknowledge(read_object(payload.json()?.as_str())?),

@@ -6,7 +6,6 @@
 //! both sides get.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -22,13 +21,11 @@ use muster_protocol::tasks::channel::{Direction, Side};
 use muster_protocol::tasks::lifecycle::event::Act;
 use muster_protocol::tasks::queues::request::Closing;
 use muster_protocol::tasks::task::Ending;
-use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::event;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::Answer;
-use crate::egress::Outlet;
+use super::{Answer, Push};
 use crate::phoenix::socket::{OwnedPayload, Socket};
 use crate::tasks::channel::Joined;
 
@@ -53,13 +50,8 @@ struct Claimed {
 const HALVES_MAX: usize = 32;
 
 impl TaskChannel {
-    pub(super) async fn join(
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        task: TaskId,
-        payload: &OwnedPayload,
-        reference: &Ref,
-    ) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, task: TaskId) -> Result<Self, Refusal> {
+        let Push { socket, outlet, payload, reference } = push;
         let core = &socket.core;
         let request = match payload {
             OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => JoinRequest::parse(json.as_str())?,
@@ -76,37 +68,25 @@ impl TaskChannel {
         Ok(Self { joined, chunks, halves: VecDeque::new(), output_of: 0 })
     }
 
-    pub(super) async fn push(
-        &mut self,
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        name: &str,
-        payload: &OwnedPayload,
-        reference: &Ref,
-    ) -> Result<Answer, Refusal> {
-        let answer = self.handle(socket, outlet, name, payload, reference).await;
+    pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+        let Push { socket, .. } = push;
+        let answer = self.handle(push, name).await;
         if let (Err(refusal), Some(_)) = (&answer, self.joined.claim) {
             socket.core.tasks.queues.calls.note_refusal(&socket.principal, self.joined.task, refusal);
         }
         answer
     }
 
-    async fn handle(
-        &mut self,
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        name: &str,
-        payload: &OwnedPayload,
-        reference: &Ref,
-    ) -> Result<Answer, Refusal> {
+    async fn handle(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+        let Push { socket, payload, .. } = push;
         let is_work = [event::OUTPUT_STREAM, event::OUTPUT_COMPLETE, event::PROGRESS, event::CHECKPOINT]
             .contains(&name);
         if is_work && self.joined.claim.is_some() {
             Box::pin(self.renew(socket, name, payload)).await?;
         }
         match name {
-            event::INPUT_STREAM => self.chunk(socket, outlet, Direction::Input, payload, reference).await,
-            event::OUTPUT_STREAM => self.chunk(socket, outlet, Direction::Output, payload, reference).await,
+            event::INPUT_STREAM => self.chunk(push, Direction::Input).await,
+            event::OUTPUT_STREAM => self.chunk(push, Direction::Output).await,
             event::INPUT_COMPLETE => self.complete_stream(socket, Direction::Input, payload).await,
             event::OUTPUT_COMPLETE => self.complete_stream(socket, Direction::Output, payload).await,
             event::PROGRESS => {
@@ -173,14 +153,8 @@ impl TaskChannel {
         self.joined.require(side)
     }
 
-    async fn chunk(
-        &mut self,
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        direction: Direction,
-        payload: &OwnedPayload,
-        reference: &Ref,
-    ) -> Result<Answer, Refusal> {
+    async fn chunk(&mut self, push: Push<'_>, direction: Direction) -> Result<Answer, Refusal> {
+        let Push { socket, outlet, payload, reference } = push;
         let core = &socket.core;
         let (tenant, agent) = (socket.principal.tenant, self.joined.agent);
         let (of_stream, of_agent) = (tenant.stream_chunks(&core.limits), tenant.agent_chunks(&core.limits));

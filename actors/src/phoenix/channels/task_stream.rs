@@ -1,14 +1,11 @@
 //! `task_stream:<id>`: a task's output, from a position that the reader chooses.
 
-use std::sync::Arc;
-
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::log::join_cursor;
-use muster_protocol::wire::phoenix::Ref;
 
-use crate::egress::Outlet;
-use crate::phoenix::socket::{OwnedPayload, Socket};
+use super::Push;
+use crate::phoenix::socket::OwnedPayload;
 use crate::streams::Attachment;
 
 pub struct TaskStreamChannel {
@@ -16,13 +13,8 @@ pub struct TaskStreamChannel {
 }
 
 impl TaskStreamChannel {
-    pub(super) async fn join(
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        task: TaskId,
-        payload: &OwnedPayload,
-        reference: &Ref,
-    ) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, task: TaskId) -> Result<Self, Refusal> {
+        let Push { socket, outlet, payload, reference } = push;
         let after = match payload {
             OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => join_cursor(json.as_str())?,
             OwnedPayload::Binary(_) => None,

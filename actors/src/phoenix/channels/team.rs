@@ -1,19 +1,15 @@
 //! `team:<id>`: the channel shared by a team's members.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TeamId, VoteId};
 use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::teams::{Action, Choice};
-use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{event, team_member_topic};
 use serde::Deserialize;
 
-use super::Answer;
-use crate::egress::Outlet;
-use crate::phoenix::socket::{OwnedPayload, Socket};
+use super::{Answer, Push};
 use crate::pubsub::Subscription;
 
 pub struct TeamChannel {
@@ -36,12 +32,8 @@ struct Cast {
 }
 
 impl TeamChannel {
-    pub(super) async fn join(
-        socket: &Arc<Socket>,
-        outlet: &Arc<Outlet>,
-        team: TeamId,
-        reference: &Ref,
-    ) -> Result<Self, Refusal> {
+    pub(super) async fn join(push: Push<'_>, team: TeamId) -> Result<Self, Refusal> {
+        let Push { socket, outlet, reference, .. } = push;
         let core = &socket.core;
         let agent = socket.principal.acting_agent().map_err(|_| ErrorCode::Unauthorized)?;
         // Subscribe before checking membership, so that a concurrent removal is not missed.
@@ -55,12 +47,8 @@ impl TeamChannel {
         Ok(Self { team, agent, _subscription: subscription, _membership: membership })
     }
 
-    pub(super) async fn push(
-        &self,
-        socket: &Arc<Socket>,
-        name: &str,
-        payload: &OwnedPayload,
-    ) -> Result<Answer, Refusal> {
+    pub(super) async fn push(&self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
+        let Push { socket, payload, .. } = push;
         let payload = payload.json()?;
         let payload = payload.as_str();
         let environment = &socket.core.environment;

@@ -27,7 +27,7 @@ use super::join_cost::JoinCost;
 use super::{InFlight, OwnedPayload, Socket};
 use crate::egress::Outlet;
 use crate::metric_definitions::Metrics;
-use crate::phoenix::channels::{Answer, Channel};
+use crate::phoenix::channels::{Answer, Channel, Push};
 use crate::presence::online::OnlineHold;
 
 pub(super) enum JoinMessage {
@@ -206,7 +206,8 @@ impl JoinActor {
     ) -> Option<Channel> {
         let joined = match socket.pay(fare).await {
             Ok(()) => {
-                let joined = Channel::join(socket, &self.outlet, topic, payload, reference).await;
+                let joined =
+                    Channel::join(Push { socket, outlet: &self.outlet, payload, reference }, topic).await;
                 socket.settle(fare, self.outlet.topic(), joined.is_ok());
                 joined
             }
@@ -240,7 +241,7 @@ impl JoinActor {
             socket.reply((&Ref::NULL, reference), Some(outlet.name()), Status::Error, &response);
             return;
         };
-        match channel.push(socket, outlet, event, payload, reference).await {
+        match channel.push(Push { socket, outlet, payload: &payload, reference }, event).await {
             Ok(Answer::Now(response)) => {
                 outlet.reply(reference, Status::Ok, &response);
             }

@@ -89,13 +89,8 @@ impl Calls {
         Self { state: state.clone(), streams: streams.clone(), shares }
     }
 
-    /// Enqueues an event, in order. Waits only for queue capacity; `then` receives the result.
-    pub async fn submit(
-        &self,
-        task: TaskId,
-        event: Event,
-        then: impl FnOnce(Result<Answered, Refusal>) + Send + 'static,
-    ) {
+    /// Enqueues an event, in order. Waits only for queue capacity.
+    pub async fn submit(&self, task: TaskId, event: Event, reply: Reply<Answered>) {
         let output_bytes = match &event {
             Event::Call(_, _, Act::Complete(document) | Act::Fail { error: document, .. }) => {
                 document.as_bytes().len()
@@ -105,19 +100,14 @@ impl Calls {
         // The embedded store rewrites a task's whole row.
         let input_bytes = self.state.workers.lock().held.get(&task).map_or(0, |held| held.input_bytes);
         let share = self.shares.take(share_owner(&event), weight(output_bytes + input_bytes)).await;
-        self.state.send(Command::Apply(task, event, Reply::new(then).holding(share)));
+        self.state.send(Command::Apply(task, event, reply.holding(share)));
     }
 
     /// Like [`Self::submit`], but fails with `overloaded` instead of waiting.
-    pub fn submit_now(
-        &self,
-        task: TaskId,
-        event: Event,
-        then: impl FnOnce(Result<Answered, Refusal>) + Send + 'static,
-    ) {
+    pub fn submit_now(&self, task: TaskId, event: Event, reply: Reply<Answered>) {
         match self.shares.try_take(share_owner(&event), weight(0)) {
-            Some(share) => self.state.send(Command::Apply(task, event, Reply::new(then).holding(share))),
-            None => then(Err(ErrorCode::Overloaded.into())),
+            Some(share) => self.state.send(Command::Apply(task, event, reply.holding(share))),
+            None => reply.send(Err(ErrorCode::Overloaded.into())),
         }
     }
 
@@ -126,7 +116,7 @@ impl Calls {
         if let Some(agent) =
             principal.agent.filter(|_| refusal.is_of_content() && principal.scopes.allows(Scope::Write))
         {
-            self.submit_now(task, Event::Refused(agent, refusal.sentence().to_owned()), drop);
+            self.submit_now(task, Event::Refused(agent, refusal.sentence().to_owned()), Reply::NOBODY);
         }
     }
 
@@ -141,7 +131,7 @@ impl Calls {
         let mut pending = Vec::new();
         for (task, event) in events {
             let (reply, answer) = Reply::channel();
-            self.submit(task, event, move |answer| reply.send(answer)).await;
+            self.submit(task, event, reply).await;
             pending.push(answer);
         }
         let mut answers = Vec::new();

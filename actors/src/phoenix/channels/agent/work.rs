@@ -12,16 +12,17 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::outcome::{Completion, Failure};
 use muster_protocol::tasks::queues::request::{Closing, Named, Ready, Release, Renewal};
 use muster_protocol::tasks::task::Ending;
-use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::phoenix::encode::Status;
 use muster_protocol::wire::topic::event;
 use muster_protocol::wire::websocket::CloseCode;
 use serde_json::json;
 
 use super::{AgentChannel, Answer};
-use crate::egress::{Outlet, Sink};
-use crate::phoenix::socket::Socket;
+use crate::egress::Sink;
+use crate::phoenix::channels::Push;
 use crate::pubsub::Subscription;
+use crate::runtime::reply::Reply;
+use crate::tasks::queues::Answered;
 use crate::tasks::queues::{Caller, WorkerEvent, WorkerHandle, pool_topic, revoked};
 
 pub(super) const EVENTS: [&str; 6] = [
@@ -51,45 +52,25 @@ impl Drop for Working {
     }
 }
 
-/// A push, and where its answer goes.
-#[derive(Clone, Copy)]
-pub(super) struct Push<'a> {
-    pub socket: &'a Arc<Socket>,
-    pub outlet: &'a Arc<Outlet>,
-    pub reference: &'a Ref,
-}
-
 impl Push<'_> {
     /// Replies asynchronously, so that the calls of one socket can share a transaction.
     async fn submit(self, task: TaskId, event: Event, response: fn(&Job) -> Json) -> Answer {
-        let (outlet, reference) = (self.outlet.clone(), self.reference.clone());
-        let queues = &self.socket.core.tasks.queues;
-        let submitted = queues.calls.submit(task, event, move |answer| {
-            match answer {
-                Ok((job, _)) => outlet.reply_soon(&reference, Status::Ok, &response(&job)),
-                Err(refusal) => outlet.reply_soon(&reference, Status::Error, &refusal.response()),
-            };
-        });
-        submitted.await;
+        let reply = self.reply_later(move |(job, _): &Answered| response(job));
+        self.socket.core.tasks.queues.calls.submit(task, event, reply).await;
         Answer::Later
     }
 
     /// `task.claim`
     async fn claim(self, caller: Caller, task: TaskId) -> Answer {
-        let (outlet, reference) = (self.outlet.clone(), self.reference.clone());
-        let reply = move |answer: Result<Json, Refusal>| match answer {
-            Ok(assignment) => outlet.reply_soon(&reference, Status::Ok, &assignment),
-            Err(refusal) => outlet.reply_soon(&reference, Status::Error, &refusal.response()),
-        };
-        let (queues, loader) = (&self.socket.core.tasks.queues, self.socket.core.tasks.clone());
-        let submitted =
-            queues.calls.submit(task, Event::Claim(caller.into(), None), move |answer| match answer {
-                Ok((job, _)) if job.task().is_some_and(|task| task.input_omitted) => {
-                    tokio::spawn(async move { reply(loader.assignment(&job).await) });
-                }
-                answer => _ = reply(answer.map(|(job, _)| Json::of(&job.assignment()))),
-            });
-        submitted.await;
+        let reply = self.reply_later(Json::clone);
+        let loader = self.socket.core.tasks.clone();
+        let claimed = Reply::<Answered>::new(move |answer| match answer {
+            Ok((job, _)) if job.task().is_some_and(|task| task.input_omitted) => {
+                tokio::spawn(async move { reply.send(loader.assignment(&job).await) });
+            }
+            answer => reply.send(answer.map(|(job, _)| Json::of(&job.assignment()))),
+        });
+        self.socket.core.tasks.queues.calls.submit(task, Event::Claim(caller.into(), None), claimed).await;
         Answer::Later
     }
 
