@@ -164,11 +164,6 @@ impl Outlet {
         self.state.load(Ordering::Acquire) == CLOSED
     }
 
-    /// Whether the join has been accepted and has not ended.
-    pub(super) fn is_open(&self) -> bool {
-        self.state.load(Ordering::Acquire) == OPEN
-    }
-
     /// Whether the join has not been answered yet.
     #[must_use]
     pub fn is_pending(&self) -> bool {

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::join_all;
 use muster_actors::node::Actors;
 use muster_actors::ports::cluster::Alone;
 use muster_actors::ports::store::Store;
 use muster_actors::services::Core;
+use muster_actors::streams::StreamEvent;
 use muster_actors::tasks::queues::{WorkerEvent, WorkerHandle};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
@@ -178,4 +180,39 @@ async fn a_stream_that_began_in_memory_goes_on_from_the_store_after_a_crash() {
     let reading = node.core.streams.read(task, Some(0), 10_000).await.unwrap();
     assert_eq!(reading.chunks.len(), 2);
     assert_eq!(reading.ending, Some(Ending::completed(Json::null())));
+}
+
+#[tokio::test]
+async fn a_followed_stream_yields_each_chunk_once_across_a_crash() {
+    let node = Node::start().await;
+    let mut worker = node.worker(1).await;
+    node.submit().await;
+    let task = worker.assigned().await;
+    let provider = principal(&node.provider);
+    assert_eq!(emit(&node.core, &provider, task, "a").await, Ok(1));
+    let events = node.core.streams.follow(provider.clone(), task, Some(0)).await.unwrap();
+    let mut events = events.flat_map(futures_util::stream::iter).boxed();
+    assert!(matches!(events.next().await, Some(StreamEvent::Joined { after: 0, .. })));
+    assert!(matches!(events.next().await, Some(StreamEvent::Chunk { seq: 1, .. })));
+    node.core.streams.crash(task).await.unwrap();
+    while node.core.streams.live() > 0 {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(emit(&node.core, &provider, task, "b").await, Ok(2));
+    assert!(matches!(events.next().await, Some(StreamEvent::Chunk { seq: 2, .. })));
+    assert_eq!(node.complete(&worker, task).await, Ok(()));
+    assert!(matches!(events.next().await, Some(StreamEvent::Ended { last_seq: 2, .. })));
+    assert_eq!(events.next().await, None);
+}
+
+#[tokio::test]
+async fn a_stranger_who_follows_a_stream_gets_no_event() {
+    let node = Node::start().await;
+    let mut worker = node.worker(1).await;
+    node.submit().await;
+    let task = worker.assigned().await;
+    let mut stranger = principal(&node.provider);
+    stranger.agent = Some(muster_protocol::base::ids::AgentId::from_bytes([7; 16]));
+    let events = node.core.streams.follow(stranger, task, Some(0)).await.unwrap();
+    assert_eq!(events.boxed().next().await, None);
 }
