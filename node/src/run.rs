@@ -307,7 +307,7 @@ impl Node {
         if let Err(error) = app.core.analytics.flush().await {
             tracing::warn!(%error, "the last figures could not be written");
         }
-        if let Err(error) = app.realtime.flush().await {
+        if let Err(error) = app.realtime.meters.flush().await {
             tracing::warn!(%error, "cannot store the latest usage counts of apps");
         }
         app.core.analytics.store().close_figures().await;

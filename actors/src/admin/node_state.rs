@@ -102,6 +102,7 @@ impl Admin {
         let id = filter.id();
         let channels = self
             .realtime
+            .rooms
             .channels_here(|app| visible.includes(Some(app.as_bytes())))
             .into_iter()
             .filter(|row| id == Some(*row.app_id.as_bytes()) || filter.matches([row.name.as_str()]));

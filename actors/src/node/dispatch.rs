@@ -31,7 +31,7 @@ impl Receiver for Dispatcher {
                 actors.core.pubsub.node_down(&node);
                 actors.core.streams.node_changed(&node);
                 actors.polls_missed(&node);
-                actors.realtime.missed();
+                actors.realtime.rooms.handle_loss();
                 actors.core.tasks.queues.hints.missed();
                 actors.hosted.node_lost(&node);
             }
@@ -75,7 +75,7 @@ impl Actors {
         self.core.pubsub.node_up(node);
         self.core.streams.node_changed(node);
         self.core.task_channels.missed();
-        self.realtime.missed();
+        self.realtime.rooms.handle_loss();
         self.core.tasks.queues.hints.missed();
         self.core.notices.missed();
         self.core.mailboxes.missed();

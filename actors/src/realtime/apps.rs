@@ -1,29 +1,48 @@
 //! Apps and their keys. A change here also reaches the caches and connections of every node.
 
+use std::sync::Arc;
+
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};
 use muster_protocol::realtime::app::{App, AppKey};
+use muster_protocol::realtime::bridge::agent_of;
+use muster_protocol::wire::websocket::CloseCode;
 
-use super::Realtime;
+use super::directory::Directory;
+use super::keys::Keys;
+use super::node_requests::{NodeRequest, Nodes};
+use super::peer::Peer;
+use super::usage::Meters;
+use crate::agents::notices::Notices;
+use crate::context::Context;
 use crate::ports::store::{Page, PageRequest, StoreResult};
 
-impl Realtime {
-    pub async fn create_app(&self, app: App) -> StoreResult<()> {
+pub struct Apps {
+    pub(super) context: Arc<Context>,
+    pub(super) notices: Arc<Notices>,
+    pub(super) keys: Arc<Keys>,
+    pub(super) meters: Arc<Meters>,
+    pub(super) directory: Arc<Directory>,
+    pub(super) nodes: Arc<Nodes>,
+}
+
+impl Apps {
+    pub async fn create(&self, app: App) -> StoreResult<()> {
         self.context.store.create_app(app, self.context.limits.apps_per_user_max).await
     }
 
-    pub async fn app(&self, owner: Option<UserId>, id: AppId) -> StoreResult<App> {
+    pub async fn get(&self, owner: Option<UserId>, id: AppId) -> StoreResult<App> {
         self.context.store.app(owner, id).await
     }
 
-    pub async fn apps(&self, owner: Option<UserId>, page: PageRequest) -> StoreResult<Page<App>> {
+    pub async fn list(&self, owner: Option<UserId>, page: PageRequest) -> StoreResult<Page<App>> {
         self.context.store.apps(owner, page).await
     }
 
-    pub async fn app_agents(&self, app: AppId) -> StoreResult<Vec<AgentId>> {
+    pub async fn agents(&self, app: AppId) -> StoreResult<Vec<AgentId>> {
         self.context.store.app_agents(app).await
     }
 
-    pub async fn app_of_agent(&self, agent: AgentId) -> StoreResult<App> {
+    pub async fn of_agent(&self, agent: AgentId) -> StoreResult<App> {
         self.context.store.app_of_agent(agent).await
     }
 
@@ -36,20 +55,22 @@ impl Realtime {
         self.context.store.create_app_key(key, made_by, keys_max).await
     }
 
-    pub async fn app_keys(&self, app: AppId) -> StoreResult<Vec<AppKey>> {
+    pub async fn keys(&self, app: AppId) -> StoreResult<Vec<AppKey>> {
         self.context.store.app_keys(app).await
     }
 
     /// # Errors
     /// `Conflict` if the app has changed since it was read; `AlreadyExists` if an agent is bound to another app.
-    pub async fn save_app(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
+    pub async fn save(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
         let id = app.id;
         self.context.store.save_app(app, agents).await?;
-        self.changed(id).await;
+        // New channel features also apply to existing connections.
+        self.reload(id).await;
+        self.nodes.request(NodeRequest::Changed(id)).await;
         Ok(())
     }
 
-    pub async fn delete_app(&self, app: AppId) -> StoreResult<()> {
+    pub async fn delete(&self, app: AppId) -> StoreResult<()> {
         let keys = self.context.store.delete_app(app, self.context.environment.now()).await?;
         self.end_keys(&keys);
         Ok(())
@@ -61,9 +82,35 @@ impl Realtime {
         Ok(self.end_keys(&[key]))
     }
 
+    pub(super) async fn reload(&self, id: AppId) {
+        self.keys.forget_app(id);
+        match self.context.store.app(None, id).await {
+            Ok(app) => {
+                self.meters.configure(&app);
+                self.close_false_agents(&app).await;
+            }
+            Err(error) => tracing::warn!(%error, "cannot reload an app; keeping its previous settings"),
+        }
+    }
+
+    /// Closes connections that use an agent's peer id without being that agent, or whose agent was unbound.
+    async fn close_false_agents(&self, app: &App) {
+        let agents = match self.context.store.app_agents(app.id).await {
+            Ok(agents) => agents,
+            Err(error) => return tracing::warn!(%error, "the agents of an app cannot be read"),
+        };
+        let is_false = |peer: &Arc<Peer>| match peer.agent() {
+            Some(agent) => !agents.contains(&agent),
+            None => app.is_bound && agent_of(&peer.grant.peer).is_some(),
+        };
+        for peer in self.directory.all().iter().filter(|peer| peer.app() == app.id && is_false(peer)) {
+            peer.close(CloseCode::InvalidToken, "the peer id is an agent's, who is bound to the app or was");
+        }
+    }
+
     fn end_keys(&self, keys: &[AppKeyId]) -> usize {
         keys.iter().for_each(|key| self.keys.forget(*key));
         let ended: Vec<_> = keys.iter().map(|key| CredentialId::from_bytes(*key.as_bytes())).collect();
-        self.core.notices.credentials_ended(&ended, "the key was revoked")
+        self.notices.credentials_ended(&ended, "the key was revoked")
     }
 }

@@ -25,6 +25,7 @@ use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
 use super::peer::Peer;
+use super::replay::Standing;
 use super::usage::Reservation;
 use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
 use crate::ports::store::SubscriptionKey;
@@ -43,7 +44,7 @@ pub(super) struct Bridge {
 #[derive(Default)]
 struct State {
     references: u64,
-    asked: HashMap<u64, Asked>,
+    pending: HashMap<u64, Pending>,
     channels: HashMap<SmolStr, Channel>,
 }
 
@@ -81,18 +82,9 @@ impl Channel {
 }
 
 /// A pending request and its `requestId`.
-enum Asked {
-    Join {
-        topic: SmolStr,
-        request: Option<Box<str>>,
-        is_back: bool,
-    },
-    Other {
-        request: Option<Box<str>>,
-        reservation: Option<Reservation>,
-    },
-    /// The bridge's own request; the reply is discarded.
-    Own,
+enum Pending {
+    Join { topic: SmolStr, request: Option<Box<str>>, resumes: bool },
+    Other { request: Option<Box<str>>, reservation: Option<Reservation> },
 }
 
 impl Listener for Peer {
@@ -101,12 +93,56 @@ impl Listener for Peer {
             <= WAITING_BYTES_MAX
     }
 
+    /// Handles a frame from an in-process socket. Runs under that socket's lock, so it must not send to the socket.
     fn hear(&self, heard: &Heard<'_>) {
-        self.hear_node(heard);
+        let Some(state) = self.bridge_state() else { return };
+        let mut state = state.lock();
+        if heard.event == phoenix::REPLY {
+            let pending = heard.reference.and_then(|reference| state.pending.remove(&reference));
+            if let (Some(pending), Ok(reply)) = (pending, serde_json::from_str(heard.payload.get())) {
+                self.handle_reply(&mut state, pending, &reply);
+            }
+            return;
+        }
+        // Ignore frames left over from an earlier join.
+        let is_current = |channel: &&mut Channel| heard.join.is_none_or(|join| join == channel.join);
+        let Some(channel) = state.channels.get_mut(&*heard.topic).filter(is_current) else { return };
+        let own = &self.grant.peer;
+        let frames = match &*heard.event {
+            phoenix::CLOSE => {
+                state.channels.remove(&*heard.topic);
+                return;
+            }
+            // The client reconnects and resubscribes from its last seq.
+            phoenix::ERROR => return self.close(CloseCode::Disconnected, "a channel has failed"),
+            phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF if channel.name.is_empty() => return,
+            phoenix::PRESENCE_STATE => {
+                vec![channel.online.get_or_insert_default().begin(&channel.name, own, heard.payload)]
+            }
+            phoenix::PRESENCE_DIFF => {
+                channel.online.get_or_insert_default().change(&channel.name, own, heard.payload)
+            }
+            event::NEW_MESSAGE if heard.is_only_a_hint() => return,
+            event::NEW_MESSAGE if heard.topic.starts_with("messages:") => {
+                let Some((id, frame)) = bridge::direct(heard.payload) else { return };
+                self.acknowledge_message(heard.topic.as_ref().into(), id);
+                vec![frame]
+            }
+            event => {
+                channel.note_seq(heard.payload);
+                let name = Some(channel.name.as_str()).filter(|name| !name.is_empty());
+                vec![bridge::told(name, event, heard.payload)]
+            }
+        };
+        let frames = frames.iter().map(|frame| encoder::text(frame));
+        match &mut channel.held {
+            Some(held) => held.extend(frames),
+            None => frames.for_each(|frame| self.broadcast(&frame)),
+        }
     }
 
     fn when_read(&self, call: WhenRead) {
-        self.life().when_read(&self.sink, call);
+        self.life.when_read(&self.sink, call);
     }
 
     /// The credential ended or the peer was too slow. Clients reconnect after this close code and authenticate again. A
@@ -123,9 +159,10 @@ impl State {
         self.channels.values().flat_map(|channel| channel.held.iter().flatten()).map(Bytes::len).sum()
     }
 
-    fn next(&mut self, asked: Asked) -> u64 {
+    /// The reference for a request. `None` is the bridge's own, whose reply is discarded.
+    fn next(&mut self, pending: Option<Pending>) -> u64 {
         self.references += 1;
-        self.asked.insert(self.references, asked);
+        self.pending.extend(pending.map(|pending| (self.references, pending)));
         self.references
     }
 }
@@ -167,57 +204,48 @@ impl Peer {
         Ok(socket.get_or_init(|| made))
     }
 
-    fn ask_node(&self, mount: Mount, text: &str) -> Result<(), Problem> {
+    fn send_inner(&self, mount: Mount, text: &str) -> Result<(), Problem> {
         if self.inner_socket(mount)?.send(text) { Ok(()) } else { Err(Problem::MalformedMessage) }
     }
 
     /// Joins the agent's topics, which marks it online and delivers its events and messages.
     pub(super) fn begin_as_agent(&self, agent: AgentId) {
         for (mount, topic) in [(Mount::Agent, agent_topic(agent)), (Mount::Main, messages_topic(agent))] {
-            let begun = self.join_topic(mount, topic, None, None, |_| Asked::Own);
-            if let Err(problem) = begun {
+            if let Err(problem) = self.join_topic(mount, topic, None, None, None) {
                 tracing::warn!(%agent, code = problem.code(), "an agent at /v1 is not shown as online");
             }
         }
     }
 
-    fn join_topic(
+    /// Joins a topic for the `channel` that the peer subscribes to, and replies asynchronously. Without a channel, the
+    /// join is the bridge's own.
+    pub(super) fn join_topic(
         &self,
         mount: Mount,
         topic: String,
         channel: Option<&SmolStr>,
         position: Option<Position>,
-        asked: impl FnOnce(SmolStr) -> Asked,
+        request: Option<&str>,
     ) -> Result<(), Problem> {
         let state = self.bridge_state().ok_or(Problem::ChannelNotAuthorized)?;
         let topic = SmolStr::from(topic);
+        let after = position.and_then(|position| position.seq);
+        let request = request.map(Box::from);
+        let pending =
+            channel.map(|_| Pending::Join { topic: topic.clone(), request, resumes: after.is_some() });
         let reference = {
             let mut state = state.lock();
-            let reference = state.next(asked(topic.clone()));
-            let (name, held) = (channel.cloned().unwrap_or_default(), channel.map(|_| Vec::new()));
+            let reference = state.next(pending);
+            let name = channel.cloned().unwrap_or_default();
+            let held = channel.map(|_| Vec::new());
             let channel =
                 Channel { name, join: reference, mount, online: None, held, position, held_seq: None };
             state.channels.insert(topic.clone(), channel);
             reference
         };
-        let after = position.and_then(|position| position.seq);
         let payload = after.map_or_else(Json::empty_object, |seq| Json::of(&json!({ "after_seq": seq })));
         // Outside the lock: the reply may arrive synchronously.
-        self.ask_node(mount, &bridge::message(reference, reference, &topic, phoenix::JOIN, &payload))
-    }
-
-    /// Subscribes to a bridged channel; replies asynchronously.
-    pub(super) fn subscribe_topic(
-        &self,
-        mount: Mount,
-        topic: String,
-        name: &SmolStr,
-        position: Option<Position>,
-        request: Option<&str>,
-    ) -> Result<(), Problem> {
-        let (request, is_back) =
-            (request.map(Box::from), position.is_some_and(|position| position.seq.is_some()));
-        self.join_topic(mount, topic, Some(name), position, |topic| Asked::Join { topic, request, is_back })
+        self.send_inner(mount, &bridge::message(reference, reference, &topic, phoenix::JOIN, &payload))
     }
 
     /// Stops the delivery of tasks' streams, and returns the last seq that each has sent.
@@ -231,10 +259,10 @@ impl Peer {
     pub(super) fn leave_topic(&self, topic: &str) {
         let Some(state) = self.bridge_state() else { return };
         let Some(channel) = state.lock().channels.remove(topic) else { return };
-        let reference = state.lock().next(Asked::Own);
+        let reference = state.lock().next(None);
         let text = bridge::message(channel.join, reference, topic, phoenix::LEAVE, &Json::empty_object());
         // The channel is already removed, so the result does not matter.
-        let _left = self.ask_node(channel.mount, &text);
+        let _left = self.send_inner(channel.mount, &text);
     }
 
     /// Appends a chunk to the stream of one of the agent's tasks; replies asynchronously.
@@ -274,90 +302,34 @@ impl Peer {
             let mut state = state.lock();
             let join = state.channels.get(topic).map(|channel| channel.join).ok_or(Problem::BackendError)?;
             let reservation = (event != event::ACKNOWLEDGE).then(|| self.meter.reserve());
-            (join, state.next(Asked::Other { request: request.map(Box::from), reservation }))
+            (join, state.next(Some(Pending::Other { request: request.map(Box::from), reservation })))
         };
-        self.ask_node(mount, &bridge::message(join, reference, topic, event, payload))
+        self.send_inner(mount, &bridge::message(join, reference, topic, event, payload))
     }
 
-    /// Handles a frame from an in-process socket. Runs under that socket's lock, so it must not send to the socket.
-    fn hear_node(&self, heard: &Heard<'_>) {
-        let Some(state) = self.bridge_state() else { return };
-        let mut state = state.lock();
-        if heard.event == phoenix::REPLY {
-            let asked = heard.reference.and_then(|reference| state.asked.remove(&reference));
-            if let (Some(asked), Ok(reply)) = (asked, serde_json::from_str(heard.payload.get())) {
-                self.hear_reply(&mut state, asked, &reply);
+    fn handle_reply(&self, state: &mut State, pending: Pending, reply: &Reply) {
+        let answer = |request: Option<Box<str>>, recovered| {
+            if !reply.is_ok() {
+                let (code, message) = reply.refusal();
+                return self.write(&frame::refusal(code, message, request.as_deref()));
             }
-            return;
-        }
-        // Ignore frames left over from an earlier join.
-        let is_current = |channel: &&mut Channel| heard.join.is_none_or(|join| join == channel.join);
-        let Some(channel) = state.channels.get_mut(&*heard.topic).filter(is_current) else { return };
-        let own = &self.grant.peer;
-        let frames = match &*heard.event {
-            phoenix::CLOSE => {
-                state.channels.remove(&*heard.topic);
-                return;
-            }
-            // The client reconnects and resubscribes from its last seq.
-            phoenix::ERROR => return self.close(CloseCode::Disconnected, "a channel has failed"),
-            phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF if channel.name.is_empty() => return,
-            phoenix::PRESENCE_STATE => {
-                vec![channel.online.get_or_insert_default().begin(&channel.name, own, heard.payload)]
-            }
-            phoenix::PRESENCE_DIFF => {
-                channel.online.get_or_insert_default().change(&channel.name, own, heard.payload)
-            }
-            event::NEW_MESSAGE if heard.is_only_a_hint() => return,
-            event::NEW_MESSAGE if heard.topic.starts_with("messages:") => {
-                let Some((id, frame)) = bridge::direct(heard.payload) else { return };
-                self.acknowledge_letter(heard.topic.as_ref().into(), id);
-                vec![frame]
-            }
-            event => {
-                channel.note_seq(heard.payload);
-                let name = Some(channel.name.as_str()).filter(|name| !name.is_empty());
-                vec![bridge::told(name, event, heard.payload)]
-            }
+            let standing = reply.number("seq").map(|seq| Standing { seq, recovered });
+            self.acknowledge_standing(request.as_deref(), standing);
         };
-        let frames = frames.iter().map(|frame| encoder::text(frame));
-        match &mut channel.held {
-            Some(held) => held.extend(frames),
-            None => frames.for_each(|frame| self.broadcast(&frame)),
-        }
-    }
-
-    fn hear_reply(&self, state: &mut State, asked: Asked, reply: &Reply) {
-        let refusal = |request: Option<&str>| {
-            let (code, message) = reply.refusal();
-            frame::refusal(code, message, request)
-        };
-        let (topic, request, is_back) = match asked {
-            Asked::Own => return,
-            Asked::Other { request, reservation } => {
+        let (topic, request, resumes) = match pending {
+            Pending::Other { request, reservation } => {
                 if let Some(reservation) = reservation.filter(|_| reply.is_ok()) {
                     reservation.charge();
                 }
-                match (reply.is_ok(), request.as_deref(), reply.number("seq")) {
-                    (true, Some(request), Some(seq)) => self.write(&frame::subscribed(request, seq, None)),
-                    (true, request, _) => self.acknowledge(request),
-                    (false, request, _) => self.write(&refusal(request)),
-                }
-                return;
+                return answer(request, None);
             }
-            Asked::Join { topic, request, is_back } => (topic, request, is_back),
+            Pending::Join { topic, request, resumes } => (topic, request, resumes),
         };
+        let was_cut = reply.response.get("truncated").and_then(serde_json::Value::as_bool);
+        answer(request, was_cut.filter(|_| resumes).map(|was_cut| !was_cut));
         if !reply.is_ok() {
             state.channels.remove(&topic);
-            return self.write(&refusal(request.as_deref()));
-        }
-        let was_cut = reply.response.get("truncated").and_then(serde_json::Value::as_bool);
-        match (request.as_deref(), reply.number("seq")) {
-            (Some(request), Some(seq)) => {
-                let recovered = was_cut.filter(|_| is_back).map(|was_cut| !was_cut);
-                self.write(&frame::subscribed(request, seq, recovered));
-            }
-            (request, _) => self.acknowledge(request),
+            return;
         }
         let Some(peer) = self.myself.upgrade() else { return };
         tokio::spawn(async move {
@@ -383,7 +355,7 @@ impl Peer {
     }
 
     /// Acknowledges a message once the peer has read it.
-    fn acknowledge_letter(&self, topic: SmolStr, id: String) {
+    fn acknowledge_message(&self, topic: SmolStr, id: String) {
         let Some(peer) = self.myself.upgrade() else { return };
         tokio::spawn(async move {
             peer.until_read().await;

@@ -4,36 +4,38 @@
 //! round-robin; if that member has left, its node picks another.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::Said;
+use muster_protocol::realtime::frame::Message;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::Realtime;
-use super::node_requests::{GIVE, answers_to};
+use super::node_requests::{ROUTED, node_topic};
+use super::room::shown;
+use super::rooms::Rooms;
+use crate::context::Context;
+use crate::presence::{Presence, Tracked};
 
 /// Maximum times a message is rerouted because its member has left.
 const TRIES_MAX: u8 = 3;
 /// Maximum round-robin counters; all are reset when it is reached.
 const TURNS_MAX: usize = 65_536;
 
-/// Round-robin counter per group.
-pub(super) type Turns = HashMap<SmolStr, usize>;
-
 /// A member of a group, as all nodes know it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+struct GroupMember {
     /// Member id, unique within the channel.
-    pub id: u64,
-    pub by: u64,
-    pub node: SmolStr,
-    pub group: SmolStr,
+    id: u64,
+    by: u64,
+    node: SmolStr,
+    group: SmolStr,
 }
 
-impl Place {
+impl GroupMember {
     /// The member's presence key.
-    pub fn key(&self) -> SmolStr {
+    fn key(&self) -> SmolStr {
         let Self { id, by, node, group } = self;
         smol_str::format_smolstr!("{id:016x}{by:016x}{node}/{group}")
     }
@@ -47,7 +49,7 @@ impl Place {
 
 /// A message on its way to a member.
 #[derive(Deserialize, Serialize)]
-pub(super) struct Given {
+pub(super) struct Routed {
     topic: SmolStr,
     group: SmolStr,
     to: u64,
@@ -56,74 +58,93 @@ pub(super) struct Given {
 }
 
 /// The presence topic that tracks a channel's group members.
-pub(super) fn groups_topic(topic: &str) -> SmolStr {
+fn groups_topic(topic: &str) -> SmolStr {
     smol_str::format_smolstr!("groups:{topic}")
 }
 
-impl Realtime {
-    fn members(&self, topic: &str) -> impl Iterator<Item = Place> + use<> {
-        self.presence.entries(&groups_topic(topic)).into_iter().filter_map(|(key, _)| Place::read(&key))
+pub(super) struct Groups {
+    context: Arc<Context>,
+    presence: Arc<Presence>,
+    rooms: Arc<Rooms>,
+    /// Round-robin counter per group.
+    turns: Mutex<HashMap<SmolStr, usize>>,
+}
+
+impl Groups {
+    pub fn new(context: Arc<Context>, presence: Arc<Presence>, rooms: Arc<Rooms>) -> Self {
+        Self { context, presence, rooms, turns: Mutex::default() }
     }
 
-    /// Delivers a message to one member of each group, excluding the publishing connection.
-    pub(super) fn share(&self, topic: &SmolStr, message: &Json) {
-        let by = Said::read(message).map_or(0, |said| said.by);
-        let mut groups: BTreeMap<SmolStr, Vec<Place>> = BTreeMap::new();
-        for place in self.members(topic).filter(|place| place.by != by) {
-            groups.entry(place.group.clone()).or_default().push(place);
+    /// Tracks connection `by` in presence as the group member `id`.
+    pub fn join(&self, topic: &str, group: &str, id: u64, by: u64) -> Tracked {
+        let node = self.context.cluster.me().name.clone();
+        let member = GroupMember { id, by, node, group: group.into() };
+        self.presence.track(groups_topic(topic), member.key(), shown(Json::empty_object()))
+    }
+
+    /// The members of a channel's groups, except the connection that published `message`.
+    fn recipients(&self, topic: &str, message: &Json) -> impl Iterator<Item = GroupMember> + use<> {
+        let by = Message::read(message).map_or(0, |message| message.by);
+        let entries = self.presence.entries(&groups_topic(topic)).into_iter();
+        entries.filter_map(|(key, _)| GroupMember::read(&key)).filter(move |member| member.by != by)
+    }
+
+    /// Delivers a message to one member of each group.
+    pub fn publish(&self, topic: &SmolStr, message: &Json) {
+        let mut groups: BTreeMap<SmolStr, Vec<GroupMember>> = BTreeMap::new();
+        for member in self.recipients(topic, message) {
+            groups.entry(member.group.clone()).or_default().push(member);
         }
         for (group, members) in groups {
-            let given = Given { topic: topic.clone(), group, to: 0, tries: 0, message: message.clone() };
-            self.give(given, &members);
+            let routed = Routed { topic: topic.clone(), group, to: 0, tries: 0, message: message.clone() };
+            self.route(routed, &members);
         }
     }
 
     /// Delivers a message to one of `members`, round-robin.
-    fn give(&self, mut given: Given, members: &[Place]) {
+    fn route(&self, mut routed: Routed, members: &[GroupMember]) {
         let turn = {
             let mut turns = self.turns.lock();
             if turns.len() >= TURNS_MAX {
                 turns.clear();
             }
-            let turn = turns.entry(smol_str::format_smolstr!("{}/{}", given.topic, given.group)).or_default();
+            let turn =
+                turns.entry(smol_str::format_smolstr!("{}/{}", routed.topic, routed.group)).or_default();
             *turn = turn.wrapping_add(1);
             *turn
         };
         for at in 0..members.len() {
             let member = &members[turn.wrapping_add(at) % members.len()];
-            given.to = member.id;
-            let is_given = if member.node == self.context.cluster.me().name {
-                self.give_here(&given)
+            routed.to = member.id;
+            let is_taken = if member.node == self.context.cluster.me().name {
+                self.deliver_here(&routed)
             } else {
-                self.context.pubsub.publish_elsewhere(&answers_to(&member.node), GIVE, &Json::of(&given)) > 0
+                let topic = node_topic(&member.node);
+                self.context.pubsub.publish_elsewhere(&topic, ROUTED, &Json::of(&routed)) > 0
             };
-            if is_given {
+            if is_taken {
                 return;
             }
         }
         self.context.metrics.publications_dropped.inc();
     }
 
-    fn give_here(&self, given: &Given) -> bool {
-        let room = self.rooms.lock().get(&given.topic).and_then(std::sync::Weak::upgrade);
-        room.is_some_and(|room| room.give(given.to, &given.message))
+    fn deliver_here(&self, routed: &Routed) -> bool {
+        self.rooms.get(&routed.topic).is_some_and(|room| room.offer(routed.to, &routed.message))
     }
 
     /// Delivers a message routed here by another node, or reroutes it if the member cannot take it.
-    pub(super) fn given(&self, given: Given) {
-        if self.give_here(&given) {
+    pub fn handle_routed(&self, routed: Routed) {
+        if self.deliver_here(&routed) {
             return;
         }
-        if given.tries >= TRIES_MAX {
+        if routed.tries >= TRIES_MAX {
             self.context.metrics.publications_dropped.inc();
             return;
         }
-        let by = Said::read(&given.message).map_or(0, |said| said.by);
-        let others = self.members(&given.topic);
-        let others =
-            others.filter(|place| place.group == given.group && place.by != by && place.id != given.to);
-        let others: Vec<Place> = others.collect();
-        self.give(Given { tries: given.tries + 1, ..given }, &others);
+        let mut others: Vec<_> = self.recipients(&routed.topic, &routed.message).collect();
+        others.retain(|member| member.group == routed.group && member.id != routed.to);
+        self.route(Routed { tries: routed.tries + 1, ..routed }, &others);
     }
 }
 
@@ -133,10 +154,10 @@ mod tests {
 
     #[test]
     fn a_member_is_known_by_its_key() {
-        let place = Place { id: 7, by: u64::MAX, node: "a.b-1".into(), group: "R & D/é".into() };
-        assert_eq!(Place::read(&place.key()), Some(place));
+        let member = GroupMember { id: 7, by: u64::MAX, node: "a.b-1".into(), group: "R & D/é".into() };
+        assert_eq!(GroupMember::read(&member.key()), Some(member));
         for nothing in ["", "a", "00000000000000070000000000000007", "é000000000000007000000000000000é/a"] {
-            assert_eq!(Place::read(nothing), None, "{nothing}");
+            assert_eq!(GroupMember::read(nothing), None, "{nothing}");
         }
     }
 }

@@ -4,25 +4,24 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use muster_protocol::base::idempotency::hash;
-use muster_protocol::base::ids::{AppId, MessageId};
+use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::{say, with_kept};
+use muster_protocol::realtime::frame::{Message, with_kept};
 use muster_protocol::realtime::log::{ChannelId, Publication, Stored, channel_id};
-use muster_protocol::realtime::namespace::Retention;
+use muster_protocol::realtime::namespace::{Retention, Start};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::tasks::queues::turn;
 use ractor::ActorRef;
 use smol_str::SmolStr;
 
-use super::usage::Features;
-use super::{PeerMessage, Realtime};
-use crate::ports::store::StoreResult;
+use super::publishing::Fanout;
+use super::replay::replay_start;
+use crate::context::Context;
+use crate::ports::store::{ChannelSpan, StoreResult};
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::shares::{Share, Shares};
-use crate::runtime::supervisor::ChildSpec;
-use crate::runtime::worker;
 use crate::runtime::worker::Worker;
+use crate::tasks::queues::Queues;
 
 /// Messages per transaction.
 const BATCH_MAX: usize = 256;
@@ -46,7 +45,7 @@ impl Answer {
         Self(Some(Box::new(call)))
     }
 
-    fn give(mut self, result: Result<Stored, Problem>) {
+    fn send(mut self, result: Result<Stored, Problem>) {
         if let Some(call) = self.0.take() {
             call(result);
         }
@@ -88,76 +87,77 @@ fn next_round(waiting: &mut BTreeMap<AppId, VecDeque<Item>>) -> Vec<Item> {
 }
 
 /// The write queue, which survives restarts of its actor.
-pub(super) struct History {
+pub(super) struct HistoryWriter {
+    context: Arc<Context>,
+    queues: Arc<Queues>,
+    fanout: Arc<Fanout>,
     inbox: Inbox<Item>,
     waiting_bytes: Shares<AppId>,
 }
 
-impl Default for History {
-    fn default() -> Self {
+impl HistoryWriter {
+    pub fn new(context: Arc<Context>, queues: Arc<Queues>, fanout: Arc<Fanout>) -> Self {
         // Bounded by `WAITING_BYTES_MAX` instead.
-        Self { inbox: Inbox::new(usize::MAX), waiting_bytes: Shares::new(WAITING_BYTES_MAX) }
-    }
-}
-
-/// A channel that keeps history, with the settings of its namespace.
-#[derive(Clone, Copy)]
-pub(super) struct Destination<'a> {
-    pub app: AppId,
-    pub channel: &'a str,
-    pub retention: Retention,
-    pub features: Features,
-}
-
-impl Realtime {
-    /// The child spec of the history writer.
-    #[must_use]
-    pub fn child(self: &Arc<Self>) -> ChildSpec {
-        worker::child(self)
+        let inbox = Inbox::new(usize::MAX);
+        Self { context, queues, fanout, inbox, waiting_bytes: Shares::new(WAITING_BYTES_MAX) }
     }
 
-    /// Stores a message in a channel's history, then publishes it. `key` is an idempotency key.
+    /// Stores a message in a channel's history, then publishes it.
     ///
     /// # Errors
-    /// The write queue or the group backlog is full; `answer` is not called.
-    pub(super) fn keep(
+    /// The write queue is full; `answer` is not called.
+    pub fn store(
         &self,
-        Destination { app, channel, retention, features }: Destination<'_>,
-        outgoing: PeerMessage<'_>,
-        key: Option<&str>,
+        publication: Publication,
+        channel: SmolStr,
+        has_groups: bool,
         answer: impl FnOnce(Result<Stored, Problem>) + Send + 'static,
     ) -> Result<(), Problem> {
-        let PeerMessage { by, from, metadata, data } = outgoing;
-        let said = say(by, from, metadata, data, None);
-        let copies = if features.groups {
-            self.queues.groups.copies(app, channel, || said.clone())?
-        } else {
-            Vec::new()
-        };
-        let share =
-            self.history.waiting_bytes.try_take(app, said.as_bytes().len()).ok_or(Problem::BackendError)?;
-        let now = self.context.environment.now();
-        let publication = Publication {
-            app,
-            channel: channel_id(app, channel),
-            retention,
-            id: MessageId::new(now, self.context.environment.id_entropy()),
-            now,
-            key: key.map(|key| hash(&[key.as_bytes()])),
-            said,
-            copies,
-        };
-        let (channel, has_groups) = (channel.into(), features.groups);
+        let bytes = publication.said.as_bytes().len();
+        let share = self.waiting_bytes.try_take(publication.app, bytes).ok_or(Problem::BackendError)?;
         let item = Item { publication, channel, has_groups, answer: Answer::new(answer), _share: share };
         // The inbox is never closed.
-        let _open = self.history.inbox.push_always(item);
+        let _open = self.inbox.push_always(item);
         Ok(())
     }
 
-    async fn store_messages(&self) {
+    async fn store_batch(&self, items: Vec<Item>) {
+        let publications = items.iter().map(|item| item.publication.clone()).collect();
+        match self.context.store.publish(publications, CHANNELS_MAX).await {
+            Ok(stored) => items.into_iter().zip(stored).for_each(|(item, stored)| self.finish(item, stored)),
+            Err(error) => {
+                tracing::warn!(%error, "messages of channels could not be stored");
+                items.into_iter().for_each(|item| item.answer.send(Err(Problem::BackendError)));
+            }
+        }
+    }
+
+    fn finish(&self, item: Item, stored: Option<Stored>) {
+        let Item { publication, channel, has_groups, answer, .. } = item;
+        if let Some(Stored::New(kept)) = stored {
+            let message = |channel: Option<&str>| with_kept(&publication.said, &kept, channel);
+            self.fanout
+                .send(publication.app, &channel, has_groups, message(None), || message(Some(&channel)));
+            publication
+                .copies
+                .iter()
+                .for_each(|copy| self.queues.hints.queued(copy.lane, turn::first(copy.now)));
+        }
+        answer.send(stored.ok_or(Problem::HistoryFull));
+    }
+}
+
+impl Worker for HistoryWriter {
+    const NAME: &'static str = "channel_history";
+
+    fn attach(&self, actor: ActorRef<Wake>) {
+        self.inbox.attach(actor);
+    }
+
+    async fn drain_inbox(&self) {
         let mut waiting: BTreeMap<AppId, VecDeque<Item>> = BTreeMap::new();
         loop {
-            for item in self.history.inbox.take() {
+            for item in self.inbox.take() {
                 waiting.entry(item.publication.app).or_default().push_back(item);
             }
             let mut round = next_round(&mut waiting).into_iter().peekable();
@@ -169,55 +169,49 @@ impl Realtime {
             }
         }
     }
+}
 
-    async fn store_batch(&self, items: Vec<Item>) {
-        let publications = items.iter().map(|item| item.publication.clone()).collect();
-        match self.context.store.publish(publications, CHANNELS_MAX).await {
-            Ok(stored) => items.into_iter().zip(stored).for_each(|(item, stored)| self.told(item, stored)),
-            Err(error) => {
-                tracing::warn!(%error, "messages of channels could not be stored");
-                items.into_iter().for_each(|item| item.answer.give(Err(Problem::BackendError)));
-            }
-        }
+/// Reads the stored messages of one channel.
+pub struct History<'a> {
+    context: &'a Context,
+    name: &'a str,
+    id: ChannelId,
+}
+
+impl<'a> History<'a> {
+    #[must_use]
+    pub fn of(context: &'a Context, app: AppId, name: &'a str) -> Self {
+        Self { context, name, id: channel_id(app, name) }
     }
 
-    fn told(&self, item: Item, stored: Option<Stored>) {
-        let Item { publication, channel, has_groups, answer, .. } = item;
-        if let Some(Stored::New(kept)) = stored {
-            let message = |channel: Option<&str>| with_kept(&publication.said, &kept, channel);
-            self.spread(publication.app, &channel, has_groups, message);
-            publication
-                .copies
-                .iter()
-                .for_each(|copy| self.queues.hints.queued(copy.lane, turn::first(copy.now)));
-        }
-        answer.give(stored.ok_or(Problem::HistoryFull));
+    /// The range of the stored messages.
+    pub(super) async fn span(&self, retention: Retention) -> StoreResult<ChannelSpan> {
+        self.context.store.channel_span(self.id, retention, self.context.environment.now()).await
     }
 
     /// Reads one page of the messages with `after < seq <= up_to`, in order and in their published form.
-    pub(super) async fn read_back(
+    pub(super) async fn read(&self, after: u64, up_to: u64) -> StoreResult<Vec<(u64, Json)>> {
+        let store = &self.context.store;
+        let page = store.channel_messages(self.id, after, up_to, PAGE_MESSAGES_MAX, PAGE_BYTES_MAX).await?;
+        Ok(page.into_iter().map(|(kept, message)| (kept.seq, with_kept(&message, &kept, None))).collect())
+    }
+
+    /// Returns up to `most` messages starting at `from`, each with its seq and in the form subscribers receive, and the
+    /// channel's last seq.
+    pub async fn list(
         &self,
-        channel: ChannelId,
-        after: u64,
-        up_to: u64,
-    ) -> StoreResult<Vec<(u64, Json)>> {
-        let page = self
-            .context
-            .store
-            .channel_messages(channel, after, up_to, PAGE_MESSAGES_MAX, PAGE_BYTES_MAX)
-            .await?;
-        Ok(page.into_iter().map(|(kept, said)| (kept.seq, with_kept(&said, &kept, None))).collect())
-    }
-}
-
-impl Worker for Realtime {
-    const NAME: &'static str = "channel_history";
-
-    fn attach(&self, actor: ActorRef<Wake>) {
-        self.history.inbox.attach(actor);
-    }
-
-    async fn drain_inbox(&self) {
-        self.store_messages().await;
+        retention: Retention,
+        from: Start,
+        most: usize,
+    ) -> StoreResult<(Vec<(u64, Json)>, u64)> {
+        let span = self.span(retention).await?;
+        let (behind, _) = replay_start(Some(from), span.last, span);
+        let read = self.read(behind, span.last).await?;
+        let message = |(seq, message): (u64, Json)| {
+            let mut text = Vec::new();
+            Message::read(&message)?.write_frame(&mut text, self.name, true);
+            Some((seq, Json::from_trusted_bytes(text.into())))
+        };
+        Ok((read.into_iter().take(most).filter_map(message).collect(), span.last))
     }
 }

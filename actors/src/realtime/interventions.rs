@@ -17,10 +17,12 @@ use muster_protocol::wire::websocket::encoder;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 
-use super::node_requests::NodeRequest;
+use super::directory::Directory;
+use super::node_requests::{NodeRequest, Nodes};
 use super::peer::Peer;
-use super::replay::write_patiently;
-use super::{FRAME, Realtime, peer_topic};
+use super::usage::Meters;
+use crate::context::Context;
+use crate::egress::{Class, Outcome};
 use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::Listener;
 
@@ -38,17 +40,12 @@ fn question_topic(id: InterventionId) -> SmolStr {
 }
 
 /// Tracks whether an app may have open questions. New connections query the store only if so.
+#[derive(Default)]
 pub(super) struct Questions {
     /// Incremented whenever a question was, or may have been, asked.
     asked: AtomicU64,
-    /// The highest value of `asked` at which the store had no open questions.
+    /// The store had no open questions for values of `asked` below this.
     none_until: AtomicU64,
-}
-
-impl Default for Questions {
-    fn default() -> Self {
-        Self { asked: AtomicU64::new(1), none_until: AtomicU64::new(0) }
-    }
 }
 
 impl Questions {
@@ -60,21 +57,19 @@ impl Questions {
     /// Returns the current counter if the store must be checked, or `None` if no question is open.
     fn unknown(&self) -> Option<u64> {
         let asked = self.asked.load(Ordering::Acquire);
-        (self.none_until.load(Ordering::Acquire) < asked).then_some(asked)
+        (self.none_until.load(Ordering::Acquire) <= asked).then_some(asked)
     }
 
     /// Records that a query begun at counter value `asked` found no open questions.
     fn none_until(&self, asked: u64) {
-        self.none_until.fetch_max(asked, Ordering::AcqRel);
+        self.none_until.fetch_max(asked + 1, Ordering::AcqRel);
     }
 }
 
 /// Wakes whoever waits for an answer.
-struct TopicListener(Arc<Notify>);
-
-impl Listener for TopicListener {
+impl Listener for Notify {
     fn hear(&self, _event: &str, _payload: &Json) {
-        self.0.notify_one();
+        self.notify_one();
     }
 }
 
@@ -89,14 +84,16 @@ fn problem(error: StoreError) -> Problem {
     }
 }
 
-impl Realtime {
+pub struct Interventions {
+    pub(super) context: Arc<Context>,
+    pub(super) meters: Arc<Meters>,
+    pub(super) directory: Arc<Directory>,
+    pub(super) nodes: Arc<Nodes>,
+}
+
+impl Interventions {
     /// Asks a person and returns the question, or the earlier one with the same idempotency key.
-    pub async fn ask_person(
-        &self,
-        app: AppId,
-        question: Question,
-        from: &str,
-    ) -> Result<Intervention, Problem> {
+    pub async fn ask(&self, app: AppId, question: Question, from: &str) -> Result<Intervention, Problem> {
         let now = self.context.environment.now();
         let key = question.key.as_ref().map(|key| hash(&[from.as_bytes(), key.as_bytes()]));
         let asked =
@@ -107,25 +104,21 @@ impl Realtime {
         if stored.id == asked.id {
             reservation.charge();
             // Notify all nodes first, so that a peer connecting in between does not miss the question.
-            self.note_questions(app);
-            self.ask(NodeRequest::Asked(app)).await;
-            self.tell_peer(app, &stored.to, &stored.frame());
+            meter.questions.note();
+            self.nodes.request(NodeRequest::Asked(app)).await;
+            self.directory.notify(app, &stored.to, &stored.frame());
         }
         Ok(stored)
     }
 
-    pub(super) fn note_questions(&self, app: AppId) {
-        self.meters.of(app).questions.note();
-    }
-
     /// # Errors
     /// The question does not exist, or the store is unavailable.
-    pub async fn question(&self, app: AppId, id: InterventionId) -> Result<Intervention, Problem> {
+    pub async fn get(&self, app: AppId, id: InterventionId) -> Result<Intervention, Problem> {
         self.context.store.intervention(app, id).await.map_err(problem)
     }
 
     /// Lists an app's open questions after `after`, oldest first, optionally only those addressed to `peer`.
-    pub async fn questions(
+    pub async fn list_open(
         &self,
         app: AppId,
         peer: Option<String>,
@@ -139,7 +132,7 @@ impl Realtime {
     ///
     /// # Errors
     /// See [`Intervention::answer`].
-    pub async fn answer_question(
+    pub async fn answer(
         &self,
         app: AppId,
         id: InterventionId,
@@ -147,11 +140,11 @@ impl Realtime {
         answer: Json,
     ) -> Result<Intervention, Problem> {
         loop {
-            let asked = self.question(app, id).await?;
+            let asked = self.get(app, id).await?;
             let Some(answered) = asked.answer(by, answer.clone(), self.context.environment.now())? else {
                 return Ok(asked);
             };
-            if self.conclude(app, &answered).await? {
+            if self.settle(app, &answered).await? {
                 return Ok(answered);
             }
         }
@@ -161,26 +154,26 @@ impl Realtime {
     ///
     /// # Errors
     /// The question does not exist, or the store is unavailable.
-    pub async fn cancel_question(&self, app: AppId, id: InterventionId) -> Result<Intervention, Problem> {
-        let asked = self.question(app, id).await?;
+    pub async fn cancel(&self, app: AppId, id: InterventionId) -> Result<Intervention, Problem> {
+        let asked = self.get(app, id).await?;
         let cancelled = asked.cancel(self.context.environment.now());
-        if asked.status == Status::Open && self.conclude(app, &cancelled).await? {
+        if asked.status == Status::Open && self.settle(app, &cancelled).await? {
             return Ok(cancelled);
         }
-        self.question(app, id).await
+        self.get(app, id).await
     }
 
     /// Stores a question's outcome and notifies both sides. Returns `false` if it was already settled.
-    async fn conclude(&self, app: AppId, settled: &Intervention) -> Result<bool, Problem> {
+    async fn settle(&self, app: AppId, settled: &Intervention) -> Result<bool, Problem> {
         match self.context.store.settle_intervention(app, settled.clone()).await {
             Ok(()) => {}
             Err(StoreError::Conflict) => return Ok(false),
             Err(error) => return Err(problem(error)),
         }
         let frame = settled.frame();
-        self.tell_peer(app, &settled.to, &frame);
+        self.directory.notify(app, &settled.to, &frame);
         if settled.from != settled.to {
-            self.tell_peer(app, &settled.from, &frame);
+            self.directory.notify(app, &settled.from, &frame);
         }
         self.context.pubsub.publish(&question_topic(settled.id), SETTLED, Json::null());
         Ok(true)
@@ -198,41 +191,30 @@ impl Realtime {
     ) -> Result<Intervention, Problem> {
         let settled = Arc::new(Notify::new());
         let listener = u64::from_be_bytes(self.context.environment.random());
-        let _heard = self
-            .context
-            .pubsub
-            .listen(question_topic(id), listener, Arc::new(TopicListener(settled.clone())))
-            .await;
-        let asked = self.question(app, id).await?;
+        let _subscription = self.context.pubsub.listen(question_topic(id), listener, settled.clone()).await;
+        let asked = self.get(app, id).await?;
         if asked.status != Status::Open || tokio::time::timeout(longest, settled.notified()).await.is_err() {
             return Ok(asked);
         }
-        self.question(app, id).await
+        self.get(app, id).await
     }
 
     /// Settles expired questions. Call every second.
-    pub async fn end_questions(&self) -> StoreResult<()> {
+    pub async fn end_expired(&self) -> StoreResult<()> {
         let now = self.context.environment.now();
         for (app, asked) in self.context.store.due_interventions(now, DUE_MAX).await? {
             // Another node may have settled it first. Failures are retried by the next sweep.
-            let _settled = self.conclude(app, &asked.end(now)).await;
+            let _settled = self.settle(app, &asked.end(now)).await;
         }
         Ok(())
-    }
-
-    /// Writes a frame to every connection of a peer, on all nodes.
-    fn tell_peer(&self, app: AppId, peer: &str, frame: &Json) {
-        let text = encoder::text(frame.as_bytes());
-        self.directory.find(app, peer).iter().for_each(|peer| peer.tell_question(&text));
-        self.context.pubsub.publish_elsewhere(&peer_topic(app, peer), FRAME, frame);
     }
 }
 
 impl Peer {
     /// Writes a frame about an intervention.
-    pub(super) fn tell_question(&self, frame: &Bytes) {
+    pub(super) fn write_question(&self, frame: &Bytes) {
         self.expect_reply();
-        self.tell(frame);
+        self.write_direct(frame);
     }
 
     fn expect_reply(&self) {
@@ -246,18 +228,19 @@ impl Peer {
     }
 
     /// Sends a new connection the open questions addressed to its peer.
-    pub(super) fn hear_questions(self: &Arc<Self>) {
+    pub(super) fn send_open_questions(self: &Arc<Self>) {
         let Some(asked) = self.meter.questions.unknown() else { return };
         let peer = self.clone();
         tokio::spawn(async move {
-            let (app, realtime) = (peer.app(), &peer.realtime);
-            match realtime.questions(app, None, None, 1).await {
+            let app = peer.app();
+            let interventions = &peer.realtime.interventions;
+            match interventions.list_open(app, None, None, 1).await {
                 Ok(open) if open.is_empty() => return peer.meter.questions.none_until(asked),
                 _ => {}
             }
             let mut after = None;
             loop {
-                let part = realtime.questions(app, Some(peer.grant.peer.to_string()), after, PAGE).await;
+                let part = interventions.list_open(app, Some(peer.grant.peer.to_string()), after, PAGE).await;
                 let open = match part {
                     Ok(open) => open,
                     Err(error) => return tracing::warn!(%error, "cannot read a peer's interventions"),
@@ -267,8 +250,13 @@ impl Peer {
                 for asked in &open {
                     peer.expect_reply();
                     // There may be many, so respect backpressure.
-                    if !write_patiently(&peer.sink, encoder::text(asked.frame().as_bytes())).await {
-                        return;
+                    let frame = [encoder::text(asked.frame().as_bytes())];
+                    loop {
+                        match peer.sink.write(Class::Stream, &frame) {
+                            Outcome::Taken => break,
+                            Outcome::Gone => return,
+                            Outcome::Full => peer.sink.drained().await,
+                        }
                     }
                 }
             }
@@ -282,8 +270,8 @@ impl Peer {
     ) -> Result<(), Problem> {
         self.grant.may(Action::Send)?;
         self.reply_async(request, async move |peer| {
-            let asked = peer.realtime.ask_person(peer.app(), question, &peer.grant.peer).await?;
-            Ok((None, Some(asked.id)))
+            let asked = peer.realtime.interventions.ask(peer.app(), question, &peer.grant.peer).await?;
+            Ok(Some(asked.id))
         });
         Ok(())
     }
@@ -291,38 +279,35 @@ impl Peer {
     /// Replies with a question if this peer is its sender or recipient.
     pub(super) fn look_at_question(self: &Arc<Self>, id: InterventionId, request: Option<&str>) {
         self.reply_async(request, async move |peer| {
-            let asked = peer.realtime.question(peer.app(), id).await?;
+            let asked = peer.realtime.interventions.get(peer.app(), id).await?;
             let is_side = [&asked.to, &asked.from].iter().any(|side| *side == peer.grant.peer.as_str());
-            if is_side { Ok((Some(asked.frame()), None)) } else { Err(Problem::NoQuestion) }
+            if !is_side {
+                return Err(Problem::NoQuestion);
+            }
+            peer.write(asked.frame().as_bytes());
+            Ok(None)
         });
     }
 
     pub(super) fn answer_question(self: &Arc<Self>, id: InterventionId, answer: Json, request: Option<&str>) {
         self.reply_async(request, async move |peer| {
-            let realtime = &peer.realtime;
-            realtime.answer_question(peer.app(), id, &peer.grant.peer, answer).await?;
-            Ok((None, None))
+            peer.realtime.interventions.answer(peer.app(), id, &peer.grant.peer, answer).await?;
+            Ok(None)
         });
     }
 
-    /// Spawns `work`, which waits for the store, then sends its frame, if any, followed by the reply.
+    /// Spawns `work`, which waits for the store, then replies, with the id of a new question if there is one.
     fn reply_async<F, W>(self: &Arc<Self>, request: Option<&str>, work: W)
     where
-        F: Future<Output = Result<(Option<Json>, Option<InterventionId>), Problem>> + Send,
+        F: Future<Output = Result<Option<InterventionId>, Problem>> + Send,
         W: FnOnce(Arc<Self>) -> F + Send + 'static,
     {
-        let (peer, request) = (self.clone(), request.map(Box::<str>::from));
+        let peer = self.clone();
+        let request = request.map(Box::<str>::from);
         tokio::spawn(async move {
             match (work(peer.clone()).await, request.as_deref()) {
-                (Ok((frame, id)), request) => {
-                    if let Some(frame) = frame {
-                        peer.write(frame.as_bytes());
-                    }
-                    match (request, id) {
-                        (Some(request), Some(id)) => peer.write(&frame::asked(request, id)),
-                        _ => peer.acknowledge(request),
-                    }
-                }
+                (Ok(Some(id)), Some(request)) => peer.write(&frame::asked(request, id)),
+                (Ok(_), request) => peer.acknowledge(request),
                 (Err(problem), request) => peer.refuse(problem, request),
             }
         });

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
-use muster_protocol::base::ids::{AppId, AppKeyId};
+use muster_protocol::base::ids::{AppId, AppKeyId, UserId};
 use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::app::{App, AppKey};
 use parking_lot::Mutex;
@@ -31,17 +31,21 @@ impl KnownKey {
     /// The identity under which its connections are registered, so that revoking the key ends them.
     #[must_use]
     pub fn principal(&self) -> Principal {
-        Principal {
-            credential: self.key.credential(),
-            kind: CredentialKind::Session,
-            agent: None,
-            user: Some(self.app.owner),
-            scopes: Scopes::ALL,
-            expires_at: None,
-            as_of: self.as_of,
-            address: None,
-            tenant: Tenant::User(self.app.owner),
-        }
+        key_principal(&self.key, self.app.owner, self.as_of)
+    }
+}
+
+pub(super) fn key_principal(key: &AppKey, owner: UserId, as_of: u64) -> Principal {
+    Principal {
+        credential: key.credential(),
+        kind: CredentialKind::Session,
+        agent: None,
+        user: Some(owner),
+        scopes: Scopes::ALL,
+        expires_at: None,
+        as_of,
+        address: None,
+        tenant: Tenant::User(owner),
     }
 }
 

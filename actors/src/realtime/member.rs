@@ -137,7 +137,7 @@ impl Member {
     }
 
     /// Advances the replay to `seq`.
-    pub fn has_had(&mut self, seq: u64) {
+    pub fn advance_replay(&mut self, seq: u64) {
         if let Some(rest) = self.rest() {
             rest.replay.behind = seq;
         }
@@ -170,14 +170,14 @@ impl Member {
         self.more.as_ref()?.label.as_ref()
     }
 
-    /// Writes or buffers messages. `kept` is their seq range if they are stored, which lets a full connection catch up
+    /// Writes or buffers messages. `stored` is their seq range if they are stored, which lets a full connection catch up
     /// later instead of being closed.
-    pub fn take(&mut self, frames: Bytes, kept: Option<Replay>) -> Outcome {
+    pub fn take(&mut self, frames: Bytes, stored: Option<Replay>) -> Outcome {
         let fits = |waiting: &[Bytes]| {
             waiting.iter().map(Bytes::len).sum::<usize>() + frames.len() <= WAITING_BYTES_MAX
         };
         if let Some(rest) = self.more.as_mut().and_then(|more| more.rest.as_mut()) {
-            let waiting_to = kept.filter(|_| rest.waiting_to.is_some()).map(|kept| kept.up_to);
+            let waiting_to = stored.filter(|_| rest.waiting_to.is_some()).map(|stored| stored.up_to);
             if fits(&rest.waiting) {
                 rest.waiting.push(frames);
                 rest.waiting_to = waiting_to;
@@ -199,8 +199,8 @@ impl Member {
                 Outcome::Full => {}
                 outcome => return outcome,
             }
-            if let Some(kept) = kept {
-                self.replay(kept);
+            if let Some(stored) = stored {
+                self.replay(stored);
                 return Outcome::Full;
             }
         }

@@ -5,9 +5,9 @@
 //! newcomer before that.
 //!
 //! # Layout
-//! * `peer`: a connection; `directory`: finds it; `expiry`: closes it with its token
+//! * `peer`: a connection; `directory`: finds and reaches it; `expiry`: closes it with its token
 //! * `subscriptions`: what it receives; `subscribing`: how that changes; `patterns`: wildcard subscriptions
-//! * `room`: a channel's subscribers on this node, each a `member`; `tracking`: their presence
+//! * `rooms`: the channels in use on this node; `room`: one channel's subscribers, each a `member`
 //! * `publishing`: accepts messages; `history`: stores them; `replay`: delivers them in order and fills gaps
 //! * `resuming`: continues subscriptions after a close that the server chose
 //! * `groups`: subscribers that share messages; `slots`: group members that acknowledge each
@@ -31,177 +31,168 @@ mod publishing;
 mod replay;
 mod resuming;
 mod room;
+mod rooms;
 mod slots;
 mod subscribing;
 mod subscriptions;
-mod tracking;
 mod usage;
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 
-use muster_protocol::base::idempotency::hash;
-use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::{Said, say, with_request};
-use muster_protocol::wire::websocket::encoder;
-use parking_lot::Mutex;
-use smol_str::SmolStr;
 
-use self::directory::Directory;
+use self::apps::Apps;
+use self::directory::{Directory, peer_of_topic};
 use self::expiry::Expiries;
-use self::groups::Turns;
-use self::history::History;
+use self::groups::Groups;
+pub use self::history::History;
+use self::history::HistoryWriter;
+use self::interventions::Interventions;
 use self::keys::Keys;
-use self::node_requests::Asking;
-pub use self::peer::{Peer, PeerParts, RATE};
-pub use self::publishing::Publish;
-use self::resuming::Unsaved;
-use self::room::Room;
-pub use self::usage::Features;
+use self::node_requests::{Envelope, NodeRequest, Nodes, PresenceBarrier, REPLY, REQUEST, ROUTED};
+use self::patterns::Patterns;
+pub use self::peer::{Admission, Peer, RATE};
+use self::publishing::{Fanout, Publisher};
+pub use self::publishing::{PeerMessage, Publish};
+use self::resuming::Positions;
+use self::rooms::Rooms;
 use self::usage::Meters;
-use crate::connections::Connections;
 use crate::context::Context;
-use crate::presence::Presence;
+use crate::pubsub::Listener;
+use crate::runtime::supervisor::ChildSpec;
+use crate::runtime::worker;
 use crate::services::Core;
 use crate::tasks::queues::Queues;
 
 /// Event for a message published on a channel.
 const MESSAGE: &str = "message";
-/// Event for a direct message to a peer.
-const DIRECT: &str = "direct";
-/// Event carrying a complete frame for a peer.
-const FRAME: &str = "frame";
 
+/// Wires the parts, hands them to connections and endpoints, and routes other nodes' requests to them.
 pub struct Realtime {
+    pub apps: Apps,
+    pub keys: Arc<Keys>,
+    pub meters: Arc<Meters>,
+    pub directory: Arc<Directory>,
+    pub expiries: Expiries,
+    pub rooms: Arc<Rooms>,
+    pub publisher: Publisher,
+    pub interventions: Interventions,
+    fanout: Arc<Fanout>,
+    positions: Arc<Positions>,
+    barrier: Arc<PresenceBarrier>,
+    nodes: Arc<Nodes>,
     context: Arc<Context>,
     core: Arc<Core>,
-    presence: Arc<Presence>,
     queues: Arc<Queues>,
-    connections: Arc<Connections>,
-    pub keys: Keys,
-    meters: Meters,
-    rooms: Mutex<HashMap<SmolStr, Weak<Room>>>,
-    /// Number of local connections with pattern subscriptions.
-    patterns: AtomicUsize,
-    directory: Directory,
-    expiries: Expiries,
-    asking: Asking,
-    history: History,
-    unsaved: Mutex<Unsaved>,
-    /// Whether a check for missed messages is scheduled.
-    is_looking: AtomicBool,
-    turns: Mutex<Turns>,
-    myself: Weak<Self>,
-}
-
-/// Longest channel name used verbatim in a topic. Longer names are hashed, because other nodes reject long topics.
-const NAME_BYTES_MAX: usize = 128;
-
-fn channel_topic(app: AppId, channel: &str) -> SmolStr {
-    if channel.len() <= NAME_BYTES_MAX {
-        return smol_str::format_smolstr!("v1:{app}/{channel}");
-    }
-    let hash =
-        hash(&[channel.as_bytes()]).iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"));
-    smol_str::format_smolstr!("v1-long:{app}/{hash}")
-}
-
-const PEER_PREFIX: &str = "v1-peer:";
-
-fn peer_topic(app: AppId, peer: &str) -> SmolStr {
-    smol_str::format_smolstr!("{PEER_PREFIX}{app}/{peer}")
-}
-
-/// The inverse of [`peer_topic`], by which another node names a peer.
-fn peer_of_topic(topic: &str) -> Option<(AppId, &str)> {
-    let (app, peer) = topic.strip_prefix(PEER_PREFIX)?.split_once('/')?;
-    Some((app.parse().ok()?, peer))
-}
-
-/// The topic for an app's pattern subscribers.
-fn patterns_topic(app: AppId) -> SmolStr {
-    smol_str::format_smolstr!("v1-patterns:{app}")
-}
-
-#[derive(Clone, Copy)]
-pub struct PeerMessage<'a> {
-    /// The sending connection's id, or 0 if there is none.
-    pub by: u64,
-    pub from: &'a str,
-    /// The sender's metadata.
-    pub metadata: Option<&'a Json>,
-    pub data: &'a Json,
 }
 
 impl Realtime {
     #[must_use]
     pub fn new(core: &Arc<Core>) -> Arc<Self> {
-        let context = &core.context;
-        Arc::new_cyclic(|myself| Self {
-            keys: Keys::new(context, core.connections.clone()),
-            meters: Meters::default(),
-            rooms: Mutex::default(),
-            patterns: AtomicUsize::new(0),
-            directory: Directory::default(),
+        let Core { context, presence, connections, .. } = &**core;
+        let queues = core.tasks.queues.clone();
+        let nodes = Arc::new(Nodes::new(context.clone()));
+        let keys = Arc::new(Keys::new(context, connections.clone()));
+        let meters = Arc::new(Meters::new(context.clone(), connections.clone(), nodes.clone()));
+        let directory = Arc::new(Directory::new(context.clone(), nodes.clone()));
+        let rooms = Arc::new(Rooms::new(context.clone(), presence.clone(), meters.clone()));
+        let patterns = Arc::new(Patterns::new(context.pubsub.clone(), meters.clone(), nodes.clone()));
+        let groups = Groups::new(context.clone(), presence.clone(), rooms.clone());
+        let fanout = Arc::new(Fanout { pubsub: context.pubsub.clone(), patterns, groups });
+        Arc::new(Self {
+            apps: Apps {
+                context: context.clone(),
+                notices: core.notices.clone(),
+                keys: keys.clone(),
+                meters: meters.clone(),
+                directory: directory.clone(),
+                nodes: nodes.clone(),
+            },
+            publisher: Publisher {
+                environment: context.environment.clone(),
+                queues: queues.clone(),
+                rooms: rooms.clone(),
+                history: Arc::new(HistoryWriter::new(context.clone(), queues.clone(), fanout.clone())),
+                fanout: fanout.clone(),
+            },
+            interventions: Interventions {
+                context: context.clone(),
+                meters: meters.clone(),
+                directory: directory.clone(),
+                nodes: nodes.clone(),
+            },
             expiries: Expiries::default(),
-            asking: Asking::default(),
-            history: History::default(),
-            unsaved: Mutex::default(),
-            is_looking: AtomicBool::new(false),
-            turns: Mutex::default(),
-            myself: myself.clone(),
-            presence: core.presence.clone(),
-            queues: core.tasks.queues.clone(),
-            core: core.clone(),
-            connections: core.connections.clone(),
+            positions: Arc::new(Positions::new(context.clone())),
+            barrier: Arc::new(PresenceBarrier::new(presence.clone(), nodes.clone())),
             context: context.clone(),
+            core: core.clone(),
+            keys,
+            meters,
+            directory,
+            rooms,
+            fanout,
+            nodes,
+            queues,
         })
     }
 
-    /// Returns or creates a channel's room, which lives as long as it has members.
-    fn room(&self, app: AppId, channel: &SmolStr) -> Arc<Room> {
-        let topic = channel_topic(app, channel);
-        let mut rooms = self.rooms.lock();
-        if let Some(room) = rooms.get(&topic).and_then(Weak::upgrade) {
-            return room;
-        }
-        let room = Room::new(topic.clone(), app, channel.clone(), self.myself.clone());
-        rooms.insert(topic, Arc::downgrade(&room));
-        room
+    /// The child spec of the history writer.
+    #[must_use]
+    pub fn child(&self) -> ChildSpec {
+        worker::child(&self.publisher.history)
     }
 
-    /// Removes a dropped room from the map.
-    fn forget(&self, topic: &SmolStr) {
-        let mut rooms = self.rooms.lock();
-        // A new room may have replaced it.
-        if rooms.get(topic).is_some_and(|room| room.strong_count() == 0) {
-            rooms.remove(topic);
+    /// Starts handling what other nodes send.
+    pub async fn join_nodes(self: &Arc<Self>) {
+        if !self.context.cluster.is_alone() {
+            self.nodes.listen(Arc::new(Arc::downgrade(self))).await;
         }
     }
 
-    /// Sends to every connection of a peer, on all nodes, with the sender's `requestId`. Returns whether the peer is
-    /// connected.
-    pub fn send(&self, app: AppId, to: &str, outgoing: PeerMessage<'_>, request: Option<&str>) -> bool {
-        let PeerMessage { by, from, metadata, data } = outgoing;
-        let said = say(by, from, metadata, data, None);
-        let message = request.map_or(said.clone(), |request| with_request(&said, request));
-        let here = self.directory.find(app, to);
-        let Some(said) = Said::read(&message) else { return false };
-        if !here.is_empty() {
-            let mut frame = Vec::with_capacity(message.as_bytes().len());
-            said.direct(&mut frame);
-            let frame = encoder::text(&frame);
-            here.iter().for_each(|peer| peer.tell(&frame));
+    fn handle_request(self: Arc<Self>, request: Envelope) {
+        let what = request.what.clone();
+        let nodes = self.nodes.clone();
+        let reply = move |value| nodes.reply(&request, value);
+        match what {
+            NodeRequest::FlushPresence => self.core.presence.when_told(Box::new(move || reply(0))),
+            NodeRequest::Remove(topic) => {
+                reply(
+                    peer_of_topic(&topic).map_or(0, |(app, peer)| self.directory.disconnect_here(app, peer)),
+                );
+            }
+            NodeRequest::CountPatterns(app, channel) => reply(self.fanout.patterns.count_here(app, &channel)),
+            NodeRequest::Asked(app) => {
+                self.meters.of(app).questions.note();
+                reply(0);
+            }
+            NodeRequest::Changed(app) => {
+                tokio::spawn(async move {
+                    self.apps.reload(app).await;
+                    reply(0);
+                });
+            }
+            NodeRequest::Count(app) => {
+                tokio::spawn(async move {
+                    // The requesting node reads the usage from the store.
+                    if let Err(error) = self.meters.write_usage(app, 0).await {
+                        tracing::warn!(%error, "cannot store an app's message usage");
+                    }
+                    reply(self.meters.connections_here(app));
+                });
+            }
         }
-        self.context.pubsub.publish_elsewhere(&peer_topic(app, to), DIRECT, &message) > 0 || !here.is_empty()
     }
+}
 
-    /// Closes a peer's connections on this node and returns their number.
-    fn remove_here(&self, app: AppId, peer: &str) -> usize {
-        let here = self.directory.find(app, peer);
-        here.iter().for_each(|peer| peer.remove());
-        here.len()
+impl Listener for Weak<Realtime> {
+    fn hear(&self, event: &str, payload: &Json) {
+        let Some(realtime) = self.upgrade() else { return };
+        // A newer node may send what this one cannot read.
+        let _unreadable = match event {
+            REQUEST => payload.parse().map(|request| realtime.handle_request(request)),
+            REPLY => payload.parse().map(|reply| realtime.nodes.handle_reply(&reply)),
+            ROUTED => payload.parse().map(|routed| realtime.fanout.groups.handle_routed(routed)),
+            _ => Ok(()),
+        };
     }
 }

@@ -3,9 +3,8 @@
 //! Requests and replies are ordinary publications, so they arrive after the sender's earlier presence updates. A node
 //! that does not reply in time is skipped.
 
-use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use muster_protocol::base::ids::AppId;
@@ -15,36 +14,39 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
-use super::Realtime;
+use crate::context::Context;
+use crate::presence::Presence;
 use crate::pubsub::{Listener, Subscription};
+use crate::runtime::replies::Replies;
 
 /// The topic for requests to all nodes.
 const NODES: &str = "v1-nodes";
 /// The topic for requests that nodes of 92300d0 cannot read, so that nobody waits for their replies.
 const NEWER_NODES: &str = "v1-nodes-2";
-const ASK: &str = "ask";
-const ANSWER: &str = "answer";
+pub(super) const REQUEST: &str = "ask";
+pub(super) const REPLY: &str = "answer";
 /// A message for a member of a group at this node.
-pub(super) const GIVE: &str = "give";
-/// How long a node may take to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+pub(super) const ROUTED: &str = "give";
+/// How long a node may take to reply.
+const REPLY_WITHIN: Duration = Duration::from_secs(1);
 
 /// The topic for replies to one node.
-pub(super) fn answers_to(node: &str) -> SmolStr {
+pub(super) fn node_topic(node: &str) -> SmolStr {
     smol_str::format_smolstr!("v1-node:{node}")
 }
 
 #[derive(Deserialize, Serialize)]
-struct Question {
+pub(super) struct Envelope {
     number: u64,
     from: SmolStr,
-    what: NodeRequest,
+    pub what: NodeRequest,
 }
 
 #[derive(Clone, Deserialize, Serialize)]
 pub(super) enum NodeRequest {
     /// Reply once all earlier presence updates have been delivered.
-    Told,
+    #[serde(rename = "Told")]
+    FlushPresence,
     /// Close the connections of the peer with this topic; reply with their number.
     Remove(SmolStr),
     /// Flush the app's usage; reply with its connection count.
@@ -58,185 +60,104 @@ pub(super) enum NodeRequest {
 }
 
 #[derive(Deserialize, Serialize)]
-struct Answer {
+pub(super) struct NodeReply {
     number: u64,
     value: usize,
 }
 
-/// Requests awaiting replies.
-#[derive(Default)]
-pub(super) struct Asking {
+pub(super) struct Nodes {
+    context: Arc<Context>,
     numbers: AtomicU64,
-    open: Mutex<HashMap<u64, Open>>,
-    /// Callers waiting for presence to be delivered; they share one round trip.
-    unsettled: Mutex<Unsettled>,
-    heard: OnceLock<[Subscription; 3]>,
+    replies: Replies<usize>,
+    subscriptions: Mutex<Vec<Subscription>>,
 }
 
-struct Open {
-    missing: usize,
-    sum: usize,
-    done: oneshot::Sender<usize>,
-}
-
-#[derive(Default)]
-struct Unsettled {
-    is_asking: bool,
-    waiting: Vec<oneshot::Sender<()>>,
-}
-
-struct TopicListener(Weak<Realtime>);
-
-impl Listener for TopicListener {
-    fn hear(&self, event: &str, payload: &Json) {
-        let Some(realtime) = self.0.upgrade() else { return };
-        match event {
-            ASK => {
-                if let Ok(question) = payload.parse() {
-                    realtime.asked(question);
-                }
-            }
-            ANSWER => {
-                if let Ok(answer) = payload.parse() {
-                    realtime.answered(&answer);
-                }
-            }
-            GIVE => {
-                if let Ok(given) = payload.parse() {
-                    realtime.given(given);
-                }
-            }
-            _ => {}
-        }
+impl Nodes {
+    pub fn new(context: Arc<Context>) -> Self {
+        Self { context, numbers: AtomicU64::new(0), replies: Replies::new(), subscriptions: Mutex::default() }
     }
-}
 
-impl Realtime {
     /// Subscribes to requests and replies from other nodes.
-    pub async fn join_nodes(self: &Arc<Self>) {
-        if self.context.cluster.is_alone() {
-            return;
+    pub async fn listen(&self, listener: Arc<dyn Listener>) {
+        for topic in [NODES, NEWER_NODES, &node_topic(&self.context.cluster.me().name)] {
+            let subscription = self.context.pubsub.listen(topic, 1, listener.clone()).await;
+            self.subscriptions.lock().push(subscription);
         }
-        let ears = Arc::new(TopicListener(self.myself.clone()));
-        let answers = answers_to(&self.context.cluster.me().name);
-        let heard = [
-            self.context.pubsub.listen(NODES, 1, ears.clone()).await,
-            self.context.pubsub.listen(NEWER_NODES, 1, ears.clone()).await,
-            self.context.pubsub.listen(answers, 1, ears).await,
-        ];
-        let _once = self.asking.heard.set(heard);
     }
 
     /// Sends a request to the other nodes and returns the sum of their replies.
-    pub(super) async fn ask(&self, what: NodeRequest) -> usize {
-        let number = self.asking.numbers.fetch_add(1, Ordering::Relaxed);
-        let (done, answered) = oneshot::channel();
+    pub async fn request(&self, what: NodeRequest) -> usize {
+        let Context { cluster, pubsub, .. } = &*self.context;
+        let number = self.numbers.fetch_add(1, Ordering::Relaxed);
         let topic = if matches!(what, NodeRequest::CountPatterns(..)) { NEWER_NODES } else { NODES };
-        {
-            // Under the lock, so that no reply is handled before the expected count is recorded.
-            let mut open = self.asking.open.lock();
-            let question =
-                Json::of(&Question { number, from: self.context.cluster.me().name.as_str().into(), what });
-            let asked = self.context.pubsub.publish_elsewhere(topic, ASK, &question);
-            let members = self.context.cluster.members();
-            let silent = members.borrow().nodes.iter().filter(|member| member.suspect).count();
-            let missing = asked.saturating_sub(silent);
-            if missing == 0 {
-                return 0;
-            }
-            open.insert(number, Open { missing, sum: 0, done });
-        }
-        match tokio::time::timeout(ANSWER_WITHIN, answered).await {
-            Ok(Ok(sum)) => sum,
-            _ => self.asking.open.lock().remove(&number).map_or(0, |open| open.sum),
-        }
-    }
-
-    fn answered(&self, answer: &Answer) {
-        let mut open = self.asking.open.lock();
-        let Some(question) = open.get_mut(&answer.number) else { return };
-        question.sum += answer.value;
-        question.missing -= 1;
-        if question.missing == 0
-            && let Some(question) = open.remove(&answer.number)
-        {
-            // The caller may have timed out.
-            let _gone = question.done.send(question.sum);
-        }
-    }
-
-    fn asked(&self, question: Question) {
-        let Question { number, from, what } = question;
-        let (pubsub, to) = (self.context.pubsub.clone(), answers_to(&from));
-        let answer = move |value| {
-            pubsub.publish_elsewhere(&to, ANSWER, &Json::of(&Answer { number, value }));
+        let request = Json::of(&Envelope { number, from: cluster.me().name.as_str().into(), what });
+        let send = || {
+            let recipients = pubsub.publish_elsewhere(topic, REQUEST, &request);
+            let suspects = cluster.members().borrow().nodes.iter().filter(|member| member.suspect).count();
+            recipients.saturating_sub(suspects)
         };
-        match what {
-            NodeRequest::Told => self.presence.when_told(Box::new(move || answer(0))),
-            NodeRequest::Remove(topic) => {
-                answer(super::peer_of_topic(&topic).map_or(0, |(app, peer)| self.remove_here(app, peer)));
-            }
-            NodeRequest::CountPatterns(app, channel) => answer(self.pattern_subscribers_here(app, &channel)),
-            NodeRequest::Asked(app) => {
-                self.note_questions(app);
-                answer(0);
-            }
-            NodeRequest::Changed(app) => {
-                let Some(realtime) = self.myself.upgrade() else { return };
-                tokio::spawn(async move {
-                    realtime.read_again(app).await;
-                    answer(0);
-                });
-            }
-            NodeRequest::Count(app) => {
-                let Some(realtime) = self.myself.upgrade() else { return };
-                tokio::spawn(async move {
-                    // The requesting node reads the usage from the store.
-                    if let Err(error) = realtime.write_usage(app, 0).await {
-                        tracing::warn!(%error, "cannot store an app's message usage");
-                    }
-                    answer(realtime.connections_here(app));
-                });
-            }
-        }
+        self.replies.collect(number, REPLY_WITHIN, send).await.into_iter().sum()
+    }
+
+    pub fn handle_reply(&self, reply: &NodeReply) {
+        self.replies.add(reply.number, reply.value);
+    }
+
+    pub fn reply(&self, request: &Envelope, value: usize) {
+        let reply = Json::of(&NodeReply { number: request.number, value });
+        self.context.pubsub.publish_elsewhere(&node_topic(&request.from), REPLY, &reply);
+    }
+}
+
+/// Lets callers wait for presence to be delivered; concurrent ones share a round trip.
+pub(super) struct PresenceBarrier {
+    presence: Arc<Presence>,
+    nodes: Arc<Nodes>,
+    batch: Mutex<Batch>,
+}
+
+#[derive(Default)]
+struct Batch {
+    is_flushing: bool,
+    waiting: Vec<oneshot::Sender<()>>,
+}
+
+impl PresenceBarrier {
+    pub fn new(presence: Arc<Presence>, nodes: Arc<Nodes>) -> Self {
+        Self { presence, nodes, batch: Mutex::default() }
     }
 
     /// Waits until earlier presence updates have been delivered on all nodes.
-    pub(super) async fn settled(self: &Arc<Self>) {
-        let (sender, settled) = oneshot::channel();
+    pub async fn wait(self: &Arc<Self>) {
+        let (sender, flushed) = oneshot::channel();
         {
-            let mut unsettled = self.asking.unsettled.lock();
-            unsettled.waiting.push(sender);
-            if !std::mem::replace(&mut unsettled.is_asking, true) {
-                tokio::spawn(self.clone().settle());
+            let mut batch = self.batch.lock();
+            batch.waiting.push(sender);
+            if !std::mem::replace(&mut batch.is_flushing, true) {
+                tokio::spawn(self.clone().flush());
             }
         }
-        // `settle` always replies.
-        let _settled = settled.await;
+        // `flush` always replies.
+        let _flushed = flushed.await;
     }
 
     /// Runs one round trip per batch of waiters until none are left.
-    async fn settle(self: Arc<Self>) {
+    async fn flush(self: Arc<Self>) {
         loop {
             let waiting = {
-                let mut unsettled = self.asking.unsettled.lock();
-                if unsettled.waiting.is_empty() {
-                    unsettled.is_asking = false;
+                let mut batch = self.batch.lock();
+                if batch.waiting.is_empty() {
+                    batch.is_flushing = false;
                     return;
                 }
-                std::mem::take(&mut unsettled.waiting)
+                std::mem::take(&mut batch.waiting)
             };
-            let (sender, told) = oneshot::channel();
+            let (sender, delivered) = oneshot::channel();
             self.presence.when_told(Box::new(move || sender.send(()).unwrap_or_default()));
-            let _told = told.await;
-            self.ask(NodeRequest::Told).await;
+            let _delivered = delivered.await;
+            self.nodes.request(NodeRequest::FlushPresence).await;
             // A waiter may have been dropped.
             waiting.into_iter().for_each(|waiting| waiting.send(()).unwrap_or_default());
         }
-    }
-
-    /// Closes a peer's connections on all nodes and returns their number.
-    pub async fn remove(&self, app: AppId, peer: &str) -> usize {
-        self.remove_here(app, peer) + self.ask(NodeRequest::Remove(super::peer_topic(app, peer))).await
     }
 }

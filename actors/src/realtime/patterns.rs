@@ -1,24 +1,24 @@
 //! Pattern subscriptions: a listener receives all publications of the app and filters them by channel.
 
-use std::borrow::Cow;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::Said;
+use muster_protocol::realtime::frame::Message;
 use muster_protocol::realtime::pattern::Pattern;
 use muster_protocol::wire::websocket::encoder;
+use smol_str::SmolStr;
 
-use super::node_requests::NodeRequest;
+use super::MESSAGE;
+use super::node_requests::{NodeRequest, Nodes};
 use super::peer::Peer;
-use super::usage::Meter;
-use super::{Realtime, patterns_topic};
-use crate::pubsub::{Listener, Subscription};
+use super::usage::{Meter, Meters};
+use crate::pubsub::{Listener, PubSub, Subscription};
 
 /// The subscription shared by all patterns of a connection.
 pub(super) struct Listening {
-    realtime: Weak<Realtime>,
+    patterns: Arc<Patterns>,
     meter: Arc<Meter>,
     peer: u64,
     _subscription: Subscription,
@@ -27,9 +27,7 @@ pub(super) struct Listening {
 impl Drop for Listening {
     fn drop(&mut self) {
         self.meter.pattern_peers.lock().remove(&self.peer);
-        if let Some(realtime) = self.realtime.upgrade() {
-            realtime.patterns.fetch_sub(1, Ordering::Release);
-        }
+        self.patterns.listeners.fetch_sub(1, Ordering::Release);
     }
 }
 
@@ -41,35 +39,55 @@ pub(super) struct Wanted {
 }
 
 /// Receives all of an app's publications and forwards those that match the peer's patterns.
-struct Chooser(Weak<Peer>);
+struct PatternListener(Weak<Peer>);
 
-impl Listener for Chooser {
-    fn hear(&self, event: &str, payload: &Json) {
-        self.hear_all(&[(Cow::Owned(event.to_owned()), payload.clone())]);
-    }
-
-    fn hear_all(&self, events: &[(Cow<'static, str>, Json)]) {
+impl Listener for PatternListener {
+    fn hear(&self, _event: &str, payload: &Json) {
         let Some(peer) = self.0.upgrade() else { return };
-        for said in events.iter().filter_map(|(_, payload)| Said::read(payload)) {
-            let channel = said.channel.and_then(|channel| serde_json::from_str::<String>(channel.get()).ok());
-            let Some(channel) = channel.filter(|_| said.by != peer.id) else { continue };
-            let Some(with_metadata) = peer.channels.lock().wants(&channel) else { continue };
-            let mut frame = Vec::with_capacity(said.data.get().len() + 128);
-            said.message(&mut frame, &channel, with_metadata);
-            peer.broadcast(&encoder::text(&frame));
-        }
+        let Some(message) = Message::read(payload).filter(|message| message.by != peer.id) else { return };
+        let channel = message.channel.and_then(|channel| serde_json::from_str::<String>(channel.get()).ok());
+        let Some(channel) = channel else { return };
+        let Some(with_metadata) = peer.channels.lock().wants(&channel) else { return };
+        let mut frame = Vec::with_capacity(message.data.get().len() + 128);
+        message.write_frame(&mut frame, &channel, with_metadata);
+        peer.broadcast(&encoder::text(&frame));
     }
 }
 
-impl Realtime {
+/// The topic for an app's pattern subscribers.
+fn patterns_topic(app: AppId) -> SmolStr {
+    smol_str::format_smolstr!("v1-patterns:{app}")
+}
+
+pub(super) struct Patterns {
+    pubsub: Arc<PubSub>,
+    meters: Arc<Meters>,
+    nodes: Arc<Nodes>,
+    /// Number of local connections with pattern subscriptions.
+    listeners: AtomicUsize,
+}
+
+impl Patterns {
+    pub fn new(pubsub: Arc<PubSub>, meters: Arc<Meters>, nodes: Arc<Nodes>) -> Self {
+        Self { pubsub, meters, nodes, listeners: AtomicUsize::new(0) }
+    }
+
+    /// Encodes the message only if somebody may listen, since few apps use patterns.
+    pub fn publish(&self, app: AppId, message: impl FnOnce() -> Json) {
+        let topic = patterns_topic(app);
+        if self.listeners.load(Ordering::Acquire) > 0 || !self.pubsub.wanted_by(&topic).is_empty() {
+            self.pubsub.publish(&topic, MESSAGE, message());
+        }
+    }
+
     /// Subscribes a connection to all publications of its app, on all nodes.
-    pub(super) async fn listen(&self, peer: &Arc<Peer>) -> Listening {
-        self.patterns.fetch_add(1, Ordering::Release);
-        let chooser = Arc::new(Chooser(Arc::downgrade(peer)));
-        let subscription = self.context.pubsub.listen(patterns_topic(peer.app()), peer.id, chooser).await;
+    pub async fn listen(self: &Arc<Self>, peer: &Arc<Peer>) -> Listening {
+        self.listeners.fetch_add(1, Ordering::Release);
+        let listener = Arc::new(PatternListener(Arc::downgrade(peer)));
+        let subscription = self.pubsub.listen(patterns_topic(peer.app()), peer.id, listener).await;
         peer.meter.pattern_peers.lock().insert(peer.id, Arc::downgrade(peer));
         Listening {
-            realtime: self.myself.clone(),
+            patterns: self.clone(),
             meter: peer.meter.clone(),
             peer: peer.id,
             _subscription: subscription,
@@ -77,15 +95,15 @@ impl Realtime {
     }
 
     /// How many connections receive a channel through a pattern, on all nodes.
-    pub(super) async fn pattern_subscribers(&self, app: AppId, channel: &str) -> usize {
-        let here = self.pattern_subscribers_here(app, channel);
-        if self.context.pubsub.wanted_by(&patterns_topic(app)).is_empty() {
+    pub async fn count_subscribers(&self, app: AppId, channel: &str) -> usize {
+        let here = self.count_here(app, channel);
+        if self.pubsub.wanted_by(&patterns_topic(app)).is_empty() {
             return here;
         }
-        here + self.ask(NodeRequest::CountPatterns(app, channel.into())).await
+        here + self.nodes.request(NodeRequest::CountPatterns(app, channel.into())).await
     }
 
-    pub(super) fn pattern_subscribers_here(&self, app: AppId, channel: &str) -> usize {
+    pub fn count_here(&self, app: AppId, channel: &str) -> usize {
         let peers: Vec<_> = self.meters.of(app).pattern_peers.lock().values().cloned().collect();
         peers
             .iter()

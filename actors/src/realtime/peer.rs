@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
-use muster_protocol::base::ids::{AppId, CredentialId, UserId};
+use muster_protocol::agents::account::Principal;
+use muster_protocol::base::ids::{AppId, UserId};
 use muster_protocol::base::json::Json;
+use muster_protocol::limits::Limits;
 use muster_protocol::limits::rate_limiter::{Rate, TokenBucket};
-use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::agent_of;
-use muster_protocol::realtime::frame::{self, Said};
+use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{self, Asked, Request};
@@ -20,15 +20,15 @@ use muster_protocol::wire::websocket::{CloseCode, encoder};
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
 
+use super::Realtime;
 use super::bridge::Bridge;
-use super::publishing::{Outcome, Publish};
+use super::keys::key_principal;
+use super::publishing::{Outcome, PeerMessage, Publish};
 use super::subscriptions::{Channels, Due};
 use super::usage::Meter;
-use super::{DIRECT, FRAME, PeerMessage, Realtime, peer_topic};
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Sink};
-use crate::pubsub::Listener;
 
 /// Frame rate limit per connection, unless the app overrides it.
 pub const RATE: Rate = Rate::per_second(100, 200);
@@ -41,8 +41,8 @@ pub struct Peer {
     /// Connection id, unique across the cluster.
     pub(super) id: u64,
     pub(super) grant: Grant,
-    pub(super) sink: Arc<Sink>,
-    pub(super) life: PeerLiveness,
+    pub sink: Arc<Sink>,
+    pub life: PeerLiveness,
     pub(super) channels: Mutex<Channels>,
     rate: Rate,
     bucket: Mutex<TokenBucket>,
@@ -56,8 +56,8 @@ pub struct Peer {
     pub(super) myself: Weak<Self>,
 }
 
-pub struct PeerParts {
-    pub realtime: Arc<Realtime>,
+/// What the handshake has established about a peer.
+pub struct Admission {
     pub grant: Grant,
     /// The value of `Connections::ends` when the key was checked.
     pub as_of: u64,
@@ -70,33 +70,14 @@ pub struct PeerParts {
     pub place: Place,
     /// The peer's identity outside its app, if the app is bound to agents.
     pub principal: Option<Principal>,
-    pub sink: Arc<Sink>,
-}
-
-/// Receives direct messages sent to the peer from other nodes.
-struct Away(Weak<Peer>);
-
-impl Listener for Away {
-    fn hear(&self, event: &str, payload: &Json) {
-        let Some(peer) = self.0.upgrade() else { return };
-        match event {
-            DIRECT => {
-                let mut frame = Vec::with_capacity(payload.as_bytes().len());
-                if let Some(said) = Said::read(payload) {
-                    said.direct(&mut frame);
-                    peer.tell(&encoder::text(&frame));
-                }
-            }
-            FRAME => peer.tell_question(&encoder::text(payload.as_bytes())),
-            _ => {}
-        }
-    }
+    /// Token metadata, sent to the token's holder.
+    pub metadata: Option<Json>,
 }
 
 impl Peer {
     /// Registers a new connection and sends the welcome frame once all nodes know of it.
-    pub async fn start(parts: PeerParts, metadata: Option<Json>) -> Arc<Self> {
-        let PeerParts { realtime, grant, as_of, owner, address, rate, place, principal, sink } = parts;
+    pub async fn start(realtime: Arc<Realtime>, admission: Admission, sink: Arc<Sink>) -> Arc<Self> {
+        let Admission { grant, as_of, owner, address, rate, place, principal, metadata } = admission;
         let now_ms = realtime.context.environment.monotonic_ms();
         // 0 means no connection.
         let id = u64::from_be_bytes(realtime.context.environment.random()).max(1);
@@ -123,7 +104,7 @@ impl Peer {
         let welcome = frame::welcome(&peer.grant.peer, peer.grant.expires_at(), now, metadata.as_ref());
         peer.write(welcome.as_bytes());
         drop(greeted);
-        peer.hear_questions();
+        peer.send_open_questions();
         if let Some(agent) = peer.agent() {
             peer.begin_as_agent(agent);
         }
@@ -136,39 +117,17 @@ impl Peer {
         realtime.directory.add(self);
         realtime.expiries.add(self);
         // Registered under its key, so that revoking the key closes it.
-        let principal = Principal {
-            credential: CredentialId::from_bytes(*self.grant.key.id.as_bytes()),
-            kind: CredentialKind::Session,
-            agent: None,
-            user: Some(owner),
-            address: Some(address),
-            scopes: Scopes::ALL,
-            expires_at: None,
-            as_of,
-            tenant: Tenant::User(owner),
-        };
+        let principal = Principal { address: Some(address), ..key_principal(&self.grant.key, owner, as_of) };
         let weak: Weak<dyn Connection> = self.myself.clone();
         let _once = self.registered.set(self.realtime.core.connections.register(&principal, weak));
         if !self.realtime.context.cluster.is_alone() {
-            let away = Arc::new(Away(self.myself.clone()));
-            let topic = peer_topic(self.app(), &self.grant.peer);
-            realtime.directory.hold(self, realtime.context.pubsub.listen(topic, self.id, away).await);
+            realtime.directory.listen(self).await;
         }
     }
 
     #[must_use]
     pub fn app(&self) -> AppId {
         self.grant.key.app
-    }
-
-    #[must_use]
-    pub fn sink(&self) -> &Arc<Sink> {
-        &self.sink
-    }
-
-    #[must_use]
-    pub fn life(&self) -> &PeerLiveness {
-        &self.life
     }
 
     #[must_use]
@@ -269,10 +228,13 @@ impl Peer {
             return self.emit_chunk(&topic, data, key, request);
         }
         let later = || {
-            let (peer, request) = (self.myself.clone(), request.map(Box::<str>::from));
+            let peer = self.myself.clone();
+            let request = request.map(Box::<str>::from);
             move |outcome: Outcome| match (peer.upgrade(), outcome, request.as_deref()) {
                 (Some(peer), Ok(Some(stored)), Some(request)) => {
-                    peer.write_soon(&frame::published(request, &stored.kept()))
+                    let ack = frame::published(request, &stored.kept());
+                    // Batched with the connection's other output.
+                    peer.sink.write_soon(|out| out.extend_from_slice(&ack));
                 }
                 (Some(peer), Ok(_), request) => peer.acknowledge(request),
                 (Some(peer), Err(problem), request) => peer.refuse(problem, request),
@@ -280,7 +242,7 @@ impl Peer {
             }
         };
         let publish = Publish { grant: &self.grant, name, message: self.outgoing(data), key };
-        if self.realtime.publish(&self.meter, publish, later)? {
+        if self.realtime.publisher.publish(&self.meter, publish, later)? {
             self.acknowledge(request);
         }
         Ok(())
@@ -289,7 +251,9 @@ impl Peer {
     fn send(&self, to: &str, data: &Json, request: Option<&str>) -> Result<(), Problem> {
         self.grant.may(Action::Send)?;
         self.meter.check()?;
-        if self.realtime.send(self.app(), to, self.outgoing(data), request) {
+        let message = self.outgoing(data).encode(None);
+        let message = request.map(|request| frame::with_request(&message, request)).unwrap_or(message);
+        if self.realtime.directory.send(self.app(), to, &message) {
             self.meter.count();
             self.acknowledge(request);
         } else {
@@ -311,13 +275,8 @@ impl Peer {
         self.sink.write(Class::Control, &[encoder::text(text)]);
     }
 
-    /// Like `write`, but batched with the connection's other output.
-    fn write_soon(&self, text: &[u8]) {
-        self.sink.write_soon(|out| out.extend_from_slice(text));
-    }
-
     /// Writes a direct message, after any pending member list that introduces its sender.
-    pub(super) fn tell(&self, frame: &Bytes) {
+    pub(super) fn write_direct(&self, frame: &Bytes) {
         // Under the lock, so that nothing overtakes held frames.
         let mut channels = self.channels.lock();
         channels.hold(frame).iter().for_each(|frame| self.broadcast(frame));
@@ -341,11 +300,6 @@ impl Peer {
     /// `false` once the connection is closing.
     pub(super) fn is_there(&self) -> bool {
         !self.is_over.load(Ordering::Relaxed)
-    }
-
-    /// Closes the connection at the app's request.
-    pub(super) fn remove(&self) {
-        self.close(CloseCode::Removed, "disconnected by the app");
     }
 
     /// Cleans up after the connection has closed.
@@ -373,7 +327,7 @@ impl Drop for Peer {
 
 impl Connection for Peer {
     fn describe(&self) -> Description {
-        let topics = self.channels.lock().names();
+        let topics = self.channels.lock().list.iter().map(|subscribed| subscribed.name.to_string()).collect();
         Description {
             protocol: "v1",
             app: Some(self.app()),

@@ -1,26 +1,49 @@
 //! Publishes to a channel, for sockets and REST alike: authorises, measures, delivers and charges.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use muster_protocol::base::ids::AppId;
+use muster_protocol::base::idempotency::hash;
+use muster_protocol::base::ids::{AppId, MessageId};
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::app::{Action, App};
+use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::topic_of;
 use muster_protocol::realtime::frame::say;
 use muster_protocol::realtime::grant::Grant;
-use muster_protocol::realtime::log::Stored;
+use muster_protocol::realtime::log::{Publication, Stored, channel_id};
 use muster_protocol::realtime::names::check_channel;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{check_data, check_key};
 use tokio::sync::oneshot;
 
-use super::history::Destination;
-use super::usage::Meter;
-use super::{MESSAGE, PeerMessage, Realtime, channel_topic, patterns_topic};
+use super::MESSAGE;
+use super::groups::Groups;
+use super::history::HistoryWriter;
+use super::patterns::Patterns;
+use super::rooms::{Rooms, channel_topic};
+use super::usage::{Features, Meter};
+use crate::ports::environment::Environment;
+use crate::pubsub::PubSub;
+use crate::tasks::queues::Queues;
 
 /// How a publish ended; with the message's place if its channel has history.
 pub type Outcome = Result<Option<Stored>, Problem>;
+
+#[derive(Clone, Copy)]
+pub struct PeerMessage<'a> {
+    /// The sending connection's id, or 0 if there is none.
+    pub by: u64,
+    pub from: &'a str,
+    /// The sender's metadata.
+    pub metadata: Option<&'a Json>,
+    pub data: &'a Json,
+}
+
+impl PeerMessage<'_> {
+    /// The form in which it travels and is stored. Only pattern subscribers need the `channel`.
+    pub(super) fn encode(&self, channel: Option<&str>) -> Json {
+        say(self.by, self.from, self.metadata, self.data, channel)
+    }
+}
 
 /// What a peer or a backend publishes.
 #[derive(Clone, Copy)]
@@ -33,7 +56,15 @@ pub struct Publish<'a> {
     pub key: Option<&'a str>,
 }
 
-impl Realtime {
+pub struct Publisher {
+    pub(super) environment: Environment,
+    pub(super) queues: Arc<Queues>,
+    pub(super) rooms: Arc<Rooms>,
+    pub(super) history: Arc<HistoryWriter>,
+    pub(super) fanout: Arc<Fanout>,
+}
+
+impl Publisher {
     /// Publishes on all nodes, in order per caller. Returns `true` if that is done. Otherwise the store is involved, and
     /// the callback that `later` builds gets the outcome. Only a new message counts against the app's quota.
     pub(super) fn publish<F: FnOnce(Outcome) + Send + 'static>(
@@ -43,7 +74,8 @@ impl Realtime {
         later: impl FnOnce() -> F,
     ) -> Result<bool, Problem> {
         check_channel(name)?;
-        let (app, (channel, _)) = (grant.key.app, meter.resolve(name)?);
+        let app = grant.key.app;
+        let (channel, _) = meter.resolve(name)?;
         grant.may_on(Action::Publish, channel)?;
         if meter.is_bound() && topic_of(channel, false)?.is_some() {
             return Err(Problem::ChannelNotAuthorized);
@@ -52,7 +84,8 @@ impl Realtime {
         key.map(check_key).transpose()?;
         meter.check()?;
         let later = || {
-            let (reservation, answer) = (meter.reserve(), later());
+            let reservation = meter.reserve();
+            let answer = later();
             move |outcome: Outcome| {
                 if matches!(outcome, Ok(None | Some(Stored::New(_)))) {
                     reservation.charge();
@@ -60,24 +93,30 @@ impl Realtime {
                 answer(outcome);
             }
         };
-        let features = meter.features(channel);
-        if let Some(retention) = features.history {
-            let answer = later();
-            self.keep(Destination { app, channel, retention, features }, message, key, |stored| {
-                answer(stored.map(Some))
-            })?;
-            return Ok(false);
-        }
-        if key.is_some() {
+        let Features { history, groups } = meter.features(channel);
+        if key.is_some() && history.is_none() {
             return Err(Problem::NotEnabled);
         }
-        let PeerMessage { by, from, metadata, data } = message;
-        let copies = if features.groups {
-            self.queues.groups.copies(app, channel, || say(by, from, metadata, data, None))?
-        } else {
-            Vec::new()
-        };
-        self.spread(app, channel, features.groups, |channel| say(by, from, metadata, data, channel));
+        let encoded = message.encode(None);
+        let copies =
+            if groups { self.queues.groups.copies(app, channel, || encoded.clone())? } else { Vec::new() };
+        if let Some(retention) = history {
+            let answer = later();
+            let now = self.environment.now();
+            let publication = Publication {
+                app,
+                channel: channel_id(app, channel),
+                retention,
+                id: MessageId::new(now, self.environment.id_entropy()),
+                now,
+                key: key.map(|key| hash(&[key.as_bytes()])),
+                said: encoded,
+                copies,
+            };
+            self.history.store(publication, channel.into(), groups, |stored| answer(stored.map(Some)))?;
+            return Ok(false);
+        }
+        self.fanout.send(app, channel, groups, encoded, || message.encode(Some(channel)));
         if copies.is_empty() {
             meter.count();
             return Ok(true);
@@ -92,37 +131,37 @@ impl Realtime {
     /// Publishes for a caller without a connection. Also returns the number of subscriptions that the message reaches.
     pub async fn publish_and_wait(
         &self,
-        app: &App,
+        meter: &Arc<Meter>,
         publish: Publish<'_>,
     ) -> Result<(Option<Stored>, usize), Problem> {
-        self.note_limits(app);
-        let meter = self.meters.of(app.id);
+        let app = publish.grant.key.app;
         let (channel, _) = meter.resolve(publish.name)?;
-        let subscribed = self.subscriptions(app.id, channel);
+        let subscribed = self.rooms.count_subscribers(app, channel);
         let (sender, outcome) = oneshot::channel();
         let is_done =
-            self.publish(&meter, publish, || move |outcome| sender.send(outcome).unwrap_or_default())?;
+            self.publish(meter, publish, || move |outcome| sender.send(outcome).unwrap_or_default())?;
         let stored = if is_done { None } else { outcome.await.map_err(|_| Problem::InternalError)?? };
         let is_new = matches!(stored, None | Some(Stored::New(_)));
-        Ok((stored, if is_new { subscribed + self.pattern_subscribers(app.id, channel).await } else { 0 }))
+        let patterns = &self.fanout.patterns;
+        Ok((stored, if is_new { subscribed + patterns.count_subscribers(app, channel).await } else { 0 }))
     }
+}
 
-    /// Fans a message out to pattern subscribers (with the channel name), groups and channel subscribers.
-    pub(super) fn spread(
-        &self,
-        app: AppId,
-        channel: &str,
-        has_groups: bool,
-        message: impl Fn(Option<&str>) -> Json,
-    ) {
-        let patterns = patterns_topic(app);
-        if self.patterns.load(Ordering::Acquire) > 0 || !self.context.pubsub.wanted_by(&patterns).is_empty() {
-            self.context.pubsub.publish(&patterns, MESSAGE, message(Some(channel)));
+/// Sends an accepted message to pattern subscribers, groups and channel subscribers.
+pub(super) struct Fanout {
+    pub pubsub: Arc<PubSub>,
+    pub patterns: Arc<Patterns>,
+    pub groups: Groups,
+}
+
+impl Fanout {
+    /// `named` encodes the message with its channel's name.
+    pub fn send(&self, app: AppId, channel: &str, groups: bool, message: Json, named: impl FnOnce() -> Json) {
+        self.patterns.publish(app, named);
+        let topic = channel_topic(app, channel);
+        if groups {
+            self.groups.publish(&topic, &message);
         }
-        let (topic, message) = (channel_topic(app, channel), message(None));
-        if has_groups {
-            self.share(&topic, &message);
-        }
-        self.context.pubsub.publish(&topic, MESSAGE, message);
+        self.pubsub.publish(&topic, MESSAGE, message);
     }
 }

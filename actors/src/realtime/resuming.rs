@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use muster_protocol::realtime::namespace::Start;
 use muster_protocol::tasks::queues::id_of;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::Realtime;
 use super::peer::Peer;
+use crate::context::Context;
 use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
 
 /// How long a position waits for its peer.
-const KEPT_MS: i64 = 60_000;
+const LIFETIME_MS: i64 = 60_000;
 /// How long a close waits for the store.
 const SAVE_WITHIN: Duration = Duration::from_secs(1);
 /// Positions per transaction.
@@ -23,7 +24,7 @@ const BATCH_MAX: usize = 1_000;
 
 /// Positions that wait for the store. A drain closes all connections at once, so they share transactions.
 #[derive(Default)]
-pub(super) struct Unsaved {
+struct Unsaved {
     is_saving: bool,
     positions: Vec<SavedPosition>,
     waiting: Vec<oneshot::Sender<()>>,
@@ -49,15 +50,15 @@ impl Peer {
 
     /// Ends the connection's subscriptions, stores their positions, and then calls `close`.
     pub(super) fn save_positions(&self, close: impl FnOnce(&Self) + Send + 'static) {
-        let (Some(peer), true) = (self.myself.upgrade(), self.stop_reading()) else { return };
-        let ends_at = self.realtime.context.environment.now().plus_ms(KEPT_MS);
+        let Some(peer) = self.myself.upgrade().filter(|_| self.stop_reading()) else { return };
+        let ends_at = self.realtime.context.environment.now().plus_ms(LIFETIME_MS);
         let positions = self.leave_rooms().into_iter().chain(self.leave_streams());
         let positions: Vec<_> =
             positions.map(|(key, seq)| SavedPosition { key, connection: self.id, seq, ends_at }).collect();
         if positions.is_empty() {
             return close(self);
         }
-        let saved = self.realtime.save(positions);
+        let saved = self.realtime.positions.save(positions);
         tokio::spawn(async move {
             let _late = tokio::time::timeout(SAVE_WITHIN, saved).await;
             close(&peer);
@@ -65,7 +66,17 @@ impl Peer {
     }
 }
 
-impl Realtime {
+/// Stores where subscriptions stopped.
+pub(super) struct Positions {
+    context: Arc<Context>,
+    unsaved: Mutex<Unsaved>,
+}
+
+impl Positions {
+    pub fn new(context: Arc<Context>) -> Self {
+        Self { context, unsaved: Mutex::default() }
+    }
+
     /// The receiver resolves once the store has answered.
     fn save(self: &Arc<Self>, positions: Vec<SavedPosition>) -> oneshot::Receiver<()> {
         let (sender, saved) = oneshot::channel();

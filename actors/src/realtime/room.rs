@@ -1,13 +1,17 @@
 //! A channel's subscribers on this node. Messages and presence changes are encoded once for all of them.
+//!
+//! Members are tracked in presence once anybody could see them there. In a cluster that is at once: a subscriber on any
+//! node may ask for the member list. A lone node knows from its rooms who is in a channel, and tracks nobody until a
+//! member with the `presence` action enters. That spares the audience of a broadcast the memory of an entry each.
 
 use std::borrow::Cow;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 
 use bytes::Bytes;
-use muster_protocol::admin::live::ChannelRow;
+use muster_protocol::agents::presence::Facts;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
-use muster_protocol::realtime::frame::Said;
+use muster_protocol::realtime::frame::Message;
 use muster_protocol::realtime::log::InOrder;
 use muster_protocol::realtime::room::{self, News, entry};
 use muster_protocol::wire::websocket::encoder::push_header;
@@ -16,20 +20,20 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::OnceCell;
 
-use super::Realtime;
 use super::member::{Member, State, WAITING_BYTES_MAX};
 use super::replay::Replay;
+use super::rooms::Rooms;
 use crate::egress::{Class, Outcome, Roster, Sink, batch};
-use crate::presence::{Observer, Observing};
+use crate::presence::{Observer, Observing, Shown};
 use crate::pubsub::{Listener, Subscription};
 
 pub(super) struct Room {
-    topic: SmolStr,
+    pub(super) topic: SmolStr,
     pub(super) app: AppId,
     pub(super) channel: SmolStr,
-    pub(super) realtime: Weak<Realtime>,
+    pub(super) rooms: Arc<Rooms>,
     pub(super) inner: Mutex<Inner>,
-    heard: OnceCell<Subscription>,
+    subscription: OnceCell<Subscription>,
     pub(super) myself: Weak<Self>,
 }
 
@@ -45,11 +49,11 @@ pub(super) struct Inner {
     /// Reorder buffer, on channels with history.
     pub order: Option<Box<InOrder<Json>>>,
     /// Whether a task is filling a gap from the store.
-    pub is_looking: bool,
+    pub is_filling: bool,
 }
 
 /// Subscribes for a room without keeping it alive.
-pub(super) struct TopicListener(pub Weak<Room>);
+struct TopicListener(Weak<Room>);
 
 impl Listener for TopicListener {
     fn hear(&self, event: &str, payload: &Json) {
@@ -58,7 +62,7 @@ impl Listener for TopicListener {
 
     fn hear_all(&self, events: &[(Cow<'static, str>, Json)]) {
         if let Some(room) = self.0.upgrade() {
-            room.deliver(events);
+            room.handle_published(events);
         }
     }
 }
@@ -66,37 +70,57 @@ impl Listener for TopicListener {
 impl Observer for TopicListener {
     fn observe(&self, changes: Vec<(SmolStr, Option<Json>)>) {
         if let Some(room) = self.0.upgrade() {
-            room.tell(changes);
+            room.notify_presence(changes);
         }
     }
 }
 
 impl Room {
     /// The room receives nothing until `open` is called.
-    pub fn new(topic: SmolStr, app: AppId, channel: SmolStr, realtime: Weak<Realtime>) -> Arc<Self> {
+    pub fn new(topic: SmolStr, app: AppId, channel: SmolStr, rooms: Arc<Rooms>) -> Arc<Self> {
         Arc::new_cyclic(|myself| Self {
             topic,
             app,
             channel,
-            realtime,
+            rooms,
             inner: Mutex::default(),
-            heard: OnceCell::new(),
+            subscription: OnceCell::new(),
             myself: myself.clone(),
         })
     }
 
-    pub fn topic(&self) -> &SmolStr {
-        &self.topic
+    /// Subscribes to the channel's publications on all nodes. Idempotent.
+    pub async fn open(&self) {
+        let listen = async || {
+            let listener = Arc::new(TopicListener(self.myself.clone()));
+            let id = u64::from_be_bytes(self.rooms.context.environment.random());
+            self.rooms.context.pubsub.listen(self.topic.clone(), id, listener).await
+        };
+        self.subscription.get_or_init(listen).await;
     }
 
-    /// Subscribes to the channel's publications on all nodes. Idempotent.
-    pub async fn open(&self, realtime: &Arc<Realtime>) {
-        let hear = async || {
-            let ears = Arc::new(TopicListener(self.myself.clone()));
-            let id = u64::from_be_bytes(realtime.context.environment.random());
-            realtime.context.pubsub.listen(self.topic.clone(), id, ears).await
+    /// Adds a member. It is tracked under the room's lock, so that a message published on seeing the peer reaches it.
+    pub(super) fn admit(&self, inner: &mut Inner, mut member: Member) {
+        let track = |member: &mut Member| {
+            let key = member.peer_id().clone();
+            let entry = member.peer.grant.entry();
+            member.tracked = Some(Box::new(self.rooms.presence.track(self.topic.clone(), key, shown(entry))));
         };
-        self.heard.get_or_init(hear).await;
+        if member.sees_others && inner.observing.is_none() {
+            let mut untracked: Vec<_> =
+                inner.members.iter_mut().filter(|member| member.tracked.is_none()).collect();
+            // Presence shows a peer as its oldest subscription describes it.
+            untracked.sort_unstable_by_key(|member| member.number);
+            untracked.into_iter().for_each(track);
+            let observer = Arc::new(TopicListener(self.myself.clone()));
+            inner.observing = Some(self.rooms.presence.observe(self.topic.clone(), observer));
+        }
+        if inner.observing.is_some() || !self.rooms.context.cluster.is_alone() {
+            track(&mut member);
+        }
+        inner.entered = inner.entered.wrapping_add(1);
+        member.number = inner.entered;
+        inner.members.insert(member);
     }
 
     /// Sets whether a subscriber receives the senders' metadata.
@@ -118,15 +142,14 @@ impl Room {
         replayed.or_else(|| Some(inner.order.as_ref()?.position()))
     }
 
-    fn deliver(&self, events: &[(Cow<'static, str>, Json)]) {
-        let Some(realtime) = self.realtime.upgrade() else { return };
-        let said: Vec<Said<'_>> = events.iter().filter_map(|(_, payload)| Said::read(payload)).collect();
+    fn handle_published(&self, events: &[(Cow<'static, str>, Json)]) {
+        let messages: Vec<_> = events.iter().filter_map(|(_, payload)| Message::read(payload)).collect();
         let mut inner = self.inner.lock();
-        let Inner { members, order, is_looking, .. } = &mut *inner;
-        let Some(first) = said.iter().find_map(|said| said.kept) else {
-            return self.give_all(&realtime, members, &said);
+        let Inner { members, order, is_filling, .. } = &mut *inner;
+        let Some(first) = messages.iter().find_map(|message| message.kept) else {
+            return self.write_to_members(members, &messages);
         };
-        let now_ms = realtime.context.environment.now().unix_ms();
+        let now_ms = self.rooms.context.environment.now().unix_ms();
         let order = order.get_or_insert_with(|| {
             let mut order = Box::new(InOrder::default());
             order.begin(first.seq - 1, now_ms);
@@ -134,62 +157,65 @@ impl Room {
         });
         let mut next = Vec::new();
         for (_, payload) in events {
-            match Said::read(payload).and_then(|said| said.kept) {
+            match Message::read(payload).and_then(|message| message.kept) {
                 Some(kept) => next.extend(order.hear(kept.seq, kept.ts, payload.clone(), now_ms)),
                 None => next.push(payload.clone()),
             }
         }
-        if order.gap().is_some() && !std::mem::replace(is_looking, true) {
-            self.look_for_missing(&realtime);
+        if order.gap().is_some() && !std::mem::replace(is_filling, true) {
+            self.fill_gaps();
         }
-        self.hand_out(&realtime, members, &next);
+        self.deliver(members, &next);
     }
 
     /// Delivers messages that are already in order to the members.
-    pub(super) fn hand_out(&self, realtime: &Realtime, members: &mut Roster<Member>, messages: &[Json]) {
-        let said: Vec<Said<'_>> = messages.iter().filter_map(Said::read).collect();
-        self.give_all(realtime, members, &said);
+    pub(super) fn deliver(&self, members: &mut Roster<Member>, messages: &[Json]) {
+        let messages: Vec<_> = messages.iter().filter_map(Message::read).collect();
+        self.write_to_members(members, &messages);
     }
 
-    fn give_all(&self, realtime: &Realtime, members: &mut Roster<Member>, said: &[Said<'_>]) {
-        if said.is_empty() {
+    fn write_to_members(&self, members: &mut Roster<Member>, messages: &[Message<'_>]) {
+        if messages.is_empty() {
             return;
         }
-        let seqs = || said.iter().map(|said| said.kept.map(|kept| kept.seq));
+        let seqs = || messages.iter().map(|message| message.kept.map(|kept| kept.seq));
         let kept = seqs().min().flatten().zip(seqs().max().flatten());
         let kept = kept.map(|(first, last)| Replay { behind: first - 1, up_to: last });
         let mut forms: [Option<Bytes>; 2] = [None, None];
-        let give = |member: &mut Member| {
+        let delivered = &self.rooms.context.metrics.delivered;
+        let write = |member: &mut Member| {
             if member.shares() {
                 return true;
             }
             // Publishers do not receive their own messages.
             let by = member.by();
-            let own = said.iter().filter(|said| said.by == by).count();
+            let own = messages.iter().filter(|message| message.by == by).count();
             let frames = if own == 0 && member.label().is_none() {
                 let with_metadata = member.with_metadata;
                 let form = &mut forms[usize::from(with_metadata)];
-                form.get_or_insert_with(|| self.messages(said, with_metadata, 0, &self.channel)).clone()
+                form.get_or_insert_with(|| self.encode(messages, with_metadata, 0, &self.channel)).clone()
             } else {
-                self.messages_to(member, said)
+                self.encode_for(member, messages)
             };
             let outcome = if frames.is_empty() { Outcome::Taken } else { member.take(frames, kept) };
             match outcome {
-                Outcome::Taken => drop(realtime.context.metrics.delivered.inc_by((said.len() - own) as u64)),
+                Outcome::Taken => {
+                    delivered.inc_by((messages.len() - own) as u64);
+                }
                 Outcome::Full => self.replay(member.id),
                 Outcome::Gone => return false,
             }
             true
         };
-        batch::scope(|| members.retain_mut(give));
+        batch::scope(|| members.retain_mut(write));
     }
 
     /// Offers a message to a group member. Returns whether it was accepted.
-    pub fn give(&self, id: u64, message: &Json) -> bool {
-        let Some(said) = Said::read(message) else { return false };
+    pub fn offer(&self, id: u64, message: &Json) -> bool {
+        let Some(message) = Message::read(message) else { return false };
         let mut inner = self.inner.lock();
         let Some(member) = inner.members.get_mut(id) else { return false };
-        let frames = self.messages_to(member, &[said]);
+        let frames = self.encode_for(member, &[message]);
         match &mut member.state {
             State::New(waiting) => {
                 // If the buffer is full, another member gets the message.
@@ -204,16 +230,17 @@ impl Room {
     }
 
     /// Encodes messages for a subscriber, omitting its own.
-    pub(super) fn messages_to(&self, member: &Member, said: &[Said<'_>]) -> Bytes {
-        self.messages(said, member.with_metadata, member.by(), member.label().unwrap_or(&self.channel))
+    pub(super) fn encode_for(&self, member: &Member, messages: &[Message<'_>]) -> Bytes {
+        self.encode(messages, member.with_metadata, member.by(), member.label().unwrap_or(&self.channel))
     }
 
     /// Encodes messages as frames, omitting those from connection `but_by` (0 omits none).
-    fn messages(&self, said: &[Said<'_>], with_metadata: bool, but_by: u64, channel: &str) -> Bytes {
-        let (mut out, mut text) = (Vec::new(), Vec::new());
-        for said in said.iter().filter(|said| but_by == 0 || said.by != but_by) {
+    fn encode(&self, messages: &[Message<'_>], with_metadata: bool, but_by: u64, channel: &str) -> Bytes {
+        let mut out = Vec::new();
+        let mut text = Vec::new();
+        for message in messages.iter().filter(|message| but_by == 0 || message.by != but_by) {
             text.clear();
-            said.message(&mut text, channel, with_metadata);
+            message.write_frame(&mut text, channel, with_metadata);
             push_header(&mut out, Opcode::Text, text.len());
             out.extend_from_slice(&text);
         }
@@ -221,7 +248,7 @@ impl Room {
     }
 
     /// Sends presence changes to the members.
-    fn tell(&self, changes: Vec<(SmolStr, Option<Json>)>) {
+    fn notify_presence(&self, changes: Vec<(SmolStr, Option<Json>)>) {
         let mut full = Vec::new();
         {
             let mut inner = self.inner.lock();
@@ -269,78 +296,70 @@ impl Room {
     /// Calls `then` once the subscriber's sink has drained. Must not be called under the room's lock.
     fn when_drained(&self, sink: &Arc<Sink>, id: u64, then: fn(&Self, u64)) {
         let room = self.myself.clone();
-        let go_on = move || {
+        let resume = move || {
             if let Some(room) = room.upgrade() {
                 then(&room, id);
             }
         };
-        sink.when_drained(Box::new(go_on));
+        sink.when_drained(Box::new(resume));
     }
 
     /// Sends the current state of the peers that joined or left while the subscriber's sink was full.
     fn catch_up(&self, id: u64) {
-        let mut full = None;
-        {
-            let mut inner = self.inner.lock();
-            let Inner { peers, members, .. } = &mut *inner;
-            let Some(member) = members.get_mut(id) else { return };
-            let State::Behind(changed) = &member.state else { return };
-            let mut news = News::default();
-            for peer in changed {
-                match peers.get(peer) {
-                    Some(entry) => news.joined.push((peer.clone(), entry.clone())),
-                    None => news.left.push((peer.clone(), entry(peer, None))),
-                }
-            }
-            let frames = news.frames(member.label().unwrap_or(&self.channel), member.peer_id());
-            let frames: Vec<Bytes> = frames.iter().map(|frame| encoder::text(frame)).collect();
-            match write_all(&member.sink, &frames) {
-                Outcome::Full => full = Some(member.sink.clone()),
-                Outcome::Taken | Outcome::Gone => member.state = State::Live,
+        let mut inner = self.inner.lock();
+        let Inner { peers, members, .. } = &mut *inner;
+        let Some(member) = members.get_mut(id) else { return };
+        let State::Behind(changed) = &member.state else { return };
+        let mut news = News::default();
+        for peer in changed {
+            match peers.get(peer) {
+                Some(entry) => news.joined.push((peer.clone(), entry.clone())),
+                None => news.left.push((peer.clone(), entry(peer, None))),
             }
         }
-        if let Some(sink) = full {
-            self.when_drained(&sink, id, Self::catch_up);
+        let frames = news.frames(member.label().unwrap_or(&self.channel), member.peer_id());
+        let frames: Vec<Bytes> = frames.iter().map(|frame| encoder::text(frame)).collect();
+        if write_all(&member.sink, &frames) == Outcome::Full {
+            let sink = member.sink.clone();
+            drop(inner);
+            return self.when_drained(&sink, id, Self::catch_up);
         }
+        member.state = State::Live;
     }
 
     /// Sends a subscriber the member list, then its requested history, then the messages buffered meanwhile.
-    pub fn tell_all(&self, id: u64) {
-        let (mut full, mut has_missing) = (None, false);
-        {
-            let mut inner = self.inner.lock();
-            let Inner { peers, members, .. } = &mut *inner;
-            let Some(member) = members.get_mut(id) else { return };
-            let outcome = if member.sees_others {
-                let mut parts = peers.snapshot(member.label().unwrap_or(&self.channel), member.peer_id());
-                let mut header = Vec::with_capacity(encoder::HEADER_BYTES_MAX);
-                push_header(&mut header, Opcode::Text, parts.iter().map(Bytes::len).sum());
-                parts.insert(0, header.into());
-                member.sink.write(Class::Snapshot, &parts)
-            } else {
-                Outcome::Taken
-            };
-            if outcome == Outcome::Full {
-                full = Some(member.sink.clone());
-            } else {
-                if let State::New(waiting) = &mut member.state {
-                    let waiting = std::mem::take(waiting);
-                    member.state = State::Live;
-                    member.take_all(waiting);
-                }
-                has_missing = member.missing().is_some();
-                if !has_missing {
-                    member.go_live();
-                }
+    pub fn send_backlog(&self, id: u64) {
+        let mut inner = self.inner.lock();
+        let Inner { peers, members, .. } = &mut *inner;
+        let Some(member) = members.get_mut(id) else { return };
+        if member.sees_others {
+            let mut parts = peers.snapshot(member.label().unwrap_or(&self.channel), member.peer_id());
+            let mut header = Vec::with_capacity(encoder::HEADER_BYTES_MAX);
+            push_header(&mut header, Opcode::Text, parts.iter().map(Bytes::len).sum());
+            parts.insert(0, header.into());
+            if member.sink.write(Class::Snapshot, &parts) == Outcome::Full {
+                let sink = member.sink.clone();
+                drop(inner);
+                return self.when_drained(&sink, id, Self::send_backlog);
             }
         }
-        if has_missing {
-            self.replay(id);
+        if let State::New(waiting) = &mut member.state {
+            let waiting = std::mem::take(waiting);
+            member.state = State::Live;
+            member.take_all(waiting);
         }
-        if let Some(sink) = full {
-            self.when_drained(&sink, id, Self::tell_all);
+        if member.missing().is_none() {
+            return member.go_live();
         }
+        drop(inner);
+        self.replay(id);
     }
+}
+
+/// A presence entry without facts: no view filters peers.
+pub(super) fn shown(fields: Json) -> Shown {
+    static NO_FACTS: LazyLock<Arc<Facts>> = LazyLock::new(Arc::default);
+    Shown { fields, facts: NO_FACTS.clone() }
 }
 
 /// Writes frames one after another, until the connection is full.
@@ -351,21 +370,6 @@ fn write_all(sink: &Arc<Sink>, frames: &[Bytes]) -> Outcome {
 
 impl Drop for Room {
     fn drop(&mut self) {
-        if let Some(realtime) = self.realtime.upgrade() {
-            realtime.forget(&self.topic);
-        }
-    }
-}
-
-impl Realtime {
-    /// The channels that have subscribers on this node.
-    pub(crate) fn channels_here(&self, wanted: impl Fn(AppId) -> bool) -> Vec<ChannelRow> {
-        // Upgraded outside the lock, because dropping a room takes it.
-        let rooms: Vec<Weak<Room>> = self.rooms.lock().values().cloned().collect();
-        let rows = rooms.iter().filter_map(Weak::upgrade).filter(|room| wanted(room.app)).map(|room| {
-            let subscribers = room.inner.lock().members.len();
-            ChannelRow { app_id: room.app, name: room.channel.to_string(), subscribers }
-        });
-        rows.filter(|row| row.subscribers > 0).collect()
+        self.rooms.forget(&self.topic);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::realtime::frame::{Said, add_delivery};
+use muster_protocol::realtime::frame::{Message, add_delivery};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::Delivery;
 use muster_protocol::tasks::lifecycle::event::{Act, Event};
@@ -49,13 +49,14 @@ impl Peer {
 
     /// Registers with the group's queue if the subscription asks for slots. Starts with zero slots.
     pub(super) async fn open_slots(self: &Arc<Self>, asked: &Asked) -> Result<Option<Slots>, Problem> {
-        let Some(group) = asked.wishes.group.clone().filter(|_| asked.wishes.slots.is_some()) else {
+        let Some(group) = asked.options.group.clone().filter(|_| asked.options.slots.is_some()) else {
             return Ok(None);
         };
         let queues = &self.realtime.queues;
         let lane = queues.groups.use_group(self.app(), &asked.channel, &group).await?;
         let (worker, mut events) = queues.workers.register(self.as_worker());
-        let (peer, asked) = (self.clone(), asked.clone());
+        let peer = self.clone();
+        let asked = asked.clone();
         tokio::spawn(async move {
             loop {
                 match tokio::time::timeout(STILL_HERE, events.recv()).await {
@@ -72,8 +73,9 @@ impl Peer {
 
     async fn deliver(&self, asked: &Asked, job: &Job) {
         let Subject::Message(message) = &job.subject else { return };
-        let (Some(said), mut frame) = (Said::read(message), Vec::new()) else { return };
-        said.message(&mut frame, &asked.name, asked.with_metadata);
+        let Some(message) = Message::read(message) else { return };
+        let mut frame = Vec::new();
+        message.write_frame(&mut frame, &asked.name, asked.with_metadata);
         add_delivery(&mut frame, Delivery { id: job.id, attempt: job.work.attempt });
         let frame = [encoder::text(&frame)];
         while self.sink.write(Class::Stream, &frame) == Outcome::Full && self.is_there() {
@@ -100,30 +102,24 @@ impl Peer {
     }
 
     /// Applies a member's action, such as an ack or a renewal, to a delivered message.
-    pub(super) fn settle(
-        self: &Arc<Self>,
-        Delivery { id, attempt }: Delivery,
-        act: Act,
-        request: Option<&str>,
-    ) {
-        let (queues, callers) = (&self.realtime.queues, self.channels.lock().callers());
-        let holder = self.holder(&callers, Delivery { id, attempt });
+    pub(super) fn settle(self: &Arc<Self>, delivery: Delivery, act: Act, request: Option<&str>) {
+        let Delivery { id, attempt } = delivery;
+        let callers = self.channels.lock().callers();
+        let holder = self.holder(&callers, delivery);
         if holder.is_some() && !act.ends_claim() {
             return self.acknowledge(request);
         }
         let event = Event::Call(holder.unwrap_or_else(|| self.as_worker().into()).into(), Some(attempt), act);
-        let (peer, request) = (self.clone(), request.map(Box::<str>::from));
-        queues.calls.submit_now(id, event, move |answer| match answer {
+        let peer = self.clone();
+        let request = request.map(Box::<str>::from);
+        self.realtime.queues.calls.submit_now(id, event, move |answer| match answer {
             Ok((job, _)) => {
                 // The renewed claim belonged to a previous connection; move it to this one.
                 if let Some((caller, _)) =
                     callers.iter().find(|(_, lane)| *lane == job.lane && job.work.held().is_some())
                 {
-                    peer.realtime.queues.calls.submit_now(
-                        id,
-                        Event::Call((*caller).into(), Some(attempt), Act::Hold),
-                        drop,
-                    );
+                    let hold = Event::Call((*caller).into(), Some(attempt), Act::Hold);
+                    peer.realtime.queues.calls.submit_now(id, hold, drop);
                 }
                 peer.acknowledge(request.as_deref());
             }

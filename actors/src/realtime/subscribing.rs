@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_protocol::base::json::Json;
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::topic_of;
 use muster_protocol::realtime::frame;
@@ -24,18 +23,15 @@ use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
 use super::bridge::Position;
-use super::groups::{Place, groups_topic};
 use super::member::Member;
 use super::patterns::Wanted;
 use super::peer::Peer;
 use super::replay::Standing;
 use super::room::Room;
-use super::subscriptions::{Begun, Due, InRoom, Kept, Share, Subscribed};
-use super::tracking::shown;
+use super::subscriptions::{Begun, Due, InRoom, Share, Subscribed, Target};
 use super::usage::Features;
 use crate::egress::{Class, Outcome};
 use crate::ports::store::{StoreResult, SubscriptionKey};
-use crate::presence::Tracked;
 
 /// How long to wait for a client's read confirmation before continuing without it.
 const READ_WITHIN: Duration = Duration::from_millis(500);
@@ -47,7 +43,7 @@ pub(super) struct Asked {
     pub name: SmolStr,
     pub channel: SmolStr,
     pub with_metadata: bool,
-    pub wishes: SubscribeOptions,
+    pub options: SubscribeOptions,
     features: Features,
 }
 
@@ -57,13 +53,13 @@ impl Peer {
         self: &Arc<Self>,
         name: SmolStr,
         with_metadata: bool,
-        wishes: SubscribeOptions,
+        options: SubscribeOptions,
         request: Option<&str>,
     ) -> Result<(), Problem> {
-        let asked = self.asked(name, with_metadata, wishes)?;
+        let asked = self.asked(name, with_metadata, options)?;
         let pattern = Pattern::parse(&asked.channel).ok().filter(Pattern::has_wildcard);
         match &pattern {
-            Some(_) if asked.wishes != SubscribeOptions::default() => {
+            Some(_) if asked.options != SubscribeOptions::default() => {
                 return Err(Problem::Invalid(
                     "channel must not be a pattern when since, last or group is given.",
                 ));
@@ -73,15 +69,15 @@ impl Peer {
         }
         let topic = self.topic_of(&asked.channel)?;
         if topic.is_some()
-            && (asked.wishes.group.is_some() || matches!(asked.wishes.from, Some(Start::Last(_))))
+            && (asked.options.group.is_some() || matches!(asked.options.from, Some(Start::Last(_))))
         {
             return Err(Problem::Invalid("last and group do not apply to this channel; since does."));
         }
         if let Some((Mount::Main, topic)) = topic {
             self.grant.may(Action::Presence)?;
-            return self.subscribe_topic(Mount::Main, topic, &asked.name, None, request);
+            return self.join_topic(Mount::Main, topic, Some(&asked.name), None, request);
         }
-        let (begun, _left) = self.channels.lock().begin(&asked.name, &asked.wishes)?;
+        let (begun, _left) = self.channels.lock().begin(&asked.name, &asked.options)?;
         let request: Option<Box<str>> = request.map(Into::into);
         let peer = self.clone();
         // Spawned because it waits for other nodes and the store.
@@ -117,12 +113,13 @@ impl Peer {
     }
 
     /// Parses the subscription options and checks them against the channel's features.
-    fn asked(&self, name: SmolStr, with_metadata: bool, wishes: SubscribeOptions) -> Result<Asked, Problem> {
+    fn asked(&self, name: SmolStr, with_metadata: bool, options: SubscribeOptions) -> Result<Asked, Problem> {
         let (channel, of_name) = self.meter.resolve(&name)?;
-        let (features, wishes) = (self.meter.features(channel), wishes.or(of_name));
-        let asked = Asked { channel: channel.into(), features, name, with_metadata, wishes };
-        match (&asked.wishes.group, asked.wishes.from) {
-            (None, _) if asked.wishes.slots.is_some() => Err(INVALID_SLOTS),
+        let features = self.meter.features(channel);
+        let options = options.or(of_name);
+        let asked = Asked { channel: channel.into(), features, name, with_metadata, options };
+        match (&asked.options.group, asked.options.from) {
+            (None, _) if asked.options.slots.is_some() => Err(INVALID_SLOTS),
             (Some(_), _) if !asked.features.groups => Err(Problem::NotEnabled),
             // Groups have no replay: missed messages went to other members.
             (Some(_), Some(_)) => Err(Problem::Invalid("group cannot be combined with since or last.")),
@@ -131,7 +128,7 @@ impl Peer {
     }
 
     async fn enter(self: &Arc<Self>, asked: &Asked, turn: u32, request: Option<&str>) {
-        let Asked { name, channel, with_metadata, wishes, features } = asked;
+        let Asked { name, channel, with_metadata, options, features } = asked;
         let slots = match self.open_slots(asked).await {
             Ok(slots) => slots,
             Err(problem) => {
@@ -142,56 +139,54 @@ impl Peer {
         let sees_others = self.grant.may(Action::Presence).is_ok();
         let due = sees_others.then(|| Due::new(self));
         let realtime = &self.realtime;
-        let room = realtime.room(self.app(), channel);
-        room.open(realtime).await;
-        let resumes = features.history.is_some() && wishes.group.is_none();
-        let from = async || if resumes { self.start_of(name, wishes.from).await } else { Ok(wishes.from) };
-        let (span, from) = match features.history {
-            Some(retention) => {
-                match async { StoreResult::Ok((from().await?, room.stand(realtime, retention).await?)) }.await
-                {
-                    Ok((from, span)) => (Some(span), from),
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot read a channel's history");
-                        self.unsubscribe(name);
-                        self.refuse(Problem::BackendError, request);
-                        return;
-                    }
-                }
+        let room = realtime.rooms.get_or_create(self.app(), channel);
+        room.open().await;
+        let resumes = features.history.is_some() && options.group.is_none();
+        let start = async {
+            let Some(retention) = features.history else { return Ok((None, options.from)) };
+            let from = if resumes { self.start_of(name, options.from).await? } else { options.from };
+            StoreResult::Ok((Some(room.sync(retention).await?), from))
+        };
+        let (span, from) = match start.await {
+            Ok(start) => start,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read a channel's history");
+                self.unsubscribe(name);
+                return self.refuse(Problem::BackendError, request);
             }
-            None => (None, wishes.from),
         };
         let mut member = Member::new(self, *with_metadata, sees_others);
         let mut id = self.id;
-        if name != channel || wishes.group.is_some() {
+        if name != channel || options.group.is_some() {
             id = u64::from_be_bytes(self.realtime.context.environment.random());
-            member = member.also(id, name.clone(), wishes.group.is_some());
+            member = member.also(id, name.clone(), options.group.is_some());
         }
         let (standing, has_entered) = {
             let mut channels = self.channels.lock();
             let wanted = channels.wanted(name, turn);
             let has_entered = wanted.is_some();
-            let standing = room.enter(realtime, has_entered.then_some(member), span, from);
+            let standing = room.enter(has_entered.then_some(member), span, from);
             if let Some(subscribed) = wanted {
-                let shares = wishes.group.as_ref().map(|group| {
-                    let by_turns = || Share::ByTurns { _tracked: self.share(&room, id, group) };
+                let shares = options.group.as_ref().map(|group| {
+                    let join = || realtime.fanout.groups.join(&room.topic, group, id, self.id);
+                    let by_turns = || Share::ByTurns { _tracked: join() };
                     Box::new((group.clone(), slots.map_or_else(by_turns, Share::BySlots)))
                 });
-                let key = resumes.then(|| Box::new(self.subscription_key(name, wishes.from)));
-                subscribed.kept = Kept::Room(InRoom { room: room.clone(), id, shares, key });
+                let key = resumes.then(|| Box::new(self.subscription_key(name, options.from)));
+                subscribed.target = Target::Room(InRoom { room: room.clone(), id, shares, key });
             }
             (standing, has_entered)
         };
-        realtime.settled().await;
+        realtime.barrier.wait().await;
         self.acknowledge_standing(request, standing);
         if !has_entered {
             // A later subscription may have this id by now, and its member list need not be complete yet.
             return;
         }
         self.until_read().await;
-        room.tell_all(id);
+        room.send_backlog(id);
         drop(due);
-        self.channels.lock().set_slots(&asked.name, asked.wishes.slots);
+        self.channels.lock().set_slots(&asked.name, asked.options.slots);
     }
 
     /// Subscribes to a task's stream. It has an entry in `Channels` only while its start is looked up.
@@ -203,7 +198,7 @@ impl Peer {
         topic: String,
         request: Option<&str>,
     ) -> Result<(), Problem> {
-        let from = self.start_of(&asked.name, asked.wishes.from).await;
+        let from = self.start_of(&asked.name, asked.options.from).await;
         {
             let mut channels = self.channels.lock();
             if channels.wanted(&asked.name, turn).is_none() {
@@ -216,45 +211,37 @@ impl Peer {
             Some(Start::Since(seq)) => Some(seq),
             _ => None,
         };
-        let position = Position { key: self.subscription_key(&asked.name, asked.wishes.from), seq };
-        self.subscribe_topic(mount, topic, &asked.name, Some(position), request)
+        let position = Position { key: self.subscription_key(&asked.name, asked.options.from), seq };
+        self.join_topic(mount, topic, Some(&asked.name), Some(position), request)
     }
 
     /// Stops the delivery on channels with history, and returns the last seq that each has sent.
     pub(super) fn leave_rooms(&self) -> Vec<(SubscriptionKey, u64)> {
         let leave = |subscribed: &Subscribed| {
-            let Kept::Room(place) = &subscribed.kept else { return None };
+            let Target::Room(place) = &subscribed.target else { return None };
             Some((**place.key.as_ref()?, place.room.leave_at(place.id)?))
         };
         self.channels.lock().list.iter().filter_map(leave).collect()
     }
 
-    /// Tracks the connection in presence as a group member.
-    fn share(&self, room: &Room, id: u64, group: &str) -> Tracked {
-        let realtime = &self.realtime;
-        let node = realtime.context.cluster.me().name.as_str().into();
-        let member = Place { id, by: self.id, node, group: group.into() };
-        realtime.presence.track(groups_topic(room.topic()), member.key(), shown(Json::empty_object()))
-    }
-
     async fn enter_again(&self, room: &Arc<Room>, id: u64, asked: &Asked, request: Option<&str>) {
         room.change(id, asked.with_metadata);
-        self.channels.lock().set_slots(&asked.name, asked.wishes.slots);
+        self.channels.lock().set_slots(&asked.name, asked.options.slots);
         let standing = match asked.features.history {
             None => None,
-            Some(retention) => match room.rewind(&self.realtime, id, retention, asked.wishes.from).await {
+            Some(retention) => match room.rewind(id, retention, asked.options.from).await {
                 Ok(standing) => standing,
                 Err(_) => return self.refuse(Problem::BackendError, request),
             },
         };
         // The first subscription may not have been announced yet.
-        self.realtime.settled().await;
+        self.realtime.barrier.wait().await;
         self.acknowledge_standing(request, standing);
         self.until_read().await;
-        room.tell_all(id);
+        room.send_backlog(id);
     }
 
-    fn acknowledge_standing(&self, request: Option<&str>, standing: Option<Standing>) {
+    pub(super) fn acknowledge_standing(&self, request: Option<&str>, standing: Option<Standing>) {
         match (request, standing) {
             (Some(request), Some(Standing { seq, recovered })) => {
                 self.write(&frame::subscribed(request, seq, recovered));
@@ -265,9 +252,9 @@ impl Peer {
 
     async fn listen(self: &Arc<Self>, name: &SmolStr, turn: u32, wanted: Wanted, request: Option<&str>) {
         let listening = self.channels.lock().listening.get_or_insert_default().clone();
-        listening.get_or_init(|| self.realtime.listen(self)).await;
+        listening.get_or_init(|| self.realtime.fanout.patterns.listen(self)).await;
         if let Some(subscribed) = self.channels.lock().wanted(name, turn) {
-            subscribed.kept = Kept::Pattern(wanted);
+            subscribed.target = Target::Pattern(wanted);
         }
         self.acknowledge(request);
     }

@@ -48,12 +48,12 @@ pub(super) struct Subscribed {
     pub name: SmolStr,
     /// Generation number that tells repeated subscriptions to one name apart.
     turn: u32,
-    pub kept: Kept,
+    pub target: Target,
 }
 
-pub(super) enum Kept {
+pub(super) enum Target {
     /// The subscription is in progress.
-    Nothing,
+    Pending,
     Room(InRoom),
     Pattern(Wanted),
 }
@@ -76,7 +76,7 @@ pub(super) enum Share {
 
 impl Subscribed {
     fn slots(&self) -> Option<&Slots> {
-        let Kept::Room(place) = &self.kept else { return None };
+        let Target::Room(place) = &self.target else { return None };
         match &place.shares.as_ref()?.1 {
             Share::BySlots(slots) => Some(slots),
             Share::ByTurns { .. } => None,
@@ -117,19 +117,17 @@ impl Channels {
     pub fn wants(&self, channel: &str) -> Option<bool> {
         let mut wanted = None;
         for subscribed in &self.list {
-            match &subscribed.kept {
-                Kept::Pattern(pattern) if pattern.pattern.matches(channel) => {
+            match &subscribed.target {
+                Target::Pattern(pattern) if pattern.pattern.matches(channel) => {
                     wanted = Some(wanted.unwrap_or(false) || pattern.with_metadata);
                 }
-                Kept::Room(place) if place.shares.is_none() && place.room.channel == channel => return None,
+                Target::Room(place) if place.shares.is_none() && place.room.channel == channel => {
+                    return None;
+                }
                 _ => {}
             }
         }
         wanted
-    }
-
-    pub fn names(&self) -> Vec<String> {
-        self.list.iter().map(|subscribed| subscribed.name.to_string()).collect()
     }
 
     /// The worker identities under which this connection holds group messages.
@@ -148,20 +146,20 @@ impl Channels {
     }
 
     /// Starts a subscription. Also returns the membership it replaces, for example when the group changes.
-    pub fn begin(&mut self, name: &SmolStr, wishes: &SubscribeOptions) -> Result<(Begun, Kept), Problem> {
+    pub fn begin(&mut self, name: &SmolStr, options: &SubscribeOptions) -> Result<(Begun, Target), Problem> {
         self.turns = self.turns.wrapping_add(1);
         let turn = self.turns;
         if let Some(subscribed) = self.find(name) {
-            if let Kept::Room(place) = &subscribed.kept
-                && place.shares.as_ref().map(|shares| shares.0.as_str()) == wishes.group.as_deref()
-                && subscribed.slots().is_some() == wishes.slots.is_some()
+            if let Target::Room(place) = &subscribed.target
+                && place.shares.as_ref().map(|shares| shares.0.as_str()) == options.group.as_deref()
+                && subscribed.slots().is_some() == options.slots.is_some()
             {
-                return Ok((Begun::Again(place.room.clone(), place.id), Kept::Nothing));
+                return Ok((Begun::Again(place.room.clone(), place.id), Target::Pending));
             }
             subscribed.turn = turn;
-            let left = match &subscribed.kept {
-                Kept::Room(_) => std::mem::replace(&mut subscribed.kept, Kept::Nothing),
-                _ => Kept::Nothing,
+            let left = match &subscribed.target {
+                Target::Room(_) => std::mem::replace(&mut subscribed.target, Target::Pending),
+                _ => Target::Pending,
             };
             return Ok((Begun::New(turn), left));
         }
@@ -172,8 +170,8 @@ impl Channels {
             // Most connections have one subscription.
             self.list.reserve_exact(1);
         }
-        self.list.push(Subscribed { name: name.clone(), turn, kept: Kept::Nothing });
-        Ok((Begun::New(turn), Kept::Nothing))
+        self.list.push(Subscribed { name: name.clone(), turn, target: Target::Pending });
+        Ok((Begun::New(turn), Target::Pending))
     }
 
     /// Returns a pending subscription unless it was cancelled or superseded.

@@ -3,6 +3,7 @@
 pub mod inbox;
 pub mod inline;
 pub mod rate_limits;
+pub(crate) mod replies;
 pub mod session;
 pub mod shares;
 pub mod supervisor;

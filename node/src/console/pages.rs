@@ -177,7 +177,7 @@ impl Pages<'_> {
     }
 
     async fn app(&self, id: AppId) -> Loaded {
-        let name = self.app.realtime.app(self.who.user(), id).await?.name;
+        let name = self.app.realtime.apps.get(self.who.user(), id).await?.name;
         let mut sections = Vec::new();
         for listing in [&admin::APP_KEYS, &admin::CHANNELS, &admin::CONNECTIONS] {
             sections.push(self.excerpt(listing, searching(id)).await?);

@@ -58,8 +58,9 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("global stats", EveryMs(global_stats::REFRESH_MS), Debug, |app| app.core.stats.refresh().await?),
         job!("webhooks", EveryMsOrAfter(webhooks_ms, |app| Box::pin(app.core.webhooks.wait())), WarnOnce,
             |app| app.core.webhooks.send_due().await?),
-        job!("app usage", EveryMs(1_000), WarnOnce, |app| app.realtime.flush().await?),
-        job!("token expiry", After(|app| Box::pin(app.realtime.wait_for_expiry())), Warn, |app| app.realtime.end_expired()),
+        job!("app usage", EveryMs(1_000), WarnOnce, |app| app.realtime.meters.flush().await?),
+        job!("token expiry", After(|app| Box::pin(app.realtime.expiries.wait(&app.core.environment))), Warn,
+            |app| app.realtime.expiries.end_expired(app.core.environment.now())),
         // Hosts and workers that are still connected go on working during a drain.
         job!("work queues", Continuous, Warn, |app| app.core.sweeper.run().await)
             .during_drain(has_connections),
@@ -126,7 +127,7 @@ async fn run_deadlines(app: &App) -> Result<(), RunError> {
         core.negotiations.sweep(),
         core.teams.sweep(),
         core.handoffs.sweep(),
-        app.realtime.end_questions(),
+        app.realtime.interventions.end_expired(),
     );
     let failures = [
         payments.err().map(|error| format!("payments: {error}")),

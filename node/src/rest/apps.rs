@@ -75,7 +75,7 @@ pub struct AppView {
 impl AppView {
     async fn of(app: &State, shown: &App) -> Result<Self, Refused> {
         let App { id, owner, name, created_at, limits, is_bound, .. } = shown.clone();
-        let agents = if is_bound { app.realtime.app_agents(id).await? } else { Vec::new() };
+        let agents = if is_bound { app.realtime.apps.agents(id).await? } else { Vec::new() };
         Ok(Self { id, name, owner_user_id: owner, limits, agents, created_at })
     }
 }
@@ -112,7 +112,7 @@ fn owner(caller: &Caller) -> Result<Option<UserId>, Refusal> {
 }
 
 pub(super) async fn own_app(app: &State, caller: &Caller, id: AppId) -> Result<App, Refused> {
-    Ok(app.realtime.app(owner(caller)?, id).await?)
+    Ok(app.realtime.apps.get(owner(caller)?, id).await?)
 }
 
 /// Applies a change to the app's latest version and notifies all nodes.
@@ -127,7 +127,7 @@ pub(super) async fn change(
         let mut changed = own_app(app, caller, id).await?;
         change(&mut changed)?;
         changed.revision += 1;
-        match app.realtime.save_app(changed.clone(), agents.clone()).await {
+        match app.realtime.apps.save(changed.clone(), agents.clone()).await {
             // A concurrent update won; retry on top of it.
             Err(StoreError::Conflict) => {}
             Err(StoreError::AlreadyExists) => {
@@ -176,7 +176,8 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
     let mut agents = new.agents.unwrap_or_default();
     check_agents(&app, owner, &mut agents).await?;
     app.realtime
-        .create_app(made.clone())
+        .apps
+        .create(made.clone())
         .await
         .map_err(|error| error.at(limit!(app.config.limits, apps_per_user_max)))?;
     let made = if agents.is_empty() { made } else { bind(&app, &caller, id, agents).await? };
@@ -187,7 +188,7 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
 #[utoipa::path(get, path = "/api/v1/apps", params(PageParams),
     responses((status = 200, body = Envelope<Vec<AppView>>), Refusals))]
 pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
-    let page = app.realtime.apps(owner(&caller)?, page.request(&app)?).await?;
+    let page = app.realtime.apps.list(owner(&caller)?, page.request(&app)?).await?;
     let mut views = Vec::new();
     for shown in &page.items {
         views.push(AppView::of(&app, shown).await?);
@@ -233,7 +234,7 @@ pub async fn update(
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
     let gone = own_app(&app, &caller, id).await?;
-    app.realtime.delete_app(gone.id).await?;
+    app.realtime.apps.delete(gone.id).await?;
     Answer::ok(&Removed { removed: true })
 }
 
@@ -362,12 +363,14 @@ pub async fn create_key(
         created_at: now,
         revoked_at: None,
     };
-    app.realtime.create_key(key.clone(), caller.issuer(), KEYS_MAX).await.map_err(|error| match error {
-        StoreError::LimitReached => {
-            Refusal::saying(ErrorCode::LimitReached, format!("an app has {KEYS_MAX} live keys at most"))
-        }
-        other => other.into(),
-    })?;
+    app.realtime.apps.create_key(key.clone(), caller.issuer(), KEYS_MAX).await.map_err(
+        |error| match error {
+            StoreError::LimitReached => {
+                Refusal::saying(ErrorCode::LimitReached, format!("an app has {KEYS_MAX} live keys at most"))
+            }
+            other => other.into(),
+        },
+    )?;
     Answer::created(&KeyView { secret: secret.map(Revealed::from), ..KeyView::from(&key) })
 }
 
@@ -376,7 +379,7 @@ pub async fn create_key(
     responses((status = 200, body = Envelope<Vec<KeyView>>), Refusals))]
 pub async fn list_keys(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
     let of = own_app(&app, &caller, id).await?;
-    let keys = app.realtime.app_keys(of.id).await?;
+    let keys = app.realtime.apps.keys(of.id).await?;
     Answer::ok(&keys.iter().map(KeyView::from).collect::<Vec<_>>())
 }
 
@@ -396,6 +399,6 @@ pub struct KeyRevoked {
 pub async fn revoke_key(app: State, caller: Caller, Pair(id, key): Pair<AppId, String>) -> Handled {
     let of = own_app(&app, &caller, id).await?;
     let key = app::named(&key).ok_or(ErrorCode::NotFound)?;
-    let connections_closed = app.realtime.revoke_key(of.id, key).await?;
+    let connections_closed = app.realtime.apps.revoke_key(of.id, key).await?;
     Answer::ok(&KeyRevoked { revoked: true, connections_closed })
 }

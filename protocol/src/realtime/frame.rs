@@ -104,7 +104,7 @@ pub fn going_away(retry_after_ms: u64) -> Vec<u8> {
 
 /// A channel or direct message as it travels between nodes.
 #[derive(Debug, Deserialize)]
-pub struct Said<'a> {
+pub struct Message<'a> {
     /// The sending connection; 0 for HTTP requests.
     pub by: u64,
     /// The peer, as JSON.
@@ -126,7 +126,7 @@ pub struct Said<'a> {
     pub request: Option<&'a RawValue>,
 }
 
-impl<'a> Said<'a> {
+impl<'a> Message<'a> {
     /// Parses the output of [`say`].
     #[must_use]
     pub fn read(json: &'a Json) -> Option<Self> {
@@ -134,7 +134,7 @@ impl<'a> Said<'a> {
     }
 
     /// A `message` frame.
-    pub fn message(&self, out: &mut Vec<u8>, channel: &str, with_metadata: bool) {
+    pub fn write_frame(&self, out: &mut Vec<u8>, channel: &str, with_metadata: bool) {
         out.extend_from_slice(b"{\"type\":\"message\",\"channel\":");
         write_string(out, channel);
         out.push(b',');
@@ -142,7 +142,7 @@ impl<'a> Said<'a> {
     }
 
     /// A `direct` frame.
-    pub fn direct(&self, out: &mut Vec<u8>) {
+    pub fn write_direct_frame(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(b"{\"type\":\"direct\",");
         self.rest(out, true);
     }
@@ -243,11 +243,11 @@ mod tests {
     fn metadata_goes_only_where_it_is_wanted() {
         let metadata = Json::of(&serde_json::json!({ "n": 1 }));
         let json = say(7, "a\"b", Some(&metadata), &Json::null(), None);
-        let said = Said::read(&json).unwrap();
+        let said = Message::read(&json).unwrap();
         assert_eq!(said.by, 7);
         let frame = |with_metadata| {
             let mut out = Vec::new();
-            said.message(&mut out, "c/1", with_metadata);
+            said.write_frame(&mut out, "c/1", with_metadata);
             text(out)
         };
         assert_eq!(frame(false), r#"{"type":"message","channel":"c/1","from":"a\"b","data":null}"#);
@@ -256,10 +256,12 @@ mod tests {
             r#"{"type":"message","channel":"c/1","from":"a\"b","fromMetadata":{"n":1},"data":null}"#
         );
         let mut out = Vec::new();
-        said.direct(&mut out);
+        said.write_direct_frame(&mut out);
         assert_eq!(text(out), r#"{"type":"direct","from":"a\"b","fromMetadata":{"n":1},"data":null}"#);
         let mut out = Vec::new();
-        Said::read(&with_request(&say(7, "a", None, &Json::null(), None), "\"r\"")).unwrap().direct(&mut out);
+        Message::read(&with_request(&say(7, "a", None, &Json::null(), None), "\"r\""))
+            .unwrap()
+            .write_direct_frame(&mut out);
         assert_eq!(text(out), r#"{"type":"direct","from":"a","data":null,"requestId":"r"}"#);
     }
 
@@ -268,7 +270,7 @@ mod tests {
         let kept = Kept { id: MessageId::from_bytes([1; 16]), seq: 7, ts: 1_500 };
         let json = with_kept(&say(7, "a", None, &Json::null(), None), &kept, None);
         let mut out = Vec::new();
-        Said::read(&json).unwrap().message(&mut out, "c", true);
+        Message::read(&json).unwrap().write_frame(&mut out, "c", true);
         let known = r#""id":"01010101-0101-0101-0101-010101010101","seq":7,"ts":1500"#;
         assert_eq!(
             text(out),

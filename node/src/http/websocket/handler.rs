@@ -118,11 +118,11 @@ impl SocketHandler for Socket {
 
 impl SocketHandler for Peer {
     fn sink(&self) -> &Arc<Sink> {
-        self.sink()
+        &self.sink
     }
 
     fn life(&self) -> &PeerLiveness {
-        self.life()
+        &self.life
     }
 
     fn limits(&self) -> DecoderLimits {

@@ -38,7 +38,7 @@ pub async fn known(
     if caller.principal.require(scope).is_err() {
         return Ok(None);
     }
-    match app.realtime.app_of_agent(agent.id).await {
+    match app.realtime.apps.of_agent(agent.id).await {
         Ok(bound) => Ok(Some((caller, bound))),
         Err(StoreError::NotFound) => Ok(None),
         Err(error) => Err(error.into()),

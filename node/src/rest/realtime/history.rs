@@ -3,6 +3,7 @@
 use crate::http::list_filters::ListFilters;
 use axum::extract::Query;
 use http::Uri;
+use muster_actors::realtime::History;
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::namespace::Start;
@@ -24,13 +25,10 @@ const MESSAGES: usize = 100;
 #[into_params(parameter_in = Query)]
 pub struct HistoryParams {
     /// Only messages after this seq.
-    #[serde(default)]
     since: Option<u64>,
     /// Only the last N messages. Defaults to 100 unless `since` is given.
-    #[serde(default)]
     last: Option<u64>,
     /// Page size, up to 1,000. Defaults to `last`, or 100. Pages of large messages are shorter.
-    #[serde(default)]
     limit: Option<usize>,
 }
 
@@ -59,15 +57,15 @@ pub async fn history(
     Query(part): Query<HistoryParams>,
     uri: Uri,
 ) -> Handled {
-    let channel = app.realtime.channel_of(&backend.known.app, &channel)?.to_owned();
+    let meter = app.realtime.meters.configure(&backend.known.app);
+    let channel = meter.resolve(&channel)?.0.to_owned();
     backend.may_on(Action::Subscribe, &channel)?;
-    let realtime = &app.realtime;
-
-    let retention = realtime.features(&backend.known.app, &channel).history.ok_or(Problem::NotEnabled)?;
+    let retention = meter.features(&channel).history.ok_or(Problem::NotEnabled)?;
     let last = part.last.filter(|_| part.since.is_none()).and_then(|last| usize::try_from(last).ok());
     let limit = part.limit.or(last).unwrap_or(MESSAGES).clamp(1, MESSAGES_MAX);
     let from = part.since.map_or_else(|| Start::Last(part.last.unwrap_or(limit as u64)), Start::Since);
-    let (messages, seq) = realtime.history(backend.app(), &channel, retention, from, limit).await?;
+    let (messages, seq) =
+        History::of(&app.core, backend.app(), &channel).list(retention, from, limit).await?;
     let next = messages.last().map(|(last, _)| *last).filter(|last| *last < seq);
     let filters =
         ListFilters::of(&uri, |name| ["from", "fromMetadata", "data", "id", "seq", "ts"].contains(&name));

@@ -39,8 +39,8 @@ pub async fn create_intervention(app: State, backend: Backend, body: Bytes) -> H
     let question: Question = read(&app, &body)?;
     let from = question.from.clone().unwrap_or_else(|| SERVER.into());
     backend.may_name(&from)?;
-    app.realtime.note_limits(&backend.known.app);
-    RealtimeResponse::created(&app.realtime.ask_person(backend.app(), question, &from).await?)
+    app.realtime.meters.configure(&backend.known.app);
+    RealtimeResponse::created(&app.realtime.interventions.ask(backend.app(), question, &from).await?)
 }
 
 /// Which open questions.
@@ -48,10 +48,8 @@ pub async fn create_intervention(app: State, backend: Backend, body: Bytes) -> H
 #[into_params(parameter_in = Query)]
 pub struct OpenParams {
     /// Those to a peer; all when absent.
-    #[serde(default)]
     to: Option<String>,
     /// The `next` of the previous page.
-    #[serde(default)]
     #[param(value_type = Option<InterventionId>)]
     after: Option<InterventionId>,
 }
@@ -78,7 +76,7 @@ pub async fn list_interventions(
     backend.may(Action::Send)?;
     which.to.as_deref().map(check_peer).transpose()?;
     let mut interventions =
-        app.realtime.questions(backend.app(), which.to, which.after, OPEN_MAX + 1).await?;
+        app.realtime.interventions.list_open(backend.app(), which.to, which.after, OPEN_MAX + 1).await?;
     let has_more = interventions.len() > OPEN_MAX;
     interventions.truncate(OPEN_MAX);
     let next = interventions.last().map(|last| last.id).filter(|_| has_more);
@@ -93,7 +91,6 @@ pub async fn list_interventions(
 #[into_params(parameter_in = Query)]
 pub struct WaitParams {
     /// How long to wait for the answer, in milliseconds, up to 30,000.
-    #[serde(default)]
     wait_ms: Option<u64>,
 }
 
@@ -114,8 +111,8 @@ pub async fn show_intervention(
         let step_ms = left_ms.min(STEP_MS);
         let step = Duration::from_millis(step_ms);
         let asked = match step_ms {
-            0 => app.realtime.question(backend.app(), id).await?,
-            _ => app.realtime.wait_for_answer(backend.app(), id, step).await?,
+            0 => app.realtime.interventions.get(backend.app(), id).await?,
+            _ => app.realtime.interventions.wait_for_answer(backend.app(), id, step).await?,
         };
         // The key may have been revoked during the wait.
         app.realtime.keys.find(backend.known.key.id).await?.ok_or(Problem::Unauthorized)?;
@@ -132,5 +129,5 @@ pub async fn show_intervention(
     security(("realtime" = [])), responses((status = 200, body = Intervention), Refusals))]
 pub async fn cancel_intervention(app: State, id: Named, backend: Backend) -> Handled {
     backend.may(Action::Send)?;
-    RealtimeResponse::new(&app.realtime.cancel_question(backend.app(), question(id)?).await?)
+    RealtimeResponse::new(&app.realtime.interventions.cancel(backend.app(), question(id)?).await?)
 }

@@ -16,15 +16,12 @@ use axum::body::Body;
 use http::header::{HeaderMap, ORIGIN};
 use http::{Request, Response};
 use hyper::body::Incoming;
-use muster_actors::connections::Place;
 use muster_actors::realtime::keys::KnownKey;
-use muster_actors::realtime::{Peer, PeerParts, RATE};
+use muster_actors::realtime::{Admission, Peer, RATE};
 use muster_protocol::agents::account::{CredentialKind, Principal, Scope, Scopes, without_wrapping};
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::ids::UserId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::realtime::app::{KeyKind, Shown, shown};
 use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::realtime::grant::{Denied, Grant};
@@ -42,28 +39,15 @@ pub const PATH: &str = "/v1";
 /// One message for all invalid keys and tokens, so that keys cannot be enumerated.
 const INVALID: &str = "the key or token is none, or has ended";
 
-/// An admitted peer.
-struct Entry {
-    owner: UserId,
-    grant: Grant,
-    as_of: u64,
-    rate: Rate,
-    place: Place,
-    /// Token metadata, sent to the token's holder.
-    metadata: Option<Json>,
-    /// The peer's identity outside its app.
-    principal: Option<Principal>,
-}
-
 /// Why a peer is rejected.
-enum NoEntry {
+enum Rejection {
     /// Reported with a close code after the upgrade.
     Closed(CloseCode, &'static str),
     /// The handshake fails, because the credential could not be checked.
     Refused(Refusal),
 }
 
-impl From<Denied> for NoEntry {
+impl From<Denied> for Rejection {
     fn from(denied: Denied) -> Self {
         match denied {
             Denied::Invalid => Self::Closed(CloseCode::InvalidToken, INVALID),
@@ -81,29 +65,16 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: peer::
         Ok(address) => address,
         Err(response) => return *response,
     };
-    let entry = match enter(&app, request.uri().query().unwrap_or_default(), request.headers(), address).await
-    {
-        Err(NoEntry::Refused(refusal)) => return refused(&refusal),
-        Err(NoEntry::Closed(code, reason)) => {
+    match admit(&app, request.uri().query().unwrap_or_default(), request.headers(), address).await {
+        Ok(admission) => {
+            let realtime = app.realtime.clone();
+            open_for(&app, &mut request, peer, async move |sink| Peer::start(realtime, admission, sink).await)
+        }
+        Err(Rejection::Closed(code, reason)) => {
             app.auth.tell(address, None, reason);
-            Err((code, reason))
-        }
-        Ok(entry) => Ok(entry),
-    };
-    let realtime = app.realtime.clone();
-    match entry {
-        Ok(Entry { grant, as_of, owner, rate, place, metadata, principal }) => {
-            open_for(&app, &mut request, peer, async move |sink| {
-                Peer::start(
-                    PeerParts { realtime, grant, as_of, owner, address, rate, place, principal, sink },
-                    metadata,
-                )
-                .await
-            })
-        }
-        Err((code, reason)) => {
             open_for(&app, &mut request, peer, async move |sink| RejectedSocket::new(sink, code, reason))
         }
+        Err(Rejection::Refused(refusal)) => refused(&refusal),
     }
 }
 
@@ -114,7 +85,7 @@ fn credential(query: &str, headers: &HeaderMap) -> Option<String> {
     ["token", "key"].iter().find_map(given).or_else(|| shown_bearer(headers)).map(str::to_owned)
 }
 
-async fn enter(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Result<Entry, NoEntry> {
+async fn admit(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Result<Admission, Rejection> {
     let credential = credential(query, headers).ok_or(Denied::Invalid)?;
     let id = match shown(&credential) {
         Some(Shown::Publishable(id)) => id,
@@ -122,11 +93,11 @@ async fn enter(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Res
         Some(Shown::Secret(..)) => return Err(Denied::Invalid.into()),
         None => match token::key_of(&credential) {
             Some(id) => id,
-            None => return enter_as_agent(app, &credential, from).await,
+            None => return admit_agent(app, &credential, from).await,
         },
     };
     let found = app.realtime.keys.find(id).await;
-    let known = found.map_err(|error| NoEntry::Refused(error.into()))?.ok_or(Denied::Invalid)?;
+    let known = found.map_err(|error| Rejection::Refused(error.into()))?.ok_or(Denied::Invalid)?;
     if !known.key.allows_origin(header(headers, &ORIGIN)) {
         return Err(Denied::Invalid.into());
     }
@@ -148,7 +119,7 @@ async fn enter(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Res
             (grant, metadata, principal)
         }
     };
-    settle(app, &known.app, grant, known.as_of, metadata, principal)
+    reserve(app, &known.app, from, grant, known.as_of, metadata, principal)
 }
 
 /// In an app bound to agents, a token can read what the app's owner can, provided that the token names it.
@@ -162,26 +133,29 @@ fn as_owner(known: &KnownKey, grant: &Grant) -> Principal {
 }
 
 /// Admits an agent, by its own credential, as a peer of the app it is bound to.
-async fn enter_as_agent(app: &App, credential: &str, from: IpAddr) -> Result<Entry, NoEntry> {
-    let known = agents::known(app, credential, from, Scope::Connect).await.map_err(NoEntry::Refused)?;
+async fn admit_agent(app: &App, credential: &str, from: IpAddr) -> Result<Admission, Rejection> {
+    let known = agents::known(app, credential, from, Scope::Connect).await.map_err(Rejection::Refused)?;
     let (caller, bound) = known.ok_or(Denied::Invalid)?;
     let grant = agents::grant(&caller, &bound).ok_or(Denied::Invalid)?;
     let as_of = caller.principal.as_of;
-    settle(app, &bound, grant, as_of, None, Some(caller.principal))
+    reserve(app, &bound, from, grant, as_of, None, Some(caller.principal))
 }
 
 /// Reserves a connection slot for an admitted peer.
-fn settle(
+fn reserve(
     app: &App,
     of: &muster_protocol::realtime::app::App,
+    address: IpAddr,
     grant: Grant,
     as_of: u64,
     metadata: Option<Json>,
     principal: Option<Principal>,
-) -> Result<Entry, NoEntry> {
-    let place = app.realtime.place(of, app.config.limits.connections_max);
-    let place = place
-        .ok_or(NoEntry::Closed(CloseCode::TooManyConnections, "the app has as many connections as it may"))?;
+) -> Result<Admission, Rejection> {
+    let place = app.realtime.meters.place(of, app.config.limits.connections_max);
+    let place = place.ok_or(Rejection::Closed(
+        CloseCode::TooManyConnections,
+        "the app has as many connections as it may",
+    ))?;
     let rate = of.limits.rate(RATE, app.config.limits.messages_per_socket);
-    Ok(Entry { grant, as_of, owner: of.owner, rate, place, metadata, principal })
+    Ok(Admission { grant, as_of, owner: of.owner, address, rate, place, metadata, principal })
 }

@@ -36,22 +36,16 @@ const LIFETIME_S: i64 = 3_600;
 #[serde(rename_all = "camelCase")]
 pub struct TokenRequest {
     /// The peer's id: 1 to 128 characters of printable ASCII. Optional for an agent.
-    #[serde(default)]
     peer_id: Option<String>,
     /// Channels, as names or patterns; those of the key when absent.
-    #[serde(default)]
     channels: Option<Vec<String>>,
     /// `publish`, `subscribe`, `presence`, `send`; those of the key when absent.
-    #[serde(default)]
     permissions: Option<Vec<String>>,
     /// How long it lives, in seconds: from 1 to 86400, 3600 when absent.
-    #[serde(default)]
     expires_in_sec: Option<i64>,
     /// Private metadata, sent to the peer in its `welcome`.
-    #[serde(default)]
     metadata: Option<Json>,
     /// Metadata visible to other peers.
-    #[serde(default)]
     peer_metadata: Option<Json>,
 }
 
@@ -138,13 +132,10 @@ pub struct PublishRequest {
     #[serde(default, deserialize_with = "given")]
     data: Option<Json>,
     /// The sender's peer id. Default: `server`.
-    #[serde(default)]
     from: Option<String>,
     /// Sender metadata, for subscribers that request it.
-    #[serde(default)]
     peer_metadata: Option<Json>,
     /// On a channel with history, repeats with the same key within a day are published once. 1 to 128 characters.
-    #[serde(default)]
     idempotency_key: Option<String>,
 }
 
@@ -177,11 +168,8 @@ pub async fn publish(app: State, Named(channel): Named, asker: RealtimeCaller, b
         RealtimeCaller::App(backend) => {
             let from = request.from.as_deref().unwrap_or(SERVER);
             backend.may_name(from)?;
-            (
-                &*backend.known.app,
-                Grant::of_key(backend.known.key.clone(), from.into()),
-                request.peer_metadata,
-            )
+            let grant = Grant::of_key(backend.known.key.clone(), from.into());
+            (&*backend.known.app, grant, request.peer_metadata)
         }
         RealtimeCaller::Agent(known) => {
             let (caller, bound) = &**known;
@@ -196,7 +184,8 @@ pub async fn publish(app: State, Named(channel): Named, asker: RealtimeCaller, b
         .map_err(|_| Problem::Invalid("peerMetadata must be an object of 4 KiB at most"))?;
     let message = PeerMessage { by: 0, from: &grant.peer, metadata: metadata.as_ref(), data: &data };
     let publish = Publish { grant: &grant, name: &channel, message, key: request.idempotency_key.as_deref() };
-    let (stored, delivered) = app.realtime.publish_and_wait(of, publish).await?;
+    let meter = app.realtime.meters.configure(of);
+    let (stored, delivered) = app.realtime.publisher.publish_and_wait(&meter, publish).await?;
     let kept = stored.map(|stored| stored.kept());
     let (id, seq, ts) = (kept.map(|kept| kept.id), kept.map(|kept| kept.seq), kept.map(|kept| kept.ts));
     RealtimeResponse::new(&Published { channel, delivered, id, seq, ts })
@@ -210,7 +199,6 @@ const PEERS_MAX: usize = 1_000;
 #[into_params(parameter_in = Query)]
 pub struct PeersParams {
     /// The `next` of the previous page.
-    #[serde(default)]
     after: Option<String>,
 }
 
@@ -237,23 +225,18 @@ pub async fn peers(
     Query(part): Query<PeersParams>,
     uri: Uri,
 ) -> Handled {
-    let channel = app.realtime.channel_of(&backend.known.app, &channel)?.to_owned();
+    let meter = app.realtime.meters.configure(&backend.known.app);
+    let channel = meter.resolve(&channel)?.0.to_owned();
     backend.may_on(Action::Presence, &channel)?;
-    let all = app.realtime.peers_in(backend.app(), &channel);
+    let all = app.realtime.rooms.peers_in(backend.app(), &channel);
     let after = part.after.map_or(Bound::Unbounded, |after| Bound::Excluded(SmolStr::from(after)));
     let mut rest = all.range((after, Bound::Unbounded));
     let part: Vec<_> = rest.by_ref().take(PEERS_MAX).collect();
     let last = part.last().filter(|_| rest.next().is_some()).map(|(peer, _)| peer.to_string());
     let filters = ListFilters::of(&uri, |name| ["peerId", "metadata"].contains(&name));
-    RealtimeResponse::new(&Peers {
-        channel,
-        peers: part
-            .into_iter()
-            .map(|(_, entry)| entry.clone())
-            .filter(|entry| filters.matches(entry))
-            .collect(),
-        next: last,
-    })
+    let entries = part.into_iter().map(|(_, entry)| entry.clone());
+    let peers = entries.filter(|entry| filters.matches(entry)).collect();
+    RealtimeResponse::new(&Peers { channel, peers, next: last })
 }
 
 /// A peer that was disconnected.
@@ -271,7 +254,7 @@ pub struct PeerRemoved {
     security(("realtime" = [])), responses((status = 200, body = PeerRemoved), Refusals))]
 pub async fn remove_peer(app: State, Named(peer_id): Named, backend: Backend) -> Handled {
     check_peer(&peer_id)?;
-    let closed = app.realtime.remove(backend.app(), &peer_id).await;
+    let closed = app.realtime.directory.disconnect(backend.app(), &peer_id).await;
     RealtimeResponse::new(&PeerRemoved { peer_id, closed })
 }
 
@@ -308,7 +291,7 @@ pub struct Plan {
 /// Shows the app's usage this month and its limits.
 #[utoipa::path(get, path = "/v1/usage", security(("realtime" = [])), responses((status = 200, body = Usage), Refusals))]
 pub async fn usage(app: State, backend: Backend) -> Handled {
-    let (used, concurrent_now) = app.realtime.usage(backend.app()).await?;
+    let (used, concurrent_now) = app.realtime.meters.usage(backend.app()).await?;
     let (began, ends) = app.core.environment.now().month();
     let limits = backend.known.app.limits;
     RealtimeResponse::new(&Usage {
