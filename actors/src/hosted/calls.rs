@@ -13,8 +13,9 @@ use serde_json::json;
 use smol_str::format_smolstr;
 use tokio::sync::oneshot;
 
-use super::Hosted;
-use super::jobs::store_is_away;
+use super::classes::Classes;
+use super::jobs::store_unavailable;
+use super::requests::Requests;
 use crate::ports::store::ClassOwner;
 
 /// Keeps the calls of one caller in their order until they are sent, although each runs in a task of its own.
@@ -50,33 +51,36 @@ fn response(head: &Head, body: &[u8]) -> Json {
     Json::of(&json!({ "status": head.status, "headers": head.headers, field: content }))
 }
 
-impl Hosted {
-    pub(super) async fn call_as_agent(
-        self: &Arc<Self>,
-        asker: &Key,
-        mut call: Call,
-        mut turn: Turn,
-    ) -> Answer {
+pub(super) struct Calls {
+    pub classes: Arc<Classes>,
+    pub requests: Arc<Requests>,
+}
+
+impl Calls {
+    pub async fn call_as_agent(&self, caller: &Key, mut call: Call, mut turn: Turn) -> Answer {
         turn.wait().await;
         if let Event::AgentCall { from, .. } = &mut call.inquiry.event {
-            *from = format_smolstr!("{asker}");
+            *from = format_smolstr!("{caller}");
         }
-        let owner = self.class(&asker.class).await.map_err(store_is_away)?.map(|class| class.owner);
+        let owner =
+            self.classes.get(&caller.class).await.map_err(store_unavailable)?.map(|class| class.owner);
         self.call(owner.as_slice(), call, turn).await
     }
 
-    pub(super) async fn call(self: &Arc<Self>, owners: &[ClassOwner], call: Call, mut turn: Turn) -> Answer {
+    pub async fn call(&self, owners: &[ClassOwner], call: Call, mut turn: Turn) -> Answer {
         turn.wait().await;
         let name = &call.key.class;
-        match self.class(name).await.map_err(store_is_away)? {
+        match self.classes.get(name).await.map_err(store_unavailable)? {
             Some(class) if owners.contains(&class.owner) => {}
             Some(_) => return Err(format!("the agent {name} belongs to somebody else").into()),
             None => {
                 return Err(Problem { why: format!("no host has ever had the agent {name}"), retry: true });
             }
         }
-        let mut answering = self.ask_in_turn(&call.key, call.inquiry, Some(turn)).await;
-        let (mut head, mut value, mut body) = (None, None, Vec::new());
+        let mut answering = self.requests.send_in_turn(&call.key, call.inquiry, Some(turn)).await;
+        let mut head = None;
+        let mut value = None;
+        let mut body = Vec::new();
         loop {
             match answering.next().await {
                 part @ (Part::Body(_) | Part::Value(_)) if body.len() + part.bytes() > BODY_BYTES_MAX => {

@@ -17,15 +17,17 @@ use super::marketplace::{Running, StandIn};
 use super::task_runner::refused;
 use crate::tasks::queues::{Caller, WorkSource, WorkerEvent};
 
-const AGAIN_IN: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Claims tasks until the stand-in ends, then keeps running claims until they finish.
 pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
-    let (hosted, key) = (&stand_in.hosted, &stand_in.key);
-    let (worker, mut events) = hosted.core.tasks.queues.workers.register(stand_in.agent);
-    let (mut claims, mut slots) = (HashMap::<(TaskId, u32), CancellationToken>::new(), 0);
+    let StandIn { marketplace, key, .. } = &*stand_in;
+    let (worker, mut events) = marketplace.core.tasks.queues.workers.register(stand_in.agent);
+    let mut claims = HashMap::<(TaskId, u32), CancellationToken>::new();
+    let mut slots = 0;
     while !stand_in.ended.is_cancelled() || !claims.is_empty() || slots > 0 {
-        let may_claim = !stand_in.ended.is_cancelled() && (slots > 0 || hosted.may_claim(key).await);
+        let may_claim =
+            !stand_in.ended.is_cancelled() && (slots > 0 || marketplace.handovers.may_claim(key).await);
         let wanted = if may_claim { stand_in.slots() } else { 0 };
         if wanted != slots
             && let Ok(source) = worker.source(WorkFilter::default()).await.map(WorkSource::without_named)
@@ -33,13 +35,15 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
             worker.set_slots(wanted, source);
             slots = wanted;
         }
-        match tokio::time::timeout(AGAIN_IN, events.recv()).await {
+        match tokio::time::timeout(RETRY_DELAY, events.recv()).await {
             Ok(Some(WorkerEvent::Assigned(job))) => {
-                let (stand_in, caller) = (stand_in.clone(), worker.caller());
+                let stand_in = stand_in.clone();
+                let caller = worker.caller();
                 let over = claims.entry((job.id, job.work.attempt)).or_default().clone();
                 tokio::spawn(async move {
-                    let (Some(task), _over) = (job.task(), over.clone().drop_guard()) else { return };
-                    let running = &stand_in.hosted.marketplace.running;
+                    let _over = over.clone().drop_guard();
+                    let Some(task) = job.task() else { return };
+                    let running = &stand_in.marketplace.running;
                     running.lock().insert(task.id, Running::in_instance(&stand_in.key));
                     over.run_until_cancelled(Box::pin(stand_in.work_under(caller, task, job.work.attempt)))
                         .await;
@@ -59,18 +63,18 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
 impl StandIn {
     /// The lowest `task_slots` among hosts accepting work, capped at half the instance's in-flight event limit.
     fn slots(&self) -> usize {
-        let hosted = &self.hosted;
+        let marketplace = &self.marketplace;
         let offers =
-            hosted.hosts.offers().into_iter().filter(|offer| offer.is_open && offer.agent == self.agent);
-        let said = offers
+            marketplace.offers.all().into_iter().filter(|offer| offer.is_open && offer.agent == self.agent);
+        let declared = offers
             .flat_map(|offer| offer.classes)
             .filter(|class| class.class == self.key.class)
             .map(|class| class.task_slots);
-        said.min().unwrap_or(0).min(hosted.context.limits.hosted_events_per_instance_max.div_ceil(2))
+        declared.min().unwrap_or(0).min(marketplace.core.limits.hosted_events_per_instance_max.div_ceil(2))
     }
 
     async fn work_under(&self, caller: Caller, task: &Task, attempt: u32) {
-        let tasks = &self.hosted.core.tasks;
+        let tasks = &self.marketplace.core.tasks;
         let usual = Closing::default();
         let release = Act::Release { delay_ms: Some(1_000), message: None };
         let tried =
@@ -87,14 +91,9 @@ impl StandIn {
             Err(refusal) => usual.act(refused(&refusal)),
         };
         let Ok(act) = act else { return };
-        while tasks
-            .queues
-            .calls
-            .call(caller, task.id, Some(attempt), act.clone())
-            .await
-            .is_err_and(|refusal| refusal.code.retryable())
-        {
-            tokio::time::sleep(AGAIN_IN).await;
+        let report = || tasks.queues.calls.call(caller, task.id, Some(attempt), act.clone());
+        while report().await.is_err_and(|refusal| refusal.code.retryable()) {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

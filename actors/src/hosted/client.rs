@@ -1,7 +1,7 @@
 //! The socket of one client of an instance.
 
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
@@ -13,7 +13,7 @@ use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::wire::websocket::CloseCode;
 
 use super::Hosted;
-use super::seats::Seat;
+use super::seats::{Seat, Seats};
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outcome, Sink};
@@ -22,12 +22,12 @@ use crate::egress::{Class, Outcome, Sink};
 const NO_STATUS: u16 = 1005;
 
 pub struct Client {
-    hosted: Arc<Hosted>,
+    seats: Arc<Seats>,
     seat: Arc<Seat>,
-    sink: Arc<Sink>,
-    life: Arc<PeerLiveness>,
+    pub sink: Arc<Sink>,
+    pub life: PeerLiveness,
     /// Close code and reason, from whichever side closed first.
-    goodbye: OnceLock<Closed>,
+    closed: OnceLock<Closed>,
     registered: OnceLock<Registered>,
 }
 
@@ -43,17 +43,17 @@ pub struct Newcomer {
 
 impl Client {
     #[must_use]
-    pub fn start(hosted: &Arc<Hosted>, newcomer: Newcomer, sink: Arc<Sink>) -> Arc<Self> {
+    pub fn start(hosted: &Hosted, newcomer: Newcomer, sink: Arc<Sink>) -> Arc<Self> {
         let Newcomer { key, profile, headers, address, credential } = newcomer;
         let client = Arc::new_cyclic(|myself| Self {
-            seat: Seat::new(hosted.number(), key, profile, myself.clone()),
+            seat: Seat::new(hosted.relay.number(), key, profile, myself.clone()),
             sink,
-            life: Arc::new(PeerLiveness::new(hosted.context.environment.monotonic_ms())),
-            goodbye: OnceLock::new(),
+            life: PeerLiveness::new(hosted.core.environment.monotonic_ms()),
+            closed: OnceLock::new(),
             registered: OnceLock::new(),
-            hosted: hosted.clone(),
+            seats: hosted.seats.clone(),
         });
-        hosted.context.metrics.sockets.inc();
+        hosted.core.metrics.sockets.inc();
         let (principal, place) = credential.unzip();
         // Register anonymous clients too, so that idle sweeps and draining cover them.
         let principal = principal.unwrap_or_else(|| Principal {
@@ -67,47 +67,32 @@ impl Client {
             address: Some(address),
             tenant: Tenant::Anonymous(address),
         });
-        let connection: Arc<dyn Connection> = client.clone();
-        let _once = client.registered.set(hosted.core.connections.register_in(
-            place,
-            &principal,
-            Arc::downgrade(&connection),
-        ));
-        hosted.take_seat(&client.seat, Event::Connect(headers));
+        let connection: Weak<Self> = Arc::downgrade(&client);
+        let _once = client.registered.set(hosted.core.connections.register_in(place, &principal, connection));
+        hosted.seats.add(&client.seat, Event::Connect(headers));
         client
     }
 
     #[must_use]
-    pub const fn sink(&self) -> &Arc<Sink> {
-        &self.sink
-    }
-
-    #[must_use]
-    pub const fn life(&self) -> &Arc<PeerLiveness> {
-        &self.life
-    }
-
-    #[must_use]
     pub fn limits(&self) -> &Limits {
-        &self.hosted.context.limits
+        &self.seats.relay.context.limits
     }
 
     /// Records inbound activity for the idle timeout.
     pub fn heard(&self) {
-        self.life.heard(self.hosted.context.environment.monotonic_ms());
+        self.life.heard(self.seats.relay.context.environment.monotonic_ms());
     }
 
     /// Backpressure: `false` while the instance or the client is not keeping up.
     #[must_use]
     pub fn may_read(&self) -> bool {
-        self.hosted.may_read(&self.seat)
-            && self.sink.backlog() <= self.hosted.context.limits.outbound_queue_bytes_max
+        self.seats.may_read(&self.seat) && self.sink.backlog() <= self.limits().outbound_queue_bytes_max
     }
 
     pub fn receive(&self, body: Body) {
-        self.hosted.context.metrics.messages_received.get_or_create(&[("kind", "hosted")]).inc();
-        if self.goodbye.get().is_none() {
-            self.hosted.pass_on(&self.seat, Event::Message(body));
+        self.seats.relay.context.metrics.messages_received.get_or_create(&[("kind", "hosted")]).inc();
+        if self.closed.get().is_none() {
+            self.seats.forward(&self.seat, Event::Message(body));
         }
     }
 
@@ -119,36 +104,36 @@ impl Client {
 
     /// Records the client's close frame.
     pub fn on_peer_close(&self, code: Option<u16>, reason: &str) {
-        self.note_goodbye(code.unwrap_or(NO_STATUS), reason, false);
+        self.record_close(code.unwrap_or(NO_STATUS), reason, false);
     }
 
-    fn note_goodbye(&self, code: u16, reason: &str, is_error: bool) {
-        let _first = self.goodbye.set(Closed { code, reason: reason.into(), clean: !is_error, is_error });
+    fn record_close(&self, code: u16, reason: &str, is_error: bool) {
+        let _first = self.closed.set(Closed { code, reason: reason.into(), clean: !is_error, is_error });
     }
 
     /// Closes the connection after a protocol violation.
     pub fn close(&self, code: CloseCode, reason: &str) {
-        self.note_goodbye(code.number(), reason, true);
+        self.record_close(code.number(), reason, true);
         self.sink.close(code, reason);
     }
 
     /// Closes the connection with the instance's code and reason.
     pub(super) fn close_as(&self, code: u16, reason: &str) {
-        self.note_goodbye(code, reason, false);
+        self.record_close(code, reason, false);
         self.sink.close_as(code, reason);
     }
 
     /// Cleans up after the connection has closed, and notifies the instance.
     pub fn finish(&self) {
-        self.hosted.context.metrics.count_close(self.sink.close_code());
+        self.seats.relay.context.metrics.count_close(self.sink.close_code());
         self.sink.kill();
-        self.hosted.pass_on(&self.seat, Event::Closed(self.goodbye.get_or_init(Closed::abnormal).clone()));
+        self.seats.forward(&self.seat, Event::Closed(self.closed.get_or_init(Closed::abnormal).clone()));
     }
 }
 
 impl Drop for Client {
     fn drop(&mut self) {
-        self.hosted.context.metrics.sockets.dec();
+        self.seats.relay.context.metrics.sockets.dec();
     }
 }
 
@@ -162,18 +147,18 @@ impl Connection for Client {
     }
 
     fn end(&self, code: CloseCode, reason: &str) {
-        self.note_goodbye(code.number(), reason, false);
+        self.record_close(code.number(), reason, false);
         self.sink.close(code, reason);
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        let timeout_ms = self.hosted.context.limits.socket_idle_timeout_ms;
-        if !self.hosted.may_read(&self.seat) {
+        let timeout_ms = self.limits().socket_idle_timeout_ms;
+        if !self.seats.may_read(&self.seat) {
             // A client paused by backpressure is not idle. It is still pinged, since a write detects a dead peer.
             self.life.heard(now_ms.saturating_sub(timeout_ms / 2));
         }
         if self.life.is_idle(&self.sink, now_ms, timeout_ms) {
-            let _first = self.goodbye.set(Closed::abnormal());
+            let _first = self.closed.set(Closed::abnormal());
             self.sink.close(CloseCode::ProtocolError, "idle timeout");
         }
     }

@@ -18,21 +18,21 @@ use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::{Mutex, MutexGuard};
 use smol_str::{SmolStr, format_smolstr};
 
-use super::Hosted;
 use super::calls::CallOrder;
 use super::host_connection::{Identity, Line};
+use super::hosts::Hosts;
 
 /// Grace period for a disconnected host to reconnect.
-const BACK_WITHIN: Duration = Duration::from_secs(2);
+const RESUME_WITHIN: Duration = Duration::from_secs(2);
 /// Interval of acknowledgements to the host, which double as heartbeats. Hosts are checked every 500 ms; this is a
 /// little under three checks, so that a late one does not push the next heartbeat to the fourth.
-const TELL_EVERY_MS: u64 = 1_400;
+const ACK_EVERY_MS: u64 = 1_400;
 /// A host silent for this long is considered dead or hung.
 const SILENT_MS: u64 = 8_000;
 /// A host that sends but reads nothing for this long is broken; its backlog would grow without bound.
 const STALLED_MS: u64 = 30_000;
 /// Reading from a host pauses while its instances have this many bytes unprocessed.
-const UNHEARD_BYTES_MAX: usize = 2 * 1024 * 1024;
+const PENDING_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// A host with this backlog gets no new instances: each may bring a database of 10 MiB.
 const CROWDED_BYTES: usize = 64 * 1024 * 1024;
 /// A backlog beyond this ends the session. Events pause much earlier, so the host is asking without reading.
@@ -45,7 +45,7 @@ pub(super) struct Host {
     pub identity: Identity,
     classes: Vec<Class>,
     slots: usize,
-    hosted: Arc<Hosted>,
+    hosts: Arc<Hosts>,
     /// Held while sending to owners, which preserves order across reconnects.
     state: Mutex<State>,
 }
@@ -55,15 +55,15 @@ struct State {
     link: Link,
     line: Option<Arc<Line>>,
     lines: u64,
-    told_at_ms: u64,
+    acked_at_ms: u64,
     /// The acknowledged frame count when the host last made progress, and the time of that.
     progress: (u64, u64),
     starts: BTreeMap<u64, Start>,
     /// Instances whose events are paused by backpressure.
     paused: BTreeSet<u64>,
-    /// This and `unheard_bytes` are totals over `starts`.
+    /// This and `pending_bytes` are totals over `starts`.
     events: usize,
-    unheard_bytes: usize,
+    pending_bytes: usize,
     /// Pending calls from code outside any instance.
     calls: usize,
     call_order: CallOrder,
@@ -79,7 +79,7 @@ struct Start {
     owner: NodeKey,
     is_begun: bool,
     events: usize,
-    unheard_bytes: usize,
+    pending_bytes: usize,
 }
 
 impl State {
@@ -96,26 +96,27 @@ impl State {
         self.line.iter().for_each(|line| line.write(&ack));
     }
 
-    fn heard(&mut self, bytes: usize) {
-        if self.unheard_bytes >= UNHEARD_BYTES_MAX {
-            self.line.iter().for_each(|line| line.sink().wake());
+    fn processed(&mut self, bytes: usize) {
+        if self.pending_bytes >= PENDING_BYTES_MAX {
+            self.line.iter().for_each(|line| line.sink.wake());
         }
-        self.unheard_bytes -= bytes;
+        self.pending_bytes -= bytes;
     }
 
     fn remove(&mut self, number: u64) {
         let Some(start) = self.starts.remove(&number) else { return };
         self.paused.remove(&number);
         self.events -= start.events;
-        self.heard(start.unheard_bytes);
+        self.processed(start.pending_bytes);
     }
 }
 
 impl Host {
-    pub fn new(hosted: &Arc<Hosted>, identity: Identity, hello: Hello) -> Arc<Self> {
-        let session = format_smolstr!("{:016x}", u64::from_be_bytes(hosted.context.environment.random()));
+    pub fn new(hosts: &Arc<Hosts>, identity: Identity, hello: Hello) -> Arc<Self> {
+        let session =
+            format_smolstr!("{:016x}", u64::from_be_bytes(hosts.relay.context.environment.random()));
         let Hello { classes, slots, .. } = hello;
-        Arc::new(Self { session, identity, classes, slots, hosted: hosted.clone(), state: Mutex::default() })
+        Arc::new(Self { session, identity, classes, slots, hosts: hosts.clone(), state: Mutex::default() })
     }
 
     pub fn offer(&self) -> Offer {
@@ -138,24 +139,22 @@ impl Host {
 
     pub fn may_read(&self) -> bool {
         let state = self.state.lock();
-        state.is_lost || !state.is_congested && state.unheard_bytes < UNHEARD_BYTES_MAX
+        state.is_lost || !state.is_congested && state.pending_bytes < PENDING_BYTES_MAX
     }
 
     /// Reserves a slot for an instance start. Returns `false` if none is available.
-    pub fn take_in(&self, number: u64, owner: &NodeKey, key: &Key) -> bool {
+    pub fn reserve(&self, number: u64, owner: &NodeKey, key: &Key) -> bool {
         let mut state = self.state.lock();
         let has_room = state.is_open() && state.starts.len() < self.slots;
         if has_room {
-            state.starts.insert(
-                number,
-                Start {
-                    key: key.clone(),
-                    owner: owner.clone(),
-                    is_begun: false,
-                    events: 0,
-                    unheard_bytes: 0,
-                },
-            );
+            let start = Start {
+                key: key.clone(),
+                owner: owner.clone(),
+                is_begun: false,
+                events: 0,
+                pending_bytes: 0,
+            };
+            state.starts.insert(number, start);
         }
         has_room
     }
@@ -170,11 +169,11 @@ impl Host {
                 state.events += 1;
                 state.link.send(frame);
                 if !self.takes_from(state, number) && state.paused.insert(number) {
-                    self.tell_owner(state, number, HostNews::Room(false));
+                    self.notify_owner(state, number, HostNews::Room(false));
                 }
             }
             HostOrder::Tell(_) if !start.is_begun && state.link.unacked_bytes() >= CROWDED_BYTES => {
-                self.tell_owner(state, number, HostNews::Lost);
+                self.notify_owner(state, number, HostNews::Lost);
                 state.remove(number);
             }
             HostOrder::Tell(frame) => {
@@ -182,14 +181,14 @@ impl Host {
                 state.link.send(frame);
             }
             HostOrder::Heard(bytes) => {
-                let bytes = bytes.min(start.unheard_bytes);
-                start.unheard_bytes -= bytes;
-                state.heard(bytes);
+                let bytes = bytes.min(start.pending_bytes);
+                start.pending_bytes -= bytes;
+                state.processed(bytes);
             }
             HostOrder::Leave => state.remove(number),
             HostOrder::Place(_) => {}
         }
-        self.go_on(guard);
+        self.advance(guard);
     }
 
     /// Stops the instances owned by a lost node.
@@ -200,46 +199,46 @@ impl Host {
             state.remove(number);
             state.link.send(ToHost::Stop { i: number, why: StopReason::Moved, ms: 0 }.text());
         }
-        self.go_on(state);
+        self.advance(state);
     }
 
     /// Whether an instance may send the host more events.
     fn takes_from(&self, state: &State, number: u64) -> bool {
-        let most = self.hosted.context.limits.hosted_events_per_host_max;
+        let most = self.hosts.relay.context.limits.hosted_events_per_host_max;
         let has_few =
             || state.starts.get(&number).is_some_and(|start| start.events < most.div_ceil(RESERVE_PART));
         state.line.is_some() && state.link.has_room() && (state.events < most || has_few())
     }
 
-    fn tell_owner(&self, state: &State, number: u64, news: HostNews) -> bool {
+    fn notify_owner(&self, state: &State, number: u64, news: HostNews) -> bool {
         let start = state.starts.get(&number);
         start.is_some_and(|start| {
-            self.hosted.send(&start.owner, Relayed::Start(start.key.clone(), number, news))
+            self.hosts.relay.send(&start.owner, Relayed::Start(start.key.clone(), number, news))
         })
     }
 
-    fn tell_owners(&self, news: &HostNews) {
+    fn notify_owners(&self, news: &HostNews) {
         let state = self.state.lock();
         for number in state.starts.keys() {
-            self.tell_owner(&state, *number, news.clone());
+            self.notify_owner(&state, *number, news.clone());
         }
     }
 
     /// Runs after each state change: resumes paused instances, writes pending frames and completes a drain.
-    fn go_on(self: &Arc<Self>, mut guard: MutexGuard<'_, State>) {
+    fn advance(self: &Arc<Self>, mut guard: MutexGuard<'_, State>) {
         let state = &mut *guard;
         if state.link.unacked_bytes() > WAITING_BYTES_MAX && !state.is_lost {
-            state.line.iter().for_each(|line| line.sink().kill());
+            state.line.iter().for_each(|line| line.sink.kill());
             return self.lose_locked(guard);
         }
         if state.link.has_room() {
             let resumed = state.paused.iter().copied().filter(|number| self.takes_from(state, *number));
             for number in resumed.collect::<Vec<_>>() {
                 state.paused.remove(&number);
-                self.tell_owner(state, number, HostNews::Room(true));
+                self.notify_owner(state, number, HostNews::Room(true));
             }
         }
-        let Some(sink) = state.line.as_ref().map(|line| line.sink()) else { return };
+        let Some(sink) = state.line.as_ref().map(|line| &line.sink) else { return };
         while state.link.has_more()
             && sink.is_drained()
             && let Some(frame) = state.link.next_frame()
@@ -252,12 +251,13 @@ impl Host {
                 sink.close_as(code, "drained");
             }
         } else if !sink.is_closed() && !std::mem::replace(&mut state.awaits_sink, true) {
-            let (sink, host) = (sink.clone(), self.clone());
+            let sink = sink.clone();
+            let host = self.clone();
             drop(guard);
             sink.when_drained(Box::new(move || {
                 let mut state = host.state.lock();
                 state.awaits_sink = false;
-                host.go_on(state);
+                host.advance(state);
             }));
         }
     }
@@ -270,26 +270,31 @@ impl Host {
         }
         line.belong_to(self);
         state.link.begin_anew();
-        let (got, resumed) = (state.link.acknowledge(), resumes.is_some());
         line.write(&ToHost::Welcome {
             session: &self.session,
-            resumed,
-            got,
+            resumed: resumes.is_some(),
+            got: state.link.acknowledge(),
             frame_bytes_max: FRAME_BYTES_MAX,
         });
         state.lines += 1;
-        state.progress.1 = self.hosted.context.environment.monotonic_ms();
-        (state.awaits_sink, state.is_congested) = (false, false);
+        state.progress.1 = self.hosts.relay.context.environment.monotonic_ms();
+        state.awaits_sink = false;
+        state.is_congested = false;
         if let Some(former) = state.line.replace(line.clone()) {
-            former.sink().kill();
+            former.sink.kill();
         }
-        self.go_on(state);
-        self.hosted.announce_hosts();
+        self.advance(state);
+        self.hosts.announce();
         true
     }
 
     /// Handles a frame from the host. Frames on a replaced connection are not counted, so the host resends them.
-    pub fn hear(self: &Arc<Self>, line: &Line, frame: FromHost, text: &str) -> Result<(), &'static str> {
+    pub fn handle_frame(
+        self: &Arc<Self>,
+        line: &Line,
+        frame: FromHost,
+        text: &str,
+    ) -> Result<(), &'static str> {
         let mut state = self.state.lock();
         if !state.is_on(line) {
             return Ok(());
@@ -301,7 +306,7 @@ impl Host {
             FromHost::Hello(_) => return Err("a host says hello once"),
             FromHost::Ack(got) if state.link.acknowledged(got) => {}
             FromHost::Ack(_) => return Err("so many frames were not sent"),
-            FromHost::Of(number, spoken) => self.pass_on(&mut state, line, number, spoken, text),
+            FromHost::Of(number, frame) => self.forward(&mut state, line, number, frame, text),
             FromHost::Ask(question, asked) => self.answer(&mut state, question, asked),
             FromHost::Drain => {
                 drop(state);
@@ -309,53 +314,54 @@ impl Host {
                 return Ok(());
             }
         }
-        self.go_on(state);
+        self.advance(state);
         Ok(())
     }
 
-    fn pass_on(
+    fn forward(
         self: &Arc<Self>,
         state: &mut State,
         line: &Line,
         number: u64,
-        spoken: InstanceFrame,
+        frame: InstanceFrame,
         text: &str,
     ) {
         let Some(start) = state.starts.get_mut(&number) else { return };
-        if matches!(spoken, InstanceFrame::Done { event: 1.., .. }) && start.events > 0 {
+        if matches!(frame, InstanceFrame::Done { event: 1.., .. }) && start.events > 0 {
             start.events -= 1;
             state.events -= 1;
         }
-        start.unheard_bytes += text.len();
-        state.unheard_bytes += text.len();
-        if start.owner == *self.hosted.context.cluster.me() {
-            return self.hosted.give(&start.key, Input::InstanceFrame(number, spoken, text.len()));
+        start.pending_bytes += text.len();
+        state.pending_bytes += text.len();
+        if start.owner == *self.hosts.relay.context.cluster.me() {
+            return self.hosts.instances.notify(&start.key, Input::InstanceFrame(number, frame, text.len()));
         }
         let owner = start.owner.clone();
-        if !self.tell_owner(state, number, HostNews::Said(text.to_owned())) {
+        if !self.notify_owner(state, number, HostNews::Said(text.to_owned())) {
             // The frame may just have been too large for the link, but nothing after a gap may be applied.
-            self.tell_owner(state, number, HostNews::Lost);
-        } else if self.hosted.is_congested(&owner) {
+            self.notify_owner(state, number, HostNews::Lost);
+        } else if self.hosts.relay.is_congested(&owner) {
             state.is_congested = true;
             let host = self.clone();
-            self.hosted.wake_when_clear(owner, line.sink(), move || host.state.lock().is_congested = false);
+            let cleared = move || host.state.lock().is_congested = false;
+            self.hosts.relay.wake_when_clear(owner, &line.sink, cleared);
         }
     }
 
     /// Handles a request from code outside any instance.
     fn answer(self: &Arc<Self>, state: &mut State, question: u64, asked: Asked) {
-        let most = self.hosted.context.limits.hosted_calls_max;
+        let most = self.hosts.relay.context.limits.hosted_calls_max;
         let problem = match asked {
             Asked::Agent(call) if state.calls < most => {
                 state.calls += 1;
                 let turn = state.call_order.turn();
                 let host = self.clone();
                 tokio::spawn(async move {
-                    let answer = host.hosted.call(&host.identity.owners(), *call, turn).await;
+                    let answer = host.hosts.calls.call(&host.identity.owners(), *call, turn).await;
                     let mut state = host.state.lock();
                     state.calls -= 1;
                     state.link.send(ToHost::answer(question, &answer).text());
-                    host.go_on(state);
+                    host.advance(state);
                 });
                 return;
             }
@@ -371,13 +377,13 @@ impl Host {
     /// Moves each instance to another host when it is idle, then closes the connection with `code`.
     pub fn drain(self: &Arc<Self>, code: u16) {
         self.state.lock().drains_with = Some(code);
-        self.hosted.announce_hosts();
-        self.tell_owners(&HostNews::Drains);
-        self.go_on(self.state.lock());
+        self.hosts.announce();
+        self.notify_owners(&HostNews::Drains);
+        self.advance(self.state.lock());
     }
 
-    /// Handles a disconnect. The host has `BACK_WITHIN` to resume.
-    pub fn cut(self: &Arc<Self>, line: &Line) {
+    /// Handles a disconnect. The host has `RESUME_WITHIN` to resume.
+    pub fn detach(self: &Arc<Self>, line: &Line) {
         let mut state = self.state.lock();
         if !state.is_on(line) {
             return;
@@ -390,13 +396,14 @@ impl Host {
         // interrupted.
         state.paused = state.starts.keys().copied().collect();
         for number in &state.paused {
-            self.tell_owner(&state, *number, HostNews::Room(false));
+            self.notify_owner(&state, *number, HostNews::Room(false));
         }
-        let (host, lines) = (self.clone(), state.lines);
+        let host = self.clone();
+        let lines = state.lines;
         drop(state);
-        self.hosted.announce_hosts();
+        self.hosts.announce();
         tokio::spawn(async move {
-            tokio::time::sleep(BACK_WITHIN).await;
+            tokio::time::sleep(RESUME_WITHIN).await;
             let state = host.state.lock();
             if state.lines == lines {
                 host.lose_locked(state);
@@ -410,10 +417,11 @@ impl Host {
     }
 
     fn lose_locked(&self, mut state: MutexGuard<'_, State>) {
-        (state.is_lost, state.line) = (true, None);
+        state.is_lost = true;
+        state.line = None;
         drop(state);
-        self.hosted.remove_host(self);
-        self.tell_owners(&HostNews::Lost);
+        self.hosts.remove(self);
+        self.notify_owners(&HostNews::Lost);
     }
 
     /// Sends a heartbeat, and drops the host if it is silent or stalled.
@@ -428,11 +436,11 @@ impl Host {
             state.progress = (state.link.acked(), now_ms);
         }
         if line.silent_ms(now_ms) >= SILENT_MS || now_ms >= state.progress.1 + STALLED_MS {
-            line.sink().kill();
+            line.sink.kill();
             return self.lose_locked(state);
         }
-        if now_ms >= state.told_at_ms + TELL_EVERY_MS {
-            state.told_at_ms = now_ms;
+        if now_ms >= state.acked_at_ms + ACK_EVERY_MS {
+            state.acked_at_ms = now_ms;
             state.acknowledge();
             tokio::spawn(self.clone().check_classes(line));
         }
@@ -441,7 +449,7 @@ impl Host {
     /// Closes the connection if the operator has transferred or deleted one of its classes, on any node.
     async fn check_classes(self: Arc<Self>, line: Arc<Line>) {
         for Class { class: name, .. } in &self.classes {
-            if let Ok(class) = self.hosted.class(name).await
+            if let Ok(class) = self.hosts.calls.classes.get(name).await
                 && !class.is_some_and(|class| self.identity.owners().contains(&class.owner))
             {
                 return line.close(

@@ -1,7 +1,7 @@
 //! One connection of a host.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -33,9 +33,9 @@ impl Identity {
 pub struct Line {
     hosted: Arc<Hosted>,
     identity: Identity,
-    sink: Arc<Sink>,
-    life: Arc<PeerLiveness>,
-    has_said_hello: AtomicBool,
+    pub sink: Arc<Sink>,
+    pub life: PeerLiveness,
+    has_hello: AtomicBool,
     host: OnceLock<Arc<Host>>,
     registered: OnceLock<Registered>,
 }
@@ -46,32 +46,19 @@ impl Line {
     pub fn start(hosted: &Arc<Hosted>, identity: Identity, place: Place, sink: Arc<Sink>) -> Arc<Self> {
         let line = Arc::new(Self {
             sink,
-            life: Arc::new(PeerLiveness::new(hosted.context.environment.monotonic_ms())),
-            has_said_hello: AtomicBool::new(false),
+            life: PeerLiveness::new(hosted.core.environment.monotonic_ms()),
+            has_hello: AtomicBool::new(false),
             host: OnceLock::new(),
             registered: OnceLock::new(),
             hosted: hosted.clone(),
             identity,
         });
-        hosted.context.metrics.sockets.inc();
-        let connection: Arc<dyn Connection> = line.clone();
-        let registered = hosted.core.connections.register_in(
-            Some(place),
-            &line.identity.principal,
-            Arc::downgrade(&connection),
-        );
+        hosted.core.metrics.sockets.inc();
+        let connection: Weak<Self> = Arc::downgrade(&line);
+        let registered =
+            hosted.core.connections.register_in(Some(place), &line.identity.principal, connection);
         let _once = line.registered.set(registered);
         line
-    }
-
-    #[must_use]
-    pub const fn sink(&self) -> &Arc<Sink> {
-        &self.sink
-    }
-
-    #[must_use]
-    pub const fn life(&self) -> &Arc<PeerLiveness> {
-        &self.life
     }
 
     pub(super) fn silent_ms(&self, now_ms: u64) -> u64 {
@@ -80,7 +67,7 @@ impl Line {
 
     /// Records inbound activity for the idle timeout.
     pub fn heard(&self) {
-        self.life.heard(self.hosted.context.environment.monotonic_ms());
+        self.life.heard(self.hosted.core.environment.monotonic_ms());
     }
 
     /// Backpressure: `false` while the host's instances or their owners are not keeping up.
@@ -108,14 +95,14 @@ impl Line {
 
     fn act(self: &Arc<Self>, frame: FromHost, text: &str) -> Result<(), &'static str> {
         match (self.host.get(), frame) {
-            (Some(host), frame) => host.hear(self, frame, text),
-            (None, FromHost::Hello(hello)) if !self.has_said_hello.swap(true, Ordering::AcqRel) => {
+            (Some(host), frame) => host.handle_frame(self, frame, text),
+            (None, FromHost::Hello(hello)) if !self.has_hello.swap(true, Ordering::AcqRel) => {
                 let line = self.clone();
                 tokio::spawn(async move {
                     line.begin(hello).await;
                     // The connection may have closed before it was attached to the session.
                     if let Some(host) = line.host.get().filter(|_| line.sink.is_closed()) {
-                        host.cut(&line);
+                        host.detach(&line);
                     }
                 });
                 Ok(())
@@ -133,11 +120,11 @@ impl Line {
         {
             return;
         }
-        let (owners, most) =
-            (self.identity.owners(), self.hosted.context.limits.hosted_classes_per_owner_max);
+        let owners = self.identity.owners();
+        let most = hosted.core.limits.hosted_classes_per_owner_max;
         for frame::Class { class: name, access, .. } in &hello.classes {
-            match self.hosted.context.store.claim_class(name.clone(), *access, owners.clone(), most).await {
-                Ok(class) if owners.contains(&class.owner) => hosted.note_class(name, Some(class)),
+            match self.hosted.core.store.claim_class(name.clone(), *access, owners.clone(), most).await {
+                Ok(class) if owners.contains(&class.owner) => hosted.classes.update(name, Some(class)),
                 Ok(_) => {
                     return self.close(
                         CloseCode::ForeignClass,
@@ -156,8 +143,8 @@ impl Line {
                 }
             }
         }
-        let host = Host::new(hosted, self.identity.clone(), hello);
-        hosted.add_host(&host);
+        let host = Host::new(&hosted.hosts, self.identity.clone(), hello);
+        hosted.hosts.add(&host);
         host.attach(self, None);
     }
 
@@ -171,17 +158,17 @@ impl Line {
 
     /// Cleans up after the connection has closed. The session may still be resumed.
     pub fn finish(&self) {
-        self.hosted.context.metrics.count_close(self.sink.close_code());
+        self.hosted.core.metrics.count_close(self.sink.close_code());
         self.sink.kill();
         if let Some(host) = self.host.get() {
-            host.cut(self);
+            host.detach(self);
         }
     }
 }
 
 impl Drop for Line {
     fn drop(&mut self) {
-        self.hosted.context.metrics.sockets.dec();
+        self.hosted.core.metrics.sockets.dec();
     }
 }
 
@@ -193,10 +180,11 @@ impl Connection for Line {
     fn end(&self, code: CloseCode, reason: &str) {
         match self.host.get() {
             Some(host) if code == CloseCode::Restart => {
-                let (hosted, host) = (self.hosted.clone(), host.clone());
+                let hosted = self.hosted.clone();
+                let host = host.clone();
                 tokio::spawn(async move {
                     // With no other node to move to, keep the host until it has seen its clients' close events.
-                    if hosted.context.cluster.others().is_empty() {
+                    if hosted.core.cluster.others().is_empty() {
                         hosted.seats.emptied().await;
                     }
                     host.drain(code.number());
@@ -207,8 +195,8 @@ impl Connection for Line {
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        if !self.has_said_hello.load(Ordering::Acquire)
-            && self.silent_ms(now_ms) >= self.hosted.context.limits.handshake_timeout_ms
+        if !self.has_hello.load(Ordering::Acquire)
+            && self.silent_ms(now_ms) >= self.hosted.core.limits.handshake_timeout_ms
         {
             self.close(CloseCode::Disconnected, "no hello has come");
         }

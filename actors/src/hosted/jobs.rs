@@ -10,53 +10,65 @@ use muster_protocol::hosted::storage::{Answer, Command, Job, Outcome, Problem};
 use muster_protocol::hosted::timer::{Timer, TimerRequest};
 use serde::Serialize;
 use smol_str::{SmolStr, format_smolstr};
+use tokio::sync::Semaphore;
 
-use super::Hosted;
+use super::handover::Handovers;
+use super::relay::Relay;
+use super::timers::Timers;
+use crate::context::Context;
 use crate::ports::store::{NewTimer, StoreError, StoreResult};
 
 /// Retry delay after a failed store write.
-const STORE_AGAIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Concurrent claims and state reads. When a host or node joins, all instances could otherwise flood the store.
+const LOADS_MAX: usize = 64;
 /// Page size when listing timers.
 const TIMERS_PER_ANSWER: usize = 200;
 
-pub(super) fn store_is_away(error: StoreError) -> Problem {
+pub(super) fn store_unavailable(error: StoreError) -> Problem {
     tracing::warn!(%error, "store request of a hosted agent failed");
     Problem { why: "the store is away".into(), retry: true }
 }
 
 /// Retries a write until it succeeds. Returns `false` if it is fenced.
 pub(super) async fn retry_until_stored<F: Future<Output = StoreResult<()>>>(write: impl Fn() -> F) -> bool {
-    let mut is_told = false;
+    let mut is_logged = false;
     loop {
         match write().await {
             Ok(()) => return true,
             Err(StoreError::Fenced) => return false,
-            Err(_) if is_told => {}
-            Err(error) => {
-                tracing::warn!(%error, "cannot store a hosted agent's changes; retrying")
-            }
+            Err(_) if is_logged => {}
+            Err(error) => tracing::warn!(%error, "cannot store a hosted agent's changes; retrying"),
         }
-        is_told = true;
-        tokio::time::sleep(STORE_AGAIN).await;
+        is_logged = true;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-impl Hosted {
-    pub(super) async fn run_job(self: &Arc<Self>, key: &Key, job: Job) -> Outcome {
-        let store = &self.context.store;
+pub(super) struct Jobs {
+    relay: Arc<Relay>,
+    handovers: Arc<Handovers>,
+    timers: Arc<Timers>,
+    loads: Semaphore,
+}
+
+impl Jobs {
+    pub fn new(relay: Arc<Relay>, handovers: Arc<Handovers>, timers: Arc<Timers>) -> Self {
+        Self { relay, handovers, timers, loads: Semaphore::new(LOADS_MAX) }
+    }
+
+    pub async fn run(&self, key: &Key, job: Job) -> Outcome {
+        let Context { store, environment, limits, .. } = &*self.relay.context;
         let loaded = match job {
-            Job::Claim if !self.may_claim(key).await => return Outcome::Away,
+            Job::Claim if !self.handovers.may_claim(key).await => return Outcome::Away,
             Job::Claim => {
-                let _turn = self.loads.acquire().await;
-                let (now, most) =
-                    (self.context.environment.now(), self.context.limits.hosted_instances_per_class_max);
-                store
-                    .claim_instance(key.clone(), now, most)
-                    .await
-                    .map(|claimed| Outcome::Claimed(Box::new(claimed)))
+                let _permit = self.loads.acquire().await;
+                let most = limits.hosted_instances_per_class_max;
+                let claimed = store.claim_instance(key.clone(), environment.now(), most).await;
+                claimed.map(|claimed| Outcome::Claimed(Box::new(claimed)))
             }
             Job::Read => {
-                let _turn = self.loads.acquire().await;
+                let _permit = self.loads.acquire().await;
                 store.instance_state(key.clone()).await.map(Outcome::Read)
             }
             Job::Save(epoch, change) => {
@@ -71,7 +83,7 @@ impl Hosted {
             Job::Command(epoch, command) => {
                 return match self.run_command(key.clone(), epoch, command).await {
                     Err(StoreError::Fenced) => Outcome::Fenced,
-                    answer => Outcome::Answered(answer.unwrap_or_else(|error| Err(store_is_away(error)))),
+                    answer => Outcome::Answered(answer.unwrap_or_else(|error| Err(store_unavailable(error)))),
                 };
             }
         };
@@ -85,27 +97,28 @@ impl Hosted {
     }
 
     async fn run_command(&self, key: Key, epoch: u64, command: Command) -> StoreResult<Answer> {
+        let store = &self.relay.context.store;
         Ok(Ok(match command {
-            Command::Schedule(wish) => return self.set_timer(key, epoch, *wish).await,
+            Command::Schedule(request) => return self.set_timer(key, epoch, *request).await,
             Command::Schedules(id, skip) => Some(self.list_timers(key, id, skip).await?),
-            Command::Cancel(id) => Some(Json::of(&self.context.store.cancel_timer(key, epoch, id).await?)),
-            Command::Delete => self.context.store.delete_instance(key, epoch).await.map(|()| None)?,
+            Command::Cancel(id) => Some(Json::of(&store.cancel_timer(key, epoch, id).await?)),
+            Command::Delete => store.delete_instance(key, epoch).await.map(|()| None)?,
         }))
     }
 
-    async fn set_timer(&self, key: Key, epoch: u64, wish: TimerRequest) -> StoreResult<Answer> {
-        let (is_idempotent, ending) = (wish.idempotent, wish.ending.clone());
-        let timer =
-            match Timer::new(wish, self.context.environment.now(), format_smolstr!("{:014x}", self.number()))
-            {
-                Ok(timer) => timer,
-                Err(why) => return Ok(Err(why.into())),
-            };
+    async fn set_timer(&self, key: Key, epoch: u64, request: TimerRequest) -> StoreResult<Answer> {
+        let is_idempotent = request.idempotent;
+        let ending = request.ending.clone();
+        let id = format_smolstr!("{:014x}", self.relay.number());
+        let timer = match Timer::new(request, self.relay.context.environment.now(), id) {
+            Ok(timer) => timer,
+            Err(why) => return Ok(Err(why.into())),
+        };
         let is_idempotent = is_idempotent.unwrap_or_else(|| timer.is_recurring());
-        let most = self.context.limits.hosted_timers_max;
-        let new = NewTimer { timer, number: self.next_timer_number(), is_idempotent, ending, most };
-        let set = self.context.store.set_timer(key, epoch, new).await;
-        self.timers.look();
+        let most = self.relay.context.limits.hosted_timers_max;
+        let new = NewTimer { timer, number: self.timers.next_number(), is_idempotent, ending, most };
+        let set = self.relay.context.store.set_timer(key, epoch, new).await;
+        self.timers.wake();
         match set {
             Err(StoreError::LimitReached) => {
                 Ok(Err(format!("an agent has {most} timers at most (limits.hosted_timers_max)").into()))
@@ -120,7 +133,7 @@ impl Hosted {
             list: &'a [Timer],
             more: bool,
         }
-        let timers = self.context.store.timers(key, id, skip, TIMERS_PER_ANSWER + 1).await?;
+        let timers = self.relay.context.store.timers(key, id, skip, TIMERS_PER_ANSWER + 1).await?;
         let mut bytes = 0;
         let fits = |timer: &&Timer| {
             bytes += timer.payload.as_bytes().len();

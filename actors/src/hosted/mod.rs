@@ -14,9 +14,9 @@
 //!
 //! # Layout
 //! * edge: [`client`] (a socket), `seats` (its route to the owner), `requests` (requests without a socket)
-//! * owner: `slot` (an instance and its actor), `jobs` (store operations), `calls` (to other agents), `handover`
-//! * host's node: [`host_connection`] (a connection), `host` (a session), `hosts` (the registry), `classes` and `transfers`
-//!   (ownership)
+//! * owner: `instances` (each with its actor), `jobs` (store operations), `calls` (to other agents), `handover`
+//! * host's node: [`host_connection`] (a connection), `host` (a session), `hosts` (all sessions)
+//! * every node: `relay` (messages between the roles), `offers` (the cluster's hosts), `classes` (ownership)
 //! * sources of events: `timers`, `marketplace`, `task_runner` (assigned tasks), `claiming` (queued tasks)
 
 mod calls;
@@ -27,84 +27,103 @@ mod handover;
 mod host;
 pub mod host_connection;
 mod hosts;
+mod instances;
 mod jobs;
 mod marketplace;
+mod offers;
+pub(crate) mod relay;
 mod requests;
 mod seats;
-mod slot;
 mod task_runner;
 mod timers;
-mod transfers;
 
-use std::collections::HashMap;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::Message;
-use muster_protocol::cluster::owner::owner_of_agent;
 use muster_protocol::hosted::instance::Input;
 use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::{Relayed, Visit};
-use parking_lot::RwLock;
-use tokio::sync::{Notify, Semaphore};
+use muster_protocol::hosted::relay::{Handover, Relayed, Visit};
+use tokio::sync::Notify;
 
+use self::calls::Calls;
+use self::classes::Classes;
+use self::handover::Handovers;
+use self::hosts::Hosts;
+use self::instances::Instances;
+use self::jobs::Jobs;
+use self::marketplace::Marketplace;
+use self::offers::Offers;
+use self::relay::{Receiver, Relay};
 pub use self::requests::Answering;
-use crate::context::Context;
-use crate::egress::Sink;
-use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
+use self::requests::Requests;
+use self::seats::Seats;
+use self::timers::Timers;
+use crate::runtime::supervisor::ChildSpec;
 use crate::services::Core;
 
-/// Integer bits that JavaScript represents exactly.
-const NUMBER_BITS: u32 = 53;
-/// Concurrent claims and state reads. When a host or node joins, all instances could otherwise flood the store.
-const LOADS_MAX: usize = 64;
-/// Poll interval while the link to a node is congested.
-const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
-
-/// The hosted agents of a node.
+/// Wires the parts, hands them to connections and endpoints, and routes the cluster's events to them.
 pub struct Hosted {
-    context: Arc<Context>,
+    pub classes: Arc<Classes>,
+    pub offers: Arc<Offers>,
+    pub requests: Arc<Requests>,
+    pub timers: Arc<Timers>,
     core: Arc<Core>,
-    slots: RwLock<HashMap<Key, Arc<slot::Slot>>>,
-    awake: DynamicSupervisor,
-    loads: Semaphore,
-    seats: seats::Seats,
-    askers: requests::Askers,
-    hosts: hosts::Hosts,
-    classes: classes::Classes,
-    handovers: handover::Handovers,
-    timers: timers::Timers,
-    marketplace: marketplace::Marketplace,
+    relay: Arc<Relay>,
+    seats: Arc<Seats>,
+    handovers: Arc<Handovers>,
+    instances: Arc<Instances>,
+    hosts: Arc<Hosts>,
+    marketplace: Arc<Marketplace>,
     /// Signalled when hosts or nodes join or leave.
     changed: Notify,
+}
+
+fn gauge_value(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
 }
 
 impl Hosted {
     #[must_use]
     pub fn new(core: &Arc<Core>) -> Arc<Self> {
-        let context = &core.context;
-        Arc::new(Self {
-            awake: DynamicSupervisor::new("hosted agents", "hosted agent", context.metrics.clone()),
-            context: context.clone(),
-            core: core.clone(),
-            slots: RwLock::default(),
-            loads: Semaphore::new(LOADS_MAX),
-            seats: seats::Seats::default(),
-            askers: requests::Askers::default(),
-            hosts: hosts::Hosts::default(),
-            classes: classes::Classes::default(),
-            handovers: handover::Handovers::default(),
-            timers: timers::Timers::default(),
-            marketplace: marketplace::Marketplace::default(),
-            changed: Notify::new(),
+        Arc::new_cyclic(|myself: &Weak<Self>| {
+            let context = &core.context;
+            let relay = Arc::new(Relay { context: context.clone(), local: myself.clone() });
+            let seats = Arc::new(Seats::new(relay.clone()));
+            let requests = Arc::new(Requests::new(relay.clone()));
+            let offers = Arc::new(Offers::new(relay.clone()));
+            let handovers = Arc::new(Handovers::new(relay.clone()));
+            let classes =
+                Arc::new(Classes::new(context.clone(), seats.clone(), requests.clone(), offers.clone()));
+            let calls = Arc::new(Calls { classes: classes.clone(), requests: requests.clone() });
+            let timers =
+                Arc::new(Timers::new(context.clone(), offers.clone(), classes.clone(), requests.clone()));
+            let jobs = Jobs::new(relay.clone(), handovers.clone(), timers.clone());
+            let instances =
+                Instances::new(relay.clone(), offers.clone(), handovers.clone(), jobs, calls.clone());
+            let instances = Arc::new(instances);
+            let marketplace =
+                Marketplace::new(core.clone(), offers.clone(), handovers.clone(), requests.clone());
+            Self {
+                hosts: Arc::new(Hosts::new(relay.clone(), instances.clone(), calls)),
+                marketplace: Arc::new(marketplace),
+                core: core.clone(),
+                changed: Notify::new(),
+                classes,
+                offers,
+                requests,
+                timers,
+                relay,
+                seats,
+                handovers,
+                instances,
+            }
         })
     }
 
     /// The child spec of the instance supervisor.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
-        self.awake.child()
+        self.instances.awake.child()
     }
 
     /// Returns when hosts have changed.
@@ -113,80 +132,85 @@ impl Hosted {
     }
 
     /// Sends heartbeats to hosts, drops silent ones, and keeps marketplace agents online while they have a host.
-    pub fn tick(self: &Arc<Self>) {
-        self.check_hosts();
-        self.refresh_classes();
-        self.sync_stand_ins();
+    pub fn tick(&self) {
+        self.hosts.tick();
+        self.core.metrics.instances_waiting.set(gauge_value(self.offers.count_waiting()));
+        self.classes.refresh();
+        self.marketplace.sync(|key| self.relay.owns(key));
     }
 
-    /// A random non-zero id for a client, a request or an instance start.
-    fn number(&self) -> u64 {
-        (u64::from_be_bytes(self.context.environment.random()) >> (u64::BITS - NUMBER_BITS)).max(1)
+    /// Whether connecting to or calling `key` would create a new instance.
+    pub async fn is_new(&self, key: &Key) -> bool {
+        let is_here = self.seats.has_any(key) || self.instances.contains(key);
+        !is_here && self.core.store.has_instance(key.clone()).await == Ok(false)
     }
 
-    fn owner(&self, key: &Key) -> NodeKey {
-        let members = self.context.cluster.members();
-        let members = members.borrow();
-        owner_of_agent(key, &members.nodes).unwrap_or(self.context.cluster.me()).clone()
+    /// Handles a change in cluster membership.
+    pub fn members_changed(&self) {
+        self.handovers.members_changed();
+        self.instances.reconsider_owners();
+        self.changed.notify_one();
     }
 
-    fn owns(&self, key: &Key) -> bool {
-        self.owner(key) == *self.context.cluster.me()
+    /// Resyncs with a node that has come up, or with which messages were lost.
+    pub fn node_up(&self, node: &NodeKey) {
+        self.hosts.announce_to(node);
+        self.instances.notify_all(|| Input::Doubt);
+        self.handovers.node_up(node);
     }
 
-    /// Sends to a node, which may be this one. Returns `false` if the message cannot be sent.
-    fn send(self: &Arc<Self>, node: &NodeKey, relayed: Relayed) -> bool {
-        if node != self.context.cluster.me() {
-            return self.context.cluster.send(node, Message::Hosted(Box::new(relayed)));
+    /// Handles the loss of a node, or possibly of messages to and from it.
+    pub fn node_lost(&self, node: &NodeKey) {
+        self.receive(node, Relayed::Hosts(Vec::new()));
+        self.hosts.node_lost(node);
+        self.instances.notify_all(|| Input::NodeLost(node.clone()));
+        self.requests.owner_lost(node);
+        self.seats.owner_lost(node);
+    }
+
+    /// Whether this draining node still has instances or clients to hand over, or a timer that would run twice.
+    #[must_use]
+    pub fn is_handing_over(&self) -> bool {
+        !self.instances.owns_all() || self.timers.is_running_any() || !self.seats.have_owners()
+    }
+
+    fn handover_to(&self, node: &NodeKey, key: &Key) -> Handover {
+        let is_here = self.instances.contains(key);
+        if self.relay.owner(key) != *node {
+            Handover::Behind
+        } else if node != self.core.cluster.me() && (is_here || self.marketplace.works_in(key)) {
+            Handover::Stopping
+        } else if self.seats.have_joined(key, node) {
+            Handover::Done
+        } else {
+            Handover::Behind
         }
-        self.hear(node, relayed);
-        true
     }
+}
 
-    /// Dispatches a message from a node.
-    pub fn hear(self: &Arc<Self>, node: &NodeKey, relayed: Relayed) {
+impl Receiver for Hosted {
+    fn receive(&self, node: &NodeKey, relayed: Relayed) {
         match relayed {
             Relayed::Visit(key, visit @ (Visit::Join(..) | Visit::Ask(..))) => {
-                self.open(&key, Input::Visit(node.clone(), visit))
+                self.instances.open(&key, Input::Visit(node.clone(), visit))
             }
-            Relayed::Visit(key, visit) => self.give(&key, Input::Visit(node.clone(), visit)),
+            Relayed::Visit(key, visit) => self.instances.notify(&key, Input::Visit(node.clone(), visit)),
             Relayed::Write(clients, body) => self.seats.write(node, &clients, &body),
-            Relayed::Client(number, told) => self.tell_seat(node, number, told),
-            Relayed::Respond(number, part) => self.askers.answer(number, part),
-            Relayed::Hosts(offers) => self.hear_offers(node, offers),
-            Relayed::Host(session, start, order) => self.order_host(node, &session, start, order),
-            Relayed::Start(key, start, news) => self.give(&key, Input::Host(start, news)),
-            Relayed::Gather(key, number) => {
-                self.send(node, Relayed::Gathered(number, self.handover_to(node, &key)));
+            Relayed::Client(number, message) => self.seats.handle_message(node, number, message),
+            Relayed::Respond(number, part) => self.requests.handle_part(number, part),
+            Relayed::Hosts(offers) => {
+                let woken = self.offers.replace(node, offers, || {
+                    self.changed.notify_one();
+                    self.timers.wake();
+                });
+                woken.iter().for_each(|key| self.instances.notify(key, Input::HostsChanged));
             }
-            Relayed::Gathered(number, handover) => self.handovers.answer(number, handover),
+            Relayed::Host(session, start, order) => self.hosts.handle_order(node, &session, start, order),
+            Relayed::Start(key, start, news) => self.instances.notify(&key, Input::Host(start, news)),
+            Relayed::Gather(key, number) => {
+                self.relay.send(node, Relayed::Gathered(number, self.handover_to(node, &key)));
+            }
+            Relayed::Gathered(number, handover) => self.handovers.replies.add(number, handover),
         }
-    }
-
-    /// Whether sending to a node should pause. A link that overflows is reset, which affects all its users.
-    fn is_congested(&self, node: &NodeKey) -> bool {
-        node != self.context.cluster.me()
-            && self.context.cluster.backlog(node) > self.context.limits.cluster_outbox_bytes_max / 4
-    }
-
-    async fn until_clear(&self, node: &NodeKey) {
-        while self.is_congested(node) {
-            tokio::time::sleep(CONGESTION_PAUSE).await;
-        }
-    }
-
-    /// Resumes reading from a connection once the link to `node` is no longer congested.
-    fn wake_when_clear(
-        self: &Arc<Self>,
-        node: NodeKey,
-        sink: &Arc<Sink>,
-        cleared: impl FnOnce() + Send + 'static,
-    ) {
-        let (hosted, sink) = (self.clone(), sink.clone());
-        tokio::spawn(async move {
-            hosted.until_clear(&node).await;
-            cleared();
-            sink.wake();
-        });
     }
 }

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 
-use super::Hosted;
 use super::calls::Turn;
+use super::relay::Relay;
 use super::seats::REROUTE_PAUSE;
 
 /// Bytes of one response buffered for its reader. Host libraries pause well below this.
@@ -22,10 +22,12 @@ const TAKEN_EVERY_BYTES: usize = 256 * 1024;
 /// Attempts per request while the instance keeps moving between owners.
 const MOVES_MAX: u32 = 100;
 
-#[derive(Default)]
-pub(super) struct Askers(Mutex<HashMap<u64, Asker>>);
+pub struct Requests {
+    relay: Arc<Relay>,
+    pending: Mutex<HashMap<u64, Pending>>,
+}
 
-struct Asker {
+struct Pending {
     class: SmolStr,
     owner: NodeKey,
     parts: VecDeque<Part>,
@@ -34,7 +36,7 @@ struct Asker {
     has_more: Arc<Notify>,
 }
 
-impl Asker {
+impl Pending {
     fn push(&mut self, mut part: Part) {
         if self.is_over {
             return;
@@ -53,34 +55,98 @@ impl Asker {
     }
 }
 
-impl Askers {
-    pub fn answer(&self, number: u64, part: Part) {
-        if let Some(asker) = self.0.lock().get_mut(&number) {
-            asker.push(part);
+impl Requests {
+    pub(super) fn new(relay: Arc<Relay>) -> Self {
+        Self { relay, pending: Mutex::default() }
+    }
+
+    pub(super) fn handle_part(&self, number: u64, part: Part) {
+        if let Some(request) = self.pending.lock().get_mut(&number) {
+            request.push(part);
         }
     }
 
-    pub fn classes(&self) -> HashSet<SmolStr> {
-        self.0.lock().values().map(|asker| asker.class.clone()).collect()
+    pub(super) fn classes(&self) -> HashSet<SmolStr> {
+        self.pending.lock().values().map(|request| request.class.clone()).collect()
     }
 
     /// Ends the requests to a class that has changed its owner.
-    pub fn fail_class(&self, class: &str) {
-        for asker in self.0.lock().values_mut().filter(|asker| asker.class == class) {
-            asker.push(Part::Failed(Failure::NotRun, "the class has a new owner, or was deleted".into()));
+    pub(super) fn fail_class(&self, class: &str) {
+        for request in self.pending.lock().values_mut().filter(|request| request.class == class) {
+            request.push(Part::Failed(Failure::NotRun, "the class has a new owner, or was deleted".into()));
         }
     }
 
-    pub fn owner_lost(&self, node: &NodeKey) {
-        for asker in self.0.lock().values_mut().filter(|asker| asker.owner == *node) {
-            asker.push(Part::Failed(Failure::Interrupted, RESTARTED.into()));
+    pub(super) fn owner_lost(&self, node: &NodeKey) {
+        for request in self.pending.lock().values_mut().filter(|request| request.owner == *node) {
+            request.push(Part::Failed(Failure::Interrupted, RESTARTED.into()));
         }
+    }
+
+    /// Sends a request to an instance, following it if it moves, and waits for the first part of the response.
+    pub async fn send(self: &Arc<Self>, key: &Key, inquiry: Inquiry) -> Answering {
+        self.send_in_turn(key, inquiry, None).await
+    }
+
+    pub(super) async fn send_in_turn(
+        self: &Arc<Self>,
+        key: &Key,
+        inquiry: Inquiry,
+        mut turn: Option<Turn>,
+    ) -> Answering {
+        let mut moves = 0;
+        loop {
+            let owner = self.relay.owner(key);
+            self.relay.until_clear(&owner).await;
+            let mut answering = self.send_to(owner, key, inquiry.clone());
+            drop(turn.take());
+            let first = answering.next().await;
+            moves += 1;
+            if !matches!(first, Part::Failed(Failure::Moved, _)) || moves == MOVES_MAX {
+                answering.first = Some(first);
+                return answering;
+            }
+            tokio::time::sleep(REROUTE_PAUSE).await;
+        }
+    }
+
+    pub(super) fn send_to(self: &Arc<Self>, owner: NodeKey, key: &Key, inquiry: Inquiry) -> Answering {
+        let number = self.relay.number();
+        let has_more = Arc::new(Notify::new());
+        let request = Pending {
+            class: key.class.clone(),
+            owner: owner.clone(),
+            parts: VecDeque::new(),
+            bytes: 0,
+            is_over: false,
+            has_more: has_more.clone(),
+        };
+        self.pending.lock().insert(number, request);
+        let requests = self.clone();
+        let key = key.clone();
+        let answering = Answering {
+            requests,
+            key,
+            owner,
+            number,
+            has_more,
+            first: None,
+            taken_bytes: 0,
+            is_whole: false,
+        };
+        if !answering.notify_owner(Visit::Ask(number, Box::new(inquiry))) {
+            self.handle_part(
+                number,
+                Part::Failed(Failure::Moved, "the agent's node cannot be reached".into()),
+            );
+        }
+        answering
     }
 }
 
 /// A response in progress. Dropping it cancels the rest.
 pub struct Answering {
-    hosted: Arc<Hosted>,
+    requests: Arc<Requests>,
     key: Key,
     owner: NodeKey,
     number: u64,
@@ -97,7 +163,7 @@ impl Answering {
             return first;
         }
         let part = loop {
-            if let Some(part) = self.hosted.askers.0.lock().get_mut(&self.number).and_then(Asker::pop) {
+            if let Some(part) = self.requests.pending.lock().get_mut(&self.number).and_then(Pending::pop) {
                 break part;
             }
             self.has_more.notified().await;
@@ -108,7 +174,7 @@ impl Answering {
         }
         if self.taken_bytes >= TAKEN_EVERY_BYTES {
             let bytes = std::mem::take(&mut self.taken_bytes);
-            self.tell(Visit::Taken(self.number, bytes));
+            self.notify_owner(Visit::Taken(self.number, bytes));
         }
         part
     }
@@ -124,66 +190,16 @@ impl Answering {
         }
     }
 
-    fn tell(&self, visit: Visit) -> bool {
-        self.hosted.send(&self.owner, Relayed::Visit(self.key.clone(), visit))
+    fn notify_owner(&self, visit: Visit) -> bool {
+        self.requests.relay.send(&self.owner, Relayed::Visit(self.key.clone(), visit))
     }
 }
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        self.hosted.askers.0.lock().remove(&self.number);
+        self.requests.pending.lock().remove(&self.number);
         if !self.is_whole {
-            self.tell(Visit::GivenUp(self.number));
+            self.notify_owner(Visit::GivenUp(self.number));
         }
-    }
-}
-
-impl Hosted {
-    /// Sends a request to an instance, following it if it moves, and waits for the first part of the response.
-    pub async fn ask(self: &Arc<Self>, key: &Key, inquiry: Inquiry) -> Answering {
-        self.ask_in_turn(key, inquiry, None).await
-    }
-
-    pub(super) async fn ask_in_turn(
-        self: &Arc<Self>,
-        key: &Key,
-        inquiry: Inquiry,
-        mut turn: Option<Turn>,
-    ) -> Answering {
-        let mut moves = 0;
-        loop {
-            let owner = self.owner(key);
-            self.until_clear(&owner).await;
-            let mut answering = self.ask_at(owner, key, inquiry.clone());
-            drop(turn.take());
-            let first = answering.next().await;
-            moves += 1;
-            if !matches!(first, Part::Failed(Failure::Moved, _)) || moves == MOVES_MAX {
-                answering.first = Some(first);
-                return answering;
-            }
-            tokio::time::sleep(REROUTE_PAUSE).await;
-        }
-    }
-
-    pub(super) fn ask_at(self: &Arc<Self>, owner: NodeKey, key: &Key, inquiry: Inquiry) -> Answering {
-        let (number, has_more) = (self.number(), Arc::new(Notify::new()));
-        let asker = Asker {
-            class: key.class.clone(),
-            owner: owner.clone(),
-            parts: VecDeque::new(),
-            bytes: 0,
-            is_over: false,
-            has_more: has_more.clone(),
-        };
-        self.askers.0.lock().insert(number, asker);
-        let (hosted, key) = (self.clone(), key.clone());
-        let answering =
-            Answering { hosted, key, owner, number, has_more, first: None, taken_bytes: 0, is_whole: false };
-        if !answering.tell(Visit::Ask(number, Box::new(inquiry))) {
-            self.askers
-                .answer(number, Part::Failed(Failure::Moved, "the agent's node cannot be reached".into()));
-        }
-        answering
     }
 }

@@ -17,16 +17,18 @@ use muster_protocol::wire::websocket::{CloseCode, Opcode, encoder};
 use parking_lot::{Mutex, RwLock};
 use smol_str::SmolStr;
 
-use super::Hosted;
 use super::client::Client;
+use super::relay::Relay;
 
 /// Delay before trying the next owner. Nodes learn of a change at slightly different times, and would bounce a client
 /// between them meanwhile.
 pub(super) const REROUTE_PAUSE: Duration = Duration::from_millis(100);
-const CLOSES_HEARD_WITHIN: Duration = Duration::from_secs(3);
+const CLOSES_HANDLED_WITHIN: Duration = Duration::from_secs(3);
 
-#[derive(Default)]
-pub(super) struct Seats(RwLock<Table>);
+pub(super) struct Seats {
+    pub relay: Arc<Relay>,
+    table: RwLock<Table>,
+}
 
 #[derive(Default)]
 struct Table {
@@ -89,33 +91,36 @@ impl Seat {
 
     fn wake(&self) {
         if let Some(client) = self.client.upgrade() {
-            client.sink().wake();
+            client.sink.wake();
         }
     }
 }
 
 impl Seats {
+    pub fn new(relay: Arc<Relay>) -> Self {
+        Self { relay, table: RwLock::default() }
+    }
+
     fn get(&self, number: u64) -> Option<Arc<Seat>> {
-        self.0.read().by_number.get(&number).cloned()
+        self.table.read().by_number.get(&number).cloned()
     }
 
     fn all(&self) -> Vec<Arc<Seat>> {
-        self.0.read().by_number.values().cloned().collect()
+        self.table.read().by_number.values().cloned().collect()
     }
 
     pub fn has_any(&self, key: &Key) -> bool {
-        self.0.read().of(key).next().is_some()
+        self.table.read().of(key).next().is_some()
     }
 
     pub fn classes(&self) -> Vec<SmolStr> {
-        self.0.read().by_class.keys().cloned().collect()
+        self.table.read().by_class.keys().cloned().collect()
     }
 
     /// Closes the clients of a class. They reconnect, and so are checked again.
     pub fn close_class(&self, class: &str) {
-        for client in
-            self.all().iter().filter(|seat| seat.key.class == class).filter_map(|seat| seat.client.upgrade())
-        {
+        let seats = self.all().into_iter().filter(|seat| seat.key.class == class);
+        for client in seats.filter_map(|seat| seat.client.upgrade()) {
             client.close_as(CloseCode::Restart.number(), "the class has a new owner or access rule");
         }
     }
@@ -127,7 +132,7 @@ impl Seats {
     /// Waits until all sockets are closed, then for the code to be notified, with a timeout as some may have no host.
     pub async fn emptied(&self) {
         let mut waited = Duration::ZERO;
-        while !self.0.read().by_number.is_empty() && waited < CLOSES_HEARD_WITHIN {
+        while !self.table.read().by_number.is_empty() && waited < CLOSES_HANDLED_WITHIN {
             tokio::time::sleep(REROUTE_PAUSE).await;
             if self.all().iter().all(|seat| seat.client.strong_count() == 0) {
                 waited += REROUTE_PAUSE;
@@ -136,7 +141,7 @@ impl Seats {
     }
 
     fn remove(&self, seat: &Seat) {
-        let mut table = self.0.write();
+        let mut table = self.table.write();
         if table.by_number.remove(&seat.number).is_some()
             && let Entry::Occupied(mut seats) = table.by_class.entry(seat.key.class.clone())
         {
@@ -159,12 +164,10 @@ impl Seats {
             }
         }
     }
-}
 
-impl Hosted {
-    pub(super) fn take_seat(self: &Arc<Self>, seat: &Arc<Seat>, connect: Event) {
-        self.pass_on(seat, connect);
-        let mut table = self.seats.0.write();
+    pub fn add(self: &Arc<Self>, seat: &Arc<Seat>, connect: Event) {
+        self.forward(seat, connect);
+        let mut table = self.table.write();
         table.by_number.insert(seat.number, seat.clone());
         *table.by_class.entry(seat.key.class.clone()).or_default() += 1;
         let hash = table.hash(&seat.key);
@@ -173,25 +176,24 @@ impl Hosted {
         self.route(seat);
     }
 
-    pub(super) fn pass_on(self: &Arc<Self>, seat: &Arc<Seat>, event: Event) {
+    pub fn forward(&self, seat: &Arc<Seat>, event: Event) {
         let route = &mut *seat.route.lock();
         let (Some(visit), Some(owner)) = (route.edge.push(event), &route.owner) else { return };
         // A failed send is followed by a node-lost notification.
-        self.send(owner, Relayed::Visit(seat.key.clone(), visit));
-        if self.is_congested(owner)
+        self.relay.send(owner, Relayed::Visit(seat.key.clone(), visit));
+        if self.relay.is_congested(owner)
             && let Some(client) = seat.client.upgrade()
         {
             route.is_congested = true;
             let seat = seat.clone();
-            self.wake_when_clear(owner.clone(), client.sink(), move || {
-                seat.route.lock().is_congested = false
-            });
+            self.relay
+                .wake_when_clear(owner.clone(), &client.sink, move || seat.route.lock().is_congested = false);
         }
     }
 
-    pub(super) fn may_read(&self, seat: &Seat) -> bool {
+    pub fn may_read(&self, seat: &Seat) -> bool {
         let route = seat.route.lock();
-        !route.is_congested && route.edge.may_read(&self.context.limits)
+        !route.is_congested && route.edge.may_read(&self.relay.context.limits)
     }
 
     /// Attaches an unrouted client to the current owner, retrying until it succeeds.
@@ -201,62 +203,60 @@ impl Hosted {
         }
     }
 
-    fn try_route(self: &Arc<Self>, seat: &Seat) -> bool {
+    fn try_route(&self, seat: &Seat) -> bool {
         let mut route = seat.route.lock();
         if route.owner.is_some() {
             return true;
         }
-        let owner = self.owner(&seat.key);
-        if self.is_congested(&owner) {
+        let owner = self.relay.owner(&seat.key);
+        if self.relay.is_congested(&owner) {
             return false;
         }
-        let told = route.edge.introduction().into_iter();
-        let taken = told
-            .map_while(|visit| self.send(&owner, Relayed::Visit(seat.key.clone(), visit)).then_some(()))
-            .count();
-        route.owner = (taken > 0).then_some(owner);
-        taken > 0
+        let send = |visit| self.relay.send(&owner, Relayed::Visit(seat.key.clone(), visit));
+        let sent = route.edge.introduction().into_iter().map(send).take_while(|is_sent| *is_sent).count();
+        route.owner = (sent > 0).then_some(owner);
+        sent > 0
     }
 
     fn route_soon(self: &Arc<Self>, seat: Arc<Seat>) {
-        let hosted = self.clone();
+        let seats = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep(REROUTE_PAUSE).await;
-            hosted.route(&seat);
+            seats.route(&seat);
         });
     }
 
     /// Whether all local clients of an instance are attached to `node`. Routes unattached ones first.
-    pub(super) fn have_joined(self: &Arc<Self>, key: &Key, node: &NodeKey) -> bool {
-        let seats: Vec<_> = self.seats.0.read().of(key).cloned().collect();
+    pub fn have_joined(&self, key: &Key, node: &NodeKey) -> bool {
+        let seats: Vec<_> = self.table.read().of(key).cloned().collect();
         seats.iter().all(|seat| self.try_route(seat) && seat.route.lock().owner.as_ref() == Some(node))
     }
 
-    pub(super) fn tell_seat(self: &Arc<Self>, from: &NodeKey, number: u64, told: ToEdge) {
-        let Some(seat) = self.seats.get(number) else { return };
+    pub fn handle_message(self: &Arc<Self>, from: &NodeKey, number: u64, message: ToEdge) {
+        let Some(seat) = self.get(number) else { return };
         let mut route = seat.route.lock();
-        match told {
+        match message {
             // Accepted from a former owner too, whose code considers the client gone.
             ToEdge::Close(..) => {}
             _ if route.owner.as_ref() != Some(from) => return,
-            ToEdge::Gone => self.seats.remove(&seat),
+            ToEdge::Gone => self.remove(&seat),
             ToEdge::Moved(_) => {
                 route.owner = None;
                 self.route_soon(seat.clone());
             }
             _ => {}
         }
-        let was_unread = !route.edge.may_read(&self.context.limits);
-        let what = route.edge.hear(told);
+        let was_paused = !route.edge.may_read(&self.relay.context.limits);
+        let what = route.edge.hear(message);
         drop(route);
         what.into_iter().for_each(|what| seat.apply(what));
-        if was_unread {
+        if was_paused {
             seat.wake();
         }
     }
 
-    pub(super) fn owner_lost(self: &Arc<Self>, node: &NodeKey) {
-        for seat in self.seats.all() {
+    pub fn owner_lost(self: &Arc<Self>, node: &NodeKey) {
+        for seat in self.all() {
             let mut route = seat.route.lock();
             if route.owner.take_if(|owner| owner == node).is_some() {
                 route.edge.owner_lost().into_iter().for_each(|what| seat.apply(what));

@@ -23,8 +23,8 @@ use crate::streams::ack::Ack;
 /// Attempts at work whose host is lost while running it. Bounded because the work may be what kills the host.
 pub(super) const TRIES_MAX: u32 = 3;
 /// Poll interval when no event arrives.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-const AGAIN_IN: Duration = Duration::from_millis(250);
+const POLL_EVERY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Open tasks kept from one scan, oldest first.
 const BACKLOG_MAX: usize = 10_000;
 const TASKS_PER_READ: usize = 100;
@@ -35,28 +35,29 @@ type Acknowledgement = oneshot::Receiver<Result<u64, Refusal>>;
 
 /// Runs the agent's open tasks, oldest first, until the future is dropped.
 pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
-    let (hosted, key) = (&stand_in.hosted, &stand_in.key);
-    let running = &hosted.marketplace.running;
+    let StandIn { marketplace, key, .. } = &**stand_in;
+    let running = &marketplace.running;
     // The other half is for its clients, timers and notices.
-    let most = hosted.context.limits.hosted_events_per_instance_max.div_ceil(2);
+    let most = marketplace.core.limits.hosted_events_per_instance_max.div_ceil(2);
     loop {
-        let open = if hosted.may_claim(key).await { stand_in.open_tasks().await.ok() } else { None };
-        let pause = if open.is_some() { LOOK_EVERY } else { AGAIN_IN };
+        let open =
+            if marketplace.handovers.may_claim(key).await { stand_in.open_tasks().await.ok() } else { None };
+        let pause = if open.is_some() { POLL_EVERY } else { RETRY_DELAY };
         for task in open.into_iter().flatten() {
-            while hosted.marketplace.load(key).claims as usize >= most {
-                let _of_another = tokio::time::timeout(AGAIN_IN, stand_in.freed.notified()).await;
+            while marketplace.load(key).claims as usize >= most {
+                let _of_another = tokio::time::timeout(RETRY_DELAY, stand_in.freed.notified()).await;
             }
             if let Entry::Vacant(new) = running.lock().entry(task) {
                 new.insert(Running::in_instance(key));
                 let stand_in = stand_in.clone();
                 tokio::spawn(async move {
                     stand_in.work_on(task).await;
-                    stand_in.hosted.marketplace.running.lock().remove(&task);
+                    stand_in.marketplace.running.lock().remove(&task);
                     stand_in.freed.notify_one();
                 });
             }
         }
-        let _quiet = tokio::time::timeout(pause, stand_in.given.notified()).await;
+        let _quiet = tokio::time::timeout(pause, stand_in.assigned.notified()).await;
     }
 }
 
@@ -69,7 +70,7 @@ pub(super) fn refused(refusal: &Refusal) -> Ending {
 }
 
 /// Whether a task names the agent and is not delayed. Others come with a claim.
-fn is_given(task: &Task) -> bool {
+fn is_assigned(task: &Task) -> bool {
     task.queue
         .as_ref()
         .is_none_or(|record| record.terms.rules.is_named && record.available_at <= task.updated_at)
@@ -87,13 +88,9 @@ impl StandIn {
             let filter = TaskFilter { agent, provider: agent, status: Some(status), ..TaskFilter::default() };
             let mut next = Some(None);
             while let Some(after) = next {
-                let page = self
-                    .hosted
-                    .context
-                    .store
-                    .tasks(filter.clone(), PageRequest { limit: TASKS_PER_READ, after })
-                    .await?;
-                open.extend(page.items.iter().filter(|task| is_given(task)).map(|task| task.id));
+                let page = PageRequest { limit: TASKS_PER_READ, after };
+                let page = self.marketplace.core.store.tasks(filter.clone(), page).await?;
+                open.extend(page.items.iter().filter(|task| is_assigned(task)).map(|task| task.id));
                 while open.len() > BACKLOG_MAX {
                     open.pop_last();
                 }
@@ -106,31 +103,31 @@ impl StandIn {
     /// Loads the task, unless it has ended or been reassigned.
     async fn own_task(&self, id: TaskId) -> Option<Task> {
         loop {
-            match self.hosted.context.store.task(id).await {
+            match self.marketplace.core.store.task(id).await {
                 Ok(task) => {
                     return Some(task).filter(|task| !task.status.is_final() && task.provider == self.agent);
                 }
                 Err(StoreError::NotFound) => return None,
-                Err(_) => tokio::time::sleep(AGAIN_IN).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 
     async fn work_on(&self, id: TaskId) {
         let mut withdrawn = self.withdrawn.subscribe();
-        let marketplace = &self.hosted.marketplace;
+        let marketplace = &self.marketplace;
         let mut tries = 0;
         let mut suspect_limit = None;
         loop {
             while !marketplace.mark_suspect(id, &self.key, suspect_limit) {
-                tokio::time::sleep(AGAIN_IN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             let Some(task) = self.own_task(id).await else { return };
             let again = suspect_limit.is_some() || task.status == TaskStatus::InProgress;
             let until_withdrawn = async {
                 loop {
                     // An ended stand-in receives no events, so it polls more often.
-                    let pause = if self.ended.is_cancelled() { 4 * AGAIN_IN } else { LOOK_EVERY };
+                    let pause = if self.ended.is_cancelled() { 4 * RETRY_DELAY } else { POLL_EVERY };
                     let _quiet = tokio::time::timeout(pause, withdrawn.changed()).await;
                     if self.own_task(id).await.is_none() {
                         return;
@@ -160,7 +157,7 @@ impl StandIn {
                 return self.finish(id, failed("interrupted", &why)).await;
             }
             // After the pause, so that all tasks of one interruption count each other.
-            tokio::time::sleep(AGAIN_IN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             marketplace.mark_suspect(id, &self.key, None);
         }
     }
@@ -174,8 +171,10 @@ impl StandIn {
     ) -> Result<Result<Ending, Failure>, Refusal> {
         let inquiry = Inquiry { event: Event::Task(Json::of(&task.view())), props: None, again };
         // Local only: if the instance has moved, its new owner has its own stand-in.
-        let mut answering = self.hosted.ask_at(self.hosted.context.cluster.me().clone(), &self.key, inquiry);
-        let (mut in_flight, mut output) = (VecDeque::new(), Json::null());
+        let me = self.marketplace.core.cluster.me().clone();
+        let mut answering = self.marketplace.requests.send_to(me, &self.key, inquiry);
+        let mut in_flight = VecDeque::new();
+        let mut output = Json::null();
         let ended = loop {
             match answering.next().await {
                 Part::Chunk(chunk) => in_flight.extend(self.emit(task.id, attempt, &chunk).await?),
@@ -203,9 +202,9 @@ impl StandIn {
         attempt: Option<u32>,
         chunk: &Json,
     ) -> Result<Option<Acknowledgement>, Refusal> {
-        let streams = &self.hosted.core.streams;
+        let streams = &self.marketplace.core.streams;
         loop {
-            let now_ms = self.hosted.context.environment.monotonic_ms();
+            let now_ms = self.marketplace.core.environment.monotonic_ms();
             let wait_ms = streams.chunk_wait_ms(&self.principal, task, now_ms);
             if wait_ms == 0 {
                 let (ack, mut acknowledgement) = Ack::request(now_ms);
@@ -224,7 +223,7 @@ impl StandIn {
 
     async fn finish(&self, id: TaskId, mut ending: Ending) {
         let by = Some(self.agent);
-        while let Err(refusal) = self.hosted.core.tasks.finish(id, ending.clone(), by, by).await {
+        while let Err(refusal) = self.marketplace.core.tasks.finish(id, ending.clone(), by, by).await {
             if self.own_task(id).await.is_none() {
                 return;
             }
@@ -232,7 +231,7 @@ impl StandIn {
                 // Usually an oversized output. Fail the task, or it would be rerun forever.
                 ending = refused(&refusal);
             }
-            tokio::time::sleep(AGAIN_IN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

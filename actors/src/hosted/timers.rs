@@ -14,63 +14,84 @@ use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::Notify;
 
-use super::Hosted;
+use super::classes::Classes;
 use super::jobs::retry_until_stored;
+use super::offers::Offers;
+use super::requests::Requests;
+use crate::context::Context;
 use crate::ports::store::{DueTimer, StoreResult};
 
 /// Duration of a timer's lease.
-const TAKEN_MS: i64 = 10_000;
+const LEASE_MS: i64 = 10_000;
 /// Interval of lease renewals.
-const KEEP_EVERY_MS: u64 = 3_000;
+const RENEW_EVERY_MS: u64 = 3_000;
 /// Approximate limit on running timers per owner on this node, so that hung ones do not block other owners.
 const RUNNING_MAX: usize = 1_000;
-const TAKEN_AT_ONCE: usize = 100;
+const LEASED_AT_ONCE: usize = 100;
 /// Retry delay for a timer whose agent was unreachable.
 const UNREACHED_MS: i64 = 1_000;
 
 /// Timers that this node runs.
-#[derive(Default)]
-pub(super) struct Timers {
+pub struct Timers {
+    context: Arc<Context>,
+    offers: Arc<Offers>,
+    classes: Arc<Classes>,
+    requests: Arc<Requests>,
     running: Mutex<HashMap<(Key, u64), DueTimer>>,
-    kept_at_ms: AtomicU64,
+    renewed_at_ms: AtomicU64,
     numbers: AtomicU64,
-    look: Notify,
+    wake: Notify,
 }
 
 impl Timers {
-    pub fn is_running_any(&self) -> bool {
+    pub(super) fn new(
+        context: Arc<Context>,
+        offers: Arc<Offers>,
+        classes: Arc<Classes>,
+        requests: Arc<Requests>,
+    ) -> Self {
+        Self {
+            context,
+            offers,
+            classes,
+            requests,
+            running: Mutex::default(),
+            renewed_at_ms: AtomicU64::new(0),
+            numbers: AtomicU64::new(0),
+            wake: Notify::new(),
+        }
+    }
+
+    pub(super) fn is_running_any(&self) -> bool {
         !self.running.lock().is_empty()
     }
 
     /// Triggers an early poll.
-    pub fn look(&self) {
-        self.look.notify_one();
+    pub(super) fn wake(&self) {
+        self.wake.notify_one();
     }
-}
 
-impl Hosted {
     /// An increasing number that orders timers with the same due time.
-    pub(super) fn next_timer_number(&self) -> u64 {
+    pub(super) fn next_number(&self) -> u64 {
         let now = self.context.environment.now().unix_ms_unsigned() * 1_000;
         let next = |last: u64| Some(now.max(last + 1));
-        let (seen, order) = (Ordering::AcqRel, Ordering::Acquire);
-        let last = self.timers.numbers.fetch_update(seen, order, next).unwrap_or_default();
+        let last = self.numbers.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).unwrap_or_default();
         now.max(last + 1)
     }
 
     /// Returns when a timer has been set or has finished, so that others may be due before the next poll.
-    pub async fn wait_for_timers(&self) {
-        self.timers.look.notified().await;
+    pub async fn wait(&self) {
+        self.wake.notified().await;
     }
 
     /// Renews the leases of running timers, and starts due ones unless the node is draining.
-    pub async fn run_timers(self: &Arc<Self>, is_draining: bool) -> StoreResult<()> {
+    pub async fn poll(self: &Arc<Self>, is_draining: bool) -> StoreResult<()> {
         let now = self.context.environment.now();
-        let until = now.plus_ms(TAKEN_MS);
+        let until = now.plus_ms(LEASE_MS);
         let now_ms = self.context.environment.monotonic_ms();
-        if now_ms >= self.timers.kept_at_ms.load(Ordering::Relaxed) + KEEP_EVERY_MS {
-            self.timers.kept_at_ms.store(now_ms, Ordering::Relaxed);
-            let running: Vec<_> = self.timers.running.lock().values().cloned().collect();
+        if now_ms >= self.renewed_at_ms.load(Ordering::Relaxed) + RENEW_EVERY_MS {
+            self.renewed_at_ms.store(now_ms, Ordering::Relaxed);
+            let running: Vec<_> = self.running.lock().values().cloned().collect();
             if !running.is_empty() {
                 self.context.store.keep_timers(running, until).await?;
             }
@@ -79,25 +100,25 @@ impl Hosted {
         if classes.is_empty() || is_draining {
             return Ok(());
         }
-        let taken = self.context.store.take_timers(classes, now, until, TAKEN_AT_ONCE).await?;
-        if taken.len() == TAKEN_AT_ONCE {
-            self.timers.look();
+        let leased = self.context.store.take_timers(classes, now, until, LEASED_AT_ONCE).await?;
+        if leased.len() == LEASED_AT_ONCE {
+            self.wake();
         }
-        for due in taken {
+        for due in leased {
             let name = (due.key.clone(), due.number);
             // Still running here: its lease expired while the store was unavailable.
-            if self.timers.running.lock().insert(name.clone(), due.clone()).as_ref() == Some(&due) {
+            if self.running.lock().insert(name.clone(), due.clone()).as_ref() == Some(&due) {
                 continue;
             }
-            let hosted = self.clone();
+            let timers = self.clone();
             tokio::spawn(async move {
-                hosted.run_timer(&due).await;
-                let mut running = hosted.timers.running.lock();
+                timers.run(&due).await;
+                let mut running = timers.running.lock();
                 if running.get(&name) == Some(&due) {
                     running.remove(&name);
                 }
                 // The instance's next timer may be due.
-                hosted.timers.look();
+                timers.wake();
             });
         }
         Ok(())
@@ -105,42 +126,33 @@ impl Hosted {
 
     /// Classes that have a host and whose owners are below `RUNNING_MAX` on this node.
     async fn classes_with_room(&self) -> StoreResult<Vec<SmolStr>> {
-        let offers = self.hosts.offers().into_iter().filter(|offer| offer.is_open);
-        let mut classes: BTreeSet<_> =
-            offers.flat_map(|offer| offer.classes).map(|class| class.class).collect();
-        if self.timers.running.lock().len() >= RUNNING_MAX {
-            let mut counts: HashMap<SmolStr, usize> =
-                classes.iter().map(|class| (class.clone(), 0)).collect();
-            self.timers
-                .running
-                .lock()
-                .keys()
-                .for_each(|(key, _)| *counts.entry(key.class.clone()).or_default() += 1);
-            let mut by_owner: HashMap<_, (usize, Vec<SmolStr>)> = HashMap::new();
-            for (class, count) in counts {
-                let (sum, own) =
-                    by_owner.entry(self.class(&class).await?.map(|class| class.owner)).or_default();
-                *sum += count;
-                own.push(class);
-            }
-            for class in
-                by_owner.into_values().filter(|(sum, _)| *sum >= RUNNING_MAX).flat_map(|(_, own)| own)
-            {
-                classes.remove(&class);
-            }
+        let offers = self.offers.all().into_iter().filter(|offer| offer.is_open);
+        let classes: BTreeSet<_> = offers.flat_map(|offer| offer.classes).map(|class| class.class).collect();
+        if self.running.lock().len() < RUNNING_MAX {
+            return Ok(classes.into_iter().collect());
         }
-        Ok(classes.into_iter().collect())
+        let mut counts: HashMap<SmolStr, usize> = classes.iter().map(|class| (class.clone(), 0)).collect();
+        self.running.lock().keys().for_each(|(key, _)| *counts.entry(key.class.clone()).or_default() += 1);
+        let mut owners = HashMap::new();
+        let mut by_owner = HashMap::<_, usize>::new();
+        for (class, count) in counts {
+            let owner = self.classes.get(&class).await?.map(|class| class.owner);
+            *by_owner.entry(owner).or_default() += count;
+            owners.insert(class, owner);
+        }
+        Ok(classes.into_iter().filter(|class| by_owner[&owners[class]] < RUNNING_MAX).collect())
     }
 
-    async fn run_timer(self: &Arc<Self>, due: &DueTimer) {
+    async fn run(&self, due: &DueTimer) {
         let DueTimer { key, timer, .. } = due;
         let next = || timer.clone().after_run(self.context.environment.now());
-        let (mut attempt, mut interruptions) = (1, 0);
+        let mut attempt = 1;
+        let mut interruptions = 0;
         loop {
             let firing = Firing { timer: timer.clone(), attempt, next_at: next().map(|next| next.at) };
             let inquiry =
                 Inquiry { event: Event::Timer(Box::new(firing)), props: None, again: interruptions > 0 };
-            match self.ask(key, inquiry).await.ended().await {
+            match self.requests.send(key, inquiry).await.ended().await {
                 Err(Failure::Threw) if attempt < timer.attempts => {
                     tokio::time::sleep(Duration::from_millis(timer.pause_after_ms(attempt))).await;
                     attempt += 1;
@@ -154,18 +166,13 @@ impl Hosted {
                 Err(Failure::Moved | Failure::NotRun | Failure::NoStart) => {
                     let later = self.context.environment.now().plus_ms(UNREACHED_MS);
                     // If this fails, the lease expires by itself.
-                    let _kept = self.context.store.keep_timers(vec![due.clone()], later).await;
+                    let _postponed = self.context.store.keep_timers(vec![due.clone()], later).await;
                     return;
                 }
             }
             // It may have been cancelled or replaced meanwhile.
-            if self
-                .context
-                .store
-                .timers(key.clone(), Some(timer.id.clone()), 0, 1)
-                .await
-                .is_ok_and(|now| now.first() != Some(timer))
-            {
+            let stored = self.context.store.timers(key.clone(), Some(timer.id.clone()), 0, 1).await;
+            if stored.is_ok_and(|stored| stored.first() != Some(timer)) {
                 return;
             }
         }

@@ -7,6 +7,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
 
 use super::Actors;
+use crate::hosted::relay::Receiver as _;
 use crate::ports::cluster::{Event, Receiver};
 
 pub(super) struct Dispatcher(pub Weak<Actors>);
@@ -55,7 +56,7 @@ impl Actors {
             Message::Stream(message) => self.core.streams.hear(node, message),
             Message::Mail(mail) => self.core.mailboxes.hear(mail),
             Message::Presence(message) => self.core.presence.node_said(node, message),
-            Message::Hosted(relayed) => self.hosted.hear(&node, *relayed),
+            Message::Hosted(relayed) => self.hosted.receive(&node, *relayed),
             Message::Poll(passed) => {
                 if let Some(polls) = self.core.polls.get() {
                     polls.hear(node, passed);

@@ -92,9 +92,9 @@ fn refused(app: &App, refusal: Refusal) -> Response<Body> {
 /// Authorizes a client. Returns its principal if the class requires authentication.
 async fn admit(app: &App, head: &Parts, key: &Key, from: IpAddr) -> Result<Option<Principal>, Denial> {
     let hosted = &app.hosted;
-    let class = hosted.class(&key.class).await.map_err(Refusal::from)?.ok_or(Denial::UnknownClass)?;
+    let class = hosted.classes.get(&key.class).await.map_err(Refusal::from)?.ok_or(Denial::UnknownClass)?;
     let secret = forwarding::secret(head);
-    let access = hosted.access(&class);
+    let access = hosted.offers.access(&class);
     if access != Access::Anyone {
         let caller = app.auth.caller(Some(&secret.ok_or(Denial::NoCredential)?), None, from).await?;
         if access == Access::Owner && !owns(&caller, &class) {

@@ -121,7 +121,7 @@ async fn ask(
     };
     drop(body);
     let lifetime = principal.map(|principal| app.core.connections.working(&principal, "hosted"));
-    let asked = app.hosted.ask(key, Event::Request(Box::new(asked)).into());
+    let asked = app.hosted.requests.send(key, Event::Request(Box::new(asked)).into());
     let mut answering =
         while_allowed(lifetime.as_ref(), Box::pin(asked)).await.ok_or(ErrorCode::Unauthenticated)?;
     let mut response = match answering.next().await {
@@ -165,8 +165,9 @@ async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut answer: Head
     if cookies.is_empty() {
         return answer;
     }
-    let of_owner =
-        async { app.hosted.classes_of(app.hosted.class(&key.class).await.ok()??.owner).await.ok() };
+    let of_owner = async {
+        app.hosted.classes.of_owner(app.hosted.classes.get(&key.class).await.ok()??.owner).await.ok()
+    };
     let classes = of_owner.await.unwrap_or_else(|| vec![key.class.clone()]);
     let sent = request.headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
     let jar = Jar {

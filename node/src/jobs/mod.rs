@@ -72,8 +72,8 @@ fn table(app: &App) -> Vec<Job<App>> {
             .during_drain(has_connections),
         job!("hosts", EveryMsOrAfter(500, |app| Box::pin(app.hosted.wait_for_hosts())), Warn, |app| app.hosted.tick())
             .during_drain(has_connections),
-        job!("agent timers", EveryMsOrAfter(250, |app| Box::pin(app.hosted.wait_for_timers())), WarnOnce,
-            |app| app.hosted.run_timers(app.core.is_draining()).await?)
+        job!("agent timers", EveryMsOrAfter(250, |app| Box::pin(app.hosted.timers.wait())), WarnOnce,
+            |app| app.hosted.timers.poll(app.core.is_draining()).await?)
             .during_drain(|app| app.hosted.is_handing_over()),
     ];
     if app.nodes.is_some() {

@@ -43,9 +43,9 @@ fn shown(app: &App, class: &AgentClass) -> Handled {
     Answer::ok(&AgentClassView {
         class: class.name.to_string(),
         owner_id: UserId::from_bytes(class.owner),
-        access: app.hosted.access(class),
+        access: app.hosted.offers.access(class),
         instances: class.instances,
-        hosts: app.hosted.count_hosts(&class.name),
+        hosts: app.hosted.offers.count_hosts(&class.name),
     })
 }
 
@@ -55,7 +55,7 @@ fn shown(app: &App, class: &AgentClass) -> Handled {
     responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
 pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
     let name = names::class(&name).ok_or(ErrorCode::NotFound)?;
-    shown(&app, &app.hosted.stored_class(name).await?.ok_or(ErrorCode::NotFound)?)
+    shown(&app, &app.hosted.classes.get_stored(name).await?.ok_or(ErrorCode::NotFound)?)
 }
 
 /// Reserves a class of hosted agents for an owner, or transfers it with its instances' state and databases. A transfer
@@ -71,7 +71,7 @@ pub async fn assign_agent_class(
 ) -> Handled {
     let name = names::class(&name)
         .ok_or_else(|| Refusal::field(ErrorCode::InvalidPayload, "class", names::CLASS_RULE))?;
-    let class = app.hosted.assign_class(name, new.owner_id, new.keep_access.unwrap_or(true)).await?;
+    let class = app.hosted.classes.assign(name, new.owner_id, new.keep_access.unwrap_or(true)).await?;
     shown(&app, &class)
 }
 
@@ -81,6 +81,6 @@ pub async fn assign_agent_class(
     params(("class" = String, Path, description = "As in code or in addresses: `ChatAgent` or `chat-agent`.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
-    app.hosted.delete_class(names::class(&name).ok_or(ErrorCode::NotFound)?).await?;
+    app.hosted.classes.delete(names::class(&name).ok_or(ErrorCode::NotFound)?).await?;
     Answer::ok(&Removed { removed: true })
 }

@@ -162,11 +162,11 @@ impl SocketHandler for Peer {
 
 impl SocketHandler for Client {
     fn sink(&self) -> &Arc<Sink> {
-        self.sink()
+        &self.sink
     }
 
     fn life(&self) -> &PeerLiveness {
-        self.life()
+        &self.life
     }
 
     fn limits(&self) -> DecoderLimits {
@@ -217,11 +217,11 @@ impl SocketHandler for Line {
     }
 
     fn sink(&self) -> &Arc<Sink> {
-        self.sink()
+        &self.sink
     }
 
     fn life(&self) -> &PeerLiveness {
-        self.life()
+        &self.life
     }
 
     fn limits(&self) -> DecoderLimits {

@@ -1,6 +1,7 @@
-//! An instance, and the actor that runs it while it is awake. A sleeping instance is plain data, and is dropped once it
-//! has no clients.
+//! The instances that this node owns, and the actor that runs each while it is awake. A sleeping instance is plain
+//! data, and is dropped once it has no clients.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,15 +10,19 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::hosted::instance::{Dormant, Effect, Input, Instance};
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{HostNews, Relayed};
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::AbortHandle;
 
-use super::Hosted;
-use super::calls::CallOrder;
-use crate::runtime::inbox::{Inbox, Refused, Wake};
+use super::calls::{CallOrder, Calls};
+use super::handover::Handovers;
+use super::jobs::Jobs;
+use super::offers::Offers;
+use super::relay::Relay;
+use crate::runtime::inbox::{Inbox, Wake};
+use crate::runtime::supervisor::DynamicSupervisor;
 
-pub(super) struct Slot {
+struct Slot {
     key: Key,
     /// Bounded by backpressure: edges and hosts' nodes read only as fast as the instance consumes.
     inbox: Inbox<Input>,
@@ -25,71 +30,96 @@ pub(super) struct Slot {
     /// The ownership last reported to the instance.
     is_owned: AtomicBool,
     /// Locked by the actor alone.
-    kept: Mutex<Kept>,
+    state: Mutex<State>,
 }
 
 /// The instance, or the dormant state from which it is revived.
-struct Kept {
+struct State {
     instance: Option<Box<Instance>>,
     dormant: Dormant,
 }
 
 impl Slot {
-    fn instance(&self, hosted: &Hosted) -> MappedMutexGuard<'_, Box<Instance>> {
-        MutexGuard::map(self.kept.lock(), |Kept { instance, dormant }| {
+    fn instance(&self, instances: &Instances) -> MappedMutexGuard<'_, Box<Instance>> {
+        MutexGuard::map(self.state.lock(), |State { instance, dormant }| {
             instance.get_or_insert_with(|| {
-                Box::new(std::mem::take(dormant).revive(self.key.clone(), hosted.context.limits.clone()))
+                let limits = instances.relay.context.limits.clone();
+                Box::new(std::mem::take(dormant).revive(self.key.clone(), limits))
             })
         })
     }
 
     fn shrink(&self) {
-        let mut kept = self.kept.lock();
-        if let Some(dormant) = kept.instance.as_mut().and_then(|instance| instance.make_dormant()) {
-            *kept = Kept { instance: None, dormant };
+        let mut state = self.state.lock();
+        if let Some(dormant) = state.instance.as_mut().and_then(|instance| instance.make_dormant()) {
+            *state = State { instance: None, dormant };
         }
     }
 }
 
-impl Hosted {
+pub(super) struct Instances {
+    relay: Arc<Relay>,
+    offers: Arc<Offers>,
+    handovers: Arc<Handovers>,
+    jobs: Jobs,
+    calls: Arc<Calls>,
+    slots: RwLock<HashMap<Key, Arc<Slot>>>,
+    pub awake: DynamicSupervisor,
+}
+
+impl Instances {
+    pub fn new(
+        relay: Arc<Relay>,
+        offers: Arc<Offers>,
+        handovers: Arc<Handovers>,
+        jobs: Jobs,
+        calls: Arc<Calls>,
+    ) -> Self {
+        let awake = DynamicSupervisor::new("hosted agents", "hosted agent", relay.context.metrics.clone());
+        Self { relay, offers, handovers, jobs, calls, slots: RwLock::default(), awake }
+    }
+
+    pub fn contains(&self, key: &Key) -> bool {
+        self.slots.read().contains_key(key)
+    }
+
+    /// Whether none of them belongs to another node by now.
+    pub fn owns_all(&self) -> bool {
+        self.slots.read().keys().all(|key| self.relay.owns(key))
+    }
+
     /// Passes an input to an instance if it exists on this node.
-    pub(super) fn give(self: &Arc<Self>, key: &Key, input: Input) {
+    pub fn notify(self: &Arc<Self>, key: &Key, input: Input) {
         if let Some(slot) = self.slots.read().get(key) {
             self.push(slot, input);
         }
     }
 
-    /// Like `give`, but creates the instance if necessary.
-    pub(super) fn open(self: &Arc<Self>, key: &Key, input: Input) {
+    /// Like `notify`, but creates the instance if necessary.
+    pub fn open(self: &Arc<Self>, key: &Key, input: Input) {
         let mut slots = self.slots.write();
         let slot = slots.entry(key.clone()).or_insert_with(|| {
-            let is_owned = self.owns(key);
+            let is_owned = self.relay.owns(key);
+            let instance = Box::new(Instance::new(key.clone(), self.relay.context.limits.clone(), is_owned));
             Arc::new(Slot {
                 key: key.clone(),
                 inbox: Inbox::new(usize::MAX),
                 has_actor: AtomicBool::new(false),
                 is_owned: AtomicBool::new(is_owned),
-                kept: Mutex::new(Kept {
-                    instance: Some(Box::new(Instance::new(
-                        key.clone(),
-                        self.context.limits.clone(),
-                        is_owned,
-                    ))),
-                    dormant: Dormant::default(),
-                }),
+                state: Mutex::new(State { instance: Some(instance), dormant: Dormant::default() }),
             })
         });
         self.push(slot, input);
     }
 
-    pub(super) fn give_all(self: &Arc<Self>, input: impl Fn() -> Input) {
+    pub fn notify_all(self: &Arc<Self>, input: impl Fn() -> Input) {
         self.all_slots().iter().for_each(|slot| self.push(slot, input()));
     }
 
-    /// Tells the instances whose owner has changed.
-    pub(super) fn reconsider_owners(self: &Arc<Self>) {
+    /// Notifies the instances whose owner has changed.
+    pub fn reconsider_owners(self: &Arc<Self>) {
         for slot in self.all_slots() {
-            let is_owned = self.owns(&slot.key);
+            let is_owned = self.relay.owns(&slot.key);
             if slot.is_owned.swap(is_owned, Ordering::Relaxed) != is_owned {
                 self.push(&slot, Input::Owned(is_owned));
             }
@@ -102,17 +132,18 @@ impl Hosted {
 
     fn push(self: &Arc<Self>, slot: &Arc<Slot>, input: Input) {
         // An inbox is closed under the `slots` lock, so only inputs that nobody waits for can find it closed.
-        if let Err(Refused::Closed(_) | Refused::Full(_)) = slot.inbox.push_always(input) {
+        if slot.inbox.push_always(input).is_err() {
             return;
         }
         if slot.has_actor.swap(true, Ordering::SeqCst) {
             return;
         }
-        let (hosted, slot) = (self.clone(), slot.clone());
+        let instances = self.clone();
+        let slot = slot.clone();
         tokio::spawn(async move {
             let awake =
-                Awake { hosted, slot, alarm: None, call_order: CallOrder::default(), has_ended: false };
-            let Some(supervisor) = awake.hosted.awake.supervisor() else { return };
+                Awake { instances, slot, alarm: None, call_order: CallOrder::default(), has_ended: false };
+            let Some(supervisor) = awake.instances.awake.supervisor() else { return };
             if let Err(error) = Actor::spawn_linked(None, InstanceActor, awake, supervisor).await {
                 tracing::error!(%error, "an agent cannot be woken");
             }
@@ -123,7 +154,7 @@ impl Hosted {
 struct InstanceActor;
 
 struct Awake {
-    hosted: Arc<Hosted>,
+    instances: Arc<Instances>,
     slot: Arc<Slot>,
     alarm: Option<(u64, AbortHandle)>,
     call_order: CallOrder,
@@ -139,17 +170,18 @@ impl Drop for Awake {
         if self.has_ended {
             return;
         }
-        self.hosted.slots.write().remove(&self.slot.key);
-        let (hosted, slot) = (self.hosted.clone(), self.slot.clone());
+        self.instances.slots.write().remove(&self.slot.key);
+        let instances = self.instances.clone();
+        let slot = self.slot.clone();
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         // Spawned because a second panic during unwinding would abort the node.
         runtime.spawn(async move {
-            let mut instance = slot.instance(&hosted);
+            let mut instance = slot.instance(&instances);
             let mut effects = instance.fail();
             effects.extend(slot.inbox.close().into_iter().flat_map(|input| instance.take(input, 0)));
             for effect in effects {
                 if let Effect::Send(node, relayed) = effect {
-                    hosted.send(&node, relayed);
+                    instances.relay.send(&node, relayed);
                 }
             }
         });
@@ -157,14 +189,14 @@ impl Drop for Awake {
 }
 
 impl Awake {
-    async fn take(&mut self, input: Input) {
+    async fn handle(&mut self, input: Input) {
         let mut next = Some(input);
         while let Some(input) = next.take() {
-            let effects =
-                self.slot.instance(&self.hosted).take(input, self.hosted.context.environment.monotonic_ms());
+            let now_ms = self.instances.relay.context.environment.monotonic_ms();
+            let effects = self.slot.instance(&self.instances).take(input, now_ms);
             for effect in effects {
                 if let Effect::Send(node, _) = &effect {
-                    self.hosted.until_clear(node).await;
+                    self.instances.relay.until_clear(node).await;
                 }
                 next = self.perform(effect).or(next);
             }
@@ -173,25 +205,27 @@ impl Awake {
 
     /// Performs or starts an effect. Returns an input that the instance must handle before any other.
     fn perform(&mut self, effect: Effect) -> Option<Input> {
-        let (hosted, key) = (&self.hosted, &self.slot.key);
+        let Instances { offers, handovers, .. } = &*self.instances;
         match effect {
             Effect::Send(node, relayed) => self.send(&node, relayed),
-            Effect::FindHost => return hosted.find_host(key).map(Input::Placed),
-            Effect::StopWaiting => hosted.hosts.stop_waiting(key),
-            Effect::Expel(node, client) => hosted.expel(node, client),
+            Effect::FindHost => return offers.find_host(&self.slot.key).map(Input::Placed),
+            Effect::StopWaiting => offers.stop_waiting(&self.slot.key),
+            Effect::Expel(node, client) => handovers.expel(node, client),
             Effect::Store(job) => {
-                let (hosted, slot) = (hosted.clone(), self.slot.clone());
+                let instances = self.instances.clone();
+                let slot = self.slot.clone();
                 tokio::spawn(async move {
-                    let outcome = hosted.run_job(&slot.key, job).await;
-                    hosted.push(&slot, Input::Stored(outcome));
+                    let outcome = instances.jobs.run(&slot.key, job).await;
+                    instances.push(&slot, Input::Stored(outcome));
                 });
             }
             Effect::Call(start, question, call) => {
                 let turn = self.call_order.turn();
-                let (hosted, slot) = (hosted.clone(), self.slot.clone());
+                let instances = self.instances.clone();
+                let slot = self.slot.clone();
                 tokio::spawn(async move {
-                    let answer = hosted.call_as_agent(&slot.key, *call, turn).await;
-                    hosted.push(&slot, Input::Answered(start, question, answer));
+                    let answer = instances.calls.call_as_agent(&slot.key, *call, turn).await;
+                    instances.push(&slot, Input::Answered(start, question, answer));
                 });
             }
         }
@@ -200,36 +234,35 @@ impl Awake {
 
     fn send(&self, node: &NodeKey, relayed: Relayed) {
         let start = if let Relayed::Host(_, start, _) = relayed { Some(start) } else { None };
-        if let (false, Some(start)) = (self.hosted.send(node, relayed), start) {
+        let is_sent = self.instances.relay.send(node, relayed);
+        if !is_sent && let Some(start) = start {
             // The node's loss may have been reported before the instance was placed there.
-            self.hosted.push(&self.slot, Input::Host(start, HostNews::Lost));
+            self.instances.push(&self.slot, Input::Host(start, HostNews::Lost));
         }
     }
 
     fn set_alarm(&mut self, myself: &ActorRef<Wake>) {
-        let due_ms = self.slot.instance(&self.hosted).due_ms();
+        let due_ms = self.slot.instance(&self.instances).due_ms();
         let Some(due_ms) = due_ms.filter(|due_ms| self.alarm.as_ref().is_none_or(|(at, _)| due_ms < at))
         else {
             return;
         };
-        let pause = Duration::from_millis(
-            due_ms.saturating_sub(self.hosted.context.environment.monotonic_ms()).max(1),
-        );
-        if let Some((_, later)) =
-            self.alarm.replace((due_ms, myself.send_after(pause, || Wake::Tick).abort_handle()))
-        {
+        let now_ms = self.instances.relay.context.environment.monotonic_ms();
+        let pause = Duration::from_millis(due_ms.saturating_sub(now_ms).max(1));
+        let alarm = myself.send_after(pause, || Wake::Tick).abort_handle();
+        if let Some((_, later)) = self.alarm.replace((due_ms, alarm)) {
             later.abort();
         }
     }
 
     /// Stops the actor if the instance is asleep.
-    fn rest(&mut self, myself: &ActorRef<Wake>) {
+    fn stop_if_asleep(&mut self, myself: &ActorRef<Wake>) {
         let slot = &self.slot;
-        if !slot.instance(&self.hosted).is_asleep() {
+        if !slot.instance(&self.instances).is_asleep() {
             return;
         }
-        if slot.instance(&self.hosted).is_over() {
-            let mut slots = self.hosted.slots.write();
+        if slot.instance(&self.instances).is_over() {
+            let mut slots = self.instances.slots.write();
             if !slot.inbox.close_if_empty() {
                 return;
             }
@@ -276,16 +309,16 @@ impl Actor for InstanceActor {
         // Boxed, or every idle actor would reserve memory for this future.
         Box::pin(async {
             for input in inputs {
-                awake.take(input).await;
+                awake.handle(input).await;
             }
         })
         .await;
-        let receipt = awake.slot.instance(&awake.hosted).receipt();
+        let receipt = awake.slot.instance(&awake.instances).receipt();
         if let Some(receipt) = receipt {
             awake.perform(receipt);
         }
         awake.set_alarm(&myself);
-        awake.rest(&myself);
+        awake.stop_if_asleep(&myself);
         Ok(())
     }
 }
