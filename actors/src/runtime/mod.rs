@@ -5,6 +5,7 @@ pub mod group_commit;
 pub mod inbox;
 pub mod inline;
 pub mod rate_limits;
+pub(crate) mod replies;
 pub mod reply;
 pub mod session;
 pub mod shares;
