@@ -18,9 +18,12 @@ use super::requests::Requests;
 use super::seats::Seats;
 use crate::context::Context;
 use crate::ports::store::{AgentClass, ClassOwner, StoreError, StoreResult};
+use crate::runtime::cache::Cache;
 
 /// Cache lifetime.
 const FRESH_MS: u64 = 1_000;
+/// A class that is evicted would miss its next change, so this is far above what a node serves at once.
+const CLASSES_MAX: usize = 1 << 20;
 const NOBODY: ClassOwner = [0; 16];
 /// Longer than a node takes to refresh its cache of classes and then to check its hosts.
 const NOTICED_WITHIN: Duration = Duration::from_secs(3);
@@ -32,7 +35,7 @@ pub struct Classes {
     requests: Arc<Requests>,
     offers: Arc<Offers>,
     /// Each class with the time of its last store lookup.
-    cache: Mutex<HashMap<SmolStr, (AgentClass, u64)>>,
+    cache: Cache<SmolStr, (AgentClass, u64)>,
 }
 
 impl Classes {
@@ -42,7 +45,7 @@ impl Classes {
         requests: Arc<Requests>,
         offers: Arc<Offers>,
     ) -> Self {
-        Self { context, seats, requests, offers, cache: Mutex::default() }
+        Self { context, seats, requests, offers, cache: Cache::new(CLASSES_MAX) }
     }
 
     /// Returns a class if it was ever hosted or reserved. Serves a stale entry while the store is unavailable.
@@ -51,15 +54,12 @@ impl Classes {
     /// The store is unavailable and the class is not cached.
     pub async fn get(&self, name: &str) -> StoreResult<Option<AgentClass>> {
         let now_ms = self.context.environment.monotonic_ms();
-        let known = match self.cache.lock().get_mut(name) {
-            Some((class, at_ms)) if now_ms < *at_ms + FRESH_MS => return Ok(Some(class.clone())),
-            Some((class, at_ms)) => {
-                // One caller refreshes; the others use the stale entry meanwhile.
-                *at_ms = now_ms;
-                Some(class.clone())
-            }
-            None => None,
+        let known = match self.cache.get(name) {
+            Some((class, at_ms)) if now_ms < at_ms + FRESH_MS => return Ok(Some(class)),
+            stale => stale.map(|(class, _)| class),
         };
+        // One caller refreshes; the others use the stale entry meanwhile.
+        self.cache.with(&name.into(), |(_, at_ms)| *at_ms = now_ms);
         match self.context.store.agent_class(name.into()).await {
             Ok(class) => {
                 self.update(name, class.clone());
@@ -73,10 +73,8 @@ impl Classes {
     pub(super) fn update(&self, name: &str, class: Option<AgentClass>) {
         let now = class.as_ref().map(|class| (class.owner, class.access));
         let before = match class {
-            Some(class) => {
-                self.cache.lock().insert(name.into(), (class, self.context.environment.monotonic_ms()))
-            }
-            None => self.cache.lock().remove(name),
+            Some(class) => self.cache.insert(name.into(), (class, self.context.environment.monotonic_ms())),
+            None => self.cache.remove(&name.into()),
         };
         let Some((before, _)) = before else { return };
         let is_same_owner = now.is_some_and(|(owner, _)| owner == before.owner);

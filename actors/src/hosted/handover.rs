@@ -18,7 +18,7 @@ use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::Mutex;
 
 use super::relay::Relay;
-use crate::runtime::replies::Replies;
+use crate::runtime::node_replies::Replies;
 
 /// How long to wait for nodes that do not reply or disagree about the owner.
 const BEHIND_MS: u64 = 3_000;

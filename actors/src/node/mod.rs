@@ -41,7 +41,6 @@ impl Actors {
             core.payments.child(),
             core.negotiations.child(),
             core.teams.child(),
-            realtime.child(),
             hosted.child(),
         ]);
         let root = Supervisor { environment: core.environment.clone(), metrics: core.metrics.clone() };

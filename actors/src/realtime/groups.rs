@@ -17,10 +17,11 @@ use super::room::shown;
 use super::rooms::Rooms;
 use crate::context::Context;
 use crate::presence::{Presence, Tracked};
+use crate::runtime::cache::Cache;
 
 /// Maximum times a message is rerouted because its member has left.
 const TRIES_MAX: u8 = 3;
-/// Maximum round-robin counters; all are reset when it is reached.
+/// Maximum round-robin counters.
 const TURNS_MAX: usize = 65_536;
 
 /// A member of a group, as all nodes know it.
@@ -67,12 +68,12 @@ pub(super) struct Groups {
     presence: Arc<Presence>,
     rooms: Arc<Rooms>,
     /// Round-robin counter per group.
-    turns: Mutex<HashMap<SmolStr, usize>>,
+    turns: Cache<SmolStr, usize>,
 }
 
 impl Groups {
     pub fn new(context: Arc<Context>, presence: Arc<Presence>, rooms: Arc<Rooms>) -> Self {
-        Self { context, presence, rooms, turns: Mutex::default() }
+        Self { context, presence, rooms, turns: Cache::new(TURNS_MAX) }
     }
 
     /// Tracks connection `by` in presence as the group member `id`.
@@ -103,16 +104,11 @@ impl Groups {
 
     /// Delivers a message to one of `members`, round-robin.
     fn route(&self, mut routed: Routed, members: &[GroupMember]) {
-        let turn = {
-            let mut turns = self.turns.lock();
-            if turns.len() >= TURNS_MAX {
-                turns.clear();
-            }
-            let turn =
-                turns.entry(smol_str::format_smolstr!("{}/{}", routed.topic, routed.group)).or_default();
-            *turn = turn.wrapping_add(1);
-            *turn
-        };
+        let turn =
+            self.turns.upsert(smol_str::format_smolstr!("{}/{}", routed.topic, routed.group), |turn| {
+                *turn = turn.wrapping_add(1);
+                *turn
+            });
         for at in 0..members.len() {
             let member = &members[turn.wrapping_add(at) % members.len()];
             routed.to = member.id;

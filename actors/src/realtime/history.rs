@@ -18,15 +18,14 @@ use super::publishing::Fanout;
 use super::replay::replay_start;
 use crate::context::Context;
 use crate::ports::store::{ChannelSpan, StoreResult};
+use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
 use crate::runtime::inbox::{Inbox, Wake};
+use crate::runtime::reply::{Reply, Unanswered};
 use crate::runtime::shares::{Share, Shares};
 use crate::runtime::worker::Worker;
 use crate::tasks::queues::Queues;
 
-/// Messages per transaction.
-const BATCH_MAX: usize = 256;
-/// Bytes of one app that are stored before the other apps have their turn.
-const ROUND_BYTES_MAX: usize = 1024 * 1024;
+const BOUNDS: Bounds = Bounds { rows_max: 256, bytes_max: 1024 * 1024, ..Bounds::NONE };
 /// Bytes of messages that may wait for the store; one app gets half.
 const WAITING_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Channels with history per app.
@@ -35,29 +34,9 @@ const CHANNELS_MAX: usize = 100_000;
 const PAGE_MESSAGES_MAX: usize = 1_000;
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
-type Answered = Box<dyn FnOnce(Result<Stored, Problem>) + Send>;
-
-/// The publisher's reply, which is sent on every path.
-pub struct Answer(Option<Answered>);
-
-impl Answer {
-    pub fn new(call: impl FnOnce(Result<Stored, Problem>) + Send + 'static) -> Self {
-        Self(Some(Box::new(call)))
-    }
-
-    fn send(mut self, result: Result<Stored, Problem>) {
-        if let Some(call) = self.0.take() {
-            call(result);
-        }
-    }
-}
-
-impl Drop for Answer {
-    fn drop(&mut self) {
-        // The writer crashed or the node is shutting down. The message may or may not have been stored.
-        if let Some(call) = self.0.take() {
-            call(Err(Problem::InternalError));
-        }
+impl From<Unanswered> for Problem {
+    fn from(_: Unanswered) -> Self {
+        Self::InternalError
     }
 }
 
@@ -65,41 +44,20 @@ struct Item {
     publication: Publication,
     channel: SmolStr,
     has_groups: bool,
-    answer: Answer,
+    answer: Reply<Stored, Problem>,
     _share: Share<AppId>,
 }
 
-/// Takes some messages of each app, so that one app's backlog does not delay the others.
-fn next_round(waiting: &mut BTreeMap<AppId, VecDeque<Item>>) -> Vec<Item> {
-    let mut round = Vec::new();
-    waiting.retain(|_, items| {
-        let mut bytes = 0;
-        let fits = |item: &&Item| {
-            let has_room = bytes < ROUND_BYTES_MAX;
-            bytes += item.publication.said.as_bytes().len();
-            has_room
-        };
-        let count = items.iter().take(BATCH_MAX).take_while(fits).count();
-        round.extend(items.drain(..count));
-        !items.is_empty()
-    });
-    round
-}
-
-/// The write queue, which survives restarts of its actor.
 pub(super) struct HistoryWriter {
-    context: Arc<Context>,
-    queues: Arc<Queues>,
-    fanout: Arc<Fanout>,
-    inbox: Inbox<Item>,
+    queue: Queue<Item>,
     waiting_bytes: Shares<AppId>,
 }
 
 impl HistoryWriter {
-    pub fn new(context: Arc<Context>, queues: Arc<Queues>, fanout: Arc<Fanout>) -> Self {
-        // Bounded by `WAITING_BYTES_MAX` instead.
-        let inbox = Inbox::new(usize::MAX);
-        Self { context, queues, fanout, inbox, waiting_bytes: Shares::new(WAITING_BYTES_MAX) }
+    pub fn new(context: &Arc<Context>, queues: Arc<Queues>, fanout: Arc<Fanout>) -> Self {
+        let committer = Committer { context: context.clone(), queues, fanout };
+        let queue = group_commit::start(committer, BOUNDS, &context.metrics);
+        Self { queue, waiting_bytes: Shares::new(WAITING_BYTES_MAX) }
     }
 
     /// Stores a message in a channel's history, then publishes it.
@@ -115,13 +73,24 @@ impl HistoryWriter {
     ) -> Result<(), Problem> {
         let bytes = publication.said.as_bytes().len();
         let share = self.waiting_bytes.try_take(publication.app, bytes).ok_or(Problem::BackendError)?;
-        let item = Item { publication, channel, has_groups, answer: Answer::new(answer), _share: share };
-        // The inbox is never closed.
-        let _open = self.inbox.push_always(item);
+        let weight = Weight { app: Some(publication.app), ..Weight::row(bytes) };
+        let item = Item { publication, channel, has_groups, answer: Reply::new(answer), _share: share };
+        let _unbounded = self.queue.try_submit(weight, item);
         Ok(())
     }
+}
 
-    async fn store_batch(&self, items: Vec<Item>) {
+struct Committer {
+    context: Arc<Context>,
+    queues: Arc<Queues>,
+    fanout: Arc<Fanout>,
+}
+
+impl Commit for Committer {
+    const NAME: &'static str = "channel_history";
+    type Write = Item;
+
+    async fn commit(&self, items: Vec<Item>) {
         let publications = items.iter().map(|item| item.publication.clone()).collect();
         match self.context.store.publish(publications, CHANNELS_MAX).await {
             Ok(stored) => items.into_iter().zip(stored).for_each(|(item, stored)| self.finish(item, stored)),
@@ -131,7 +100,9 @@ impl HistoryWriter {
             }
         }
     }
+}
 
+impl Committer {
     fn finish(&self, item: Item, stored: Option<Stored>) {
         let Item { publication, channel, has_groups, answer, .. } = item;
         if let Some(Stored::New(kept)) = stored {
@@ -144,30 +115,6 @@ impl HistoryWriter {
                 .for_each(|copy| self.queues.hints.queued(copy.lane, turn::first(copy.now)));
         }
         answer.send(stored.ok_or(Problem::HistoryFull));
-    }
-}
-
-impl Worker for HistoryWriter {
-    const NAME: &'static str = "channel_history";
-
-    fn attach(&self, actor: ActorRef<Wake>) {
-        self.inbox.attach(actor);
-    }
-
-    async fn drain_inbox(&self) {
-        let mut waiting: BTreeMap<AppId, VecDeque<Item>> = BTreeMap::new();
-        loop {
-            for item in self.inbox.take() {
-                waiting.entry(item.publication.app).or_default().push_back(item);
-            }
-            let mut round = next_round(&mut waiting).into_iter().peekable();
-            if round.peek().is_none() {
-                return;
-            }
-            while round.peek().is_some() {
-                self.store_batch(round.by_ref().take(BATCH_MAX).collect()).await;
-            }
-        }
     }
 }
 

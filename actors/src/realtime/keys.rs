@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use crate::connections::Connections;
 use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
+use crate::runtime::cache::Cache;
 
 /// Cache lifetime. Revoking a key closes its connections regardless of the cache.
 const RECENT_MS: u64 = 1_000;
-/// Cache capacity. When it is reached, cached misses are evicted first, then everything.
 const REMEMBERED_MAX: usize = 4_096;
 
 /// A key with its app.
@@ -52,22 +52,29 @@ pub(super) fn key_principal(key: &AppKey, owner: UserId, as_of: u64) -> Principa
 pub struct Keys {
     context: Arc<Context>,
     connections: Arc<Connections>,
-    known: Mutex<HashMap<AppKeyId, (u64, Option<KnownKey>)>>,
+    known: Cache<AppKeyId, (u64, KnownKey)>,
+    /// Apart from the others, because a client can invent any number of ids.
+    unknown: Cache<AppKeyId, u64>,
 }
 
 impl Keys {
     pub(super) fn new(context: &Arc<Context>, connections: Arc<Connections>) -> Self {
-        Self { connections, context: context.clone(), known: Mutex::default() }
+        Self {
+            connections,
+            context: context.clone(),
+            known: Cache::new(REMEMBERED_MAX),
+            unknown: Cache::new(REMEMBERED_MAX),
+        }
     }
 
     /// Returns the key unless it is unknown, revoked or a suspended user's.
     pub async fn find(&self, id: AppKeyId) -> StoreResult<Option<KnownKey>> {
         let now_ms = self.context.environment.monotonic_ms();
-        if let Some((at_ms, known)) = self.known.lock().get(&id)
-            && now_ms.saturating_sub(*at_ms) < RECENT_MS
-            && !known.as_ref().is_some_and(|known| self.connections.has_ended(&known.principal()))
-        {
-            return Ok(known.clone());
+        let is_recent = |at_ms| now_ms.saturating_sub(at_ms) < RECENT_MS;
+        let known = self.known.get(&id).and_then(|(at_ms, known)| is_recent(at_ms).then_some(known));
+        let known = known.filter(|known| !self.connections.has_ended(&known.principal()));
+        if known.is_some() || self.unknown.get(&id).is_some_and(is_recent) {
+            return Ok(known);
         }
         // Taken before the read, so that a concurrent revocation also closes the connection being opened.
         let as_of = self.connections.ends();
@@ -80,25 +87,21 @@ impl Keys {
             Err(StoreError::Suspended) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let mut known = self.known.lock();
-        if known.len() >= REMEMBERED_MAX {
-            // Evict cached misses first: a client can invent any number of ids.
-            known.retain(|_, (_, found)| found.is_some());
+        match &found {
+            Some(known) => _ = self.known.insert(id, (now_ms, known.clone())),
+            None => _ = self.unknown.insert(id, now_ms),
         }
-        if known.len() >= REMEMBERED_MAX {
-            known.clear();
-        }
-        known.insert(id, (now_ms, found.clone()));
         Ok(found)
     }
 
     /// Evicts all keys of an app.
     pub(super) fn forget_app(&self, app: AppId) {
-        self.known.lock().retain(|_, (_, known)| known.as_ref().is_none_or(|known| known.app.id != app));
+        self.known.retain(|(_, known)| known.app.id != app);
     }
 
     /// Evicts a key.
     pub fn forget(&self, id: AppKeyId) {
-        self.known.lock().remove(&id);
+        self.known.remove(&id);
+        self.unknown.remove(&id);
     }
 }

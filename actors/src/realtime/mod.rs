@@ -54,11 +54,12 @@ use self::patterns::Patterns;
 pub use self::peer::{Admission, Peer, RATE};
 use self::publishing::{Fanout, Publisher};
 pub use self::publishing::{PeerMessage, Publish};
-use self::resuming::Positions;
+use self::resuming::{PositionWriter, Positions};
 use self::rooms::Rooms;
 use self::usage::Meters;
 use crate::context::Context;
 use crate::pubsub::Listener;
+use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
 use crate::runtime::supervisor::ChildSpec;
 use crate::runtime::worker;
 use crate::services::Core;
@@ -78,8 +79,8 @@ pub struct Realtime {
     pub publisher: Publisher,
     pub interventions: Interventions,
     fanout: Arc<Fanout>,
-    positions: Arc<Positions>,
-    barrier: Arc<PresenceBarrier>,
+    positions: Queue<Positions>,
+    barrier: PresenceBarrier,
     nodes: Arc<Nodes>,
     context: Arc<Context>,
     core: Arc<Core>,
@@ -112,7 +113,7 @@ impl Realtime {
                 environment: context.environment.clone(),
                 queues: queues.clone(),
                 rooms: rooms.clone(),
-                history: Arc::new(HistoryWriter::new(context.clone(), queues.clone(), fanout.clone())),
+                history: HistoryWriter::new(context, queues.clone(), fanout.clone()),
                 fanout: fanout.clone(),
             },
             interventions: Interventions {
@@ -122,8 +123,8 @@ impl Realtime {
                 nodes: nodes.clone(),
             },
             expiries: Expiries::default(),
-            positions: Arc::new(Positions::new(context.clone())),
-            barrier: Arc::new(PresenceBarrier::new(presence.clone(), nodes.clone())),
+            positions: group_commit::start(PositionWriter(context.clone()), Bounds::NONE, &context.metrics),
+            barrier: PresenceBarrier::new(presence.clone(), &nodes),
             context: context.clone(),
             core: core.clone(),
             keys,
@@ -134,12 +135,6 @@ impl Realtime {
             nodes,
             queues,
         })
-    }
-
-    /// The child spec of the history writer.
-    #[must_use]
-    pub fn child(&self) -> ChildSpec {
-        worker::child(&self.publisher.history)
     }
 
     /// Starts handling what other nodes send.

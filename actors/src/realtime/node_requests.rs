@@ -17,7 +17,9 @@ use tokio::sync::oneshot;
 use crate::context::Context;
 use crate::presence::Presence;
 use crate::pubsub::{Listener, Subscription};
-use crate::runtime::replies::Replies;
+use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
+use crate::runtime::node_replies::Replies;
+use crate::runtime::reply::Reply;
 
 /// The topic for requests to all nodes.
 const NODES: &str = "v1-nodes";
@@ -110,54 +112,33 @@ impl Nodes {
 }
 
 /// Lets callers wait for presence to be delivered; concurrent ones share a round trip.
-pub(super) struct PresenceBarrier {
-    presence: Arc<Presence>,
-    nodes: Arc<Nodes>,
-    batch: Mutex<Batch>,
-}
-
-#[derive(Default)]
-struct Batch {
-    is_flushing: bool,
-    waiting: Vec<oneshot::Sender<()>>,
-}
+pub(super) struct PresenceBarrier(Queue<Reply<()>>);
 
 impl PresenceBarrier {
-    pub fn new(presence: Arc<Presence>, nodes: Arc<Nodes>) -> Self {
-        Self { presence, nodes, batch: Mutex::default() }
+    pub fn new(presence: Arc<Presence>, nodes: &Arc<Nodes>) -> Self {
+        Self(group_commit::start(Flush(presence, nodes.clone()), Bounds::NONE, &nodes.context.metrics))
     }
 
     /// Waits until earlier presence updates have been delivered on all nodes.
-    pub async fn wait(self: &Arc<Self>) {
-        let (sender, flushed) = oneshot::channel();
-        {
-            let mut batch = self.batch.lock();
-            batch.waiting.push(sender);
-            if !std::mem::replace(&mut batch.is_flushing, true) {
-                tokio::spawn(self.clone().flush());
-            }
-        }
-        // `flush` always replies.
+    pub async fn wait(&self) {
+        let (reply, flushed) = Reply::channel();
+        self.0.submit(Weight::row(0), reply).await;
         let _flushed = flushed.await;
     }
+}
 
-    /// Runs one round trip per batch of waiters until none are left.
-    async fn flush(self: Arc<Self>) {
-        loop {
-            let waiting = {
-                let mut batch = self.batch.lock();
-                if batch.waiting.is_empty() {
-                    batch.is_flushing = false;
-                    return;
-                }
-                std::mem::take(&mut batch.waiting)
-            };
-            let (sender, delivered) = oneshot::channel();
-            self.presence.when_told(Box::new(move || sender.send(()).unwrap_or_default()));
-            let _delivered = delivered.await;
-            self.nodes.request(NodeRequest::FlushPresence).await;
-            // A waiter may have been dropped.
-            waiting.into_iter().for_each(|waiting| waiting.send(()).unwrap_or_default());
-        }
+struct Flush(Arc<Presence>, Arc<Nodes>);
+
+impl Commit for Flush {
+    const NAME: &'static str = "presence_barrier";
+    type Write = Reply<()>;
+
+    async fn commit(&self, waiting: Vec<Reply<()>>) {
+        let Self(presence, nodes) = self;
+        let (reply, delivered) = Reply::<()>::channel();
+        presence.when_told(Box::new(|| reply.send(Ok(()))));
+        let _delivered = delivered.await;
+        nodes.request(NodeRequest::FlushPresence).await;
+        waiting.into_iter().for_each(|reply| reply.send(Ok(())));
     }
 }

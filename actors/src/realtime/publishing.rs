@@ -60,7 +60,7 @@ pub struct Publisher {
     pub(super) environment: Environment,
     pub(super) queues: Arc<Queues>,
     pub(super) rooms: Arc<Rooms>,
-    pub(super) history: Arc<HistoryWriter>,
+    pub(super) history: HistoryWriter,
     pub(super) fanout: Arc<Fanout>,
 }
 

@@ -14,6 +14,8 @@ use tokio::sync::oneshot;
 use super::peer::Peer;
 use crate::context::Context;
 use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
+use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
+use crate::runtime::reply::Reply;
 
 /// How long a position waits for its peer.
 const LIFETIME_MS: i64 = 60_000;
@@ -21,14 +23,6 @@ const LIFETIME_MS: i64 = 60_000;
 const SAVE_WITHIN: Duration = Duration::from_secs(1);
 /// Positions per transaction.
 const BATCH_MAX: usize = 1_000;
-
-/// Positions that wait for the store. A drain closes all connections at once, so they share transactions.
-#[derive(Default)]
-struct Unsaved {
-    is_saving: bool,
-    positions: Vec<SavedPosition>,
-    waiting: Vec<oneshot::Sender<()>>,
-}
 
 impl Peer {
     pub(super) fn subscription_key(&self, name: &str, from: Option<Start>) -> SubscriptionKey {
@@ -58,7 +52,8 @@ impl Peer {
         if positions.is_empty() {
             return close(self);
         }
-        let saved = self.realtime.positions.save(positions);
+        let (reply, saved) = Reply::channel();
+        let _unbounded = self.realtime.positions.try_submit(Weight::row(0), (positions, reply));
         tokio::spawn(async move {
             let _late = tokio::time::timeout(SAVE_WITHIN, saved).await;
             close(&peer);
@@ -66,44 +61,22 @@ impl Peer {
     }
 }
 
-/// Stores where subscriptions stopped.
-pub(super) struct Positions {
-    context: Arc<Context>,
-    unsaved: Mutex<Unsaved>,
-}
+pub(super) type Positions = (Vec<SavedPosition>, Reply<()>);
 
-impl Positions {
-    pub fn new(context: Arc<Context>) -> Self {
-        Self { context, unsaved: Mutex::default() }
-    }
+/// Stores where subscriptions stopped. A drain closes all connections at once, so they share transactions.
+pub(super) struct PositionWriter(pub Arc<Context>);
 
-    /// The receiver resolves once the store has answered.
-    fn save(self: &Arc<Self>, positions: Vec<SavedPosition>) -> oneshot::Receiver<()> {
-        let (sender, saved) = oneshot::channel();
-        let mut unsaved = self.unsaved.lock();
-        unsaved.positions.extend(positions);
-        unsaved.waiting.push(sender);
-        if !std::mem::replace(&mut unsaved.is_saving, true) {
-            tokio::spawn(self.clone().save_all());
-        }
-        saved
-    }
+impl Commit for PositionWriter {
+    const NAME: &'static str = "subscription_positions";
+    type Write = Positions;
 
-    async fn save_all(self: Arc<Self>) {
-        loop {
-            let (positions, _waiting) = {
-                let mut unsaved = self.unsaved.lock();
-                if unsaved.positions.is_empty() {
-                    unsaved.is_saving = false;
-                    return;
-                }
-                (std::mem::take(&mut unsaved.positions), std::mem::take(&mut unsaved.waiting))
-            };
-            for batch in positions.chunks(BATCH_MAX) {
-                if let Err(error) = self.context.store.save_positions(batch.to_vec()).await {
-                    tracing::warn!(%error, "cannot store where subscriptions stopped; they will start as they say");
-                }
+    async fn commit(&self, batch: Vec<Positions>) {
+        let (positions, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        for positions in positions.concat().chunks(BATCH_MAX) {
+            if let Err(error) = self.0.store.save_positions(positions.to_vec()).await {
+                tracing::warn!(%error, "cannot store where subscriptions stopped; they will start as they say");
             }
         }
+        replies.into_iter().for_each(|reply| reply.send(Ok(())));
     }
 }

@@ -46,6 +46,11 @@ pub struct Bounds {
     pub bytes_max: usize,
 }
 
+impl Bounds {
+    /// For writes that something else bounds, such as a share or their connections.
+    pub const NONE: Self = Self { waiting_max: usize::MAX, rows_max: usize::MAX, bytes_max: usize::MAX };
+}
+
 /// A service's transaction. Its writes carry their replies.
 pub(crate) trait Commit: Send + Sync + 'static {
     /// For logs and metrics.

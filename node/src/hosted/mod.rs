@@ -98,9 +98,8 @@ impl From<Refusal> for Denial {
     }
 }
 
-fn refused(app: &App, refusal: Refusal) -> Response<Body> {
-    Answer::refused(refusal)
-        .render(&RequestId::new(&app.core.environment).to_string(), app.core.environment.now())
+fn refused(app: &App, head: &Parts, refusal: Refusal) -> Response<Body> {
+    Answer::refused(refusal).render(&RequestId::of(&head.extensions).to_string(), app.core.environment.now())
 }
 
 /// Authorizes a client. Returns its principal if the class requires authentication.
@@ -176,7 +175,7 @@ async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Ke
     // retries.
     let newcomer = match newcomer(app, &head, key, from).await {
         Ok(newcomer) => Ok(newcomer),
-        Err(Denial::Refused(refusal)) => return refused(app, refusal),
+        Err(Denial::Refused(refusal)) => return refused(app, &head, refusal),
         Err(Denial::UnknownClass) => Err((CloseCode::Overloaded, "no host has ever had this agent")),
         Err(Denial::NoCredential) => Err((CloseCode::NoCredential, NEEDS_CREDENTIAL)),
         Err(Denial::NotOwner) => Err((CloseCode::NoCredential, NEEDS_OWNER)),

@@ -15,8 +15,8 @@ impl RequestId {
         Self(environment.random())
     }
 
-    pub fn of<B>(request: &http::Request<B>) -> Self {
-        request.extensions().get().copied().unwrap_or_default()
+    pub fn of(extensions: &http::Extensions) -> Self {
+        extensions.get().copied().unwrap_or_default()
     }
 }
 

@@ -200,7 +200,7 @@ where
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
     let (app, from) = (app.clone(), client_address(peer.address, request.headers(), &app.trusted_proxies));
-    let id = RequestId::of(request);
+    let id = RequestId::of(request.extensions());
     let opening = async move {
         let Some((io, early)) = take_apart(upgraded).await else { return };
         let wire = Sink::new(io, S::sink_limits(&app.config.limits));

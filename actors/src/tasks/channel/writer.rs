@@ -14,7 +14,7 @@ use crate::runtime::group_commit::{self, Bounds, Commit, Queue};
 use crate::runtime::reply::Reply;
 
 /// Waiting chunks are bounded by the permits that their replies hold.
-const BOUNDS: Bounds = Bounds { waiting_max: usize::MAX, rows_max: 256, bytes_max: 4 * 1024 * 1024 };
+const BOUNDS: Bounds = Bounds { rows_max: 256, bytes_max: 4 * 1024 * 1024, ..Bounds::NONE };
 
 pub(super) enum Write {
     Put(Box<PutChunk>, Reply<Json>),
