@@ -8,6 +8,7 @@
 //! The idle sweep visits every connection each second. Toward a million sockets on a node, expect it, file descriptors
 //! and the kernel's socket memory to be the first limits.
 
+pub mod handler;
 mod lifetime;
 mod listing;
 pub mod rejoins;

@@ -4,13 +4,11 @@
 //! A transfer or deletion first gives the class to nobody and waits until every node has cut off its hosts, clients and
 //! calls. So nothing that the former owner has begun can reach the new owner's code.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::hosted::frame::Access;
-use parking_lot::Mutex;
 use smol_str::SmolStr;
 
 use super::offers::Offers;

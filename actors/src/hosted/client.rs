@@ -6,14 +6,17 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
 use muster_protocol::base::ids::CredentialId;
+use muster_protocol::hosted::MESSAGE_BYTES_MAX;
 use muster_protocol::hosted::edge::Profile;
 use muster_protocol::hosted::event::{Body, Closed, Event, Headers};
 use muster_protocol::hosted::names::Key;
 use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::wire::websocket::CloseCode;
+use muster_protocol::wire::websocket::decoder::DecoderLimits;
 
 use super::Hosted;
 use super::seats::{Seat, Seats};
+use crate::connections::handler::SocketHandler;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outcome, Sink};
@@ -73,23 +76,11 @@ impl Client {
         client
     }
 
-    #[must_use]
-    pub fn limits(&self) -> &Limits {
+    fn limits(&self) -> &Limits {
         &self.seats.relay.context.limits
     }
 
-    /// Records inbound activity for the idle timeout.
-    pub fn heard(&self) {
-        self.life.heard(self.seats.relay.context.environment.monotonic_ms());
-    }
-
-    /// Backpressure: `false` while the instance or the client is not keeping up.
-    #[must_use]
-    pub fn may_read(&self) -> bool {
-        self.seats.may_read(&self.seat) && self.sink.backlog() <= self.limits().outbound_queue_bytes_max
-    }
-
-    pub fn receive(&self, body: Body) {
+    fn receive(&self, body: Body) {
         self.seats.relay.context.metrics.messages_received.get_or_create(&[("kind", "hosted")]).inc();
         if self.closed.get().is_none() {
             self.seats.forward(&self.seat, Event::Message(body));
@@ -102,32 +93,14 @@ impl Client {
         }
     }
 
-    /// Records the client's close frame.
-    pub fn on_peer_close(&self, code: Option<u16>, reason: &str) {
-        self.record_close(code.unwrap_or(NO_STATUS), reason, false);
-    }
-
     fn record_close(&self, code: u16, reason: &str, is_error: bool) {
         let _first = self.closed.set(Closed { code, reason: reason.into(), clean: !is_error, is_error });
-    }
-
-    /// Closes the connection after a protocol violation.
-    pub fn close(&self, code: CloseCode, reason: &str) {
-        self.record_close(code.number(), reason, true);
-        self.sink.close(code, reason);
     }
 
     /// Closes the connection with the instance's code and reason.
     pub(super) fn close_as(&self, code: u16, reason: &str) {
         self.record_close(code, reason, false);
         self.sink.close_as(code, reason);
-    }
-
-    /// Cleans up after the connection has closed, and notifies the instance.
-    pub fn finish(&self) {
-        self.seats.relay.context.metrics.count_close(self.sink.close_code());
-        self.sink.kill();
-        self.seats.forward(&self.seat, Event::Closed(self.closed.get_or_init(Closed::abnormal).clone()));
     }
 }
 
@@ -165,5 +138,56 @@ impl Connection for Client {
 
     fn is_socket(&self) -> bool {
         true
+    }
+}
+
+impl SocketHandler for Client {
+    fn sink(&self) -> &Arc<Sink> {
+        &self.sink
+    }
+
+    fn life(&self) -> &PeerLiveness {
+        &self.life
+    }
+
+    fn decoder_limits(&self) -> DecoderLimits {
+        let fragments_max = self.limits().message_fragments_max;
+        DecoderLimits { message_bytes_max: MESSAGE_BYTES_MAX, fragments_max }
+    }
+
+    /// Backpressure: `false` while the instance or the client is not keeping up.
+    fn may_read(&self) -> bool {
+        self.seats.may_read(&self.seat) && self.sink.backlog() <= self.limits().outbound_queue_bytes_max
+    }
+
+    fn heard(&self) {
+        self.life.heard(self.seats.relay.context.environment.monotonic_ms());
+    }
+
+    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+        self.receive(Body::Text(text.into()));
+        Ok(())
+    }
+
+    fn take_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
+        self.receive(Body::Binary(data.to_vec()));
+        Ok(())
+    }
+
+    fn on_peer_close(&self, code: Option<u16>, reason: &str) {
+        self.record_close(code.unwrap_or(NO_STATUS), reason, false);
+    }
+
+    /// Closes the connection after a protocol violation.
+    fn close(&self, code: CloseCode, reason: &str) {
+        self.record_close(code.number(), reason, true);
+        self.sink.close(code, reason);
+    }
+
+    /// Cleans up after the connection has closed, and notifies the instance.
+    fn finish(&self) {
+        self.seats.relay.context.metrics.count_close(self.sink.close_code());
+        self.sink.kill();
+        self.seats.forward(&self.seat, Event::Closed(self.closed.get_or_init(Closed::abnormal).clone()));
     }
 }

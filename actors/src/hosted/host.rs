@@ -21,6 +21,7 @@ use smol_str::{SmolStr, format_smolstr};
 use super::calls::CallOrder;
 use super::host_connection::{Identity, Line};
 use super::hosts::Hosts;
+use crate::connections::handler::SocketHandler;
 
 /// Grace period for a disconnected host to reconnect.
 const RESUME_WITHIN: Duration = Duration::from_secs(2);

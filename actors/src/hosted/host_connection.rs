@@ -5,12 +5,17 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::hosted::FRAME_BYTES_MAX;
 use muster_protocol::hosted::frame::{self, FromHost, Hello, ToHost};
+use muster_protocol::limits::{Limits, Tenant};
+use muster_protocol::wire::websocket::decoder::DecoderLimits;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
 
 use super::Hosted;
 use super::host::Host;
+use crate::connections::handler::SocketHandler;
 use crate::connections::{Connection, Description, Place, Registered};
+use crate::egress::SinkLimits;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Sink};
 use crate::ports::store::{ClassOwner, StoreError};
@@ -65,17 +70,6 @@ impl Line {
         now_ms.saturating_sub(self.life.heard_at_ms())
     }
 
-    /// Records inbound activity for the idle timeout.
-    pub fn heard(&self) {
-        self.life.heard(self.hosted.core.environment.monotonic_ms());
-    }
-
-    /// Backpressure: `false` while the host's instances or their owners are not keeping up.
-    #[must_use]
-    pub fn may_read(&self) -> bool {
-        self.host.get().is_none_or(|host| host.may_read())
-    }
-
     /// Writes a frame outside the session's acknowledged sequence.
     pub(super) fn write(&self, frame: &ToHost<'_>) {
         self.sink.write(Class::Control, &[encoder::text(frame.text().as_bytes())]);
@@ -83,14 +77,6 @@ impl Line {
 
     pub(super) fn belong_to(&self, host: &Arc<Host>) {
         let _once = self.host.set(host.clone());
-    }
-
-    /// Handles one incoming frame.
-    pub fn receive(self: &Arc<Self>, text: &str) {
-        let done = frame::read(text).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
-        if let Err(problem) = done {
-            self.close(CloseCode::ProtocolError, &problem);
-        }
     }
 
     fn act(self: &Arc<Self>, frame: FromHost, text: &str) -> Result<(), &'static str> {
@@ -147,23 +133,6 @@ impl Line {
         hosted.hosts.add(&host);
         host.attach(self, None);
     }
-
-    /// Ends the connection and its session, since resuming would resend the same frames.
-    pub fn close(&self, code: CloseCode, reason: &str) {
-        self.sink.close(code, reason);
-        if let Some(host) = self.host.get() {
-            host.lose();
-        }
-    }
-
-    /// Cleans up after the connection has closed. The session may still be resumed.
-    pub fn finish(&self) {
-        self.hosted.core.metrics.count_close(self.sink.close_code());
-        self.sink.kill();
-        if let Some(host) = self.host.get() {
-            host.detach(self);
-        }
-    }
 }
 
 impl Drop for Line {
@@ -204,5 +173,67 @@ impl Connection for Line {
 
     fn is_socket(&self) -> bool {
         true
+    }
+}
+
+impl SocketHandler for Line {
+    /// Requests that hold shares wait for a host's answers.
+    fn tenant(&self, _anonymous: Tenant) -> Option<Tenant> {
+        None
+    }
+
+    /// Leaves room for acknowledgements behind a frame of maximum size.
+    fn sink_limits(limits: &Limits) -> SinkLimits {
+        SinkLimits::from(limits).with_reserve(2 * FRAME_BYTES_MAX)
+    }
+
+    fn sink(&self) -> &Arc<Sink> {
+        &self.sink
+    }
+
+    fn life(&self) -> &PeerLiveness {
+        &self.life
+    }
+
+    fn decoder_limits(&self) -> DecoderLimits {
+        DecoderLimits { message_bytes_max: FRAME_BYTES_MAX, fragments_max: 1_024 }
+    }
+
+    /// Backpressure: `false` while the host's instances or their owners are not keeping up.
+    fn may_read(&self) -> bool {
+        self.host.get().is_none_or(|host| host.may_read())
+    }
+
+    fn heard(&self) {
+        self.life.heard(self.hosted.core.environment.monotonic_ms());
+    }
+
+    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+        let done = frame::read(text).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
+        if let Err(problem) = done {
+            self.close(CloseCode::ProtocolError, &problem);
+        }
+        Ok(())
+    }
+
+    fn take_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
+        Err("a host speaks text")
+    }
+
+    /// Ends the connection and its session, since resuming would resend the same frames.
+    fn close(&self, code: CloseCode, reason: &str) {
+        self.sink.close(code, reason);
+        if let Some(host) = self.host.get() {
+            host.lose();
+        }
+    }
+
+    /// The session may still be resumed.
+    fn finish(&self) {
+        self.hosted.core.metrics.count_close(self.sink.close_code());
+        self.sink.kill();
+        if let Some(host) = self.host.get() {
+            host.detach(self);
+        }
     }
 }

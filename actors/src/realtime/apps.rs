@@ -13,6 +13,7 @@ use super::node_requests::{NodeRequest, Nodes};
 use super::peer::Peer;
 use super::usage::Meters;
 use crate::agents::notices::Notices;
+use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::ports::store::{Page, PageRequest, StoreResult};
 

@@ -27,6 +27,7 @@ use smol_str::SmolStr;
 use super::peer::Peer;
 use super::replay::Standing;
 use super::usage::Reservation;
+use crate::connections::handler::SocketHandler;
 use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
 use crate::ports::store::SubscriptionKey;
 

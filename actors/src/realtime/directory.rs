@@ -14,6 +14,7 @@ use smol_str::SmolStr;
 
 use super::node_requests::{NodeRequest, Nodes};
 use super::peer::Peer;
+use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::pubsub::{Listener, Subscription};
 

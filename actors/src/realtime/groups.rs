@@ -3,18 +3,18 @@
 //! Members are tracked in presence on a topic of their channel, so every node knows them all. The publisher picks one
 //! round-robin; if that member has left, its node picks another.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::frame::Message;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::node_requests::{ROUTED, node_topic};
 use super::room::shown;
 use super::rooms::Rooms;
+use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::presence::{Presence, Tracked};
 use crate::runtime::cache::Cache;

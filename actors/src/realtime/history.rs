@@ -1,7 +1,6 @@
 //! Stores the messages of channels with history. Pending messages of all channels share one transaction, and each is
 //! published and acknowledged once it is durable.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use muster_protocol::base::ids::AppId;
@@ -11,18 +10,16 @@ use muster_protocol::realtime::log::{ChannelId, Publication, Stored, channel_id}
 use muster_protocol::realtime::namespace::{Retention, Start};
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::tasks::queues::turn;
-use ractor::ActorRef;
 use smol_str::SmolStr;
 
 use super::publishing::Fanout;
 use super::replay::replay_start;
+use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::ports::store::{ChannelSpan, StoreResult};
 use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
-use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::reply::{Reply, Unanswered};
 use crate::runtime::shares::{Share, Shares};
-use crate::runtime::worker::Worker;
 use crate::tasks::queues::Queues;
 
 const BOUNDS: Bounds = Bounds { rows_max: 256, bytes_max: 1024 * 1024, ..Bounds::NONE };

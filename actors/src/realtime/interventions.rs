@@ -21,6 +21,7 @@ use super::directory::Directory;
 use super::node_requests::{NodeRequest, Nodes};
 use super::peer::Peer;
 use super::usage::Meters;
+use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::egress::{Class, Outcome};
 use crate::ports::store::{StoreError, StoreResult};

@@ -1,13 +1,11 @@
 //! A short-lived cache of app keys, since many connections use the same key.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
 use muster_protocol::base::ids::{AppId, AppKeyId, UserId};
 use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::app::{App, AppKey};
-use parking_lot::Mutex;
 
 use crate::connections::Connections;
 use crate::context::Context;

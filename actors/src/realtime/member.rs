@@ -10,6 +10,7 @@ use smol_str::SmolStr;
 
 use super::peer::Peer;
 use super::replay::Replay;
+use crate::connections::handler::SocketHandler;
 use crate::egress::{Class, OfOutlet, Outcome, OutletId, Sink};
 use crate::presence::Tracked;
 

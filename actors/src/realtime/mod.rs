@@ -57,11 +57,10 @@ pub use self::publishing::{PeerMessage, Publish};
 use self::resuming::{PositionWriter, Positions};
 use self::rooms::Rooms;
 use self::usage::Meters;
+use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::pubsub::Listener;
-use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
-use crate::runtime::supervisor::ChildSpec;
-use crate::runtime::worker;
+use crate::runtime::group_commit::{self, Bounds, Commit, Queue};
 use crate::services::Core;
 use crate::tasks::queues::Queues;
 

@@ -12,8 +12,8 @@ use muster_protocol::base::json::Json;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use tokio::sync::oneshot;
 
+use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::presence::Presence;
 use crate::pubsub::{Listener, Subscription};

@@ -8,14 +8,15 @@ use bytes::Bytes;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AppId, UserId};
 use muster_protocol::base::json::Json;
-use muster_protocol::limits::Limits;
 use muster_protocol::limits::rate_limiter::{Rate, TokenBucket};
+use muster_protocol::realtime::FRAME_BYTES_MAX;
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::realtime::frame;
 use muster_protocol::realtime::grant::Grant;
 use muster_protocol::realtime::problem::Problem;
 use muster_protocol::realtime::request::{self, Asked, Request};
+use muster_protocol::wire::websocket::decoder::DecoderLimits;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
@@ -26,6 +27,7 @@ use super::keys::key_principal;
 use super::publishing::{Outcome, PeerMessage, Publish};
 use super::subscriptions::{Channels, Due};
 use super::usage::Meter;
+use crate::connections::handler::SocketHandler;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Sink};
@@ -128,23 +130,6 @@ impl Peer {
     #[must_use]
     pub fn app(&self) -> AppId {
         self.grant.key.app
-    }
-
-    #[must_use]
-    pub fn limits(&self) -> &Limits {
-        &self.realtime.context.limits
-    }
-
-    /// Records inbound activity for the idle timeout.
-    pub fn heard(&self) {
-        self.life.heard(self.realtime.context.environment.monotonic_ms());
-        self.inner_sockets().for_each(|socket| socket.heard());
-    }
-
-    /// Backpressure: `false` while the outbound backlog exceeds its limit.
-    #[must_use]
-    pub fn may_read(&self) -> bool {
-        self.sink.backlog() <= self.realtime.context.limits.outbound_queue_bytes_max
     }
 
     /// Handles one incoming frame.
@@ -282,11 +267,6 @@ impl Peer {
         channels.hold(frame).iter().for_each(|frame| self.broadcast(frame));
     }
 
-    pub fn close(&self, code: CloseCode, reason: &str) {
-        self.is_over.store(true, Ordering::Relaxed);
-        self.sink.close(code, reason);
-    }
-
     /// Closes the connection because its token is about to expire.
     pub(super) fn expire(&self) {
         self.save_positions(|peer| peer.close(CloseCode::TokenExpired, "the token expires"));
@@ -300,22 +280,6 @@ impl Peer {
     /// `false` once the connection is closing.
     pub(super) fn is_there(&self) -> bool {
         !self.is_over.load(Ordering::Relaxed)
-    }
-
-    /// Cleans up after the connection has closed.
-    pub fn finish(&self) {
-        self.realtime.context.metrics.count_close(self.sink.close_code());
-        self.is_over.store(true, Ordering::Relaxed);
-        self.sink.kill();
-        let realtime = &self.realtime;
-        realtime.directory.remove(self);
-        realtime.expiries.remove(self);
-        for socket in self.inner_sockets() {
-            socket.finish();
-        }
-        let channels = self.channels.lock().end();
-        // Dropped outside the lock.
-        drop(channels);
     }
 }
 
@@ -365,5 +329,63 @@ impl Connection for Peer {
 
     fn is_socket(&self) -> bool {
         true
+    }
+}
+
+impl SocketHandler for Peer {
+    fn sink(&self) -> &Arc<Sink> {
+        &self.sink
+    }
+
+    fn life(&self) -> &PeerLiveness {
+        &self.life
+    }
+
+    fn decoder_limits(&self) -> DecoderLimits {
+        DecoderLimits {
+            message_bytes_max: FRAME_BYTES_MAX,
+            fragments_max: self.realtime.context.limits.message_fragments_max,
+        }
+    }
+
+    /// Backpressure: `false` while the outbound backlog exceeds its limit.
+    fn may_read(&self) -> bool {
+        self.sink.backlog() <= self.realtime.context.limits.outbound_queue_bytes_max
+    }
+
+    fn heard(&self) {
+        self.life.heard(self.realtime.context.environment.monotonic_ms());
+        self.inner_sockets().for_each(|socket| socket.heard());
+    }
+
+    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+        self.receive(text);
+        Ok(())
+    }
+
+    /// Some clients send JSON as bytes.
+    fn take_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
+        self.receive(std::str::from_utf8(data).unwrap_or_default());
+        Ok(())
+    }
+
+    fn close(&self, code: CloseCode, reason: &str) {
+        self.is_over.store(true, Ordering::Relaxed);
+        self.sink.close(code, reason);
+    }
+
+    fn finish(&self) {
+        self.realtime.context.metrics.count_close(self.sink.close_code());
+        self.is_over.store(true, Ordering::Relaxed);
+        self.sink.kill();
+        let realtime = &self.realtime;
+        realtime.directory.remove(self);
+        realtime.expiries.remove(self);
+        for socket in self.inner_sockets() {
+            socket.finish();
+        }
+        let channels = self.channels.lock().end();
+        // Dropped outside the lock.
+        drop(channels);
     }
 }

@@ -8,13 +8,11 @@ use std::time::Duration;
 
 use muster_protocol::realtime::namespace::Start;
 use muster_protocol::tasks::queues::id_of;
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
 use super::peer::Peer;
 use crate::context::Context;
 use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
-use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
+use crate::runtime::group_commit::{Commit, Weight};
 use crate::runtime::reply::Reply;
 
 /// How long a position waits for its peer.

@@ -16,6 +16,7 @@ use muster_protocol::wire::websocket::encoder;
 
 use super::peer::Peer;
 use super::subscribing::Asked;
+use crate::connections::handler::SocketHandler;
 use crate::egress::{Class, Outcome};
 use crate::runtime::reply::Reply;
 use crate::tasks::queues::Answered;

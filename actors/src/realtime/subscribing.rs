@@ -30,6 +30,7 @@ use super::replay::Standing;
 use super::room::Room;
 use super::subscriptions::{Begun, Due, InRoom, Share, Subscribed, Target};
 use super::usage::Features;
+use crate::connections::handler::SocketHandler;
 use crate::egress::{Class, Outcome};
 use crate::ports::store::{StoreResult, SubscriptionKey};
 

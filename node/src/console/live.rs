@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::{Request, Response, Uri};
+use muster_actors::connections::handler::SocketHandler;
 use muster_actors::connections::{Connection, Description, Place};
 use muster_actors::egress::liveness::PeerLiveness;
 use muster_actors::egress::{Class, Sink};
@@ -26,7 +27,6 @@ use crate::app::App;
 use crate::contained::contained;
 use crate::http::peer::Peer;
 use crate::http::upgrade::{not_an_upgrade, open_for};
-use crate::http::websocket::handler::SocketHandler;
 use crate::rest::admin::administrator::Administrator;
 
 pub const PATH: &str = "/console/live";
@@ -139,28 +139,12 @@ impl SocketHandler for LivePage {
         &self.life
     }
 
-    fn limits(&self) -> DecoderLimits {
+    fn decoder_limits(&self) -> DecoderLimits {
         DecoderLimits { message_bytes_max: 1_024, fragments_max: 1 }
-    }
-
-    fn may_read(&self) -> bool {
-        true
     }
 
     fn heard(&self) {
         self.life.heard(self.app.core.environment.monotonic_ms());
-    }
-
-    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
-        self.take_binary(text.as_bytes())
-    }
-
-    fn take_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
-        Err("this socket only sends")
-    }
-
-    fn close(&self, code: CloseCode, reason: &str) {
-        self.sink.close(code, reason);
     }
 
     fn finish(&self) {

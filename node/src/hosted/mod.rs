@@ -13,6 +13,7 @@ use http::header::{HeaderValue, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
+use muster_actors::connections::handler::RejectedSocket;
 use muster_actors::hosted::client::{Client, Newcomer};
 use muster_actors::ports::store::AgentClass;
 use muster_protocol::agents::account::{Principal, Scope};
@@ -36,7 +37,6 @@ use crate::http::peer::Peer;
 use crate::http::request_id::RequestId;
 use crate::http::routes::Routes;
 use crate::http::upgrade::{check_opening, open_for, text};
-use crate::http::websocket::handler::RejectedSocket;
 
 const PREFIX: &str = "/agents/";
 const NEEDS_OWNER: &str = "this agent admits only the credentials of its owner and the owner's agents";

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use muster_actors::connections::handler::SocketHandler;
 use muster_actors::egress::sink::Flushed;
 use muster_actors::egress::{Sink, SinkLimits, Transport};
 use muster_actors::phoenix::socket::{Socket, SocketParts};

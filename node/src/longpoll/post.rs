@@ -4,6 +4,7 @@
 //! line counts, whereas Phoenix silently drops those beyond 100. A session's POSTs are read one at a time, which costs
 //! nothing because clients have only one in flight.
 
+use muster_actors::connections::handler::SocketHandler;
 use muster_protocol::limits::Tenant;
 use muster_protocol::wire::phoenix::decode;
 use muster_protocol::wire::phoenix::longpoll::{BodyForm, Posted, PostedMessages, Status};

@@ -13,6 +13,7 @@ use muster_protocol::wire::websocket::{Opcode, encoder};
 use parking_lot::Mutex;
 
 use super::{Socket, SocketParts};
+use crate::connections::handler::SocketHandler;
 use crate::egress::sink::{Flushed, Work};
 use crate::egress::{Sink, SinkLimits, Transport};
 use crate::services::Core;

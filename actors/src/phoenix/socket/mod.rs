@@ -6,6 +6,7 @@
 //! client and affects no other.
 
 mod actor;
+mod handler;
 pub(crate) mod in_process;
 mod join;
 mod join_cost;
@@ -34,6 +35,7 @@ use self::actor::Awake;
 use self::join::{JoinActor, JoinMessage};
 use self::join_cost::AskedFor;
 use self::throttle::Turn;
+use crate::connections::handler::SocketHandler;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::outlet::{JoinOwner, JoinRefs, reply_frame};
@@ -145,26 +147,9 @@ impl Socket {
         self.version
     }
 
-    /// Records inbound activity for the idle timeout.
-    pub fn heard(&self) {
-        self.life.heard(self.core.environment.monotonic_ms());
-    }
-
     #[must_use]
     pub fn life(&self) -> &Arc<PeerLiveness> {
         &self.life
-    }
-
-    /// Backpressure: `false` while too many requests are in flight or the outbound backlog is too large.
-    #[must_use]
-    pub fn may_read(&self) -> bool {
-        self.in_flight.load(Ordering::Relaxed) < self.core.limits.requests_in_flight_per_socket_max
-            && self.sink.backlog() <= self.core.limits.outbound_queue_bytes_max
-    }
-
-    /// Gives the next message the share of memory that it holds until it is handled.
-    pub fn set_next_share(&self, share: Option<Share<Tenant>>) {
-        *self.next_share.lock() = share.map(Box::new);
     }
 
     /// Handles one incoming message.
@@ -369,18 +354,6 @@ impl Socket {
 
     fn count_close(&self) {
         self.core.metrics.count_close(self.sink.close_code());
-    }
-
-    /// Cleans up after the connection has closed. Its joins finish their queued messages, then end.
-    pub fn finish(&self) {
-        self.count_close();
-        self.sink.kill();
-        let joins = self.session.lock().take_all();
-        let joined = joins.iter().filter(|join| !join.handle.outlet.is_pending());
-        self.leave_behind(joined.map(|join| join.handle.outlet.topic().as_str()));
-        for join in &joins {
-            end_join(&join.handle);
-        }
     }
 }
 

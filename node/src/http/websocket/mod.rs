@@ -1,7 +1,6 @@
 //! One WebSocket connection: on each turn that its loop gives it, it reads and writes all it can. An idle connection
 //! holds no buffer, which keeps it cheap.
 
-pub mod handler;
 pub mod io;
 mod memory;
 
@@ -12,15 +11,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use muster_actors::connections::handler::SocketHandler;
 use muster_actors::egress::sink::{Flushed, Work};
 use muster_actors::egress::{Class, Sink};
 use muster_actors::runtime::inline;
+use muster_protocol::limits::Tenant;
 use muster_protocol::wire::websocket::{CloseCode, Decoded, Decoder, encoder};
 use tokio::time::Sleep;
 
-use self::handler::SocketHandler;
 use self::io::Io;
 use self::memory::Reservation;
+use crate::addresses::limit_key;
 use crate::admission::SMALL_BYTES;
 use crate::event_loops::Driven;
 use crate::http::peer::{OpenConnection, Place};
@@ -270,7 +271,7 @@ impl<S: SocketHandler> Connection<S> {
     fn messages(&mut self, bytes: &mut [u8]) -> usize {
         let mut at = 0;
         self.held_up = false;
-        let (socket, limits) = (self.socket.clone(), self.socket.limits());
+        let (socket, limits) = (self.socket.clone(), self.socket.decoder_limits());
         loop {
             if self.phase != Phase::Open {
                 return bytes.len();
@@ -335,7 +336,8 @@ impl<S: SocketHandler> Connection<S> {
 
     fn reserve(&mut self, bytes: usize) {
         let open = &self.peer.1;
-        if let (None, Some(tenant)) = (&self.reservation, self.socket.tenant(self.from)) {
+        let anonymous = Tenant::Anonymous(limit_key(self.from));
+        if let (None, Some(tenant)) = (&self.reservation, self.socket.tenant(anonymous)) {
             self.reservation =
                 Some(Box::new(Reservation::new(open.app.admission.large_bytes.shares(), tenant, bytes)));
         }

@@ -16,6 +16,7 @@ use axum::body::Body;
 use http::header::{HeaderMap, ORIGIN};
 use http::{Request, Response};
 use hyper::body::Incoming;
+use muster_actors::connections::handler::RejectedSocket;
 use muster_actors::realtime::keys::KnownKey;
 use muster_actors::realtime::{Admission, Peer, RATE};
 use muster_protocol::agents::account::{CredentialKind, Principal, Scope, Scopes, without_wrapping};
@@ -33,7 +34,6 @@ use crate::http::credentials::shown_bearer;
 use crate::http::handshake::refused;
 use crate::http::peer;
 use crate::http::upgrade::{check_opening, header, open_for};
-use crate::http::websocket::handler::RejectedSocket;
 
 pub const PATH: &str = "/v1";
 /// One message for all invalid keys and tokens, so that keys cannot be enumerated.

@@ -1,0 +1,89 @@
+//! A Phoenix socket as its transport sees it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use muster_protocol::limit;
+use muster_protocol::limits::Tenant;
+use muster_protocol::wire::phoenix::decode;
+use muster_protocol::wire::websocket::CloseCode;
+use muster_protocol::wire::websocket::decoder::DecoderLimits;
+
+use super::{Socket, end_join};
+use crate::connections::handler::SocketHandler;
+use crate::egress::Sink;
+use crate::egress::liveness::PeerLiveness;
+use crate::runtime::shares::Share;
+
+impl SocketHandler for Socket {
+    fn tenant(&self, _anonymous: Tenant) -> Option<Tenant> {
+        Some(self.principal.tenant)
+    }
+
+    fn set_next_share(&self, share: Option<Share<Tenant>>) {
+        *self.next_share.lock() = share.map(Box::new);
+    }
+
+    fn sink(&self) -> &Arc<Sink> {
+        self.sink()
+    }
+
+    fn life(&self) -> &PeerLiveness {
+        self.life()
+    }
+
+    fn decoder_limits(&self) -> DecoderLimits {
+        let limits = &self.core.limits;
+        DecoderLimits {
+            message_bytes_max: limits.message_bytes_max,
+            fragments_max: limits.message_fragments_max,
+        }
+    }
+
+    /// Backpressure: `false` while too many requests are in flight or the outbound backlog is too large.
+    fn may_read(&self) -> bool {
+        self.in_flight.load(Ordering::Relaxed) < self.core.limits.requests_in_flight_per_socket_max
+            && self.sink.backlog() <= self.core.limits.outbound_queue_bytes_max
+    }
+
+    fn heard(&self) {
+        self.life.heard(self.core.environment.monotonic_ms());
+    }
+
+    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+        let message = decode::text(self.version(), text, &self.core.limits).map_err(|problem| problem.0)?;
+        self.receive(&message);
+        Ok(())
+    }
+
+    fn take_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
+        let message = decode::binary(self.version(), data, &self.core.limits).map_err(|problem| problem.0)?;
+        self.receive(&message);
+        Ok(())
+    }
+
+    fn close(&self, code: CloseCode, reason: &str) {
+        let limits = &self.core.limits;
+        if code == CloseCode::TooBig {
+            let limit = if reason.contains("fragments") {
+                limit!(limits, message_fragments_max)
+            } else {
+                limit!(limits, message_bytes_max)
+            };
+            return self.close(code, &format!("{reason} ({limit})"));
+        }
+        self.close(code, reason);
+    }
+
+    /// Its joins finish their queued messages, then end.
+    fn finish(&self) {
+        self.count_close();
+        self.sink.kill();
+        let joins = self.session.lock().take_all();
+        let joined = joins.iter().filter(|join| !join.handle.outlet.is_pending());
+        self.leave_behind(joined.map(|join| join.handle.outlet.topic().as_str()));
+        for join in &joins {
+            end_join(&join.handle);
+        }
+    }
+}
