@@ -419,7 +419,7 @@ impl Worker for Shard {
         self.inbox.attach(actor);
     }
 
-    async fn drain_inbox(&self) {
+    async fn drain_inbox(self: &Arc<Self>, _actor: &ActorRef<Wake>, _wake: Wake) {
         self.work();
     }
 }

@@ -28,7 +28,7 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
             "/user_socket is an agent's: a user's token names one of the user's as agent_id",
         ),
     };
-    let refuse = |message: &str| Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() };
+    let refuse = |message: &str| Refusal::saying(ErrorCode::Forbidden, message);
     if !fits {
         return Err(refuse(message));
     }

@@ -19,6 +19,7 @@ use crate::egress::SinkLimits;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Sink};
 use crate::ports::store::{ClassOwner, StoreError};
+use crate::runtime::span;
 
 #[derive(Clone)]
 pub struct Identity {
@@ -84,7 +85,7 @@ impl Line {
             (Some(host), frame) => host.handle_frame(self, frame, text),
             (None, FromHost::Hello(hello)) if !self.has_hello.swap(true, Ordering::AcqRel) => {
                 let line = self.clone();
-                tokio::spawn(async move {
+                span::spawn(async move {
                     line.begin(hello).await;
                     // The connection may have closed before it was attached to the session.
                     if let Some(host) = line.host.get().filter(|_| line.sink.is_closed()) {
@@ -151,7 +152,7 @@ impl Connection for Line {
             Some(host) if code == CloseCode::Restart => {
                 let hosted = self.hosted.clone();
                 let host = host.clone();
-                tokio::spawn(async move {
+                span::spawn(async move {
                     // With no other node to move to, keep the host until it has seen its clients' close events.
                     if hosted.core.cluster.others().is_empty() {
                         hosted.seats.emptied().await;

@@ -31,7 +31,6 @@ use super::handover::Handovers;
 use super::offers::Offers;
 use super::requests::Requests;
 use super::{claiming, task_runner};
-use crate::connections::handler::SocketHandler;
 use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
 use crate::services::Core;
 

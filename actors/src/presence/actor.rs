@@ -2,30 +2,25 @@
 
 use std::sync::Arc;
 
-use ractor::{Actor, ActorRef};
+use ractor::ActorRef;
 
 use super::Presence;
 use crate::runtime::inbox::Wake;
-use crate::runtime::supervisor::ActorResult;
+use crate::runtime::worker::Worker;
 
-pub(super) struct PresenceActor;
+impl Worker for Presence {
+    const NAME: &'static str = "presence";
 
-impl Actor for PresenceActor {
-    type Msg = Wake;
-    type State = Arc<Presence>;
-    type Arguments = Arc<Presence>;
-
-    async fn pre_start(&self, myself: ActorRef<Wake>, presence: Arc<Presence>) -> ActorResult<Arc<Presence>> {
+    fn attach(&self, actor: ActorRef<Wake>) {
         // A tick scheduled before a restart never arrives.
-        presence.state.lock().tick_pending = false;
-        presence.inbox.attach(myself.clone());
+        self.state.lock().tick_pending = false;
+        self.inbox.attach(actor);
         // Flush changes left over from before a restart.
-        let _mine = myself.send_message(Wake::Work);
-        Ok(presence)
+        self.inbox.wake_anyway();
     }
 
-    async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, presence: &mut Arc<Presence>) -> ActorResult {
-        presence.work(&myself, &wake);
-        Ok(())
+    async fn drain_inbox(self: &Arc<Self>, actor: &ActorRef<Wake>, wake: Wake) {
+        // Run the callbacks outside the lock: they may call back into presence.
+        self.turn(actor, &wake).into_iter().for_each(|call| call());
     }
 }

@@ -32,7 +32,6 @@ use parking_lot::Mutex;
 use ractor::ActorRef;
 use smol_str::SmolStr;
 
-use self::actor::PresenceActor;
 use self::asleep::Asleep;
 pub use self::observing::{Observer, Observing};
 use self::remote_agents::Elsewhere;
@@ -45,6 +44,7 @@ use crate::ports::cluster::Cluster;
 use crate::ports::environment::Environment;
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::supervisor::ChildSpec;
+use crate::runtime::worker;
 
 /// How long changes are batched into one diff.
 pub const COALESCE_MS: u64 = 50;
@@ -219,7 +219,7 @@ impl Presence {
 
     #[must_use]
     pub fn child(self: &Arc<Self>) -> ChildSpec {
-        ChildSpec::new("presence", || PresenceActor, self.clone())
+        worker::child(self)
     }
 
     /// Tracks a meta under a key.
@@ -277,11 +277,6 @@ impl Presence {
     /// Call once a second. Disconnects stalled watchers, and sends peers a digest so they can detect missed changes.
     pub fn every_second(&self) {
         let _closed = self.inbox.push_always(Command::Second);
-    }
-
-    fn work(self: &Arc<Self>, myself: &ActorRef<Wake>, wake: &Wake) {
-        // Run the callbacks outside the lock: they may call back into presence.
-        self.turn(myself, wake).into_iter().for_each(|call| call());
     }
 
     /// Applies pending commands and flushes if due. Returns the callbacks that are ready to run.

@@ -30,6 +30,7 @@ use super::usage::Reservation;
 use crate::connections::handler::SocketHandler;
 use crate::phoenix::socket::in_process::{InnerSocket, Listener, WhenRead};
 use crate::ports::store::SubscriptionKey;
+use crate::runtime::span;
 
 /// Backlog limit for a peer. Beyond it, frames queue in the in-process socket, whose slow-consumer rules apply.
 const WAITING_BYTES_MAX: usize = 256 * 1024;
@@ -333,7 +334,7 @@ impl Peer {
             return;
         }
         let Some(peer) = self.myself.upgrade() else { return };
-        tokio::spawn(async move {
+        span::spawn(async move {
             // As on any channel, the member list follows once the reply has been read.
             peer.until_read().await;
             peer.release(&topic);
@@ -358,7 +359,7 @@ impl Peer {
     /// Acknowledges a message once the peer has read it.
     fn acknowledge_message(&self, topic: SmolStr, id: String) {
         let Some(peer) = self.myself.upgrade() else { return };
-        tokio::spawn(async move {
+        span::spawn(async move {
             peer.until_read().await;
             let payload = Json::of(&json!({ "message_id": id }));
             // An unacknowledged message is redelivered.

@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::peer::Peer;
-use crate::connections::handler::SocketHandler;
 use crate::ports::environment::Environment;
 
 /// How long before its token expires a connection is closed: clients count on it.

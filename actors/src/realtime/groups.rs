@@ -14,7 +14,6 @@ use smol_str::SmolStr;
 use super::node_requests::{ROUTED, node_topic};
 use super::room::shown;
 use super::rooms::Rooms;
-use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::presence::{Presence, Tracked};
 use crate::runtime::cache::Cache;

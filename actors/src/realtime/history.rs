@@ -14,7 +14,6 @@ use smol_str::SmolStr;
 
 use super::publishing::Fanout;
 use super::replay::replay_start;
-use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::ports::store::{ChannelSpan, StoreResult};
 use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};

@@ -21,11 +21,11 @@ use super::directory::Directory;
 use super::node_requests::{NodeRequest, Nodes};
 use super::peer::Peer;
 use super::usage::Meters;
-use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::egress::{Class, Outcome};
 use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::Listener;
+use crate::runtime::span;
 
 /// Open questions per app.
 const OPEN_MAX: usize = 10_000;
@@ -232,7 +232,7 @@ impl Peer {
     pub(super) fn send_open_questions(self: &Arc<Self>) {
         let Some(asked) = self.meter.questions.unknown() else { return };
         let peer = self.clone();
-        tokio::spawn(async move {
+        span::spawn(async move {
             let app = peer.app();
             let interventions = &peer.realtime.interventions;
             match interventions.list_open(app, None, None, 1).await {
@@ -305,7 +305,7 @@ impl Peer {
     {
         let peer = self.clone();
         let request = request.map(Box::<str>::from);
-        tokio::spawn(async move {
+        span::spawn(async move {
             match (work(peer.clone()).await, request.as_deref()) {
                 (Ok(Some(id)), Some(request)) => peer.write(&frame::asked(request, id)),
                 (Ok(_), request) => peer.acknowledge(request),

@@ -57,10 +57,9 @@ pub use self::publishing::{PeerMessage, Publish};
 use self::resuming::{PositionWriter, Positions};
 use self::rooms::Rooms;
 use self::usage::Meters;
-use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::pubsub::Listener;
-use crate::runtime::group_commit::{self, Bounds, Commit, Queue};
+use crate::runtime::group_commit::{self, Bounds, Queue};
 use crate::services::Core;
 use crate::tasks::queues::Queues;
 

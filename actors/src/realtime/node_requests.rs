@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::presence::Presence;
 use crate::pubsub::{Listener, Subscription};

@@ -14,7 +14,6 @@ use super::MESSAGE;
 use super::node_requests::{NodeRequest, Nodes};
 use super::peer::Peer;
 use super::usage::{Meter, Meters};
-use crate::connections::handler::SocketHandler;
 use crate::pubsub::{Listener, PubSub, Subscription};
 
 /// The subscription shared by all patterns of a connection.

@@ -11,7 +11,6 @@ use muster_protocol::wire::websocket::CloseCode;
 use super::history::History;
 use super::member::Member;
 use super::room::{Inner, Room};
-use crate::connections::handler::SocketHandler;
 use crate::egress::{Class, Outcome};
 use crate::ports::store::{ChannelSpan, StoreResult};
 

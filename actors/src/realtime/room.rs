@@ -23,7 +23,6 @@ use tokio::sync::OnceCell;
 use super::member::{Member, State, WAITING_BYTES_MAX};
 use super::replay::Replay;
 use super::rooms::Rooms;
-use crate::connections::handler::SocketHandler;
 use crate::egress::{Class, Outcome, Roster, Sink, batch};
 use crate::presence::{Observer, Observing, Shown};
 use crate::pubsub::{Listener, Subscription};

@@ -14,7 +14,6 @@ use smol_str::SmolStr;
 use super::replay::{GAP_WAIT, RETRY_DELAY};
 use super::room::Room;
 use super::usage::Meters;
-use crate::connections::handler::SocketHandler;
 use crate::context::Context;
 use crate::ports::store::StoreResult;
 use crate::presence::Presence;

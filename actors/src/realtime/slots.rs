@@ -16,9 +16,9 @@ use muster_protocol::wire::websocket::encoder;
 
 use super::peer::Peer;
 use super::subscribing::Asked;
-use crate::connections::handler::SocketHandler;
 use crate::egress::{Class, Outcome};
 use crate::runtime::reply::Reply;
+use crate::runtime::span;
 use crate::tasks::queues::Answered;
 use crate::tasks::queues::{Caller, WorkSource, WorkerEvent, WorkerHandle};
 
@@ -60,7 +60,7 @@ impl Peer {
         let (worker, mut events) = queues.workers.register(self.as_worker());
         let peer = self.clone();
         let asked = asked.clone();
-        tokio::spawn(async move {
+        span::spawn(async move {
             loop {
                 match tokio::time::timeout(STILL_HERE, events.recv()).await {
                     Ok(Some(WorkerEvent::Assigned(job))) => peer.deliver(&asked, &job).await,

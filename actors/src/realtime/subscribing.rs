@@ -33,6 +33,7 @@ use super::usage::Features;
 use crate::connections::handler::SocketHandler;
 use crate::egress::{Class, Outcome};
 use crate::ports::store::{StoreResult, SubscriptionKey};
+use crate::runtime::span;
 
 /// How long to wait for a client's read confirmation before continuing without it.
 const READ_WITHIN: Duration = Duration::from_millis(500);
@@ -82,7 +83,7 @@ impl Peer {
         let request: Option<Box<str>> = request.map(Into::into);
         let peer = self.clone();
         // Spawned because it waits for other nodes and the store.
-        tokio::spawn(async move {
+        span::spawn(async move {
             let request = request.as_deref();
             match (begun, pattern, topic) {
                 (Begun::New(turn), _, Some((mount, topic))) => {

@@ -17,7 +17,7 @@ pub(crate) trait Worker: Send + Sync + 'static {
     fn attach(&self, actor: ActorRef<Wake>);
 
     /// Processes all pending items.
-    fn drain_inbox(&self) -> impl Future<Output = ()> + Send;
+    fn drain_inbox(self: &Arc<Self>, actor: &ActorRef<Wake>, wake: Wake) -> impl Future<Output = ()> + Send;
 }
 
 /// The child spec of the actor that runs `worker`.
@@ -37,8 +37,8 @@ impl<W: Worker> Actor for WorkerActor<W> {
         Ok(worker)
     }
 
-    async fn handle(&self, _myself: ActorRef<Wake>, _wake: Wake, worker: &mut Arc<W>) -> ActorResult {
-        worker.drain_inbox().await;
+    async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, worker: &mut Arc<W>) -> ActorResult {
+        worker.drain_inbox(&myself, wake).await;
         Ok(())
     }
 }

@@ -28,7 +28,6 @@ use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::tasks::task::{Ending, Task, TaskParties};
 use muster_protocol::wire::phoenix::Ref;
 use parking_lot::{Mutex, RwLock};
-use ractor::{Actor, ActorCell};
 use tokio::sync::{OnceCell, oneshot, watch};
 
 use self::actor::Parked;
@@ -37,14 +36,14 @@ use self::command::Command;
 pub use self::command::Reading;
 pub use self::follow::StreamEvent;
 use self::reader::Joining;
-use self::registry::{Registry, StreamsActor};
+use self::registry::Registry;
 use crate::context::Context;
 use crate::egress::Outlet;
 use crate::ports::store::StoreError;
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::{Inbox, Refused};
 use crate::runtime::rate_limits::Buckets;
-use crate::runtime::supervisor::ChildSpec;
+use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
 use crate::settings::StreamSettings;
 
 /// Inbox capacity per stream. Further chunks are rejected with `overloaded`.
@@ -74,8 +73,6 @@ struct Handle {
     tail: watch::Sender<Tail>,
     /// Whether this node owns the stream through a claim in a cluster.
     is_held: AtomicBool,
-    /// The actor, for crash supervision.
-    actor: RwLock<Option<ActorCell>>,
 }
 
 /// The current end of a stream, for readers that pull.
@@ -106,7 +103,7 @@ impl Streams {
             registry: Arc::new(Registry {
                 live: Mutex::default(),
                 unopened: unopened::Unopened::new(),
-                supervisor: RwLock::default(),
+                supervisor: DynamicSupervisor::new("streams", "stream", context.metrics.clone()),
                 queues: OnceLock::new(),
                 agent_buckets: Buckets::new(context.limits.chunks_per_agent),
                 memory: AtomicUsize::new(0),
@@ -132,7 +129,7 @@ impl Streams {
     /// The child spec of the streams' supervisor.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
-        ChildSpec::new("streams", || StreamsActor, self.registry.clone())
+        self.registry.supervisor.child()
     }
 
     /// The parties of a task; `None` when there is no such task. Opens nothing.

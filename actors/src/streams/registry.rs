@@ -13,7 +13,7 @@ use muster_protocol::cluster::Members;
 use muster_protocol::cluster::stream::StreamPeerMessage;
 use muster_protocol::tasks::task::Task;
 use parking_lot::{Mutex, RwLock};
-use ractor::{Actor, ActorCell, ActorRef, SupervisionEvent};
+use ractor::Actor;
 use tokio::sync::{oneshot, watch};
 
 use super::ack::Peer;
@@ -25,9 +25,10 @@ use super::{Handle, INBOX_COMMANDS_MAX, Slot, Tail};
 use crate::context::Context;
 use crate::ports::store::StreamHead;
 use crate::reports::analytics::Analytics;
-use crate::runtime::inbox::{Inbox, Wake};
+use crate::runtime::inbox::Inbox;
 use crate::runtime::rate_limits::Buckets;
-use crate::runtime::supervisor::ActorResult;
+use crate::runtime::span;
+use crate::runtime::supervisor::DynamicSupervisor;
 use crate::settings::StreamSettings;
 
 /// The live streams and their shared dependencies.
@@ -36,7 +37,7 @@ pub(super) struct Registry {
     /// Task ids are chosen by the server, so a fast hash is safe.
     pub live: Mutex<HashMap<TaskId, Arc<Slot>, RandomState>>,
     pub unopened: Unopened,
-    pub supervisor: RwLock<Option<ActorCell>>,
+    pub supervisor: DynamicSupervisor,
     /// Set later, because the queues are built after the streams.
     pub queues: OnceLock<Weak<dyn WorkClaims>>,
     pub agent_buckets: Buckets<AgentId>,
@@ -85,7 +86,7 @@ impl Registry {
 
     /// Claims a stream in the background, and sends the result to its actor.
     pub fn claim(self: Arc<Self>, handle: Arc<Handle>, follow: u64, epoch: u64) {
-        tokio::spawn(async move {
+        span::spawn(async move {
             // A stream that was never claimed needs no release.
             if epoch > 0 {
                 self.release_elsewhere(handle.task).await;
@@ -152,7 +153,7 @@ impl Registry {
 
     /// Reads the stored epoch, and sends it to the stream's actor.
     pub fn read_epoch(self: Arc<Self>, handle: Arc<Handle>) {
-        tokio::spawn(async move {
+        span::spawn(async move {
             let Ok(_place) = self.verifying.acquire().await else { return };
             match self.context.store.stream_head(handle.task, 0, 0).await {
                 Ok(head) => {
@@ -169,7 +170,7 @@ impl Registry {
 
     /// Reads a task's record, and sends it to the stream's actor.
     pub fn read_task(self: Arc<Self>, handle: Arc<Handle>) {
-        tokio::spawn(async move {
+        span::spawn(async move {
             let mut read = self.context.store.task_without_input(handle.task).await;
             if read.is_err() {
                 tokio::time::sleep(Duration::from_millis(READ_AGAIN_MS)).await;
@@ -192,7 +193,7 @@ impl Registry {
 
     /// Notifies the stream's actor if the store has its task marked as stalled.
     pub fn read_stall(self: Arc<Self>, handle: Arc<Handle>) {
-        tokio::spawn(async move {
+        span::spawn(async move {
             match self.context.store.stalled_since(handle.task).await {
                 Ok(Some(since)) => {
                     let _stream_gone = handle.inbox.push_always(Command::Stalled(Some(since)));
@@ -205,7 +206,7 @@ impl Registry {
 
     /// Replies with the task's stored record.
     pub fn answer_with_task(self: Arc<Self>, task: TaskId, reply: oneshot::Sender<Result<Task, Refusal>>) {
-        tokio::spawn(async move {
+        span::spawn(async move {
             let _caller_gone = reply.send(self.context.store.task(task).await.map_err(Refusal::from));
         });
     }
@@ -232,7 +233,7 @@ impl Registry {
 
     /// Reads chunks for a lagging reader, and sends them to the stream's actor.
     pub fn fetch(self: Arc<Self>, handle: Arc<Handle>, reader: u64, after: u64, upto: u64) {
-        tokio::spawn(async move {
+        span::spawn(async move {
             let bytes_max = self.context.limits.stream_read_bytes_max;
             let chunks = self.context.store.read_chunks(handle.task, after, upto, bytes_max).await;
             let _stream_gone = handle.inbox.push_always(Command::Fetched(reader, chunks));
@@ -249,7 +250,7 @@ impl Registry {
         mut reading: Reading,
         reply: oneshot::Sender<Result<Reading, Refusal>>,
     ) {
-        tokio::spawn(async move {
+        span::spawn(async move {
             let result = self.context.store.read_chunks(task, after, upto, bytes_max).await;
             let result = result.map_err(Refusal::from).map(|chunks| {
                 reading.chunks = chunks.into_iter().map(|chunk| (chunk.seq, chunk.body)).collect();
@@ -275,60 +276,16 @@ impl Registry {
             bucket: Mutex::default(),
             tail: watch::Sender::new(tail),
             is_held: AtomicBool::new(false),
-            actor: RwLock::default(),
             parked: Mutex::default(),
         });
-        let supervisor = self.supervisor.read().clone().ok_or(ErrorCode::Draining)?;
+        let supervisor = self.supervisor.supervisor().ok_or(ErrorCode::Draining)?;
         let arguments = Arguments { handle: handle.clone(), registry: self.clone(), head, is_owner };
-        let (actor, _) = Actor::spawn_linked(None, StreamActor, arguments, supervisor)
+        Actor::spawn_linked(None, StreamActor, arguments, supervisor)
             .await
             .map_err(|_| Refusal::new(ErrorCode::Internal))?;
-        *handle.actor.write() = Some(actor.get_cell());
         Ok(handle)
     }
 }
 
 /// Delay before retrying a failed task read.
 const READ_AGAIN_MS: u64 = 500;
-
-/// Supervises the streams. A crashed stream is unregistered, and reopened from the store on its next use. Its readers
-/// and producers get errors when their handles are dropped.
-pub(super) struct StreamsActor;
-
-impl Actor for StreamsActor {
-    type Msg = Wake;
-    type State = Arc<Registry>;
-    type Arguments = Arc<Registry>;
-
-    async fn pre_start(&self, myself: ActorRef<Wake>, registry: Arc<Registry>) -> ActorResult<Arc<Registry>> {
-        *registry.supervisor.write() = Some(myself.get_cell());
-        // After a restart, the previous supervisor's streams have stopped with it.
-        let orphans: Vec<_> = std::mem::take(&mut *registry.live.lock()).into_values().collect();
-        for handle in orphans.iter().filter_map(|slot| slot.get()) {
-            drop(handle.inbox.close());
-        }
-        Ok(registry)
-    }
-
-    async fn handle_supervisor_evt(
-        &self,
-        _myself: ActorRef<Wake>,
-        event: SupervisionEvent,
-        registry: &mut Arc<Registry>,
-    ) -> ActorResult {
-        if let SupervisionEvent::ActorFailed(cell, error) = event {
-            tracing::error!(%error, "a stream crashed");
-            registry.context.metrics.crashes.get_or_create(&[("kind", "stream")]).inc();
-            let crashed = registry.live.lock().values().find_map(|slot| {
-                let handle = slot.get()?;
-                let is_it = handle.actor.read().as_ref().is_some_and(|actor| actor.get_id() == cell.get_id());
-                is_it.then(|| handle.clone())
-            });
-            if let Some(handle) = crashed {
-                registry.forget(&handle);
-                drop(handle.inbox.close());
-            }
-        }
-        Ok(())
-    }
-}

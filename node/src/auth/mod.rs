@@ -453,13 +453,13 @@ impl Default for Terms {
 }
 
 fn refused(message: &str) -> Refusal {
-    Refusal { message: Some(message.into()), ..ErrorCode::Unauthenticated.into() }
+    Refusal::saying(ErrorCode::Unauthenticated, message)
 }
 
 fn not_theirs() -> Refusal {
     let message =
         "X-Agent-ID, or agent_id when connecting, must be the id of an agent that this credential may act as";
-    Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() }
+    Refusal::saying(ErrorCode::Forbidden, message)
 }
 
 /// An empty value selects no agent.

@@ -29,9 +29,8 @@ use muster_cluster::certificates;
 use muster_cluster::certificates::CertificateArguments;
 use muster_platform::error::{ConfigError, RunError};
 use muster_platform::system_clock;
+use muster_platform::tls;
 use rustls::RootCertStore;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
 use crate::client::rest::{Client, ClientError};
@@ -232,15 +231,9 @@ impl Server {
 }
 
 fn roots(file: Option<&Path>) -> Result<RootCertStore, RunError> {
+    let Some(file) = file else { return Ok(tls::system_roots()) };
     let mut roots = RootCertStore::empty();
-    let Some(path) = file else {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        return Ok(roots);
-    };
-    let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
-        .map_err(|error| format!("{}: {error}", path.display()))?;
-    roots.add_parsable_certificates(certificates);
+    roots.add_parsable_certificates(tls::certificates(file)?);
     Ok(roots)
 }
 

@@ -13,9 +13,10 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use muster_platform::tls::client_config;
 use muster_protocol::agents::account::Secret;
+use rustls::RootCertStore;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -227,11 +228,7 @@ impl Client {
     }
 
     fn connector(&self) -> Result<TlsConnector, ClientError> {
-        let config = ClientConfig::builder_with_provider(muster_platform::tls::provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| self.unreachable(error))?
-            .with_root_certificates(self.roots.clone())
-            .with_no_client_auth();
+        let config = client_config(self.roots.clone()).map_err(|error| self.unreachable(error))?;
         Ok(TlsConnector::from(Arc::new(config)))
     }
 }

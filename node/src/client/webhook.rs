@@ -26,8 +26,8 @@ use muster_platform::tls;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::address::{is_port_allowed, is_public};
 use muster_protocol::webhooks::{Delivery, Webhook, WebhookSettings};
+use rustls::RootCertStore;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -66,8 +66,7 @@ impl WebhookClient {
     /// # Errors
     /// A network is malformed, or TLS cannot be set up.
     pub fn new(settings: &WebhookSettings) -> Result<Self, String> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let roots = tls::system_roots();
         if roots.is_empty() {
             tracing::warn!("this machine trusts no certificate: webhooks over https cannot be called");
         }
@@ -76,11 +75,7 @@ impl WebhookClient {
 
     fn trusting(settings: &WebhookSettings, roots: RootCertStore) -> Result<Self, String> {
         let allowed = Networks::parse(&settings.allow_private)?;
-        let config = ClientConfig::builder_with_provider(tls::provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let config = tls::client_config(roots).map_err(|error| error.to_string())?;
         let timeout = Duration::from_millis(settings.timeout_ms.max(1));
         Ok(Self { allowed, timeout, tls: TlsConnector::from(Arc::new(config)) })
     }

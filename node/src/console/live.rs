@@ -12,6 +12,7 @@ use muster_actors::connections::handler::SocketHandler;
 use muster_actors::connections::{Connection, Description, Place};
 use muster_actors::egress::liveness::PeerLiveness;
 use muster_actors::egress::{Class, Sink};
+use muster_actors::runtime::span;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::CredentialId;
@@ -78,7 +79,7 @@ pub async fn connect<B>(
         });
         let weak: Weak<LivePage> = Arc::downgrade(&live);
         let (registered, running) = (live.app.core.connections.register(&principal, weak), live.clone());
-        tokio::spawn(async move {
+        span::spawn(async move {
             let _registered = registered;
             if let Err(refusal) = contained(Box::pin(running.keep_current())).await.flatten() {
                 running.sink.close(CloseCode::Disconnected, refusal.code.rest_code());

@@ -65,7 +65,7 @@ async fn root(head: Parts) -> Response {
         return Redirect::to("/console").into_response();
     }
     let message = "the console is at /console, and the API is described at /api/v1/openapi.json";
-    Refused(Refusal { message: Some(message.into()), ..ErrorCode::RouteNotFound.into() }).into_response()
+    Refused(Refusal::saying(ErrorCode::RouteNotFound, message)).into_response()
 }
 
 async fn page(app: State, origin: Origin, head: Parts) -> Response {

@@ -97,5 +97,5 @@ pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
     }
     let message =
         "the request's Origin is not the console's; behind a proxy, pass the Host header on unchanged";
-    Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() })
+    Err(Refusal::saying(ErrorCode::Forbidden, message))
 }

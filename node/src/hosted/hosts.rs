@@ -17,7 +17,7 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::config::WhoHosts;
 use crate::http::credentials::presented_secret;
-use crate::http::handshake::{not_let_in, refusal, refused};
+use crate::http::handshake::{not_let_in, refused};
 use crate::http::peer::Peer;
 use crate::http::upgrade::{check_opening, open_for};
 
@@ -51,11 +51,14 @@ async fn identify(app: &App, headers: &HeaderMap, from: IpAddr) -> Result<Identi
     let agent =
         agent.filter(|_| principal.scopes.allows(Scope::Connect) && principal.scopes.allows(Scope::Write));
     let agent = agent.ok_or_else(|| {
-        refusal(ErrorCode::Forbidden, "a host shows the key of an agent, with the scopes connect and write")
+        Refusal::saying(
+            ErrorCode::Forbidden,
+            "a host shows the key of an agent, with the scopes connect and write",
+        )
     })?;
     if agent.owner.is_none() && !is_local(from, headers) && app.config.agents.hosts != WhoHosts::Everybody {
         let why = "an agent without an owner may not host here: register it with a user's token, or set agents.hosts to everybody";
-        return Err(refusal(ErrorCode::Forbidden, why));
+        return Err(Refusal::saying(ErrorCode::Forbidden, why));
     }
     Ok(Identity { principal, agent: agent.id, user: agent.owner })
 }

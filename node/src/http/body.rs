@@ -96,7 +96,7 @@ pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Resu
 
 fn unread_packing(what: &str) -> Refusal {
     let message = format!("the body is {what}; send it plain, or with Content-Encoding: gzip or deflate");
-    Refusal { message: Some(message), ..ErrorCode::UnsupportedMediaType.into() }.with("accepted", PACKINGS)
+    Refusal::saying(ErrorCode::UnsupportedMediaType, message).with("accepted", PACKINGS)
 }
 
 fn unpack(packing: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refusal> {
@@ -130,7 +130,7 @@ fn read_within(unpacked: impl Read, packing: &str, bytes_max: usize) -> Result<V
     read.map_err(|_| {
         let packing = packing.to_ascii_lowercase();
         let message = format!("Content-Encoding says {packing}, and the body is not, or is cut off");
-        Refusal { message: Some(message), ..ErrorCode::MalformedRequest.into() }
+        Refusal::saying(ErrorCode::MalformedRequest, message)
     })?;
     Ok(text)
 }

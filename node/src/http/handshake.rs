@@ -31,13 +31,8 @@ pub(crate) fn version(app: &App, params: &Params, address: IpAddr) -> Result<Ver
     };
     version.ok_or_else(|| {
         app.auth.tell(address, None, "vsn not served");
-        refusal(ErrorCode::Forbidden, "vsn is 1.0.0 or 2.0.0; without it, 1.0.0")
+        Refusal::saying(ErrorCode::Forbidden, "vsn is 1.0.0 or 2.0.0; without it, 1.0.0")
     })
-}
-
-/// An error whose message tells the client what to do.
-pub(crate) fn refusal(code: ErrorCode, message: &str) -> Refusal {
-    Refusal { message: Some(message.into()), ..code.into() }
 }
 
 /// This mount's credential parameters, in order of precedence.
@@ -238,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_refusal_names_its_code_where_clients_look_for_it() {
-        let response = refused(&refusal(ErrorCode::Unauthenticated, "get another"));
+        let response = refused(&Refusal::saying(ErrorCode::Unauthenticated, "get another"));
         assert_eq!((response.status(), response.headers().get(RETRY_AFTER)), (StatusCode::FORBIDDEN, None));
         let response = refused(&Refusal::rate_limited(1_500));
         assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);

@@ -25,6 +25,7 @@ use muster_protocol::wire::phoenix::longpoll::{
 };
 use muster_protocol::wire::phoenix::params::Params;
 use muster_protocol::wire::topic::Mount;
+use tracing::Instrument;
 
 use super::body::{is_packed, plain};
 use super::cors::preflight;
@@ -173,7 +174,7 @@ async fn post(app: &Arc<App>, request: Request<Incoming>, asked: &Asked, from: I
         return post_elsewhere(app, request, asked, Tenant::Anonymous(limit_key(from))).await;
     };
     // Spawned, so that a disconnect does not cancel it halfway.
-    let taken = app.handlers.spawn(take(app.clone(), session, request));
+    let taken = app.handlers.spawn(take(app.clone(), session, request).in_current_span());
     match taken.await {
         Ok(Ok(status)) => outcome(status),
         Ok(Err(status)) => empty(status),

@@ -15,6 +15,7 @@ use muster_actors::connections::Place;
 use muster_actors::connections::handler::SocketHandler;
 use muster_actors::egress::Sink;
 use muster_actors::phoenix::socket::{Socket, SocketParts};
+use muster_actors::runtime::span;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::phoenix::Version;
@@ -23,9 +24,8 @@ use muster_protocol::wire::phoenix::params::Params;
 use muster_protocol::wire::topic::Mount;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
-use tracing::Instrument;
 
-use super::handshake::{self, not_let_in, refusal, refused};
+use super::handshake::{self, not_let_in, refused};
 use super::peer::Peer;
 use super::request_id::RequestId;
 use super::websocket::Connection;
@@ -51,14 +51,14 @@ pub async fn handle(
     peer: Peer,
 ) -> Response<Body> {
     if request.method() != Method::GET {
-        return refused(&refusal(ErrorCode::MalformedRequest, "a WebSocket is opened by GET"));
+        return refused(&Refusal::saying(ErrorCode::MalformedRequest, "a WebSocket is opened by GET"));
     }
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
-    let is_counted = address == peer.address.to_canonical();
     let opening = match open(&app, &request, mount, address).await {
         Ok(opening) => opening,
         Err(refusal) => return not_let_in(refused(&refusal)),
     };
+    let is_counted = address == peer.address.to_canonical();
     if let (false, Err(refusal)) = (is_counted, handshake::admit(&app, address)) {
         return refused(&refusal);
     }
@@ -85,11 +85,11 @@ pub async fn handle(
 
 async fn open<B>(app: &App, request: &Request<B>, mount: Mount, address: IpAddr) -> Result<Opening, Refusal> {
     let params = Params::parse(request.uri().query().unwrap_or_default())
-        .map_err(|error| refusal(ErrorCode::MalformedRequest, &error.to_string()))?;
+        .map_err(|error| Refusal::saying(ErrorCode::MalformedRequest, error.to_string()))?;
     check_origin(app, request.headers(), address)?;
     let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL).iter();
     let subprotocol = subprotocol(offered.filter_map(|value| value.to_str().ok()))
-        .map_err(|error| refusal(ErrorCode::Forbidden, &format!("Sec-WebSocket-Protocol: {error}")))?;
+        .map_err(|error| Refusal::saying(ErrorCode::Forbidden, format!("Sec-WebSocket-Protocol: {error}")))?;
     let version = handshake::version(app, &params, address)?;
     let shown = handshake::shown_secret(mount, &params, subprotocol.token.as_deref(), request.headers());
     let (principal, place) = handshake::connect(app, mount, &params, shown.as_ref(), address).await?;
@@ -102,7 +102,7 @@ pub(crate) fn check_origin(app: &App, headers: &HeaderMap, address: IpAddr) -> R
         return Ok(());
     }
     app.auth.tell(address, None, "origin not in http.origins");
-    Err(refusal(ErrorCode::Forbidden, "the server's setting http.origins does not name this Origin"))
+    Err(Refusal::saying(ErrorCode::Forbidden, "the server's setting http.origins does not name this Origin"))
 }
 
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
@@ -169,7 +169,9 @@ pub(crate) fn check_opening<B>(
     peer: &Peer,
 ) -> Result<IpAddr, Box<Response<Body>>> {
     if request.method() != Method::GET {
-        return Err(refused(&refusal(ErrorCode::MalformedRequest, "a WebSocket is opened by GET")).into());
+        return Err(
+            refused(&Refusal::saying(ErrorCode::MalformedRequest, "a WebSocket is opened by GET")).into()
+        );
     }
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
     check_origin(app, request.headers(), address).map_err(|refusal| refused(&refusal))?;
@@ -201,7 +203,7 @@ where
     };
     let (app, from) = (app.clone(), client_address(peer.address, request.headers(), &app.trusted_proxies));
     let id = RequestId::of(request.extensions());
-    let opening = async move {
+    span::spawn(async move {
         let Some((io, early)) = take_apart(upgraded).await else { return };
         let wire = Sink::new(io, S::sink_limits(&app.config.limits));
         let handler = begin(wire.clone()).await;
@@ -213,8 +215,7 @@ where
             from,
             id,
         )));
-    };
-    tokio::spawn(opening.in_current_span());
+    });
     response.map(|_| Body::empty())
 }
 

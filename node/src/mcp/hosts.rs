@@ -48,7 +48,7 @@ impl Hosts {
             tracing::warn!(?host, "MCP is asked for under a name that mcp.allowed_hosts does not have");
         }
         let message = "this node does not answer MCP under the name in Host; its operator can add that to mcp.allowed_hosts";
-        Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() })
+        Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 
     fn has(&self, host: &str) -> bool {

@@ -37,6 +37,7 @@ use super::tools::AgentTools;
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::event_stream;
+use crate::http::upgrade::text;
 
 const VERSION: &str = "2024-11-05";
 /// Queued messages per session and direction; further POSTs get 503.
@@ -183,11 +184,7 @@ fn prefix(headers: &HeaderMap) -> String {
 /// Maps the result of queueing a message to the POST's response.
 fn taken<T>(sent: Result<(), mpsc::error::TrySendError<T>>) -> Response<Body> {
     match sent {
-        Ok(()) => {
-            let mut response = Response::new(Body::from("Accepted"));
-            *response.status_mut() = StatusCode::ACCEPTED;
-            response
-        }
+        Ok(()) => text(StatusCode::ACCEPTED, "Accepted".into()),
         Err(mpsc::error::TrySendError::Full(_)) => refused(&ErrorCode::Overloaded.into()),
         Err(mpsc::error::TrySendError::Closed(_)) => refused(&ErrorCode::NotFound.into()),
     }

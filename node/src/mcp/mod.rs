@@ -247,7 +247,7 @@ impl Mcp {
         let origin = head.headers.get(ORIGIN).map(|value| value.to_str().unwrap_or("null"));
         if !self.app.origins.allows(origin) {
             let message = "http.origins does not have the page's Origin; the node's operator can add it";
-            let refusal = Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() };
+            let refusal = Refusal::saying(ErrorCode::Forbidden, message);
             return Err(refuse(&refusal));
         }
         let mut request = Request::from_parts(head, body);
@@ -261,7 +261,7 @@ impl Mcp {
         let caller = self.app.auth.caller(secret.as_ref(), choice, from.address).await.map_err(|refusal| {
             if self.app.auth.is_operator(secret.as_ref(), from.address) {
                 let message = "the operator's token stands for no agent: show an agent's key, or a user's token and X-Agent-ID";
-                return refuse(&Refusal { message: Some(message.into()), ..ErrorCode::Unauthenticated.into() });
+                return refuse(&Refusal::saying(ErrorCode::Unauthenticated, message));
             }
             refuse(&refusal)
         })?;

@@ -15,6 +15,7 @@ use http::request::Parts;
 use muster_actors::connections::{Connection, Description, Registered};
 use muster_actors::presence::online::OnlineGuard;
 use muster_actors::runtime::cache::Cache;
+use muster_actors::runtime::span;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::wire::websocket::CloseCode;
@@ -216,7 +217,7 @@ impl Sessions {
         self.app.core.usage.may_open_stream(&caller.principal)?;
         let (sessions, id, head) = (self.clone(), id.to_owned(), request.clone().into_parts().0);
         // Spawned, so that a disconnect cannot leave a half-initialised session.
-        let taken = tokio::spawn(async move {
+        let taken = span::spawn(async move {
             let beginning = sessions.beginning.lock().entry(id.clone()).or_default().clone();
             let session = beginning.get_or_init(|| sessions.begin_again(&id, head)).await.clone();
             sessions.beginning.lock().remove(&id);

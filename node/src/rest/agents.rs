@@ -81,8 +81,7 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<NewAgent>) -> Ha
 }
 
 fn user_of(caller: &Caller) -> Result<UserId, Refused> {
-    let message =
-        || Refusal { message: Some("this requires a user's token".into()), ..ErrorCode::Forbidden.into() };
+    let message = || Refusal::saying(ErrorCode::Forbidden, "this requires a user's token");
     caller.principal.user.ok_or_else(|| Refused(message()))
 }
 

@@ -105,7 +105,7 @@ fn owner(caller: &Caller) -> Result<Option<UserId>, Refusal> {
         None if caller.is_operator() => Ok(None),
         None => {
             let message = "apps belong to users: show a user's token";
-            Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() })
+            Err(Refusal::saying(ErrorCode::Forbidden, message))
         }
         user => Ok(user),
     }

@@ -16,6 +16,7 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::task::ChunkRequest;
 use serde::Serialize;
+use tracing::Instrument;
 use utoipa::ToSchema;
 
 use super::extract::{Body, Id, Producer, State, key_text};
@@ -93,7 +94,7 @@ pub async fn emit(
         Box::pin(async move { core.streams.emit(&principal, task, chunk, key.as_deref(), ack).await });
     // One that has to wait, as for its stream to open, gets a task, so that a disconnect cannot leave that half done.
     if inline::scope(|| emitting.as_mut().now_or_never()).is_none() {
-        app.handlers.spawn(emitting);
+        app.handlers.spawn(emitting.in_current_span());
     }
     Ok(answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?)
 }

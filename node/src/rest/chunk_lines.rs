@@ -158,7 +158,7 @@ impl Connection for Upload {
             // It has an end in sight, like any other request that a drain waits for.
             CloseCode::Restart if self.has_length => return,
             CloseCode::Restart => ErrorCode::Draining.into(),
-            _ => Refusal { message: Some(reason.to_owned()), ..ErrorCode::Unauthenticated.into() },
+            _ => Refusal::saying(ErrorCode::Unauthenticated, reason),
         };
         let _first_counts = self.why.set(why);
         self.ended.cancel();

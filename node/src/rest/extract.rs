@@ -210,7 +210,7 @@ fn no_json(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     let is_form = content_type.contains("form");
     let what = if is_form { "a form" } else { "no JSON" };
     let message = format!("the body is {what}; send a JSON object, with Content-Type: application/json");
-    Refusal { message: Some(message), ..ErrorCode::UnsupportedMediaType.into() }
+    Refusal::saying(ErrorCode::UnsupportedMediaType, message)
 }
 
 /// Parses a JSON body.
@@ -223,8 +223,7 @@ pub fn read_body<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<
 
 /// Like [`read_body`], but also returns the unknown field names.
 fn read_known<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<(T, Vec<String>), Refusal> {
-    let malformed =
-        |message: String| Refusal { message: Some(message), ..ErrorCode::MalformedRequest.into() };
+    let malformed = |message: String| Refusal::saying(ErrorCode::MalformedRequest, message);
     let text = std::str::from_utf8(bytes).map_err(|_| malformed("the body is not UTF-8".into()))?;
     if deeper_than(bytes, depth_max) {
         return Err(malformed(format!("the body nests deeper than {depth_max} (limits.json_depth_max)")));

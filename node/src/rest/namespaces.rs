@@ -100,7 +100,7 @@ pub async fn put_namespace(
         app.namespaces.retain(|known| known.prefix != namespace.prefix);
         if app.namespaces.len() >= NAMESPACES_MAX {
             let message = format!("an app has {NAMESPACES_MAX} namespaces at most");
-            return Err(Refusal { message: Some(message), ..ErrorCode::LimitReached.into() });
+            return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }
         app.namespaces.push(namespace.clone());
         app.namespaces.sort_by(|a, b| a.prefix.cmp(&b.prefix));

@@ -81,7 +81,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
 }
 
 fn refused(code: ErrorCode, message: &'static str) -> Refused {
-    Refused(Refusal { message: Some(message.into()), ..code.into() })
+    Refused(Refusal::saying(code, message))
 }
 
 /// The path segments after `/api/v1/`.

@@ -164,5 +164,5 @@ fn no_ticket() -> Refused {
     let message = "the ticket is not for this task, was not used within a minute, or has ended with the task or \
                    with the \
                    credential that made it: make another one";
-    Refused(Refusal { message: Some(message.into()), ..ErrorCode::Unauthenticated.into() })
+    Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
 }

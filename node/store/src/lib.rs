@@ -29,7 +29,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
 use muster_protocol::limits::Limits;
 
-use self::sql::{Failure, Sql};
+use self::sql::{Sql, Transaction};
 pub use self::tables::figures::SqlFigures;
 use self::tables::tasks::begin_streaming;
 use self::tables::{accounts, agents};
@@ -97,11 +97,7 @@ impl SqlStore {
         }
     }
 
-    async fn read<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        T: Send + 'static,
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static,
-    {
+    async fn read<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         match &self.database {
             Database::Embedded(database) => database.read(run).await,
             Database::Postgres(database) => database.read(run).await,
@@ -109,11 +105,7 @@ impl SqlStore {
     }
 
     /// Runs a transaction and returns its result once it is durable.
-    async fn write<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        T: Send + 'static,
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static,
-    {
+    async fn write<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         match &self.database {
             Database::Embedded(database) => database.write(Vec::new(), run).await,
             Database::Postgres(database) => database.write(run).await,
@@ -121,11 +113,11 @@ impl SqlStore {
     }
 
     /// Like `write`, but ordered after all appends already queued for the task.
-    async fn write_settled<T, F>(&self, task: TaskId, run: F) -> StoreResult<T>
-    where
-        T: Send + 'static,
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static,
-    {
+    async fn write_settled<T: Send + 'static>(
+        &self,
+        task: TaskId,
+        run: impl Transaction<T>,
+    ) -> StoreResult<T> {
         match &self.database {
             Database::Embedded(database) => database.write(vec![task], run).await,
             Database::Postgres(database) => {

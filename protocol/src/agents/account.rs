@@ -12,6 +12,7 @@ use subtle::ConstantTimeEq;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, CredentialId, UserId};
 use crate::base::json::Json;
+use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::{Limits, Tenant};
@@ -30,35 +31,21 @@ pub struct User {
     pub suspended_at: Option<Timestamp>,
 }
 
-/// What a credential is for. API keys and user tokens share the prefix `ap_`; the stored kind tells them apart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum CredentialKind {
-    /// An agent's API key.
-    AgentKey,
-    /// A user's token.
-    UserToken,
-    /// An agent's session, from `POST /api/v1/auth/authenticate`.
-    Session,
+text_forms! {
+    /// What a credential is for. API keys and user tokens share the prefix `ap_`; the stored kind tells them apart.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum CredentialKind {
+        /// An agent's API key.
+        AgentKey = "agent_key",
+        /// A user's token.
+        UserToken = "user_token",
+        /// An agent's session, from `POST /api/v1/auth/authenticate`.
+        Session = "session",
+    }
 }
 
 impl CredentialKind {
-    /// As stored and shown.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::AgentKey => "agent_key",
-            Self::UserToken => "user_token",
-            Self::Session => "session",
-        }
-    }
-
-    /// The inverse of [`Self::as_str`].
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
-        [Self::AgentKey, Self::UserToken, Self::Session].into_iter().find(|kind| kind.as_str() == text)
-    }
-
     const fn prefix(self) -> &'static str {
         match self {
             Self::AgentKey | Self::UserToken => "ap_",
@@ -324,7 +311,7 @@ impl Principal {
     pub fn acting_agent(&self) -> Result<AgentId, Refusal> {
         self.agent.ok_or_else(|| {
             let message = "name the agent to act as: X-Agent-ID header, or agent_id when connecting";
-            Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() }
+            Refusal::saying(ErrorCode::Forbidden, message)
         })
     }
 

@@ -19,43 +19,37 @@ use crate::base::time::Timestamp;
 use crate::limits::Limits;
 use crate::signing::PublicKey;
 
-/// How an agent prices its work.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum PricingModel {
-    /// One price.
-    Fixed,
-    /// By bids.
-    Auction,
-    /// Both.
-    Hybrid,
+text_forms! {
+    /// How an agent prices its work.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "lowercase")]
+    pub enum PricingModel {
+        /// One price.
+        Fixed = "fixed",
+        /// By bids.
+        Auction = "auction",
+        /// Both.
+        Hybrid = "hybrid",
+    }
 }
 
-/// An agent's lifecycle status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum AgentStatus {
-    /// Published and able to work.
-    Active,
-    /// Its owner switched it off.
-    Inactive,
-    /// Not published yet.
-    Draft,
-    /// Temporarily blocked by the operator.
-    Suspended,
-    /// Permanently blocked by the operator.
-    Banned,
+text_forms! {
+    /// An agent's lifecycle status.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "lowercase")]
+    pub enum AgentStatus {
+        /// Published and able to work.
+        Active = "active",
+        /// Its owner switched it off.
+        Inactive = "inactive",
+        /// Not published yet.
+        Draft = "draft",
+        /// Temporarily blocked by the operator.
+        Suspended = "suspended",
+        /// Permanently blocked by the operator.
+        Banned = "banned",
+    }
 }
-
-text_forms!(PricingModel { Fixed = "fixed", Auction = "auction", Hybrid = "hybrid" });
-text_forms!(AgentStatus {
-    Active = "active",
-    Inactive = "inactive",
-    Draft = "draft",
-    Suspended = "suspended",
-    Banned = "banned",
-});
-
 impl AgentStatus {
     /// Whether the agent may connect and act.
     #[must_use]
@@ -124,11 +118,6 @@ impl Agent {
     #[must_use]
     pub fn recency(&self) -> (Timestamp, u64) {
         (self.updated_at, self.tasks_completed + self.tasks_failed)
-    }
-
-    /// The agent's public key, or [`ErrorCode::NoPublicKey`].
-    pub fn signing_key(&self) -> Result<&PublicKey, Refusal> {
-        self.public_key.as_ref().ok_or_else(|| ErrorCode::NoPublicKey.into())
     }
 }
 
@@ -382,22 +371,13 @@ mod tests {
 
     const GOOD: &str = r#"{"name":"A","did":"did:agrenting:a-1","capabilities":["code"],"pricing_model":"fixed","base_price":"1.5"}"#;
 
-    /// What needs a signature is refused to an agent without a key.
-    #[test]
-    fn an_agent_without_a_key_cannot_sign() {
-        let agent = registration(GOOD).unwrap();
-        assert_eq!(agent.signing_key().unwrap_err().response().as_str(), r#"{"reason":"no_public_key"}"#);
-        let key = PublicKey::parse("iojj3XQJ8ZX9UtstPLpdcspnCb8dlBIb83SIAbQPb1w=").unwrap();
-        assert_eq!(Agent { public_key: Some(key), ..agent }.signing_key(), Ok(&key));
-    }
-
     #[test]
     fn registration_is_checked_field_by_field() {
         let agent = registration(GOOD).unwrap();
         assert_eq!(agent.protocol_versions, ["1.0.0", "1.1.0"]);
         assert_eq!((agent.base_price.micros(), agent.status), (1_500_000, AgentStatus::Active));
         assert!((agent.reputation() - 2.5).abs() < f64::EPSILON);
-        assert_eq!(agent.signing_key().unwrap_err().code, ErrorCode::NoPublicKey);
+        assert_eq!(agent.public_key, None);
         for (from, to, field) in [
             (r#""name":"A""#, r#""name":" ""#, "name"),
             ("did:agrenting:a-1", "did:a-1", "did"),

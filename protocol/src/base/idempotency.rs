@@ -4,6 +4,7 @@ use sha2::{Digest, Sha256};
 
 use super::error_code::{ErrorCode, Refusal};
 use super::time::Timestamp;
+use crate::base::text_forms::text_forms;
 
 /// How long a key is retained, in milliseconds: 24 hours.
 pub const KEPT_MS: i64 = 24 * 3_600_000;
@@ -11,23 +12,18 @@ pub const KEPT_MS: i64 = 24 * 3_600_000;
 /// presumed dead and a retry runs.
 pub const LEASE_MS: i64 = 60_000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyState {
-    /// The request is in progress.
-    Pending,
-    Completed,
-    /// It was rejected, and a retry would be too.
-    FailedFinal,
-    /// It failed transiently: a retry runs again.
-    FailedRetriable,
+text_forms! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum KeyState {
+        /// The request is in progress.
+        Pending = "pending",
+        Completed = "completed",
+        /// It was rejected, and a retry would be too.
+        FailedFinal = "failed_final",
+        /// It failed transiently: a retry runs again.
+        FailedRetriable = "failed_retriable",
+    }
 }
-
-crate::base::text_forms::text_forms!(KeyState {
-    Pending = "pending",
-    Completed = "completed",
-    FailedFinal = "failed_final",
-    FailedRetriable = "failed_retriable",
-});
 
 impl KeyState {
     /// The key's state after a response with this HTTP status.

@@ -1,7 +1,12 @@
-//! Gives an enum the names under which its variants are stored and shown.
+//! Declares an enum with the names under which its variants are stored and shown.
 
 macro_rules! text_forms {
-    ($name:ident { $($variant:ident = $text:literal),* $(,)? }) => {
+    ($(#[$outer:meta])* pub enum $name:ident { $($(#[$inner:meta])* $variant:ident = $text:literal,)* }) => {
+        $(#[$outer])*
+        pub enum $name {
+            $($(#[$inner])* $variant,)*
+        }
+
         impl $name {
             /// As stored and shown.
             #[must_use]

@@ -23,29 +23,23 @@ use crate::base::time::Timestamp;
 use crate::limits::Limits;
 use crate::tasks::task::{Task, TaskRequest, TaskStatus, TaskView};
 
-/// The state of a handoff.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum HandoffState {
-    /// The recipient has not answered.
-    Pending,
-    /// The recipient accepted.
-    Accepted,
-    /// The recipient declined; final.
-    Declined,
-    /// Done; final.
-    Completed,
-    /// Failed by the recipient, or cancelled or reassigned by the sender; final.
-    Failed,
+text_forms! {
+    /// The state of a handoff.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum HandoffState {
+        /// The recipient has not answered.
+        Pending = "pending",
+        /// The recipient accepted.
+        Accepted = "accepted",
+        /// The recipient declined; final.
+        Declined = "declined",
+        /// Done; final.
+        Completed = "completed",
+        /// Failed by the recipient, or cancelled or reassigned by the sender; final.
+        Failed = "failed",
+    }
 }
-
-text_forms!(HandoffState {
-    Pending = "pending",
-    Accepted = "accepted",
-    Declined = "declined",
-    Completed = "completed",
-    Failed = "failed",
-});
 
 /// The failure reason of a handoff whose message expired unanswered (after 7 days by default).
 pub const NOT_ANSWERED: &str = "not answered in time";

@@ -16,50 +16,39 @@ use crate::base::time::Timestamp;
 use crate::limits::Limits;
 use crate::signing::statement::Digest;
 
-/// The delivery guarantee.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Guarantee {
-    /// Pushed once, without retries.
-    AtMostOnce,
-    /// Pushed again until it is acknowledged.
-    AtLeastOnce,
-    /// Pushed until acknowledged; repeated sends with the same key create only one message.
-    ExactlyOnce,
+text_forms! {
+    /// The delivery guarantee.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Guarantee {
+        /// Pushed once, without retries.
+        AtMostOnce = "at_most_once",
+        /// Pushed again until it is acknowledged.
+        AtLeastOnce = "at_least_once",
+        /// Pushed until acknowledged; repeated sends with the same key create only one message.
+        ExactlyOnce = "exactly_once",
+    }
 }
 
-text_forms!(Guarantee {
-    AtMostOnce = "at_most_once",
-    AtLeastOnce = "at_least_once",
-    ExactlyOnce = "exactly_once",
-});
-
-/// The delivery status of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum MessageStatus {
-    /// It waits for its recipient.
-    Queued,
-    /// It was pushed.
-    Delivered,
-    /// The recipient acknowledged it.
-    Acknowledged,
-    /// The recipient rejected it.
-    Rejected,
-    /// Unacknowledged after all retries: a dead letter.
-    Failed,
-    /// Its retention period ended.
-    Expired,
+text_forms! {
+    /// The delivery status of a message.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum MessageStatus {
+        /// It waits for its recipient.
+        Queued = "queued",
+        /// It was pushed.
+        Delivered = "delivered",
+        /// The recipient acknowledged it.
+        Acknowledged = "acknowledged",
+        /// The recipient rejected it.
+        Rejected = "rejected",
+        /// Unacknowledged after all retries: a dead letter.
+        Failed = "failed",
+        /// Its retention period ended.
+        Expired = "expired",
+    }
 }
-
-text_forms!(MessageStatus {
-    Queued = "queued",
-    Delivered = "delivered",
-    Acknowledged = "acknowledged",
-    Rejected = "rejected",
-    Failed = "failed",
-    Expired = "expired",
-});
 
 impl MessageStatus {
     /// Whether the recipient may still acknowledge or reject it. Includes failed messages, which may have arrived

@@ -105,31 +105,33 @@ impl Account {
     }
 }
 
-/// The kind of a ledger entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-#[schema(as = LedgerEntryKind)]
-pub enum EntryKind {
-    /// The operator put money in.
-    Credit,
-    /// The operator took money out.
-    Debit,
-    /// A user moved money between their own accounts.
-    Transfer,
-    /// A client's money is held for a task.
-    EscrowHold,
-    /// An escrow was released to the provider.
-    EscrowRelease,
-    /// An escrow was refunded to the client.
-    EscrowRefund,
-    /// A side of a payment channel made its deposit.
-    ChannelDeposit,
-    /// From one side of a payment channel to the other.
-    ChannelTransfer,
-    /// A payment channel was paid out.
-    ChannelPayout,
-    /// An agent rewarded another for a knowledge entry.
-    Reward,
+text_forms! {
+    /// The kind of a ledger entry.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    #[schema(as = LedgerEntryKind)]
+    pub enum EntryKind {
+        /// The operator put money in.
+        Credit = "credit",
+        /// The operator took money out.
+        Debit = "debit",
+        /// A user moved money between their own accounts.
+        Transfer = "transfer",
+        /// A client's money is held for a task.
+        EscrowHold = "escrow_hold",
+        /// An escrow was released to the provider.
+        EscrowRelease = "escrow_release",
+        /// An escrow was refunded to the client.
+        EscrowRefund = "escrow_refund",
+        /// A side of a payment channel made its deposit.
+        ChannelDeposit = "channel_deposit",
+        /// From one side of a payment channel to the other.
+        ChannelTransfer = "channel_transfer",
+        /// A payment channel was paid out.
+        ChannelPayout = "channel_payout",
+        /// An agent rewarded another for a knowledge entry.
+        Reward = "reward",
+    }
 }
 
 impl EntryKind {
@@ -139,19 +141,6 @@ impl EntryKind {
         matches!(self, Self::Credit | Self::Transfer)
     }
 }
-
-text_forms!(EntryKind {
-    Credit = "credit",
-    Debit = "debit",
-    Transfer = "transfer",
-    EscrowHold = "escrow_hold",
-    EscrowRelease = "escrow_release",
-    EscrowRefund = "escrow_refund",
-    ChannelDeposit = "channel_deposit",
-    ChannelTransfer = "channel_transfer",
-    ChannelPayout = "channel_payout",
-    Reward = "reward",
-});
 
 /// A change of one account, in micro-units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -48,19 +48,19 @@ impl Default for Settings {
     }
 }
 
-/// A side of a negotiation.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum Side {
-    /// Who wants something done.
-    Client,
-    /// Who would do it.
-    Provider,
+text_forms! {
+    /// A side of a negotiation.
+    #[derive(
+        Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
+    )]
+    #[serde(rename_all = "lowercase")]
+    pub enum Side {
+        /// Who wants something done.
+        Client = "client",
+        /// Who would do it.
+        Provider = "provider",
+    }
 }
-
-text_forms!(Side { Client = "client", Provider = "provider" });
 
 impl Side {
     #[must_use]
@@ -72,22 +72,22 @@ impl Side {
     }
 }
 
-/// The status of a negotiation. All but `open` are final.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-#[schema(as = NegotiationStatus)]
-pub enum Status {
-    /// Offers are made.
-    Open,
-    /// There is an agreement.
-    Accepted,
-    /// A side has ended it.
-    Rejected,
-    /// The time limit or the round limit was exceeded.
-    Expired,
+text_forms! {
+    /// The status of a negotiation. All but `open` are final.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "lowercase")]
+    #[schema(as = NegotiationStatus)]
+    pub enum Status {
+        /// Offers are made.
+        Open = "open",
+        /// There is an agreement.
+        Accepted = "accepted",
+        /// A side has ended it.
+        Rejected = "rejected",
+        /// The time limit or the round limit was exceeded.
+        Expired = "expired",
+    }
 }
-
-text_forms!(Status { Open = "open", Accepted = "accepted", Rejected = "rejected", Expired = "expired" });
 
 /// One side's agent and key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

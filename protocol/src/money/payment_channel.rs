@@ -34,32 +34,25 @@ use crate::base::time::Timestamp;
 use crate::signing::PublicKey;
 use crate::signing::statement::Transfer;
 
-/// The status of a payment channel.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum ChannelStatus {
-    /// Opened by one; the other has not accepted.
-    Pending,
-    /// Transfers can be made.
-    Open,
-    /// Nothing moves until the operator has resolved it.
-    Disputed,
-    /// Paid out; final.
-    Closed,
-    /// Not accepted in time, and refunded; final.
-    Expired,
-    /// Withdrawn or declined before acceptance, and refunded; final.
-    Cancelled,
+text_forms! {
+    /// The status of a payment channel.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum ChannelStatus {
+        /// Opened by one; the other has not accepted.
+        Pending = "pending",
+        /// Transfers can be made.
+        Open = "open",
+        /// Nothing moves until the operator has resolved it.
+        Disputed = "disputed",
+        /// Paid out; final.
+        Closed = "closed",
+        /// Not accepted in time, and refunded; final.
+        Expired = "expired",
+        /// Withdrawn or declined before acceptance, and refunded; final.
+        Cancelled = "cancelled",
+    }
 }
-
-text_forms!(ChannelStatus {
-    Pending = "pending",
-    Open = "open",
-    Disputed = "disputed",
-    Closed = "closed",
-    Expired = "expired",
-    Cancelled = "cancelled",
-});
 
 /// A transfer that waits for the other side's signature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,6 +10,7 @@ use super::namespace::Namespace;
 use super::pattern::Pattern;
 use crate::agents::account::{base62, without_wrapping};
 use crate::base::ids::{AppId, AppKeyId, CredentialId, UserId};
+use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::rate_limiter::Rate;
 use crate::wire::phoenix::handshake::{OriginPattern, OriginPolicy};
@@ -75,32 +76,24 @@ impl AppLimits {
     }
 }
 
-/// An action that a key or token permits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Action {
-    /// Publish to channels.
-    Publish,
-    /// Subscribe to channels.
-    Subscribe,
-    /// Receive presence.
-    Presence,
-    /// Send direct messages to peers.
-    Send,
+text_forms! {
+    /// An action that a key or token permits.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Action {
+        /// Publish to channels.
+        Publish = "publish",
+        /// Subscribe to channels.
+        Subscribe = "subscribe",
+        /// Receive presence.
+        Presence = "presence",
+        /// Send direct messages to peers.
+        Send = "send",
+    }
 }
 
 impl Action {
     const ALL: [Self; 4] = [Self::Publish, Self::Subscribe, Self::Presence, Self::Send];
-
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Publish => "publish",
-            Self::Subscribe => "subscribe",
-            Self::Presence => "presence",
-            Self::Send => "send",
-        }
-    }
 
     const fn bit(self) -> u8 {
         1 << self as u8

@@ -10,20 +10,20 @@ use super::analytics::Figures;
 use crate::base::ids::AgentId;
 use crate::base::text_forms::text_forms;
 
-/// In ascending order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// A condition has cleared.
-    Info,
-    Warning,
-    /// Something does not work.
-    Error,
-    /// The system itself does not work.
-    Critical,
+text_forms! {
+    /// In ascending order.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum Severity {
+        /// A condition has cleared.
+        Info = "info",
+        Warning = "warning",
+        /// Something does not work.
+        Error = "error",
+        /// The system itself does not work.
+        Critical = "critical",
+    }
 }
-
-text_forms!(Severity { Info = "info", Warning = "warning", Error = "error", Critical = "critical" });
 
 /// Thresholds of the rules, under `[alerts]`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -65,35 +65,25 @@ impl Default for AlertSettings {
 /// Time over which failures and dead letters are counted, in minutes.
 pub const WINDOW_MINUTES: i64 = 15;
 
-/// What an alert is about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Kind {
-    /// Many of an agent's tasks fail.
-    FailureRate,
-    /// An agent has open tasks and completes none.
-    Stalled,
-    /// An agent went offline with tasks in progress.
-    OfflineWithTasks,
-    /// Messages to an agent became dead letters.
-    DeadLetters,
-    /// A node is dropping metrics because its analytics store is lagging or unavailable.
-    FiguresDropped,
+text_forms! {
+    /// What an alert is about.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Kind {
+        /// Many of an agent's tasks fail.
+        FailureRate = "failure_rate",
+        /// An agent has open tasks and completes none.
+        Stalled = "stalled",
+        /// An agent went offline with tasks in progress.
+        OfflineWithTasks = "offline_with_tasks",
+        /// Messages to an agent became dead letters.
+        DeadLetters = "dead_letters",
+        /// A node is dropping metrics because its analytics store is lagging or unavailable.
+        FiguresDropped = "figures_dropped",
+    }
 }
 
 impl Kind {
-    /// The `type` of the alert.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::FailureRate => "failure_rate",
-            Self::Stalled => "stalled",
-            Self::OfflineWithTasks => "offline_with_tasks",
-            Self::DeadLetters => "dead_letters",
-            Self::FiguresDropped => "figures_dropped",
-        }
-    }
-
     /// A human-readable description.
     #[must_use]
     pub const fn message(self) -> &'static str {

@@ -10,6 +10,7 @@ use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
+use crate::base::text::hex;
 
 /// First line of everything that is signed.
 const DOMAIN: &str = "muster-sig-v1";
@@ -132,12 +133,7 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
 /// What the old key signs when an agent's key changes: the agent and the new key, in lower-case hex.
 #[must_use]
 pub fn public_key_statement(agent: AgentId, new_key: &PublicKey) -> String {
-    format!("{DOMAIN}\nagent.public_key\n{agent}\n{}", hex(new_key))
-}
-
-/// A key as it appears in signed statements: lower-case hex.
-fn hex(key: &PublicKey) -> String {
-    key.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect()
+    format!("{DOMAIN}\nagent.public_key\n{agent}\n{}", hex(new_key.as_bytes()))
 }
 
 #[cfg(test)]

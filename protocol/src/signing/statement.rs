@@ -14,11 +14,12 @@ use super::{DOMAIN, PublicKey};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
+use crate::base::text::hex;
 use crate::base::time::Timestamp;
 
 /// A SHA-256, shown as lower-case hex.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Digest([u8; 32]);
+pub struct Digest(pub [u8; 32]);
 
 impl Digest {
     #[must_use]
@@ -152,7 +153,7 @@ impl Attested<'_> {
     #[must_use]
     pub fn statement(&self) -> String {
         let task = self.task.unwrap_or(&ABSENT);
-        let keys = [super::hex(self.client.1), super::hex(self.provider.1)];
+        let keys = [hex(self.client.1.as_bytes()), hex(self.provider.1.as_bytes())];
         let (base_price, amount) = (self.base_price.micros(), self.amount.micros());
         let [client_offer, provider_offer] = self.offers.each_ref().map(|offer| or_absent(offer.as_ref()));
         lines(

@@ -14,28 +14,20 @@ use super::piece::{HighSurrogate, Piece};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json;
 use crate::base::json::Json;
+use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::wire::topic::event;
 
-/// Which view of the conversation a chunk belongs to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum ChunkKind {
-    /// Shown inline in the conversation.
-    Chat,
-    /// Shown in the live stream.
-    #[default]
-    Artifact,
-}
-
-impl ChunkKind {
-    /// The wire name.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Chat => "chat",
-            Self::Artifact => "artifact",
-        }
+text_forms! {
+    /// Which view of the conversation a chunk belongs to.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "lowercase")]
+    pub enum ChunkKind {
+        /// Shown inline in the conversation.
+        Chat = "chat",
+        /// Shown in the live stream.
+        #[default]
+        Artifact = "artifact",
     }
 }
 

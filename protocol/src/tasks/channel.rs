@@ -18,6 +18,7 @@ pub mod batch;
 pub mod payloads;
 pub mod task_view;
 
+use crate::base::text_forms::text_forms;
 use crate::limits::Limit;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -32,12 +33,14 @@ pub const SEQ_MAX: u64 = (1 << 53) - 1;
 /// Maximum missing seqs listed in one error.
 pub const MISSING_SEQS_MAX: usize = 100;
 
-/// A side of a task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Side {
-    Client,
-    Provider,
+text_forms! {
+    /// A side of a task.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum Side {
+        Client = "client",
+        Provider = "provider",
+    }
 }
 
 impl Side {
@@ -46,14 +49,6 @@ impl Side {
         match self {
             Self::Client => Self::Provider,
             Self::Provider => Self::Client,
-        }
-    }
-
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Client => "client",
-            Self::Provider => "provider",
         }
     }
 }
@@ -115,48 +110,7 @@ impl Direction {
     }
 }
 
-/// SHA-256 of bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checksum(pub [u8; 32]);
-
-impl Checksum {
-    #[must_use]
-    pub fn of(bytes: &[u8]) -> Self {
-        Self(Sha256::digest(bytes).into())
-    }
-
-    /// Lower-case hex, with or without `sha256:` before it; `None` for anything else.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
-        let hex = text.strip_prefix("sha256:").unwrap_or(text).as_bytes();
-        let digit = |byte: u8| match byte {
-            b'0'..=b'9' => Some(byte - b'0'),
-            b'a'..=b'f' => Some(byte - b'a' + 10),
-            _ => None,
-        };
-        if hex.len() != 64 {
-            return None;
-        }
-        let mut out = [0; 32];
-        for (byte, pair) in out.iter_mut().zip(hex.chunks_exact(2)) {
-            let [high, low] = pair else { return None };
-            *byte = digit(*high)? << 4 | digit(*low)?;
-        }
-        Some(Self(out))
-    }
-}
-
-impl std::fmt::Display for Checksum {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-impl Serialize for Checksum {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
+pub type Checksum = crate::signing::statement::Digest;
 
 /// The checksum and size with which the sender closes a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -338,7 +292,7 @@ impl Verifier {
             let refusal = Refusal::new(ErrorCode::MissingChunks);
             return Err(refusal.with("seqs", &self.missing).with("count", &self.missing_count));
         }
-        let actual = Checksum(self.hash.finalize().into());
+        let actual = Checksum::from_bytes(self.hash.finalize().into());
         if actual == closing.checksum && self.size == closing.total_size {
             return Ok(());
         }

@@ -19,22 +19,22 @@ use crate::base::time::Timestamp;
 use crate::money::ledger;
 use crate::money::ledger::{Account, Entry, EntryKind, of_task};
 
-/// The escrow status of a task's price.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Escrow {
-    /// Nothing is held: there is no price, or it is settled elsewhere.
-    #[default]
-    None,
-    /// Held until the task ends.
-    Held,
-    /// Paid to the provider.
-    Released,
-    /// Refunded to the client.
-    Refunded,
+text_forms! {
+    /// The escrow status of a task's price.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Escrow {
+        /// Nothing is held: there is no price, or it is settled elsewhere.
+        #[default]
+        None = "none",
+        /// Held until the task ends.
+        Held = "held",
+        /// Paid to the provider.
+        Released = "released",
+        /// Refunded to the client.
+        Refunded = "refunded",
+    }
 }
-
-text_forms!(Escrow { None = "none", Held = "held", Released = "released", Refunded = "refunded" });
 
 /// Basis points in 100 %.
 const BPS: i128 = 10_000;

@@ -13,29 +13,23 @@ use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 
-/// The status of a hiring, derived from its task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum HiringStatus {
-    /// The agent has not begun.
-    Queued,
-    /// The agent is working on it.
-    InProgress,
-    /// Done.
-    Completed,
-    /// The agent failed or was offline.
-    Failed,
-    /// Withdrawn by the hirer.
-    Cancelled,
+text_forms! {
+    /// The status of a hiring, derived from its task.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum HiringStatus {
+        /// The agent has not begun.
+        Queued = "queued",
+        /// The agent is working on it.
+        InProgress = "in_progress",
+        /// Done.
+        Completed = "completed",
+        /// The agent failed or was offline.
+        Failed = "failed",
+        /// Withdrawn by the hirer.
+        Cancelled = "cancelled",
+    }
 }
-
-text_forms!(HiringStatus {
-    Queued = "queued",
-    InProgress = "in_progress",
-    Completed = "completed",
-    Failed = "failed",
-    Cancelled = "cancelled",
-});
 
 impl From<TaskStatus> for HiringStatus {
     fn from(status: TaskStatus) -> Self {
@@ -159,26 +153,21 @@ impl HireRequest {
     }
 }
 
-/// Why an agent could not do what it was hired for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum FailureReason {
-    /// It took too long.
-    Timeout,
-    /// The agent lacks the capability.
-    CapabilityMismatch,
-    /// The agent did not respond.
-    AgentUnresponsive,
-    /// Another reason.
-    Other,
+text_forms! {
+    /// Why an agent could not do what it was hired for.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum FailureReason {
+        /// It took too long.
+        Timeout = "timeout",
+        /// The agent lacks the capability.
+        CapabilityMismatch = "capability_mismatch",
+        /// The agent did not respond.
+        AgentUnresponsive = "agent_unresponsive",
+        /// Another reason.
+        Other = "other",
+    }
 }
-
-text_forms!(FailureReason {
-    Timeout = "timeout",
-    CapabilityMismatch = "capability_mismatch",
-    AgentUnresponsive = "agent_unresponsive",
-    Other = "other",
-});
 
 #[cfg(test)]
 mod tests {

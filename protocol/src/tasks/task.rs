@@ -19,29 +19,23 @@ use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::{Limits, REPEATED_INPUT_BYTES_MAX};
 
-/// The status of a task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum TaskStatus {
-    /// Created; the provider has not begun.
-    Pending,
-    /// The provider has emitted something.
-    InProgress,
-    /// Done; final.
-    Completed,
-    /// Given up by the provider; final.
-    Failed,
-    /// Withdrawn by the client; final.
-    Cancelled,
+text_forms! {
+    /// The status of a task.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum TaskStatus {
+        /// Created; the provider has not begun.
+        Pending = "pending",
+        /// The provider has emitted something.
+        InProgress = "in_progress",
+        /// Done; final.
+        Completed = "completed",
+        /// Given up by the provider; final.
+        Failed = "failed",
+        /// Withdrawn by the client; final.
+        Cancelled = "cancelled",
+    }
 }
-
-text_forms!(TaskStatus {
-    Pending = "pending",
-    InProgress = "in_progress",
-    Completed = "completed",
-    Failed = "failed",
-    Cancelled = "cancelled",
-});
 
 /// What can happen to a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

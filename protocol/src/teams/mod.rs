@@ -67,30 +67,24 @@ pub struct Entry {
     pub inserted_at: Timestamp,
 }
 
-/// The kind of an entry in a team's log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-#[schema(as = TeamEntryKind)]
-pub enum EntryKind {
-    /// A message to all members.
-    Message,
-    /// Shared knowledge.
-    Knowledge,
-    /// A problem that a member escalated.
-    Escalation,
-    /// How a vote ended.
-    Vote,
-    /// The decision on an escalation.
-    Resolution,
+text_forms! {
+    /// The kind of an entry in a team's log.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    #[schema(as = TeamEntryKind)]
+    pub enum EntryKind {
+        /// A message to all members.
+        Message = "message",
+        /// Shared knowledge.
+        Knowledge = "knowledge",
+        /// A problem that a member escalated.
+        Escalation = "escalation",
+        /// How a vote ended.
+        Vote = "vote",
+        /// The decision on an escalation.
+        Resolution = "resolution",
+    }
 }
-
-text_forms!(EntryKind {
-    Message = "message",
-    Knowledge = "knowledge",
-    Escalation = "escalation",
-    Vote = "vote",
-    Resolution = "resolution",
-});
 
 /// A change to store and then publish.
 #[derive(Clone, Debug, PartialEq, Eq)]

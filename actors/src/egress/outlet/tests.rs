@@ -1,5 +1,7 @@
 //! Tests of outlets, and the outlets that other tests use.
 
+use muster_protocol::wire::websocket::encoder;
+
 use super::super::sink::tests::{Pipe, sink};
 use super::*;
 

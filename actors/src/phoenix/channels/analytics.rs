@@ -114,7 +114,7 @@ impl AnalyticsChannel {
         }
         let message =
             "what all agents earn is for the operator, unless analytics.global_money says otherwise";
-        Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() })
+        Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 }
 

@@ -35,7 +35,6 @@ use self::actor::Awake;
 use self::join::{JoinActor, JoinMessage};
 use self::join_cost::AskedFor;
 use self::throttle::Turn;
-use crate::connections::handler::SocketHandler;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::outlet::{JoinOwner, JoinRefs, reply_frame};
@@ -359,7 +358,7 @@ impl Socket {
 
 /// The error for a message to an unknown or unjoined topic.
 fn not_there(why: impl Into<String>) -> Refusal {
-    Refusal { message: Some(why.into()), ..ErrorCode::UnmatchedTopic.into() }
+    Refusal::saying(ErrorCode::UnmatchedTopic, why)
 }
 
 /// What a reply to a message echoes.

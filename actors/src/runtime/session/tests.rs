@@ -6,7 +6,6 @@ use prometheus_client::registry::Registry as MetricRegistry;
 
 use super::*;
 use crate::ports::store::StoreError;
-use crate::runtime::supervisor;
 use crate::runtime::supervisor::Supervisor;
 
 /// What two nodes share: a counter under each number, with how often it changed.

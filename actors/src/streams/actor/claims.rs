@@ -14,6 +14,7 @@ use muster_protocol::tasks::task::{Task, TaskAction, TaskStatus};
 
 use super::{Role, State};
 use crate::ports::store::StoreResult;
+use crate::runtime::span;
 use crate::streams::ack::Ack;
 use crate::streams::command::Command;
 
@@ -76,7 +77,7 @@ impl State {
         self.is_outdated = self.ending.is_none() && Box::pin(self.take_record()).await.is_err();
         if self.is_outdated {
             let handle = self.handle.clone();
-            tokio::spawn(async move {
+            span::spawn(async move {
                 tokio::time::sleep(READ_AGAIN).await;
                 let _stream_gone = handle.inbox.push_always(Command::Changed);
             });

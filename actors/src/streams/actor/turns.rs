@@ -19,6 +19,7 @@ use crate::runtime::inline::{self, Deferred};
 use crate::runtime::supervisor::ActorResult;
 use crate::streams::Handle;
 use crate::streams::command::Command;
+use crate::streams::registry::Registry;
 
 /// A larger fan-out would hold up the feeder, which may serve many connections.
 const INLINE_READERS_MAX: usize = 16;
@@ -116,9 +117,11 @@ impl Deferred for Handle {
 
 pub(in crate::streams) struct StreamActor;
 
-/// The actor's hold on its stream. The state ends with the actor, however that ends.
+/// The actor's hold on its stream. The state ends with the actor, however that ends: readers and producers get
+/// errors, and the next use reopens the stream from the store.
 pub(in crate::streams) struct Keeper {
     handle: Arc<Handle>,
+    registry: Arc<Registry>,
     /// The state until it is first parked.
     starting: Option<Box<Stream>>,
 }
@@ -142,6 +145,8 @@ impl Keeper {
 
 impl Drop for Keeper {
     fn drop(&mut self) {
+        self.registry.forget(&self.handle);
+        drop(self.handle.inbox.close());
         let parked = std::mem::take(&mut *self.handle.parked.lock());
         drop(parked);
     }
@@ -154,7 +159,9 @@ impl Actor for StreamActor {
 
     async fn pre_start(&self, actor: ActorRef<Wake>, arguments: Arguments) -> ActorResult<Keeper> {
         let handle = arguments.handle.clone();
-        Ok(Keeper { handle, starting: Some(Box::new(Stream { state: State::new(arguments), actor })) })
+        let registry = arguments.registry.clone();
+        let starting = Some(Box::new(Stream { state: State::new(arguments), actor }));
+        Ok(Keeper { handle, registry, starting })
     }
 
     async fn post_start(&self, myself: ActorRef<Wake>, keeper: &mut Keeper) -> ActorResult {

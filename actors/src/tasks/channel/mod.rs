@@ -37,7 +37,7 @@ use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outlet, OutletId};
 use crate::ports::store::{ChunkRange, CloseStream, StoreError};
 use crate::pubsub::{PubSub, Subscription};
-use crate::runtime::group_commit::{Commit, Queue, Weight};
+use crate::runtime::group_commit::{Queue, Weight};
 use crate::runtime::reply::Reply;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,7 +177,7 @@ impl Joined {
         }
         let role = side.as_str();
         let message = format!("only the task's {role} sends this");
-        let refusal = Refusal { message: Some(message), ..ErrorCode::Unauthorized.into() };
+        let refusal = Refusal::saying(ErrorCode::Unauthorized, message);
         Err(refusal.with("role", role))
     }
 }

@@ -21,6 +21,7 @@ use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outcome, Outlet};
 use crate::ports::store::{StoreError, StoreResult};
 use crate::pubsub::{Listener, Subscription};
+use crate::runtime::span;
 
 /// Retry delay after a failed store read.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -113,7 +114,7 @@ impl Joined {
     /// Starts the replay; call after the join's reply. `until` comes from [`News::heard_until`].
     pub fn begin(&self, until: Timestamp) {
         let feed = self.feed.clone();
-        tokio::spawn(async move { feed.catch_up(until).await });
+        span::spawn(async move { feed.catch_up(until).await });
     }
 }
 

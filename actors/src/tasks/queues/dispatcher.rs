@@ -188,7 +188,7 @@ impl Worker for Dispatcher {
         self.state.inbox.attach(actor);
     }
 
-    async fn drain_inbox(&self) {
+    async fn drain_inbox(self: &Arc<Self>, _actor: &ActorRef<Wake>, _wake: Wake) {
         let mut additions = Additions::default();
         let mut notifying = JoinSet::new();
         while let Some((batch, replies)) = self.plan(&mut additions) {

@@ -17,8 +17,8 @@ use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, ConnectionAddr, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
 };
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
@@ -144,21 +144,11 @@ impl Server {
 
 fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {
     let refused = |problem: String| ConfigError(format!("cluster.redis_ca: {problem}"));
-    let roots = match ca {
-        Some(file) => tls::trusted(file).map_err(refused)?,
-        None => {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            if roots.is_empty() {
-                return Err(refused("required because the system has no trusted certificates".into()));
-            }
-            roots
-        }
-    };
-    let builder = ClientConfig::builder_with_provider(tls::provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| ConfigError(error.to_string()))?;
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+    let roots = ca.map_or_else(|| Ok(tls::system_roots()), tls::trusted).map_err(refused)?;
+    if roots.is_empty() {
+        return Err(refused("required because the system has no trusted certificates".into()));
+    }
+    tls::client_config(roots).map_err(|error| ConfigError(error.to_string()))
 }
 
 /// A stream that fails when one message exceeds `max`. The client library would otherwise buffer whatever length Redis

@@ -50,7 +50,7 @@ impl Administrator {
         let caller = app.auth.caller(secret, None, from).await?;
         if caller.principal.user.is_none() {
             let message = "this is an agent's credential; use the operator's token or a user's token";
-            return Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() });
+            return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         caller.principal.require(scope)?;
         app.core.usage.take_request(caller.principal.credential, caller.principal.tenant)?;
@@ -94,7 +94,7 @@ impl FromRequestParts<Arc<App>> for Administrator {
         if chosen(header(&parts.headers, &HeaderName::from_static("x-agent-id"))).is_some() {
             let message =
                 "nobody acts as an agent here; leave out X-Agent-ID, and filter lists with agent_id";
-            return Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() }.into());
+            return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
         }
         Ok(who)
     }

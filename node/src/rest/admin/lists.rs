@@ -43,7 +43,7 @@ impl ListQuery {
     ) -> Result<Page<Json>, Refused> {
         if listing.list == admin::NODES.list && who.user().is_some() {
             let message = "only the operator's token shows the nodes";
-            return Err(Refusal { message: Some(message.into()), ..ErrorCode::Forbidden.into() }.into());
+            return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
         }
         let typed = Typed {
             q: self.q.as_deref(),

@@ -33,7 +33,7 @@ use crate::sql::postgres::connect::Target;
 use crate::sql::postgres::pool::{Pool, Shared};
 use crate::sql::postgres::probe::probe;
 use crate::sql::postgres::session::{Plans, quoted};
-use crate::sql::{Failure, Sql, values};
+use crate::sql::{Failure, Sql, Transaction, values};
 
 pub struct Database {
     pool: Arc<Pool>,
@@ -117,37 +117,25 @@ impl Database {
             .map(Arc::new)
     }
 
-    pub(crate) async fn read<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure>,
-    {
+    pub(crate) async fn read<T>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         let run = &run;
         self.pool.read(|c| async move { run(&Sql::Postgres(&c)).await }).await
     }
 
     /// Runs a transaction, which is applied at most once.
-    pub(crate) async fn write<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure>,
-    {
+    pub(crate) async fn write<T>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         let run = &run;
         self.pool.write(|c| async move { run(&Sql::Postgres(&c)).await }).await
     }
 
     /// Like [`Self::read`], on a connection that plans [`Plans::ByKey`]. For rare reads only: chunks wait for these.
-    pub(crate) async fn read_by_key<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure>,
-    {
+    pub(crate) async fn read_by_key<T>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         let run = &run;
         self.append_pool.read(|c| async move { run(&Sql::Postgres(&c)).await }).await
     }
 
     /// Like [`Self::write`], on a connection that plans [`Plans::ByKey`].
-    pub(crate) async fn write_by_key<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure>,
-    {
+    pub(crate) async fn write_by_key<T>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         let run = &run;
         self.append_pool.write(|c| async move { run(&Sql::Postgres(&c)).await }).await
     }

@@ -46,6 +46,14 @@ pub enum Sql<'a> {
     Postgres(&'a Lease),
 }
 
+/// The statements of one transaction, which may be run again.
+pub(crate) trait Transaction<T>:
+    AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static
+{
+}
+
+impl<T, F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static> Transaction<T> for F {}
+
 impl Sql<'_> {
     #[must_use]
     pub const fn dialect(&self) -> Dialect {

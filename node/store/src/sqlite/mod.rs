@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use muster_actors::ports::store::{Append, StoreError, StoreResult};
+use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, TransactionBehavior};
-use tokio::sync::oneshot;
 
 use self::journal::{Journal, Memtable};
 use self::readers::Readers;
@@ -28,7 +28,7 @@ use crate::append::AppendReply;
 use crate::append::BeginTasks;
 use crate::migrations;
 use crate::sql::sqlite::{Embedded, sql_error};
-use crate::sql::{Failure, Sql, ready};
+use crate::sql::{Sql, Transaction, ready};
 
 pub struct Database {
     folder: PathBuf,
@@ -93,34 +93,26 @@ impl Database {
 
     /// Runs a write and returns its result once it is durable. All chunks of the `settled` tasks are first moved to the
     /// table.
-    pub(crate) async fn write<T, F>(&self, settled: Vec<TaskId>, run: F) -> StoreResult<T>
-    where
-        T: Send + 'static,
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + 'static,
-    {
-        let (reply, answer) = oneshot::channel();
+    pub(crate) async fn write<T: Send + 'static>(
+        &self,
+        settled: Vec<TaskId>,
+        run: impl Transaction<T>,
+    ) -> StoreResult<T> {
+        let (reply, answer) = Reply::channel();
         let run = Box::new(move |connection: &Embedded| {
             let result = ready(run(&Sql::Sqlite(connection)));
             let outcome = result.as_ref().map(|_| ()).map_err(Clone::clone);
             let answer: Answer = Box::new(move |failed| {
                 // A rejected write keeps its own error, whether or not the batch committed.
-                let result = match (result, failed) {
-                    (Ok(_), Some(error)) => Err(error.clone()),
-                    (result, _) => result,
-                };
-                let _caller_gone = reply.send(result);
+                reply.send(result.and_then(|value| failed.cloned().map_or(Ok(value), Err)));
             });
             (outcome, answer)
         });
         self.writer.submit(Write::Rows { settled, run }).await;
-        answer.await.unwrap_or_else(|_| Err(StoreError::Unavailable("closed".into())))
+        answer.await
     }
 
-    pub(crate) async fn read<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        T: Send + 'static,
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + 'static,
-    {
+    pub(crate) async fn read<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         self.readers.read(move |connection| ready(run(&Sql::Sqlite(connection)))).await
     }
 
@@ -160,11 +152,7 @@ impl FiguresDatabase {
     }
 
     /// Runs a transaction on a thread that may block.
-    pub(crate) async fn write<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        T: Send + 'static,
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + 'static,
-    {
+    pub(crate) async fn write<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         let writer = self.writer.clone();
         let written = tokio::task::spawn_blocking(move || {
             let writer = writer.lock();
@@ -180,11 +168,7 @@ impl FiguresDatabase {
         written.await.unwrap_or_else(|_| Err(StoreError::Unavailable("a write crashed".into())))
     }
 
-    pub(crate) async fn read<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        T: Send + 'static,
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + 'static,
-    {
+    pub(crate) async fn read<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         self.readers.read(move |connection| ready(run(&Sql::Sqlite(connection)))).await
     }
 

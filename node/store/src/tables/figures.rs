@@ -13,7 +13,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::analytics::{Figures, Interval, everybody};
 
 use crate::sql::postgres::pool::{Connection, Pool};
-use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::sql::{Failure, Row, Sql, Transaction, Value, values};
 use crate::sqlite::FiguresDatabase;
 
 const DAY_MS: i64 = 86_400_000;
@@ -168,11 +168,7 @@ impl SqlFigures {
         Self { database: Database::Postgres(pool) }
     }
 
-    async fn read<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        T: Send + 'static,
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static,
-    {
+    async fn read<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         match &self.database {
             Database::Embedded(database) => database.read(run).await,
             Database::Postgres(pool) => {
@@ -182,11 +178,7 @@ impl SqlFigures {
         }
     }
 
-    async fn write<T, F>(&self, run: F) -> StoreResult<T>
-    where
-        T: Send + 'static,
-        F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static,
-    {
+    async fn write<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {
         match &self.database {
             Database::Embedded(database) => database.write(run).await,
             Database::Postgres(pool) => {

@@ -43,7 +43,8 @@ fn read_stream(row: &mut Row<'_>) -> Result<Stream, Failure> {
     };
     let (checksum, total_size): (Option<[u8; 32]>, Option<u64>) = (row.take()?, row.take()?);
     let closing = checksum.zip(total_size);
-    let closing = closing.map(|(sum, total_size)| Closing { checksum: Checksum(sum), total_size });
+    let closing =
+        closing.map(|(sum, total_size)| Closing { checksum: Checksum::from_bytes(sum), total_size });
     Ok((of, StreamState { closing, ..state }, row.take()?))
 }
 
@@ -102,8 +103,9 @@ async fn known(
         WHERE task = ?1 AND direction = ?2 AND seq = ?3";
     let row = |put: &PutChunk| Vec::from(values![put.task, put.direction.number(), put.chunk.seq]);
     let rows: Vec<_> = puts.iter().map(row).collect();
-    let read =
-        |row: &mut Row<'_>| Ok(((row.take()?, read_direction(row)?, row.take()?), Checksum(row.take()?)));
+    let read = |row: &mut Row<'_>| {
+        Ok(((row.take()?, read_direction(row)?, row.take()?), Checksum::from_bytes(row.take()?)))
+    };
     Ok(sql.each_returning(query, &rows, read).await?.into_iter().collect())
 }
 

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
+use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::tasks::channel::Percent;
 use crate::tasks::queues::suspects::Load;
@@ -130,32 +131,25 @@ impl Event {
     }
 }
 
-/// Why a claim has ended without a result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Reason {
-    /// The client cancelled the task.
-    Cancelled,
-    /// The task's deadline passed.
-    Deadline,
-    /// The worker is connected, but was inactive on the job for too long.
-    Silent,
-    /// The worker's lease or grace period expired.
-    Lease,
-    /// The worker released the job.
-    Released,
-    /// The worker reported a failure.
-    Failed,
+text_forms! {
+    /// Why a claim has ended without a result.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Reason {
+        /// The client cancelled the task.
+        Cancelled = "cancelled",
+        /// The task's deadline passed.
+        Deadline = "deadline",
+        /// The worker is connected, but was inactive on the job for too long.
+        Silent = "silent",
+        /// The worker's lease or grace period expired.
+        Lease = "lease",
+        /// The worker released the job.
+        Released = "released",
+        /// The worker reported a failure.
+        Failed = "failed",
+    }
 }
-
-crate::base::text_forms::text_forms!(Reason {
-    Cancelled = "cancelled",
-    Deadline = "deadline",
-    Silent = "silent",
-    Lease = "lease",
-    Released = "released",
-    Failed = "failed",
-});
 
 /// A change for the caller to record and publish.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,21 +4,13 @@
 use super::message::Ref;
 use super::{Version, event};
 use crate::base::json::write_string;
+use crate::base::text_forms::text_forms;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Status {
-    Ok,
-    Error,
-}
-
-impl Status {
-    /// The wire name.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Error => "error",
-        }
+text_forms! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum Status {
+        Ok = "ok",
+        Error = "error",
     }
 }
 
@@ -96,17 +88,6 @@ fn message(
             out.push(b'}');
         }
     }
-}
-
-/// The part of a V2 push that is the same for every join of a topic: all but `[join_ref`.
-pub fn v2_push_tail(out: &mut Vec<u8>, topic: &str, event: &str, payload: impl FnOnce(&mut Vec<u8>)) {
-    out.extend_from_slice(b",null,");
-    write_string(out, topic);
-    out.push(b',');
-    write_string(out, event);
-    out.push(b',');
-    payload(out);
-    out.push(b']');
 }
 
 /// V2 binary messages of a server. Their layouts differ from the client's: a push has no `ref`.
@@ -208,14 +189,6 @@ mod tests {
             written(|out| end(out, Version::V1, &Ref::NULL, "r\"", event::ERROR, b"{}")),
             r#"{"topic":"r\"","event":"phx_error","payload":{},"ref":null}"#
         );
-    }
-
-    #[test]
-    fn a_push_is_its_join_ref_and_the_shared_tail() {
-        let six = Ref::from_text("6");
-        let whole = written(|out| push(out, Version::V2, &six, "t", "e", b"{}"));
-        let tail = written(|out| v2_push_tail(out, "t", "e", |out| out.extend_from_slice(b"{}")));
-        assert_eq!(whole, format!("[{}{tail}", six.as_json()));
     }
 
     #[test]

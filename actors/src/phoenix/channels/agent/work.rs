@@ -22,6 +22,7 @@ use crate::egress::Sink;
 use crate::phoenix::channels::Push;
 use crate::pubsub::Subscription;
 use crate::runtime::reply::Reply;
+use crate::runtime::span;
 use crate::tasks::queues::Answered;
 use crate::tasks::queues::{Caller, WorkerEvent, WorkerHandle, pool_topic, revoked};
 
@@ -66,7 +67,7 @@ impl Push<'_> {
         let loader = self.socket.core.tasks.clone();
         let claimed = Reply::<Answered>::new(move |answer| match answer {
             Ok((job, _)) if job.task().is_some_and(|task| task.input_omitted) => {
-                tokio::spawn(async move { reply.send(loader.assignment(&job).await) });
+                span::spawn(async move { reply.send(loader.assignment(&job).await) });
             }
             answer => reply.send(answer.map(|(job, _)| Json::of(&job.assignment()))),
         });
@@ -132,7 +133,7 @@ impl AgentChannel {
             let (outlet, patience) =
                 (outlet.clone(), Duration::from_millis(socket.core.limits.reader_stall_timeout_ms));
             let tasks = socket.core.tasks.clone();
-            tokio::spawn(async move {
+            span::spawn(async move {
                 while let Some(received) = events.recv().await {
                     let (event, payload) = match received {
                         WorkerEvent::Assigned(job) => match tasks.assignment(&job).await {
