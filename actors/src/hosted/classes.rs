@@ -52,12 +52,16 @@ impl Classes {
     /// The store is unavailable and the class is not cached.
     pub async fn get(&self, name: &str) -> StoreResult<Option<AgentClass>> {
         let now_ms = self.context.environment.monotonic_ms();
-        let known = match self.cache.get(name) {
-            Some((class, at_ms)) if now_ms < at_ms + FRESH_MS => return Ok(Some(class)),
-            stale => stale.map(|(class, _)| class),
-        };
-        // One caller refreshes; the others use the stale entry meanwhile.
-        self.cache.with(&name.into(), |(_, at_ms)| *at_ms = now_ms);
+        let mut is_fresh = false;
+        let known = self.cache.with(&name.into(), |(class, at_ms)| {
+            is_fresh = now_ms < *at_ms + FRESH_MS;
+            // One caller refreshes; the others use the stale entry meanwhile.
+            *at_ms = if is_fresh { *at_ms } else { now_ms };
+            class.clone()
+        });
+        if is_fresh {
+            return Ok(known);
+        }
         match self.context.store.agent_class(name.into()).await {
             Ok(class) => {
                 self.update(name, class.clone());

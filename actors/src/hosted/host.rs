@@ -22,6 +22,7 @@ use super::calls::CallOrder;
 use super::host_connection::{Identity, Line};
 use super::hosts::Hosts;
 use crate::connections::handler::SocketHandler;
+use crate::runtime::span;
 
 /// Grace period for a disconnected host to reconnect.
 const RESUME_WITHIN: Duration = Duration::from_secs(2);
@@ -357,7 +358,7 @@ impl Host {
                 state.calls += 1;
                 let turn = state.call_order.turn();
                 let host = self.clone();
-                tokio::spawn(async move {
+                span::spawn(async move {
                     let answer = host.hosts.calls.call(&host.identity.owners(), *call, turn).await;
                     let mut state = host.state.lock();
                     state.calls -= 1;
@@ -403,7 +404,7 @@ impl Host {
         let lines = state.lines;
         drop(state);
         self.hosts.announce();
-        tokio::spawn(async move {
+        span::spawn(async move {
             tokio::time::sleep(RESUME_WITHIN).await;
             let state = host.state.lock();
             if state.lines == lines {
@@ -443,7 +444,7 @@ impl Host {
         if now_ms >= state.acked_at_ms + ACK_EVERY_MS {
             state.acked_at_ms = now_ms;
             state.acknowledge();
-            tokio::spawn(self.clone().check_classes(line));
+            span::spawn(self.clone().check_classes(line));
         }
     }
 

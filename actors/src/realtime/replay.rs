@@ -13,6 +13,7 @@ use super::member::Member;
 use super::room::{Inner, Room};
 use crate::egress::{Class, Outcome};
 use crate::ports::store::{ChannelSpan, StoreResult};
+use crate::runtime::span;
 
 /// How long to wait for a message in flight from another node before reading it from the store.
 pub(super) const GAP_WAIT: Duration = Duration::from_millis(50);
@@ -141,7 +142,7 @@ impl Room {
     /// Fills gaps from the store if the messages do not arrive within `GAP_WAIT`.
     pub(super) fn fill_gaps(&self) {
         let Some(room) = self.myself.upgrade() else { return };
-        tokio::spawn(async move {
+        span::spawn(async move {
             tokio::time::sleep(GAP_WAIT).await;
             loop {
                 let gap = {
@@ -162,7 +163,7 @@ impl Room {
     /// Sends a subscriber its requested history, then the messages buffered meanwhile.
     pub(super) fn replay(&self, id: u64) {
         let Some(room) = self.myself.upgrade() else { return };
-        tokio::spawn(async move {
+        span::spawn(async move {
             let is_new = room.inner.lock().members.get_mut(id).and_then(Member::begin_reading);
             if is_new.is_none() {
                 return;

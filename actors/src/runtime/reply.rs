@@ -55,7 +55,7 @@ impl<R: Requester> ReplyTo<R> {
         }
     }
 
-    /// Sends nothing, because the requester is answered in another way.
+    /// Drops the requester, which is answered in another way.
     pub fn cancel(mut self) {
         self.0 = None;
     }

@@ -19,10 +19,10 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limit;
 use parking_lot::Mutex;
 use ractor::Actor;
-use tokio::sync::oneshot;
 
 use self::actor::SessionActor;
 use super::inbox::{Inbox, Refused};
+use super::reply::Reply;
 use super::supervisor::{ChildSpec, DynamicSupervisor};
 use crate::metric_definitions::Metrics;
 use crate::ports::environment::Environment;
@@ -99,7 +99,8 @@ const SWEPT_AT_ONCE: usize = 64;
 /// A command and its reply channel.
 struct Asked<R: Rules> {
     command: R::Command,
-    reply: oneshot::Sender<Result<R::Answer, Refusal>>,
+    reply: Reply<R::Answer>,
+    span: tracing::Span,
 }
 
 /// One record's inbox.
@@ -149,8 +150,8 @@ impl<R: Rules> Sessions<R> {
     /// Rejected by the rules; `not_found`; `overloaded` if the inbox is full or too many actors are live; the store is
     /// unavailable.
     pub async fn ask(&self, id: R::Id, command: R::Command) -> Result<R::Answer, Refusal> {
-        let (reply, answer) = oneshot::channel();
-        let mut asked = Asked { command, reply };
+        let (reply, answer) = Reply::channel();
+        let mut asked = Asked { command, reply, span: tracing::Span::current() };
         loop {
             let (inbox, is_new) = self.inbox(id)?;
             let pushed = inbox.push(asked);
@@ -164,7 +165,7 @@ impl<R: Rules> Sessions<R> {
                 Err(Refused::Closed(back)) => asked = back,
             }
         }
-        answer.await.unwrap_or_else(|_crashed| Err(ErrorCode::Internal.into()))
+        answer.await
     }
 
     /// Processes records whose deadlines have passed.
@@ -205,7 +206,7 @@ impl<R: Rules> Sessions<R> {
         // The guard removes the registry entry on every path, including cancellation of the caller.
         let life = RegistryGuard { registry: self.0.clone(), id, inbox: inbox.clone() };
         let supervisor = self.0.dynamic_supervisor.supervisor().ok_or(ErrorCode::Draining)?;
-        Actor::spawn_linked(None, SessionActor::new(), life, supervisor)
+        Actor::spawn_linked(None, SessionActor(std::marker::PhantomData), life, supervisor)
             .await
             .map_err(|_| Refusal::new(ErrorCode::Internal))?;
         Ok(())

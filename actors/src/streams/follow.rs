@@ -2,6 +2,8 @@
 //!
 //! The next events are read only when they are asked for, so a slow reader buffers at most one read.
 
+use std::time::Duration;
+
 use futures_util::{Stream, stream};
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -12,8 +14,12 @@ use muster_protocol::join_rules::may_read_stream;
 use muster_protocol::streams::log::restart_before;
 use muster_protocol::tasks::task::Ending;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::{Reading, Streams, Tail};
+
+/// A quiet stream is read again this often, which notices an unreachable owner and a tail that nobody moves any more.
+const RECHECK: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamEvent {
@@ -98,8 +104,10 @@ enum Phase {
 impl Cursor {
     async fn next(&mut self) -> Option<Vec<StreamEvent>> {
         while self.phase != Phase::Done {
-            if self.phase == Phase::CaughtUp && self.tail.changed().await.is_err() {
-                // The stream's actor was evicted or crashed, so reopen it.
+            if self.phase == Phase::CaughtUp
+                && !matches!(timeout(RECHECK, self.tail.changed()).await, Ok(Ok(())))
+            {
+                // The stream's actor may have been evicted or have crashed, so reopen it.
                 self.tail = self.streams.tail(self.task).await.ok()?;
             }
             // Marked before the read, so that a concurrent append is not missed.

@@ -2,10 +2,16 @@
 
 use std::net::SocketAddr;
 
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 
 /// Connections waiting to be accepted.
 const BACKLOG: i32 = 4_096;
+
+/// A connected stream, with or without TLS.
+pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
 /// Opens a listening socket.
 ///

@@ -22,13 +22,13 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use muster_actors::webhooks::{Answered, Caller, Wanted};
+use muster_platform::net::Duplex;
 use muster_platform::tls;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::address::{is_port_allowed, is_public};
 use muster_protocol::webhooks::{Delivery, Webhook, WebhookSettings};
 use rustls::RootCertStore;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -109,7 +109,7 @@ impl WebhookClient {
         target: &Target,
         addresses: &[SocketAddr],
         within: Duration,
-    ) -> Result<Box<dyn Stream>, String> {
+    ) -> Result<Box<dyn Duplex>, String> {
         let mut problem = NO_ANSWER.to_owned();
         let share = within / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
         for address in addresses {
@@ -122,7 +122,7 @@ impl WebhookClient {
         Err(problem)
     }
 
-    async fn open(&self, target: &Target, address: SocketAddr) -> Result<Box<dyn Stream>, String> {
+    async fn open(&self, target: &Target, address: SocketAddr) -> Result<Box<dyn Duplex>, String> {
         let stream =
             TcpStream::connect(address).await.map_err(|error| format!("cannot connect: {}", error.kind()))?;
         if !target.is_tls {
@@ -154,10 +154,6 @@ impl WebhookClient {
         exchange(stream, request).await
     }
 }
-
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 const NO_ANSWER: &str = "no answer in time";
 const REFUSED: &str = "leads to an address that is not public; the operator can allow its network in the setting webhooks.allow_private";
@@ -269,7 +265,7 @@ async fn with_connection<T>(
 }
 
 /// Sends a request and waits for the head of its answer.
-async fn exchange(stream: Box<dyn Stream>, request: Request<Full<Bytes>>) -> Result<Answer, String> {
+async fn exchange(stream: Box<dyn Duplex>, request: Request<Full<Bytes>>) -> Result<Answer, String> {
     let failed = |error: hyper::Error| format!("HTTP: {error}");
     let mut builder = http1::Builder::new();
     builder.max_buf_size(ANSWER_HEAD_BYTES_MAX);

@@ -47,7 +47,6 @@ pub fn routes(routes: Routes) -> Routes {
         ("/console/try.js", asset("text/javascript; charset=utf-8", TRY_SCRIPT)),
         ("/console/console.css", asset("text/css; charset=utf-8", STYLE)),
         ("/console/tasks/{id}/stream", get(stream)),
-        ("/", any(root)),
         ("/console", get(page)),
         ("/console/{*page}", get(page).post(forms::submit)),
     ];
@@ -56,6 +55,7 @@ pub fn routes(routes: Routes) -> Routes {
         live::connect(app, request, peer).await.unwrap_or_else(|refusal| handshake::refused(&refusal))
     });
     // Metrics name each page by its path.
+    let routes = routes.area("/", Needs::PLAIN).route("/", any(root));
     pages.into_iter().fold(routes, |routes, (path, page)| routes.area(path, needs).route(path, page))
 }
 

@@ -14,6 +14,7 @@ use http::header::HeaderMap;
 use http::{Method, Request, Response, StatusCode};
 use muster_actors::connections::Description;
 use muster_actors::presence::online::OnlineGuard;
+use muster_actors::runtime::span;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::text::hex;
@@ -209,7 +210,7 @@ pub(super) fn spawn<S: ServerHandler, T: Transport<RoleServer> + 'static>(
     transport: T,
     end: CancellationToken,
 ) {
-    tokio::spawn(async move {
+    span::spawn(async move {
         let serving = serve_server_with_ct::<_, _, _, TransportAdapterIdentity>(handler, transport, end);
         match serving.await {
             Ok(running) => {

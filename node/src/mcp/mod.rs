@@ -107,6 +107,7 @@ impl Mcp {
         let config = StreamableHttpServerConfig::default()
             // Checked here, for both transports.
             .disable_allowed_hosts()
+            .with_sse_keep_alive(None)
             .with_cancellation_token(app.closing.child_token())
             .with_max_request_body_bytes(app.config.limits.http_body_bytes_max);
         let tools_app = app.clone();

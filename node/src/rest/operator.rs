@@ -39,7 +39,7 @@ impl Caller {
 pub(super) fn changes_nothing() -> Refused {
     let message =
         "the operator's token reads here and changes nothing: show a user's token, or an agent's key";
-    refused(ErrorCode::Unauthenticated, message)
+    Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
 }
 
 /// The caller, if the request has the operator's token. Rejects most writes, and requests that need an agent or user but
@@ -64,7 +64,10 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         (None, None) => (concerned(app, parts).await?.map(Arc::new), None),
     };
     if agent.is_none() && user.is_none() && needs_somebody(&segments(parts)) {
-        return Err(refused(ErrorCode::Forbidden, "name whose: X-Agent-ID header, or X-User-ID"));
+        return Err(Refused(Refusal::saying(
+            ErrorCode::Forbidden,
+            "name whose: X-Agent-ID header, or X-User-ID",
+        )));
     }
     let principal = Principal {
         credential: OPERATOR_CREDENTIAL,
@@ -78,10 +81,6 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         tenant: Tenant::OPERATOR,
     };
     Ok(Some(Caller { principal, agent, maker: OPERATOR_CREDENTIAL }))
-}
-
-fn refused(code: ErrorCode, message: &'static str) -> Refused {
-    Refused(Refusal::saying(code, message))
 }
 
 /// The path segments after `/api/v1/`.

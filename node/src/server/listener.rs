@@ -18,8 +18,8 @@ use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use muster_platform::net::Duplex;
 use muster_protocol::limits::Limits;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -124,10 +124,7 @@ fn patient<S>(
     (TokioIo::new(WriteTimeoutStream::new(stream, patience, cut.clone(), pace.clone())), pace)
 }
 
-async fn http1<S>(front: Arc<Front>, stream: S, peer: Peer, stop: CancellationToken)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn http1(front: Arc<Front>, stream: impl Duplex + 'static, peer: Peer, stop: CancellationToken) {
     let (app, cut) = (front.app.clone(), peer.cut.clone());
     let answer = move |request| {
         let (front, peer) = (front.clone(), peer.clone());
@@ -144,7 +141,7 @@ pub(super) async fn over_http1<S, F, E>(
     stop: CancellationToken,
     answer: impl Fn(Request<Incoming>) -> F,
 ) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    S: Duplex + 'static,
     F: Future<Output = Result<Response<Body>, E>>,
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
@@ -165,10 +162,7 @@ pub(super) async fn over_http1<S, F, E>(
     drive_connection(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout).await;
 }
 
-async fn http2<S>(front: Arc<Front>, stream: S, peer: Peer, stop: CancellationToken)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn http2(front: Arc<Front>, stream: impl Duplex + 'static, peer: Peer, stop: CancellationToken) {
     let limits = &front.app.config.limits;
     let (stream, pace) = patient(limits, stream, &peer.cut);
     let read_timeout = ReadTimeout::new(pace.clone(), limits, false);

@@ -74,6 +74,9 @@ impl Front {
     async fn handle(&self, mut request: Request<Bytes>) -> Response<Body> {
         let (sent, unread) = (Sent::of(&request), IgnoredFields::default());
         let is_get = request.method() == Method::GET;
+        if let Some(uri) = realtime::caller::with_whole_names(request.uri()) {
+            *request.uri_mut() = uri;
+        }
         request.extensions_mut().insert(unread.clone());
         let Ok(mut response) = self.router.clone().oneshot(request.map(Body::from)).await;
         if let Some(answer) = response.extensions_mut().get_mut::<Answer>() {
@@ -91,9 +94,6 @@ impl Front {
 
 pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer) -> Response<Body> {
     paths::tidy(request.uri_mut());
-    if let Some(uri) = realtime::caller::with_whole_names(request.uri()) {
-        *request.uri_mut() = uri;
-    }
     let id = RequestId::new(&front.app.core.environment);
     request.extensions_mut().insert(id);
     let request_id = id.to_string();
@@ -114,7 +114,9 @@ async fn dispatch(
 ) -> Response<Body> {
     let app = &front.app;
     let started_ms = app.core.environment.monotonic_ms();
-    let (Route { name, needs, raw }, task) = front.find(request.uri().path());
+    let escaped = realtime::caller::with_whole_names(request.uri());
+    let (Route { name: route, needs, raw }, task) =
+        front.find(escaped.as_ref().unwrap_or(request.uri()).path());
     request.extensions_mut().insert(*needs);
     let method = method_label(request.method());
     let request_origin = request.headers().get(ORIGIN).cloned();
@@ -142,9 +144,15 @@ async fn dispatch(
         response = incoming::closing(response);
     }
     allow_origin(&app.origins, request_origin.as_ref(), response.headers_mut());
-    let labels = RequestLabels { method, route: name.clone(), status: response.status().as_u16() };
-    tracing::debug!(method, route = %name, status = labels.status, "answered");
-    app.metrics.requests.get_or_create(&labels).inc();
+    let status = response.status().as_u16();
+    match response.extensions().get::<Refusal>().map(|refusal| refusal.code) {
+        // The cause may have been logged for a whole batch, without this request's id.
+        Some(ErrorCode::Internal | ErrorCode::StoreUnavailable) => {
+            tracing::info!(method, %route, status, "failed")
+        }
+        _ => tracing::debug!(method, %route, status, "answered"),
+    }
+    app.metrics.requests.get_or_create(&RequestLabels { method, route: route.clone(), status }).inc();
     if !waits && response.extensions().get::<Waited>().is_none() {
         // Polls are excluded: their duration is idle time, not latency.
         let took_ms = app.core.environment.monotonic_ms().saturating_sub(started_ms);

@@ -13,10 +13,10 @@ use axum::body::Body;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use muster_actors::ports::environment::Environment;
+use muster_platform::net::Duplex;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::limits::Limits;
 use prometheus_client::metrics::counter::Counter;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -121,10 +121,7 @@ async fn connection(startup: StartupState, stream: TcpStream, caller: Caller) {
     }
 }
 
-async fn http<S>(startup: StartupState, stream: S, caller: Caller)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn http(startup: StartupState, stream: impl Duplex + 'static, caller: Caller) {
     let (limits, cut, stop) = (startup.limits.clone(), caller.cut.clone(), startup.stop.clone());
     let answer = move |request| {
         let (startup, caller) = (startup.clone(), caller.clone());

@@ -1,4 +1,4 @@
-//! Exponential backoff, for everything that the server tries again.
+//! Exponential backoff.
 
 use std::ops::RangeInclusive;
 

@@ -21,7 +21,7 @@ pub(super) struct Awake {
     joins: usize,
 }
 
-struct SocketActor;
+struct SocketActor(Span);
 
 struct SocketState {
     socket: Arc<Socket>,
@@ -54,7 +54,7 @@ impl Actor for SocketActor {
     ) -> ActorResult {
         match event {
             SupervisionEvent::ActorFailed(_, error) => {
-                tracing::error!(%error, "a channel crashed");
+                tracing::error!(parent: &self.0, %error, "a channel crashed");
                 state.socket.core.metrics.crashes.get_or_create(&[("kind", "join")]).inc();
             }
             SupervisionEvent::ActorTerminated(..) => {}
@@ -160,6 +160,7 @@ impl Socket {
 
 fn spawn_actor(socket: Arc<Socket>) -> Option<ActorCell> {
     let supervisor = socket.core.sockets.supervisor()?;
-    let (actor, _) = ActorRuntime::spawn_linked_instant(None, SocketActor, socket, supervisor).ok()?;
+    let (actor, _) =
+        ActorRuntime::spawn_linked_instant(None, SocketActor(Span::current()), socket, supervisor).ok()?;
     Some(actor.get_cell())
 }

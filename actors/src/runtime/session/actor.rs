@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use ractor::{Actor, ActorRef};
+use tracing::Instrument;
 
 use super::{Asked, RegistryGuard, Rules};
 use crate::ports::store::StoreError;
@@ -16,13 +17,7 @@ const ATTEMPTS_MAX: usize = 16;
 /// The actor stops after being idle for about this long.
 const IDLE_MS: u64 = 10_000;
 
-pub(super) struct SessionActor<R>(PhantomData<fn() -> R>);
-
-impl<R> SessionActor<R> {
-    pub const fn new() -> Self {
-        Self(PhantomData)
-    }
-}
+pub(super) struct SessionActor<R>(pub PhantomData<fn() -> R>);
 
 pub(super) struct State<R: Rules> {
     life: RegistryGuard<R>,
@@ -47,9 +42,8 @@ impl<R: Rules> Actor for SessionActor<R> {
         match message {
             Wake::Work => {
                 state.is_used = true;
-                for Asked { command, reply } in state.life.inbox.take() {
-                    let answer = state.decide(&command).await;
-                    let _caller_gone = reply.send(answer);
+                for Asked { command, reply, span } in state.life.inbox.take() {
+                    reply.send(state.decide(&command).instrument(span).await);
                 }
             }
             Wake::Tick if state.is_used => state.is_used = false,

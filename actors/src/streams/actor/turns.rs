@@ -166,6 +166,7 @@ impl Actor for StreamActor {
 
     async fn post_start(&self, myself: ActorRef<Wake>, keeper: &mut Keeper) -> ActorResult {
         let Some(mut stream) = keeper.starting.take() else { return Ok(()) };
+        let _span = keeper.handle.span.enter();
         keeper.handle.inbox.attach(myself.clone());
         stream.state.schedule_tick(&myself);
         stream.state.read_stall();

@@ -27,6 +27,7 @@ use super::{Shared, end_event, facts_of};
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outlet};
 use crate::ports::store::{ChannelState, ChunkRange, StoreError, StoredChunk};
+use crate::runtime::span;
 
 /// Events buffered while a feed catches up. Beyond this the join fails and the client rejoins.
 const HELD_EVENTS_MAX: usize = 256;
@@ -195,7 +196,7 @@ impl Feed {
     /// Spawns a task that catches up from the store. The caller must have set `is_behind`.
     fn catch_up(&self, replays: Vec<Replay>) {
         let Some(feed) = self.myself.upgrade() else { return };
-        tokio::spawn(async move {
+        span::spawn(async move {
             let mut watched = Watched { feed: &feed, is_done: false };
             let reason = feed.read_on(replays).await.err();
             watched.is_done = true;

@@ -39,6 +39,7 @@ use crate::ports::store::{ChunkRange, CloseStream, StoreError};
 use crate::pubsub::{PubSub, Subscription};
 use crate::runtime::group_commit::{Queue, Weight};
 use crate::runtime::reply::Reply;
+use crate::runtime::span;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -125,7 +126,7 @@ impl Shared {
         if !self.heard.lock().insert((task, agent, direction)) {
             return;
         }
-        tokio::spawn(async move {
+        span::spawn(async move {
             if let Err(error) = self.context.store.note_heard(task, direction, agent).await {
                 tracing::warn!(%error, "cannot record a stream's delivery; the next join gets it again");
             }
