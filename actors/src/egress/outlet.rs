@@ -13,7 +13,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::wire::phoenix::encode::Status;
 use muster_protocol::wire::phoenix::{Ref, Version, encode, event};
 use muster_protocol::wire::websocket::Opcode;
-use muster_protocol::wire::websocket::encoder::{FrameBuilder, push_header};
+use muster_protocol::wire::websocket::encoder::{push_header, text_with};
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
@@ -257,9 +257,10 @@ impl Outlet {
         if payload.as_bytes().len() > LARGE_FRAME_BYTES {
             return self.write(class, &self.push_parts(event, payload));
         }
-        let mut frame = FrameBuilder::with_capacity(payload.as_bytes().len() + 128);
-        encode::push(frame.payload(), self.version, &self.push_ref, self.name(), event, payload.as_bytes());
-        self.write(class, &[frame.finish(Opcode::Text)])
+        let frame = text_with(payload.as_bytes().len() + 128, |out| {
+            encode::push(out, self.version, &self.push_ref, self.name(), event, payload.as_bytes())
+        });
+        self.write(class, &[frame])
     }
 
     /// A push that shares its payload with the other joins that get it, instead of copying it.
@@ -404,15 +405,15 @@ pub fn reply_frame(
     status: Status,
     response: &Json,
 ) -> Bytes {
-    let mut frame = FrameBuilder::with_capacity(response.as_bytes().len() + 128);
-    encode::reply(frame.payload(), version, refs, topic, status, response.as_bytes());
-    frame.finish(Opcode::Text)
+    text_with(response.as_bytes().len() + 128, |out| {
+        encode::reply(out, version, refs, topic, status, response.as_bytes())
+    })
 }
 
 fn end_frame(version: Version, join_ref: &Ref, topic: &str, event: &str, payload: &Json) -> Bytes {
-    let mut frame = FrameBuilder::with_capacity(payload.as_bytes().len() + 128);
-    encode::end(frame.payload(), version, join_ref, topic, event, payload.as_bytes());
-    frame.finish(Opcode::Text)
+    text_with(payload.as_bytes().len() + 128, |out| {
+        encode::end(out, version, join_ref, topic, event, payload.as_bytes())
+    })
 }
 
 #[cfg(test)]

@@ -70,9 +70,7 @@ struct Route {
 }
 
 fn frame(body: &Body) -> Bytes {
-    let mut frame = encoder::FrameBuilder::with_capacity(body.as_bytes().len());
-    frame.payload().extend_from_slice(body.as_bytes());
-    frame.finish(if matches!(body, Body::Text(_)) { Opcode::Text } else { Opcode::Binary })
+    encoder::frame(if matches!(body, Body::Text(_)) { Opcode::Text } else { Opcode::Binary }, body.as_bytes())
 }
 
 impl Seat {

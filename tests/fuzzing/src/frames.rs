@@ -1,7 +1,6 @@
 //! WebSocket frames: what a client sends, and what the server does.
 
 use muster_protocol::limits::{CONTROL_PAYLOAD_BYTES_MAX, WEBSOCKET_HEADER_BYTES_MAX};
-use muster_protocol::wire::websocket::encoder::FrameBuilder;
 use muster_protocol::wire::websocket::{Decoded, Decoder, DecoderLimits, Opcode, ProtocolError, encoder};
 
 /// What a connection makes of its bytes, in order.
@@ -147,9 +146,7 @@ fn comes_back(shape: u8, payload: &[u8]) {
 
 /// A server's frame is its header and the payload, and the header says how long that is in the shortest form.
 fn server_frame(payload: &[u8]) {
-    let mut built = FrameBuilder::with_capacity(0);
-    built.payload().extend_from_slice(payload);
-    let built = built.finish(Opcode::Binary);
+    let built = encoder::frame(Opcode::Binary, payload);
     let mut written = Vec::new();
     encoder::push_header(&mut written, Opcode::Binary, payload.len());
     written.extend_from_slice(payload);

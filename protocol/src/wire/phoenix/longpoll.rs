@@ -543,11 +543,7 @@ mod tests {
     #[test]
     fn what_is_no_text_is_left_out_and_holds_nothing_back() {
         let mut outbox = Outbox::default();
-        let binary = {
-            let mut frame = encoder::FrameBuilder::with_capacity(3);
-            frame.payload().extend_from_slice(b"\x00\x01\xff");
-            frame.finish(Opcode::Binary)
-        };
+        let binary = { encoder::frame(Opcode::Binary, b"\x00\x01\xff") };
         for frame in [
             encoder::text(b"[1]"),
             binary,

@@ -10,33 +10,19 @@ const FIN: u8 = 0x80;
 /// Longest header of an unmasked frame.
 pub const HEADER_BYTES_MAX: usize = 10;
 
-/// Builds one frame in place: room for the header first, then the payload, then the header is written before it.
-pub struct FrameBuilder {
-    buffer: Vec<u8>,
+#[must_use]
+pub fn frame(opcode: Opcode, payload: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(HEADER_BYTES_MAX + payload.len());
+    push_header(&mut out, opcode, payload.len());
+    out.extend_from_slice(payload);
+    out.into()
 }
 
-impl FrameBuilder {
-    #[must_use]
-    pub fn with_capacity(payload_bytes: usize) -> Self {
-        let mut buffer = Vec::with_capacity(HEADER_BYTES_MAX + payload_bytes);
-        buffer.resize(HEADER_BYTES_MAX, 0);
-        Self { buffer }
-    }
-
-    /// Where the payload is written.
-    pub fn payload(&mut self) -> &mut Vec<u8> {
-        &mut self.buffer
-    }
-
-    #[must_use]
-    pub fn finish(mut self, opcode: Opcode) -> Bytes {
-        let payload_bytes = self.buffer.len() - HEADER_BYTES_MAX;
-        let mut header = [0; HEADER_BYTES_MAX];
-        let header_bytes = write_header(&mut header, opcode, payload_bytes);
-        let start = HEADER_BYTES_MAX - header_bytes;
-        self.buffer[start..HEADER_BYTES_MAX].copy_from_slice(&header[..header_bytes]);
-        Bytes::from(self.buffer).slice(start..)
-    }
+/// A text frame whose payload, of about `bytes`, is whatever `payload` appends.
+pub fn text_with(bytes: usize, payload: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    let mut out = Vec::with_capacity(HEADER_BYTES_MAX + bytes);
+    push_text(&mut out, payload);
+    out.into()
 }
 
 /// Appends the header of a frame whose payload follows.
@@ -104,25 +90,19 @@ pub fn frame_at(bytes: &[u8]) -> Option<Frame> {
 
 #[must_use]
 pub fn text(payload: &[u8]) -> Bytes {
-    let mut frame = FrameBuilder::with_capacity(payload.len());
-    frame.payload().extend_from_slice(payload);
-    frame.finish(Opcode::Text)
+    frame(Opcode::Text, payload)
 }
 
 /// A ping frame. The peer echoes the payload.
 #[must_use]
 pub fn ping(payload: &[u8]) -> Bytes {
-    let mut frame = FrameBuilder::with_capacity(payload.len());
-    frame.payload().extend_from_slice(payload);
-    frame.finish(Opcode::Ping)
+    frame(Opcode::Ping, payload)
 }
 
 /// The answer to a ping.
 #[must_use]
 pub fn pong(payload: &[u8]) -> Bytes {
-    let mut frame = FrameBuilder::with_capacity(payload.len());
-    frame.payload().extend_from_slice(payload);
-    frame.finish(Opcode::Pong)
+    frame(Opcode::Pong, payload)
 }
 
 /// A close frame; the reason is cut to what a control frame can hold.
@@ -136,21 +116,15 @@ pub fn close(code: CloseCode, reason: &str) -> Bytes {
 pub fn close_echo(number: Option<u16>) -> Bytes {
     match number {
         Some(number) => close_as(number, ""),
-        None => FrameBuilder::with_capacity(0).finish(Opcode::Close),
+        None => frame(Opcode::Close, &[]),
     }
 }
 
 /// Like [`close`] with an arbitrary code.
 #[must_use]
 pub fn close_as(number: u16, reason: &str) -> Bytes {
-    let mut cut = reason.len().min(CONTROL_PAYLOAD_BYTES_MAX - 2);
-    while !reason.is_char_boundary(cut) {
-        cut -= 1;
-    }
-    let mut frame = FrameBuilder::with_capacity(2 + cut);
-    frame.payload().extend_from_slice(&number.to_be_bytes());
-    frame.payload().extend_from_slice(&reason.as_bytes()[..cut]);
-    frame.finish(Opcode::Close)
+    let reason = &reason[..reason.floor_char_boundary(CONTROL_PAYLOAD_BYTES_MAX - 2)];
+    frame(Opcode::Close, &[&number.to_be_bytes(), reason.as_bytes()].concat())
 }
 
 #[cfg(test)]
