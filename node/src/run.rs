@@ -31,7 +31,6 @@ use crate::auth::OperatorToken;
 use crate::client::webhook::WebhookClient;
 use crate::config::{Config, cluster_secret};
 use crate::event_loops::Loops;
-use crate::http::tcp::Listener;
 use crate::metric_definitions::{HttpMetrics, registry};
 use crate::server::router::Front;
 use crate::server::starting::StartupListener;
@@ -69,7 +68,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let (stop, connections) = (CancellationToken::new(), TaskTracker::new());
     // A store may take long to be migrated: whoever looks after the process is told, and does not end it.
     let door = StartupListener::new(
-        Listener::new(socket)?,
+        socket,
         tls.clone(),
         &config.limits,
         &environment,
@@ -123,7 +122,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     }
     let websockets = Loops::start(cores, &actors.core.metrics.wakeups)?;
     let app = App::new(&actors, config, operator, nodes, http_metrics, registry, websockets)?;
-    let front = Front::new(app.clone());
+    let front = Front::new(app.clone()).map_err(std::io::Error::other)?;
     let socket = door.open(front.clone()).await?;
     let accepting = listener::serve(front, socket, tls, stop.clone(), connections.clone());
     tokio::spawn(accepting);
@@ -307,7 +306,7 @@ impl Node {
         if let Err(error) = app.core.analytics.flush().await {
             tracing::warn!(%error, "the last figures could not be written");
         }
-        if let Err(error) = app.realtime.flush().await {
+        if let Err(error) = app.realtime.meters.flush().await {
             tracing::warn!(%error, "cannot store the latest usage counts of apps");
         }
         app.core.analytics.store().close_figures().await;

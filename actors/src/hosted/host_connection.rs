@@ -1,19 +1,25 @@
 //! One connection of a host.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::hosted::FRAME_BYTES_MAX;
 use muster_protocol::hosted::frame::{self, FromHost, Hello, ToHost};
+use muster_protocol::limits::{Limits, Tenant};
+use muster_protocol::wire::websocket::decoder::DecoderLimits;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
 
 use super::Hosted;
 use super::host::Host;
+use crate::connections::handler::SocketHandler;
 use crate::connections::{Connection, Description, Place, Registered};
+use crate::egress::SinkLimits;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Sink};
 use crate::ports::store::{ClassOwner, StoreError};
+use crate::runtime::span;
 
 #[derive(Clone)]
 pub struct Identity {
@@ -33,9 +39,9 @@ impl Identity {
 pub struct Line {
     hosted: Arc<Hosted>,
     identity: Identity,
-    sink: Arc<Sink>,
-    life: Arc<PeerLiveness>,
-    has_said_hello: AtomicBool,
+    pub sink: Arc<Sink>,
+    pub life: PeerLiveness,
+    has_hello: AtomicBool,
     host: OnceLock<Arc<Host>>,
     registered: OnceLock<Registered>,
 }
@@ -46,47 +52,23 @@ impl Line {
     pub fn start(hosted: &Arc<Hosted>, identity: Identity, place: Place, sink: Arc<Sink>) -> Arc<Self> {
         let line = Arc::new(Self {
             sink,
-            life: Arc::new(PeerLiveness::new(hosted.context.environment.monotonic_ms())),
-            has_said_hello: AtomicBool::new(false),
+            life: PeerLiveness::new(hosted.core.environment.monotonic_ms()),
+            has_hello: AtomicBool::new(false),
             host: OnceLock::new(),
             registered: OnceLock::new(),
             hosted: hosted.clone(),
             identity,
         });
-        hosted.context.metrics.sockets.inc();
-        let connection: Arc<dyn Connection> = line.clone();
-        let registered = hosted.core.connections.register_in(
-            Some(place),
-            &line.identity.principal,
-            Arc::downgrade(&connection),
-        );
+        hosted.core.metrics.sockets.inc();
+        let connection: Weak<Self> = Arc::downgrade(&line);
+        let registered =
+            hosted.core.connections.register_in(Some(place), &line.identity.principal, connection);
         let _once = line.registered.set(registered);
         line
     }
 
-    #[must_use]
-    pub const fn sink(&self) -> &Arc<Sink> {
-        &self.sink
-    }
-
-    #[must_use]
-    pub const fn life(&self) -> &Arc<PeerLiveness> {
-        &self.life
-    }
-
     pub(super) fn silent_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.life.heard_at_ms())
-    }
-
-    /// Records inbound activity for the idle timeout.
-    pub fn heard(&self) {
-        self.life.heard(self.hosted.context.environment.monotonic_ms());
-    }
-
-    /// Backpressure: `false` while the host's instances or their owners are not keeping up.
-    #[must_use]
-    pub fn may_read(&self) -> bool {
-        self.host.get().is_none_or(|host| host.may_read())
     }
 
     /// Writes a frame outside the session's acknowledged sequence.
@@ -98,24 +80,16 @@ impl Line {
         let _once = self.host.set(host.clone());
     }
 
-    /// Handles one incoming frame.
-    pub fn receive(self: &Arc<Self>, text: &str) {
-        let done = frame::read(text).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
-        if let Err(problem) = done {
-            self.close(CloseCode::ProtocolError, &problem);
-        }
-    }
-
     fn act(self: &Arc<Self>, frame: FromHost, text: &str) -> Result<(), &'static str> {
         match (self.host.get(), frame) {
-            (Some(host), frame) => host.hear(self, frame, text),
-            (None, FromHost::Hello(hello)) if !self.has_said_hello.swap(true, Ordering::AcqRel) => {
+            (Some(host), frame) => host.handle_frame(self, frame, text),
+            (None, FromHost::Hello(hello)) if !self.has_hello.swap(true, Ordering::AcqRel) => {
                 let line = self.clone();
-                tokio::spawn(async move {
+                span::spawn(async move {
                     line.begin(hello).await;
                     // The connection may have closed before it was attached to the session.
                     if let Some(host) = line.host.get().filter(|_| line.sink.is_closed()) {
-                        host.cut(&line);
+                        host.detach(&line);
                     }
                 });
                 Ok(())
@@ -133,11 +107,11 @@ impl Line {
         {
             return;
         }
-        let (owners, most) =
-            (self.identity.owners(), self.hosted.context.limits.hosted_classes_per_owner_max);
+        let owners = self.identity.owners();
+        let most = hosted.core.limits.hosted_classes_per_owner_max;
         for frame::Class { class: name, access, .. } in &hello.classes {
-            match self.hosted.context.store.claim_class(name.clone(), *access, owners.clone(), most).await {
-                Ok(class) if owners.contains(&class.owner) => hosted.note_class(name, Some(class)),
+            match self.hosted.core.store.claim_class(name.clone(), *access, owners.clone(), most).await {
+                Ok(class) if owners.contains(&class.owner) => hosted.classes.update(name, Some(class)),
                 Ok(_) => {
                     return self.close(
                         CloseCode::ForeignClass,
@@ -156,32 +130,15 @@ impl Line {
                 }
             }
         }
-        let host = Host::new(hosted, self.identity.clone(), hello);
-        hosted.add_host(&host);
+        let host = Host::new(&hosted.hosts, self.identity.clone(), hello);
+        hosted.hosts.add(&host);
         host.attach(self, None);
-    }
-
-    /// Ends the connection and its session, since resuming would resend the same frames.
-    pub fn close(&self, code: CloseCode, reason: &str) {
-        self.sink.close(code, reason);
-        if let Some(host) = self.host.get() {
-            host.lose();
-        }
-    }
-
-    /// Cleans up after the connection has closed. The session may still be resumed.
-    pub fn finish(&self) {
-        self.hosted.context.metrics.count_close(self.sink.close_code());
-        self.sink.kill();
-        if let Some(host) = self.host.get() {
-            host.cut(self);
-        }
     }
 }
 
 impl Drop for Line {
     fn drop(&mut self) {
-        self.hosted.context.metrics.sockets.dec();
+        self.hosted.core.metrics.sockets.dec();
     }
 }
 
@@ -193,10 +150,11 @@ impl Connection for Line {
     fn end(&self, code: CloseCode, reason: &str) {
         match self.host.get() {
             Some(host) if code == CloseCode::Restart => {
-                let (hosted, host) = (self.hosted.clone(), host.clone());
-                tokio::spawn(async move {
+                let hosted = self.hosted.clone();
+                let host = host.clone();
+                span::spawn(async move {
                     // With no other node to move to, keep the host until it has seen its clients' close events.
-                    if hosted.context.cluster.others().is_empty() {
+                    if hosted.core.cluster.others().is_empty() {
                         hosted.seats.emptied().await;
                     }
                     host.drain(code.number());
@@ -207,8 +165,8 @@ impl Connection for Line {
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        if !self.has_said_hello.load(Ordering::Acquire)
-            && self.silent_ms(now_ms) >= self.hosted.context.limits.handshake_timeout_ms
+        if !self.has_hello.load(Ordering::Acquire)
+            && self.silent_ms(now_ms) >= self.hosted.core.limits.handshake_timeout_ms
         {
             self.close(CloseCode::Disconnected, "no hello has come");
         }
@@ -216,5 +174,67 @@ impl Connection for Line {
 
     fn is_socket(&self) -> bool {
         true
+    }
+}
+
+impl SocketHandler for Line {
+    /// Requests that hold shares wait for a host's answers.
+    fn tenant(&self, _anonymous: Tenant) -> Option<Tenant> {
+        None
+    }
+
+    /// Leaves room for acknowledgements behind a frame of maximum size.
+    fn sink_limits(limits: &Limits) -> SinkLimits {
+        SinkLimits::from(limits).with_reserve(2 * FRAME_BYTES_MAX)
+    }
+
+    fn sink(&self) -> &Arc<Sink> {
+        &self.sink
+    }
+
+    fn life(&self) -> &PeerLiveness {
+        &self.life
+    }
+
+    fn decoder_limits(&self) -> DecoderLimits {
+        DecoderLimits { message_bytes_max: FRAME_BYTES_MAX, fragments_max: 1_024 }
+    }
+
+    /// Backpressure: `false` while the host's instances or their owners are not keeping up.
+    fn may_read(&self) -> bool {
+        self.host.get().is_none_or(|host| host.may_read())
+    }
+
+    fn heard(&self) {
+        self.life.heard(self.hosted.core.environment.monotonic_ms());
+    }
+
+    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
+        let done = frame::read(text).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
+        if let Err(problem) = done {
+            self.close(CloseCode::ProtocolError, &problem);
+        }
+        Ok(())
+    }
+
+    fn take_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
+        Err("a host speaks text")
+    }
+
+    /// Ends the connection and its session, since resuming would resend the same frames.
+    fn close(&self, code: CloseCode, reason: &str) {
+        self.sink.close(code, reason);
+        if let Some(host) = self.host.get() {
+            host.lose();
+        }
+    }
+
+    /// The session may still be resumed.
+    fn finish(&self) {
+        self.hosted.core.metrics.count_close(self.sink.close_code());
+        self.sink.kill();
+        if let Some(host) = self.host.get() {
+            host.detach(self);
+        }
     }
 }

@@ -7,6 +7,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
 
 use super::Actors;
+use crate::hosted::relay::Receiver as _;
 use crate::ports::cluster::{Event, Receiver};
 
 pub(super) struct Dispatcher(pub Weak<Actors>);
@@ -31,7 +32,7 @@ impl Receiver for Dispatcher {
                 actors.core.pubsub.node_down(&node);
                 actors.core.streams.node_changed(&node);
                 actors.polls_missed(&node);
-                actors.realtime.missed();
+                actors.realtime.rooms.handle_loss();
                 actors.core.tasks.queues.hints.missed();
                 actors.hosted.node_lost(&node);
             }
@@ -55,7 +56,7 @@ impl Actors {
             Message::Stream(message) => self.core.streams.hear(node, message),
             Message::Mail(mail) => self.core.mailboxes.hear(mail),
             Message::Presence(message) => self.core.presence.node_said(node, message),
-            Message::Hosted(relayed) => self.hosted.hear(&node, *relayed),
+            Message::Hosted(relayed) => self.hosted.receive(&node, *relayed),
             Message::Poll(passed) => {
                 if let Some(polls) = self.core.polls.get() {
                     polls.hear(node, passed);
@@ -75,7 +76,7 @@ impl Actors {
         self.core.pubsub.node_up(node);
         self.core.streams.node_changed(node);
         self.core.task_channels.missed();
-        self.realtime.missed();
+        self.realtime.rooms.handle_loss();
         self.core.tasks.queues.hints.missed();
         self.core.notices.missed();
         self.core.mailboxes.missed();

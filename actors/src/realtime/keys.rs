@@ -1,21 +1,19 @@
 //! A short-lived cache of app keys, since many connections use the same key.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
-use muster_protocol::base::ids::{AppId, AppKeyId};
+use muster_protocol::base::ids::{AppId, AppKeyId, UserId};
 use muster_protocol::limits::Tenant;
 use muster_protocol::realtime::app::{App, AppKey};
-use parking_lot::Mutex;
 
 use crate::connections::Connections;
 use crate::context::Context;
 use crate::ports::store::{StoreError, StoreResult};
+use crate::runtime::cache::Cache;
 
 /// Cache lifetime. Revoking a key closes its connections regardless of the cache.
 const RECENT_MS: u64 = 1_000;
-/// Cache capacity. When it is reached, cached misses are evicted first, then everything.
 const REMEMBERED_MAX: usize = 4_096;
 
 /// A key with its app.
@@ -31,39 +29,50 @@ impl KnownKey {
     /// The identity under which its connections are registered, so that revoking the key ends them.
     #[must_use]
     pub fn principal(&self) -> Principal {
-        Principal {
-            credential: self.key.credential(),
-            kind: CredentialKind::Session,
-            agent: None,
-            user: Some(self.app.owner),
-            scopes: Scopes::ALL,
-            expires_at: None,
-            as_of: self.as_of,
-            address: None,
-            tenant: Tenant::User(self.app.owner),
-        }
+        key_principal(&self.key, self.app.owner, self.as_of)
+    }
+}
+
+pub(super) fn key_principal(key: &AppKey, owner: UserId, as_of: u64) -> Principal {
+    Principal {
+        credential: key.credential(),
+        kind: CredentialKind::Session,
+        agent: None,
+        user: Some(owner),
+        scopes: Scopes::ALL,
+        expires_at: None,
+        as_of,
+        address: None,
+        tenant: Tenant::User(owner),
     }
 }
 
 pub struct Keys {
     context: Arc<Context>,
     connections: Arc<Connections>,
-    known: Mutex<HashMap<AppKeyId, (u64, Option<KnownKey>)>>,
+    known: Cache<AppKeyId, (u64, KnownKey)>,
+    /// Apart from the others, because a client can invent any number of ids.
+    unknown: Cache<AppKeyId, u64>,
 }
 
 impl Keys {
     pub(super) fn new(context: &Arc<Context>, connections: Arc<Connections>) -> Self {
-        Self { connections, context: context.clone(), known: Mutex::default() }
+        Self {
+            connections,
+            context: context.clone(),
+            known: Cache::new(REMEMBERED_MAX),
+            unknown: Cache::new(REMEMBERED_MAX),
+        }
     }
 
     /// Returns the key unless it is unknown, revoked or a suspended user's.
     pub async fn find(&self, id: AppKeyId) -> StoreResult<Option<KnownKey>> {
         let now_ms = self.context.environment.monotonic_ms();
-        if let Some((at_ms, known)) = self.known.lock().get(&id)
-            && now_ms.saturating_sub(*at_ms) < RECENT_MS
-            && !known.as_ref().is_some_and(|known| self.connections.has_ended(&known.principal()))
-        {
-            return Ok(known.clone());
+        let is_recent = |at_ms| now_ms.saturating_sub(at_ms) < RECENT_MS;
+        let known = self.known.get(&id).and_then(|(at_ms, known)| is_recent(at_ms).then_some(known));
+        let known = known.filter(|known| !self.connections.has_ended(&known.principal()));
+        if known.is_some() || self.unknown.get(&id).is_some_and(is_recent) {
+            return Ok(known);
         }
         // Taken before the read, so that a concurrent revocation also closes the connection being opened.
         let as_of = self.connections.ends();
@@ -76,25 +85,21 @@ impl Keys {
             Err(StoreError::Suspended) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let mut known = self.known.lock();
-        if known.len() >= REMEMBERED_MAX {
-            // Evict cached misses first: a client can invent any number of ids.
-            known.retain(|_, (_, found)| found.is_some());
+        match &found {
+            Some(known) => _ = self.known.insert(id, (now_ms, known.clone())),
+            None => _ = self.unknown.insert(id, now_ms),
         }
-        if known.len() >= REMEMBERED_MAX {
-            known.clear();
-        }
-        known.insert(id, (now_ms, found.clone()));
         Ok(found)
     }
 
     /// Evicts all keys of an app.
     pub(super) fn forget_app(&self, app: AppId) {
-        self.known.lock().retain(|_, (_, known)| known.as_ref().is_none_or(|known| known.app.id != app));
+        self.known.retain(|(_, known)| known.app.id != app);
     }
 
     /// Evicts a key.
     pub fn forget(&self, id: AppKeyId) {
-        self.known.lock().remove(&id);
+        self.known.remove(&id);
+        self.unknown.remove(&id);
     }
 }

@@ -8,26 +8,19 @@ use std::time::Duration;
 
 use muster_protocol::realtime::namespace::Start;
 use muster_protocol::tasks::queues::id_of;
-use tokio::sync::oneshot;
 
-use super::Realtime;
 use super::peer::Peer;
+use crate::context::Context;
 use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
+use crate::runtime::group_commit::{Commit, Weight};
+use crate::runtime::reply::Reply;
 
 /// How long a position waits for its peer.
-const KEPT_MS: i64 = 60_000;
+const LIFETIME_MS: i64 = 60_000;
 /// How long a close waits for the store.
 const SAVE_WITHIN: Duration = Duration::from_secs(1);
 /// Positions per transaction.
 const BATCH_MAX: usize = 1_000;
-
-/// Positions that wait for the store. A drain closes all connections at once, so they share transactions.
-#[derive(Default)]
-pub(super) struct Unsaved {
-    is_saving: bool,
-    positions: Vec<SavedPosition>,
-    waiting: Vec<oneshot::Sender<()>>,
-}
 
 impl Peer {
     pub(super) fn subscription_key(&self, name: &str, from: Option<Start>) -> SubscriptionKey {
@@ -49,15 +42,16 @@ impl Peer {
 
     /// Ends the connection's subscriptions, stores their positions, and then calls `close`.
     pub(super) fn save_positions(&self, close: impl FnOnce(&Self) + Send + 'static) {
-        let (Some(peer), true) = (self.myself.upgrade(), self.stop_reading()) else { return };
-        let ends_at = self.realtime.context.environment.now().plus_ms(KEPT_MS);
+        let Some(peer) = self.myself.upgrade().filter(|_| self.stop_reading()) else { return };
+        let ends_at = self.realtime.context.environment.now().plus_ms(LIFETIME_MS);
         let positions = self.leave_rooms().into_iter().chain(self.leave_streams());
         let positions: Vec<_> =
             positions.map(|(key, seq)| SavedPosition { key, connection: self.id, seq, ends_at }).collect();
         if positions.is_empty() {
             return close(self);
         }
-        let saved = self.realtime.save(positions);
+        let (reply, saved) = Reply::channel();
+        let _unbounded = self.realtime.positions.try_submit(Weight::row(0), (positions, reply));
         tokio::spawn(async move {
             let _late = tokio::time::timeout(SAVE_WITHIN, saved).await;
             close(&peer);
@@ -65,34 +59,22 @@ impl Peer {
     }
 }
 
-impl Realtime {
-    /// The receiver resolves once the store has answered.
-    fn save(self: &Arc<Self>, positions: Vec<SavedPosition>) -> oneshot::Receiver<()> {
-        let (sender, saved) = oneshot::channel();
-        let mut unsaved = self.unsaved.lock();
-        unsaved.positions.extend(positions);
-        unsaved.waiting.push(sender);
-        if !std::mem::replace(&mut unsaved.is_saving, true) {
-            tokio::spawn(self.clone().save_all());
-        }
-        saved
-    }
+pub(super) type Positions = (Vec<SavedPosition>, Reply<()>);
 
-    async fn save_all(self: Arc<Self>) {
-        loop {
-            let (positions, _waiting) = {
-                let mut unsaved = self.unsaved.lock();
-                if unsaved.positions.is_empty() {
-                    unsaved.is_saving = false;
-                    return;
-                }
-                (std::mem::take(&mut unsaved.positions), std::mem::take(&mut unsaved.waiting))
-            };
-            for batch in positions.chunks(BATCH_MAX) {
-                if let Err(error) = self.context.store.save_positions(batch.to_vec()).await {
-                    tracing::warn!(%error, "cannot store where subscriptions stopped; they will start as they say");
-                }
+/// Stores where subscriptions stopped. A drain closes all connections at once, so they share transactions.
+pub(super) struct PositionWriter(pub Arc<Context>);
+
+impl Commit for PositionWriter {
+    const NAME: &'static str = "subscription_positions";
+    type Write = Positions;
+
+    async fn commit(&self, batch: Vec<Positions>) {
+        let (positions, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        for positions in positions.concat().chunks(BATCH_MAX) {
+            if let Err(error) = self.0.store.save_positions(positions.to_vec()).await {
+                tracing::warn!(%error, "cannot store where subscriptions stopped; they will start as they say");
             }
         }
+        replies.into_iter().for_each(|reply| reply.send(Ok(())));
     }
 }

@@ -1,6 +1,6 @@
 //! Task streams: one actor per live stream, loaded from the store on first use and unloaded when idle. All three
 //! emission paths end in [`Streams::emit`]; all readers begin in [`Streams::attach`], [`Streams::read`] or
-//! [`Streams::tail`].
+//! [`Streams::follow`].
 //!
 //! A chunk is admitted in `emitting`, gets its seq in `actor::appending`, is acknowledged in `actor::storing` and
 //! reaches readers in `actor::delivery`.
@@ -9,6 +9,7 @@ pub mod ack;
 mod actor;
 mod command;
 mod emitting;
+mod follow;
 mod peer_messages;
 pub(crate) mod queued;
 mod reader;
@@ -27,22 +28,22 @@ use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::tasks::task::{Ending, Task, TaskParties};
 use muster_protocol::wire::phoenix::Ref;
 use parking_lot::{Mutex, RwLock};
-use ractor::{Actor, ActorCell};
 use tokio::sync::{OnceCell, oneshot, watch};
 
 use self::actor::Parked;
-pub use self::actor::told_of_absence;
+pub use self::actor::stall_event;
 use self::command::Command;
 pub use self::command::Reading;
+pub use self::follow::StreamEvent;
 use self::reader::Joining;
-use self::registry::{Registry, StreamsActor};
+use self::registry::Registry;
 use crate::context::Context;
 use crate::egress::Outlet;
 use crate::ports::store::StoreError;
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::{Inbox, Refused};
 use crate::runtime::rate_limits::Buckets;
-use crate::runtime::supervisor::ChildSpec;
+use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
 use crate::settings::StreamSettings;
 
 /// Inbox capacity per stream. Further chunks are rejected with `overloaded`.
@@ -62,6 +63,7 @@ type Slot = OnceCell<Arc<Handle>>;
 /// A stream's inbox, and the state shared with its actor.
 struct Handle {
     task: TaskId,
+    span: tracing::Span,
     parties: RwLock<TaskParties>,
     inbox: Inbox<Command>,
     parked: Mutex<Parked>,
@@ -71,8 +73,6 @@ struct Handle {
     tail: watch::Sender<Tail>,
     /// Whether this node owns the stream through a claim in a cluster.
     is_held: AtomicBool,
-    /// The actor, for crash supervision.
-    actor: RwLock<Option<ActorCell>>,
 }
 
 /// The current end of a stream, for readers that pull.
@@ -102,8 +102,8 @@ impl Streams {
         Self {
             registry: Arc::new(Registry {
                 live: Mutex::default(),
-                unopened: unopened::Unopened::default(),
-                supervisor: RwLock::default(),
+                unopened: unopened::Unopened::new(),
+                supervisor: DynamicSupervisor::new("streams", "stream", context.metrics.clone()),
                 queues: OnceLock::new(),
                 agent_buckets: Buckets::new(context.limits.chunks_per_agent),
                 memory: AtomicUsize::new(0),
@@ -129,17 +129,7 @@ impl Streams {
     /// The child spec of the streams' supervisor.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
-        let registry = self.registry.clone();
-        ChildSpec {
-            name: "streams",
-            start: Box::new(move |supervisor| {
-                let registry = registry.clone();
-                Box::pin(async move {
-                    let (actor, _) = Actor::spawn_linked(None, StreamsActor, registry, supervisor).await?;
-                    Ok(actor.get_cell())
-                })
-            }),
-        }
+        self.registry.supervisor.child()
     }
 
     /// The parties of a task; `None` when there is no such task. Opens nothing.

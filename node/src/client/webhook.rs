@@ -22,13 +22,13 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use muster_actors::webhooks::{Answered, Caller, Wanted};
+use muster_platform::net::Duplex;
 use muster_platform::tls;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::webhooks::address::{is_port_allowed, is_public};
 use muster_protocol::webhooks::{Delivery, Webhook, WebhookSettings};
+use rustls::RootCertStore;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -66,8 +66,7 @@ impl WebhookClient {
     /// # Errors
     /// A network is malformed, or TLS cannot be set up.
     pub fn new(settings: &WebhookSettings) -> Result<Self, String> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let roots = tls::system_roots();
         if roots.is_empty() {
             tracing::warn!("this machine trusts no certificate: webhooks over https cannot be called");
         }
@@ -76,11 +75,7 @@ impl WebhookClient {
 
     fn trusting(settings: &WebhookSettings, roots: RootCertStore) -> Result<Self, String> {
         let allowed = Networks::parse(&settings.allow_private)?;
-        let config = ClientConfig::builder_with_provider(tls::provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let config = tls::client_config(roots).map_err(|error| error.to_string())?;
         let timeout = Duration::from_millis(settings.timeout_ms.max(1));
         Ok(Self { allowed, timeout, tls: TlsConnector::from(Arc::new(config)) })
     }
@@ -114,7 +109,7 @@ impl WebhookClient {
         target: &Target,
         addresses: &[SocketAddr],
         within: Duration,
-    ) -> Result<Box<dyn Stream>, String> {
+    ) -> Result<Box<dyn Duplex>, String> {
         let mut problem = NO_ANSWER.to_owned();
         let share = within / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
         for address in addresses {
@@ -127,7 +122,7 @@ impl WebhookClient {
         Err(problem)
     }
 
-    async fn open(&self, target: &Target, address: SocketAddr) -> Result<Box<dyn Stream>, String> {
+    async fn open(&self, target: &Target, address: SocketAddr) -> Result<Box<dyn Duplex>, String> {
         let stream =
             TcpStream::connect(address).await.map_err(|error| format!("cannot connect: {}", error.kind()))?;
         if !target.is_tls {
@@ -159,10 +154,6 @@ impl WebhookClient {
         exchange(stream, request).await
     }
 }
-
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 const NO_ANSWER: &str = "no answer in time";
 const REFUSED: &str = "leads to an address that is not public; the operator can allow its network in the setting webhooks.allow_private";
@@ -274,7 +265,7 @@ async fn with_connection<T>(
 }
 
 /// Sends a request and waits for the head of its answer.
-async fn exchange(stream: Box<dyn Stream>, request: Request<Full<Bytes>>) -> Result<Answer, String> {
+async fn exchange(stream: Box<dyn Duplex>, request: Request<Full<Bytes>>) -> Result<Answer, String> {
     let failed = |error: hyper::Error| format!("HTTP: {error}");
     let mut builder = http1::Builder::new();
     builder.max_buf_size(ANSWER_HEAD_BYTES_MAX);

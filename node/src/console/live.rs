@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::{Request, Response, Uri};
+use muster_actors::connections::handler::SocketHandler;
 use muster_actors::connections::{Connection, Description, Place};
 use muster_actors::egress::liveness::PeerLiveness;
 use muster_actors::egress::{Class, Sink};
+use muster_actors::runtime::span;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::CredentialId;
@@ -26,7 +28,6 @@ use crate::app::App;
 use crate::contained::contained;
 use crate::http::peer::Peer;
 use crate::http::upgrade::{not_an_upgrade, open_for};
-use crate::http::websocket::handler::SocketHandler;
 use crate::rest::admin::administrator::Administrator;
 
 pub const PATH: &str = "/console/live";
@@ -78,7 +79,7 @@ pub async fn connect<B>(
         });
         let weak: Weak<LivePage> = Arc::downgrade(&live);
         let (registered, running) = (live.app.core.connections.register(&principal, weak), live.clone());
-        tokio::spawn(async move {
+        span::spawn(async move {
             let _registered = registered;
             if let Err(refusal) = contained(Box::pin(running.keep_current())).await.flatten() {
                 running.sink.close(CloseCode::Disconnected, refusal.code.rest_code());
@@ -139,28 +140,12 @@ impl SocketHandler for LivePage {
         &self.life
     }
 
-    fn limits(&self) -> DecoderLimits {
+    fn decoder_limits(&self) -> DecoderLimits {
         DecoderLimits { message_bytes_max: 1_024, fragments_max: 1 }
-    }
-
-    fn may_read(&self) -> bool {
-        true
     }
 
     fn heard(&self) {
         self.life.heard(self.app.core.environment.monotonic_ms());
-    }
-
-    fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
-        self.take_binary(text.as_bytes())
-    }
-
-    fn take_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
-        Err("this socket only sends")
-    }
-
-    fn close(&self, code: CloseCode, reason: &str) {
-        self.sink.close(code, reason);
     }
 
     fn finish(&self) {

@@ -13,6 +13,7 @@ use http::header::{HeaderValue, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
+use muster_actors::connections::handler::RejectedSocket;
 use muster_actors::hosted::client::{Client, Newcomer};
 use muster_actors::ports::store::AgentClass;
 use muster_protocol::agents::account::{Principal, Scope};
@@ -30,13 +31,25 @@ use self::forwarding::parameter;
 pub(super) use self::requests::MayHaveRun;
 use crate::app::App;
 use crate::auth;
-use crate::http::answer::{Answer, request_id};
+use crate::http::answer::Answer;
+use crate::http::needs::{Duration, Needs};
 use crate::http::peer::Peer;
+use crate::http::request_id::RequestId;
+use crate::http::routes::Routes;
 use crate::http::upgrade::{check_opening, open_for, text};
-use crate::http::websocket::handler::RejectedSocket;
 
 const PREFIX: &str = "/agents/";
 const NEEDS_OWNER: &str = "this agent admits only the credentials of its owner and the owner's agents";
+
+pub fn routes(routes: Routes) -> Routes {
+    routes
+        .area("host", Needs::SOCKET)
+        .raw(hosts::PATH, hosts::connect)
+        // The duration depends on hosted code.
+        .area("hosted", Needs { duration: Duration::Long, ..Needs::PLAIN })
+        .raw(PREFIX, serve)
+        .raw("/agents/{*rest}", serve)
+}
 
 /// Whether this is a client path of a hosted agent.
 #[must_use]
@@ -85,16 +98,16 @@ impl From<Refusal> for Denial {
     }
 }
 
-fn refused(app: &App, refusal: Refusal) -> Response<Body> {
-    Answer::refused(refusal).render(&request_id(app), app.core.environment.now())
+fn refused(app: &App, head: &Parts, refusal: Refusal) -> Response<Body> {
+    Answer::refused(refusal).render(&RequestId::of(&head.extensions).to_string(), app.core.environment.now())
 }
 
 /// Authorizes a client. Returns its principal if the class requires authentication.
 async fn admit(app: &App, head: &Parts, key: &Key, from: IpAddr) -> Result<Option<Principal>, Denial> {
     let hosted = &app.hosted;
-    let class = hosted.class(&key.class).await.map_err(Refusal::from)?.ok_or(Denial::UnknownClass)?;
+    let class = hosted.classes.get(&key.class).await.map_err(Refusal::from)?.ok_or(Denial::UnknownClass)?;
     let secret = forwarding::secret(head);
-    let access = hosted.access(&class);
+    let access = hosted.offers.access(&class);
     if access != Access::Anyone {
         let caller = app.auth.caller(Some(&secret.ok_or(Denial::NoCredential)?), None, from).await?;
         if access == Access::Owner && !owns(&caller, &class) {
@@ -140,7 +153,7 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
         credential = Some((principal, place));
     }
     let id = parameter(head, "_pk").filter(|id| (1..=TAG_CHARS_MAX).contains(&id.len()));
-    let id = id.unwrap_or_else(|| request_id(app).into());
+    let id = id.unwrap_or_else(|| RequestId::new(&app.core.environment).to_string().into());
     let profile = Profile {
         id: id.as_ref().into(),
         url: forwarding::url(app, head).into(),
@@ -162,7 +175,7 @@ async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Ke
     // retries.
     let newcomer = match newcomer(app, &head, key, from).await {
         Ok(newcomer) => Ok(newcomer),
-        Err(Denial::Refused(refusal)) => return refused(app, refusal),
+        Err(Denial::Refused(refusal)) => return refused(app, &head, refusal),
         Err(Denial::UnknownClass) => Err((CloseCode::Overloaded, "no host has ever had this agent")),
         Err(Denial::NoCredential) => Err((CloseCode::NoCredential, NEEDS_CREDENTIAL)),
         Err(Denial::NotOwner) => Err((CloseCode::NoCredential, NEEDS_OWNER)),

@@ -59,17 +59,17 @@ pub async fn serve(app: &App, request: Request<Incoming>, peer: &Peer, key: &Key
     let response = match authorize(app, &head, key, from).await {
         Ok(principal) => match ask(app, &head, body, peer, key, (principal, from)).await {
             Ok(response) => return response,
-            Err(refusal) => refused(app, refusal),
+            Err(refusal) => refused(app, &head, refusal),
         },
         Err(denial) => {
             incoming::abandon(body);
-            denied(app, key, denial)
+            denied(app, &head, key, denial)
         }
     };
     if has_body { incoming::closing(response) } else { response }
 }
 
-fn denied(app: &App, key: &Key, denial: Denial) -> Response<Body> {
+fn denied(app: &App, head: &Parts, key: &Key, denial: Denial) -> Response<Body> {
     match denial {
         Denial::UnknownClass => {
             text(StatusCode::BAD_REQUEST, format!("no host has ever had the agent {}", key.class))
@@ -77,7 +77,7 @@ fn denied(app: &App, key: &Key, denial: Denial) -> Response<Body> {
         Denial::NoCredential => text(StatusCode::UNAUTHORIZED, NEEDS_CREDENTIAL.into()),
         Denial::NotOwner => text(StatusCode::FORBIDDEN, NEEDS_OWNER.into()),
         Denial::Unsupported(why) => text(StatusCode::BAD_REQUEST, why.into()),
-        Denial::Refused(refusal) => refused(app, refusal),
+        Denial::Refused(refusal) => refused(app, head, refusal),
     }
 }
 
@@ -121,7 +121,7 @@ async fn ask(
     };
     drop(body);
     let lifetime = principal.map(|principal| app.core.connections.working(&principal, "hosted"));
-    let asked = app.hosted.ask(key, Event::Request(Box::new(asked)).into());
+    let asked = app.hosted.requests.send(key, Event::Request(Box::new(asked)).into());
     let mut answering =
         while_allowed(lifetime.as_ref(), Box::pin(asked)).await.ok_or(ErrorCode::Unauthenticated)?;
     let mut response = match answering.next().await {
@@ -165,8 +165,9 @@ async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut answer: Head
     if cookies.is_empty() {
         return answer;
     }
-    let of_owner =
-        async { app.hosted.classes_of(app.hosted.class(&key.class).await.ok()??.owner).await.ok() };
+    let of_owner = async {
+        app.hosted.classes.of_owner(app.hosted.classes.get(&key.class).await.ok()??.owner).await.ok()
+    };
     let classes = of_owner.await.unwrap_or_else(|| vec![key.class.clone()]);
     let sent = request.headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
     let jar = Jar {

@@ -12,21 +12,23 @@ use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use muster_actors::connections::Place;
+use muster_actors::connections::handler::SocketHandler;
 use muster_actors::egress::Sink;
 use muster_actors::phoenix::socket::{Socket, SocketParts};
+use muster_actors::runtime::span;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::phoenix::Version;
 use muster_protocol::wire::phoenix::handshake::{SUBPROTOCOL, subprotocol};
 use muster_protocol::wire::phoenix::params::Params;
 use muster_protocol::wire::topic::Mount;
+use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
-use super::handshake::{self, not_let_in, refusal, refused};
+use super::handshake::{self, not_let_in, refused};
 use super::peer::Peer;
-use super::tcp::Stream;
+use super::request_id::RequestId;
 use super::websocket::Connection;
-use super::websocket::handler::SocketHandler;
 use super::websocket::io::Io;
 use super::write_timeout::WriteTimeoutStream;
 use crate::addresses::client_address;
@@ -49,14 +51,14 @@ pub async fn handle(
     peer: Peer,
 ) -> Response<Body> {
     if request.method() != Method::GET {
-        return refused(&refusal(ErrorCode::MalformedRequest, "a WebSocket is opened by GET"));
+        return refused(&Refusal::saying(ErrorCode::MalformedRequest, "a WebSocket is opened by GET"));
     }
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
-    let is_counted = address == peer.address.to_canonical();
     let opening = match open(&app, &request, mount, address).await {
         Ok(opening) => opening,
         Err(refusal) => return not_let_in(refused(&refusal)),
     };
+    let is_counted = address == peer.address.to_canonical();
     if let (false, Err(refusal)) = (is_counted, handshake::admit(&app, address)) {
         return refused(&refusal);
     }
@@ -83,11 +85,11 @@ pub async fn handle(
 
 async fn open<B>(app: &App, request: &Request<B>, mount: Mount, address: IpAddr) -> Result<Opening, Refusal> {
     let params = Params::parse(request.uri().query().unwrap_or_default())
-        .map_err(|error| refusal(ErrorCode::MalformedRequest, &error.to_string()))?;
+        .map_err(|error| Refusal::saying(ErrorCode::MalformedRequest, error.to_string()))?;
     check_origin(app, request.headers(), address)?;
     let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL).iter();
     let subprotocol = subprotocol(offered.filter_map(|value| value.to_str().ok()))
-        .map_err(|error| refusal(ErrorCode::Forbidden, &format!("Sec-WebSocket-Protocol: {error}")))?;
+        .map_err(|error| Refusal::saying(ErrorCode::Forbidden, format!("Sec-WebSocket-Protocol: {error}")))?;
     let version = handshake::version(app, &params, address)?;
     let shown = handshake::shown_secret(mount, &params, subprotocol.token.as_deref(), request.headers());
     let (principal, place) = handshake::connect(app, mount, &params, shown.as_ref(), address).await?;
@@ -100,7 +102,7 @@ pub(crate) fn check_origin(app: &App, headers: &HeaderMap, address: IpAddr) -> R
         return Ok(());
     }
     app.auth.tell(address, None, "origin not in http.origins");
-    Err(refusal(ErrorCode::Forbidden, "the server's setting http.origins does not name this Origin"))
+    Err(Refusal::saying(ErrorCode::Forbidden, "the server's setting http.origins does not name this Origin"))
 }
 
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
@@ -167,7 +169,9 @@ pub(crate) fn check_opening<B>(
     peer: &Peer,
 ) -> Result<IpAddr, Box<Response<Body>>> {
     if request.method() != Method::GET {
-        return Err(refused(&refusal(ErrorCode::MalformedRequest, "a WebSocket is opened by GET")).into());
+        return Err(
+            refused(&Refusal::saying(ErrorCode::MalformedRequest, "a WebSocket is opened by GET")).into()
+        );
     }
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
     check_origin(app, request.headers(), address).map_err(|refusal| refused(&refusal))?;
@@ -198,11 +202,19 @@ where
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
     let (app, from) = (app.clone(), client_address(peer.address, request.headers(), &app.trusted_proxies));
-    tokio::spawn(async move {
+    let id = RequestId::of(request.extensions());
+    span::spawn(async move {
         let Some((io, early)) = take_apart(upgraded).await else { return };
         let wire = Sink::new(io, S::sink_limits(&app.config.limits));
         let handler = begin(wire.clone()).await;
-        app.websockets.add(Box::new(Connection::new(handler, wire, &early, (peer.place, peer.open), from)));
+        app.websockets.add(Box::new(Connection::new(
+            handler,
+            wire,
+            &early,
+            (peer.place, peer.open),
+            from,
+            id,
+        )));
     });
     response.map(|_| Body::empty())
 }
@@ -210,10 +222,10 @@ where
 /// The socket of an upgraded connection, and any bytes that arrived right after the handshake.
 async fn take_apart(upgraded: UpgradeFut) -> Option<(Io, Bytes)> {
     let upgraded = upgraded.await.ok()?.into_inner().into_inner();
-    let (tcp, session, early) = match upgraded.downcast::<TokioIo<WriteTimeoutStream<Stream>>>() {
+    let (tcp, session, early) = match upgraded.downcast::<TokioIo<WriteTimeoutStream<TcpStream>>>() {
         Ok(parts) => (parts.io.into_inner().into_inner(), None, parts.read_buf),
         Err(upgraded) => {
-            let parts = upgraded.downcast::<TokioIo<WriteTimeoutStream<TlsStream<Stream>>>>().ok()?;
+            let parts = upgraded.downcast::<TokioIo<WriteTimeoutStream<TlsStream<TcpStream>>>>().ok()?;
             let (tcp, session) = parts.io.into_inner().into_inner().into_inner();
             (tcp, Some(session), parts.read_buf)
         }

@@ -58,8 +58,9 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("global stats", EveryMs(global_stats::REFRESH_MS), Debug, |app| app.core.stats.refresh().await?),
         job!("webhooks", EveryMsOrAfter(webhooks_ms, |app| Box::pin(app.core.webhooks.wait())), WarnOnce,
             |app| app.core.webhooks.send_due().await?),
-        job!("app usage", EveryMs(1_000), WarnOnce, |app| app.realtime.flush().await?),
-        job!("token expiry", After(|app| Box::pin(app.realtime.wait_for_expiry())), Warn, |app| app.realtime.end_expired()),
+        job!("app usage", EveryMs(1_000), WarnOnce, |app| app.realtime.meters.flush().await?),
+        job!("token expiry", After(|app| Box::pin(app.realtime.expiries.wait(&app.core.environment))), Warn,
+            |app| app.realtime.expiries.end_expired(app.core.environment.now())),
         // Hosts and workers that are still connected go on working during a drain.
         job!("work queues", Continuous, Warn, |app| app.core.sweeper.run().await)
             .during_drain(has_connections),
@@ -71,8 +72,8 @@ fn table(app: &App) -> Vec<Job<App>> {
             .during_drain(has_connections),
         job!("hosts", EveryMsOrAfter(500, |app| Box::pin(app.hosted.wait_for_hosts())), Warn, |app| app.hosted.tick())
             .during_drain(has_connections),
-        job!("agent timers", EveryMsOrAfter(250, |app| Box::pin(app.hosted.wait_for_timers())), WarnOnce,
-            |app| app.hosted.run_timers(app.core.is_draining()).await?)
+        job!("agent timers", EveryMsOrAfter(250, |app| Box::pin(app.hosted.timers.wait())), WarnOnce,
+            |app| app.hosted.timers.poll(app.core.is_draining()).await?)
             .during_drain(|app| app.hosted.is_handing_over()),
     ];
     if app.nodes.is_some() {
@@ -126,7 +127,7 @@ async fn run_deadlines(app: &App) -> Result<(), RunError> {
         core.negotiations.sweep(),
         core.teams.sweep(),
         core.handoffs.sweep(),
-        app.realtime.end_questions(),
+        app.realtime.interventions.end_expired(),
     );
     let failures = [
         payments.err().map(|error| format!("payments: {error}")),

@@ -4,7 +4,7 @@
 //! The session itself lasts longer (`limits.mcp_session_idle_ms`). Sessionless requests and HTTP+SSE streams count only
 //! under the agent's own key: a user acting in its name does not show that it is running.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -14,7 +14,8 @@ use http::Request;
 use http::request::Parts;
 use muster_actors::connections::{Connection, Description, Registered};
 use muster_actors::presence::online::OnlineGuard;
-use muster_protocol::agents::account::Principal;
+use muster_actors::runtime::cache::Cache;
+use muster_actors::runtime::span;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::wire::websocket::CloseCode;
@@ -23,7 +24,6 @@ use rmcp::transport::streamable_http_server::session::SessionId;
 use rmcp::transport::streamable_http_server::session::local::LocalSessionManager;
 use rmcp::transport::streamable_http_server::{RestoreOutcome, SessionManager};
 use tokio::sync::OnceCell;
-use tokio_util::sync::CancellationToken;
 
 use super::resuming::{Ids, inner, opening};
 use super::sessionless_presence::{SessionlessPresence, appear};
@@ -32,7 +32,7 @@ use super::{VERSION, legacy};
 use crate::app::App;
 use crate::auth::Caller;
 
-/// Bound on remembered ids of adopted sessions that have ended; the oldest are evicted.
+/// Bound on remembered ids of adopted sessions that have ended.
 const ENDED_MAX: usize = 16_384;
 /// The version assumed for a client that sends none, as Streamable HTTP requires.
 const VERSION_DEFAULT: &str = "2025-03-26";
@@ -145,7 +145,7 @@ pub(super) struct Sessions {
     /// Sessions of earlier processes that are being adopted.
     beginning: Mutex<HashMap<String, Beginning>>,
     /// Adopted sessions that have ended, and must not be adopted again.
-    ended: Mutex<VecDeque<String>>,
+    ended: Cache<String, ()>,
     pub signs: SessionlessPresence,
 }
 
@@ -161,7 +161,7 @@ impl Sessions {
             ids,
             live: Mutex::default(),
             beginning: Mutex::default(),
-            ended: Mutex::default(),
+            ended: Cache::new(ENDED_MAX),
             signs,
         });
         let looked_after = sessions.clone();
@@ -217,7 +217,7 @@ impl Sessions {
         self.app.core.usage.may_open_stream(&caller.principal)?;
         let (sessions, id, head) = (self.clone(), id.to_owned(), request.clone().into_parts().0);
         // Spawned, so that a disconnect cannot leave a half-initialised session.
-        let taken = tokio::spawn(async move {
+        let taken = span::spawn(async move {
             let beginning = sessions.beginning.lock().entry(id.clone()).or_default().clone();
             let session = beginning.get_or_init(|| sessions.begin_again(&id, head)).await.clone();
             sessions.beginning.lock().remove(&id);
@@ -231,7 +231,7 @@ impl Sessions {
         if let Some(session) = self.live.lock().get(id) {
             return Some(session.clone());
         }
-        if self.ended.lock().iter().any(|ended| ended == id) {
+        if self.ended.get(id).is_some() {
             return None;
         }
         let inner: SessionId = inner(id)?.into();
@@ -257,11 +257,7 @@ impl Sessions {
     pub async fn close(&self, id: &str) {
         if !self.ids.is_own(id) {
             // Recorded before removal, or a concurrent request could adopt it again.
-            let mut ended = self.ended.lock();
-            ended.push_back(id.to_owned());
-            if ended.len() > ENDED_MAX {
-                ended.pop_front();
-            }
+            self.ended.insert(id.to_owned(), ());
         }
         self.live.lock().remove(id);
         let Some(inner) = inner(id) else { return };
@@ -286,36 +282,5 @@ impl Sessions {
         for id in over {
             self.close(&id).await;
         }
-    }
-}
-
-/// Ends an event stream from outside.
-pub(super) struct StreamEnd {
-    pub token: CancellationToken,
-    _registered: Registered,
-    _ender: Arc<Ender>,
-    _open: Option<OpenStream>,
-}
-
-struct Ender(CancellationToken);
-
-impl Connection for Ender {
-    fn describe(&self) -> Description {
-        Description::of("mcp")
-    }
-
-    fn end(&self, _code: CloseCode, _reason: &str) {
-        self.0.cancel();
-    }
-}
-
-impl StreamEnd {
-    /// For a stream of a principal, and of a session if it has one.
-    pub fn new(app: &App, principal: &Principal, session: Option<&Arc<Session>>) -> Self {
-        let token = app.closing.child_token();
-        let ender = Arc::new(Ender(token.clone()));
-        let weak: Weak<Ender> = Arc::downgrade(&ender);
-        let registered = app.core.connections.register(principal, weak);
-        Self { token, _registered: registered, _ender: ender, _open: session.map(Session::open_stream) }
     }
 }

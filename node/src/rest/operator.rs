@@ -19,6 +19,7 @@ use crate::app::App;
 use crate::auth::{Caller, chosen};
 use crate::http::answer::Refused;
 use crate::http::credentials::presented_secret;
+use crate::http::needs::{Credential, Needs};
 
 impl Caller {
     /// Whether this is the operator.
@@ -38,7 +39,7 @@ impl Caller {
 pub(super) fn changes_nothing() -> Refused {
     let message =
         "the operator's token reads here and changes nothing: show a user's token, or an agent's key";
-    refused(ErrorCode::Unauthenticated, message)
+    Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
 }
 
 /// The caller, if the request has the operator's token. Rejects most writes, and requests that need an agent or user but
@@ -49,7 +50,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         return Ok(None);
     }
     app.auth.operator(secret.as_ref(), from).await?;
-    let may_write = matches!(segments(parts)[..], ["apps", ..] | ["agents", _, "credentials", ..]);
+    let may_write = Needs::of(&parts.extensions).credential == Credential::AccountOrOperator;
     if parts.method != Method::GET && parts.method != Method::HEAD && !may_write {
         return Err(changes_nothing());
     }
@@ -63,7 +64,10 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         (None, None) => (concerned(app, parts).await?.map(Arc::new), None),
     };
     if agent.is_none() && user.is_none() && needs_somebody(&segments(parts)) {
-        return Err(refused(ErrorCode::Forbidden, "name whose: X-Agent-ID header, or X-User-ID"));
+        return Err(Refused(Refusal::saying(
+            ErrorCode::Forbidden,
+            "name whose: X-Agent-ID header, or X-User-ID",
+        )));
     }
     let principal = Principal {
         credential: OPERATOR_CREDENTIAL,
@@ -77,10 +81,6 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         tenant: Tenant::OPERATOR,
     };
     Ok(Some(Caller { principal, agent, maker: OPERATOR_CREDENTIAL }))
-}
-
-fn refused(code: ErrorCode, message: &'static str) -> Refused {
-    Refused(Refusal { message: Some(message.into()), ..code.into() })
 }
 
 /// The path segments after `/api/v1/`.

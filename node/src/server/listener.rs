@@ -18,8 +18,9 @@ use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use muster_platform::net::Duplex;
 use muster_protocol::limits::Limits;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -30,14 +31,14 @@ use crate::addresses::limit_key;
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer};
 use crate::http::places::Places;
-use crate::http::read_timeout::{ConnectionActivity, Held, ReadTimeout, TimeoutKind};
-use crate::http::tcp::{Listener, Stream};
+use crate::http::read_timeout::{ConnectionActivity, ReadTimeout, TimeoutKind};
+use crate::http::tcp;
 use crate::http::write_timeout::{ConnectionAbort, WriteTimeoutStream};
 
 /// Accepts until `stop`, then lets the connections finish their requests.
 pub async fn serve(
     front: Arc<Front>,
-    listener: Listener,
+    listener: TcpListener,
     tls: Option<TlsAcceptor>,
     stop: CancellationToken,
     connections: TaskTracker,
@@ -47,7 +48,7 @@ pub async fn serve(
     loop {
         let (stream, address) = tokio::select! {
             () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
+            accepted = tcp::accept(&listener) => accepted,
         };
         let from = address.ip();
         let counted = Some(from).filter(|from| !app.trusted_proxies.contains(from.to_canonical()));
@@ -78,7 +79,7 @@ pub async fn serve(
 /// Serves a connection that may be a probe, for so short a time that others cannot keep probes out.
 async fn briefly(
     front: Arc<Front>,
-    stream: Stream,
+    stream: TcpStream,
     tls: Option<TlsAcceptor>,
     peer: Peer,
     stop: CancellationToken,
@@ -95,7 +96,7 @@ async fn briefly(
 
 async fn over_tls(
     front: Arc<Front>,
-    stream: Stream,
+    stream: TcpStream,
     acceptor: TlsAcceptor,
     peer: Peer,
     stop: CancellationToken,
@@ -123,10 +124,7 @@ fn patient<S>(
     (TokioIo::new(WriteTimeoutStream::new(stream, patience, cut.clone(), pace.clone())), pace)
 }
 
-async fn http1<S>(front: Arc<Front>, stream: S, peer: Peer, stop: CancellationToken)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn http1(front: Arc<Front>, stream: impl Duplex + 'static, peer: Peer, stop: CancellationToken) {
     let (app, cut) = (front.app.clone(), peer.cut.clone());
     let answer = move |request| {
         let (front, peer) = (front.clone(), peer.clone());
@@ -143,7 +141,7 @@ pub(super) async fn over_http1<S, F, E>(
     stop: CancellationToken,
     answer: impl Fn(Request<Incoming>) -> F,
 ) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    S: Duplex + 'static,
     F: Future<Output = Result<Response<Body>, E>>,
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
@@ -158,16 +156,13 @@ pub(super) async fn over_http1<S, F, E>(
     let service = service_fn(|request: Request<Incoming>| {
         let in_work = pace.begin(!request.body().is_end_stream());
         let answered = answer(request);
-        async move { answered.await.map(|response| response.map(|body| Held { body, in_work })) }
+        async move { answered.await.map(|response| response.map(|body| in_work.until_sent(body))) }
     });
     let connection = pin!(builder.serve_connection(stream, service).with_upgrades());
     drive_connection(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout).await;
 }
 
-async fn http2<S>(front: Arc<Front>, stream: S, peer: Peer, stop: CancellationToken)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn http2(front: Arc<Front>, stream: impl Duplex + 'static, peer: Peer, stop: CancellationToken) {
     let limits = &front.app.config.limits;
     let (stream, pace) = patient(limits, stream, &peer.cut);
     let read_timeout = ReadTimeout::new(pace.clone(), limits, false);
@@ -186,8 +181,8 @@ where
                 Err(refused) => *refused,
             };
             let response = if is_head { http2::head_alone(response) } else { response };
-            let response = response.map(|body| Held { body: answering.portions(body), in_work });
-            Ok::<Response<Held>, Infallible>(response)
+            let response = response.map(|body| in_work.until_sent(answering.portions(body)));
+            Ok::<_, Infallible>(response)
         }
     });
     let connection = pin!(builder.serve_connection(stream, service));

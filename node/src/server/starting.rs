@@ -8,14 +8,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::http::places::Places;
+use crate::http::request_id::RequestId;
 use axum::body::Body;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use muster_actors::ports::environment::Environment;
+use muster_platform::net::Duplex;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::limits::Limits;
 use prometheus_client::metrics::counter::Counter;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
@@ -29,14 +31,14 @@ use super::tls::over_http1_alone;
 use crate::http::answer::{Answer, Refused};
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer, Place};
-use crate::http::tcp::{Listener, Stream};
+use crate::http::tcp;
 use crate::http::write_timeout::ConnectionAbort;
 use crate::rest::operations;
 
 /// Accepts connections until the node is ready.
 pub struct StartupListener {
     opened: watch::Sender<Option<Arc<Front>>>,
-    accepting: JoinHandle<Listener>,
+    accepting: JoinHandle<TcpListener>,
 }
 
 /// State shared by connections accepted during startup.
@@ -69,7 +71,7 @@ impl StartupListener {
     /// Starts accepting connections.
     #[must_use]
     pub fn new(
-        socket: Listener,
+        socket: TcpListener,
         tls: Option<TlsAcceptor>,
         limits: &Limits,
         environment: &Environment,
@@ -84,13 +86,13 @@ impl StartupListener {
     }
 
     /// Releases waiting requests and returns the listener. Fails if the accept task panicked.
-    pub async fn open(self, front: Arc<Front>) -> Result<Listener, tokio::task::JoinError> {
+    pub async fn open(self, front: Arc<Front>) -> Result<TcpListener, tokio::task::JoinError> {
         self.opened.send_replace(Some(front));
         self.accepting.await
     }
 }
 
-async fn accept(socket: Listener, startup: StartupState, connections: TaskTracker) -> Listener {
+async fn accept(socket: TcpListener, startup: StartupState, connections: TaskTracker) -> TcpListener {
     let places = Places::new(startup.limits.connections_max);
     let mut opened = startup.front.clone();
     loop {
@@ -98,7 +100,7 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
             biased;
             // Also resolves if the sender is dropped because startup failed.
             _ = opened.changed() => return socket,
-            accepted = socket.accept() => accepted,
+            accepted = tcp::accept(&socket) => accepted,
         };
         let Some(place) = places.take(None) else { continue };
         let caller = Caller {
@@ -111,7 +113,7 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
     }
 }
 
-async fn connection(startup: StartupState, stream: Stream, caller: Caller) {
+async fn connection(startup: StartupState, stream: TcpStream, caller: Caller) {
     let Some(acceptor) = startup.tls.clone() else { return http(startup, stream, caller).await };
     let timeout = Duration::from_millis(startup.limits.handshake_timeout_ms);
     if let Ok(Ok(stream)) = tokio::time::timeout(timeout, acceptor.accept(stream)).await {
@@ -119,10 +121,7 @@ async fn connection(startup: StartupState, stream: Stream, caller: Caller) {
     }
 }
 
-async fn http<S>(startup: StartupState, stream: S, caller: Caller)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn http(startup: StartupState, stream: impl Duplex + 'static, caller: Caller) {
     let (limits, cut, stop) = (startup.limits.clone(), caller.cut.clone(), startup.stop.clone());
     let answer = move |request| {
         let (startup, caller) = (startup.clone(), caller.clone());
@@ -136,8 +135,7 @@ impl StartupState {
         let mut front = self.front.clone();
         let is_open = front.borrow().is_some();
         if !is_open && let Some(answer) = of_probe(request.uri().path()) {
-            let id: [u8; 12] = self.environment.random();
-            let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
+            let id = RequestId::new(&self.environment).to_string();
             return Ok(answer.render(&id, self.environment.now()));
         }
         let patience = Duration::from_millis(self.limits.store_call_timeout_ms);

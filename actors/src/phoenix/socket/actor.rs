@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::websocket::CloseCode;
-use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, ActorRuntime, SupervisionEvent};
+use ractor::{Actor, ActorCell, ActorRef, ActorRuntime, SupervisionEvent};
+use tracing::{Instrument, Span};
 
 use super::Socket;
 use super::join::{JoinActor, JoinMessage, Turn};
 use crate::runtime::inbox::Wake;
+use crate::runtime::supervisor::ActorResult;
 
 /// The socket actor, while one of its joins is awake.
 #[derive(Default)]
@@ -19,7 +21,7 @@ pub(super) struct Awake {
     joins: usize,
 }
 
-struct SocketActor;
+struct SocketActor(Span);
 
 struct SocketState {
     socket: Arc<Socket>,
@@ -40,11 +42,7 @@ impl Actor for SocketActor {
     type State = SocketState;
     type Arguments = Arc<Socket>;
 
-    async fn pre_start(
-        &self,
-        _myself: ActorRef<Wake>,
-        socket: Arc<Socket>,
-    ) -> Result<SocketState, ActorProcessingErr> {
+    async fn pre_start(&self, _myself: ActorRef<Wake>, socket: Arc<Socket>) -> ActorResult<SocketState> {
         Ok(SocketState { socket, asleep: false })
     }
 
@@ -53,10 +51,10 @@ impl Actor for SocketActor {
         myself: ActorRef<Wake>,
         event: SupervisionEvent,
         state: &mut SocketState,
-    ) -> Result<(), ActorProcessingErr> {
+    ) -> ActorResult {
         match event {
             SupervisionEvent::ActorFailed(_, error) => {
-                tracing::error!(%error, "a channel crashed");
+                tracing::error!(parent: &self.0, %error, "a channel crashed");
                 state.socket.core.metrics.crashes.get_or_create(&[("kind", "join")]).inc();
             }
             SupervisionEvent::ActorTerminated(..) => {}
@@ -81,6 +79,8 @@ struct Waiting {
     join: Arc<JoinActor>,
     turn: Option<Turn>,
     done: bool,
+    /// That of the socket.
+    span: Span,
 }
 
 impl Drop for Waiting {
@@ -97,35 +97,18 @@ impl Actor for AwakeJoin {
     type State = Waiting;
     type Arguments = Waiting;
 
-    async fn pre_start(
-        &self,
-        _myself: ActorRef<Wake>,
-        waiting: Waiting,
-    ) -> Result<Waiting, ActorProcessingErr> {
+    async fn pre_start(&self, _myself: ActorRef<Wake>, waiting: Waiting) -> ActorResult<Waiting> {
         Ok(waiting)
     }
 
     /// Here and not in `pre_start`, because a crash here is supervised.
-    async fn post_start(
-        &self,
-        myself: ActorRef<Wake>,
-        waiting: &mut Waiting,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn post_start(&self, myself: ActorRef<Wake>, waiting: &mut Waiting) -> ActorResult {
         while let Some(turn) = waiting.turn.take() {
-            let channel = turn.await;
+            let channel = turn.instrument(waiting.span.clone()).await;
             waiting.turn = waiting.join.next_turn(&waiting.socket, channel);
         }
         waiting.done = true;
         myself.stop(None);
-        Ok(())
-    }
-
-    async fn handle_supervisor_evt(
-        &self,
-        _myself: ActorRef<Wake>,
-        _event: SupervisionEvent,
-        _waiting: &mut Waiting,
-    ) -> Result<(), ActorProcessingErr> {
         Ok(())
     }
 }
@@ -133,7 +116,13 @@ impl Actor for AwakeJoin {
 impl Socket {
     /// Spawns an actor to continue a join's pending handler.
     pub(super) fn stay_awake(self: &Arc<Self>, join: &Arc<JoinActor>, turn: Turn) {
-        let waiting = Waiting { socket: self.clone(), join: join.clone(), turn: Some(turn), done: false };
+        let waiting = Waiting {
+            socket: self.clone(),
+            join: join.clone(),
+            turn: Some(turn),
+            done: false,
+            span: Span::current(),
+        };
         let mut awake = self.awake.lock();
         let Some(supervisor) = awake.actor.clone().or_else(|| spawn_actor(self.clone())) else {
             drop(awake);
@@ -171,6 +160,7 @@ impl Socket {
 
 fn spawn_actor(socket: Arc<Socket>) -> Option<ActorCell> {
     let supervisor = socket.core.sockets.supervisor()?;
-    let (actor, _) = ActorRuntime::spawn_linked_instant(None, SocketActor, socket, supervisor).ok()?;
+    let (actor, _) =
+        ActorRuntime::spawn_linked_instant(None, SocketActor(Span::current()), socket, supervisor).ok()?;
     Some(actor.get_cell())
 }

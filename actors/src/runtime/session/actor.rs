@@ -4,24 +4,20 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{Actor, ActorRef};
+use tracing::Instrument;
 
 use super::{Asked, RegistryGuard, Rules};
 use crate::ports::store::StoreError;
 use crate::runtime::inbox::Wake;
+use crate::runtime::supervisor::ActorResult;
 
 /// Maximum attempts per command under write conflicts.
 const ATTEMPTS_MAX: usize = 16;
 /// The actor stops after being idle for about this long.
 const IDLE_MS: u64 = 10_000;
 
-pub(super) struct SessionActor<R>(PhantomData<fn() -> R>);
-
-impl<R> SessionActor<R> {
-    pub const fn new() -> Self {
-        Self(PhantomData)
-    }
-}
+pub(super) struct SessionActor<R>(pub PhantomData<fn() -> R>);
 
 pub(super) struct State<R: Rules> {
     life: RegistryGuard<R>,
@@ -36,28 +32,18 @@ impl<R: Rules> Actor for SessionActor<R> {
     type State = State<R>;
     type Arguments = RegistryGuard<R>;
 
-    async fn pre_start(
-        &self,
-        myself: ActorRef<Wake>,
-        life: RegistryGuard<R>,
-    ) -> Result<State<R>, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<Wake>, life: RegistryGuard<R>) -> ActorResult<State<R>> {
         life.inbox.attach(myself.clone());
         myself.send_interval(Duration::from_millis(IDLE_MS), || Wake::Tick);
         Ok(State { life, record: None, is_used: false })
     }
 
-    async fn handle(
-        &self,
-        myself: ActorRef<Wake>,
-        message: Wake,
-        state: &mut State<R>,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn handle(&self, myself: ActorRef<Wake>, message: Wake, state: &mut State<R>) -> ActorResult {
         match message {
             Wake::Work => {
                 state.is_used = true;
-                for Asked { command, reply } in state.life.inbox.take() {
-                    let answer = state.decide(&command).await;
-                    let _caller_gone = reply.send(answer);
+                for Asked { command, reply, span } in state.life.inbox.take() {
+                    reply.send(state.decide(&command).instrument(span).await);
                 }
             }
             Wake::Tick if state.is_used => state.is_used = false,

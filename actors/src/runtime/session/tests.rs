@@ -6,7 +6,6 @@ use prometheus_client::registry::Registry as MetricRegistry;
 
 use super::*;
 use crate::ports::store::StoreError;
-use crate::runtime::supervisor;
 use crate::runtime::supervisor::Supervisor;
 
 /// What two nodes share: a counter under each number, with how often it changed.
@@ -91,9 +90,7 @@ async fn node(shared: &Arc<Shared>, live_max: usize) -> Arc<Sessions<Counting>> 
         environment.clone(),
         metrics.clone(),
     );
-    let (supervisor, _) =
-        Actor::spawn(None, Supervisor, supervisor::Arguments { environment, metrics }).await.unwrap();
-    supervisor::start(&supervisor, sessions.child()).await.unwrap();
+    Actor::spawn(None, Supervisor { environment, metrics }, vec![sessions.child()]).await.unwrap();
     Arc::new(sessions)
 }
 

@@ -10,13 +10,16 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
+use ractor::{Actor, ActorRef};
+use tracing::Instrument;
 
 use super::{Arguments, State};
 use crate::runtime::inbox::{Refused, Wake};
 use crate::runtime::inline::{self, Deferred};
+use crate::runtime::supervisor::ActorResult;
 use crate::streams::Handle;
 use crate::streams::command::Command;
+use crate::streams::registry::Registry;
 
 /// A larger fan-out would hold up the feeder, which may serve many connections.
 const INLINE_READERS_MAX: usize = 16;
@@ -93,8 +96,9 @@ impl Deferred for Handle {
                 return self.inbox.hand_over();
             }
         };
+        let span = self.span.clone();
         let mut turn = Box::pin(async move {
-            stream.state.work(&stream.actor).await;
+            stream.state.work(&stream.actor).instrument(span).await;
             stream
         });
         *parked = match catch_unwind(AssertUnwindSafe(|| {
@@ -113,9 +117,11 @@ impl Deferred for Handle {
 
 pub(in crate::streams) struct StreamActor;
 
-/// The actor's hold on its stream. The state ends with the actor, however that ends.
+/// The actor's hold on its stream. The state ends with the actor, however that ends: readers and producers get
+/// errors, and the next use reopens the stream from the store.
 pub(in crate::streams) struct Keeper {
     handle: Arc<Handle>,
+    registry: Arc<Registry>,
     /// The state until it is first parked.
     starting: Option<Box<Stream>>,
 }
@@ -139,6 +145,8 @@ impl Keeper {
 
 impl Drop for Keeper {
     fn drop(&mut self) {
+        self.registry.forget(&self.handle);
+        drop(self.handle.inbox.close());
         let parked = std::mem::take(&mut *self.handle.parked.lock());
         drop(parked);
     }
@@ -149,21 +157,16 @@ impl Actor for StreamActor {
     type State = Keeper;
     type Arguments = Arguments;
 
-    async fn pre_start(
-        &self,
-        actor: ActorRef<Wake>,
-        arguments: Arguments,
-    ) -> Result<Keeper, ActorProcessingErr> {
+    async fn pre_start(&self, actor: ActorRef<Wake>, arguments: Arguments) -> ActorResult<Keeper> {
         let handle = arguments.handle.clone();
-        Ok(Keeper { handle, starting: Some(Box::new(Stream { state: State::new(arguments), actor })) })
+        let registry = arguments.registry.clone();
+        let starting = Some(Box::new(Stream { state: State::new(arguments), actor }));
+        Ok(Keeper { handle, registry, starting })
     }
 
-    async fn post_start(
-        &self,
-        myself: ActorRef<Wake>,
-        keeper: &mut Keeper,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn post_start(&self, myself: ActorRef<Wake>, keeper: &mut Keeper) -> ActorResult {
         let Some(mut stream) = keeper.starting.take() else { return Ok(()) };
+        let _span = keeper.handle.span.enter();
         keeper.handle.inbox.attach(myself.clone());
         stream.state.schedule_tick(&myself);
         stream.state.read_stall();
@@ -172,39 +175,21 @@ impl Actor for StreamActor {
         Ok(())
     }
 
-    async fn handle(
-        &self,
-        myself: ActorRef<Wake>,
-        wake: Wake,
-        keeper: &mut Keeper,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, keeper: &mut Keeper) -> ActorResult {
         let Some(mut stream) = keeper.take().await else { return Ok(()) };
         // Also on a tick, for the commands that were queued quietly.
-        stream.state.work(&myself).await;
+        stream.state.work(&myself).instrument(keeper.handle.span.clone()).await;
         match wake {
             Wake::Work => drop(stream.state.registry.context.metrics.wakeups.stream_by_task.inc()),
-            Wake::Tick => stream.state.tick(&myself),
+            Wake::Tick => keeper.handle.span.in_scope(|| stream.state.tick(&myself)),
         }
         keeper.park(stream);
         Ok(())
     }
 
     /// A feeder's turn that stopped the actor still runs to its end.
-    async fn post_stop(
-        &self,
-        _myself: ActorRef<Wake>,
-        keeper: &mut Keeper,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn post_stop(&self, _myself: ActorRef<Wake>, keeper: &mut Keeper) -> ActorResult {
         drop(keeper.take().await);
-        Ok(())
-    }
-
-    async fn handle_supervisor_evt(
-        &self,
-        _myself: ActorRef<Wake>,
-        _event: SupervisionEvent,
-        _keeper: &mut Keeper,
-    ) -> Result<(), ActorProcessingErr> {
         Ok(())
     }
 }

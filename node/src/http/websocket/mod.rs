@@ -1,7 +1,6 @@
 //! One WebSocket connection: on each turn that its loop gives it, it reads and writes all it can. An idle connection
 //! holds no buffer, which keeps it cheap.
 
-pub mod handler;
 pub mod io;
 mod memory;
 
@@ -12,18 +11,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use muster_actors::connections::handler::SocketHandler;
 use muster_actors::egress::sink::{Flushed, Work};
 use muster_actors::egress::{Class, Sink};
 use muster_actors::runtime::inline;
+use muster_protocol::limits::Tenant;
 use muster_protocol::wire::websocket::{CloseCode, Decoded, Decoder, encoder};
 use tokio::time::Sleep;
 
-use self::handler::SocketHandler;
 use self::io::Io;
 use self::memory::Reservation;
+use crate::addresses::limit_key;
 use crate::admission::SMALL_BYTES;
 use crate::event_loops::Driven;
 use crate::http::peer::{OpenConnection, Place};
+use crate::http::request_id::RequestId;
 
 /// Bytes read at a time, into a buffer that all connections of a thread share.
 const READ_BYTES: usize = 64 * 1024;
@@ -61,6 +63,8 @@ pub struct Connection<S: SocketHandler> {
     peer: (Place, Arc<OpenConnection>),
     /// The client's address, behind any trusted proxy.
     from: IpAddr,
+    /// Its span is made for each turn, because keeping one would cost idle connections memory.
+    id: RequestId,
 }
 
 /// What the kernel has for this connection. It reports only changes.
@@ -98,6 +102,7 @@ impl<S: SocketHandler> Driven for Connection<S> {
     }
 
     fn turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let _span = muster_actors::span!("socket", request_id = %self.id).entered();
         let work = self.socket.sink().poll_work(context);
         match work {
             Work::Nothing => {}
@@ -142,6 +147,7 @@ impl<S: SocketHandler> Connection<S> {
         early: &[u8],
         peer: (Place, Arc<OpenConnection>),
         from: IpAddr,
+        id: RequestId,
     ) -> Self {
         // The kernel reports what it holds once the loop watches the socket, but a TLS session may hold more.
         let input = if wire.transport().is_encrypted() { Input::Bytes } else { Input::Nothing };
@@ -159,6 +165,7 @@ impl<S: SocketHandler> Connection<S> {
             linger: None,
             peer,
             from,
+            id,
         };
         connection.take(&mut early.to_vec());
         connection
@@ -264,7 +271,7 @@ impl<S: SocketHandler> Connection<S> {
     fn messages(&mut self, bytes: &mut [u8]) -> usize {
         let mut at = 0;
         self.held_up = false;
-        let (socket, limits) = (self.socket.clone(), self.socket.limits());
+        let (socket, limits) = (self.socket.clone(), self.socket.decoder_limits());
         loop {
             if self.phase != Phase::Open {
                 return bytes.len();
@@ -329,7 +336,8 @@ impl<S: SocketHandler> Connection<S> {
 
     fn reserve(&mut self, bytes: usize) {
         let open = &self.peer.1;
-        if let (None, Some(tenant)) = (&self.reservation, self.socket.tenant(self.from)) {
+        let anonymous = Tenant::Anonymous(limit_key(self.from));
+        if let (None, Some(tenant)) = (&self.reservation, self.socket.tenant(anonymous)) {
             self.reservation =
                 Some(Box::new(Reservation::new(open.app.admission.large_bytes.shares(), tenant, bytes)));
         }
