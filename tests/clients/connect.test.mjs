@@ -283,7 +283,7 @@ describe("credentials", () => {
     await server.setStatus(stopped, "suspended");
     const shown = async (target) => {
       const { status: code, headers, body } = await handshake(server, target);
-      const { date, ...rest } = headers;
+      const { date, "x-request-id": _differs, ...rest } = headers;
       return { code, body, rest, hadDate: Boolean(date) };
     };
     for (const [stoppedAt, wrongAt] of [

@@ -13,7 +13,7 @@ describe("a log line", () => {
   let server;
 
   // A filter that names only modules must not turn the spans off.
-  before(async () => (server = await Server.start({ set: ["drills.enabled=true", 'log.level="muster::auth=info,muster::logging=error"'] })));
+  before(async () => (server = await Server.start({ set: ["drills.enabled=true", 'log.level="muster_node::auth=info,muster_node::logging=error"'] })));
   after(() => server?.end());
 
   /** Does something, and returns its result with the span of the first line that has the text. */
@@ -34,7 +34,7 @@ describe("a log line", () => {
   test("about an MCP tool has the id of its call, not of its session", async () => {
     const session = await Session.open(server, await server.agent());
     const { result, span } = await logged("crash drill", () => session.call(CRASH, {}));
-    assert.deepEqual(span, { name: "request", request_id: result.headers.get("x-request-id") });
+    assert.deepEqual(span, { name: "request", request_id: result.headers["x-request-id"] });
   });
 
   test("about a socket has the id of its handshake", async (t) => {

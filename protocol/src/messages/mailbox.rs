@@ -22,6 +22,8 @@ use crate::base::ids::MessageId;
 
 /// Pushes after the first.
 pub const RETRIES_MAX: u32 = 5;
+/// The chance that leaves a delay as it is.
+const NO_JITTER: u8 = 128;
 
 /// Delivery limits for one recipient.
 #[derive(Clone, Copy, Debug)]
@@ -176,7 +178,7 @@ impl Mailbox {
             if let Some(flight) = self.under_way.get_mut(&seq) {
                 flight.pushed_ms = now_ms;
                 flight.due_ms =
-                    flight.due_ms.max(now_ms.saturating_add(self.terms.delay_ms(flight.retries, 0)));
+                    flight.due_ms.max(now_ms.saturating_add(self.terms.delay_ms(flight.retries, NO_JITTER)));
             }
         }
     }

@@ -8,7 +8,6 @@ use proptest::prelude::*;
 use super::*;
 use crate::base::time::Timestamp;
 
-const NO_JITTER: u8 = 128;
 const TERMS: Terms = Terms { window: 4, first_delay_ms: 1_000 };
 
 fn id(n: u64) -> MessageId {
