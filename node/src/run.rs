@@ -31,6 +31,7 @@ use crate::auth::OperatorToken;
 use crate::client::webhook::WebhookClient;
 use crate::config::{Config, cluster_secret};
 use crate::event_loops::Loops;
+use crate::http::tcp::Listener;
 use crate::metric_definitions::{HttpMetrics, registry};
 use crate::server::router::Front;
 use crate::server::starting::StartupListener;
@@ -68,7 +69,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let (stop, connections) = (CancellationToken::new(), TaskTracker::new());
     // A store may take long to be migrated: whoever looks after the process is told, and does not end it.
     let door = StartupListener::new(
-        socket,
+        Listener::new(socket)?,
         tls.clone(),
         &config.limits,
         &environment,

@@ -20,7 +20,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use muster_platform::net::Duplex;
 use muster_protocol::limits::Limits;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -32,13 +32,13 @@ use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer};
 use crate::http::places::Places;
 use crate::http::read_timeout::{ConnectionActivity, ReadTimeout, TimeoutKind};
-use crate::http::tcp;
+use crate::http::tcp::Listener;
 use crate::http::write_timeout::{ConnectionAbort, WriteTimeoutStream};
 
 /// Accepts until `stop`, then lets the connections finish their requests.
 pub async fn serve(
     front: Arc<Front>,
-    listener: TcpListener,
+    listener: Listener,
     tls: Option<TlsAcceptor>,
     stop: CancellationToken,
     connections: TaskTracker,
@@ -48,7 +48,7 @@ pub async fn serve(
     loop {
         let (stream, address) = tokio::select! {
             () = stop.cancelled() => return,
-            accepted = tcp::accept(&listener) => accepted,
+            accepted = listener.accept() => accepted,
         };
         let from = address.ip();
         let counted = Some(from).filter(|from| !app.trusted_proxies.contains(from.to_canonical()));

@@ -17,7 +17,7 @@ use muster_platform::net::Duplex;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::limits::Limits;
 use prometheus_client::metrics::counter::Counter;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
@@ -31,14 +31,14 @@ use super::tls::over_http1_alone;
 use crate::http::answer::{Answer, Refused};
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer, Place};
-use crate::http::tcp;
+use crate::http::tcp::Listener;
 use crate::http::write_timeout::ConnectionAbort;
 use crate::rest::operations;
 
 /// Accepts connections until the node is ready.
 pub struct StartupListener {
     opened: watch::Sender<Option<Arc<Front>>>,
-    accepting: JoinHandle<TcpListener>,
+    accepting: JoinHandle<Listener>,
 }
 
 /// State shared by connections accepted during startup.
@@ -71,7 +71,7 @@ impl StartupListener {
     /// Starts accepting connections.
     #[must_use]
     pub fn new(
-        socket: TcpListener,
+        socket: Listener,
         tls: Option<TlsAcceptor>,
         limits: &Limits,
         environment: &Environment,
@@ -86,13 +86,13 @@ impl StartupListener {
     }
 
     /// Releases waiting requests and returns the listener. Fails if the accept task panicked.
-    pub async fn open(self, front: Arc<Front>) -> Result<TcpListener, tokio::task::JoinError> {
+    pub async fn open(self, front: Arc<Front>) -> Result<Listener, tokio::task::JoinError> {
         self.opened.send_replace(Some(front));
         self.accepting.await
     }
 }
 
-async fn accept(socket: TcpListener, startup: StartupState, connections: TaskTracker) -> TcpListener {
+async fn accept(socket: Listener, startup: StartupState, connections: TaskTracker) -> Listener {
     let places = Places::new(startup.limits.connections_max);
     let mut opened = startup.front.clone();
     loop {
@@ -100,7 +100,7 @@ async fn accept(socket: TcpListener, startup: StartupState, connections: TaskTra
             biased;
             // Also resolves if the sender is dropped because startup failed.
             _ = opened.changed() => return socket,
-            accepted = tcp::accept(&socket) => accepted,
+            accepted = socket.accept() => accepted,
         };
         let Some(place) = places.take(None) else { continue };
         let caller = Caller {
