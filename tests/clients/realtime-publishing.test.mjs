@@ -82,8 +82,8 @@ describe("publishing", { concurrency: true }, () => {
     await app.namespace("runs/", { history_ms: 3_600_000 });
     const publish = async () => (await app.call("POST", "/channels/runs/1/publish", { data: 1 })).body.seq;
     assert.deepEqual([await publish(), await publish()], [1, 2]);
-    await server.advanceClock(26 * 3_600_000);
-    await until("it is purged", () => server.logs.includes("purged expired rows"), 90_000);
+    await server.advanceClock(26 * 3_600_000, { purge: true });
+    await until("it is purged", () => server.logs.includes("purged expired rows"));
     assert.deepEqual([(await app.call("GET", "/channels/runs/1/history")).body.seq, await publish()], [2, 3]);
   });
 });

@@ -524,8 +524,8 @@ onChannelNode("small bounds", [`limits.joins_per_agent=${rate(4)}`, "limits.task
   });
 });
 
-onChannelNode("short retention", ["stream.retention_ms=1000"], (world) => {
-  test("chunks go with the stream of their task; what is known of them stays", { timeout: 100_000 }, async () => {
+onChannelNode("short retention", ["stream.retention_ms=1000", "drills.enabled=true"], (world) => {
+  test("chunks go with the stream of their task; what is known of them stays", async () => {
     const { client, provider, task, agents } = await world.table();
     await client.ok("input_stream", { chunk: "kept a while", seq: 1 });
     await client.ok("input_complete", closing("kept a while"));
@@ -538,7 +538,8 @@ onChannelNode("short retention", ["stream.retention_ms=1000"], (world) => {
     };
     assert.equal(await replayed(), 1);
     await provider.ok("complete", { result: 1 });
-    await until("the chunk is gone", async () => (await replayed()) === 0, 90_000);
+    await world.server.advanceClock(60_000, { purge: true });
+    assert.equal(await replayed(), 0);
   });
 });
 

@@ -203,8 +203,8 @@ export class Server {
   }
 
   /** Moves the node's clock forward; needs `drills.enabled=true`. */
-  async advanceClock(ms) {
-    return this.ok("POST", "/api/v1/admin/drills/clock", { token: this.adminToken, body: { advance_ms: ms } });
+  async advanceClock(ms, { purge } = {}) {
+    return this.ok("POST", "/api/v1/admin/drills/clock", { token: this.adminToken, body: { advance_ms: ms, purge } });
   }
 
   /** A task of `client` for `provider`. */

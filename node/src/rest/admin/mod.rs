@@ -223,6 +223,9 @@ pub async fn crash_stream(app: State, _: Operator, Id(id): Id<TaskId>) -> Handle
 pub struct MoveClock {
     /// Milliseconds: forward, or back if negative.
     advance_ms: i64,
+    /// Whether to delete what has expired now, instead of within 30 seconds.
+    #[serde(default)]
+    purge: bool,
 }
 
 /// Where the clock stands.
@@ -243,6 +246,9 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
     muster_platform::system_clock::advance(request.advance_ms);
     if app.nodes.is_some() {
         crate::clock_sync::synchronize(&app.core).await;
+    }
+    if request.purge {
+        app.core.maintenance.purge(&app.closing).await;
     }
     Answer::ok(&ClockMoved { now: app.core.environment.now() })
 }
