@@ -1,10 +1,11 @@
 //! Logging to standard error. Secrets stay out: they have no revealing `Debug` or `Display`, and request targets are
 //! never logged.
 
-use std::io::IsTerminal;
+use std::io::{self, IsTerminal, Write};
 
-use muster_actors::runtime::span;
+use muster_actors::runtime::span::Span;
 use muster_platform::error::ConfigError;
+use muster_protocol::base::text::hex;
 use tracing_subscriber::filter::EnvFilter;
 use tracing_subscriber::fmt::layer;
 use tracing_subscriber::layer::SubscriberExt;
@@ -15,6 +16,34 @@ use crate::config::{LogConfig, LogFormat, log_filter};
 /// What dependencies say that is of no use to whoever runs the node, or costs too much to say.
 const QUIET: &str = "ractor=warn,ractor_cluster=error,rmcp=warn,hyper=warn,rustls=warn";
 
+/// Writes each line with the current span at its end.
+enum Lines {
+    Json,
+    Text,
+}
+
+impl Write for Lines {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let (name, field, id) = match Span::current() {
+            Span::None => return io::stderr().write_all(line).map(|()| line.len()),
+            Span::Request(id) => ("request", "request_id", hex(&id)),
+            Span::Socket(id) => ("socket", "request_id", hex(&id)),
+            Span::Task(id) => ("task", "task_id", id.to_string()),
+        };
+        let (start, end) = match (self, line.trim_ascii_end()) {
+            (Self::Json, [start @ .., b'}']) => {
+                (start, format!(r#","span":{{"name":"{name}","{field}":"{id}"}}}}"#))
+            }
+            (_, start) => (start, format!(" {field}={id}")),
+        };
+        io::stderr().write_all(&[start, end.as_bytes(), b"\n"].concat()).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Starts logging.
 ///
 /// # Errors
@@ -22,16 +51,16 @@ const QUIET: &str = "ractor=warn,ractor_cluster=error,rmcp=warn,hyper=warn,rustl
 pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     let invalid = |error: String| ConfigError(format!("log.level: {error}"));
     let log_filter::Filter { directives, unknown } = log_filter::filter(&config.level).map_err(invalid)?;
-    let filter = EnvFilter::try_new(format!("{QUIET},{directives},{}=error", span::TARGET))
-        .map_err(|error| invalid(error.to_string()))?;
+    let filter =
+        EnvFilter::try_new(format!("{QUIET},{directives}")).map_err(|error| invalid(error.to_string()))?;
     let registry = tracing_subscriber::registry().with(filter);
     let started = match (config.format, std::io::stderr().is_terminal()) {
-        (LogFormat::Json, _) | (LogFormat::Auto, false) => registry
-            .with(layer().json().flatten_event(true).with_span_list(false).with_writer(std::io::stderr))
-            .try_init(),
-        (_, true) => registry.with(layer().with_target(false).with_writer(std::io::stderr)).try_init(),
+        (LogFormat::Json, _) | (LogFormat::Auto, false) => {
+            registry.with(layer().json().flatten_event(true).with_writer(|| Lines::Json)).try_init()
+        }
+        (_, true) => registry.with(layer().with_target(false).with_writer(|| Lines::Text)).try_init(),
         (LogFormat::Text, false) => {
-            registry.with(layer().with_ansi(false).with_writer(std::io::stderr)).try_init()
+            registry.with(layer().with_ansi(false).with_writer(|| Lines::Text)).try_init()
         }
     };
     started.map_err(|error| ConfigError(format!("log: {error}")))?;

@@ -27,6 +27,7 @@ use super::supervisor::{ChildSpec, DynamicSupervisor};
 use crate::metric_definitions::Metrics;
 use crate::ports::environment::Environment;
 use crate::ports::store::StoreResult;
+use crate::runtime::span::Span;
 
 /// Defines a kind of record and its state transitions.
 #[async_trait]
@@ -100,7 +101,7 @@ const SWEPT_AT_ONCE: usize = 64;
 struct Asked<R: Rules> {
     command: R::Command,
     reply: Reply<R::Answer>,
-    span: tracing::Span,
+    span: Span,
 }
 
 /// One record's inbox.
@@ -151,7 +152,7 @@ impl<R: Rules> Sessions<R> {
     /// unavailable.
     pub async fn ask(&self, id: R::Id, command: R::Command) -> Result<R::Answer, Refusal> {
         let (reply, answer) = Reply::channel();
-        let mut asked = Asked { command, reply, span: tracing::Span::current() };
+        let mut asked = Asked { command, reply, span: Span::current() };
         loop {
             let (inbox, is_new) = self.inbox(id)?;
             let pushed = inbox.push(asked);

@@ -63,7 +63,6 @@ type Slot = OnceCell<Arc<Handle>>;
 /// A stream's inbox, and the state shared with its actor.
 struct Handle {
     task: TaskId,
-    span: tracing::Span,
     parties: RwLock<TaskParties>,
     inbox: Inbox<Command>,
     parked: Mutex<Parked>,

@@ -269,7 +269,6 @@ impl Registry {
         let tail = Tail { seq: head.last_seq, ended: head.task.status.is_final(), stalled_since: None };
         let handle = Arc::new(Handle {
             task: head.task.id,
-            span: crate::span!("task", task_id = %head.task.id),
             parties: RwLock::new(head.task.parties()),
             inbox: Inbox::new(INBOX_COMMANDS_MAX),
             awaits_store: AtomicBool::new(false),

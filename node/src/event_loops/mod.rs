@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use muster_actors::metric_definitions::Wakeups;
+use muster_actors::runtime::span::Span;
 use parking_lot::Mutex;
 use slab::Slab;
 
@@ -23,6 +24,8 @@ use self::readiness::{Change, Readiness};
 /// A connection, as its loop sees it.
 pub trait Driven: Send {
     fn tcp(&self) -> &TcpStream;
+
+    fn span(&self) -> Span;
 
     /// There is something to read; `has_end` if that includes the end of the stream or an error.
     fn note_readable(&mut self, has_end: bool);
@@ -211,7 +214,8 @@ impl Loop {
         let Some(Entry { connection, bell }) = self.entries.get_mut(key) else { return };
         bell.is_due.store(false, Ordering::SeqCst);
         let waker = Waker::from(bell.clone());
-        match catch_unwind(AssertUnwindSafe(|| connection.turn(&mut Context::from_waker(&waker)))) {
+        let turn = || connection.span().in_scope(|| connection.turn(&mut Context::from_waker(&waker)));
+        match catch_unwind(AssertUnwindSafe(turn)) {
             Ok(Poll::Pending) => return,
             Ok(Poll::Ready(())) => {}
             Err(_panicked) => tracing::error!("a WebSocket connection crashed"),
@@ -247,6 +251,10 @@ mod tests {
     impl Driven for Echo {
         fn tcp(&self) -> &TcpStream {
             &self.0
+        }
+
+        fn span(&self) -> Span {
+            Span::None
         }
 
         fn note_readable(&mut self, _has_end: bool) {}

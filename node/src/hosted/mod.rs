@@ -16,8 +16,10 @@ use hyper::body::Incoming;
 use muster_actors::connections::handler::RejectedSocket;
 use muster_actors::hosted::client::{Client, Newcomer};
 use muster_actors::ports::store::AgentClass;
+use muster_actors::runtime::span;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::text::hex;
 use muster_protocol::hosted::TAG_CHARS_MAX;
 use muster_protocol::hosted::client::NEEDS_CREDENTIAL;
 use muster_protocol::hosted::edge::Profile;
@@ -34,7 +36,6 @@ use crate::auth;
 use crate::http::answer::Answer;
 use crate::http::needs::{Duration, Needs};
 use crate::http::peer::Peer;
-use crate::http::request_id::RequestId;
 use crate::http::routes::Routes;
 use crate::http::upgrade::{check_opening, open_for, text};
 
@@ -98,8 +99,8 @@ impl From<Refusal> for Denial {
     }
 }
 
-fn refused(app: &App, head: &Parts, refusal: Refusal) -> Response<Body> {
-    Answer::refused(refusal).render(&RequestId::of(&head.extensions).to_string(), app.core.environment.now())
+fn refused(app: &App, refusal: Refusal) -> Response<Body> {
+    Answer::refused(refusal).render(&hex(&span::request_id()), app.core.environment.now())
 }
 
 /// Authorizes a client. Returns its principal if the class requires authentication.
@@ -153,7 +154,7 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
         credential = Some((principal, place));
     }
     let id = parameter(head, "_pk").filter(|id| (1..=TAG_CHARS_MAX).contains(&id.len()));
-    let id = id.unwrap_or_else(|| RequestId::new(&app.core.environment).to_string().into());
+    let id = id.unwrap_or_else(|| hex(&app.core.environment.random::<12>()).into());
     let profile = Profile {
         id: id.as_ref().into(),
         url: forwarding::url(app, head).into(),
@@ -175,7 +176,7 @@ async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Ke
     // retries.
     let newcomer = match newcomer(app, &head, key, from).await {
         Ok(newcomer) => Ok(newcomer),
-        Err(Denial::Refused(refusal)) => return refused(app, &head, refusal),
+        Err(Denial::Refused(refusal)) => return refused(app, refusal),
         Err(Denial::UnknownClass) => Err((CloseCode::Overloaded, "no host has ever had this agent")),
         Err(Denial::NoCredential) => Err((CloseCode::NoCredential, NEEDS_CREDENTIAL)),
         Err(Denial::NotOwner) => Err((CloseCode::NoCredential, NEEDS_OWNER)),

@@ -59,17 +59,17 @@ pub async fn serve(app: &App, request: Request<Incoming>, peer: &Peer, key: &Key
     let response = match authorize(app, &head, key, from).await {
         Ok(principal) => match ask(app, &head, body, peer, key, (principal, from)).await {
             Ok(response) => return response,
-            Err(refusal) => refused(app, &head, refusal),
+            Err(refusal) => refused(app, refusal),
         },
         Err(denial) => {
             incoming::abandon(body);
-            denied(app, &head, key, denial)
+            denied(app, key, denial)
         }
     };
     if has_body { incoming::closing(response) } else { response }
 }
 
-fn denied(app: &App, head: &Parts, key: &Key, denial: Denial) -> Response<Body> {
+fn denied(app: &App, key: &Key, denial: Denial) -> Response<Body> {
     match denial {
         Denial::UnknownClass => {
             text(StatusCode::BAD_REQUEST, format!("no host has ever had the agent {}", key.class))
@@ -77,7 +77,7 @@ fn denied(app: &App, head: &Parts, key: &Key, denial: Denial) -> Response<Body> 
         Denial::NoCredential => text(StatusCode::UNAUTHORIZED, NEEDS_CREDENTIAL.into()),
         Denial::NotOwner => text(StatusCode::FORBIDDEN, NEEDS_OWNER.into()),
         Denial::Unsupported(why) => text(StatusCode::BAD_REQUEST, why.into()),
-        Denial::Refused(refusal) => refused(app, head, refusal),
+        Denial::Refused(refusal) => refused(app, refusal),
     }
 }
 

@@ -15,11 +15,11 @@ use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use memchr::memmem;
 use muster_actors::connections::{Connection, Description, Registered};
 use muster_actors::ports::environment::Environment;
+use muster_actors::runtime::span::Span;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::wire::event_stream;
 use muster_protocol::wire::websocket::CloseCode;
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, Span};
 
 use super::write_timeout::ConnectionAbort;
 use crate::app::App;
@@ -54,7 +54,7 @@ pub fn respond(
     };
     let span = Span::current();
     let portions = stream::unfold(sender, move |mut sender| {
-        async { Some((Ok::<_, Infallible>(sender.portion().await?), sender)) }.instrument(span.clone())
+        span.instrument(async { Some((Ok::<_, Infallible>(sender.portion().await?), sender)) })
     });
     let mut response = Response::new(Body::from_stream(portions));
     set_headers(response.headers_mut());

@@ -16,6 +16,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
 use muster_actors::phoenix::socket::SocketParts;
 use muster_actors::runtime::shares::Share;
+use muster_actors::runtime::span::Span;
 use muster_protocol::agents::account::{Secret, SecretHash};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::cluster::polls::{Answer, Request as Passing};
@@ -25,7 +26,6 @@ use muster_protocol::wire::phoenix::longpoll::{
 };
 use muster_protocol::wire::phoenix::params::Params;
 use muster_protocol::wire::topic::Mount;
-use tracing::Instrument;
 
 use super::body::{is_packed, plain};
 use super::cors::preflight;
@@ -174,7 +174,7 @@ async fn post(app: &Arc<App>, request: Request<Incoming>, asked: &Asked, from: I
         return post_elsewhere(app, request, asked, Tenant::Anonymous(limit_key(from))).await;
     };
     // Spawned, so that a disconnect does not cancel it halfway.
-    let taken = app.handlers.spawn(take(app.clone(), session, request).in_current_span());
+    let taken = app.handlers.spawn(Span::current().instrument(take(app.clone(), session, request)));
     match taken.await {
         Ok(Ok(status)) => outcome(status),
         Ok(Err(status)) => empty(status),

@@ -21,7 +21,6 @@ pub mod open_body;
 pub mod peer;
 pub mod places;
 pub mod read_timeout;
-pub mod request_id;
 pub mod revealed;
 pub mod routes;
 pub mod tcp;

@@ -27,7 +27,6 @@ use tokio_rustls::server::TlsStream;
 
 use super::handshake::{self, not_let_in, refused};
 use super::peer::Peer;
-use super::request_id::RequestId;
 use super::websocket::Connection;
 use super::websocket::io::Io;
 use super::write_timeout::WriteTimeoutStream;
@@ -202,19 +201,11 @@ where
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
     let (app, from) = (app.clone(), client_address(peer.address, request.headers(), &app.trusted_proxies));
-    let id = RequestId::of(request.extensions());
     span::spawn(async move {
         let Some((io, early)) = take_apart(upgraded).await else { return };
         let wire = Sink::new(io, S::sink_limits(&app.config.limits));
         let handler = begin(wire.clone()).await;
-        app.websockets.add(Box::new(Connection::new(
-            handler,
-            wire,
-            &early,
-            (peer.place, peer.open),
-            from,
-            id,
-        )));
+        app.websockets.add(Box::new(Connection::new(handler, wire, &early, (peer.place, peer.open), from)));
     });
     response.map(|_| Body::empty())
 }

@@ -29,13 +29,13 @@ use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use muster_actors::connections::Description;
+use muster_actors::runtime::span::Span;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::event_stream::one_line;
 use rmcp::transport::streamable_http_server::session::local::{LocalSessionManager, SessionConfig};
 use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, StreamableHttpService};
 use serde::Deserialize;
-use tracing::Span;
 
 use self::envelope::{Era, Kind, refused};
 use self::form::Form;

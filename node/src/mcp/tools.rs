@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::admission::AnswerShare;
 use muster_actors::phoenix::channels::DRILL_EVENT;
 use muster_actors::ports::store::TaskFilter;
+use muster_actors::runtime::span::Span;
 use muster_protocol::agents::account::Scope;
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::json::Json;
@@ -24,7 +25,6 @@ use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, Span};
 
 use super::arguments::{ListTasks, Message, OfHiring, OfTask, id};
 use super::envelope::{Arguments, AsSent};
@@ -406,10 +406,10 @@ impl ServerHandler for AgentTools {
         let arguments = as_sent.and_then(AsSent::arguments).unwrap_or(arguments.as_str());
         let call =
             self.call(&request.name, &caller, arguments, &context.ct, sent.and_then(|sent| sent.get()));
-        let span = sent.and_then(|sent| sent.get()).cloned().unwrap_or_else(Span::none);
+        let span: Span = sent.and_then(|sent| sent.get()).copied().unwrap_or_default();
         // rmcp sends no response when a handler panics.
-        let outcome = Box::pin(contained(call))
-            .instrument(span)
+        let outcome = span
+            .instrument(Box::pin(contained(call)))
             .await
             .unwrap_or_else(|refusal| Some(Err(Refused(refusal))));
         let unknown =

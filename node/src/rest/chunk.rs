@@ -10,13 +10,13 @@ use futures_util::FutureExt;
 use http::Request;
 use http::header::{CONTENT_TYPE, HeaderMap};
 use muster_actors::runtime::inline;
+use muster_actors::runtime::span::Span;
 use muster_actors::streams::ack::Ack;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::task::ChunkRequest;
 use serde::Serialize;
-use tracing::Instrument;
 use utoipa::ToSchema;
 
 use super::extract::{Body, Id, Producer, State, key_text};
@@ -94,7 +94,7 @@ pub async fn emit(
         Box::pin(async move { core.streams.emit(&principal, task, chunk, key.as_deref(), ack).await });
     // One that has to wait, as for its stream to open, gets a task, so that a disconnect cannot leave that half done.
     if inline::scope(|| emitting.as_mut().now_or_never()).is_none() {
-        app.handlers.spawn(emitting.in_current_span());
+        app.handlers.spawn(Span::current().instrument(emitting));
     }
     Ok(answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?)
 }

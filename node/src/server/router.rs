@@ -13,12 +13,13 @@ use http::header::{ALLOW, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
 use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use muster_actors::runtime::shares::Share;
+use muster_actors::runtime::span::{RequestId, Span};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::text::hex;
 use muster_protocol::limits::Limits;
 use muster_protocol::limits::Tenant;
 use tower::ServiceExt;
-use tracing::Instrument;
 
 use super::refused_output::Output;
 use super::{doors, paths, tenants};
@@ -34,7 +35,6 @@ use crate::http::list_filters::{RecordFields, record_fields};
 use crate::http::needs::{self, BodyLimit, Form, Needs};
 use crate::http::open_body::Handover;
 use crate::http::peer::{HungUp, Origin, Peer};
-use crate::http::request_id::RequestId;
 use crate::http::routes::{Route, Routes};
 use crate::http::unread::{IgnoredFields, Sent};
 use crate::mcp::Waited;
@@ -94,11 +94,9 @@ impl Front {
 
 pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer) -> Response<Body> {
     paths::tidy(request.uri_mut());
-    let id = RequestId::new(&front.app.core.environment);
-    request.extensions_mut().insert(id);
-    let request_id = id.to_string();
-    let span = muster_actors::span!("request", request_id);
-    let mut response = dispatch(&front, request, peer, &request_id).instrument(span).await;
+    let id: RequestId = front.app.core.environment.random();
+    let request_id = hex(&id);
+    let mut response = Span::Request(id).instrument(dispatch(&front, request, peer, &request_id)).await;
     if let Ok(value) = HeaderValue::try_from(request_id) {
         // Hosted code may have set its own.
         response.headers_mut().entry(REQUEST_ID).or_insert(value);
@@ -266,7 +264,7 @@ async fn in_a_task(
         };
         (Box::pin(rest::idempotency::once(app, request, &id, run)).await, turn)
     };
-    let handled = front.app.handlers.spawn(handling.in_current_span());
+    let handled = front.app.handlers.spawn(Span::current().instrument(handling));
     // The turn is kept until the answer is counted, which bounds the answers that wait for that.
     let (response, _turn) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
     Ok(admission.answer(tenant, response).await)

@@ -8,13 +8,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::http::places::Places;
-use crate::http::request_id::RequestId;
 use axum::body::Body;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use muster_actors::ports::environment::Environment;
 use muster_platform::net::Duplex;
 use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::text::hex;
 use muster_protocol::limits::Limits;
 use prometheus_client::metrics::counter::Counter;
 use tokio::net::TcpStream;
@@ -135,7 +135,7 @@ impl StartupState {
         let mut front = self.front.clone();
         let is_open = front.borrow().is_some();
         if !is_open && let Some(answer) = of_probe(request.uri().path()) {
-            let id = RequestId::new(&self.environment).to_string();
+            let id = hex(&self.environment.random::<12>());
             return Ok(answer.render(&id, self.environment.now()));
         }
         let patience = Duration::from_millis(self.limits.store_call_timeout_ms);

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::websocket::CloseCode;
 use ractor::{Actor, ActorCell, ActorRef, ActorRuntime, SupervisionEvent};
-use tracing::{Instrument, Span};
 
 use super::Socket;
 use super::join::{JoinActor, JoinMessage, Turn};
 use crate::runtime::inbox::Wake;
+use crate::runtime::span::Span;
 use crate::runtime::supervisor::ActorResult;
 
 /// The socket actor, while one of its joins is awake.
@@ -54,7 +54,7 @@ impl Actor for SocketActor {
     ) -> ActorResult {
         match event {
             SupervisionEvent::ActorFailed(_, error) => {
-                tracing::error!(parent: &self.0, %error, "a channel crashed");
+                self.0.in_scope(|| tracing::error!(%error, "a channel crashed"));
                 state.socket.core.metrics.crashes.get_or_create(&[("kind", "join")]).inc();
             }
             SupervisionEvent::ActorTerminated(..) => {}
@@ -104,7 +104,7 @@ impl Actor for AwakeJoin {
     /// Here and not in `pre_start`, because a crash here is supervised.
     async fn post_start(&self, myself: ActorRef<Wake>, waiting: &mut Waiting) -> ActorResult {
         while let Some(turn) = waiting.turn.take() {
-            let channel = turn.instrument(waiting.span.clone()).await;
+            let channel = waiting.span.instrument(turn).await;
             waiting.turn = waiting.join.next_turn(&waiting.socket, channel);
         }
         waiting.done = true;

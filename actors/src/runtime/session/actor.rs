@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use ractor::{Actor, ActorRef};
-use tracing::Instrument;
 
 use super::{Asked, RegistryGuard, Rules};
 use crate::ports::store::StoreError;
@@ -43,7 +42,7 @@ impl<R: Rules> Actor for SessionActor<R> {
             Wake::Work => {
                 state.is_used = true;
                 for Asked { command, reply, span } in state.life.inbox.take() {
-                    reply.send(state.decide(&command).instrument(span).await);
+                    reply.send(span.instrument(state.decide(&command)).await);
                 }
             }
             Wake::Tick if state.is_used => state.is_used = false,

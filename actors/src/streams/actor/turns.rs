@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use ractor::{Actor, ActorRef};
-use tracing::Instrument;
 
 use super::{Arguments, State};
 use crate::runtime::inbox::{Refused, Wake};
 use crate::runtime::inline::{self, Deferred};
+use crate::runtime::span::Span;
 use crate::runtime::supervisor::ActorResult;
 use crate::streams::Handle;
 use crate::streams::command::Command;
@@ -96,9 +96,9 @@ impl Deferred for Handle {
                 return self.inbox.hand_over();
             }
         };
-        let span = self.span.clone();
+        let span = Span::Task(self.task);
         let mut turn = Box::pin(async move {
-            stream.state.work(&stream.actor).instrument(span).await;
+            span.instrument(stream.state.work(&stream.actor)).await;
             stream
         });
         *parked = match catch_unwind(AssertUnwindSafe(|| {
@@ -166,10 +166,9 @@ impl Actor for StreamActor {
 
     async fn post_start(&self, myself: ActorRef<Wake>, keeper: &mut Keeper) -> ActorResult {
         let Some(mut stream) = keeper.starting.take() else { return Ok(()) };
-        let _span = keeper.handle.span.enter();
         keeper.handle.inbox.attach(myself.clone());
         stream.state.schedule_tick(&myself);
-        stream.state.read_stall();
+        Span::Task(keeper.handle.task).in_scope(|| stream.state.read_stall());
         stream.state.settle(&myself);
         keeper.park(stream);
         Ok(())
@@ -178,10 +177,10 @@ impl Actor for StreamActor {
     async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, keeper: &mut Keeper) -> ActorResult {
         let Some(mut stream) = keeper.take().await else { return Ok(()) };
         // Also on a tick, for the commands that were queued quietly.
-        stream.state.work(&myself).instrument(keeper.handle.span.clone()).await;
+        Span::Task(keeper.handle.task).instrument(stream.state.work(&myself)).await;
         match wake {
             Wake::Work => drop(stream.state.registry.context.metrics.wakeups.stream_by_task.inc()),
-            Wake::Tick => keeper.handle.span.in_scope(|| stream.state.tick(&myself)),
+            Wake::Tick => Span::Task(keeper.handle.task).in_scope(|| stream.state.tick(&myself)),
         }
         keeper.park(stream);
         Ok(())

@@ -15,6 +15,7 @@ use muster_actors::connections::handler::SocketHandler;
 use muster_actors::egress::sink::{Flushed, Work};
 use muster_actors::egress::{Class, Sink};
 use muster_actors::runtime::inline;
+use muster_actors::runtime::span::{self, RequestId, Span};
 use muster_protocol::limits::Tenant;
 use muster_protocol::wire::websocket::{CloseCode, Decoded, Decoder, encoder};
 use tokio::time::Sleep;
@@ -25,7 +26,6 @@ use crate::addresses::limit_key;
 use crate::admission::SMALL_BYTES;
 use crate::event_loops::Driven;
 use crate::http::peer::{OpenConnection, Place};
-use crate::http::request_id::RequestId;
 
 /// Bytes read at a time, into a buffer that all connections of a thread share.
 const READ_BYTES: usize = 64 * 1024;
@@ -63,7 +63,7 @@ pub struct Connection<S: SocketHandler> {
     peer: (Place, Arc<OpenConnection>),
     /// The client's address, behind any trusted proxy.
     from: IpAddr,
-    /// Its span is made for each turn, because keeping one would cost idle connections memory.
+    /// That of its handshake.
     id: RequestId,
 }
 
@@ -97,12 +97,15 @@ impl<S: SocketHandler> Driven for Connection<S> {
         self.io().tcp()
     }
 
+    fn span(&self) -> Span {
+        Span::Socket(self.id)
+    }
+
     fn note_readable(&mut self, has_end: bool) {
         self.input = if has_end || self.input == Input::End { Input::End } else { Input::Bytes };
     }
 
     fn turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let _span = muster_actors::span!("socket", request_id = %self.id).entered();
         let work = self.socket.sink().poll_work(context);
         match work {
             Work::Nothing => {}
@@ -147,7 +150,6 @@ impl<S: SocketHandler> Connection<S> {
         early: &[u8],
         peer: (Place, Arc<OpenConnection>),
         from: IpAddr,
-        id: RequestId,
     ) -> Self {
         // The kernel reports what it holds once the loop watches the socket, but a TLS session may hold more.
         let input = if wire.transport().is_encrypted() { Input::Bytes } else { Input::Nothing };
@@ -165,7 +167,7 @@ impl<S: SocketHandler> Connection<S> {
             linger: None,
             peer,
             from,
-            id,
+            id: span::request_id(),
         };
         connection.take(&mut early.to_vec());
         connection
