@@ -1,32 +1,39 @@
-//! Accepts TCP connections.
+//! Accepts TCP connections, and registers them with tokio only once they have to wait.
+//!
+//! A WebSocket's handshake is usually there when its connection is accepted, and is answered at once. The connection
+//! then goes to an event loop, so registering it with tokio and deregistering it would be wasted.
 
+use std::io::{self, IoSlice, Read, Write};
 use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 
 /// Pause after a failed accept. It usually lacks a descriptor, and the backlog is served once some are freed.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// Tokio's own listener lets a stream read before its first event, and that read misses an end behind the bytes. A request
-/// that has waited in the backlog would then run although its sender has given up.
 pub struct Listener(AsyncFd<mio::net::TcpListener>);
 
 impl Listener {
-    #[allow(deprecated, reason = "for types that can close their descriptor early, which this one cannot")]
-    pub fn new(socket: TcpListener) -> std::io::Result<Self> {
-        let socket = mio::net::TcpListener::from_std(socket.into_std()?);
-        AsyncFd::with_interest(socket, Interest::READABLE).map(Self)
+    /// # Errors
+    /// Tokio cannot watch the socket.
+    pub fn new(socket: tokio::net::TcpListener) -> io::Result<Self> {
+        let socket = socket.into_std()?;
+        #[allow(
+            deprecated,
+            reason = "for types that can close their descriptor early, which this one cannot"
+        )]
+        AsyncFd::with_interest(mio::net::TcpListener::from_std(socket), Interest::READABLE).map(Self)
     }
 
     /// Waits for the next connection. Cancel safe.
-    pub async fn accept(&self) -> (TcpStream, SocketAddr) {
+    pub async fn accept(&self) -> (Stream, SocketAddr) {
         loop {
-            let accepted = self.0.async_io(Interest::READABLE, mio::net::TcpListener::accept).await;
-            match accepted.and_then(|(tcp, from)| Ok((TcpStream::from_std(tcp.into())?, from))) {
-                Ok(accepted) => return accepted,
+            match self.0.async_io(Interest::READABLE, mio::net::TcpListener::accept).await {
+                Ok((tcp, from)) => return (Stream(State::Unregistered(tcp.into(), Reads::None)), from),
                 Err(error) => tracing::warn!(%error, "cannot accept"),
             }
             tokio::time::sleep(RETRY_AFTER).await;
@@ -34,34 +41,186 @@ impl Listener {
     }
 }
 
+pub struct Stream(State);
+
+enum State {
+    Unregistered(std::net::TcpStream, Reads),
+    Registered(tokio::net::TcpStream),
+    /// Registering failed, which closed the socket.
+    Closed,
+}
+
+/// Reads without a registration. There are at most two, since they do not count against the task's budget.
+#[derive(Clone, Copy)]
+enum Reads {
+    None,
+    One,
+    Two,
+}
+
+impl Stream {
+    /// The non-blocking socket, for an event loop.
+    ///
+    /// # Errors
+    /// Tokio could not register or deregister it.
+    pub fn into_std(self) -> io::Result<std::net::TcpStream> {
+        match self.0 {
+            State::Unregistered(tcp, _) => Ok(tcp),
+            State::Registered(tcp) => tcp.into_std(),
+            State::Closed => Err(io::ErrorKind::NotConnected.into()),
+        }
+    }
+
+    fn registered(&mut self) -> io::Result<Pin<&mut tokio::net::TcpStream>> {
+        if matches!(self.0, State::Unregistered(..)) {
+            let tcp = Self(std::mem::replace(&mut self.0, State::Closed)).into_std()?;
+            self.0 = State::Registered(tokio::net::TcpStream::from_std(tcp)?);
+        }
+        match &mut self.0 {
+            State::Registered(tcp) => Ok(Pin::new(tcp)),
+            _ => Err(io::ErrorKind::NotConnected.into()),
+        }
+    }
+
+    /// Tries a call on an unregistered socket. `None` if it is registered, or has to be because the call would block.
+    fn attempt<T>(&self, call: impl FnOnce(&std::net::TcpStream) -> io::Result<T>) -> Option<io::Result<T>> {
+        let State::Unregistered(tcp, _) = &self.0 else { return None };
+        Some(call(tcp))
+            .filter(|done| !done.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let State::Unregistered(_, reads @ (Reads::None | Reads::One)) = &mut self.0 {
+            let is_first = matches!(reads, Reads::None);
+            *reads = if is_first { Reads::One } else { Reads::Two };
+            if let Some(read) = self.attempt(|mut tcp| tcp.read(buffer.initialize_unfilled())) {
+                return Poll::Ready(read.map(|count| buffer.advance(count)));
+            }
+            if !is_first {
+                // Before it runs a handler, hyper reads again to notice a disconnect. There is none, so let it answer.
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+        }
+        self.registered()?.poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.attempt(|mut tcp| tcp.write(bytes)) {
+            Some(written) => Poll::Ready(written),
+            None => self.registered()?.poll_write(context, bytes),
+        }
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.attempt(|mut tcp| tcp.write_vectored(parts)) {
+            Some(written) => Poll::Ready(written),
+            None => self.registered()?.poll_write_vectored(context, parts),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.registered()?.poll_shutdown(context)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-    use std::sync::atomic::{AtomicBool, Ordering};
 
+    use http::{Request, Response, StatusCode};
+    use http_body_util::Empty;
     use hyper::server::conn::http1;
     use hyper::service::service_fn;
     use hyper_util::rt::TokioIo;
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
 
+    const UPGRADE: &[u8] = b"GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n";
+
+    /// An accepted connection whose peer has sent `first`.
+    async fn accepted(first: &[u8]) -> (Stream, tokio::net::TcpStream) {
+        let socket = muster_platform::net::bind("127.0.0.1:0").unwrap();
+        let mut peer = tokio::net::TcpStream::connect(socket.local_addr().unwrap()).await.unwrap();
+        peer.write_all(first).await.unwrap();
+        (Listener::new(socket).unwrap().accept().await.0, peer)
+    }
+
+    /// Answers an upgrade, once loopback has delivered what the peer sent.
+    async fn upgraded(stream: Stream) -> hyper::Result<Stream> {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        let service = service_fn(async |_: Request<_>| {
+            let response = Response::builder().status(StatusCode::SWITCHING_PROTOCOLS);
+            Ok::<_, Infallible>(response.body(Empty::<&[u8]>::new()).unwrap())
+        });
+        let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+        Ok(connection.without_shutdown().await?.io.into_inner())
+    }
+
+    #[tokio::test]
+    async fn an_upgrade_that_is_answered_at_once_is_never_registered() {
+        let (stream, _peer) = accepted(UPGRADE).await;
+        let stream = upgraded(stream).await.unwrap();
+        assert!(matches!(stream.0, State::Unregistered(..)));
+        assert!(stream.into_std().unwrap().nodelay().unwrap());
+    }
+
     #[tokio::test]
     async fn the_request_of_a_client_that_has_left_meanwhile_is_not_handled() {
-        let listener = muster_platform::net::bind("127.0.0.1:0").unwrap();
-        let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        peer.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+        let (stream, mut peer) = accepted(UPGRADE).await;
         peer.shutdown().await.unwrap();
-        // Until loopback has delivered the end.
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        let (stream, _) = Listener::new(listener).unwrap().accept().await;
-        assert!(stream.nodelay().unwrap());
-        let was_handled = AtomicBool::new(false);
-        let service = service_fn(|_| async {
-            was_handled.store(true, Ordering::Relaxed);
-            Ok::<_, Infallible>(http::Response::new(String::new()))
-        });
-        assert!(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await.is_err());
-        assert!(!was_handled.into_inner());
+        assert!(upgraded(stream).await.is_err());
+        assert_eq!(peer.read(&mut [0]).await.unwrap(), 0);
+    }
+
+    #[tokio::test]
+    async fn reads_wait_for_bytes_that_come_later() {
+        for first in ["", "early "] {
+            let (mut stream, mut peer) = accepted(first.as_bytes()).await;
+            let mut text = String::new();
+            let later = async move {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                peer.write_all(b"late").await.unwrap();
+            };
+            tokio::join!(stream.read_to_string(&mut text), later).0.unwrap();
+            assert_eq!(text, format!("{first}late"));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_write_waits_for_room() {
+        let ((mut stream, mut peer), sent) = (accepted(b"").await, vec![7; 16 << 20]);
+        let mut received = Vec::new();
+        let write = async {
+            stream.write_all(&sent).await.unwrap();
+            stream.shutdown().await.unwrap();
+        };
+        tokio::join!(write, peer.read_to_end(&mut received)).1.unwrap();
+        assert!(received == sent && matches!(stream.0, State::Registered(_)));
     }
 }

@@ -22,11 +22,11 @@ use muster_protocol::wire::phoenix::Version;
 use muster_protocol::wire::phoenix::handshake::{SUBPROTOCOL, subprotocol};
 use muster_protocol::wire::phoenix::params::Params;
 use muster_protocol::wire::topic::Mount;
-use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use super::handshake::{self, not_let_in, refused};
 use super::peer::Peer;
+use super::tcp::Stream;
 use super::websocket::Connection;
 use super::websocket::io::Io;
 use super::write_timeout::WriteTimeoutStream;
@@ -213,10 +213,10 @@ where
 /// The socket of an upgraded connection, and any bytes that arrived right after the handshake.
 async fn take_apart(upgraded: UpgradeFut) -> Option<(Io, Bytes)> {
     let upgraded = upgraded.await.ok()?.into_inner().into_inner();
-    let (tcp, session, early) = match upgraded.downcast::<TokioIo<WriteTimeoutStream<TcpStream>>>() {
+    let (tcp, session, early) = match upgraded.downcast::<TokioIo<WriteTimeoutStream<Stream>>>() {
         Ok(parts) => (parts.io.into_inner().into_inner(), None, parts.read_buf),
         Err(upgraded) => {
-            let parts = upgraded.downcast::<TokioIo<WriteTimeoutStream<TlsStream<TcpStream>>>>().ok()?;
+            let parts = upgraded.downcast::<TokioIo<WriteTimeoutStream<TlsStream<Stream>>>>().ok()?;
             let (tcp, session) = parts.io.into_inner().into_inner().into_inner();
             (tcp, Some(session), parts.read_buf)
         }

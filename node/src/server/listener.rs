@@ -20,7 +20,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use muster_platform::net::Duplex;
 use muster_protocol::limits::Limits;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -32,7 +31,7 @@ use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer};
 use crate::http::places::Places;
 use crate::http::read_timeout::{ConnectionActivity, ReadTimeout, TimeoutKind};
-use crate::http::tcp::Listener;
+use crate::http::tcp::{Listener, Stream};
 use crate::http::write_timeout::{ConnectionAbort, WriteTimeoutStream};
 
 /// Accepts until `stop`, then lets the connections finish their requests.
@@ -79,7 +78,7 @@ pub async fn serve(
 /// Serves a connection that may be a probe, for so short a time that others cannot keep probes out.
 async fn briefly(
     front: Arc<Front>,
-    stream: TcpStream,
+    stream: Stream,
     tls: Option<TlsAcceptor>,
     peer: Peer,
     stop: CancellationToken,
@@ -96,7 +95,7 @@ async fn briefly(
 
 async fn over_tls(
     front: Arc<Front>,
-    stream: TcpStream,
+    stream: Stream,
     acceptor: TlsAcceptor,
     peer: Peer,
     stop: CancellationToken,

@@ -17,7 +17,6 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::text::hex;
 use muster_protocol::limits::Limits;
 use prometheus_client::metrics::counter::Counter;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
@@ -31,7 +30,7 @@ use super::tls::over_http1_alone;
 use crate::http::answer::{Answer, Refused};
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer, Place};
-use crate::http::tcp::Listener;
+use crate::http::tcp::{Listener, Stream};
 use crate::http::write_timeout::ConnectionAbort;
 use crate::rest::operations;
 
@@ -113,7 +112,7 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
     }
 }
 
-async fn connection(startup: StartupState, stream: TcpStream, caller: Caller) {
+async fn connection(startup: StartupState, stream: Stream, caller: Caller) {
     let Some(acceptor) = startup.tls.clone() else { return http(startup, stream, caller).await };
     let timeout = Duration::from_millis(startup.limits.handshake_timeout_ms);
     if let Ok(Ok(stream)) = tokio::time::timeout(timeout, acceptor.accept(stream)).await {
