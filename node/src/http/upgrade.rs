@@ -22,12 +22,11 @@ use muster_protocol::wire::phoenix::Version;
 use muster_protocol::wire::phoenix::handshake::{SUBPROTOCOL, subprotocol};
 use muster_protocol::wire::phoenix::params::Params;
 use muster_protocol::wire::topic::Mount;
-use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use super::handshake::{self, not_let_in, refused};
 use super::peer::Peer;
-use super::request_id::RequestId;
+use super::tcp::Stream;
 use super::websocket::Connection;
 use super::websocket::io::Io;
 use super::write_timeout::WriteTimeoutStream;
@@ -202,19 +201,11 @@ where
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
     let (app, from) = (app.clone(), client_address(peer.address, request.headers(), &app.trusted_proxies));
-    let id = RequestId::of(request.extensions());
     span::spawn(async move {
         let Some((io, early)) = take_apart(upgraded).await else { return };
         let wire = Sink::new(io, S::sink_limits(&app.config.limits));
         let handler = begin(wire.clone()).await;
-        app.websockets.add(Box::new(Connection::new(
-            handler,
-            wire,
-            &early,
-            (peer.place, peer.open),
-            from,
-            id,
-        )));
+        app.websockets.add(Box::new(Connection::new(handler, wire, &early, (peer.place, peer.open), from)));
     });
     response.map(|_| Body::empty())
 }
@@ -222,10 +213,10 @@ where
 /// The socket of an upgraded connection, and any bytes that arrived right after the handshake.
 async fn take_apart(upgraded: UpgradeFut) -> Option<(Io, Bytes)> {
     let upgraded = upgraded.await.ok()?.into_inner().into_inner();
-    let (tcp, session, early) = match upgraded.downcast::<TokioIo<WriteTimeoutStream<TcpStream>>>() {
+    let (tcp, session, early) = match upgraded.downcast::<TokioIo<WriteTimeoutStream<Stream>>>() {
         Ok(parts) => (parts.io.into_inner().into_inner(), None, parts.read_buf),
         Err(upgraded) => {
-            let parts = upgraded.downcast::<TokioIo<WriteTimeoutStream<TlsStream<TcpStream>>>>().ok()?;
+            let parts = upgraded.downcast::<TokioIo<WriteTimeoutStream<TlsStream<Stream>>>>().ok()?;
             let (tcp, session) = parts.io.into_inner().into_inner().into_inner();
             (tcp, Some(session), parts.read_buf)
         }

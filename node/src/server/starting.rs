@@ -8,16 +8,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::http::places::Places;
-use crate::http::request_id::RequestId;
 use axum::body::Body;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use muster_actors::ports::environment::Environment;
 use muster_platform::net::Duplex;
 use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::text::hex;
 use muster_protocol::limits::Limits;
 use prometheus_client::metrics::counter::Counter;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
@@ -31,7 +30,7 @@ use super::tls::over_http1_alone;
 use crate::http::answer::{Answer, Refused};
 use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer, Place};
-use crate::http::tcp::Listener;
+use crate::http::tcp::{Listener, Stream};
 use crate::http::write_timeout::ConnectionAbort;
 use crate::rest::operations;
 
@@ -113,7 +112,7 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
     }
 }
 
-async fn connection(startup: StartupState, stream: TcpStream, caller: Caller) {
+async fn connection(startup: StartupState, stream: Stream, caller: Caller) {
     let Some(acceptor) = startup.tls.clone() else { return http(startup, stream, caller).await };
     let timeout = Duration::from_millis(startup.limits.handshake_timeout_ms);
     if let Ok(Ok(stream)) = tokio::time::timeout(timeout, acceptor.accept(stream)).await {
@@ -135,7 +134,7 @@ impl StartupState {
         let mut front = self.front.clone();
         let is_open = front.borrow().is_some();
         if !is_open && let Some(answer) = of_probe(request.uri().path()) {
-            let id = RequestId::new(&self.environment).to_string();
+            let id = hex(&self.environment.random::<12>());
             return Ok(answer.render(&id, self.environment.now()));
         }
         let patience = Duration::from_millis(self.limits.store_call_timeout_ms);
