@@ -112,7 +112,6 @@ pub struct RewardRequest {
     /// Greater than zero.
     pub amount: Amount,
     /// Idempotency key of the payment.
-    #[serde(default)]
     pub reference: Option<String>,
 }
 

@@ -175,12 +175,8 @@ impl Negotiations {
     #[must_use]
     pub fn new(context: &Arc<Context>, settings: Settings, server: ServerKey) -> Self {
         let rules = NegotiationRules { context: context.clone(), settings, server };
-        let sessions = Sessions::new(
-            rules,
-            limit!(context.limits, sessions_live_max),
-            context.environment.clone(),
-            context.metrics.clone(),
-        );
+        let live_max = limit!(context.limits, sessions_live_max);
+        let sessions = Sessions::new(rules, live_max, context.environment.clone(), context.metrics.clone());
         Self { sessions, context: context.clone() }
     }
 

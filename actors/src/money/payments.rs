@@ -108,12 +108,8 @@ impl Payments {
     pub fn new(context: &Arc<Context>, analytics: Arc<Analytics>) -> Self {
         let periods = Periods { proposal_ms: period(context.limits.payment_proposal_ms) };
         let rules = PaymentRules { context: context.clone(), analytics, periods };
-        let sessions = Sessions::new(
-            rules,
-            limit!(context.limits, payment_channels_live_max),
-            context.environment.clone(),
-            context.metrics.clone(),
-        );
+        let live_max = limit!(context.limits, payment_channels_live_max);
+        let sessions = Sessions::new(rules, live_max, context.environment.clone(), context.metrics.clone());
         Self { sessions, context: context.clone() }
     }
 

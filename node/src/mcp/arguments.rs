@@ -9,16 +9,11 @@ use serde::de::DeserializeOwned;
 /// Arguments of `list_my_tasks`.
 #[derive(Deserialize)]
 pub struct ListTasks {
-    #[serde(default)]
     pub status: Option<TaskStatus>,
-    #[serde(default)]
     pub capability: Option<String>,
-    #[serde(default)]
     pub external_client: Option<String>,
     /// Maximum number of tasks; clamped to the allowed range.
-    #[serde(default)]
     pub limit: Option<usize>,
-    #[serde(default)]
     pub cursor: Option<String>,
 }
 

@@ -35,7 +35,6 @@ pub struct AgentClassOwner {
     owner_id: UserId,
     /// Whether the instances of a former owner stay behind the access rule that they had, however open the new owner's
     /// code is. Default: true.
-    #[serde(default)]
     keep_access: Option<bool>,
 }
 

@@ -281,7 +281,6 @@ pub struct AgentChanges {
     /// Who may give it work; same values as `visible_to`.
     takes_work_from: Option<Json>,
     /// The same fields, nested as in a registration.
-    #[serde(default)]
     #[schema(value_type = Option<Object>)]
     agent: Option<Box<AgentChanges>>,
 }
@@ -385,7 +384,6 @@ pub struct NewPublicKey {
     public_key: String,
     /// Signature of the old key over `muster-sig-v1`, `agent.public_key`, the agent's id and the new key in lower-case
     /// hex, joined by newlines. Needed when there is an old key.
-    #[serde(default)]
     signature: Option<String>,
 }
 

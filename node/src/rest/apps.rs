@@ -24,13 +24,11 @@ use crate::http::revealed::Revealed;
 #[derive(Deserialize, ToSchema)]
 pub struct AppRequest {
     /// Display name.
-    #[serde(default)]
     name: Option<String>,
     /// Usage limits.
     #[serde(default)]
     limits: LimitsRequest,
     /// The complete list of the user's agents that are peers of the app, as `agent-<id>`; `[]` for none.
-    #[serde(default)]
     agents: Option<Vec<AgentId>>,
 }
 
@@ -254,13 +252,11 @@ pub struct KeyRequest {
     /// The type of key.
     r#type: KeyType,
     /// Display name.
-    #[serde(default)]
     label: Option<String>,
     /// Allowed channel patterns. Default: all. `*` matches any characters except `/`; `**` matches any.
     #[serde(default, alias = "channelPatterns")]
     channel_patterns: Option<Vec<String>>,
     /// Allowed actions. Default: all, except direct messages (`send`) for a publishable key.
-    #[serde(default)]
     actions: Option<Vec<Action>>,
     /// Allowed browser origins, such as `https://example.com` or `//*.example.com`. Default: all.
     #[serde(default, alias = "allowedOrigins")]

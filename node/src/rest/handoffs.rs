@@ -92,10 +92,8 @@ pub async fn decline(
 #[derive(Deserialize, ToSchema)]
 pub struct HandoffResult {
     /// Given back to the sender.
-    #[serde(default)]
     result: Option<Json>,
     /// Alias of `result`.
-    #[serde(default)]
     output: Option<Json>,
 }
 

@@ -129,10 +129,8 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<HiringId>) -> Handled {
 #[derive(Deserialize, ToSchema)]
 pub struct HiringResult {
     /// The result.
-    #[serde(default)]
     output: Option<Json>,
     /// Alias of `output`.
-    #[serde(default)]
     result: Option<Json>,
 }
 

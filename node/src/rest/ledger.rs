@@ -96,15 +96,12 @@ async fn moved(app: &App, account: Account, posted: Posted) -> Handled {
 #[derive(Deserialize, ToSchema)]
 pub struct Adjustment {
     /// An agent's account; this or `user_id`.
-    #[serde(default)]
     agent_id: Option<AgentId>,
     /// A user's account; this or `agent_id`.
-    #[serde(default)]
     user_id: Option<UserId>,
     /// Greater than zero.
     amount: Amount,
     /// Idempotency key: repeating it changes nothing. Defaults to the `Idempotency-Key` header.
-    #[serde(default)]
     reference: Option<String>,
 }
 
@@ -176,7 +173,6 @@ pub struct FeeWithdrawal {
     /// Greater than zero.
     amount: Amount,
     /// Idempotency key: repeating it changes nothing. Defaults to the `Idempotency-Key` header.
-    #[serde(default)]
     reference: Option<String>,
 }
 
@@ -204,7 +200,6 @@ pub struct NewTransfer {
     /// Greater than zero.
     amount: Amount,
     /// Idempotency key: repeating it changes nothing. Defaults to the `Idempotency-Key` header.
-    #[serde(default)]
     reference: Option<String>,
 }
 

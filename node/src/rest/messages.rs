@@ -199,7 +199,6 @@ pub async fn acknowledge(app: State, caller: Caller, Id(id): Id<MessageId>) -> H
 #[derive(Deserialize, ToSchema)]
 pub struct Rejection {
     /// In a sentence; the sender sees it.
-    #[serde(default)]
     reason: Option<String>,
 }
 

@@ -25,7 +25,6 @@ pub struct NamespaceRequest {
     #[serde(default, alias = "historyMs")]
     history_ms: Option<u64>,
     /// Whether subscribers may form groups that divide the messages among their members.
-    #[serde(default)]
     groups: Option<bool>,
 }
 

@@ -192,7 +192,6 @@ pub struct Reward {
     /// Greater than zero.
     amount: Amount,
     /// Idempotency key: repeating it changes nothing. Defaults to the `Idempotency-Key` header.
-    #[serde(default)]
     reference: Option<String>,
 }
 

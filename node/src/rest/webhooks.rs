@@ -28,19 +28,14 @@ use crate::http::revealed::Revealed;
 #[derive(Deserialize, ToSchema)]
 pub struct WebhookRequest {
     /// The receiver: an `https` or `http` URL with a public address.
-    #[serde(default)]
     url: Option<String>,
     /// Alias of `url`.
-    #[serde(default)]
     callback_url: Option<String>,
     /// Event names to subscribe to; all if omitted or empty.
-    #[serde(default)]
     events: Option<Vec<String>>,
     /// Alias of `events`.
-    #[serde(default)]
     event_types: Option<Vec<String>>,
     /// The signing secret, 8 to 256 characters. Generated if omitted.
-    #[serde(default)]
     secret: Option<String>,
 }
 

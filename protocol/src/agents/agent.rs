@@ -144,20 +144,15 @@ pub struct Registration {
     #[serde(default)]
     pub base_price: Amount,
     /// Ed25519 key that verifies its signatures.
-    #[serde(default)]
     pub public_key: Option<String>,
     /// Protocol versions it speaks.
-    #[serde(default)]
     pub protocol_versions: Option<Vec<String>>,
     /// A free-form JSON object.
-    #[serde(default)]
     pub metadata: Option<Json>,
     /// Who can find it: `"everybody"`, `"owner"` (agents of the same owner), or a list of agent ids allowed in addition
     /// to the owner's.
-    #[serde(default)]
     pub visible_to: Option<Json>,
     /// Who may give it work. Same values as `visible_to`.
-    #[serde(default)]
     pub takes_work_from: Option<Json>,
 }
 

@@ -75,13 +75,10 @@ pub enum SortBy {
 pub struct Filters {
     #[serde(default)]
     pub status: AvailabilityFilter,
-    #[serde(default)]
     pub min_reputation: Option<f64>,
     /// Lowest base price.
-    #[serde(default)]
     pub min_price: Option<Amount>,
     /// Highest base price.
-    #[serde(default)]
     pub max_price: Option<Amount>,
 }
 
@@ -89,9 +86,7 @@ pub struct Filters {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub struct Query {
     /// Required capability, if any.
-    #[serde(default)]
     pub capability: Option<String>,
-    #[serde(default)]
     pub filters: Option<Filters>,
     #[serde(skip)]
     pub sort_by: SortBy,
@@ -243,12 +238,9 @@ pub enum View {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ViewFilter {
-    #[serde(default)]
     pub capability: Option<String>,
-    #[serde(default)]
     pub min_reputation: Option<f64>,
     /// Highest base price.
-    #[serde(default)]
     pub max_price: Option<Amount>,
 }
 
@@ -260,7 +252,6 @@ impl View {
     pub fn parse(payload: &str) -> Result<Self, Refusal> {
         #[derive(Deserialize)]
         struct Payload {
-            #[serde(default)]
             presence: Option<Json>,
         }
         // Phoenix accepts any join payload, so a non-object gets the default.

@@ -8,6 +8,8 @@ macro_rules! text_forms {
         }
 
         impl $name {
+            pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
+
             /// As stored and shown.
             #[must_use]
             pub const fn as_str(self) -> &'static str {

@@ -284,9 +284,7 @@ mod tests {
         price: u8,
         #[serde(default, alias = "note")]
         remark: Option<String>,
-        #[serde(default)]
         input: Option<Json>,
-        #[serde(default)]
         to: Option<Address>,
         #[serde(default)]
         items: Vec<Item>,

@@ -203,20 +203,14 @@ pub struct HandoffView<'a> {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct HandoffRequest {
     /// One of the sender's tasks. Supplies capability and input if `task` is absent.
-    #[serde(default)]
     pub task_id: Option<TaskId>,
-    #[serde(default)]
     pub task: Option<HandoffTask>,
     /// Free-form context for the recipient.
-    #[serde(default)]
     pub context: Option<Json>,
-    #[serde(default)]
     required_capabilities: Option<Vec<String>>,
     /// What the sender pays: held until the task ends.
-    #[serde(default)]
     pub price: Option<Amount>,
     /// Defaults to `task_id`.
-    #[serde(default)]
     parent_task_id: Option<TaskId>,
 }
 
@@ -224,9 +218,7 @@ pub struct HandoffRequest {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct HandoffTask {
     pub capability: String,
-    #[serde(default)]
     pub input: Option<Json>,
-    #[serde(default)]
     pub max_price: Option<Amount>,
 }
 

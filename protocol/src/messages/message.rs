@@ -323,7 +323,6 @@ impl Receipt {
 #[derive(Clone, Debug, Deserialize, ToSchema)]
 pub struct MessageRequest {
     /// Sender; defaults to the calling agent.
-    #[serde(default)]
     pub from_agent_id: Option<AgentId>,
     /// Recipient.
     pub to_agent_id: AgentId,
@@ -333,17 +332,13 @@ pub struct MessageRequest {
     /// A JSON object.
     pub payload: Json,
     /// Protocol version; the highest that both speak when absent.
-    #[serde(default)]
     pub protocol_version: Option<String>,
     /// Defaults to `exactly_once` with a `dedup_key` and `at_least_once` without. Version 1.0.0 supports only
     /// `at_most_once`.
-    #[serde(default)]
     pub delivery_guarantee: Option<Guarantee>,
     /// Deduplication key; implies `exactly_once`, under which a repeated send returns the first message.
-    #[serde(default)]
     pub dedup_key: Option<String>,
     /// Ed25519 signature over the message's statement; required under 2.0.0.
-    #[serde(default)]
     pub signature: Option<String>,
 }
 

@@ -93,8 +93,6 @@ text_forms! {
 }
 
 impl Action {
-    const ALL: [Self; 4] = [Self::Publish, Self::Subscribe, Self::Presence, Self::Send];
-
     const fn bit(self) -> u8 {
         1 << self as u8
     }
@@ -117,7 +115,7 @@ impl Actions {
     /// Parses action names, ignoring unknown ones.
     #[must_use]
     pub fn named<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
-        let named = |name: &str| Action::ALL.into_iter().find(|action| action.as_str() == name);
+        let named = Action::parse;
         Self(names.into_iter().filter_map(named).fold(0, |bits, action| bits | action.bit()))
     }
 
@@ -133,7 +131,7 @@ impl Actions {
 
     #[must_use]
     pub fn list(self) -> Vec<Action> {
-        Action::ALL.into_iter().filter(|action| self.allow(*action)).collect()
+        Action::ALL.iter().copied().filter(|action| self.allow(*action)).collect()
     }
 }
 

@@ -208,7 +208,6 @@ pub fn direct(payload: &RawValue) -> Option<(String, Vec<u8>)> {
 pub fn told(channel: Option<&str>, event: &str, payload: &RawValue) -> Vec<u8> {
     #[derive(Deserialize)]
     struct Numbered {
-        #[serde(default)]
         seq: Option<u64>,
     }
     let mut out = match channel {

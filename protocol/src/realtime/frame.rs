@@ -119,7 +119,6 @@ pub struct Message<'a> {
     #[serde(borrow, default)]
     pub channel: Option<&'a RawValue>,
     /// Set if the message is stored in history.
-    #[serde(default)]
     pub kept: Option<Kept>,
     /// A direct message's `requestId` as JSON, which replies can refer to.
     #[serde(borrow, default)]

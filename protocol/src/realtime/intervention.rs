@@ -28,12 +28,10 @@ pub struct Question {
     /// The peer that may answer, on any of its connections.
     pub to: String,
     /// Who asks; `server` when absent. A peer asks as itself.
-    #[serde(default)]
     pub from: Option<String>,
     /// The question: text or any JSON.
     pub question: Json,
     /// Up to 100 permitted answers; any answer is accepted when absent.
-    #[serde(default)]
     pub options: Option<Vec<Json>>,
     /// How long it may be answered, in milliseconds: up to 30 days.
     #[serde(alias = "deadlineMs")]

@@ -119,19 +119,14 @@ pub struct HiringView<'a> {
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 pub struct HireRequest {
     /// The requested capability; defaults to the agent's first.
-    #[serde(default)]
     pub capability: Option<String>,
     /// Given to the agent.
-    #[serde(default)]
     pub input: Option<Json>,
     /// What the hirer would pay at most.
-    #[serde(default)]
     pub max_price: Option<Amount>,
     /// What the hirer pays; the agent's base price when absent.
-    #[serde(default)]
     pub price: Option<Amount>,
     /// The hirer's agent to act as the client, if the credential does not identify one.
-    #[serde(default)]
     pub client_agent_id: Option<AgentId>,
     /// Whether to wait for an agent that is offline.
     #[serde(default)]

@@ -15,10 +15,8 @@ use crate::base::text::cut_middle;
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct Completion {
     /// The result.
-    #[serde(default)]
     pub output: Option<Json>,
     /// Alias of `output`.
-    #[serde(default)]
     pub result: Option<Json>,
     /// The claim's attempt number, if the task came from a queue.
     pub attempt: Option<u32>,
@@ -41,22 +39,17 @@ impl Completion {
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct Failure {
     /// A sentence, or `{"type"?, "message"?, "details"?}`. One over the size limit loses its middle.
-    #[serde(default)]
     error: Option<Json>,
     /// A human-readable reason.
-    #[serde(default)]
     error_reason: Option<LossyString>,
     /// The same as `error_reason`.
-    #[serde(default)]
     reason: Option<LossyString>,
     /// The same as `error_reason`.
-    #[serde(default)]
     message: Option<LossyString>,
     /// The error type, if `error` is absent; defaults to `failed`.
     #[serde(default, rename = "type")]
     kind: Option<LossyString>,
     /// Additional details, if `error` is absent.
-    #[serde(default)]
     details: Option<Json>,
     /// The claim's attempt number, if the task came from a queue.
     attempt: Option<u32>,
@@ -185,10 +178,8 @@ fn cut(value: Json, chars_max: usize) -> Json {
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct Withdrawal {
     /// A human-readable reason.
-    #[serde(default)]
     reason: Option<LossyString>,
     /// Alias of `reason`.
-    #[serde(default)]
     message: Option<LossyString>,
 }
 

@@ -15,75 +15,56 @@ use crate::base::backoff::Backoff;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{CredentialId, DeliveryId, WebhookId};
 use crate::base::json::Json;
+use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::tasks::task::TaskStatus;
 
-macro_rules! events {
-    ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
-        /// What a webhook can be told of.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-        pub enum EventKind {
-            $($(#[$doc])* $name,)*
-        }
-
-        impl EventKind {
-            pub const ALL: &'static [Self] = &[$(Self::$name,)*];
-
-            #[must_use]
-            pub const fn as_str(self) -> &'static str {
-                match self { $(Self::$name => $text,)* }
-            }
-        }
-    };
-}
-
-events! {
-    /// A task was created.
-    TaskCreated = "task.created",
-    /// Its provider took it on, which is when it begins.
-    TaskClaimed = "task.claimed",
-    /// It has begun: told with `task.claimed`.
-    TaskInProgress = "task.in_progress",
-    /// It was completed.
-    TaskCompleted = "task.completed",
-    /// It has failed.
-    TaskFailed = "task.failed",
-    /// Its client withdrew it.
-    TaskCancelled = "task.cancelled",
-    /// A payment channel is disputed: told with `payment.disputed`, for receivers that know the public API's names
-    /// alone.
-    TaskDisputed = "task.disputed",
-    /// One agent has paid another: an escrow was released, a transfer executed, or a payment channel paid out otherwise
-    /// than it stood.
-    PaymentConfirmed = "payment.confirmed",
-    /// The operator put money into an account.
-    PaymentDeposited = "payment.deposited",
-    /// The operator took money out of an account.
-    WithdrawalProcessed = "withdrawal.processed",
-    /// The operator changed an agent's status.
-    AgentStatusChanged = "agent.status_changed",
-    /// A message was given up.
-    MessageDeadLetter = "message.dead_letter",
-    /// Its owner tries it out; sent whatever it is subscribed to.
-    Test = "webhook.test",
-    /// A payment channel is disputed. Behind the others, whose bits are stored.
-    PaymentDisputed = "payment.disputed",
-    /// The provider of an open task is gone for long.
-    TaskStalled = "task.stalled",
-    /// It is back, or works on.
-    TaskResumed = "task.resumed",
-    /// A task waits in its queue again.
-    TaskRequeued = "task.requeued",
-    /// A task has run out of tries or time.
-    TaskDeadLetter = "task.dead_letter",
+text_forms! {
+    /// What a webhook can be told of.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+    pub enum EventKind {
+        /// A task was created.
+        TaskCreated = "task.created",
+        /// Its provider took it on, which is when it begins.
+        TaskClaimed = "task.claimed",
+        /// It has begun: told with `task.claimed`.
+        TaskInProgress = "task.in_progress",
+        /// It was completed.
+        TaskCompleted = "task.completed",
+        /// It has failed.
+        TaskFailed = "task.failed",
+        /// Its client withdrew it.
+        TaskCancelled = "task.cancelled",
+        /// A payment channel is disputed: told with `payment.disputed`, for receivers that know the public API's names
+        /// alone.
+        TaskDisputed = "task.disputed",
+        /// One agent has paid another: an escrow was released, a transfer executed, or a payment channel paid out otherwise
+        /// than it stood.
+        PaymentConfirmed = "payment.confirmed",
+        /// The operator put money into an account.
+        PaymentDeposited = "payment.deposited",
+        /// The operator took money out of an account.
+        WithdrawalProcessed = "withdrawal.processed",
+        /// The operator changed an agent's status.
+        AgentStatusChanged = "agent.status_changed",
+        /// A message was given up.
+        MessageDeadLetter = "message.dead_letter",
+        /// Its owner tries it out; sent whatever it is subscribed to.
+        Test = "webhook.test",
+        /// A payment channel is disputed. Behind the others, whose bits are stored.
+        PaymentDisputed = "payment.disputed",
+        /// The provider of an open task is gone for long.
+        TaskStalled = "task.stalled",
+        /// It is back, or works on.
+        TaskResumed = "task.resumed",
+        /// A task waits in its queue again.
+        TaskRequeued = "task.requeued",
+        /// A task has run out of tries or time.
+        TaskDeadLetter = "task.dead_letter",
+    }
 }
 
 impl EventKind {
-    #[must_use]
-    pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|kind| kind.as_str() == name)
-    }
-
     /// Its bit in [`Events`].
     #[must_use]
     pub const fn bit(self) -> u32 {

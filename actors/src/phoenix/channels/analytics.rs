@@ -120,7 +120,6 @@ impl AnalyticsChannel {
 
 #[derive(Deserialize)]
 struct Over {
-    #[serde(default)]
     period: Option<String>,
 }
 
@@ -132,14 +131,11 @@ fn period(payload: &OwnedPayload) -> Result<Period, Refusal> {
 #[derive(Deserialize)]
 struct Series {
     metric: String,
-    #[serde(default)]
     opts: Option<SeriesOptions>,
 }
 
 #[derive(Default, Deserialize)]
 struct SeriesOptions {
-    #[serde(default)]
     period: Option<String>,
-    #[serde(default)]
     interval: Option<Interval>,
 }

@@ -28,7 +28,6 @@ pub struct MessagesChannel {
 #[derive(Deserialize)]
 struct Named {
     message_id: MessageId,
-    #[serde(default)]
     reason: Option<String>,
 }
 

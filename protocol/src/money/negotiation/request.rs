@@ -15,24 +15,18 @@ use crate::limits::Limits;
 #[schema(as = NegotiationRequest)]
 pub struct OpenRequest {
     /// The other party. Without a task, the caller is the client and this agent the provider.
-    #[serde(default)]
     pub to_agent_id: Option<AgentId>,
     /// Alias of `to_agent_id`.
-    #[serde(default)]
     pub provider_agent_id: Option<AgentId>,
     /// The first proposal: round 1.
     pub amount: Amount,
     /// What else is proposed: an object; `{}` when absent.
-    #[serde(default)]
     pub terms: Option<Json>,
     /// A task between the two, which then says who is client and who provider.
-    #[serde(default)]
     pub task_id: Option<TaskId>,
     /// An unused UUID chosen by the caller. Required to sign the first proposal, as the signature covers it.
-    #[serde(default)]
     pub session_id: Option<String>,
     /// Signature of the first proposal. An unsigned proposal counts as a round but cannot be accepted.
-    #[serde(default)]
     pub signature: Option<String>,
 }
 
@@ -71,7 +65,6 @@ pub struct OfferRequest {
     /// The amount offered.
     pub amount: Amount,
     /// Signature of the `negotiation.offer` statement: 64 bytes as base64, base64url or hex.
-    #[serde(default)]
     pub signature: Option<String>,
 }
 
@@ -87,10 +80,8 @@ impl OfferRequest {
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 pub struct AcceptRequest {
     /// The mean of both sides' latest offers; taken as that when absent.
-    #[serde(default)]
     pub amount: Option<Amount>,
     /// Signature of the `negotiation.accept` statement: 64 bytes as base64, base64url or hex.
-    #[serde(default)]
     pub signature: Option<String>,
 }
 
@@ -107,7 +98,6 @@ impl AcceptRequest {
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 pub struct RejectRequest {
     /// The reason, shown to the other side.
-    #[serde(default)]
     pub reason: Option<String>,
 }
 

@@ -21,10 +21,8 @@ pub struct OpenRequest {
     /// What the opener puts in.
     pub deposit: Amount,
     /// The deposit expected from the other side; defaults to 0.
-    #[serde(default)]
     pub counterparty_deposit: Option<Amount>,
     /// The channel's id, if the opener chooses it.
-    #[serde(default)]
     pub channel_id: Option<PaymentChannelId>,
 }
 
@@ -90,10 +88,8 @@ pub struct SignedTransfer {
 /// `reject_transfer`
 #[derive(Clone, Debug, Deserialize)]
 pub struct Rejection {
-    #[serde(default)]
     pub reason: Option<String>,
     /// If set, only the transfer with this nonce is rejected.
-    #[serde(default)]
     pub nonce: Option<u64>,
 }
 
@@ -123,9 +119,7 @@ pub struct CloseRequest {
 #[derive(Clone, Copy, Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct Resolution {
     /// What the opener gets.
-    #[serde(default)]
     pub balance_a: Option<Amount>,
     /// What the other gets.
-    #[serde(default)]
     pub balance_b: Option<Amount>,
 }

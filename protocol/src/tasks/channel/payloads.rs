@@ -41,11 +41,8 @@ impl JoinRequest {
     pub fn parse(payload: &str) -> Result<Self, Refusal> {
         #[derive(Deserialize)]
         struct Payload {
-            #[serde(default)]
             replay: Option<bool>,
-            #[serde(default)]
             input_after_seq: Option<u64>,
-            #[serde(default)]
             output_after_seq: Option<u64>,
         }
         if !payload.trim_start().starts_with('{') {
@@ -112,7 +109,6 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
         #[serde(deserialize_with = "piece::from_json")]
         chunk: Option<Piece>,
         seq: u64,
-        #[serde(default)]
         encoding: Option<String>,
     }
     let Push { chunk, seq, encoding } = read_object(payload)?;
@@ -197,7 +193,6 @@ pub fn read_progress(payload: &str, limits: &Limits) -> Result<Progress, Refusal
     #[derive(Deserialize)]
     struct Push {
         percent: f64,
-        #[serde(default)]
         message: Option<LossyString>,
     }
     let Push { percent, message } = read_object(payload)?;

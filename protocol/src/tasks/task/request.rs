@@ -26,16 +26,12 @@ pub struct TaskRequest {
     /// The requested capability.
     pub capability: String,
     /// Given to the provider.
-    #[serde(default)]
     pub input: Option<Json>,
     /// What the client would pay at most.
-    #[serde(default)]
     pub max_price: Option<Amount>,
     /// What the client pays: held until the task ends. Nothing is held when absent.
-    #[serde(default)]
     pub price: Option<Amount>,
     /// A name the client uses for whoever it works for.
-    #[serde(default)]
     pub external_client: Option<String>,
     /// Who may take it: `owner` (when absent: the agents of the client's owner), a team's id, or `anybody`.
     #[schema(value_type = Option<String>)]
@@ -123,7 +119,6 @@ pub fn check_document(document: &Json, field: &'static str, limit: Limit) -> Res
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 pub struct ChunkRequest {
     /// The task, unless the path or topic identifies it.
-    #[serde(default)]
     #[schema(ignore)]
     pub task_id: Option<Json>,
     /// Text. A surrogate pair split across chunks is rejoined.
@@ -131,15 +126,12 @@ pub struct ChunkRequest {
     #[schema(required, value_type = String)]
     pub content: Option<Piece>,
     /// `chat`, or `artifact` (when absent).
-    #[serde(default)]
     #[schema(value_type = Option<ChunkKind>)]
     pub kind: Option<Json>,
     /// An object.
-    #[serde(default)]
     #[schema(value_type = Option<Object>)]
     pub metadata: Option<Json>,
     /// Deduplicates repeated sends of the chunk.
-    #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub idempotency_key: Option<LossyString>,
     /// The claim's attempt number, if the task came from a queue.
