@@ -17,6 +17,12 @@ impl State {
     pub(super) fn when_stored(&self, upto: u64, epoch: u64, acks: Vec<(u64, Ack)>) -> AppendDone {
         let (handle, registry) = (self.handle.clone(), self.registry.clone());
         Box::new(move |result| {
+            let is_news = result.is_err();
+            let stored = Command::Stored { upto, epoch, result: result.clone() };
+            // Push before reading `awaits_store`, so an actor that starts waiting in between finds the result.
+            let told =
+                if is_news { handle.inbox.push_always(stored) } else { handle.inbox.push_quietly(stored) };
+            // Acknowledge after the push, so an acknowledged chunk is always readable.
             let now_ms = registry.context.environment.monotonic_ms();
             let mut batch = AckBatch::default();
             for (seq, ack) in acks {
@@ -36,12 +42,6 @@ impl State {
                 registry.context.metrics.chunk_ack_seconds.observe(seconds);
                 batch.ok(ack, seq);
             }
-            let is_news = result.is_err();
-            let stored = Command::Stored { upto, epoch, result };
-            // Push before reading `awaits_store`, so an actor that starts waiting in between finds the result.
-            let told =
-                if is_news { handle.inbox.push_always(stored) } else { handle.inbox.push_quietly(stored) };
-            // Acknowledge after the push, so an acknowledged chunk is always readable.
             drop(batch);
             if told.is_ok() && handle.awaits_store.load(Ordering::Acquire) {
                 handle.prompt();
