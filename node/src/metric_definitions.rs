@@ -1,6 +1,5 @@
 //! The metrics of the front end and the store: name, unit, labels and help text, in one place.
 
-use std::borrow::Cow;
 use std::sync::atomic::AtomicU64;
 
 use muster_actors::metric_definitions::{Label, histogram};
@@ -16,7 +15,7 @@ use prometheus_client::registry::Registry;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RequestLabels {
     pub method: &'static str,
-    pub route: Cow<'static, str>,
+    pub route: &'static str,
     pub status: u16,
 }
 

@@ -62,12 +62,9 @@ impl Clock for SystemClock {
 struct SystemEntropy;
 
 impl Entropy for SystemEntropy {
-    #[allow(
-        clippy::expect_used,
-        reason = "without randomness no secret can be made: nothing sensible is left to do"
-    )]
+    /// The thread's generator is cryptographically secure and seeded by the kernel. It spares each id a system call.
     fn fill(&self, buffer: &mut [u8]) {
-        getrandom::fill(buffer).expect("the kernel gives random bytes");
+        rand::fill(buffer);
     }
 }
 

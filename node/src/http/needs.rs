@@ -1,4 +1,4 @@
-//! What a route needs of the front end. It is declared with the route, and is in the extensions of its requests.
+//! What a route needs of the front end. It is declared with the route, and extractors find it in the request.
 
 use std::sync::Arc;
 

@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-use http::Request;
+use http::HeaderMap;
 use muster_protocol::agents::account::Secret;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 
 use crate::app::App;
 use crate::http::credentials::presented_secret;
-use crate::http::needs::{self, Needs};
+use crate::http::needs::{self};
 
 /// A request that may carry a task's output.
 pub struct Output {
@@ -21,12 +21,16 @@ pub struct Output {
 }
 
 impl Output {
-    pub fn of<B>(request: &Request<B>, task: Option<TaskId>, from: IpAddr) -> Option<Box<Self>> {
-        let task = match Needs::of(request.extensions()).output? {
+    pub fn of(
+        whose: needs::Output,
+        headers: &HeaderMap,
+        task: Option<TaskId>,
+        from: IpAddr,
+    ) -> Option<Box<Self>> {
+        let task = match whose {
             needs::Output::OfTask => Some(task?),
             needs::Output::OfAnyClaim => None,
         };
-        let headers = request.headers();
         let agent = headers.get("x-agent-id").and_then(|agent| agent.to_str().ok()).map(str::to_owned);
         Some(Box::new(Self { task, secret: presented_secret(headers)?, agent, from }))
     }

@@ -2,6 +2,7 @@
 //! headers and metrics.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -46,7 +47,7 @@ use crate::{hosted, rest};
 pub struct Front {
     pub app: Arc<App>,
     router: Router,
-    routes: matchit::Router<Route>,
+    routes: &'static matchit::Router<Route>,
 }
 
 static RECORD_FIELDS: LazyLock<RecordFields> =
@@ -55,34 +56,31 @@ static RECORD_FIELDS: LazyLock<RecordFields> =
 static NO_ROUTE: Route = Route { name: Cow::Borrowed("none"), needs: Needs::PLAIN, raw: None };
 
 impl Front {
-    /// Fails if two routes have the same path.
+    /// Fails if two paths differ only in the names of their parameters.
     pub fn new(app: Arc<App>) -> Result<Arc<Self>, matchit::InsertError> {
         let Routes { router, by_path, .. } = doors::routes(&app);
         // Bodies were read within their route's limit.
         let router = Router::from(router).with_state(app.clone()).layer(DefaultBodyLimit::disable());
         let mut routes = matchit::Router::new();
         by_path.into_iter().try_for_each(|(path, route)| routes.insert(path, route))?;
-        Ok(Arc::new(Self { app, router, routes }))
+        // The table lasts as long as the process, so handlers and metrics can borrow from it.
+        Ok(Arc::new(Self { app, router, routes: Box::leak(Box::new(routes)) }))
     }
 
     /// A path's route, and its `{id}` for routes that know it to be a task's.
-    fn find(&self, path: &str) -> (&Route, Option<TaskId>) {
+    fn find(&self, path: &str) -> (&'static Route, Option<TaskId>) {
         let Ok(found) = self.routes.at(path) else { return (&NO_ROUTE, None) };
         (found.value, found.params.get("id").and_then(|id| id.parse().ok()))
     }
 
-    async fn handle(&self, mut request: Request<Bytes>) -> Response<Body> {
+    async fn handle(&self, route: &Route, mut request: Request<Bytes>) -> Response<Body> {
         let (sent, unread) = (Sent::of(&request), IgnoredFields::default());
         let is_get = request.method() == Method::GET;
-        if let Some(uri) = realtime::caller::with_whole_names(request.uri()) {
-            *request.uri_mut() = uri;
-        }
         request.extensions_mut().insert(unread.clone());
         let Ok(mut response) = self.router.clone().oneshot(request.map(Body::from)).await;
         if let Some(answer) = response.extensions_mut().get_mut::<Answer>() {
             answer.compare(&sent, &unread);
             if is_get {
-                let (route, _) = self.find(sent.uri().path());
                 answer.filter(&sent, |name| {
                     RECORD_FIELDS.get(&*route.name).is_some_and(|fields| fields.contains(name))
                 });
@@ -94,6 +92,9 @@ impl Front {
 
 pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer) -> Response<Body> {
     paths::tidy(request.uri_mut());
+    if let Some(uri) = realtime::caller::with_whole_names(request.uri()) {
+        *request.uri_mut() = uri;
+    }
     let id: RequestId = front.app.core.environment.random();
     let request_id = hex(&id);
     let mut response = Span::Request(id).instrument(dispatch(&front, request, peer, &request_id)).await;
@@ -106,16 +107,13 @@ pub async fn serve(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer
 
 async fn dispatch(
     front: &Arc<Front>,
-    mut request: Request<Incoming>,
+    request: Request<Incoming>,
     peer: Peer,
     request_id: &str,
 ) -> Response<Body> {
     let app = &front.app;
     let started_ms = app.core.environment.monotonic_ms();
-    let escaped = realtime::caller::with_whole_names(request.uri());
-    let (Route { name: route, needs, raw }, task) =
-        front.find(escaped.as_ref().unwrap_or(request.uri()).path());
-    request.extensions_mut().insert(*needs);
+    let (route @ Route { name, needs, raw }, task) = front.find(request.uri().path());
     let method = method_label(request.method());
     let request_origin = request.headers().get(ORIGIN).cloned();
     // A balancer must not send lines again, since some may have been accepted.
@@ -131,7 +129,7 @@ async fn dispatch(
     } else if let Some(handler) = raw {
         handler(app.clone(), request, peer).await
     } else {
-        Box::pin(answer(front, request, peer, task, request_id)).await
+        Box::pin(answer(front, route, request, peer, task, request_id)).await
     };
     if response.status() == StatusCode::UNAUTHORIZED
         || response.extensions().get::<CredentialRejected>().is_some()
@@ -146,11 +144,11 @@ async fn dispatch(
     match response.extensions().get::<Refusal>().map(|refusal| refusal.code) {
         // The cause may have been logged for a whole batch, without this request's id.
         Some(ErrorCode::Internal | ErrorCode::StoreUnavailable) => {
-            tracing::info!(method, %route, status, "failed")
+            tracing::info!(method, route = %name, status, "failed")
         }
-        _ => tracing::debug!(method, %route, status, "answered"),
+        _ => tracing::debug!(method, route = %name, status, "answered"),
     }
-    app.metrics.requests.get_or_create(&RequestLabels { method, route: route.clone(), status }).inc();
+    app.metrics.requests.get_or_create(&RequestLabels { method, route: name, status }).inc();
     if !waits && response.extensions().get::<Waited>().is_none() {
         // Polls are excluded: their duration is idle time, not latency.
         let took_ms = app.core.environment.monotonic_ms().saturating_sub(started_ms);
@@ -187,27 +185,28 @@ fn method_label(method: &Method) -> &'static str {
 
 async fn answer(
     front: &Arc<Front>,
+    route: &'static Route,
     request: Request<Incoming>,
     peer: Peer,
     task: Option<TaskId>,
     request_id: &str,
 ) -> Response<Body> {
     let app = &front.app;
-    let needs = Needs::of(request.extensions());
+    let needs = &route.needs;
     let opens_stream = needs.opens_event_stream(request.method(), request.headers());
     let is_resuming = opens_stream && stream_events::is_resuming(request.uri(), request.headers());
     let shortcut =
         needs.shortcut.filter(|_| request.method() == Method::POST && request.uri().query().is_none());
-    let output =
-        Output::of(&request, task, client_address(peer.address, request.headers(), &app.trusted_proxies));
+    let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
+    let output = needs.output.and_then(|output| Output::of(output, request.headers(), task, address));
     let render = |answer: Answer| answer.render(request_id, app.core.environment.now());
-    let mut response = match prepare(app, request, &peer).await {
+    let mut response = match prepare(app, needs, request, &peer, address).await {
         Err(refusal) => incoming::closing(render(Answer::refused(refusal))),
         Ok((request, origin, admitted)) => {
             let allowance = origin.allowance.clone();
             let handled = match shortcut.zip(task) {
                 Some((shortcut, task)) => contained(shortcut(app, &request, &origin, task)).await.map(render),
-                None => Box::pin(in_a_task(front, request, origin, admitted, request_id)).await,
+                None => Box::pin(in_a_task(front, route, request, origin, admitted, request_id)).await,
             };
             let mut response = handled.unwrap_or_else(|refusal| render(Answer::refused(refusal)));
             if let Some((limit, remaining)) = allowance.get() {
@@ -234,6 +233,7 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// sending its notifications.
 async fn in_a_task(
     front: &Arc<Front>,
+    route: &'static Route,
     mut request: Request<Bytes>,
     origin: Origin,
     Admitted { tenant, request: in_flight, body }: Admitted,
@@ -242,7 +242,7 @@ async fn in_a_task(
     let admission = &front.app.admission;
     let written_bytes = Some(request.body().len()).filter(|_| !request.method().is_safe());
     let now_ms = front.app.core.environment.monotonic_ms();
-    let needs = Needs::of(request.extensions());
+    let needs = &route.needs;
     let turn = if needs.duration_of(request.uri()) == needs::Duration::Short {
         Some(admission.turn(tenant, written_bytes, now_ms).await?)
     } else {
@@ -251,6 +251,7 @@ async fn in_a_task(
     let hung_up = HungUp::default();
     request.extensions_mut().insert(hung_up.clone());
     request.extensions_mut().insert(origin);
+    request.extensions_mut().insert(*needs);
     // These are released when the handler finishes, not when the response has been read.
     request.extensions_mut().insert(Arc::new((in_flight, body)));
     let _until_answered = hung_up.0.drop_guard();
@@ -258,7 +259,7 @@ async fn in_a_task(
     let id = request_id.to_owned();
     let handling = async move {
         let app = &handler.app;
-        let run = async |request| match Box::pin(contained(handler.handle(request))).await {
+        let run = async |request| match Box::pin(contained(handler.handle(route, request))).await {
             Ok(response) => in_envelope(app, response, &id, needs.form),
             Err(refusal) => Answer::refused(refusal).render(&id, app.core.environment.now()),
         };
@@ -280,17 +281,17 @@ struct Admitted {
 /// Reads the body, within its size and time limits, before any handler runs. Only lines of chunks are left to theirs.
 async fn prepare(
     app: &Arc<App>,
+    needs: &Needs,
     request: Request<Incoming>,
     peer: &Peer,
+    address: IpAddr,
 ) -> Result<(Request<Bytes>, Origin, Admitted), Refusal> {
     let (mut head, body) = request.into_parts();
     if !names_its_host(&head) {
         return Err(ErrorCode::MalformedRequest.into());
     }
-    let address = client_address(peer.address, &head.headers, &app.trusted_proxies);
-    let tenant = tenants::of_request(app, &head, address, !incoming::is_small(&body)).await;
-    let has_lines = Needs::of(&head.extensions).body == BodyLimit::PerLine;
-    let (body, share) = if has_lines && !claims_packing(&head.headers) {
+    let tenant = tenants::of_request(app, needs, &head, address, !incoming::is_small(&body)).await;
+    let (body, share) = if needs.body == BodyLimit::PerLine && !claims_packing(&head.headers) {
         head.extensions.insert(Handover::new(body));
         (Bytes::new(), None)
     } else {

@@ -85,6 +85,13 @@ impl Node {
         self.offer(None).await.unwrap()
     }
 
+    async fn crash_stream(&self, task: TaskId) {
+        self.core.streams.crash(task).await.unwrap();
+        while self.core.streams.live() > 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+
     async fn complete(&self, worker: &Worker, task: TaskId) -> Result<(), ErrorCode> {
         let call = self.core.tasks.queues.calls.call(
             worker.handle.caller(),
@@ -171,10 +178,7 @@ async fn a_stream_that_began_in_memory_goes_on_from_the_store_after_a_crash() {
     let provider = principal(&node.provider);
     assert_eq!(emit(&node.core, &provider, task, "a").await, Ok(1));
     assert_eq!(node.store.stream_head(task, 0, 0).await.unwrap().epoch, 0, "it needed no claim");
-    node.core.streams.crash(task).await.unwrap();
-    while node.core.streams.live() > 0 {
-        tokio::task::yield_now().await;
-    }
+    node.crash_stream(task).await;
     assert_eq!(emit(&node.core, &provider, task, "b").await, Ok(2));
     assert_eq!(node.complete(&worker, task).await, Ok(()));
     let reading = node.core.streams.read(task, Some(0), 10_000).await.unwrap();
@@ -194,10 +198,7 @@ async fn a_followed_stream_yields_each_chunk_once_across_a_crash() {
     let mut events = events.flat_map(futures_util::stream::iter).boxed();
     assert!(matches!(events.next().await, Some(StreamEvent::Joined { after: 0, .. })));
     assert!(matches!(events.next().await, Some(StreamEvent::Chunk { seq: 1, .. })));
-    node.core.streams.crash(task).await.unwrap();
-    while node.core.streams.live() > 0 {
-        tokio::task::yield_now().await;
-    }
+    node.crash_stream(task).await;
     assert_eq!(emit(&node.core, &provider, task, "b").await, Ok(2));
     assert!(matches!(events.next().await, Some(StreamEvent::Chunk { seq: 2, .. })));
     assert_eq!(node.complete(&worker, task).await, Ok(()));
