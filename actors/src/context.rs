@@ -1,7 +1,9 @@
 //! What every service of a node needs, shared as one value.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limits::Limits;
 
 use crate::metric_definitions::Metrics;
@@ -18,6 +20,8 @@ pub struct Context {
     pub limits: Arc<Limits>,
     pub metrics: Arc<Metrics>,
     pub pubsub: Arc<PubSub>,
+    /// Stays true, since an older node cannot start on a newer store.
+    is_upgraded: AtomicBool,
 }
 
 impl Context {
@@ -33,6 +37,25 @@ impl Context {
     ) -> Arc<Self> {
         let (limits, metrics) = (Arc::new(limits), Arc::new(metrics));
         let pubsub = Arc::new(PubSub::new(shards, cluster.clone(), metrics.clone()));
-        Arc::new(Self { store, cluster, environment, limits, metrics, pubsub })
+        Arc::new(Self {
+            store,
+            cluster,
+            environment,
+            limits,
+            metrics,
+            pubsub,
+            is_upgraded: AtomicBool::new(false),
+        })
+    }
+
+    /// Refuses parts, waits, children and conversations while a node runs that would drop or misread them.
+    pub async fn require_upgraded(&self) -> Result<(), Refusal> {
+        if !self.is_upgraded.load(Ordering::Relaxed) {
+            if !self.cluster.is_alone() && self.store.has_nodes_without_waits().await? {
+                return Err(ErrorCode::UpgradePending.into());
+            }
+            self.is_upgraded.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 }

@@ -15,9 +15,9 @@
 //! * [`reports`] (analytics, alerts), [`webhooks`], [`idempotency`], [`maintenance`]
 //! * [`streams`]: the ordered, resumable output of tasks; [`cluster_usage`]: cluster-wide limits
 //! * [`agents`]: accounts, agent records and blocks
-//! * [`tasks`]: lifecycle, task channels and work queues; [`money`]: ledger, negotiations and payment channels
+//! * [`tasks`]: lifecycle, task channels, work queues and conversations; [`money`]: ledger, negotiations and payment channels
 //! * [`messages`]: durable messages between agents; [`teams`]
-//! * [`services`]: all of the above as one value, for handlers
+//! * [`services`]: all of the above as one value, for handlers; [`requests`]: the calls that sockets and MCP share
 //! * [`phoenix`]: Phoenix sockets and channels
 //! * [`realtime`]: the channels at `/v1`; [`hosted`]: stateful agents whose code runs in hosts
 //! * [`admin`]: lists and figures for the console
@@ -42,6 +42,7 @@ pub mod presence;
 pub mod pubsub;
 pub mod realtime;
 pub mod reports;
+pub mod requests;
 pub mod runtime;
 pub mod services;
 pub mod settings;

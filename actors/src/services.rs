@@ -34,6 +34,7 @@ use crate::settings::FigureSettings;
 use crate::streams::Streams;
 use crate::tasks::Tasks;
 use crate::tasks::channel::TaskChannels;
+use crate::tasks::conversations::Conversations;
 use crate::tasks::handoffs::Handoffs;
 use crate::tasks::news::News;
 use crate::tasks::queues::Sweeper;
@@ -55,6 +56,7 @@ pub struct Core {
     pub task_channels: TaskChannels,
     pub news: Arc<News>,
     pub tasks: Arc<Tasks>,
+    pub conversations: Arc<Conversations>,
     pub sweeper: Sweeper,
     pub handoffs: Arc<Handoffs>,
     pub stalls: Stalls,

@@ -48,6 +48,14 @@ pub struct TaskSettings {
     pub require_base_price: bool,
 }
 
+/// Settings of conversations, under `[conversations]`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ConversationSettings {
+    /// How long a conversation without an open turn is kept after its last turn was sent, in milliseconds; 0 for ever.
+    pub retention_ms: u64,
+}
+
 /// Settings of work queues, under `[queue]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -23,7 +23,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::addresses::{Networks, limit_key};
 use crate::admission::Admission;
+use crate::auth::end_users::EndUserAuthenticator;
+use crate::auth::jwks::Jwks;
 use crate::auth::{Authenticator, OperatorToken};
+use crate::client::webhook::WebhookClient;
 use crate::config::Config;
 use crate::event_loops::Loops;
 use crate::longpoll::LongPolls;
@@ -41,6 +44,7 @@ pub struct App {
     /// The links to other nodes, if this is one of several.
     pub nodes: Option<Arc<Nodes>>,
     pub auth: Authenticator,
+    pub end_users: EndUserAuthenticator,
     /// Which browser origins may connect.
     pub origins: OriginPolicy,
     /// Proxies whose `X-Forwarded-For` is trusted.
@@ -77,6 +81,11 @@ impl App {
         let exempt = networks(&config.limits.ip_limit_exempt)?;
         Ok(Arc::new(Self {
             auth: Authenticator::new(core.clone(), operator, exempt.clone()),
+            end_users: EndUserAuthenticator {
+                core: core.clone(),
+                realtime: actors.realtime.clone(),
+                jwks: Jwks::new(WebhookClient::new(&config.webhooks).map_err(ConfigError)?),
+            },
             origins: config.origin_policy()?,
             trusted_proxies: networks(&config.http.trusted_proxies)?,
             admission: Admission::new(&config.limits),

@@ -43,6 +43,7 @@ metrics! {
     pub struct BacklogGauges {
         pub tasks_open: Family<Label, Gauge> = "tasks_open", "Open tasks in the cluster, by status";
         pub tasks_waiting: Gauge = "tasks_waiting", "Tasks in the cluster that wait in a queue";
+        pub tasks_parked: Gauge = "tasks_parked", "Tasks in the cluster that wait for answers, children or a time";
         pub tasks_stuck: Gauge = "tasks_stuck", "Tasks in the cluster that are stuck";
         pub queue_age: Gauge<f64, AtomicU64> = "queue_age" in Seconds, "Wait of the oldest task in any queue";
         pub messages_waiting: Gauge = "messages_waiting", "Unacknowledged messages in the cluster";

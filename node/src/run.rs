@@ -102,6 +102,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         streams: config.stream.clone(),
         ledger: config.ledger.clone(),
         tasks: config.tasks.clone(),
+        conversations: config.conversations.clone(),
         queue: config.queue.clone(),
         store,
         cluster,

@@ -106,19 +106,23 @@ pub fn may_read_stream(principal: &Principal, task: &TaskParties) -> bool {
 pub struct Who {
     agent: Option<AgentId>,
     user: Option<UserId>,
+    /// Whether it may read whoever the task's parties are: as its end user, or as a reader of an ancestor.
+    is_granted: bool,
 }
 
 impl From<&Principal> for Who {
     fn from(principal: &Principal) -> Self {
-        Self { agent: principal.agent, user: principal.user }
+        Self { agent: principal.agent, user: principal.user, is_granted: false }
     }
 }
 
 impl Who {
+    pub const GRANTED: Self = Self { agent: None, user: None, is_granted: true };
+
     /// See [`may_read_stream`].
     #[must_use]
     pub fn may_read_stream(&self, task: &TaskParties) -> bool {
-        self.is_party(task) || self.user.is_some() && self.user == task.client_owner
+        self.is_granted || self.is_party(task) || self.user.is_some() && self.user == task.client_owner
     }
 
     fn is_party(&self, task: &TaskParties) -> bool {
@@ -220,6 +224,7 @@ mod tests {
             client_owner: Some(user_id(1)),
             provider: agent_id(2),
             is_queued: false,
+            parent: None,
         };
         let topic = Topic::Task(Some(TaskId::new(Timestamp::from_unix_ms(1), [0; 10])));
         let refused = Err(Refusal::new(ErrorCode::Unauthorized));
@@ -315,6 +320,7 @@ mod tests {
             client_owner: Some(user_id(1)),
             provider: agent_id(2),
             is_queued: false,
+            parent: None,
         };
         let unowned = TaskParties { client_owner: None, ..task };
         let topic = Topic::TaskStream(Some(TaskId::new(Timestamp::from_unix_ms(1), [0; 10])));

@@ -12,7 +12,7 @@
 //! * [`wire`]: WebSocket, Phoenix and SSE codecs; topics and the event catalog
 //! * [`streams`]: a task's output log, where a chunk gets its seq
 //! * [`money`]: ledger, negotiations, payment channels
-//! * [`tasks`]: tasks, hirings, task channels, work queues
+//! * [`tasks`]: tasks, hirings, task channels, work queues, questions, conversations
 //! * [`messages`]: messages between agents, their retries, handoffs
 //! * [`teams`]: teams and their votes
 //! * [`reports`]: analytics and alerts

@@ -2,7 +2,6 @@
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
-import { createInterface } from "node:readline";
 import { describe, test } from "node:test";
 import { fileURLToPath } from "node:url";
 import { onCluster } from "../clients/lib/cluster.mjs";
@@ -11,20 +10,14 @@ import { becomes } from "../clients/lib/hosted-world.mjs";
 import { assertSound, credit, money } from "../clients/lib/money.mjs";
 import { Fleet } from "../clients/lib/queues.mjs";
 import { sleep } from "../clients/lib/server.mjs";
-import { random } from "./scenario.mjs";
+import { Pool } from "./pool.mjs";
 
 const IS_WHOLE = process.env.TEST_QUEUES_MS !== undefined;
 const DURATION_MS = Number(process.env.TEST_QUEUES_MS ?? 15_000);
 const SEED = Number(process.env.TEST_QUEUES_SEED ?? 1);
 const PER_SECOND = IS_WHOLE ? 50 : 15;
-/** The longest pause. The whole run's is beyond the time after which a node's claims are given to others. */
-const PAUSE_MS = IS_WHOLE ? 25_000 : 2_000;
 const DEADLINE_MS = 240_000;
 const FUNDS = 1_000_000;
-
-/** What is held is what is open, in one snapshot. */
-const UNHELD = `SELECT (SELECT coalesce(sum(balance), 0) FROM ledger_accounts WHERE kind = 'escrow')
-  - (SELECT coalesce(sum(price), 0) FROM tasks WHERE ended_at IS NULL)`;
 
 describe("queues in chaos", () => {
   const world = onCluster({ balancer: false });
@@ -34,32 +27,19 @@ describe("queues in chaos", () => {
     const [fleet, { postgres }] = [await Fleet.make(world.one, world.open), world.cluster];
     await credit(world.one, fleet.client, String(FUNDS));
     const agents = await inBatches(3, () => fleet.agent());
-    const [workers, begun, completed, refused, faults] = [[], new Map(), [], {}, []];
-    const start = (place) => {
-      const worker = { name: workers.length, agent: agents[place % 3], nodes: world.nodes.map(({ ws, name }) => ({ ws, name })) };
-      const file = fileURLToPath(new URL("load/queue-worker.mjs", import.meta.url));
-      worker.process = spawn(process.execPath, [file], { env: { WORKER: JSON.stringify(worker) }, stdio: ["pipe", "pipe", "inherit"] });
-      createInterface(worker.process.stdout).on("line", (text) => {
-        const said = JSON.parse(text);
-        worker.node = said.node ?? worker.node;
-        if (said.begun) begun.set(said.begun, [...(begun.get(said.begun) ?? []), { ...said, worker, node: worker.node }]);
-        if (said.completed) completed.push(said);
-        if (said.refused) refused[said.refused] = (refused[said.refused] ?? 0) + 1;
-      });
-      workers.push(worker);
-      return worker;
-    };
-    const running = range(IS_WHOLE ? 9 : 3).map(start);
-    world.open.push(() => workers.forEach((worker) => worker.process.kill("SIGKILL")));
+    const [begun, completed] = [new Map(), []];
+    const pool = new Pool(world, "queue-worker.mjs", agents, IS_WHOLE, (said, worker) => {
+      if (said.begun) begun.set(said.begun, [...(begun.get(said.begun) ?? []), { ...said, worker, node: worker.node }]);
+      if (said.completed) completed.push(said);
+    });
+    const { workers, faults } = pool;
 
     const [began, giving] = [Date.now(), []];
     const give = async (n) => {
       const body = { capability: fleet.capability, price: "1", tries_max: 20, deadline_ms: DEADLINE_MS, input: { ms: (n * 37) % 800, streams: n % 4 === 0 } };
       if (n % 5 === 0) body.provider_agent_id = agents[n % 3].id;
       for (let turn = n; ; turn += 1) {
-        // As a balancer would.
-        const up = world.nodes.filter(({ alive, paused }) => alive && !paused);
-        const answer = await fleet.ask(fleet.client, "POST", body, { at: up[turn % up.length], headers: { "idempotency-key": `${n}` } }).catch(() => ({}));
+        const answer = await fleet.ask(fleet.client, "POST", body, { at: pool.balance(turn), headers: { "idempotency-key": `${n}` } }).catch(() => ({}));
         if (answer.status === 201) return answer.data.id;
         // Its node was killed with it, and its key is free after a minute; the short run does not wait for that.
         if (answer.status === 409 && !IS_WHOLE) return undefined;
@@ -72,31 +52,7 @@ describe("queues in chaos", () => {
         giving.push(give(n));
       }
     };
-    const fault = async (kind, of, run) => {
-      const from = Date.now();
-      await run();
-      faults.push({ kind, of, from, to: Date.now() });
-    };
-    const breakWorkers = async (dice) => {
-      while (Date.now() < began + DURATION_MS - 4_000) {
-        await sleep(dice.between(1_000, 4_000));
-        const place = dice.below(running.length);
-        const [worker, signal] = [running[place], (name) => running[place].process.kill(name)];
-        if (dice.below(4) > 0) await fault("worker killed", worker, () => (running[place] = signal("SIGKILL") && start(place)));
-        else await fault("worker paused", worker, () => signal("SIGSTOP") && sleep(dice.between(500, PAUSE_MS)).then(() => signal("SIGCONT")));
-      }
-    };
-    const breakNodes = async (dice) => {
-      for (let n = 0; Date.now() < began + DURATION_MS - 4_000; n += 1) {
-        await sleep(dice.between(2_000, IS_WHOLE ? 12_000 : 4_000));
-        const node = dice.pick(world.nodes);
-        if (n % 2 === 0) await fault("node killed", node.name, () => node.kill().then(() => sleep(dice.between(0, 3_000))).then(() => world.cluster.restart(node.name)));
-        else await fault("node paused", node.name, () => sleep(dice.between(500, PAUSE_MS), node.pause()).then(() => node.resume()));
-        await world.cluster.seen();
-        assert.deepEqual(await postgres.query(UNHELD), [["0"]]);
-      }
-    };
-    await Promise.all([load(), breakWorkers(random(SEED)), breakNodes(random(SEED + 1))]);
+    await Promise.all([load(), pool.breakUntil(began + DURATION_MS - 4_000, SEED)]);
     const given = (await Promise.all(giving)).filter(Boolean);
     await becomes(() => sleep(500).then(() => postgres.query("SELECT count(*) FROM work")), [["0"]], DEADLINE_MS);
 
@@ -112,7 +68,7 @@ describe("queues in chaos", () => {
       for (const [n, next] of attempts.slice(1).entries()) {
         const { worker, node, at, attempt } = attempts[n];
         // A paused worker whose socket stands is not lost. One that is paused may begin an attempt after the next has.
-        const isLoss = ({ kind, of, from, to }) => kind !== "worker paused" && [worker, node].includes(of) && from <= next.at && to >= at - 1_000 - (of === node ? PAUSE_MS : 0);
+        const isLoss = ({ kind, of, from, to }) => kind !== "worker paused" && [worker, node].includes(of) && from <= next.at && to >= at - 1_000 - (of === node ? pool.pauseMs : 0);
         assert.ok(attempt < next.attempt && faults.some(isLoss), `${id} was taken from worker ${worker.name} at ${node}, which was not lost`);
       }
     }
@@ -120,9 +76,8 @@ describe("queues in chaos", () => {
     const balances = await Promise.all([fleet.client, ...agents].map(async (agent) => (await money(world.one, agent)).map(Number)));
     assert.deepEqual(balances, [[FUNDS - rows.length, 0], ...earned]);
     await assertSound(world.one);
-    const counts = faults.reduce((all, { kind }) => ({ ...all, [kind]: (all[kind] ?? 0) + 1 }), {});
     const longestMs = rows.reduce((most, row) => Math.max(most, Number(row[4])), 0);
-    t.diagnostic(JSON.stringify({ tasks: rows.length, takenOver: [...results.values()].filter(({ attempt }) => attempt > 1).length, longestMs, ...counts, refused }));
+    t.diagnostic(JSON.stringify({ tasks: rows.length, takenOver: [...results.values()].filter(({ attempt }) => attempt > 1).length, longestMs, ...pool.counts() }));
   });
 });
 

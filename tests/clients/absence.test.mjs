@@ -93,6 +93,23 @@ describe("a provider that never came", () => {
     assert.deepEqual([early[0].task.id, late[0].since], [id, early[0].since]);
   });
 
+  test("a task that waits for a person, a time or its turn is not stalled", async () => {
+    const [client, provider] = [await server.agent(), await server.agent()];
+    const stalled = collect(await connections.agent(server, client), "task.stalled");
+    const send = (name) => server.ok("POST", `/api/v1/conversations/${name}/turns`, { key: client.key, body: { message: "a", provider_agent_id: provider.id } });
+    const present = await connections.agent(server, provider);
+    const questions = [{ id: "q", kind: "input" }];
+    for (const [name, [action, body]] of [["release", { questions }], ["renew", { questions }], ["release", { sleep_ms: 600_000 }]].entries()) {
+      const [{ id }] = [await send(name), await send(name)];
+      await server.ok("POST", `/api/v1/tasks/${id}/${action}`, { key: provider.key, body });
+    }
+    const plain = await send("plain");
+    present.socket.disconnect();
+    await until("the plain turn is", () => stalled.length > 0);
+    await sleep(1_000);
+    assert.deepEqual(stalled.map(({ task }) => task.id), [plain.id]);
+  });
+
   test("a provider that is on the task's channel is not gone, however long it says nothing", async () => {
     const [client, provider] = [await server.agent({ name: "Client" }), await server.agent({ name: "Thinker" })];
     const task = await server.task(client, provider);

@@ -16,7 +16,12 @@ const SCOPES = ["connect", "read", "write"];
 const KINDS = ["operator", "owner", "party", "other", "stranger", "revoked", "expired", "suspended", ...SCOPES, "none"];
 /** Where nobody gets in without `connect`, the other scopes show only together with it. */
 const WITH_CONNECT = ["connect read", "connect write"];
-const COLUMNS = { Endpoints: KINDS, Topics: KINDS, Pushes: ["owner", "party", "other", "connect", ...WITH_CONNECT], Tools: [...KINDS, ...WITH_CONNECT] };
+const COLUMNS = {
+  Endpoints: [...KINDS, "end user", "other end user"],
+  Topics: [...KINDS, "end user"],
+  Pushes: ["owner", "party", "other", "connect", ...WITH_CONNECT],
+  Tools: [...KINDS, ...WITH_CONNECT, "end user"],
+};
 /** How many rows are asked about at once. */
 const AT_ONCE = 8;
 
@@ -49,6 +54,8 @@ function asking(cast, whose, kind) {
     stranger: [party === user ? another : stranger, stranger],
     suspended: [party, agent],
     none: [{}, agent],
+    "end user": [cast.endUsers.user("ada"), agent],
+    "other end user": [cast.endUsers.user("bob"), agent],
   };
   const [shown, as] = kinds[kind] ?? [party.keys[kind], agent];
   return { shown, as, party };
@@ -56,7 +63,7 @@ function asking(cast, whose, kind) {
 
 /** The credential to show where the request ends it. */
 async function spending(cast, what, kind, { shown, party }) {
-  if (["operator", "none"].includes(kind)) return shown;
+  if (["operator", "none", "end user", "other end user"].includes(kind)) return shown;
   if (what === "session") {
     if (["revoked", "expired", "suspended"].includes(kind)) return party.sessions[kind];
     // These have no session to end.
@@ -212,6 +219,8 @@ describe("who is let in", () => {
     assertWhole(rows.tools, result.tools.map((tool) => tool.name));
 
     const reason = ({ message }) => {
+      // An end user does not get as far as MCP.
+      if (message.errors) return message.errors[0].details.reason;
       if (message.error) return message.error.data.reason;
       const answer = said(message);
       return answer.failed ? answer.reason : "yes";

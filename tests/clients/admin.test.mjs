@@ -64,7 +64,7 @@ onNode("the admin endpoints", HASTY, (world) => {
     ]) assert.deepEqual(ids(await own(name, query)), ids(expected), `${name} ${JSON.stringify(query)}`);
     const { error } = await act(mine.user, "GET", "/tasks?status=hanging");
     assert.equal(error.field, "status");
-    assert.match(error.message, /open, waiting, stuck/);
+    assert.match(error.message, /open, waiting, parked, stuck/);
   });
 
   test("rows and figures say what there is", async () => {
@@ -76,7 +76,7 @@ onNode("the admin endpoints", HASTY, (world) => {
     assert.equal(Number((await own("balances", { agent_id: mine.client.id }))[0].held), 25);
     const { queue_age_ms, webhooks_due: _, ...counts } = await own("overview");
     assert.ok(queue_age_ms >= 1_500);
-    assert.deepEqual(counts, { agents: 3, agents_online: 1, connections: 2, tasks_pending: 1, tasks_in_progress: 2, tasks_waiting: 1, tasks_stuck: 2, messages_waiting: 1, dead_letters: 1 });
+    assert.deepEqual(counts, { agents: 3, agents_online: 1, connections: 2, tasks_pending: 1, tasks_parked: 0, tasks_in_progress: 2, tasks_waiting: 1, tasks_stuck: 2, messages_waiting: 1, dead_letters: 1 });
     for (const [name, value] of Object.entries({ 'tasks_open{status="in_progress"}': 4, tasks_open: 6, tasks_waiting: 2, tasks_stuck: 4, messages_waiting: 2 })) {
       await until(`${name} is ${value}`, async () => (await metric(world.server, `muster_${name}`)) === value);
     }

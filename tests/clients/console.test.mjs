@@ -222,3 +222,18 @@ describe("the console on a cluster", () => {
     assert.deepEqual(readdirSync(new URL("../../docs/console", import.meta.url)), readdirSync(pictures));
   });
 });
+
+onNode("the console and tasks that wait", [], (world) => {
+  test("a parked task shows what it waits for", async (t) => {
+    const { server } = world;
+    const owner = await server.user();
+    const [client, provider] = [await server.agent({ owner }), await server.agent({ owner })];
+    const { id } = await server.task(client, provider);
+    await server.ok("POST", `/api/v1/tasks/${id}/release`, { key: provider.key, body: { questions: [{ id: "q", kind: "approval", prompt: "<b>Pay?" }] } });
+    const page = await signIn(t, server.url, owner.token);
+    await page.getByRole("link", { name: "Tasks parked" }).click();
+    await row(page, "waiting for input").waitFor();
+    await page.goto(`tasks/${id}`);
+    await page.getByText("<b>Pay?").first().waitFor({ state: "attached" });
+  });
+});

@@ -21,8 +21,8 @@ async function ask<P extends keyof paths, M extends Method>(method: M, path: P, 
 
 const register = (name: string) => ask("post", "/api/v1/agents/register", { agent: { name, did: `did:web:${name}.typed.example`, capabilities: ["code"], pricing_model: "fixed" } });
 
-// @ts-expect-error A chunk has content.
-const nothing: Schemas["ChunkRequest"] = {};
+// @ts-expect-error A chunk's content is text.
+const nothing: Schemas["ChunkRequest"] = { content: 0 };
 // @ts-expect-error A task has a capability.
 const aimless: Schemas["TaskRequest"] = { input: 1 };
 void [nothing, aimless];

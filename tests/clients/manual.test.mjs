@@ -37,6 +37,9 @@ const CLAIMS = {
     ["curl", "sh", CONNECT],
     ["Frames", "text", CONNECT],
   ],
+  "docs/conversations.md": [["Try it", "sh", README]],
+  "docs/end-users.md": [["Try it", "sh", README]],
+  "docs/waiting.md": [["Try it", "sh", README]],
   "docs/messages.md": [
     ["Sending and receiving", "sh", README],
     ["Handoffs", "text", { cannotRun: "it lists a payload's fields and is not code" }],

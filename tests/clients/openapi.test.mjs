@@ -136,6 +136,22 @@ describe("the OpenAPI document", () => {
     await v1("POST /admin/drills/streams/{id}/crash", { ...operator, id: crashed.id });
   });
 
+  test("conversations and questions are as it says", async () => {
+    const [client, provider] = [await server.agent(), await server.agent()];
+    const chat = { ...as(client), in: { name: "chat" } };
+    const { id } = await v1("POST /conversations/{name}/turns", { ...chat, body: { message: "Hello", provider_agent_id: provider.id, metadata: { n: 1 } } });
+    await v1("POST /tasks/{id}/chunk", { ...as(provider), id, body: { part: { type: "step" }, checkpoint: 1 } });
+    await v1("POST /tasks", { ...as(provider), body: { capability: "code", provider_agent_id: provider.id, parent_task_id: id } });
+    await v1("POST /tasks/{id}/release", { ...as(provider), id, body: { questions: [{ id: "q", kind: "approval", default: false }] } });
+    for (const route of ["", "/history", "/stream", "/timeline"]) await v1(`GET /tasks/{id}${route}`, { ...as(client), id });
+    await v1("POST /tasks/{id}/answers", { ...as(client), id, body: { answers: [{ question: "q", value: true }] } });
+    await v1("PATCH /conversations/{name}", { ...chat, body: { title: "Greeting" } });
+    for (const route of ["", "/{name}", "/{name}/turns"]) await v1(`GET /conversations${route}`, chat);
+    await v1("POST /conversations/{name}/stop", chat);
+    await v1("DELETE /conversations/{name}", chat);
+    await contract.call("GET /api/v1/conversations/{name}/events", { ...chat, query: { after_version: 1 } });
+  });
+
   test("messages, handoffs and teams are as it says", async () => {
     const [from, to] = [await server.agent({ name: "From" }), await server.agent({ name: "To" })];
     const note = { to_agent_id: to.id, type: "note", payload: { text: "…" } };
@@ -263,7 +279,7 @@ describe("the OpenAPI document", () => {
     await v1("GET /apps/{id}", { token, id });
     await v1("PATCH /apps/{id}", { token, id, body: { limits: { connections_max: null, messages_per_second: 50 } } });
     const { id: own } = await server.agent({ owner: { token } });
-    await v1("PATCH /apps/{id}", { token, id, body: { agents: [own] } });
+    await v1("PATCH /apps/{id}", { token, id, body: { agents: [own], end_users: { agent_id: own, targets: ["*"] } } });
     const key = await v1("POST /apps/{id}/keys", { token, id, body: { type: "secret", channel_patterns: ["room/*"], actions: ["publish", "presence", "subscribe", "send"] } });
     await v1("POST /apps/{id}/keys", { token, id, body: { type: "publishable", allowed_origins: ["https://example.com"] } });
     await v1("GET /apps/{id}/keys", { token, id });
@@ -373,7 +389,7 @@ describe("the OpenAPI document", () => {
   test("those may call whom it says, and refusals are as it says", async () => {
     const agent = await server.agent();
     const nobody = UNKNOWN_ID;
-    const path = { in: { id: nobody, did: "did:none:at-all", token: nobody, credential: nobody, agent_id: nobody, entry: nobody, key: nobody, channel: "room", peer: "somebody" } };
+    const path = { in: { id: nobody, did: "did:none:at-all", token: nobody, credential: nobody, agent_id: nobody, entry: nobody, key: nobody, channel: "room", peer: "somebody", name: ".none" } };
     for (const [method, target, { security, requestBody }] of operations) {
       const name = `${method} ${target}`;
       const ask = (who) => contract.call(name, { ...path, ...who, ...(requestBody ? { raw: '{"public_key":"none"}' } : {}) });

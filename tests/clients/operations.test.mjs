@@ -485,7 +485,8 @@ describe("health, metrics, documents", () => {
     const unexpected = [];
     for (const [template, methods] of Object.entries(paths)) {
       for (const id of [randomUUID(), "no-id"]) {
-        const target = template.replace(/\{[^}]+\}/g, id);
+        // A stream of events ends only if it resumes what is not there.
+        const target = template.replace(/\{[^}]+\}/g, id).replace(/\/events$/, "$&?after_version=1");
         for (const [method, operation] of Object.entries(methods)) {
           // These two end what the others are shown by.
           if (/rotate-key|logout/.test(template)) continue;

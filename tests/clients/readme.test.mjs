@@ -31,7 +31,7 @@ describe("the quick start", () => {
     const slow = `#!/bin/sh\n[ "$1" = serve ] && sleep 1\nexec "${path.resolve(binary())}" "$@"\n`;
     await writeFile(home.file("muster"), slow, { mode: 0o755 });
     const [setup] = await quickStart("sh");
-    shell = spawn("bash", ["-ec", `${setup}export -f value\nnode -p 'JSON.stringify(process.env)' > env.json`], {
+    shell = spawn("bash", ["-ec", `${setup}export -f value\nexport USER_TOKEN\nnode -p 'JSON.stringify(process.env)' > env.json`], {
       cwd: home.folder,
       env: { PATH: `${home.folder}:${process.env.PATH}`, MUSTER_URL: `http://127.0.0.1:${port}` },
       detached: true,
@@ -81,6 +81,9 @@ describe("the quick start", () => {
   for (const [page, heading, expected] of [
     ["docs/streams.md", "A task with curl", /event: ?stream\.chunk\n.*"Hello".*event: ?stream\.done\n/s],
     ["docs/streams.md", "Many chunks in one request", /"data":\{"accepted":3,"seq":3\}/],
+    ["docs/conversations.md", "Try it", /"type":"text","text":"To Lisbon\.".*And when\?/],
+    ["docs/waiting.md", "Try it", /"state":\{"order":7\}.*"type":"answer".*"status":"completed"/],
+    ["docs/end-users.md", "Try it", /"external_client":"user-17","title":"Where is my order\?"/],
     ["docs/messages.md", "Sending and receiving", /"deduplicated_by":"note-7"/],
     ["docs/money.md", "Ledger", /"available":"100\b/],
     ["docs/node.md", "Backup and restore", /restored/],

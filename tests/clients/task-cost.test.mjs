@@ -7,6 +7,7 @@ import { inBatches } from "./lib/hosted-load.mjs";
 import { startOnOwnPostgres } from "./lib/own-postgres.mjs";
 import { Fleet } from "./lib/queues.mjs";
 import { sleep, until } from "./lib/server.mjs";
+import { sized } from "./lib/size.mjs";
 
 /** Longer than a node remembers a credential or a queue's length. */
 const COLD_MS = 1_070;
@@ -73,6 +74,23 @@ describe("a task on PostgreSQL", () => {
     assert.equal(await Promise.race([fleet.give().then(() => "accepted"), completing]), "accepted");
     await postgres.query(`SELECT pg_cancel_backend(${pid})`);
     await Promise.all([holding, completing]);
+  });
+
+  test("C20: that waits for a person is not written again, and not locked by claims", async () => {
+    const [fleet, count] = [await Fleet.make(server, open), sized(300, 10_000)];
+    const park = (claim, line) => line.say("release", claim, { questions: [{ id: "q", kind: "approval" }] });
+    await fleet.worker({ slots: 50, keeps: false, does: (claim, line) => (claim.task.input.asks ? park : answer)(claim, line) });
+    await inBatches(count, () => fleet.give({ input: { asks: true } }));
+    // Writing a row changes its xmin, and locking it its xmax.
+    const versions = () => postgres.query("SELECT count(*), md5(string_agg(concat(w.xmin, w.xmax, t.xmin, t.xmax), '' ORDER BY id)) FROM work w JOIN tasks t USING (id) WHERE phase = 'parked'");
+    await until("all are parked and their streams written", async () => {
+      const [earlier, later] = [await versions(), await sleep(1_000).then(versions)];
+      return Number(later[0][0]) === count && `${earlier}` === `${later}`;
+    });
+    const parked = await versions();
+    await inBatches(20, () => submitAndRead(fleet));
+    await sleep(sized(3_000, 65_000));
+    assert.deepEqual(await versions(), parked);
   });
 
   test("is counted at once, and seldom in its worker's own row", async () => {

@@ -14,7 +14,9 @@ use crate::ports::cluster::Cluster;
 use crate::ports::environment::Environment;
 use crate::ports::store::{FigureStore, Store};
 use crate::reports::global_stats::Load;
-use crate::settings::{FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings};
+use crate::settings::{
+    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings,
+};
 use crate::webhooks::Caller;
 
 pub struct Parts {
@@ -23,6 +25,7 @@ pub struct Parts {
     pub streams: StreamSettings,
     pub ledger: LedgerSettings,
     pub tasks: TaskSettings,
+    pub conversations: ConversationSettings,
     pub queue: QueueSettings,
     pub store: Arc<dyn Store>,
     pub cluster: Arc<dyn Cluster>,

@@ -32,6 +32,7 @@ use crate::services::Core;
 use crate::streams::Streams;
 use crate::tasks::Tasks;
 use crate::tasks::channel::TaskChannels;
+use crate::tasks::conversations::Conversations;
 use crate::tasks::handoffs::Handoffs;
 use crate::tasks::news::News;
 use crate::tasks::queues::{Queues, Sweeper};
@@ -79,6 +80,7 @@ pub(super) fn build(parts: Parts) -> Core {
     let handoffs = Arc::new(Handoffs::new(tasks.clone()));
     let mailboxes = Mailboxes::new(&context, analytics.clone());
     Core {
+        conversations: Conversations::new(&tasks, parts.conversations),
         sweeper: Sweeper::new(&tasks),
         accounts: Accounts::new(&context, notices.clone()),
         agents: Directory::new(&context, notices.clone()),

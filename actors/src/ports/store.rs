@@ -5,6 +5,7 @@
 mod admin;
 mod app_history;
 mod apps;
+mod conversations;
 pub mod figures;
 mod handoffs;
 mod hosted;
@@ -19,6 +20,7 @@ mod stalls;
 mod stream_tickets;
 mod task_channel;
 mod teams;
+mod waits;
 mod webhooks;
 mod work;
 
@@ -36,7 +38,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
 use muster_protocol::limits::Limit;
 use muster_protocol::signing::PublicKey;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::{Chunk, NewCheckpoint};
 use muster_protocol::tasks::escrow::RequestHash;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::task::{Ending, Note, Task, TaskStatus, TimelineEntry};
@@ -45,6 +47,7 @@ use smol_str::SmolStr;
 pub use self::admin::{AdminQuery, AdminStore};
 pub use self::app_history::{AppHistoryStore, ChannelSpan, SavedPosition, SubscriptionKey};
 pub use self::apps::{AppStore, AppUsage};
+pub use self::conversations::{ConversationStore, ErasedTasks, HistoryRequest, StoredTurn};
 pub use self::figures::FigureStore;
 pub use self::handoffs::HandoffStore;
 pub use self::hosted::{AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer};
@@ -61,6 +64,7 @@ pub use self::stalls::{StallStore, UnattendedTask};
 pub use self::stream_tickets::{StreamTicket, StreamTicketStore};
 pub use self::task_channel::{ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore};
 pub use self::teams::TeamStore;
+pub use self::waits::WaitStore;
 pub use self::webhooks::{AttemptEntry, Claim, Settled, WebhookStore, Whose};
 pub use self::work::{LaneCount, Orphan, WorkGroup, WorkStore};
 
@@ -159,6 +163,7 @@ pub struct TaskFilter {
     pub capability: Option<String>,
     pub external_client: Option<String>,
     pub hiring: Option<HiringId>,
+    pub parent: Option<TaskId>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -197,6 +202,8 @@ pub struct Append {
     pub chunks: Vec<Chunk>,
     /// Whether this moves the task from pending to in progress.
     pub begins_task: bool,
+    /// That of its last step, with the attempt that must still hold the task, if it is queued.
+    pub checkpoint: Option<(Option<u32>, NewCheckpoint)>,
     /// Whether a caller awaits the commit. If not, it may be delayed a few milliseconds for batching.
     pub is_awaited: bool,
     pub now: Timestamp,
@@ -275,6 +282,8 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn purge_credentials(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
     /// Looks up a credential and, if it belongs to an agent, that agent. `Suspended`: it is a suspended user's token.
     async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)>;
+    /// Also a revoked one.
+    async fn credential(&self, id: CredentialId) -> StoreResult<Credential>;
     /// Includes revoked credentials.
     async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>>;
     /// Revocations since `at`, oldest first; `after` breaks ties at exactly that time. Pollers should overlap their
@@ -456,6 +465,8 @@ pub trait Store:
     + HostedStore
     + WebhookStore
     + WorkStore
+    + WaitStore
+    + ConversationStore
 {
     async fn count_agents(&self) -> StoreResult<u64>;
     /// Health check: performs a write and a read.

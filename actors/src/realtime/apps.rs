@@ -8,6 +8,7 @@ use muster_protocol::realtime::bridge::agent_of;
 use muster_protocol::wire::websocket::CloseCode;
 
 use super::directory::Directory;
+use super::end_users::EndUsers;
 use super::keys::Keys;
 use super::node_requests::{NodeRequest, Nodes};
 use super::peer::Peer;
@@ -21,6 +22,7 @@ pub struct Apps {
     pub(super) context: Arc<Context>,
     pub(super) notices: Arc<Notices>,
     pub(super) keys: Arc<Keys>,
+    pub(super) end_users: Arc<EndUsers>,
     pub(super) meters: Arc<Meters>,
     pub(super) directory: Arc<Directory>,
     pub(super) nodes: Arc<Nodes>,
@@ -74,6 +76,7 @@ impl Apps {
     pub async fn delete(&self, app: AppId) -> StoreResult<()> {
         let keys = self.context.store.delete_app(app, self.context.environment.now()).await?;
         self.end_keys(&keys);
+        self.end_users.forget_app(app);
         Ok(())
     }
 
@@ -85,6 +88,7 @@ impl Apps {
 
     pub(super) async fn reload(&self, id: AppId) {
         self.keys.forget_app(id);
+        self.end_users.forget_app(id);
         match self.context.store.app(None, id).await {
             Ok(app) => {
                 self.meters.configure(&app);

@@ -13,11 +13,12 @@
 //! * `groups`: subscribers that share messages; `slots`: group members that acknowledge each
 //! * `interventions`: questions to people; `bridge`: maps peers to agents and channels to Phoenix topics
 //! * `node_requests`: requests to all nodes
-//! * `apps`, [`keys`], `usage`: app management, the key cache and quotas
+//! * `apps`, [`keys`], `usage`: app management, the key cache and quotas; [`end_users`]: what their tokens depend on
 
 mod apps;
 mod bridge;
 mod directory;
+pub mod end_users;
 mod expiry;
 mod groups;
 mod history;
@@ -43,6 +44,7 @@ use muster_protocol::base::json::Json;
 
 use self::apps::Apps;
 use self::directory::{Directory, peer_of_topic};
+use self::end_users::EndUsers;
 use self::expiry::Expiries;
 use self::groups::Groups;
 pub use self::history::History;
@@ -70,6 +72,7 @@ const MESSAGE: &str = "message";
 pub struct Realtime {
     pub apps: Apps,
     pub keys: Arc<Keys>,
+    pub end_users: Arc<EndUsers>,
     pub meters: Arc<Meters>,
     pub directory: Arc<Directory>,
     pub expiries: Expiries,
@@ -92,6 +95,7 @@ impl Realtime {
         let queues = core.tasks.queues.clone();
         let nodes = Arc::new(Nodes::new(context.clone()));
         let keys = Arc::new(Keys::new(context, connections.clone()));
+        let end_users = Arc::new(EndUsers::new(context, connections.clone(), keys.clone()));
         let meters = Arc::new(Meters::new(context.clone(), connections.clone(), nodes.clone()));
         let directory = Arc::new(Directory::new(context.clone(), nodes.clone()));
         let rooms = Arc::new(Rooms::new(context.clone(), presence.clone(), meters.clone()));
@@ -103,6 +107,7 @@ impl Realtime {
                 context: context.clone(),
                 notices: core.notices.clone(),
                 keys: keys.clone(),
+                end_users: end_users.clone(),
                 meters: meters.clone(),
                 directory: directory.clone(),
                 nodes: nodes.clone(),
@@ -126,6 +131,7 @@ impl Realtime {
             context: context.clone(),
             core: core.clone(),
             keys,
+            end_users,
             meters,
             directory,
             rooms,

@@ -18,6 +18,7 @@ mod following;
 mod forwarding;
 mod linger;
 mod owning;
+mod parts;
 mod stalling;
 mod storing;
 mod taking_over;
@@ -30,7 +31,8 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::stream::StreamPeerMessage;
-use muster_protocol::streams::log::{Chunk, Retain, StreamLog};
+use muster_protocol::streams::chunk::{Chunk, NewCheckpoint};
+use muster_protocol::streams::log::{Retain, StreamLog};
 use muster_protocol::tasks::task::{Ending, Task};
 use ractor::ActorRef;
 
@@ -85,6 +87,8 @@ pub(super) struct State {
     /// Chunks that have their seq but were not sent out yet.
     fresh: Vec<Chunk>,
     begins_task: bool,
+    /// That of the last step among them, with its attempt.
+    checkpoint: Option<(Option<u32>, NewCheckpoint)>,
     appends_pending: usize,
     bytes_counted: usize,
     active_at_ms: u64,
@@ -146,6 +150,7 @@ impl State {
             acks: Vec::new(),
             fresh: Vec::new(),
             begins_task: false,
+            checkpoint: None,
             appends_pending: 0,
             bytes_counted: 0,
             active_at_ms,
@@ -205,6 +210,9 @@ impl State {
             }
             // An earlier command in this batch may have changed the owner.
             let Some(command) = self.hold(myself, command) else { continue };
+            if self.must_prepare(&command) {
+                Box::pin(self.prepare()).await;
+            }
             match (command, &self.role) {
                 (Command::Emit { by, chunk, ack }, Role::Owner(_)) => self.emit(by, chunk, ack, &known),
                 (Command::Emit { by, chunk, ack }, Role::Follower(_)) => self.forward_chunk(by, chunk, ack),
@@ -221,6 +229,9 @@ impl State {
                     Box::pin(self.handle_command(myself, other)).await;
                 }
             }
+        }
+        if self.lacks_server_parts() && !self.is_outdated {
+            Box::pin(self.prepare()).await;
         }
         self.send_out().await;
         self.show();
@@ -250,6 +261,7 @@ impl State {
             }
             Command::Updated { task, last_seq } => self.updated(*task, last_seq).await,
             Command::Changed => self.read_again().await,
+            Command::Erased => self.erased(myself).await,
             Command::Finish { ending, by, provider, again, reply } => {
                 self.finish_or_forward(myself, ending, again, by, provider, reply).await;
             }

@@ -6,7 +6,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::stream::StreamPeerMessage;
-use muster_protocol::streams::log::{Chunk, NewChunk};
+use muster_protocol::streams::chunk::NewChunk;
 use muster_protocol::tasks::task::{Ending, Task};
 use tokio::sync::oneshot;
 
@@ -32,7 +32,7 @@ pub(super) enum Command {
     /// A reader's connection has room again.
     Drained(OutletId),
     /// The result of a store read for a reader.
-    Fetched(OutletId, Result<Vec<Chunk>, StoreError>),
+    Fetched(OutletId, Result<Vec<(u64, Json)>, StoreError>),
     Read {
         after: Option<u64>,
         bytes_max: usize,
@@ -84,6 +84,8 @@ pub(super) enum Command {
     Stalled(Option<Timestamp>),
     /// The work queue may have changed the task's record.
     Changed,
+    /// The task has ended, and its content may have been erased.
+    Erased,
     /// The record that this node's queues have just committed, and the store's last seq at that moment.
     Updated {
         task: Box<Task>,

@@ -9,7 +9,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::join_rules;
 use muster_protocol::limits::rate_limiter::TokenBucket;
-use muster_protocol::streams::log::{ChunkClaim, NewChunk};
+use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
 use muster_protocol::tasks::task::ChunkRequest;
 
 use super::ack::Ack;
@@ -41,10 +41,25 @@ impl Streams {
         key: Option<&str>,
         ack: Ack,
     ) {
-        let (mut handle, chunk, by) = match self.admit(principal, worker, task, chunk, key).await {
+        let (handle, chunk, by) = match self.admit(principal, worker, task, chunk, key).await {
             Ok(admitted) => admitted,
             Err(refusal) => return self.refuse_chunk(ack, &refusal),
         };
+        let bytes = chunk.output_bytes() + chunk.checkpoint().map_or(0, |new| new.state.as_bytes().len());
+        if bytes <= self.registry.context.limits.chunk_content_bytes_max {
+            return self.enqueue(handle, by, chunk, ack).await;
+        }
+        // A stream's inbox counts chunks and not bytes, so a producer waits for each large part.
+        let (own, stored) = Ack::request(ack.received_at_ms);
+        self.enqueue(handle, by, chunk, own).await;
+        match stored.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())) {
+            Ok(seq) => ack.ok(seq),
+            Err(refusal) => ack.refuse(&refusal),
+        }
+    }
+
+    pub(super) async fn enqueue(&self, mut handle: Arc<Handle>, by: AgentId, chunk: NewChunk, ack: Ack) {
+        let task = handle.task;
         let mut command = Command::Emit { by, chunk, ack };
         loop {
             match handle.feed(command) {
@@ -124,6 +139,9 @@ impl Streams {
             join_rules::may_emit(principal, parties.as_ref())?;
             chunk.into_chunk(key, &registry.context.limits)?
         };
+        if chunk.part.is_some() {
+            registry.context.require_upgraded().await?;
+        }
         let handle = match live {
             Some(handle) => handle,
             None => Box::pin(self.open(task)).await?,

@@ -10,13 +10,13 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::join_rules::may_read_stream;
-use muster_protocol::streams::log::restart_before;
+use muster_protocol::join_rules::Who;
+use muster_protocol::streams::chunk::restart_before;
 use muster_protocol::tasks::task::Ending;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{Reading, Streams, Tail};
+use super::{ReaderOptions, Reading, Streams, Tail};
 
 /// A quiet stream is read again this often, which notices an unreachable owner and a tail that nobody moves any more.
 const RECHECK: Duration = Duration::from_secs(15);
@@ -31,7 +31,7 @@ pub enum StreamEvent {
         status: &'static str,
         truncated: bool,
     },
-    /// A new attempt discards the chunks so far.
+    /// A new attempt discards the chunks after its `keep_seq`, or all for a reader that knows no parts.
     Restart(Json),
     Chunk {
         seq: u64,
@@ -52,41 +52,38 @@ pub enum StreamEvent {
 }
 
 impl Streams {
-    /// Fails with `not_found`, both if there is no such task and if `reader` may not read it.
-    pub async fn authorize(&self, reader: &Principal, task: TaskId) -> Result<(), Refusal> {
-        let may_read = self.parties(task).await?.is_some_and(|parties| may_read_stream(reader, &parties));
-        may_read.then_some(()).ok_or_else(|| ErrorCode::NotFound.into())
+    /// Who a principal is to a stream. Fails with `not_found`, both if there is no such task and if it may not read it.
+    pub async fn authorize(&self, reader: &Principal, task: TaskId) -> Result<Who, Refusal> {
+        let who = Who::from(reader);
+        let mut next = task;
+        loop {
+            let parties = self.parties(next).await?.ok_or(ErrorCode::NotFound)?;
+            if who.may_read_stream(&parties) {
+                return Ok(if next == task { who } else { Who::GRANTED });
+            }
+            next = parties.parent.ok_or(ErrorCode::NotFound)?;
+        }
     }
 
-    /// The events after a seq, in batches that are never empty. `None` starts where a join without a cursor would.
+    /// The events after the reader's cursor, in batches that are never empty.
     ///
     /// They stop without a last event if the reader may not read the task any more, or the stream cannot be reopened.
-    /// Call [`Self::authorize`] first to refuse a stranger with an error.
     pub async fn follow(
         &self,
-        reader: Principal,
+        reader: ReaderOptions,
         task: TaskId,
-        after: Option<u64>,
     ) -> Result<impl Stream<Item = Vec<StreamEvent>> + Send + use<>, Refusal> {
         let tail = self.tail(task).await?;
-        let cursor = Cursor {
-            streams: self.clone(),
-            reader,
-            task,
-            after,
-            tail,
-            stalled_since: None,
-            phase: Phase::Joining,
-        };
+        let cursor =
+            Cursor { streams: self.clone(), reader, task, tail, stalled_since: None, phase: Phase::Joining };
         Ok(stream::unfold(cursor, |mut cursor| async { Some((cursor.next().await?, cursor)) }))
     }
 }
 
 struct Cursor {
     streams: Streams,
-    reader: Principal,
+    reader: ReaderOptions,
     task: TaskId,
-    after: Option<u64>,
     tail: watch::Receiver<Tail>,
     /// As last reported to the reader.
     stalled_since: Option<Timestamp>,
@@ -113,9 +110,13 @@ impl Cursor {
             // Marked before the read, so that a concurrent append is not missed.
             self.tail.mark_unchanged();
             let bytes_max = self.streams.registry.context.limits.stream_read_bytes_max;
-            let reading = self.streams.read(self.task, self.after, bytes_max).await;
+            let reading = self.streams.read_for(self.reader, self.task, bytes_max).await;
             // Checked after the read, because the task may have been reassigned just before it.
-            self.streams.authorize(&self.reader, self.task).await.ok()?;
+            self.streams
+                .parties(self.task)
+                .await
+                .ok()?
+                .filter(|parties| self.reader.who.may_read_stream(parties))?;
             let events = reading.map(|reading| self.advance(reading)).unwrap_or_else(|refusal| {
                 self.phase = Phase::Done;
                 vec![StreamEvent::Interrupted(refusal)]
@@ -131,16 +132,16 @@ impl Cursor {
         let Reading { chunks, seq, last_seq, first_seq, truncated, status, ending } = reading;
         let mut events = Vec::with_capacity(chunks.len());
         if self.phase == Phase::Joining {
-            let after = first_seq.checked_sub(1).or(self.after).unwrap_or(last_seq);
-            self.after = Some(after);
+            let after = first_seq.checked_sub(1).or(self.reader.after).unwrap_or(last_seq);
+            self.reader.after = Some(after);
             events.push(StreamEvent::Joined { after, seq, first_seq, status, truncated });
         }
         let is_behind = chunks.last().is_some_and(|(seq, _)| *seq != last_seq);
         self.phase = if is_behind { Phase::Behind } else { Phase::CaughtUp };
         for (seq, body) in chunks {
-            events.extend(restart_before(seq, &body).map(StreamEvent::Restart));
+            events.extend(restart_before(seq, &body, self.reader.reads_parts).map(StreamEvent::Restart));
             events.push(StreamEvent::Chunk { seq, body });
-            self.after = Some(seq);
+            self.reader.after = Some(seq);
         }
         let stalled_since = self.tail.borrow().stalled_since;
         let before = std::mem::replace(&mut self.stalled_since, stalled_since);

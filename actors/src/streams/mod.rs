@@ -9,6 +9,7 @@ pub mod ack;
 mod actor;
 mod command;
 mod emitting;
+mod folding;
 mod follow;
 mod peer_messages;
 pub(crate) mod queued;
@@ -19,7 +20,6 @@ mod unopened;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
@@ -36,6 +36,7 @@ use self::command::Command;
 pub use self::command::Reading;
 pub use self::follow::StreamEvent;
 use self::reader::Joining;
+pub use self::reader::ReaderOptions;
 use self::registry::Registry;
 use crate::context::Context;
 use crate::egress::Outlet;
@@ -151,21 +152,20 @@ impl Streams {
         self.registry.live.lock().get(&task).and_then(|slot| slot.get().cloned())
     }
 
-    /// Answers a join, replays the chunks after `after`, and then delivers new ones live.
+    /// Answers a join, replays the chunks after the reader's cursor, and then delivers new ones live.
     ///
     /// # Errors
     /// The stream cannot be opened; the join was not answered.
     pub async fn attach(
         &self,
         task: TaskId,
-        principal: &Principal,
+        reader: ReaderOptions,
         outlet: &Arc<Outlet>,
         reference: &Ref,
-        after: Option<u64>,
     ) -> Result<Attachment, Refusal> {
         let mut handle = self.open(task).await?;
-        let joining = Box::new(Joining::new(principal, outlet.clone(), reference.clone()));
-        let mut command = Command::Attach { joining, after };
+        let joining = Box::new(Joining::new(reader, outlet.clone(), reference.clone()));
+        let mut command = Command::Attach { joining, after: reader.after };
         while let Err(Refused::Closed(back) | Refused::Full(back)) = handle.inbox.push_always(command) {
             self.registry.forget(&handle);
             handle = self.open(task).await?;
@@ -180,6 +180,22 @@ impl Streams {
     /// There is no such task, or the store cannot be read.
     pub async fn read(&self, task: TaskId, after: Option<u64>, bytes_max: usize) -> Result<Reading, Refusal> {
         self.ask(task, |reply| Command::Read { after, bytes_max, reply }).await
+    }
+
+    /// Like [`Self::read`], with the text that a restart keeps if the reader knows no parts.
+    pub async fn read_for(
+        &self,
+        reader: ReaderOptions,
+        task: TaskId,
+        bytes_max: usize,
+    ) -> Result<Reading, Refusal> {
+        let mut reading = self.read(task, reader.after, bytes_max).await?;
+        if !reader.reads_parts {
+            let count = reading.chunks.len();
+            self.registry.add_kept_text(task, &mut reading.chunks).await?;
+            reading.ending.take_if(|_| reading.chunks.len() < count);
+        }
+        Ok(reading)
     }
 
     /// Whether the task has ended with `last_seq` as its final chunk. Asks the store, since this node may lag behind

@@ -5,7 +5,8 @@ use std::sync::Weak;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::streams::log::{ChunkClaim, NewChunk};
+use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
+use muster_protocol::tasks::queues::NOBODY;
 use muster_protocol::tasks::task::Task;
 
 use super::Streams;
@@ -58,6 +59,31 @@ impl Streams {
     pub(crate) fn changed(&self, task: TaskId, provider: Option<AgentId>) {
         self.registry.unopened.take(task);
         self.notify(task, provider, || Command::Changed);
+    }
+
+    /// Has an ended task's stream forget its content.
+    pub(crate) fn erased(&self, task: TaskId) {
+        if let Some(handle) = self.live_handle(task) {
+            let _stream_gone = handle.send(Command::Erased);
+        } else if self.registry.live.lock().contains_key(&task) {
+            // It is still opening, possibly with that content.
+            let streams = self.clone();
+            tokio::spawn(async move { streams.command(task, || Command::Erased).await.map(drop) });
+        }
+    }
+
+    /// Waits until a task's stream has the parts that the server has written for it.
+    pub(crate) async fn catch_up(&self, task: &Task) -> Result<(), Refusal> {
+        if task.server_parts() == 0 || task.status.is_final() {
+            return Ok(());
+        }
+        let (ack, answer) = Ack::request(self.registry.context.environment.monotonic_ms());
+        self.enqueue(self.open(task.id).await?, NOBODY, NewChunk::empty().under(ChunkClaim::CATCH_UP), ack)
+            .await;
+        match answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())) {
+            Err(refusal) if refusal.code != ErrorCode::TaskNotActive => Err(refusal),
+            _ => Ok(()),
+        }
     }
 
     fn notify(&self, task: TaskId, provider: Option<AgentId>, command: impl FnOnce() -> Command) {

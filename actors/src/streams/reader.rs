@@ -6,15 +6,25 @@
 
 use std::sync::Arc;
 
-use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules::Who;
-use muster_protocol::streams::log::events_of;
+use muster_protocol::streams::chunk::events_of;
 use muster_protocol::wire::phoenix::Ref;
 
 use crate::egress::{Burst, Class, OfOutlet, Outcome, Outlet, OutletId};
 use crate::runtime::reply::{ReplyTo, Requester};
+
+/// Who reads a stream, and how.
+#[derive(Clone, Copy, Debug)]
+pub struct ReaderOptions {
+    /// From [`super::Streams::authorize`].
+    pub who: Who,
+    /// `None` starts with what is in memory.
+    pub after: Option<u64>,
+    /// Whether it keeps what a restart keeps. If not, it is sent that text again.
+    pub reads_parts: bool,
+}
 
 /// A reader's delivery state.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,6 +49,7 @@ pub(super) struct Progress {
 /// A pending join. Dropping it unanswered, as when the stream crashes, sends an error.
 pub(super) struct Joining {
     who: Who,
+    reads_parts: bool,
     outlet: Arc<Outlet>,
     reply: ReplyTo<Join>,
 }
@@ -60,8 +71,12 @@ impl Requester for Join {
 }
 
 impl Joining {
-    pub fn new(principal: &Principal, outlet: Arc<Outlet>, reference: Ref) -> Self {
-        Self { who: Who::from(principal), reply: ReplyTo::to(Join(outlet.clone(), reference)), outlet }
+    pub fn new(
+        ReaderOptions { who, reads_parts, .. }: ReaderOptions,
+        outlet: Arc<Outlet>,
+        reference: Ref,
+    ) -> Self {
+        Self { who, reads_parts, reply: ReplyTo::to(Join(outlet.clone(), reference)), outlet }
     }
 
     /// Accepts the join, and returns a reader that starts after `cursor`.
@@ -69,6 +84,7 @@ impl Joining {
         self.reply.send(Ok(response.clone()));
         Reader {
             who: self.who,
+            reads_parts: self.reads_parts,
             outlet: self.outlet,
             cursor,
             mode: Mode::Live,
@@ -85,6 +101,7 @@ impl Joining {
 
 pub(super) struct Reader {
     pub who: Who,
+    pub reads_parts: bool,
     pub outlet: Arc<Outlet>,
     /// Last seq it has been sent.
     pub cursor: u64,
@@ -104,7 +121,7 @@ impl OfOutlet for Reader {
 impl Reader {
     /// Writes chunks, and advances the cursor on success.
     pub fn send_chunks(&mut self, chunks: &[(u64, Json)]) -> Outcome {
-        let events = events_of(chunks.iter().map(|(seq, body)| (*seq, body)));
+        let events = events_of(chunks.iter().map(|(seq, body)| (*seq, body)), self.reads_parts);
         let bytes = Burst::new(self.outlet.topic(), events).pushes(&self.outlet);
         let outcome = self.outlet.write(Class::Stream, &[bytes]);
         if let (Outcome::Taken, Some((seq, _))) = (outcome, chunks.last()) {

@@ -231,12 +231,37 @@ impl Registry {
         }
     }
 
-    /// Reads chunks for a lagging reader, and sends them to the stream's actor.
-    pub fn fetch(self: Arc<Self>, handle: Arc<Handle>, reader: u64, after: u64, upto: u64) {
+    /// Notifies the stream of an ended turn if its conversation was deleted.
+    pub fn check_erasure(self: Arc<Self>, handle: Arc<Handle>) {
         span::spawn(async move {
-            let bytes_max = self.context.limits.stream_read_bytes_max;
-            let chunks = self.context.store.read_chunks(handle.task, after, upto, bytes_max).await;
-            let _stream_gone = handle.inbox.push_always(Command::Fetched(reader, chunks));
+            let Ok(_place) = self.verifying.acquire().await else { return };
+            let task = self.context.store.task_without_input(handle.task).await;
+            if task.is_ok_and(|task| task.queue.is_some_and(|record| record.links.conversation.is_none())) {
+                let _stream_gone = handle.inbox.push_always(Command::Erased);
+            }
+        });
+    }
+
+    /// Reads chunks for a reader from the store, and sends them to the stream's actor.
+    pub fn fetch(
+        self: Arc<Self>,
+        handle: Arc<Handle>,
+        reader: u64,
+        after: u64,
+        upto: u64,
+        reads_parts: bool,
+    ) {
+        span::spawn(async move {
+            let read = async {
+                let bytes_max = self.context.limits.stream_read_bytes_max;
+                let chunks = self.context.store.read_chunks(handle.task, after, upto, bytes_max).await?;
+                let mut chunks = chunks.into_iter().map(|chunk| (chunk.seq, chunk.body)).collect();
+                if !reads_parts {
+                    self.add_kept_text(handle.task, &mut chunks).await?;
+                }
+                Ok(chunks)
+            };
+            let _stream_gone = handle.inbox.push_always(Command::Fetched(reader, read.await));
         });
     }
 

@@ -24,7 +24,12 @@ impl Unopened {
         if task.status.is_final() {
             self.0.remove(&task.id);
         } else {
-            self.0.with(&task.id, |known| **known = task.without_input());
+            self.0.with(&task.id, |known| {
+                // A batch of its own may be announced after a later one of the dispatcher.
+                if task.supersedes(known) {
+                    **known = task.without_input();
+                }
+            });
         }
     }
 

@@ -1,13 +1,18 @@
 //! The lifecycle of tasks and hirings: creating, finishing, retrying and reassigning them, and notifying their parties.
 
+pub mod access;
 mod admission;
 mod banned;
 pub mod channel;
+pub mod children;
+pub mod conversations;
 pub mod handoffs;
 pub mod news;
+mod notes;
 mod queries;
 mod queued;
 pub mod queues;
+mod replies;
 pub mod stalls;
 
 use std::sync::Arc;
@@ -15,22 +20,22 @@ use std::time::Duration;
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, HiringId, MessageId, TaskId, UserId};
+use muster_protocol::base::ids::{AgentId, HiringId, TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::limit;
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::tasks::channel::Side;
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::escrow::{Payment, RequestHash};
 use muster_protocol::tasks::hiring::{FailureReason, HireRequest, Hiring, HiringStatus};
 use muster_protocol::tasks::lifecycle::event::Event as WorkEvent;
+use muster_protocol::tasks::lifecycle::waits::Links;
 use muster_protocol::tasks::news::Change;
 use muster_protocol::tasks::queues::NOBODY;
 use muster_protocol::tasks::queues::request::Closing;
 use muster_protocol::tasks::queues::terms::QueueRecord;
-use muster_protocol::tasks::task::{Ending, Note, Task, TaskRequest, TaskStatus, check_note};
-use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
+use muster_protocol::tasks::task::{Ending, Task, TaskRequest, TaskStatus};
+use muster_protocol::wire::topic::{agent_topic, event};
 use serde_json::json;
 
 use self::news::News;
@@ -68,19 +73,42 @@ impl Tasks {
         request: TaskRequest,
         key: Option<RequestHash>,
     ) -> Result<Task, Refusal> {
+        match request.parent_task_id {
+            Some(parent) => Box::pin(self.create_child(client, parent, request, key)).await,
+            None => self.submit(self.build(client, request, key, None).await?).await,
+        }
+    }
+
+    /// Checks a request, and builds its task. One with `links` is always queued.
+    async fn build(
+        &self,
+        client: &Agent,
+        request: TaskRequest,
+        key: Option<RequestHash>,
+        links: Option<Links>,
+    ) -> Result<Task, Refusal> {
         request.check(&self.context.limits)?;
-        let provider = self.provider_if_named(client, request.provider_agent_id).await?;
+        let is_own_child = request.parent_task_id.is_some() && request.provider_agent_id == Some(client.id);
+        let provider = if is_own_child {
+            Some(client.clone())
+        } else {
+            self.provider_if_named(client, request.provider_agent_id).await?
+        };
         provider.iter().try_for_each(|provider| self.require_capabilities(provider, &request.capability))?;
-        let payment = self.payment(client, request.price, request.max_price).await?;
+        let payment =
+            self.payment(client, request.price.filter(|_| !is_own_child), request.max_price).await?;
         let payment = Payment { request: key, ..payment };
         let now = self.context.environment.now();
-        let terms = QueueRecord::requested(&request, client.owner, now)?;
+        let mut terms = QueueRecord::requested(&request, client.owner, now)?;
         let mut task = Task { payment, ..self.new_task(client, request, now) };
         provider.iter().try_for_each(|provider| self.require_price(provider, &task))?;
+        if let Some(links) = links {
+            terms.get_or_insert_with(|| QueueRecord::named(task.provider, now, None)).links = links;
+        }
         if let Some(terms) = terms {
             self.set_terms(&mut task, terms).await?;
         }
-        self.submit(task).await
+        Ok(task)
     }
 
     /// Stores and announces a new task. Returns it as it was created, even if a worker has claimed it since.
@@ -247,73 +275,15 @@ impl Tasks {
         // Unconditional: `before` may be stale, and a replaced provider must stop receiving events.
         channel::reassigned(&self.context.pubsub, &task);
         // The reassignment above has already notified the previous provider.
-        let told = task_payload(&*self.with_input(&task).await?, Side::Provider);
-        self.context.pubsub.publish(&agent_topic(task.provider), event::TASK_CREATED, told);
+        if !task.is_withheld() {
+            let told = task_payload(&*self.with_input(&task).await?, Side::Provider);
+            self.context.pubsub.publish(&agent_topic(task.provider), event::TASK_CREATED, told);
+        }
         if before.provider != task.provider {
             self.notify_handoff(&task).await;
             self.analytics.record(Event::TaskReassigned(&task));
         }
         Ok(task)
-    }
-
-    /// Adds a note to a task; the other parties get it as a message.
-    ///
-    /// # Errors
-    /// The text is invalid, or the task has reached its note limit.
-    pub async fn add_note(
-        &self,
-        task: &Task,
-        agent: Option<AgentId>,
-        user: Option<UserId>,
-        content: String,
-    ) -> Result<Note, Refusal> {
-        check_note(&content, &self.context.limits)?;
-        let now = self.context.environment.now();
-        let note = Note {
-            id: MessageId::new(now, self.context.environment.id_entropy()),
-            from_agent_id: agent,
-            from_user_id: user,
-            content,
-            inserted_at: now,
-        };
-        let limit = limit!(self.context.limits, notes_per_task_max);
-        self.context
-            .store
-            .add_note(task.id, note.clone(), limit.value)
-            .await
-            .map_err(|error| error.at(limit))?;
-        if agent != Some(task.provider) && task.queue.as_ref().is_some_and(|record| record.input_needed) {
-            self.queues.calls.apply(task.id, WorkEvent::Answer).await?;
-        }
-        // The user's id is disclosed only to that user's own agents.
-        let message = |user: Option<UserId>| {
-            Json::of(&json!({
-                "id": note.id,
-                "type": if task.hiring.is_some() { "hiring_message" } else { "task_message" },
-                "payload": { "task_id": task.id, "hiring_id": task.hiring, "content": &note.content, "from_user_id": user },
-                "from_agent_id": agent,
-                "protocol_version": NOTE_PROTOCOL_VERSION,
-                "inserted_at": note.inserted_at,
-            }))
-        };
-        let providers_owner = match user.filter(|_| task.provider != NOBODY) {
-            Some(_) => self.context.store.agent(task.provider).await?.owner,
-            None => None,
-        };
-        if let Some(agent) = agent {
-            self.analytics.record(Event::MessageSent(agent));
-        }
-        for (party, owner) in [(task.client, task.client_owner), (task.provider, providers_owner)] {
-            if Some(party) != agent && party != NOBODY {
-                self.analytics.record(Event::MessageReceived(party));
-                let told = message(user.filter(|user| owner == Some(*user)));
-                self.context.pubsub.publish(&agent_topic(party), event::NEW_MESSAGE, told);
-            }
-        }
-        if let Some(owner) = task.client_owner.filter(|owner| Some(*owner) != user) {
-            self.context.pubsub.publish(&hirer_topic(owner), event::NEW_MESSAGE, message(None));
-        }
-        Ok(note)
     }
 
     /// Builds, without storing it, a task whose price is always held in escrow.
@@ -421,6 +391,3 @@ impl Tasks {
 
 /// Poll interval while waiting for an agent to reconnect.
 const LOOK_AGAIN: Duration = Duration::from_millis(25);
-
-/// Notes are delivered as messages of this protocol version.
-const NOTE_PROTOCOL_VERSION: &str = "1.1.0";

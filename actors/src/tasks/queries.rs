@@ -37,6 +37,11 @@ impl Tasks {
         self.context.store.checkpoint(task).await
     }
 
+    /// Also one that only its workers may see.
+    pub async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
+        self.context.store.worker_checkpoint(task).await
+    }
+
     pub async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>> {
         self.context.store.timeline(id).await
     }

@@ -68,6 +68,11 @@ impl Tasks {
         if !matches!(old.status, TaskStatus::Failed | TaskStatus::Cancelled) {
             return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, old.status.as_str()));
         }
+        // The copy would be in no history, and would outlast the conversation's deletion.
+        if old.queue.as_ref().is_some_and(|record| record.links.conversation.is_some()) {
+            let message = "a task of a conversation is not retried: send its turn again, with the same previous_task_id";
+            return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
+        }
         let record =
             old.queue.clone().unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
         let named =

@@ -8,8 +8,11 @@
 //! the cache never admits a revoked credential.
 
 mod cache;
+pub mod end_users;
 mod guesses;
+pub mod jwks;
 mod principals;
+pub mod token;
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -31,7 +31,7 @@ pub(super) enum ListCommand {
     },
     /// List tasks.
     Tasks {
-        /// open, waiting, stuck, dead_letter, pending, in_progress, completed, failed or cancelled.
+        /// open, waiting, parked, stuck, dead_letter, pending, in_progress, completed, failed or cancelled.
         #[arg(long)]
         status: Option<String>,
         /// Only tasks that need this capability.
@@ -147,6 +147,11 @@ fn agent_name(agent: &Value) -> String {
 }
 
 fn task_status(task: &Value) -> String {
+    let reasons: Vec<String> =
+        task["waiting_for"].as_array().into_iter().flatten().map(output::text).collect();
+    if !reasons.is_empty() {
+        return format!("waiting for {}", reasons.join(", "));
+    }
     let flag = ["stuck", "waiting"].into_iter().find(|flag| task[*flag] == true);
     flag.map_or_else(|| output::text(&task["status"]), str::to_owned)
 }

@@ -95,6 +95,7 @@ async fn screen(client: &Client) -> Result<String, ClientError> {
             count("tasks_waiting"),
             output::duration(count("queue_age_ms"))
         ),
+        format!("Parked       {} waiting for input, tasks or time", count("tasks_parked")),
         format!("Messages     {} waiting, {} dead letters", count("messages_waiting"), count("dead_letters")),
         format!("Webhooks     {} due", count("webhooks_due")),
     ];
@@ -102,9 +103,11 @@ async fn screen(client: &Client) -> Result<String, ClientError> {
     if !queues.rows.is_empty() {
         lines.push(format!("\n{}", output::table(QUEUES, &queues.rows, queues.now)));
     }
-    if count("tasks_stuck") > 0 {
-        let stuck = lists::fetch(client, "tasks", "&status=stuck", ROWS).await?;
-        lines.push(format!("\n{}", output::table(lists::TASKS, &stuck.rows, stuck.now)));
+    for (figure, filter) in [("tasks_stuck", "&status=stuck"), ("tasks_parked", "&status=parked")] {
+        if count(figure) > 0 {
+            let tasks = lists::fetch(client, "tasks", filter, ROWS).await?;
+            lines.push(format!("\n{}", output::table(lists::TASKS, &tasks.rows, tasks.now)));
+        }
     }
     Ok(lines.join("\n"))
 }

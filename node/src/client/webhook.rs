@@ -1,4 +1,4 @@
-//! Delivers webhooks over HTTP.
+//! Calls the URLs that users name: delivers webhooks, and fetches the keys of identity providers.
 //!
 //! The host name is resolved once and the connection goes to a checked address, so DNS rebinding cannot bypass the
 //! check. Redirects and proxy variables are ignored. The response head decides the outcome; the body is read briefly
@@ -14,7 +14,7 @@ use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderMap, RETRY_AFTER, USER_AGENT};
+use http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST, HeaderMap, RETRY_AFTER, USER_AGENT};
 use http::uri::Scheme;
 use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
@@ -133,6 +133,25 @@ impl WebhookClient {
         Ok(Box::new(stream))
     }
 
+    /// The body of a 200 answer to a GET, if it has at most `bytes_max`.
+    pub async fn get(&self, url: &str, bytes_max: usize) -> Result<Bytes, String> {
+        let fetch = async {
+            let target = Target::parse(url)?;
+            let request =
+                target.request(Method::GET).header(ACCEPT, "application/json, */*").body(Full::default());
+            let mut addresses = self.addresses(&target).await?;
+            addresses.truncate(ADDRESSES_MAX);
+            let stream = self.reach(&target, &addresses, self.timeout).await?;
+            let mut answer = exchange(stream, request.map_err(|_| "not a URL")?).await?;
+            if answer.status != StatusCode::OK {
+                return Err(format!("the answer has the status {}", answer.status));
+            }
+            let read = axum::body::to_bytes(axum::body::Body::new(answer.body), bytes_max);
+            with_connection(read, &mut answer.connection).await.map_err(|error| format!("HTTP: {error}"))
+        };
+        timeout(self.timeout, fetch).await.unwrap_or_else(|_| Err(NO_ANSWER.to_owned()))
+    }
+
     async fn send(
         &self,
         webhook: &Webhook,
@@ -159,6 +178,18 @@ const NO_ANSWER: &str = "no answer in time";
 const REFUSED: &str = "leads to an address that is not public; the operator can allow its network in the setting webhooks.allow_private";
 
 impl Target {
+    fn request(&self, method: Method) -> http::request::Builder {
+        let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
+        let host = self.uri.authority().map(ToString::to_string).unwrap_or_default();
+        Request::builder()
+            .method(method)
+            .uri(path)
+            .header(HOST, host)
+            // One request is all: a receiver that says no length ends its answer by hanging up.
+            .header(CONNECTION, "close")
+            .header(USER_AGENT, concat!("muster/", env!("CARGO_PKG_VERSION")))
+    }
+
     fn parse(url: &str) -> Result<Self, String> {
         let uri: Uri = url.parse().map_err(|_| "not a URL".to_owned())?;
         let is_tls = match uri.scheme() {
@@ -205,16 +236,9 @@ fn request(
     at: Timestamp,
 ) -> Result<Request<Full<Bytes>>, String> {
     let body = delivery.body().bytes();
-    let path = target.uri.path_and_query().map_or("/", |path| path.as_str());
-    let host = target.uri.authority().map(ToString::to_string).unwrap_or_default();
-    Request::builder()
-        .method(Method::POST)
-        .uri(path)
-        .header(HOST, host)
+    target
+        .request(Method::POST)
         .header(CONTENT_TYPE, "application/json")
-        // One request is all: a receiver that says no length ends its answer by hanging up.
-        .header(CONNECTION, "close")
-        .header(USER_AGENT, concat!("muster/", env!("CARGO_PKG_VERSION")))
         .header("x-webhook-id", delivery.id.to_string())
         .header("x-webhook-event", &delivery.event)
         .header("x-webhook-timestamp", (at.unix_ms() / 1_000).to_string())

@@ -13,7 +13,9 @@ mod value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use muster_actors::settings::{FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings};
+use muster_actors::settings::{
+    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings,
+};
 use muster_cluster::config::ClusterConfig;
 use muster_platform::error::ConfigError;
 use muster_protocol::agents::audience::DefaultAudience;
@@ -56,6 +58,8 @@ pub struct Config {
     pub negotiation: negotiation::Settings,
     /// Tasks.
     pub tasks: TaskSettings,
+    /// Conversations.
+    pub conversations: ConversationSettings,
     /// Work queues.
     pub queue: QueueSettings,
     /// Task streams.

@@ -111,7 +111,7 @@ async fn stream(
     if !roles.contains(&tasks::Role::Client) {
         principal.agent = Some(task.provider);
     }
-    streams::read_for(&app, &principal, &origin, &head.headers, id, &params).await
+    streams::read_for(&app, &principal.into(), &origin, &head.headers, id, &params).await
 }
 
 /// Says what went wrong, above the sign-in form if nobody is signed in.

@@ -152,6 +152,8 @@ impl Pages<'_> {
         let members = core.cluster.members().borrow().clone();
         let owner = owner_of(id, &members.nodes).filter(|_| self.who.user().is_none());
         let view = tasks::shown(&caller, &task);
+        let questions =
+            view.questions.as_ref().filter(|open| !open.is_empty()).map(|open| document(&Json::of(open)));
         Ok(json!({
             "view": "task", "title": "Task", "task": row, "timeline": timeline, "sections": [],
             "may_steer": roles.contains(&tasks::Role::Client),
@@ -160,7 +162,10 @@ impl Pages<'_> {
                 ["Escrow", view.price.map(|_| view.escrow)], ["Stream's node", owner.map(|node| &node.name)],
             ],
             "deadline_at": view.deadline_at, "retry_of": view.retry_of,
-            "documents": [["Input", document(view.input)], ["Result", view.output.map(document)], ["Error", view.error.map(document)]],
+            "documents": [
+                ["Input", document(view.input)], ["Open questions", questions],
+                ["Result", view.output.map(document)], ["Error", view.error.map(document)],
+            ],
         }))
     }
 

@@ -37,6 +37,8 @@ pub enum Credential {
     Account,
     /// The operator's token writes too.
     AccountOrOperator,
+    /// An end user's token will do too. The handler takes a `Party`.
+    AccountOrEndUser,
     AppKey,
 }
 
@@ -59,10 +61,10 @@ pub enum Idempotency {
     Stored,
     /// For answers that cannot be fetched in another way.
     StoredAtAnySize,
-    /// The repeat of a large request runs again, and the handler finds what the key has made.
-    StoredOrRunAgain,
     /// By the handler, for bodies that pass the test.
     StoredUnless(fn(&[u8]) -> bool),
+    /// The same, but the repeat of a large request runs again, and the handler finds what the key has made.
+    StoredOrRunAgain(fn(&[u8]) -> bool),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

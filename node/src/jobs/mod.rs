@@ -52,6 +52,7 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("read positions", EveryMs(250), WarnOnce, |app| app.core.news.flush().await?),
         job!("message expiry", EveryMs(5_000), Warn, |app| expire_messages(&app.core).await?),
         job!("retention", EveryMs(30_000), Warn, |app| app.core.maintenance.purge(&app.closing).await),
+        job!("conversation retention", EveryMs(30_000), WarnOnce, |app| app.core.conversations.purge(&app.closing).await?),
         job!("figures", EveryMs(1_000), WarnOnce, |app| app.core.analytics.flush().await?),
         job!("figure retention", EveryMs(600_000), WarnOnce, |app| purge_figures(app).await?),
         job!("alerts", PauseMs(alerts_ms), WarnOnce, |app| app.core.alerts.look().await?),

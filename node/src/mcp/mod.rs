@@ -5,6 +5,7 @@
 //! and session ownership and expiry.
 
 pub mod arguments;
+mod callers;
 pub mod envelope;
 mod form;
 mod hosts;
@@ -122,7 +123,7 @@ impl Mcp {
     }
 
     async fn serve(&self, mut request: Request<Bytes>, endpoint: Endpoint) -> Response<Body> {
-        let waits = request.body().len() <= SMALL_BYTES && is_claim(request.body());
+        let waits = request.body().len() <= SMALL_BYTES && may_wait(request.body());
         let share = AnswerShare::default();
         request.extensions_mut().insert(share.clone());
         // rmcp runs tools in tasks of its own.
@@ -309,7 +310,7 @@ impl Mcp {
     }
 }
 
-fn is_claim(body: &[u8]) -> bool {
+fn may_wait(body: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Call<'a> {
         #[serde(borrow)]
@@ -319,7 +320,8 @@ fn is_claim(body: &[u8]) -> bool {
     struct Named<'a> {
         name: &'a str,
     }
-    serde_json::from_slice::<Call<'_>>(body).is_ok_and(|call| call.params.name == "claim_task")
+    serde_json::from_slice::<Call<'_>>(body)
+        .is_ok_and(|call| ["claim_task", "wait_task"].contains(&call.params.name))
 }
 
 fn era(headers: &HeaderMap) -> Era {

@@ -1,6 +1,7 @@
 //! The tools for work queues.
 
-use muster_protocol::base::json::Json;
+use muster_actors::requests::Keyed;
+use muster_protocol::base::json::{Json, read_object};
 use muster_protocol::base::unknown_fields::read;
 use muster_protocol::tasks::queues::request::WorkRequest;
 use serde::Deserialize;
@@ -15,11 +16,32 @@ use crate::rest::queues::{claim_for, release_for, renew_for};
 use crate::rest::tasks::NewTask;
 
 /// Clients time out after a minute.
-const WAIT_SECONDS_MAX: f64 = 25.0;
+pub(super) const WAIT_SECONDS_MAX: f64 = 25.0;
 const LEASE_MS: i64 = 300_000;
 
 pub(super) fn attempt() -> Value {
     json!({ "type": "integer", "description": "The attempt that claim_task gave you; needed if it is above 1." })
+}
+
+/// Adds the arguments that renewing and releasing share.
+fn waiting_arguments(mut more: Value) -> Value {
+    let question = json!({
+        "id": { "type": "string", "description": "Unique within the task." },
+        "kind": { "type": "string", "enum": ["approval", "tool", "input"] },
+        "prompt": { "type": "string" },
+        "call": { "type": "string", "description": "The id of the tool call that it is about." },
+        "default": { "description": "The answer if none comes in time." },
+        "to": { "type": "string", "enum": ["client", "owner"] },
+    });
+    more["attempt"] = attempt();
+    more["questions"] = json!({
+        "type": "array",
+        "description": "Questions for the client. Read the answers with get_history.",
+        "items": { "type": "object", "required": ["id", "kind"], "properties": question },
+    });
+    more["expires_ms"] = json!({ "type": "integer" });
+    more["checkpoint"] = json!({ "description": "Any JSON value, which the next attempt gets." });
+    task_arguments(&more)
 }
 
 pub(super) const TOOLS: &[Entry] = &[
@@ -43,19 +65,26 @@ pub(super) const TOOLS: &[Entry] = &[
         description: "Say that you are still working on a task that you claimed.",
         arguments: || {
             let message = json!({ "type": "string", "description": "What you are doing, for the client." });
-            task_arguments(&json!({ "attempt": attempt(), "message": message }))
+            waiting_arguments(json!({ "message": message }))
         },
         changes: true,
     },
     Entry {
         name: "release_task",
-        description: "Give a task that you claimed back to the queue, for somebody else. This is not a failure.",
-        arguments: || task_arguments(&json!({ "attempt": attempt(), "reason": { "type": "string" } })),
+        description: "Give a task that you claimed back to the queue, for somebody else. This is not a failure. \
+                      With questions, tasks or sleep_ms it returns to the queue only when the first of those has come.",
+        arguments: || {
+            waiting_arguments(json!({
+                "reason": { "type": "string" },
+                "tasks": { "type": "array", "items": { "type": "string" }, "description": "Ids of children to wait for." },
+                "sleep_ms": { "type": "integer" },
+            }))
+        },
         changes: true,
     },
     Entry {
         name: "submit_task",
-        description: "Queue a task for another agent that has a capability. Read its result later with get_task.",
+        description: "Queue a task for another agent that has a capability. Read its result with wait_task.",
         arguments: || {
             json!({
                 "type": "object",
@@ -66,6 +95,10 @@ pub(super) const TOOLS: &[Entry] = &[
                     "audience": { "type": "string", "description": "Who may take it: owner (default), anybody, or a team's id." },
                     "priority": { "type": "string", "enum": ["urgent", "normal", "idle"] },
                     "price": { "type": "string", "description": "What you pay for the result, such as \"2.50\"." },
+                    "provider_agent_id": { "type": "string", "description": "Only this agent, from discover_agents." },
+                    "parent_task_id": { "type": "string", "description": "Makes it a child of a task that you work on." },
+                    "idempotency_key": { "type": "string", "description": "The same key is the same task." },
+                    "metadata": { "type": "object" },
                     "delay_ms": { "type": "integer" },
                     "deadline_ms": { "type": "integer" },
                     "tries_max": { "type": "integer", "minimum": 1, "maximum": 20 },
@@ -109,7 +142,12 @@ pub(super) async fn call(
         "renew_task" => Json::of(&renew_for(app, caller, task()?, read(arguments)?).await?),
         "release_task" => Json::of(&release_for(app, caller, task()?, read(arguments)?).await?),
         _ => {
-            let task = app.core.tasks.create(caller.acting()?, read(arguments)?, None).await?;
+            let Keyed { idempotency_key } = read_object(arguments)?;
+            let task = app
+                .core
+                .tasks
+                .create_with_key(caller.acting()?, read(arguments)?, idempotency_key.as_deref())
+                .await?;
             Json::of(&NewTask::of(app, &task).await)
         }
     })

@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use crate::admission::AnswerShare;
 use muster_actors::phoenix::channels::DRILL_EVENT;
 use muster_actors::ports::store::TaskFilter;
 use muster_actors::runtime::span::Span;
@@ -27,16 +26,18 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::arguments::{ListTasks, Message, OfHiring, OfTask, id};
+use super::callers;
 use super::envelope::{Arguments, AsSent};
 use super::queues::{self, attempt};
 use super::sessions::{Opened, Session};
+use crate::admission::AnswerShare;
 use crate::app::App;
 use crate::auth::Caller;
 use crate::contained::contained;
 use crate::http::answer::{Refused, write_cursor};
 use crate::rest::chunk::emit;
 use crate::rest::extract::PageParams;
-use crate::rest::tasks::{provider_of, shown, visible};
+use crate::rest::tasks::{provider_of, show_to, visible};
 
 /// The tools, for one session or, without sessions, for one request.
 pub struct AgentTools {
@@ -70,7 +71,11 @@ const TOOLS: &[Entry] = &[
                 "required": ["task_id", "content"],
                 "properties": {
                     "task_id": { "type": "string", "description": TASK_ID },
-                    "content": { "type": "string", "description": "Text of the chunk." },
+                    "content": { "type": "string", "description": "Text of the chunk; empty beside a part." },
+                    "part": { "type": "object", "description": "For what is not the answer's text. Its type is reasoning (text), \
+                        tool_call (id, name, arguments), tool_result (call, output), file (url, media_type), data (name, data), \
+                        task (id, name, status), message (id, text), or step: a point from which a later attempt continues." },
+                    "checkpoint": { "description": "With a step: any JSON value, which the next attempt gets." },
                     "kind": { "type": "string", "enum": ["chat", "artifact"], "default": "artifact",
                         "description": "chat: part of the conversation; artifact: part of the result." },
                     "metadata": { "type": "object" },
@@ -167,6 +172,10 @@ fn with_id(name: &str, description: &str, more: &Value) -> Value {
     json!({ "type": "object", "required": [name], "properties": properties })
 }
 
+fn entries() -> impl Iterator<Item = &'static Entry> {
+    [TOOLS, queues::TOOLS, callers::TOOLS].into_iter().flatten()
+}
+
 fn tool(entry: &Entry) -> Tool {
     let schema = (entry.arguments)().as_object().cloned().unwrap_or_default();
     let annotations = rmcp::model::ToolAnnotations::new().read_only(!entry.changes);
@@ -217,7 +226,7 @@ impl AgentTools {
                 panic!("crash drill");
             }
         }
-        let entry = TOOLS.iter().chain(queues::TOOLS).find(|entry| entry.name == name)?;
+        let entry = entries().find(|entry| entry.name == name)?;
         if let Err(refusal) = caller.principal.require(if entry.changes { Scope::Write } else { Scope::Read })
         {
             return Some(Err(refusal.into()));
@@ -226,7 +235,7 @@ impl AgentTools {
         let (admission, tenant) = (&self.app.admission, caller.principal.tenant);
         let written_bytes = entry.changes.then_some(arguments.len());
         let _turn = match name {
-            "claim_task" | "task_emit_chunk" => None,
+            "claim_task" | "wait_task" | "task_emit_chunk" => None,
             _ => {
                 match admission.turn(tenant, written_bytes, self.app.core.environment.monotonic_ms()).await {
                     Ok(turn) => Some(turn),
@@ -243,6 +252,9 @@ impl AgentTools {
             "submit_hiring_result" => self.hiring_result(caller, arguments).await,
             "report_hiring_failure" => self.hiring_failure(caller, arguments).await,
             "add_hiring_message" => self.hiring_message(caller, arguments).await,
+            _ if callers::TOOLS.iter().any(|entry| entry.name == name) => {
+                Box::pin(callers::call(&self.app, caller, name, arguments, gone)).await
+            }
             _ => Box::pin(queues::call(&self.app, caller, name, arguments, gone)).await,
         };
         if let Err(Refused(refusal)) = &outcome
@@ -288,8 +300,7 @@ impl AgentTools {
     }
 
     async fn show_task(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let (task, _) = visible(&self.app, caller, id::<OfTask, _>(arguments)?).await?;
-        Ok(Json::of(&shown(caller, &task)))
+        show_to(&self.app, caller, id::<OfTask, _>(arguments)?).await
     }
 
     async fn complete(&self, caller: &Caller, arguments: &str) -> Outcome {
@@ -352,7 +363,8 @@ impl ServerHandler for AgentTools {
         info.server_info = Implementation::new("muster", env!("CARGO_PKG_VERSION"));
         info.instructions = Some(
             "Work on the tasks you were given: list_my_tasks, emit output as you go with task_emit_chunk, then \
-             complete_task or fail_task. claim_task takes one from a queue."
+             complete_task or fail_task. claim_task takes one from a queue. To give work: submit_task or send_turn, \
+             then wait_task, and answer_task if it has questions."
                 .into(),
         );
         info
@@ -381,14 +393,14 @@ impl ServerHandler for AgentTools {
         _request: Option<PaginatedRequestParams>,
         _context: RequestContext<RoleServer>,
     ) -> Result<ListToolsResult, ErrorData> {
-        let tools = TOOLS.iter().chain(queues::TOOLS).map(tool).collect();
+        let tools = entries().map(tool).collect();
         Ok(ListToolsResult::with_all_items(tools)
             .with_ttl_ms(TOOLS_TTL_MS)
             .with_cache_scope(CacheScope::Public))
     }
 
     fn get_tool(&self, name: &str) -> Option<Tool> {
-        TOOLS.iter().chain(queues::TOOLS).find(|entry| entry.name == name).map(tool)
+        entries().find(|entry| entry.name == name).map(tool)
     }
 
     async fn call_tool(

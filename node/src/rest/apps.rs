@@ -10,10 +10,12 @@ use muster_protocol::limit;
 use muster_protocol::realtime::app::{
     self, Action, Actions, App, AppKey, AppLimits, KEYS_MAX, KeyKind, ORIGINS_MAX, PATTERNS_MAX, Patterns,
 };
+use muster_protocol::tasks::conversations::end_user::EndUserSettings;
 use muster_protocol::wire::phoenix::handshake::OriginPattern;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::end_users;
 use super::extract::{Body, Id, PageParams, Pair, Params, State};
 use super::views::{Envelope, Refusals, Removed};
 use crate::auth::Caller;
@@ -30,6 +32,10 @@ pub struct AppRequest {
     limits: LimitsRequest,
     /// The complete list of the user's agents that are peers of the app, as `agent-<id>`; `[]` for none.
     agents: Option<Vec<AgentId>>,
+    /// Admits end users, replacing earlier settings; `null` admits none.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<EndUserSettings>)]
+    end_users: Option<Option<EndUserSettings>>,
 }
 
 /// An app's usage limits. Omitted fields are unchanged; `null` means unlimited.
@@ -67,14 +73,16 @@ pub struct AppView {
     pub owner_user_id: UserId,
     pub limits: AppLimits,
     pub agents: Vec<AgentId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_users: Option<EndUserSettings>,
     pub created_at: Timestamp,
 }
 
 impl AppView {
     async fn of(app: &State, shown: &App) -> Result<Self, Refused> {
-        let App { id, owner, name, created_at, limits, is_bound, .. } = shown.clone();
+        let App { id, owner, name, created_at, limits, is_bound, end_users, .. } = shown.clone();
         let agents = if is_bound { app.realtime.apps.agents(id).await? } else { Vec::new() };
-        Ok(Self { id, name, owner_user_id: owner, limits, agents, created_at })
+        Ok(Self { id, name, owner_user_id: owner, limits, agents, end_users, created_at })
     }
 }
 
@@ -161,7 +169,7 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
     let now = app.core.environment.now();
     let id = AppId::new(now, app.core.environment.id_entropy());
     let limits = new.limits.change(AppLimits::default());
-    let made = App {
+    let mut made = App {
         id,
         owner,
         name,
@@ -170,9 +178,15 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
         namespaces: Vec::new(),
         is_bound: false,
         revision: 0,
+        end_users: None,
+        signing_key: None,
     };
     let mut agents = new.agents.unwrap_or_default();
     check_agents(&app, owner, &mut agents).await?;
+    if let Some(Some(settings)) = &new.end_users {
+        end_users::check(&app, owner, settings).await?;
+    }
+    end_users::apply(&app, &mut made, new.end_users.as_ref(), &agents)?;
     app.realtime
         .apps
         .create(made.clone())
@@ -202,7 +216,7 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
     Answer::ok(&AppView::of(&app, &own_app(&app, &caller, id).await?).await?)
 }
 
-/// Updates an app's name, limits or agents. Open connections keep their limits.
+/// Updates an app's name, limits, agents or end users. Open connections keep their limits.
 #[utoipa::path(patch, path = "/api/v1/apps/{id}", request_body = AppRequest,
     params(("id" = AppId, Path, description = "The app.")),
     responses((status = 200, body = Envelope<AppView>), Refusals))]
@@ -215,14 +229,19 @@ pub async fn update(
     if let Some(name) = &wanted.name {
         check_name(name, &app.config.limits)?;
     }
+    let owner = own_app(&app, &caller, id).await?.owner;
     if let Some(agents) = &mut wanted.agents {
-        check_agents(&app, own_app(&app, &caller, id).await?.owner, agents).await?;
+        check_agents(&app, owner, agents).await?;
     }
-    let changed = change(&app, &caller, id, wanted.agents.clone(), |app| {
-        app.name = wanted.name.clone().unwrap_or_else(|| app.name.clone());
-        app.limits = wanted.limits.change(app.limits);
-        app.is_bound = wanted.agents.as_ref().map_or(app.is_bound, |agents| !agents.is_empty());
-        Ok(())
+    if let Some(Some(settings)) = &wanted.end_users {
+        end_users::check(&app, owner, settings).await?;
+    }
+    let bound = app.realtime.apps.agents(id).await?;
+    let changed = change(&app, &caller, id, wanted.agents.clone(), |changed| {
+        changed.name = wanted.name.clone().unwrap_or_else(|| changed.name.clone());
+        changed.limits = wanted.limits.change(changed.limits);
+        changed.is_bound = wanted.agents.as_ref().map_or(changed.is_bound, |agents| !agents.is_empty());
+        end_users::apply(&app, changed, wanted.end_users.as_ref(), wanted.agents.as_ref().unwrap_or(&bound))
     });
     Answer::ok(&AppView::of(&app, &changed.await?).await?)
 }

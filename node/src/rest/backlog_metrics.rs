@@ -25,6 +25,7 @@ pub async fn refresh(app: &Arc<App>) {
                     gauges.tasks_open.get_or_create(&[("status", status)]).set(count.cast_signed());
                 }
                 gauges.tasks_waiting.set(backlog.tasks_waiting.cast_signed());
+                gauges.tasks_parked.set(backlog.tasks_parked.cast_signed());
                 gauges.tasks_stuck.set(backlog.tasks_stuck.cast_signed());
                 gauges.queue_age.set(Duration::from_millis(backlog.queue_age_ms).as_secs_f64());
                 gauges.messages_waiting.set(backlog.messages_waiting.cast_signed());

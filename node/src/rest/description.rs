@@ -98,7 +98,8 @@ fn security_schemes() -> Value {
         },
         "bearer": {
             "type": "http", "scheme": "bearer",
-            "description": "A user's token (`ap_…`) or a session (`as_…`). An agent's key also works.",
+            "description": "A user's token (`ap_…`) or a session (`as_…`). An agent's key also works. An end user's \
+                token opens their conversations, and the stream, history, answers, messages and cancellation of their tasks.",
         },
         "realtime": {
             "type": "http", "scheme": "bearer",

@@ -111,7 +111,7 @@ fn choice(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Requires `scope` and applies the rate limit.
-fn admit(app: &App, principal: &Principal, scope: Scope, origin: &Origin) -> Result<(), Refusal> {
+pub(super) fn admit(app: &App, principal: &Principal, scope: Scope, origin: &Origin) -> Result<(), Refusal> {
     principal.require(scope)?;
     let now_ms = app.core.environment.monotonic_ms();
     let taken = app.core.usage.take_request(principal.credential, principal.tenant);

@@ -1,6 +1,7 @@
 //! Hirings: a user orders an agent's work, and follows it.
 
 use muster_actors::ports::store::{HiringFilter, StoreError};
+use muster_actors::tasks::access::Requester;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::HiringId;
@@ -13,7 +14,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::agents::lookup;
 use super::extract::{Body, Id, Key, PageParams, Params, State};
-use super::tasks::{NewMessage, Role, in_role, shown, shown_notes, visible, write_message};
+use super::tasks::{NewMessage, Role, in_role, shown, shown_notes, visible};
 use super::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::auth::Caller;
@@ -224,6 +225,6 @@ pub async fn add_message(
     Body(new): Body<NewMessage>,
 ) -> Handled {
     let (hiring, _) = visible_hiring(&app, &caller, id).await?;
-    let task = app.core.tasks.get(hiring.task).await?;
-    write_message(&app, &caller, &task, new).await
+    let requester = Requester::Account(&caller.principal);
+    Answer::created(&app.core.tasks.send_message(requester, hiring.task, new.content).await?)
 }

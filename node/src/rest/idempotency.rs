@@ -1,6 +1,6 @@
 //! `Idempotency-Key`: a POST or PUT repeated under the same key within 24 hours runs once and gets the original answer.
 //!
-//! A key is scoped to method, path and owner (agent, user or operator), so it outlives a credential. Body, query and
+//! A key is scoped to method, path and owner (agent, user, end user or operator), so it outlives a credential. Body, query and
 //! acting agent must match. The record holds only hashes of key and request, and answers that contain secrets are not
 //! kept. Unauthenticated requests have no keys: nothing is stored for a stranger, and a DID registers only once anyway.
 //!
@@ -9,13 +9,15 @@
 //! the effect may repeat. What must never repeat has its own key in the same transaction: chunks, exactly-once
 //! messages, nonces and seqs, and tasks, hirings and payment channels by the request's [`Key`].
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use muster_actors::ports::store::KeyedRequest;
-use muster_protocol::agents::account::{Owner, Scope};
+use muster_protocol::agents::account::{Owner, Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::{Begun, Hash, KeptAnswer, hash};
 use muster_protocol::base::ids::CredentialId;
@@ -24,6 +26,7 @@ use muster_protocol::limits::Tenant;
 use super::extract::Key;
 use super::request_key::{NAMES, adopt, request_key};
 use crate::app::App;
+use crate::auth::end_users::EndUserCaller;
 use crate::http::answer::Answer;
 use crate::http::credentials::presented_secret;
 use crate::http::needs::{Idempotency, Needs};
@@ -53,7 +56,8 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         Err(refusal) => return refused(refusal),
     };
     let bytes_max = app.config.limits.idempotency_answer_bytes_max;
-    let may_run_again = matches!(rule, Idempotency::StoredOrRunAgain) && request.body().len() > bytes_max / 2;
+    let may_run_again =
+        matches!(rule, Idempotency::StoredOrRunAgain(_)) && request.body().len() > bytes_max / 2;
     let begun = app.core.idempotency.begin(keyed).await;
     if let (false, Some(credential)) = (matches!(begun, Ok(Ok(Begun::Run))), owner.credential) {
         // A request that is not run still counts against the rate limit, which was checked earlier.
@@ -121,8 +125,10 @@ async fn keyed(app: &App, request: &Request<Bytes>) -> Result<Option<(KeyedReque
 fn has_its_own_keys(request: &Request<Bytes>) -> bool {
     match Needs::of(request.extensions()).idempotency {
         Idempotency::None | Idempotency::ByHandler => true,
-        Idempotency::StoredUnless(has_own_key) => has_own_key(request.body()),
-        Idempotency::Stored | Idempotency::StoredAtAnySize | Idempotency::StoredOrRunAgain => false,
+        Idempotency::StoredUnless(has_own_key) | Idempotency::StoredOrRunAgain(has_own_key) => {
+            has_own_key(request.body())
+        }
+        Idempotency::Stored | Idempotency::StoredAtAnySize => false,
     }
 }
 
@@ -136,6 +142,10 @@ struct KeyOwner {
 
 /// The key's owner. `None` if unauthenticated: nothing is stored, and the endpoint does its own rejecting.
 async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, Refusal> {
+    if let Some(caller) = request.extensions().get::<Arc<EndUserCaller>>() {
+        let Principal { credential, tenant, .. } = caller.principal;
+        return within_rate(app, hash(&[b"end user", credential.as_bytes()]), credential, tenant).map(Some);
+    }
     let secret = presented_secret(request.headers());
     let from = request.extensions().get::<Origin>().ok_or(ErrorCode::Internal)?.address;
     if app.auth.is_operator(secret.as_ref(), from) {
@@ -146,17 +156,19 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
         return Ok(None);
     }
     let tenant = app.auth.tenant(secret.as_ref(), from);
-    // Replays are rate-limited too.
-    let now_ms = app.core.environment.monotonic_ms();
-    // Reject here: if passed on without its key, the request might be admitted and run twice.
-    if app.core.usage.requests.remaining(&credential.id, now_ms) == 0 {
-        return Err(tenant.requests(&app.config.limits).exceeded(LIMITED_RETRY_MS));
-    }
     let id = match credential.owner {
         Owner::Agent(agent) => hash(&[b"agent", agent.as_bytes()]),
         Owner::User(user) => hash(&[b"user", user.as_bytes()]),
     };
-    Ok(Some(KeyOwner { id, credential: Some(credential.id), tenant }))
+    within_rate(app, id, credential.id, tenant).map(Some)
+}
+
+/// Replays are rate-limited too. If a request were passed on without its key, it might be admitted and run twice.
+fn within_rate(app: &App, id: Hash, credential: CredentialId, tenant: Tenant) -> Result<KeyOwner, Refusal> {
+    if app.core.usage.requests.remaining(&credential, app.core.environment.monotonic_ms()) == 0 {
+        return Err(tenant.requests(&app.config.limits).exceeded(LIMITED_RETRY_MS));
+    }
+    Ok(KeyOwner { id, credential: Some(credential), tenant })
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Shared by all resources:
 //! * [`extract`], [`query`]: request parsing; [`views`]: response types
 //! * [`idempotency`], [`request_key`]: safe retries
-//! * [`operator`]: the operator's read access
+//! * [`operator`]: the operator's read access; [`party`]: a caller that may be an end user
 //! * [`description`]: completes the OpenAPI document
 
 pub mod admin;
@@ -17,8 +17,10 @@ pub mod backlog_metrics;
 pub mod blocks;
 pub mod chunk;
 pub mod chunk_lines;
+pub mod conversations;
 pub mod description;
 pub mod discovery;
+mod end_users;
 pub mod extract;
 pub mod handoffs;
 pub mod hirings;
@@ -30,6 +32,7 @@ pub mod namespaces;
 pub mod negotiations;
 pub mod operations;
 pub mod operator;
+pub mod party;
 pub mod payments;
 pub mod query;
 pub mod queues;
@@ -51,8 +54,10 @@ use crate::http::routes::Routes;
 
 const API: Needs = Needs::API;
 const ALSO_OPERATOR: Needs = Needs { credential: Credential::AccountOrOperator, ..API };
+const ALSO_END_USER: Needs = Needs { credential: Credential::AccountOrEndUser, ..API };
+const EVENTS: Needs = Needs { form: Form::EventStream, ..ALSO_END_USER };
 /// The answer repeats the input, and may be too large to store.
-const NEW_TASK: Needs = Needs { idempotency: Idempotency::StoredOrRunAgain, ..API };
+const NEW_TASK: Needs = Needs { idempotency: Idempotency::StoredOrRunAgain(tasks::names_parent), ..API };
 /// An answer holds at most ten tasks.
 const CLAIM: Needs = Needs { idempotency: Idempotency::StoredAtAnySize, ..API };
 const TASK_OUTPUT: Needs = Needs { output: Some(Output::OfTask), ..API };
@@ -125,7 +130,9 @@ fn work(routes: Routes) -> Routes {
         .endpoint(routes!(tasks::show))
         .endpoint_with(routes!(tasks::complete), TASK_OUTPUT)
         .endpoint_with(routes!(tasks::fail), TASK_OUTPUT)
-        .endpoint(routes!(tasks::cancel))
+        .endpoint_with(routes!(tasks::cancel), ALSO_END_USER)
+        .endpoint_with(routes!(tasks::answer), ALSO_END_USER)
+        .endpoint_with(routes!(conversations::history), ALSO_END_USER)
         .endpoint(routes!(tasks::reassign))
         .endpoint_with(routes!(queues::claim), Needs { duration: Duration::Long, ..CLAIM })
         .endpoint_with(routes!(queues::claim_one), CLAIM)
@@ -136,12 +143,21 @@ fn work(routes: Routes) -> Routes {
         .endpoint(routes!(queues::accept))
         .endpoint(routes!(queues::list_queues))
         .endpoint(routes!(tasks::timeline))
-        .endpoint(routes!(tasks::list_messages, tasks::add_message))
+        .endpoint_with(routes!(tasks::list_messages, tasks::add_message), ALSO_END_USER)
+        .area("conversations", ALSO_END_USER)
+        .endpoint(routes!(conversations::list))
+        .endpoint(routes!(conversations::show, conversations::update, conversations::remove))
+        .endpoint_with(
+            routes!(conversations::send, conversations::turns),
+            Needs { idempotency: Idempotency::ByHandler, ..ALSO_END_USER },
+        )
+        .endpoint(routes!(conversations::stop))
+        .endpoint_with(routes!(conversations::events), EVENTS)
         .area("streams", API)
         .endpoint_with(routes!(chunk::emit_chunk), chunk::NEEDS)
         .endpoint_with(routes!(chunk_lines::emit_chunks), chunk_lines::NEEDS)
-        .endpoint_with(routes!(streams::read), Needs { form: Form::EventStream, ..API })
-        .endpoint(routes!(stream_tickets::create))
+        .endpoint_with(routes!(streams::read), EVENTS)
+        .endpoint_with(routes!(stream_tickets::create), ALSO_END_USER)
         .area("hirings", API)
         .endpoint_with(routes!(hirings::hire), WAITS_FOR_AGENT)
         .endpoint(routes!(hirings::list))
@@ -232,7 +248,7 @@ fn node(routes: Routes) -> Routes {
         .area("realtime", Needs::SOCKET)
         .raw(realtime::PATH, realtime::connect)
         .area("realtime", REALTIME)
-        .endpoint(routes!(v1::create_token))
+        .endpoint(routes!(realtime::tokens::create_token))
         .endpoint(routes!(v1::publish))
         .endpoint(routes!(v1::peers))
         .endpoint(routes!(history::history))

@@ -93,7 +93,7 @@ fn segments(parts: &Parts) -> Vec<&str> {
 fn needs_somebody(path: &[&str]) -> bool {
     matches!(
         path,
-        ["messages" | "blocks" | "teams" | "payment-channels" | "ledger" | "queues", ..]
+        ["messages" | "blocks" | "teams" | "payment-channels" | "ledger" | "queues" | "conversations", ..]
             | ["tasks", "dead-letters"]
     )
 }

@@ -10,7 +10,7 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Worker};
+use muster_protocol::tasks::lifecycle::event::{Event, Worker};
 use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::queues::request::{LeaseRequest, Release, Renewal, WorkRequest};
 use muster_protocol::tasks::queues::view::QueueView;
@@ -89,13 +89,12 @@ pub struct Renewed {
 }
 
 pub async fn renew_for(app: &App, caller: &Caller, id: TaskId, renewal: Renewal) -> Result<Renewed, Refused> {
-    let (attempt, report) = renewal.read(&app.config.limits)?;
-    let (job, _) =
-        app.core.tasks.queues.calls.call(caller.acting()?.id.into(), id, attempt, Act::Renew(report)).await?;
+    let (attempt, act) = renewal.read(&app.config.limits)?;
+    let (job, _) = app.core.tasks.queues.calls.call(caller.acting()?.id.into(), id, attempt, act).await?;
     Ok(Renewed { lease_expires_at: job.work.lease_expires_at() })
 }
 
-/// Renews the lease on a task and reports progress.
+/// Renews the lease on a task, and may report progress, ask questions or save a checkpoint.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/renew", request_body = Renewal,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Renewed>), Refusals))]
@@ -118,7 +117,8 @@ pub async fn release_for(
     Ok(Released {})
 }
 
-/// Returns a task to its queue without using up an attempt.
+/// Returns a task to its queue without using up an attempt. With `questions`, `tasks` or `sleep_ms` it parks the task,
+/// which then holds no worker until the first of those has come.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/release", request_body = Release,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Released>), Refusals))]

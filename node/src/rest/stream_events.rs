@@ -7,25 +7,27 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{FutureExt, Stream, StreamExt};
 use http::header::{CACHE_CONTROL, CONNECTION, HeaderMap};
 use http::{Response, StatusCode, Uri};
 use muster_actors::connections::Description;
-use muster_actors::streams::{StreamEvent, stall_event};
-use muster_protocol::agents::account::Principal;
+use muster_actors::streams::{ReaderOptions, StreamEvent, stall_event};
+use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::conversations::end_user::general_ending;
 use muster_protocol::wire::event_stream::{Place, write_chunk, write_event, write_retry};
 use muster_protocol::wire::topic::event::{STREAM_CHUNK, STREAM_RESTART};
 use muster_protocol::wire::topic::task_stream_topic;
 use serde_json::json;
 
+use super::party::Party;
 use crate::app::App;
 use crate::http::peer::Origin;
 use crate::http::{event_stream, incoming};
 
 /// The usual reconnect delay. Sent on every stream, because clients keep the last value they got.
-const RETRY_MS: u64 = 3_000;
+pub(super) const RETRY_MS: u64 = 3_000;
 /// Reconnect delay after a transient error, plus up to as much jitter.
 const BUSY_RETRY_MS: u64 = 1_000;
 /// The event that reports why a stream closes before its task ends.
@@ -35,59 +37,86 @@ const INTERRUPTED: &str = "stream.interrupted";
 /// stream limit.
 pub async fn open(
     app: &Arc<App>,
-    principal: &Principal,
+    party: &Party,
     origin: &Origin,
     headers: &HeaderMap,
     task: TaskId,
-    after: Option<u64>,
+    reader: ReaderOptions,
 ) -> Result<Response<Body>, Refusal> {
+    admit(app, party.principal())?;
+    let events = app.core.streams.follow(reader, task).await?;
+    let is_end_user = party.end_user().is_some();
+    let node = app.clone();
+    let encoded = events.map(move |events| encode(&node, events, is_end_user));
+    Ok(respond(app, party, origin, headers, task_stream_topic(task), encoded))
+}
+
+/// Whether a credential may open another event stream here.
+pub(super) fn admit(app: &App, principal: &Principal) -> Result<(), Refusal> {
+    principal.require(Scope::Connect)?;
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
     }
-    app.core.usage.may_open_stream(principal)?;
-    let events = app.core.streams.follow(principal.clone(), task, after).await?;
+    app.core.usage.may_open_stream(principal)
+}
+
+/// Sends encoded events until they end, or the caller's credential does.
+pub(super) fn respond(
+    app: &Arc<App>,
+    party: &Party,
+    origin: &Origin,
+    headers: &HeaderMap,
+    topic: String,
+    events: impl Stream<Item = Bytes> + Send + 'static,
+) -> Response<Body> {
     app.metrics.event_streams.inc();
-    let encoder = Encoder(app.clone());
-    let encoded = events.map(move |events| encoder.encode(events)).boxed();
-    let description = Description { topics: vec![task_stream_topic(task)], ..Description::of("events") };
-    let response = event_stream::respond(app, principal, description, Some(origin.cut.clone()), encoded);
-    Ok(if may_keep_connection(headers) { response } else { incoming::closing(response) })
+    let counted = Counted(app.clone());
+    let ended = app.end_users.ended(party.end_user()).map(|()| drop(counted));
+    let description = Description { topics: vec![topic], ..Description::of("events") };
+    let response = event_stream::respond(
+        app,
+        party.principal(),
+        description,
+        Some(origin.cut.clone()),
+        events.take_until(ended).boxed(),
+    );
+    if may_keep_connection(headers) { response } else { incoming::closing(response) }
 }
 
 /// Counts as an open event stream until it is dropped.
-struct Encoder(Arc<App>);
+struct Counted(Arc<App>);
 
-impl Encoder {
-    fn encode(&self, events: Vec<StreamEvent>) -> Bytes {
-        let mut out = Vec::new();
-        for event in events {
-            match event {
-                StreamEvent::Joined { after, seq, first_seq, status, truncated } => {
-                    let joined = json!({ "seq": seq, "first_seq": first_seq, "status": status, "truncated": truncated }).to_string();
-                    write_retry(&mut out, RETRY_MS);
-                    write_event(&mut out, Some(Place::After(after)), "stream.joined", joined.as_bytes());
-                }
-                StreamEvent::Restart(body) => write_event(&mut out, None, STREAM_RESTART, body.as_bytes()),
-                StreamEvent::Chunk { seq, body } => write_chunk(&mut out, seq, STREAM_CHUNK, body.as_bytes()),
-                StreamEvent::Stall { since, is_over } => {
-                    let (name, payload) = stall_event(since, is_over);
-                    write_event(&mut out, None, name, payload.as_bytes());
-                }
-                StreamEvent::Ended { last_seq, ending } => {
-                    let (name, payload) = ending.event();
-                    write_event(&mut out, Some(Place::End(last_seq)), name, payload.as_bytes());
-                }
-                StreamEvent::Interrupted(refusal) => out.extend(interrupted(&self.0, &refusal)),
-            }
-        }
-        out.into()
-    }
-}
-
-impl Drop for Encoder {
+impl Drop for Counted {
     fn drop(&mut self) {
         self.0.metrics.event_streams.dec();
     }
+}
+
+fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool) -> Bytes {
+    let mut out = Vec::new();
+    for event in events {
+        match event {
+            StreamEvent::Joined { after, seq, first_seq, status, truncated } => {
+                let joined =
+                    json!({ "seq": seq, "first_seq": first_seq, "status": status, "truncated": truncated })
+                        .to_string();
+                write_retry(&mut out, RETRY_MS);
+                write_event(&mut out, Some(Place::After(after)), "stream.joined", joined.as_bytes());
+            }
+            StreamEvent::Restart(body) => write_event(&mut out, None, STREAM_RESTART, body.as_bytes()),
+            StreamEvent::Chunk { seq, body } => write_chunk(&mut out, seq, STREAM_CHUNK, body.as_bytes()),
+            StreamEvent::Stall { since, is_over } => {
+                let (name, payload) = stall_event(since, is_over);
+                write_event(&mut out, None, name, payload.as_bytes());
+            }
+            StreamEvent::Ended { last_seq, ending } => {
+                let (name, payload) = if is_end_user { general_ending(ending) } else { ending }.event();
+                write_event(&mut out, Some(Place::End(last_seq)), name, payload.as_bytes());
+            }
+            StreamEvent::Interrupted(refusal) => out.extend(interrupted(app, &refusal)),
+        }
+    }
+    out.into()
 }
 
 /// Whether the connection may serve further requests, which saves a caller one connection for each task.

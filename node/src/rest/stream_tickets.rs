@@ -10,12 +10,13 @@ use muster_actors::ports::store::{StoreError, StreamTicket};
 use muster_protocol::agents::account::{Owner, Principal, Scope, Secret};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::limits::Tenant;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::{FrequentCaller, Id, State, caller, read_query, scope_of};
+use super::extract::{Id, State, caller, read_query, scope_of};
+use super::party::{Party, end_user};
 use super::stream_events::is_resuming;
 use super::views::{Envelope, Refusals};
 use crate::app::App;
@@ -44,19 +45,25 @@ pub struct TicketView {
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<TicketView>, description = "The ticket, shown this once."), Refusals))]
 pub async fn create(app: State, maker: Maker, Id(task): Id<TaskId>) -> Handled {
-    let Maker { principal, secret } = maker;
-    app.core.streams.authorize(&principal, task).await?;
+    let Maker { party, secret } = maker;
+    let principal = party.principal();
+    app.core.tasks.as_reader(party.requester(), task).await?;
     let environment = &app.core.environment;
     let (now, ticket) = (environment.now(), Secret::generate_ticket(environment.random()));
     let owner = match (principal.user, principal.agent) {
         (Some(user), _) => Owner::User(user),
         (None, Some(agent)) => Owner::Agent(agent),
+        // Each end user has their own share of tickets.
+        (None, None) if party.end_user().is_some() => {
+            Owner::Agent(AgentId::from_bytes(*principal.credential.as_bytes()))
+        }
         (None, None) => return Err(ErrorCode::Forbidden.into()),
     };
     let kept = StreamTicket {
         hash: ticket.hash(),
         task,
-        maker: secret.hash(),
+        maker: secret.as_ref().unwrap_or(&ticket).hash(),
+        end_user: party.end_user().map(|user| user.identity.clone()),
         owner,
         agent: principal.agent,
         is_used: false,
@@ -68,22 +75,26 @@ pub async fn create(app: State, maker: Maker, Id(task): Id<TaskId>) -> Handled {
 
 /// The caller that creates a ticket, and its secret. A ticket grants read access, so its creator must have that too.
 pub struct Maker {
-    principal: Principal,
-    secret: Secret,
+    party: Party,
+    /// `None` for an end user.
+    secret: Option<Secret>,
 }
 
 impl FromRequestParts<Arc<App>> for Maker {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        let principal = caller(parts, app, Scope::Connect).await?.principal;
+        if let Some(user) = end_user(parts, app).await? {
+            return Ok(Self { party: Party::EndUser(user), secret: None });
+        }
+        let party = Party::Account(caller(parts, app, Scope::Connect).await?);
         let secret = presented_secret(&parts.headers).ok_or(ErrorCode::Unauthenticated)?;
-        Ok(Self { principal, secret })
+        Ok(Self { party, secret: Some(secret) })
     }
 }
 
 /// A stream's reader, authenticated by credential or ticket.
-pub struct Reader(pub Principal);
+pub struct Reader(pub Party);
 
 impl FromRequestParts<Arc<App>> for Reader {
     type Rejection = Refused;
@@ -93,20 +104,25 @@ impl FromRequestParts<Arc<App>> for Reader {
         struct Shown {
             ticket: Option<String>,
         }
+        if let Some(user) = end_user(parts, app).await? {
+            return Ok(Self(Party::EndUser(user)));
+        }
         let shown = read_query::<Shown>(&parts.uri).ok().and_then(|shown| shown.ticket);
         // Only this server's own headers override a ticket, because gateways add unrelated keys.
         let Some(shown) = shown.filter(|_| own_secret(&parts.headers).is_none()) else {
             // A first read follows its task's submission. One that resumes is checked like any other request.
-            if parts.uri.query().is_none() && !is_resuming(&parts.uri, &parts.headers) {
-                return Ok(Self(FrequentCaller::from_request_parts(parts, app).await?.0.principal));
+            if parts.uri.query().is_none_or(|query| query == "parts=true")
+                && !is_resuming(&parts.uri, &parts.headers)
+            {
+                return Ok(Self(Party::from_request_parts(parts, app).await?));
             }
-            return Ok(Self(caller(parts, app, scope_of(parts)).await?.principal));
+            return Ok(Self(Party::Account(caller(parts, app, scope_of(parts)).await?)));
         };
         let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
         let from = Origin::from_request_parts(parts, app).await?.address;
-        let principal = by_ticket(app, &shown, task, is_resuming(&parts.uri, &parts.headers), from).await?;
-        app.core.usage.take_request(principal.credential, principal.tenant)?;
-        Ok(Self(principal))
+        let party = by_ticket(app, &shown, task, is_resuming(&parts.uri, &parts.headers), from).await?;
+        app.core.usage.take_request(party.principal().credential, party.principal().tenant)?;
+        Ok(Self(party))
     }
 }
 
@@ -117,7 +133,7 @@ async fn by_ticket(
     task: TaskId,
     is_resuming: bool,
     from: IpAddr,
-) -> Result<Principal, Refused> {
+) -> Result<Party, Refused> {
     let ticket = Secret::presented(shown.trim()).ok_or_else(no_ticket)?;
     // Taken before the read, so that a concurrent revocation also closes the stream being opened.
     let as_of = app.core.connections.ends();
@@ -128,6 +144,9 @@ async fn by_ticket(
     // Once the task has ended, a used ticket can resume but not start over.
     if ticket.is_used && !is_resuming && app.core.tasks.get(task).await?.status.is_final() {
         return Err(no_ticket());
+    }
+    if let Some(identity) = ticket.end_user {
+        return Ok(Party::EndUser(Arc::new(app.end_users.caller(identity, from).await?)));
     }
     let (credential, agent) = app.core.accounts.caller_by_hash(ticket.maker).await.map_err(known)?;
     if !credential.is_live(now) {
@@ -147,7 +166,7 @@ async fn by_ticket(
             (Some(user), Some(is_theirs.then_some(chosen).ok_or(ErrorCode::Forbidden)?))
         }
     };
-    Ok(Principal {
+    Ok(Party::from(Principal {
         address: Some(from),
         credential: credential.id,
         kind: credential.kind,
@@ -157,7 +176,7 @@ async fn by_ticket(
         expires_at: credential.expires_at,
         as_of,
         tenant,
-    })
+    }))
 }
 
 fn no_ticket() -> Refused {

@@ -6,17 +6,19 @@
 use axum::response::IntoResponse;
 use http::StatusCode;
 use http::header::HeaderMap;
-use muster_actors::streams::Reading;
-use muster_protocol::agents::account::{Principal, Scope};
+use muster_actors::streams::{ReaderOptions, Reading};
+use muster_protocol::agents::account::Scope;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
+use muster_protocol::tasks::conversations::end_user::general_ending;
 use muster_protocol::tasks::task::Ending;
 use muster_protocol::wire::event_stream::Place;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{Id, Params, State};
+use super::party::Party;
 use super::stream_events;
 use super::stream_tickets::Reader;
 use super::views::{Envelope, Refusals};
@@ -41,6 +43,11 @@ pub struct ReadParams {
     /// Instead of a credential, for clients that cannot set headers: from `POST /api/v1/tasks/{id}/stream-tickets`.
     #[serde(rename = "ticket")]
     _ticket: Option<String>,
+    /// An end user's token, for clients that cannot set headers.
+    #[serde(rename = "token")]
+    _token: Option<String>,
+    /// Whether the reader keeps the chunks up to a restart's `keep_seq`. Otherwise it is sent their text again.
+    parts: Option<bool>,
 }
 
 /// Values that scripts send when they have no position yet.
@@ -72,7 +79,7 @@ fn place(headers: &HeaderMap, params: &ReadParams, reads_events: bool) -> Result
 /// A part of a stream.
 #[derive(Serialize, ToSchema)]
 pub struct Part {
-    /// Chunks: `{seq, content, kind, timestamp, metadata}`.
+    /// Chunks: `{seq, content, kind, timestamp, metadata, part?}`.
     pub chunks: Vec<Json>,
     /// Seq of the newest chunk there is; 0 when there is none.
     pub seq: u64,
@@ -115,7 +122,7 @@ impl From<Reading> for Part {
     }
 }
 
-/// Reads a task's stream, as one of its parties. With `Accept: text/event-stream`, streams events until the task ends
+/// Reads a task's stream, as a party to it or to an ancestor. With `Accept: text/event-stream`, streams events until the task ends
 /// and resumes by `Last-Event-ID`. Otherwise returns the current chunks as JSON.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/stream",
     params(("id" = TaskId, Path, description = "The task."), ReadParams,
@@ -127,13 +134,13 @@ impl From<Reading> for Part {
         Refusals))]
 pub async fn read(
     app: State,
-    Reader(principal): Reader,
+    Reader(party): Reader,
     origin: Origin,
     headers: HeaderMap,
     Id(task): Id<TaskId>,
     Params(params): Params<ReadParams>,
 ) -> axum::response::Response {
-    match read_for(&app, &principal, &origin, &headers, task, &params).await {
+    match read_for(&app, &party, &origin, &headers, task, &params).await {
         Ok(response) => response,
         Err(refused) => refused.into_response(),
     }
@@ -141,16 +148,16 @@ pub async fn read(
 
 pub async fn read_for(
     app: &std::sync::Arc<App>,
-    principal: &Principal,
+    party: &Party,
     origin: &Origin,
     headers: &HeaderMap,
     task: TaskId,
     params: &ReadParams,
 ) -> Result<axum::response::Response, Refused> {
-    app.core.streams.authorize(principal, task).await?;
+    let who = app.core.tasks.as_reader(party.requester(), task).await?;
     let reads_events = event_stream::is_accepted(headers);
     if reads_events {
-        principal.require(Scope::Connect)?;
+        party.principal().require(Scope::Connect)?;
     }
     let after = match place(headers, params, reads_events)? {
         None => None,
@@ -164,11 +171,15 @@ pub async fn read_for(
         // The id belongs to another stream, so start from the beginning.
         Some(Place::End(_)) => Some(0),
     };
+    let reader = ReaderOptions { who, after, reads_parts: params.parts == Some(true) };
     if reads_events {
-        return Ok(stream_events::open(app, principal, origin, headers, task, after).await?);
+        return Ok(stream_events::open(app, party, origin, headers, task, reader).await?);
     }
     let bytes_max = app.config.limits.stream_buffer_bytes_max;
-    let reading = app.core.streams.read(task, after, bytes_max).await?;
+    let mut reading = app.core.streams.read_for(reader, task, bytes_max).await?;
+    if party.end_user().is_some() {
+        reading.ending = reading.ending.map(general_ending);
+    }
     Ok(Answer::ok(&Part::from(reading))?.into_response())
 }
 

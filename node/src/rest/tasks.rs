@@ -1,28 +1,30 @@
 //! Tasks over REST: creating, listing and ending them, and their messages and timelines.
 
+use http::header::HeaderMap;
 use muster_actors::ports::store::TaskFilter;
+use muster_actors::tasks::access::Requester;
+pub use muster_actors::tasks::access::Role;
+use muster_actors::tasks::children::child_key;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::tasks::channel::Checkpoint;
+use muster_protocol::tasks::conversations::end_user::general_error;
+use muster_protocol::tasks::escrow::Payment;
 use muster_protocol::tasks::outcome::{Completion, Failure, Withdrawal};
+use muster_protocol::tasks::questions::{AnswersRequest, OpenQuestions};
 use muster_protocol::tasks::queues::view::Outlook;
-use muster_protocol::tasks::task::{Ending, Note, Task, TaskRequest, TaskStatus, TaskView, TimelineEntry};
+use muster_protocol::tasks::task::{Note, Task, TaskRequest, TaskStatus, TaskView, TimelineEntry};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
 
-use super::extract::{Body, FrequentCaller, Id, Key, PageParams, Params, State};
+use super::extract::{Body, FrequentCaller, Id, Key, PageParams, Params, State, key_text};
+use super::party::Party;
 use super::views::{Envelope, Refusals};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
-
-/// The caller's role in a task, directly or as an agent's owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    Client,
-    Provider,
-}
 
 /// The task, if the caller may see it; otherwise `not_found`.
 pub async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<(Task, Vec<Role>), Refused> {
@@ -50,20 +52,8 @@ pub fn shown_notes(caller: &Caller, notes: Vec<Note>) -> Vec<Note> {
     notes.into_iter().map(shown).collect()
 }
 
-async fn roles(app: &App, caller: &Caller, task: &Task) -> Result<Vec<Role>, Refused> {
-    let mut roles = Vec::new();
-    let acts_as = |agent: AgentId| caller.principal.agent == Some(agent);
-    if is_clients(caller, task) {
-        roles.push(Role::Client);
-    }
-    let owns_provider = match caller.principal.acting_user() {
-        None => false,
-        Some(user) => app.core.agents.owner_of(task.provider).await? == Some(user),
-    };
-    if acts_as(task.provider) || owns_provider {
-        roles.push(Role::Provider);
-    }
-    Ok(roles)
+async fn roles(app: &App, caller: &Caller, task: &Task) -> Result<Vec<Role>, Refusal> {
+    app.core.tasks.roles(Requester::Account(&caller.principal), task).await
 }
 
 /// The task, if the caller has that role in it. Another role is `forbidden`, and none is `not_found`.
@@ -104,15 +94,28 @@ impl<'a> NewTask<'a> {
     }
 }
 
+/// Whether a request is for a child, whose key belongs to its parent and not to the caller.
+pub(super) fn names_parent(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Child {
+        parent_task_id: Option<TaskId>,
+    }
+    serde_json::from_slice(body).is_ok_and(|Child { parent_task_id }| parent_task_id.is_some())
+}
+
 /// Creates a task for the caller's agent: for a provider, or for whoever has its capability.
 #[utoipa::path(post, path = "/api/v1/tasks", request_body = TaskRequest,
     responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
 pub async fn create(
     app: State,
     FrequentCaller(caller): FrequentCaller,
-    Key(key): Key,
+    Key(mut key): Key,
+    headers: HeaderMap,
     Body(request): Body<TaskRequest>,
 ) -> Handled {
+    if let Some(parent) = request.parent_task_id {
+        key = key_text(&app, &headers)?.map(|key| child_key(parent, &key));
+    }
     let task = app.core.tasks.create(caller.acting()?, request, key).await?;
     Answer::created(&NewTask::of(&app, &task).await)
 }
@@ -142,6 +145,9 @@ pub struct ListParams {
     /// Only the tasks of this hiring.
     #[param(value_type = Option<HiringId>)]
     hiring_id: Option<HiringId>,
+    /// The children of this task, for its parties.
+    #[param(value_type = Option<TaskId>)]
+    parent_task_id: Option<TaskId>,
     /// Maximum number of items. A page of large tasks ends earlier.
     limit: Option<usize>,
     /// The `cursor` of the previous page.
@@ -171,9 +177,15 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         capability: params.capability,
         external_client: params.external_client,
         hiring: params.hiring_id,
+        parent: params.parent_task_id,
         ..TaskFilter::default()
     };
+    let of_parent = match params.parent_task_id {
+        Some(parent) => roles_if_any(&app, &caller, parent).await?,
+        None => Vec::new(),
+    };
     match (caller.principal.agent, caller.principal.user) {
+        _ if !of_parent.is_empty() => {}
         (Some(agent), _) => filter.agent = Some(agent),
         (None, user) => filter.user = user,
     }
@@ -197,7 +209,30 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     }
     let page = app.core.tasks.list(filter, page).await?;
     // Serialized here, because a view borrows its task.
-    Answer::page(&page, |task| Json::of(&shown(&caller, task)))
+    Answer::page(&page, |task| {
+        if of_parent != [Role::Client]
+            || is_clients(&caller, task)
+            || caller.principal.agent == Some(task.provider)
+        {
+            return Json::of(&shown(&caller, task));
+        }
+        // The parent's client is no party to its children, and learns little more than their streams tell it.
+        let outline = Task {
+            input: Json::null(),
+            input_omitted: true,
+            metadata: None,
+            payment: Payment::default(),
+            ..task.clone()
+        };
+        Json::of(&outline.view())
+    })
+}
+
+async fn roles_if_any(app: &App, caller: &Caller, id: TaskId) -> Result<Vec<Role>, Refusal> {
+    match app.core.tasks.as_party(Requester::Account(&caller.principal), id).await {
+        Err(refusal) if refusal.code == ErrorCode::NotFound => Ok(Vec::new()),
+        found => found.map(|(_, roles)| roles),
+    }
 }
 
 /// A task with its latest checkpoint.
@@ -205,7 +240,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
 pub struct TaskWithCheckpoint<'a> {
     #[serde(flatten)]
     task: TaskView<'a>,
-    /// The newest checkpoint of its channel, if there is one.
+    /// The newest checkpoint, if there is one. A client sees only those that were written on the task's channel.
     #[serde(skip_serializing_if = "Option::is_none")]
     checkpoint: Option<Checkpoint>,
 }
@@ -214,9 +249,16 @@ pub struct TaskWithCheckpoint<'a> {
 #[utoipa::path(get, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskWithCheckpoint<'static>>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    let (task, _) = visible(&app, &caller, id).await?;
-    let checkpoint = app.core.tasks.checkpoint(id).await?;
-    Answer::ok(&TaskWithCheckpoint { task: shown(&caller, &task), checkpoint })
+    Answer::ok(&show_to(&app, &caller, id).await?)
+}
+
+pub async fn show_to(app: &App, caller: &Caller, id: TaskId) -> Result<Json, Refused> {
+    let (task, _) = visible(app, caller, id).await?;
+    let tasks = &app.core.tasks;
+    let is_worker = caller.principal.agent == Some(task.provider);
+    let checkpoint =
+        if is_worker { tasks.worker_checkpoint(id).await? } else { tasks.checkpoint(id).await? };
+    Ok(Json::of(&TaskWithCheckpoint { task: shown(caller, &task), checkpoint }))
 }
 
 /// Completes a task, as its provider. Its stream ends with `stream.done`.
@@ -248,15 +290,33 @@ pub async fn fail(app: State, caller: Caller, Id(id): Id<TaskId>, Body(failure):
     Answer::ok(&shown(&caller, &task))
 }
 
-/// Withdraws a task, as its client. Its stream ends with `stream.error` of type `cancelled`.
+/// Withdraws a task and its open children, as its client. Its stream ends with `stream.error` of type `cancelled`. An end
+/// user gets only the task's `id`, `status` and `error`.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/cancel", request_body = Withdrawal,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
-pub async fn cancel(app: State, caller: Caller, Id(id): Id<TaskId>, Body(body): Body<Withdrawal>) -> Handled {
-    in_role(&app, &caller, id, Role::Client).await?;
-    let ending = Ending::cancelled(body.reason().as_deref());
-    let task = app.core.tasks.finish(id, ending, caller.principal.agent, None).await?;
-    Answer::ok(&shown(&caller, &task))
+pub async fn cancel(app: State, party: Party, Id(id): Id<TaskId>, Body(body): Body<Withdrawal>) -> Handled {
+    let task = app.core.tasks.cancel(party.requester(), id, body.reason().as_deref()).await?;
+    match party {
+        Party::Account(caller) => Answer::ok(&shown(&caller, &task)),
+        Party::EndUser(_) => Answer::ok(
+            &json!({ "id": id, "status": task.status, "error": task.error.as_ref().map(general_error) }),
+        ),
+    }
+}
+
+/// Answers some or all of a task's open questions, as its client. The first answer to a question counts: repeating it
+/// changes nothing, and another one is refused.
+#[utoipa::path(post, path = "/api/v1/tasks/{id}/answers", request_body = AnswersRequest,
+    params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<OpenQuestions>), Refusals))]
+pub async fn answer(
+    app: State,
+    party: Party,
+    Id(id): Id<TaskId>,
+    Body(request): Body<AnswersRequest>,
+) -> Handled {
+    Answer::ok(&app.core.tasks.answer(party.requester(), id, request).await?)
 }
 
 /// The new provider of a task.
@@ -293,9 +353,13 @@ pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled
 /// The messages about a task, oldest first.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/messages", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Vec<Note>>), Refusals))]
-pub async fn list_messages(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    visible(&app, &caller, id).await?;
-    Answer::ok(&shown_notes(&caller, app.core.tasks.notes(id).await?))
+pub async fn list_messages(app: State, party: Party, Id(id): Id<TaskId>) -> Handled {
+    app.core.tasks.as_party(party.requester(), id).await?;
+    let notes = app.core.tasks.notes(id).await?;
+    Answer::ok(&match party {
+        Party::Account(caller) => shown_notes(&caller, notes),
+        Party::EndUser(_) => notes.into_iter().map(|note| Note { from_user_id: None, ..note }).collect(),
+    })
 }
 
 /// A message about a task or a hiring.
@@ -306,22 +370,17 @@ pub struct NewMessage {
     pub(super) content: String,
 }
 
-/// Writes a message about a task to its other parties; they get it as `new_message`.
+/// Writes a message about a task to its other parties; they get it as `new_message`. A client's message answers the
+/// first open `input` question. In a turn without one it steers the worker, or becomes the next turn if that ignores it.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/messages", request_body = NewMessage,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<Note>), Refusals))]
 pub async fn add_message(
     app: State,
-    caller: Caller,
+    party: Party,
     Id(id): Id<TaskId>,
     Body(new): Body<NewMessage>,
 ) -> Handled {
-    let (task, _) = visible(&app, &caller, id).await?;
-    write_message(&app, &caller, &task, new).await
-}
-
-pub async fn write_message(app: &App, caller: &Caller, task: &Task, new: NewMessage) -> Handled {
-    let note =
-        app.core.tasks.add_note(task, caller.principal.agent, caller.principal.user, new.content).await?;
-    Answer::created(&note)
+    party.end_user().map(|user| app.core.conversations.take_rate(user)).transpose()?;
+    Answer::created(&app.core.tasks.send_message(party.requester(), id, new.content).await?)
 }

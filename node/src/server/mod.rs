@@ -1,6 +1,7 @@
 //! The HTTP server: accepts connections, terminates TLS, and routes each request to its endpoint.
 
 mod doors;
+mod end_users;
 pub mod http2;
 pub mod listener;
 pub(crate) mod paths;

@@ -18,12 +18,11 @@ use muster_actors::runtime::span::{RequestId, Span};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::text::hex;
-use muster_protocol::limits::Limits;
-use muster_protocol::limits::Tenant;
+use muster_protocol::limits::{Limits, Tenant};
 use tower::ServiceExt;
 
 use super::refused_output::Output;
-use super::{doors, paths, tenants};
+use super::{doors, end_users, paths, tenants};
 use crate::addresses::client_address;
 use crate::app::App;
 use crate::contained::contained;
@@ -290,7 +289,10 @@ async fn prepare(
     if !names_its_host(&head) {
         return Err(ErrorCode::MalformedRequest.into());
     }
-    let tenant = tenants::of_request(app, needs, &head, address, !incoming::is_small(&body)).await;
+    let tenant = match end_users::admit(app, needs, &mut head, address).await? {
+        Some(tenant) => tenant,
+        None => tenants::of_request(app, needs, &head, address, !incoming::is_small(&body)).await,
+    };
     let (body, share) = if needs.body == BodyLimit::PerLine && !claims_packing(&head.headers) {
         head.extensions.insert(Handover::new(body));
         (Bytes::new(), None)

@@ -7,7 +7,9 @@ use muster_actors::node::parts::{Parts, ReportParts};
 use muster_actors::ports::cluster::Cluster;
 use muster_actors::ports::store::{FigureStore, Store};
 use muster_actors::services::Core;
-use muster_actors::settings::{FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings};
+use muster_actors::settings::{
+    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings,
+};
 use muster_actors::streams::ack::Ack;
 use muster_node::client::webhook::WebhookClient;
 use muster_platform::system_clock;
@@ -32,6 +34,7 @@ pub fn parts(
         limits,
         streams: StreamSettings::default(),
         ledger: LedgerSettings::default(),
+        conversations: ConversationSettings::default(),
         tasks: TaskSettings::default(),
         queue: QueueSettings::default(),
         store,

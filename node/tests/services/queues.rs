@@ -9,8 +9,9 @@ use muster_actors::node::Actors;
 use muster_actors::ports::cluster::Alone;
 use muster_actors::ports::store::Store;
 use muster_actors::services::Core;
-use muster_actors::streams::StreamEvent;
+use muster_actors::streams::{ReaderOptions, StreamEvent};
 use muster_actors::tasks::queues::{WorkerEvent, WorkerHandle};
+use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -186,6 +187,10 @@ async fn a_stream_that_began_in_memory_goes_on_from_the_store_after_a_crash() {
     assert_eq!(reading.ending, Some(Ending::completed(Json::null())));
 }
 
+fn from_the_start(reader: &Principal) -> ReaderOptions {
+    ReaderOptions { who: reader.into(), after: Some(0), reads_parts: false }
+}
+
 #[tokio::test]
 async fn a_followed_stream_yields_each_chunk_once_across_a_crash() {
     let node = Node::start().await;
@@ -194,7 +199,7 @@ async fn a_followed_stream_yields_each_chunk_once_across_a_crash() {
     let task = worker.assigned().await;
     let provider = principal(&node.provider);
     assert_eq!(emit(&node.core, &provider, task, "a").await, Ok(1));
-    let events = node.core.streams.follow(provider.clone(), task, Some(0)).await.unwrap();
+    let events = node.core.streams.follow(from_the_start(&provider), task).await.unwrap();
     let mut events = events.flat_map(futures_util::stream::iter).boxed();
     assert!(matches!(events.next().await, Some(StreamEvent::Joined { after: 0, .. })));
     assert!(matches!(events.next().await, Some(StreamEvent::Chunk { seq: 1, .. })));
@@ -214,6 +219,6 @@ async fn a_stranger_who_follows_a_stream_gets_no_event() {
     let task = worker.assigned().await;
     let mut stranger = principal(&node.provider);
     stranger.agent = Some(muster_protocol::base::ids::AgentId::from_bytes([7; 16]));
-    let events = node.core.streams.follow(stranger, task, Some(0)).await.unwrap();
+    let events = node.core.streams.follow(from_the_start(&stranger), task).await.unwrap();
     assert_eq!(events.boxed().next().await, None);
 }

@@ -86,6 +86,7 @@ pub const TASKS: Listing =
         .statuses(&[
             "open",
             "waiting",
+            "parked",
             "stuck",
             "dead_letter",
             "pending",
@@ -257,6 +258,8 @@ pub struct Backlog {
     pub tasks_in_progress: u64,
     /// Pending tasks that wait in a queue for a worker.
     pub tasks_waiting: u64,
+    /// Pending tasks that wait for answers, children or a time.
+    pub tasks_parked: u64,
     /// Open tasks that have been pending, or without their provider, for `limits.provider_absent_ms`.
     pub tasks_stuck: u64,
     /// How long the oldest waiting task has waited.

@@ -79,6 +79,8 @@ pub struct TaskRow {
     pub provider: Option<AgentRef>,
     /// Whether it waits in a queue for a worker.
     pub waiting: bool,
+    /// What else it waits for: `input`, `tasks`, `time`, or the `turn` before it.
+    pub waiting_for: Vec<String>,
     /// Whether it has been pending, or without its provider, for `limits.provider_absent_ms`.
     pub stuck: bool,
     pub created_at: Timestamp,

@@ -78,6 +78,8 @@ error_codes! {
     LimitReached = "limit_reached", "LIMIT_REACHED", 409, false, "The limit for this kind of resource has been reached.";
     ClaimLost = "claim_lost", "CLAIM_LOST", 409, false, "This attempt at the task is over; stop working on it. `attempt` is the newest.";
     ClaimRequired = "claim_required", "CLAIM_REQUIRED", 409, false, "The call has to name the `attempt` that came with the claim.";
+    AlreadyAnswered = "already_answered", "ALREADY_ANSWERED", 409, false, "The `question` has another answer already; the first one counts.";
+    ConversationBusy = "conversation_busy", "CONVERSATION_BUSY", 409, false, "A turn of the conversation is still open.";
     TaskTaken = "task_taken", "TASK_TAKEN", 409, false, "The task cannot be claimed now: somebody has it, it is delayed, or this worker has just had it.";
     TaskNotActive = "task_not_active", "TASK_NOT_ACTIVE", 409, false, "The task is not in a state that allows this; `status` says which it is in.";
     HiringNotActive = "hiring_not_active", "HIRING_NOT_ACTIVE", 409, false, "The hiring is not in a state that allows this; `status` says which it is in.";
@@ -113,6 +115,7 @@ error_codes! {
     RateLimited = "rate_limited", "RATE_LIMIT_EXCEEDED", 429, true, "Rate limit exceeded; retry after `retry_after_ms`.";
     Overloaded = "overloaded", "OVERLOADED", 503, true, "The node is at capacity; retry later.";
     Starting = "starting", "STARTING", 503, true, "The node is starting: it opens its store, and migrates it after an update; then it takes work.";
+    UpgradePending = "upgrade_pending", "UPGRADE_PENDING", 503, true, "This needs all nodes to be upgraded. An older node counts until a minute after it has stopped.";
     Draining = "draining", "DRAINING", 503, true, "The node is shutting down; another one takes over.";
     StoreUnavailable = "store_unavailable", "STORE_UNAVAILABLE", 503, true, "The store cannot be reached or written now. A write that was under way when it failed may have taken effect.";
     OwnerUnreachable = "owner_unreachable", "OWNER_UNREACHABLE", 503, true, "The node that holds this stream cannot be reached now; send it again under the same idempotency key.";

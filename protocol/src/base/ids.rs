@@ -108,6 +108,10 @@ record_id!(
     TaskId
 );
 record_id!(
+    /// A conversation.
+    ConversationId
+);
+record_id!(
     /// A hiring.
     HiringId
 );

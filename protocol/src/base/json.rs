@@ -115,6 +115,11 @@ pub fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) ->
     T::deserialize(deserializer).map(Some)
 }
 
+/// For `#[serde(skip_serializing_if = …)]`.
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 /// For `#[serde(with = …)]` in formats that are not JSON: the text as bytes, checked when it is read.
 pub mod as_bytes {
     use serde::de::{Error, Visitor};

@@ -6,8 +6,9 @@ use utoipa::{PartialSchema, ToSchema};
 
 use super::amount::Amount;
 use super::ids::{
-    AgentId, AgreementId, AppId, ConnectionId, CredentialId, DeliveryId, EntryId, HiringId, InterventionId,
-    LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, TaskId, TeamId, UserId, VoteId, WebhookId,
+    AgentId, AgreementId, AppId, ConnectionId, ConversationId, CredentialId, DeliveryId, EntryId, HiringId,
+    InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, TaskId, TeamId, UserId,
+    VoteId, WebhookId,
 };
 use super::json::{Json, LossyString};
 use super::time::Timestamp;
@@ -38,6 +39,7 @@ text_schema! {
     TaskId: Some(KnownFormat::Uuid), "A task's id.";
     HiringId: Some(KnownFormat::Uuid), "A hiring's id.";
     CredentialId: Some(KnownFormat::Uuid), "A credential's id; never its secret.";
+    ConversationId: Some(KnownFormat::Uuid), "A conversation's id.";
     NegotiationId: Some(KnownFormat::Uuid), "A negotiation's id.";
     AgreementId: Some(KnownFormat::Uuid), "An agreement's id.";
     AppId: Some(KnownFormat::Uuid), "The id of an app of the realtime channels.";

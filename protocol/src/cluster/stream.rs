@@ -12,7 +12,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::{Json, as_bytes};
 use crate::base::time::Timestamp;
-use crate::streams::log::{Chunk, ChunkClaim, ChunkKind, NewChunk};
+use crate::streams::chunk::{Chunk, ChunkClaim, ChunkKind, ChunkPart, NewChunk};
 use crate::streams::piece::{Halves, Piece};
 use crate::tasks::task::{Ending, TaskStatus};
 
@@ -149,21 +149,34 @@ pub struct WireNewChunk {
     pub key: SmolStr,
     #[serde(rename = "a", default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<ChunkClaim>,
+    #[serde(
+        rename = "p",
+        default,
+        with = "crate::base::json::as_text",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub part: Option<Box<ChunkPart>>,
 }
 
 impl WireNewChunk {
     /// Calls `key` only if the chunk has no idempotency key.
     #[must_use]
     pub fn new(chunk: NewChunk, key: impl FnOnce() -> SmolStr) -> Self {
-        let NewChunk { content: Piece { text: content, halves }, kind, metadata, idempotency_key, claim } =
-            chunk;
-        Self { content, halves, kind, metadata, key: idempotency_key.unwrap_or_else(key), claim }
+        let NewChunk {
+            content: Piece { text: content, halves },
+            kind,
+            metadata,
+            idempotency_key,
+            claim,
+            part,
+        } = chunk;
+        Self { content, halves, kind, metadata, key: idempotency_key.unwrap_or_else(key), claim, part }
     }
 
     #[must_use]
     pub fn into_chunk(self) -> NewChunk {
-        let Self { content: text, halves, kind, metadata, key, claim } = self;
-        NewChunk { content: Piece { text, halves }, kind, metadata, idempotency_key: Some(key), claim }
+        let Self { content: text, halves, kind, metadata, key, claim, part } = self;
+        NewChunk { content: Piece { text, halves }, kind, metadata, idempotency_key: Some(key), claim, part }
     }
 }
 

@@ -102,6 +102,18 @@ impl Default for Limits {
             progress_message_chars_max: 1_000,
             note_chars_max: 5_000,
             notes_per_task_max: 1_000,
+            task_metadata_bytes_max: 4 * KIB,
+            questions_per_wait_max: 32,
+            waits_per_task_max: 100,
+            open_questions_bytes_max: MIB,
+            open_children_max: 1_000,
+            task_depth_max: 16,
+            open_turns_max: 16,
+            turns_per_conversation_max: 10_000,
+            conversations_per_end_user_max: 10_000,
+            conversations_per_agent_max: 1_000_000,
+            turn_output_bytes_max: 32 * MIB,
+            history_page_bytes_max: 4 * MIB,
             negotiation_terms_bytes_max: 16 * KIB,
             negotiation_reason_chars_max: 500,
             negotiations_open_per_agent_max: 1_000,
@@ -174,6 +186,12 @@ impl Default for Limits {
 }
 
 impl Limits {
+    /// All questions of a task, those of its descendants included.
+    #[must_use]
+    pub const fn questions_per_task_max(&self) -> usize {
+        self.waits_per_task_max.saturating_mul(self.questions_per_wait_max)
+    }
+
     /// Adjusts the limits that are still at their defaults to those that were changed, so that one setting is enough to
     /// carry a larger document, and a rate that was set applies to every agent.
     pub fn follow_changes(&mut self) {

@@ -199,6 +199,30 @@ pub struct Limits {
     pub note_chars_max: usize,
     /// Messages about one task or hiring.
     pub notes_per_task_max: usize,
+    /// Bytes of the metadata of a task or a conversation, as JSON.
+    pub task_metadata_bytes_max: usize,
+    /// Questions that a worker asks at once.
+    pub questions_per_wait_max: usize,
+    /// How often one task asks questions.
+    pub waits_per_task_max: usize,
+    /// Bytes of a task's open questions together with those of its descendants, as JSON.
+    pub open_questions_bytes_max: usize,
+    /// Open children of one task.
+    pub open_children_max: usize,
+    /// Levels of a tree of tasks, its root included.
+    pub task_depth_max: usize,
+    /// Open turns of one conversation.
+    pub open_turns_max: usize,
+    /// All turns of one conversation.
+    pub turns_per_conversation_max: usize,
+    /// Conversations of one end user, or other external client of an agent.
+    pub conversations_per_end_user_max: usize,
+    /// Conversations of one agent, those of its external clients included.
+    pub conversations_per_agent_max: usize,
+    /// Bytes of the text and parts that the workers of one turn write.
+    pub turn_output_bytes_max: usize,
+    /// Bytes at which a page of history ends early. It holds at least one turn.
+    pub history_page_bytes_max: usize,
     /// Bytes of a negotiation's terms, as JSON.
     pub negotiation_terms_bytes_max: usize,
     /// Characters of the reason of a rejection.

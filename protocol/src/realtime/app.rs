@@ -13,6 +13,7 @@ use crate::base::ids::{AppId, AppKeyId, CredentialId, UserId};
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::rate_limiter::Rate;
+use crate::tasks::conversations::end_user::EndUserSettings;
 use crate::wire::phoenix::handshake::{OriginPattern, OriginPolicy};
 
 /// Maximum active keys per app.
@@ -47,6 +48,11 @@ pub struct App {
     /// Incremented on every change.
     #[serde(default)]
     pub revision: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end_users: Option<EndUserSettings>,
+    /// Signs the end users' tokens that their agent asks for. Nobody is ever shown it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signing_key: Option<KeyKind>,
 }
 
 /// An app's limits. An omitted field sets no app-specific limit.

@@ -50,6 +50,14 @@ pub struct Claims {
     pub metadata: Option<Json>,
     #[serde(default, rename = "peerMetadata", skip_serializing_if = "Option::is_none")]
     pub peer_metadata: Option<Json>,
+    /// Makes it an end user's token, for these capabilities and agents. `channels` then defaults to none.
+    #[serde(default, deserialize_with = "targets", skip_serializing_if = "Option::is_none")]
+    pub targets: Option<Vec<String>>,
+}
+
+/// Older tokens may use the name for something else, and must go on working.
+fn targets<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    Ok(Json::deserialize(deserializer)?.parse().ok())
 }
 
 /// Why a connection is rejected.
@@ -103,11 +111,11 @@ pub fn check_metadata(metadata: Option<&Json>, bytes_max: usize) -> Result<(), D
 }
 
 impl Claims {
-    /// The permissions of a token whose signature was verified with `key`.
-    pub fn grant(self, key: Arc<AppKey>, now: Timestamp) -> Result<Grant, Denied> {
+    /// Checks what does not depend on the token's key. Returns its subject, and its expiry in Unix seconds.
+    pub fn check(&self, now: Timestamp) -> Result<(String, i64), Denied> {
         #[allow(clippy::cast_precision_loss, reason = "milliseconds since 1970 are exact")]
         let now_s = now.unix_ms() as f64 / 1_000.0;
-        let peer = self.sub.filter(|peer| check_peer(peer).is_ok()).ok_or(Denied::Invalid)?;
+        let peer = self.sub.clone().filter(|peer| check_peer(peer).is_ok()).ok_or(Denied::Invalid)?;
         let exp = self.exp.filter(|exp| exp.is_finite()).ok_or(Denied::Invalid)?;
         if exp <= now_s {
             return Err(Denied::Expired);
@@ -119,7 +127,15 @@ impl Claims {
         }
         check_metadata(self.metadata.as_ref(), METADATA_BYTES_MAX)?;
         check_metadata(self.peer_metadata.as_ref(), PEER_METADATA_BYTES_MAX)?;
-        let channels = match self.channels {
+        #[allow(clippy::cast_possible_truncation, reason = "it is within a day of now")]
+        Ok((peer, exp.floor() as i64))
+    }
+
+    /// The permissions of a token whose signature was verified with `key`.
+    pub fn grant(self, key: Arc<AppKey>, now: Timestamp) -> Result<Grant, Denied> {
+        let (peer, expires_at) = self.check(now)?;
+        let expires_at = Some(expires_at);
+        let channels = match self.channels.or(self.targets.map(|_| Vec::new())) {
             Some(channels) if channels.len() > PATTERNS_MAX => return Err(Denied::Invalid),
             Some(channels) => Some(Patterns::read(channels).map_err(|_| Denied::Invalid)?),
             None => None,
@@ -131,8 +147,6 @@ impl Claims {
             Some(names) => Actions::named(names.iter().map(String::as_str)).and(key.actions),
             None => key.actions,
         };
-        #[allow(clippy::cast_possible_truncation, reason = "it is within a day of now")]
-        let expires_at = Some(exp.floor() as i64);
         let described = self.peer_metadata.map(|metadata| Described::new(&peer, metadata));
         let terms = Terms { expires_at, channels: channels.map(Box::new), described };
         Ok(Grant { key, peer: peer.into(), actions, terms: Some(Box::new(terms)) })

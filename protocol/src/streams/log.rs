@@ -7,166 +7,15 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
-use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::piece::{HighSurrogate, Piece};
+use super::chunk::{Chunk, Header, NewChunk};
+use super::piece::HighSurrogate;
+use super::summary::Summary;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json;
 use crate::base::json::Json;
-use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
-use crate::wire::topic::event;
-
-text_forms! {
-    /// Which view of the conversation a chunk belongs to.
-    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
-    #[serde(rename_all = "lowercase")]
-    pub enum ChunkKind {
-        /// Shown inline in the conversation.
-        Chat = "chat",
-        /// Shown in the live stream.
-        #[default]
-        Artifact = "artifact",
-    }
-}
-
-/// A chunk to be appended; it has no seq yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NewChunk {
-    /// Empty text produces no chunk.
-    pub content: Piece,
-    pub kind: ChunkKind,
-    pub metadata: Json,
-    /// The producer's key for deduplicating retries.
-    pub idempotency_key: Option<SmolStr>,
-    /// Set if the task came from a queue.
-    pub claim: Option<ChunkClaim>,
-}
-
-/// The claim under which a chunk is sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkClaim {
-    pub attempt: u32,
-    /// Whether it continues the text of earlier attempts.
-    pub resume: bool,
-    /// Whether the task ends after it. If so it is acknowledged only once all earlier chunks are on disk, regardless of
-    /// `stream.ack`.
-    pub is_last: bool,
-}
-
-impl NewChunk {
-    #[must_use]
-    pub fn empty() -> Self {
-        let (kind, metadata) = (ChunkKind::default(), Json::empty_object());
-        Self { content: Piece::default(), kind, metadata, idempotency_key: None, claim: None }
-    }
-
-    /// Attaches a claim. Keys are scoped to the attempt, so a restarted attempt's chunks are not taken for duplicates.
-    #[must_use]
-    pub fn under(self, claim: ChunkClaim) -> Self {
-        // Cannot collide: client keys contain no control characters.
-        let own = |key| smol_str::format_smolstr!("\u{2}{}/{key}", claim.attempt);
-        Self { idempotency_key: self.idempotency_key.map(own), claim: Some(claim), ..self }
-    }
-}
-
-/// Prefix of a chunk's body from the second attempt on.
-const ATTEMPT: &str = "{\"attempt\":";
-/// Follows the attempt number if the text restarts.
-const RESTART: &str = "\"restart\":true,";
-
-/// The attempt number in a chunk's body, and whether the chunk restarts the text.
-fn attempt_of(body: &Json) -> Option<(u32, bool)> {
-    let rest = body.as_bytes().strip_prefix(ATTEMPT.as_bytes())?;
-    let (digits, rest) = rest.split_at(memchr::memchr(b',', rest)?);
-    Some((std::str::from_utf8(digits).ok()?.parse().ok()?, rest[1..].starts_with(RESTART.as_bytes())))
-}
-
-/// The payload of the `stream.restart` that precedes a chunk, if any.
-#[must_use]
-pub fn restart_before(seq: u64, body: &Json) -> Option<Json> {
-    let (attempt, _) = attempt_of(body).filter(|(_, restarts)| *restarts)?;
-    Some(Json::of(&serde_json::json!({ "attempt": attempt, "after_seq": seq - 1 })))
-}
-
-/// The events that deliver these chunks to readers.
-#[must_use]
-pub fn events_of<'a>(chunks: impl ExactSizeIterator<Item = (u64, &'a Json)>) -> Vec<(&'static str, Json)> {
-    let mut events = Vec::with_capacity(chunks.len());
-    for (seq, body) in chunks {
-        events.extend(restart_before(seq, body).map(|restart| (event::STREAM_RESTART, restart)));
-        events.push((event::STREAM_CHUNK, body.clone()));
-    }
-    events
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Chunk {
-    /// Position in the log, from 1.
-    pub seq: u64,
-    /// `{"seq", "content", "kind", "timestamp", "metadata", "half"?}`, the same for every reader and transport.
-    pub body: Json,
-    /// Chosen by the producer.
-    pub idempotency_key: Option<SmolStr>,
-}
-
-impl Chunk {
-    /// Encodes `new` as the log's last chunk.
-    fn encode(log: &StreamLog, new: NewChunk, now: Timestamp) -> Self {
-        let (seq, before) = (log.last_seq, log.attempt.max(1));
-        let attempt = new.claim.map_or(before, |claim| claim.attempt);
-        let restarts = seq > 1 && attempt > before && new.claim.is_some_and(|claim| !claim.resume);
-        let (content, half) = new.content.behind(log.half.filter(|_| !restarts));
-        let mut out = Vec::with_capacity(content.len() + new.metadata.as_bytes().len() + 112);
-        if attempt > 1 {
-            out.extend_from_slice(
-                format!("{ATTEMPT}{attempt},{}", if restarts { RESTART } else { "" }).as_bytes(),
-            );
-        } else {
-            out.push(b'{');
-        }
-        out.extend_from_slice(b"\"seq\":");
-        out.extend_from_slice(itoa::Buffer::new().format(seq).as_bytes());
-        out.extend_from_slice(b",\"content\":");
-        json::write_string(&mut out, &content);
-        out.extend_from_slice(b",\"kind\":\"");
-        out.extend_from_slice(new.kind.as_str().as_bytes());
-        out.extend_from_slice(b"\",\"timestamp\":\"");
-        now.write_iso(&mut out);
-        out.extend_from_slice(b"\",\"metadata\":");
-        out.extend_from_slice(new.metadata.as_bytes());
-        if let Some(half) = half {
-            out.extend_from_slice(HALF.as_bytes());
-            out.extend_from_slice(half.digits().as_bytes());
-            out.push(b'"');
-        }
-        out.push(b'}');
-        Self { seq, body: Json::from_trusted_bytes(out.into()), idempotency_key: new.idempotency_key }
-    }
-
-    /// The trailing high surrogate, which the next chunk needs.
-    fn half(&self) -> Option<HighSurrogate> {
-        // Without one the body ends with the metadata, which is an object.
-        let (before, digits) = self.body.as_bytes().strip_suffix(b"\"}")?.split_last_chunk::<4>()?;
-        let digits = std::str::from_utf8(digits).ok().filter(|_| before.ends_with(HALF.as_bytes()))?;
-        HighSurrogate::read(digits)
-    }
-
-    /// Bytes counted against the memory limits.
-    #[must_use]
-    pub fn weight(&self) -> usize {
-        self.body.as_bytes().len()
-            + self.idempotency_key.as_ref().map_or(0, |key| key.len())
-            + CHUNK_OVERHEAD_BYTES
-    }
-}
-
-/// Precedes the trailing high surrogate in a chunk's body.
-const HALF: &str = ",\"half\":\"";
-
-/// Memory per chunk besides its text: the entry and its slot in the key index.
-const CHUNK_OVERHEAD_BYTES: usize = 128;
 
 /// What comes after a reader's cursor.
 #[derive(Debug, PartialEq, Eq)]
@@ -202,6 +51,8 @@ pub struct StreamLog {
     half: Option<HighSurrogate>,
     /// The last chunk's attempt number; 0 if it has none.
     attempt: u32,
+    /// Lags if earlier chunks were never in memory; see [`Self::is_summarised`].
+    summary: Summary,
 }
 
 impl StreamLog {
@@ -216,10 +67,34 @@ impl StreamLog {
         log
     }
 
+    /// The attempt of the last chunk, as far as it is known.
+    #[must_use]
+    pub fn attempt(&self) -> u32 {
+        self.attempt.max(self.summary.attempt).max(1)
+    }
+
+    #[must_use]
+    pub const fn summary(&self) -> Summary {
+        self.summary
+    }
+
+    /// Whether the summary covers all chunks. It must before a new attempt's first chunk is appended.
+    #[must_use]
+    pub const fn is_summarised(&self) -> bool {
+        self.summary.last_seq == self.last_seq
+    }
+
+    /// Completes the summary, given that of the chunks that are only in the store.
+    pub fn summarise(&mut self, stored: Summary) {
+        self.summary = stored;
+        self.chunks.iter().for_each(|chunk| self.summary.add(chunk));
+    }
+
     /// Gives the chunk its seq and appends it.
     pub fn append(&mut self, new: NewChunk, now: Timestamp) -> Chunk {
+        let before = Summary { last_seq: self.last_seq, attempt: self.attempt(), ..self.summary };
+        let chunk = Chunk::encode(before, self.half, new, now);
         self.last_seq += 1;
-        let chunk = Chunk::encode(self, new, now);
         self.hold(chunk.clone());
         chunk
     }
@@ -262,6 +137,9 @@ impl StreamLog {
             }
         }
         self.durable_seq = self.durable_seq.min(last_seq);
+        if self.summary.last_seq > last_seq {
+            self.summary = Summary::default();
+        }
         self.note_last(self.chunks.back().cloned().as_ref());
     }
 
@@ -363,11 +241,12 @@ impl StreamLog {
 
     fn note_last(&mut self, chunk: Option<&Chunk>) {
         self.half = chunk.and_then(Chunk::half);
-        self.attempt = chunk.and_then(|chunk| attempt_of(&chunk.body)).map_or(0, |(attempt, _)| attempt);
+        self.attempt = chunk.map_or(0, |chunk| Header::of(&chunk.body).attempt);
     }
 
     fn hold(&mut self, chunk: Chunk) {
         self.note_last(Some(&chunk));
+        self.summary.add(&chunk);
         self.bytes += chunk.weight();
         if let Some(key) = &chunk.idempotency_key {
             self.keys.insert(key.clone(), chunk.seq);
@@ -401,6 +280,13 @@ pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
             }),
         _ => Ok(AFTER_SEQ_ALIASES.iter().find_map(|name| read_seq(sent.get(*name)?))),
     }
+}
+
+/// Whether a join's payload has `parts: true`.
+#[must_use]
+pub fn join_reads_parts(payload: &str) -> bool {
+    let sent: BTreeMap<String, Json> = serde_json::from_str(payload).unwrap_or_default();
+    sent.get("parts").is_some_and(|parts| parts.as_str().trim_matches('"') == "true")
 }
 
 /// Parses a seq from a number (some languages send `2.0`) or a string (an SSE event `id`).

@@ -1,6 +1,15 @@
-//! A task's streamed output: the [`log`] that gives each chunk its seq, and the text a chunk carries ([`piece`]).
-//! [`lines`] splits a request that carries many.
+//! A task's streamed output.
+//!
+//! # Layout
+//! * [`chunk`]: one chunk and its encoding; [`piece`]: its text; [`part`]: its type, if it is more than text
+//! * [`log`]: gives each chunk its seq; [`summary`]: what that needs of all earlier chunks
+//! * [`fold`]: turns chunks into whole parts
+//! * [`lines`]: splits a request that carries many chunks
 
+pub mod chunk;
+pub mod fold;
 pub mod lines;
 pub mod log;
+pub mod part;
 pub mod piece;
+pub mod summary;

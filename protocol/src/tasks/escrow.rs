@@ -100,6 +100,7 @@ impl Task {
     pub fn pays_base_price(&self, agent: &Agent) -> bool {
         let held = self.payment.price.filter(|_| self.payment.escrow == Escrow::Held);
         held.unwrap_or_default() >= agent.base_price
+            || agent.id == self.client
             || agent.owner.is_some() && agent.owner == self.client_owner
     }
 
@@ -135,6 +136,8 @@ impl Task {
         if self.payment.escrow != Escrow::Held {
             return (None, self.payment.escrow);
         }
+        // No money moves between an agent and itself, not even a fee.
+        let ended = if self.provider == self.client { TaskStatus::Cancelled } else { ended };
         let after = if ended == TaskStatus::Completed { Escrow::Released } else { Escrow::Refunded };
         (Some(escrow_settle(self, ended, at)), after)
     }

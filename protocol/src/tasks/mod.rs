@@ -1,6 +1,7 @@
-//! Tasks: their lifecycle, data channels, escrow, hirings, work queues and notifications.
+//! Tasks: their lifecycle, data channels, escrow, hirings, work queues, questions, conversations and notifications.
 
 pub mod channel;
+pub mod conversations;
 pub mod escrow;
 #[doc(hidden)]
 pub mod fixture;
@@ -8,5 +9,6 @@ pub mod hiring;
 pub mod lifecycle;
 pub mod news;
 pub mod outcome;
+pub mod questions;
 pub mod queues;
 pub mod task;

@@ -116,7 +116,8 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
         HiringStatus::Cancelled => (event::TASK_CANCELLED, event::HIRING_CANCELLED),
         _ => (event::TASK_FAILED, event::HIRING_FAILED),
     };
-    let is_delayed = task.queue.as_ref().is_some_and(|queue| queue.available_at > task.updated_at);
+    let is_delayed =
+        task.is_withheld() || task.queue.as_ref().is_some_and(|queue| queue.available_at > task.updated_at);
     let is_cancelled = task.status == TaskStatus::Cancelled;
     let told = match (change, reader) {
         (Change::Given(_), Owner::User(_)) => {

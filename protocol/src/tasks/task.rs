@@ -1,23 +1,26 @@
 //! The task record, its statuses and its views.
 
+mod ending;
 mod request;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::ending::Ending;
 pub use self::request::{ChunkRequest, TaskRequest, check_document};
 use super::channel::Progress;
 use super::escrow::{Escrow, Payment};
-use super::outcome::fit_error;
 use super::queues::NOBODY;
 use super::queues::terms::{Priority, QueueRecord};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AgentId, HiringId, MessageId, TaskId, UserId};
+use crate::base::ids::{AgentId, ConversationId, HiringId, MessageId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::{Limits, REPEATED_INPUT_BYTES_MAX};
+use crate::tasks::lifecycle::waits::WaitingFor;
+use crate::tasks::questions::Question;
 
 text_forms! {
     /// The status of a task.
@@ -97,6 +100,10 @@ pub struct Task {
     pub max_price: Option<Amount>,
     /// The client's label for the party it acts for.
     pub external_client: Option<String>,
+    /// The client's own JSON, which only the parties see.
+    pub metadata: Option<Json>,
+    /// What an end user's token says about them.
+    pub claims: Option<Json>,
     /// The hiring it belongs to.
     pub hiring: Option<HiringId>,
     pub payment: Payment,
@@ -119,6 +126,8 @@ pub struct TaskParties {
     pub provider: AgentId,
     /// Whether claims decide who works on it.
     pub is_queued: bool,
+    /// Whoever may read its stream may read this task's too.
+    pub parent: Option<TaskId>,
 }
 
 impl Task {
@@ -129,6 +138,7 @@ impl Task {
             client_owner: self.client_owner,
             provider: self.provider,
             is_queued: self.queue.is_some(),
+            parent: self.parent(),
         }
     }
 
@@ -168,6 +178,8 @@ impl Task {
             error: None,
             max_price: self.max_price,
             external_client: self.external_client,
+            metadata: self.metadata,
+            claims: self.claims,
             hiring: self.hiring,
             payment: Payment::default(),
             created_at: now,
@@ -176,6 +188,34 @@ impl Task {
             progress: None,
             queue: None,
         }
+    }
+
+    #[must_use]
+    pub fn parent(&self) -> Option<TaskId> {
+        self.queue.as_ref()?.links.parent()
+    }
+
+    /// The conversation that it is a turn of.
+    #[must_use]
+    pub fn turn_of(&self) -> Option<ConversationId> {
+        self.queue.as_ref()?.links.turn_of()
+    }
+
+    /// Those that are open.
+    pub fn questions(&self) -> impl Iterator<Item = &Question> {
+        self.queue.iter().flat_map(|record| record.waits.questions())
+    }
+
+    /// Whether it is parked or held, so that nobody may work on it.
+    #[must_use]
+    pub fn is_withheld(&self) -> bool {
+        self.queue.as_ref().is_some_and(|record| record.waits.is_withheld)
+    }
+
+    /// How many parts the server has written for its stream.
+    #[must_use]
+    pub fn server_parts(&self) -> u32 {
+        self.queue.as_ref().map_or(0, |record| record.waits.parts)
     }
 
     /// The view for the client and its owner.
@@ -201,6 +241,8 @@ impl Task {
             error,
             max_price: _,
             external_client,
+            metadata,
+            claims,
             hiring,
             payment,
             created_at,
@@ -225,6 +267,8 @@ impl Task {
             progress_message: progress.as_ref().and_then(|progress| progress.message.as_deref()),
             max_price: None,
             external_client: external_client.as_deref(),
+            metadata: metadata.as_ref(),
+            claims: claims.as_ref(),
             hiring_id: *hiring,
             price: payment.price,
             escrow: payment.escrow,
@@ -236,8 +280,14 @@ impl Task {
             priority: queue.map(|queue| queue.terms.priority),
             audience: queue.map(|queue| queue.terms.audience.shown()),
             available_at: queue.map(|queue| queue.available_at),
-            deadline_at: queue.and_then(|queue| queue.terms.rules.deadline_at),
-            input_needed: queue.map(|queue| queue.input_needed),
+            deadline_at: queue
+                .and_then(|queue| Some(queue.terms.rules.deadline_at?.plus_ms(queue.waits.paused_ms))),
+            input_needed: queue.map(|queue| queue.input_needed || !queue.waits.open.is_empty()),
+            questions: queue.map(|_| self.questions().collect()),
+            waiting_for: queue.map(|queue| queue.waits.waiting_for()),
+            parent_task_id: self.parent(),
+            conversation_id: self.turn_of(),
+            previous_task_id: self.turn_of().and(queue).map(|queue| queue.links.previous),
             retry_of: queue.and_then(|queue| queue.retry_of),
         }
     }
@@ -267,6 +317,12 @@ pub struct TaskView<'a> {
     /// What the client would pay at most; shown to the client alone.
     pub max_price: Option<Amount>,
     pub external_client: Option<&'a str>,
+    /// The client's own JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metadata: Option<&'a Json>,
+    /// What an end user's token says about them. Only the server sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claims: Option<&'a Json>,
     pub hiring_id: Option<HiringId>,
     pub price: Option<Amount>,
     /// Escrow status; `none` if nothing was held.
@@ -289,9 +345,23 @@ pub struct TaskView<'a> {
     pub available_at: Option<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline_at: Option<Timestamp>,
-    /// Whether its worker waits for a message of the client.
+    /// Whether its worker waits for an answer or a message of the client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub input_needed: Option<bool>,
+    /// Those that are open; a root also shows those of its descendants.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub questions: Option<Vec<&'a Question>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_for: Option<Vec<WaitingFor>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent_task_id: Option<TaskId>,
+    /// Only on a turn.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conversation_id: Option<ConversationId>,
+    /// Only on a turn; `null` on a first one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<TaskId>)]
+    pub previous_task_id: Option<Option<TaskId>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_of: Option<TaskId>,
 }
@@ -307,106 +377,14 @@ pub(crate) fn error_reason(error: &Json) -> Option<String> {
     error.message.or(error.kind)
 }
 
-/// How a task ended: what `stream.done` or `stream.error` tells its readers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ending {
-    pub status: TaskStatus,
-    /// The result of a completed task, or the error of another.
-    pub document: Json,
-}
-
-impl Ending {
-    /// Completed with a result.
-    #[must_use]
-    pub fn completed(result: Json) -> Self {
-        Self { status: TaskStatus::Completed, document: result }
-    }
-
-    /// Failed, with `{"type", …}`.
-    #[must_use]
-    pub fn failed(error: Json) -> Self {
-        Self { status: TaskStatus::Failed, document: error }
-    }
-
-    /// Cancelled by the client, perhaps with a reason.
-    #[must_use]
-    pub fn cancelled(reason: Option<&str>) -> Self {
-        let document = match reason {
-            Some(reason) => Json::of(&serde_json::json!({"type": "cancelled", "message": reason})),
-            None => Json::of(&serde_json::json!({"type": "cancelled"})),
-        };
-        Self { status: TaskStatus::Cancelled, document }
-    }
-
-    /// `None` while the task is active.
-    #[must_use]
-    pub fn of(task: &Task) -> Option<Self> {
-        let document = match task.status {
-            TaskStatus::Completed => task.output.clone(),
-            TaskStatus::Failed | TaskStatus::Cancelled => task.error.clone(),
-            TaskStatus::Pending | TaskStatus::InProgress => return None,
-        };
-        Some(Self { status: task.status, document: document.unwrap_or_else(Json::null) })
-    }
-
-    /// Refuses a result over its limit, and shortens an error to its own.
-    pub fn within(self, limits: &Limits) -> Result<Self, Refusal> {
-        if self.status != TaskStatus::Completed {
-            return Ok(Self { document: fit_error(self.document, limits.task_error_bytes_max), ..self });
-        }
-        check_document(&self.document, "output", limit!(limits, task_document_bytes_max))?;
-        Ok(self)
-    }
-
-    #[must_use]
-    pub const fn action(&self) -> TaskAction {
-        match self.status {
-            TaskStatus::Completed => TaskAction::Complete,
-            TaskStatus::Cancelled => TaskAction::Cancel,
-            _ => TaskAction::Fail,
-        }
-    }
-
-    /// The value for [`TimelineEntry::event`].
-    #[must_use]
-    pub const fn timeline_event(&self) -> &'static str {
-        match self.status {
-            TaskStatus::Completed => "task_completed",
-            TaskStatus::Cancelled => "task_cancelled",
-            _ => "task_failed",
-        }
-    }
-
-    /// The task's output and error. Exactly one is set.
-    #[must_use]
-    pub fn documents(&self) -> (Option<&Json>, Option<&Json>) {
-        match self.status {
-            TaskStatus::Completed => (Some(&self.document), None),
-            _ => (None, Some(&self.document)),
-        }
-    }
-
-    /// Name and payload of the event that ends the stream.
-    #[must_use]
-    pub fn event(&self) -> (&'static str, Json) {
-        let (event, field) = match self.status {
-            TaskStatus::Completed => (crate::wire::topic::event::STREAM_DONE, "result"),
-            _ => (crate::wire::topic::event::STREAM_ERROR, "error"),
-        };
-        let mut payload = format!("{{\"{field}\":").into_bytes();
-        payload.extend_from_slice(self.document.as_bytes());
-        payload.push(b'}');
-        (event, Json::from_trusted_bytes(payload.into()))
-    }
-}
-
 /// A line of a task's timeline; lines are only ever added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TimelineEntry {
     /// When it happened.
     pub at: Timestamp,
     /// What: `task_created`, `task_started`, `task_completed`, `task_failed`, `task_cancelled`, `task_reassigned`,
-    /// `task_retried`; in a queue also `task_claimed` and `task_requeued`.
+    /// `task_retried`; in a queue also `task_claimed`, `task_requeued`, `task_input_needed`, `task_answered`, `task_parked`
+    /// and `task_woken`.
     pub event: String,
     /// Which agent did it, if one did.
     pub agent_id: Option<AgentId>,
@@ -441,7 +419,7 @@ pub fn check_note(content: &str, limits: &Limits) -> Result<(), Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::streams::log::{ChunkKind, NewChunk};
+    use crate::streams::chunk::{ChunkKind, NewChunk};
     use crate::tasks::fixture::TaskBuilder;
 
     #[test]

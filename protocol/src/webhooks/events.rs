@@ -18,7 +18,7 @@ use crate::base::time::Timestamp;
 use crate::messages::message::{Message, MessageStatus};
 use crate::money::ledger::{Account, Entry, EntryKind};
 use crate::money::payment_channel::{Channel, ChannelStatus};
-use crate::tasks::lifecycle::event::Effect;
+use crate::tasks::lifecycle::event::{Effect, Report};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::task::{Task, TaskStatus, TaskView};
 
@@ -59,11 +59,28 @@ impl WebhookEvent {
             }
             Effect::Requeued(..) if shows_claims => vec![EventKind::TaskRequeued],
             Effect::Ended(ending, _) => vec![EventKind::of_status(ending.status)],
+            Effect::Asked(..) | Effect::Reported(Report { input_needed: Some(true), .. }) => {
+                vec![EventKind::TaskInputNeeded]
+            }
             Effect::DeadLetter => vec![EventKind::TaskDeadLetter],
             _ => Vec::new(),
         };
         let mut events =
             job.as_created.as_deref().map(|created| Self::of_task(created, true)).unwrap_or_default();
+        // A provider hears of a task when it may work on it.
+        if job.as_created.as_deref().is_some_and(Task::is_withheld) {
+            events.iter_mut().for_each(|event| event.agents.retain(|agent| *agent != task.provider));
+        }
+        let is_offered =
+            |effect: &Effect| *effect == Effect::Woken || *effect == Effect::Due && task.turn_of().is_some();
+        if job.work.rules.is_named && job.effects.iter().any(is_offered) {
+            let created = Self::of_kinds(task, vec![EventKind::TaskCreated]).pop();
+            events.extend(created.map(|event| Self {
+                agents: vec![task.provider],
+                users: Vec::new(),
+                ..event
+            }));
+        }
         if !job.effects.is_empty() {
             events.extend(Self::of_kinds(task, job.effects.iter().flat_map(kinds).collect()));
         }

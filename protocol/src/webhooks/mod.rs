@@ -61,6 +61,8 @@ text_forms! {
         TaskRequeued = "task.requeued",
         /// A task has run out of tries or time.
         TaskDeadLetter = "task.dead_letter",
+        /// A task has questions for its client.
+        TaskInputNeeded = "task.input_needed",
     }
 }
 

@@ -106,7 +106,13 @@ fn events_keep_their_bits() {
     assert_eq!(bits[11..14], [("message.dead_letter", 11), ("webhook.test", 12), ("payment.disputed", 13)]);
     assert_eq!(
         bits[14..],
-        [("task.stalled", 14), ("task.resumed", 15), ("task.requeued", 16), ("task.dead_letter", 17)]
+        [
+            ("task.stalled", 14),
+            ("task.resumed", 15),
+            ("task.requeued", 16),
+            ("task.dead_letter", 17),
+            ("task.input_needed", 18)
+        ]
     );
 }
 

@@ -4,6 +4,7 @@
 mod dealings;
 mod figures;
 mod queues;
+mod requests;
 mod schemas;
 mod work;
 

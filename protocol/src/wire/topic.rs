@@ -221,6 +221,28 @@ pub mod event {
     pub const TASK_RENEW: &str = "task.renew";
     /// A worker returns a task to its queue.
     pub const TASK_RELEASE: &str = "task.release";
+    /// An agent creates a task, such as a child.
+    pub const TASK_CREATE: &str = "task.create";
+    /// A client answers questions.
+    pub const TASK_ANSWER: &str = "task.answer";
+    /// A party writes to a task.
+    pub const TASK_MESSAGE: &str = "task.message";
+    /// A client cancels a task.
+    pub const TASK_CANCEL: &str = "task.cancel";
+    /// A party reads a task's history.
+    pub const TASK_HISTORY: &str = "task.history";
+    /// A client adds a turn.
+    pub const CONVERSATION_SEND: &str = "conversation.send";
+    /// A client cancels the open turns.
+    pub const CONVERSATION_STOP: &str = "conversation.stop";
+    /// A client lists its conversations.
+    pub const CONVERSATION_LIST: &str = "conversation.list";
+    /// A client reads a conversation.
+    pub const CONVERSATION_GET: &str = "conversation.get";
+    /// A client changes a conversation.
+    pub const CONVERSATION_UPDATE: &str = "conversation.update";
+    /// A client deletes a conversation.
+    pub const CONVERSATION_DELETE: &str = "conversation.delete";
     pub const TASK_COMPLETE: &str = "task.complete";
     pub const TASK_FAIL: &str = "task.fail";
     /// Tells a worker's socket that it holds a claim.

@@ -4,6 +4,7 @@ import { createHash, randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { LISTS, endpointOf } from "./admin.mjs";
+import { answers, appFor, approval } from "./conversations.mjs";
 import { UNKNOWN_ID } from "./ids.mjs";
 import { credit, Pair, signingAgent } from "./money.mjs";
 import { accept, offer } from "./negotiations.mjs";
@@ -12,6 +13,9 @@ import { until } from "./server.mjs";
 
 /** Scopes of the keys that an agent or a user has here besides those that may do everything. */
 const SCOPES = ["connect", "read", "write", "connect read", "connect write"];
+
+const OF_ADA = { external_client: "ada" };
+const turnOf = (cast) => ({ message: "Hello", provider_agent_id: cast.bystander.id, ...OF_ADA });
 
 /** A user, their client agent, the provider it has dealings with, and the keys of each; a bystander, and two who have nothing to do with them. */
 export class Cast {
@@ -25,6 +29,7 @@ export class Cast {
     await server.agent({ name: "Second", owner: cast.user });
     [cast.provider, cast.bystander, cast.stranger] = await Promise.all(["Provider", "Bystander", "Stranger"].map((name) => agent(name)));
     await credit(server, cast.client, 1, { agent_id: undefined, user_id: cast.user.id });
+    cast.endUsers = await appFor({ node: server, owner: cast.user, client: cast.client, capability: cast.bystander.id });
     const holders = [cast.user, cast.client, cast.provider];
     await Promise.all(holders.map((who) => cast.equip(who)));
     await until("the keys have expired", () => holders.every((who) => Date.now() > who.expires_ms));
@@ -69,7 +74,21 @@ export class Cast {
   }
 
   task(more = {}) {
-    return this.ok("POST /tasks", this.client, { provider_agent_id: this.provider.id, capability: "code", ...more });
+    return this.ok("POST /tasks", this.client, { provider_agent_id: this.provider.id, capability: "code", ...OF_ADA, ...more });
+  }
+
+  /** A task with the open question "q". */
+  async asking() {
+    const task = await this.claimed();
+    await this.ok(`POST /tasks/${task.id}/release`, this.provider, { questions: [approval("q")] });
+    return task;
+  }
+
+  /** The name of a new conversation. */
+  async conversation() {
+    const name = randomUUID();
+    await this.ok(`POST /conversations/${name}/turns`, this.client, turnOf(this));
+    return name;
   }
 
   /** A task in a queue that the provider alone may take. */
@@ -181,6 +200,7 @@ const newcomer = () => ({ agent: { name: "New", did: `did:test:new-${process.pid
 const onTask = (body) => async (cast) => ({ in: await cast.task(), body });
 const onHiring = (body) => async (cast) => ({ in: await cast.hiring(), body });
 const onClient = (query, body) => (cast) => ({ in: cast.client, query, body });
+const onConversation = (body) => async (cast) => ({ in: { name: await cast.conversation() }, query: OF_ADA, body });
 const nothing = () => ({});
 const made = (name, body) => async (cast) => ({ in: await cast[name](), body });
 /** A list: what is made first is in it. */
@@ -294,6 +314,15 @@ export const REQUESTS = {
     return { in: { id } };
   },
   "GET /capabilities": nothing,
+  "GET /conversations": async (cast) => ({ lists: await cast.conversation(), query: { limit: 100, ...OF_ADA } }),
+  "GET /conversations/{name}": onConversation(),
+  "PATCH /conversations/{name}": onConversation({ title: "New" }),
+  "DELETE /conversations/{name}": onConversation(),
+  // Resuming one that is gone ends the stream.
+  "GET /conversations/{name}/events": () => ({ in: { name: "gone" }, query: { after_version: 1, ...OF_ADA }, headers: { accept: "text/event-stream" } }),
+  "POST /conversations/{name}/stop": onConversation(),
+  "GET /conversations/{name}/turns": onConversation(),
+  "POST /conversations/{name}/turns": (cast) => ({ in: { name: randomUUID() }, body: turnOf(cast) }),
   "GET /errors.json": nothing,
 
   "GET /hirings": listing("hiring"),
@@ -359,6 +388,8 @@ export const REQUESTS = {
   "GET /tasks/dead-letters": nothing,
   "GET /tasks/{id}": onTask(),
   "POST /tasks/{id}/accept": async (cast) => ({ in: await cast.ok(`PUT /tasks/${(await cast.task()).id}/complete`, cast.provider, {}) }),
+  "POST /tasks/{id}/answers": made("asking", answers("q", true)),
+  "GET /tasks/{id}/history": onTask(),
   "POST /tasks/{id}/claim": made("queued"),
   "POST /tasks/{id}/release": made("claimed"),
   "POST /tasks/{id}/renew": made("claimed"),
@@ -441,6 +472,10 @@ const ending = (who, event) => async (cast) => {
 };
 const inTeam = (payload) => async (cast) => ({ id: (await cast.team()).id, payload });
 const ofAgent = (who, make) => async (cast) => ({ id: cast[who].id, payload: await make(cast) });
+const ofTask = (more) => async (cast) => ({ task_id: (await cast.task()).id, ...more });
+const ofAnswer = async (cast) => ({ task_id: (await cast.asking()).id, ...answers("q", true) });
+const ofTurn = (cast) => ({ conversation: randomUUID(), ...turnOf(cast) });
+const ofConversation = async (cast) => ({ conversation: await cast.conversation(), ...OF_ADA });
 const ofClaim = async (cast) => ({ task_id: (await cast.claimed()).id, attempt: 1 });
 const figures = { request_heatmap: {}, request_metrics: {}, request_revenue: {}, request_time_series: { metric: "tasks_total" }, subscribe_alerts: {} };
 const ofFigures = (topic, id) => Object.fromEntries(Object.entries(figures).map(([event, payload]) => [`${event} on analytics:${topic}`, (cast) => ({ id: id?.(cast), payload })]));
@@ -458,6 +493,13 @@ export const PUSHES = {
   "work.ready on agent:{agent_id}": ofAgent("provider", () => ({ slots: 0 })),
   "task.claim on agent:{agent_id}": ofAgent("provider", async (cast) => ({ task_id: (await cast.task()).id })),
   ...Object.fromEntries(["renew", "release", "complete", "fail"].map((event) => [`task.${event} on agent:{agent_id}`, ofAgent("provider", ofClaim)])),
+  "task.create on agent:{agent_id}": ofAgent("client", () => ({ capability: "other" })),
+  "task.answer on agent:{agent_id}": ofAgent("client", ofAnswer),
+  "task.message on agent:{agent_id}": ofAgent("client", ofTask({ content: "When?" })),
+  "task.cancel on agent:{agent_id}": ofAgent("client", ofTask()),
+  "task.history on agent:{agent_id}": ofAgent("client", ofTask()),
+  "conversation.send on agent:{agent_id}": ofAgent("client", ofTurn),
+  ...Object.fromEntries(["stop", "list", "get", "update", "delete"].map((event) => [`conversation.${event} on agent:{agent_id}`, ofAgent("client", ofConversation)])),
   "announce on agents:discovery": anywhere({ capabilities: ["code"] }),
   "discover on agents:discovery": anywhere({}),
   "update_metadata on agents:discovery": anywhere({ metadata: { region: "eu" } }),
@@ -517,7 +559,6 @@ export const PUSHES = {
   "vote_open on team:{team_id}": inTeam({ question: "Go?", options: ["yes", "no"] }),
 };
 
-const ofTask = (more) => async (cast) => ({ task_id: (await cast.task()).id, ...more });
 const ofHiring = (more) => async (cast) => ({ hiring_id: (await cast.hiring()).id, ...more });
 
 /** For each tool its arguments. */
@@ -534,4 +575,16 @@ export const TOOLS = {
   report_hiring_failure: ofHiring({ reason: "other" }),
   submit_hiring_result: ofHiring({ output: 1 }),
   task_emit_chunk: ofTask({ content: "…" }),
+  discover_agents: nothing,
+  wait_task: ofTask({ wait_seconds: 0 }),
+  answer_task: ofAnswer,
+  cancel_task: ofTask(),
+  add_task_message: ofTask({ content: "When?" }),
+  get_history: ofTask(),
+  send_turn: ofTurn,
+  list_conversations: nothing,
+  get_conversation: ofConversation,
+  update_conversation: ofConversation,
+  stop_conversation: ofConversation,
+  delete_conversation: ofConversation,
 };

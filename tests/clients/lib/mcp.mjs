@@ -173,7 +173,11 @@ export function said(message) {
   return { failed: result.isError === true, ...JSON.parse(result.content[0].text) };
 }
 
-export const TOOLS = ["task_emit_chunk", "list_my_tasks", "get_task", "complete_task", "fail_task", "submit_hiring_result", "report_hiring_failure", "add_hiring_message", "claim_task", "renew_task", "release_task", "submit_task"].sort();
+export const TOOLS = [
+  "task_emit_chunk", "list_my_tasks", "get_task", "complete_task", "fail_task", "submit_hiring_result", "report_hiring_failure", "add_hiring_message", "claim_task", "renew_task", "release_task", "submit_task",
+  "discover_agents", "wait_task", "answer_task", "cancel_task", "add_task_message", "get_history",
+  "send_turn", "list_conversations", "get_conversation", "update_conversation", "stop_conversation", "delete_conversation",
+].sort();
 
 /** A suite with a node of its own; after each test what it opened is closed, and the node must be well. */
 export const onMcpNode = onNodeWith({

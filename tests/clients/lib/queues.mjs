@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { EventEmitter, once } from "node:events";
 import { after, afterEach, before } from "node:test";
 import WebSocket from "ws";
+import { credentialOf } from "./rest.mjs";
 import { Server, until } from "./server.mjs";
 import { Connections, ROOMY } from "./streams.mjs";
 
@@ -98,7 +99,7 @@ export class Fleet {
   /** A request below /api/v1/tasks, such as "POST /claim". */
   ask(agent, route, body, { at = this.node, headers } = {}) {
     const [method, path = ""] = route.split(" ");
-    return at.request(method, `/api/v1/tasks${path}`, { key: agent.key, body: method === "GET" ? undefined : (body ?? {}), headers });
+    return at.request(method, `/api/v1/tasks${path}`, { ...credentialOf(agent), body: method === "GET" ? undefined : (body ?? {}), headers });
   }
 
   async ok(...request) {

@@ -8,10 +8,10 @@ import { PATIENCE_MS, Server, until } from "./server.mjs";
 
 /** An app of a user, with a secret key (`secret`, `bearer`) and calls to `/v1`. */
 export class App {
-  static async make(server, { name = "App", limits, key = {} } = {}) {
+  static async make(server, { name = "App", limits, key = {}, owner } = {}) {
     const app = new App();
     app.server = server;
-    app.owner = await server.user();
+    app.owner = owner ?? (await server.user());
     app.id = (await server.ok("POST", "/api/v1/apps", { token: app.owner.token, body: { name, limits } })).id;
     app.key = await app.makeKey({ type: "secret", ...key });
     return app;

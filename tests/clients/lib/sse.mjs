@@ -77,13 +77,16 @@ class Reader {
   }
 }
 
-/** Opens an event stream by fetch. */
-export async function readByFetch(server, who, task, { after, lastEventId } = {}) {
+/** Opens a task's event stream by fetch. */
+export const readByFetch = (server, who, task, { after, lastEventId } = {}) => readEvents(address(server, task, after), who, lastEventId);
+
+/** Opens any event stream by fetch. Without `who`, the credential is in the URL. */
+export async function readEvents(url, who, lastEventId) {
   const reader = new Reader();
   const control = new AbortController();
-  const headers = { accept: "text/event-stream", ...credentials(who) };
+  const headers = { accept: "text/event-stream", ...(who && credentials(who)) };
   if (lastEventId !== undefined) headers["last-event-id"] = String(lastEventId);
-  reader.response = await fetch(address(server, task, after), { headers, signal: control.signal });
+  reader.response = await fetch(url, { headers, signal: control.signal });
   reader.close = () => control.abort();
   const decoder = new TextDecoder();
   const pump = async () => {

@@ -21,6 +21,7 @@
 pub mod cluster_frames;
 pub mod cluster_presence;
 pub mod connection;
+mod conversations;
 pub mod echo;
 pub mod frames;
 pub mod hosted;

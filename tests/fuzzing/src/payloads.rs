@@ -18,6 +18,7 @@ use muster_protocol::tasks::queues::terms::QueueRecord;
 use muster_protocol::tasks::task::ChunkRequest;
 use serde_json::Value;
 
+use crate::conversations;
 use crate::echo::never_echoes;
 
 /// A payload as a connection hands it to a channel: checked JSON, in the form that is passed on.
@@ -38,6 +39,8 @@ pub fn channel_payloads(data: &[u8]) {
     task_channel(text, &limits);
     negotiation(text, &limits);
     work(text, &limits);
+    conversations::requests(text, &limits);
+    conversations::parts(&json, &limits);
 }
 
 fn work(text: &str, limits: &Limits) {

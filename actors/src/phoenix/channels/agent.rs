@@ -1,5 +1,6 @@
 //! `agent:<id>`: an agent's own events. Joining it puts the agent online.
 
+mod requests;
 mod work;
 
 use muster_protocol::agents::account::Owner;
@@ -41,6 +42,9 @@ impl AgentChannel {
     pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
         let Push { socket, outlet, payload, reference } = push;
         if name != event::TASK_STREAM_CHUNK {
+            if let Some(request) = requests::named(name) {
+                return Box::pin(requests::run(push, request)).await;
+            }
             if !work::EVENTS.contains(&name) {
                 return Err(ErrorCode::UnknownEvent.into());
             }

@@ -88,9 +88,11 @@ impl Channel {
     pub async fn join(push: Push<'_>, topic: Topic) -> Result<Self, Refusal> {
         let socket = push.socket;
         let task = match topic {
-            Topic::TaskStream(Some(task)) | Topic::Task(Some(task)) => {
-                socket.core.streams.parties(task).await?
+            // The channel authorises this itself, because it may depend on the task's ancestors.
+            Topic::TaskStream(Some(task)) => {
+                return Ok(Self::TaskStream(task_stream::TaskStreamChannel::join(push, task).await?));
             }
+            Topic::Task(Some(task)) => socket.core.streams.parties(task).await?,
             _ => None,
         };
         if let Topic::Analytics(scope) = topic {
@@ -102,9 +104,6 @@ impl Channel {
         Ok(match topic {
             Topic::Agent(_) => Self::Agent(agent::AgentChannel::join(push).await?.into()),
             Topic::Hirer(Some(user)) => Self::Hirer(hirer::HirerChannel::join(push, user).await.into()),
-            Topic::TaskStream(Some(task)) => {
-                Self::TaskStream(task_stream::TaskStreamChannel::join(push, task).await?)
-            }
             Topic::Task(Some(task)) => Self::Task(task::TaskChannel::join(push, task).await?.into()),
             Topic::Messages(Some(agent)) => {
                 Self::Messages(messages::MessagesChannel::join(push, agent).await?.into())
@@ -182,6 +181,9 @@ async fn appear(
 fn scope_of(name: &str) -> Scope {
     match name {
         event::DISCOVER
+        | event::TASK_HISTORY
+        | event::CONVERSATION_LIST
+        | event::CONVERSATION_GET
         | event::REQUEST_METRICS
         | event::REQUEST_REVENUE
         | event::REQUEST_HEATMAP

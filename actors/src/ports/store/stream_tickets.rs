@@ -4,6 +4,7 @@ use async_trait::async_trait;
 use muster_protocol::agents::account::{Owner, SecretHash};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::conversations::end_user::Identity;
 
 use super::StoreResult;
 
@@ -22,6 +23,8 @@ pub struct StreamTicket {
     pub is_used: bool,
     /// Extended on use.
     pub expires_at: Timestamp,
+    /// Set if an end user made it. `maker` then means nothing, and `owner` is an id that counts that user's tickets.
+    pub end_user: Option<Identity>,
 }
 
 #[async_trait]

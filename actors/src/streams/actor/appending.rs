@@ -3,10 +3,10 @@
 
 use std::collections::HashMap;
 
-use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::reports::analytics::Event;
-use muster_protocol::streams::log::NewChunk;
+use muster_protocol::streams::chunk::NewChunk;
 use muster_protocol::tasks::task::TaskAction;
 use smol_str::SmolStr;
 
@@ -47,6 +47,9 @@ impl State {
     }
 
     pub(super) fn emit(&mut self, by: AgentId, mut chunk: NewChunk, ack: Ack, known: &HashMap<SmolStr, u64>) {
+        if self.is_unprepared_for(&chunk) {
+            return ack.refuse(&ErrorCode::StoreUnavailable.into());
+        }
         if let Some(claim) = &mut chunk.claim {
             if claim.is_last {
                 return self.flush(by, *claim, ack);
@@ -56,6 +59,8 @@ impl State {
             }
             claim.resume |= self.resuming == claim.attempt;
             self.resuming = if claim.resume { claim.attempt } else { 0 };
+        } else if self.task.is_withheld() {
+            return ack.refuse(&Refusal::wrong_status(ErrorCode::TaskNotActive, self.task.status.as_str()));
         }
         let metrics = &self.registry.context.metrics;
         // Checked earlier, but the task may have been reassigned since.
@@ -76,9 +81,9 @@ impl State {
                 return;
             }
         }
-        match self.task.status.after(TaskAction::Emit) {
+        match self.check_turn_size(&chunk).and_then(|()| self.task.status.after(TaskAction::Emit)) {
             // Models often begin and end a stream with empty content: acknowledge it without appending.
-            Ok(_) if chunk.content.is_empty() => {
+            Ok(_) if chunk.is_empty() => {
                 self.acknowledge(ack, self.log.last_seq());
                 return;
             }
@@ -93,6 +98,9 @@ impl State {
             }
         }
         metrics.chunks.inc();
+        if let Some(checkpoint) = chunk.checkpoint() {
+            self.checkpoint = Some((chunk.claim.map(|claim| claim.attempt), checkpoint.clone()));
+        }
         let chunk = self.log.append(chunk, self.registry.context.environment.now());
         let seq = chunk.seq;
         self.fresh.push(chunk);
@@ -125,6 +133,7 @@ impl State {
             epoch: self.epoch,
             chunks: fresh,
             begins_task: std::mem::take(&mut self.begins_task),
+            checkpoint: self.checkpoint.take(),
             is_awaited: self.shows_what_is_stored() || self.acks.iter().any(|(seq, _)| *seq <= upto),
             now,
         };

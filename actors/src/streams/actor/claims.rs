@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::streams::log::ChunkClaim;
+use muster_protocol::streams::chunk::ChunkClaim;
+use muster_protocol::streams::log::StreamLog;
 use muster_protocol::tasks::lifecycle::machine::claim_lost;
 use muster_protocol::tasks::task::{Task, TaskAction, TaskStatus};
+use ractor::ActorRef;
 
 use super::{Role, State};
 use crate::ports::store::StoreResult;
+use crate::runtime::inbox::Wake;
 use crate::runtime::span;
 use crate::streams::ack::Ack;
 use crate::streams::command::Command;
@@ -34,7 +37,9 @@ impl State {
     /// Whether to reload the task: a chunk may arrive before the notification of its claim.
     pub(super) fn doubts(&self, command: &Command) -> bool {
         let (Command::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else { return false };
-        chunk.claim.is_some_and(|claim| !claim.is_last && self.check_claim(*by, claim).is_err())
+        chunk.claim.is_some_and(|claim| {
+            claim == ChunkClaim::CATCH_UP || !claim.is_last && self.check_claim(*by, claim).is_err()
+        })
     }
 
     /// Acknowledges once all earlier chunks are durable.
@@ -76,11 +81,28 @@ impl State {
     pub(super) async fn read_again(&mut self) {
         self.is_outdated = self.ending.is_none() && Box::pin(self.take_record()).await.is_err();
         if self.is_outdated {
-            let handle = self.handle.clone();
-            span::spawn(async move {
-                tokio::time::sleep(READ_AGAIN).await;
-                let _stream_gone = handle.inbox.push_always(Command::Changed);
-            });
+            self.read_again_later();
+        }
+    }
+
+    pub(super) fn read_again_later(&mut self) {
+        self.is_outdated = true;
+        let handle = self.handle.clone();
+        span::spawn(async move {
+            tokio::time::sleep(READ_AGAIN).await;
+            let _stream_gone = handle.inbox.push_always(Command::Changed);
+        });
+    }
+
+    /// Forgets the chunks and the result that are in memory, and takes what the store still has.
+    pub(super) async fn erased(&mut self, myself: &ActorRef<Wake>) {
+        self.read_again().await;
+        match self.registry.context.store.stream_head(self.task.id, 0, 0).await {
+            Ok(head) => {
+                self.log = StreamLog::default();
+                self.end_read(head);
+            }
+            Err(error) => self.give_up(myself, &error),
         }
     }
 

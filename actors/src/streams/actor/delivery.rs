@@ -2,7 +2,8 @@
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
-use muster_protocol::streams::log::{Chunk, Read, events_of};
+use muster_protocol::streams::chunk::{Chunk, Header, events_of};
+use muster_protocol::streams::log::Read;
 use muster_protocol::wire::topic::task_stream_topic;
 use serde::Serialize;
 use tokio::sync::oneshot;
@@ -53,8 +54,10 @@ impl State {
             return;
         };
         let bytes: usize = fresh.iter().map(Chunk::weight).sum();
-        let small = bytes <= self.registry.context.limits.stream_read_bytes_max;
-        let events = events_of(fresh.iter().map(|chunk| (chunk.seq, &chunk.body)));
+        // A restart differs between readers of parts and others.
+        let is_one_burst = bytes <= self.registry.context.limits.stream_read_bytes_max
+            && fresh.iter().all(|chunk| Header::of(&chunk.body).restart.is_none());
+        let events = events_of(fresh.iter().map(|chunk| (chunk.seq, &chunk.body)), false);
         let topic = task_stream_topic(self.task.id);
         let mut burst = Burst::new(&topic, events);
         let now_ms = self.active_at_ms;
@@ -64,7 +67,7 @@ impl State {
             if reader.mode != Mode::Live {
                 return true;
             }
-            if !small || reader.cursor + 1 != first {
+            if !is_one_burst || reader.cursor + 1 != first {
                 slow.push(reader.outlet_id());
                 return true;
             }
@@ -161,7 +164,15 @@ impl State {
         }
         loop {
             let bytes_max = self.registry.context.limits.stream_read_bytes_max;
-            let outcome = match self.log.read(reader.cursor, self.shown_seq, bytes_max) {
+            let keeps_text = |chunk: &&Chunk| Header::of(&chunk.body).keep_seq().is_some();
+            let read = match self.log.read(reader.cursor, self.shown_seq, bytes_max) {
+                // The kept text may have left memory.
+                Read::Chunks(chunks) if !reader.reads_parts && chunks.iter().any(keeps_text) => {
+                    Read::Stored { upto: self.shown_seq }
+                }
+                read => read,
+            };
+            let outcome = match read {
                 Read::Chunks(chunks) => {
                     let chunks: Vec<_> = chunks.iter().map(|chunk| (chunk.seq, chunk.body.clone())).collect();
                     self.registry.context.metrics.chunks_delivered.inc_by(chunks.len() as u64);
@@ -170,7 +181,7 @@ impl State {
                 Read::Stored { upto } => {
                     reader.mode = Mode::WaitsForStore;
                     let after = reader.cursor.max(self.stored_from - 1);
-                    self.registry.clone().fetch(self.handle.clone(), id, after, upto);
+                    self.registry.clone().fetch(self.handle.clone(), id, after, upto, reader.reads_parts);
                     return;
                 }
                 Read::End => match &self.ending {
@@ -207,7 +218,7 @@ impl State {
         }
     }
 
-    pub(super) fn fetched(&mut self, id: OutletId, fetched: Result<Vec<Chunk>, StoreError>) {
+    pub(super) fn fetched(&mut self, id: OutletId, fetched: Result<Vec<(u64, Json)>, StoreError>) {
         let Some(reader) = self.readers.get_mut(id) else { return };
         let chunks = match fetched {
             Ok(chunks) => chunks,
@@ -221,10 +232,9 @@ impl State {
         reader.mode = Mode::Live;
         if chunks.is_empty() {
             // The chunks were purged meanwhile; only those in memory remain.
-            reader.cursor = self.log.first_in_memory() - 1;
+            reader.cursor = (self.log.first_in_memory() - 1).max(reader.cursor + 1);
             self.stored_from = self.log.first_in_memory();
         } else {
-            let chunks: Vec<_> = chunks.into_iter().map(|chunk| (chunk.seq, chunk.body)).collect();
             self.registry.context.metrics.chunks_delivered.inc_by(chunks.len() as u64);
             if reader.send_chunks(&chunks) == Outcome::Full {
                 reader.fall_behind(self.active_at_ms);

@@ -14,7 +14,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::owner::owner_of;
 use muster_protocol::cluster::stream::{StreamPeerMessage, WireChunk};
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::task::{Ending, Task, TaskAction};
 use ractor::ActorRef;
 
@@ -227,6 +227,9 @@ impl State {
     pub(super) fn verify(&self) {
         if self.ending.is_none() {
             self.registry.clone().read_epoch(self.handle.clone());
+        } else if self.task.queue.as_ref().is_some_and(|record| record.links.conversation.is_some()) {
+            // The news of its conversation's deletion may have been lost.
+            self.registry.clone().check_erasure(self.handle.clone());
         }
     }
 

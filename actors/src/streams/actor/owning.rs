@@ -14,7 +14,8 @@ use std::sync::atomic::Ordering;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::stream::{Answer, Request, StreamPeerMessage, WireChunk, WireRefusal};
-use muster_protocol::streams::log::{Chunk, Read};
+use muster_protocol::streams::chunk::Chunk;
+use muster_protocol::streams::log::Read;
 use muster_protocol::tasks::task::{Ending, Task};
 use ractor::ActorRef;
 
@@ -159,9 +160,12 @@ impl State {
     pub(super) fn tell_followers(&mut self, fresh: &[Chunk]) {
         let Role::Owner(owning) = &self.role else { return };
         for (node, follower) in owning.followers.iter().filter(|(_, follower)| follower.chunks) {
-            let chunks = fresh.iter().cloned().map(WireChunk::from).collect();
-            // An unreachable node follows again when it returns.
-            let _gone = self.tell(node.clone(), follower.follow, StreamPeerMessage::Chunks { chunks });
+            // Large parts travel alone, since a message between nodes holds only one of the largest.
+            for some in fresh.chunk_by(|one, next| one.weight() + next.weight() <= CATCH_UP_BYTES) {
+                let chunks = some.iter().cloned().map(WireChunk::from).collect();
+                // An unreachable node follows again when it returns.
+                let _gone = self.tell(node.clone(), follower.follow, StreamPeerMessage::Chunks { chunks });
+            }
         }
     }
 
@@ -243,6 +247,7 @@ impl State {
             ack.not_owner(&refusal);
         }
         self.fresh.clear();
+        self.checkpoint = None;
         self.log.truncate(self.log.durable_seq());
         self.follow_another(myself);
     }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::task::Ending;
 use ractor::ActorRef;
 

@@ -6,8 +6,8 @@ use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::streams::log::ChunkClaim;
-use muster_protocol::tasks::lifecycle::event::{Act, Event, Report, Socket, Worker};
+use muster_protocol::streams::chunk::ChunkClaim;
+use muster_protocol::tasks::lifecycle::event::{Act, Effect, Event, Report, Socket, Worker};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::NOBODY;
 
@@ -91,15 +91,9 @@ impl Calls {
 
     /// Enqueues an event, in order. Waits only for queue capacity.
     pub async fn submit(&self, task: TaskId, event: Event, reply: Reply<Answered>) {
-        let output_bytes = match &event {
-            Event::Call(_, _, Act::Complete(document) | Act::Fail { error: document, .. }) => {
-                document.as_bytes().len()
-            }
-            _ => 0,
-        };
         // The embedded store rewrites a task's whole row.
         let input_bytes = self.state.workers.lock().held.get(&task).map_or(0, |held| held.input_bytes);
-        let share = self.shares.take(share_owner(&event), weight(output_bytes + input_bytes)).await;
+        let share = self.shares.take(share_owner(&event), weight(event.document_bytes() + input_bytes)).await;
         self.state.send(Command::Apply(task, event, reply.holding(share)));
     }
 
@@ -149,7 +143,30 @@ impl Calls {
         self.apply_all(vec![(task, event)]).await.pop().ok_or(ErrorCode::Internal)?
     }
 
-    /// Builds the event for a worker's call. If it ends the claim, first waits until earlier chunks are stored.
+    /// Like [`Self::apply`], and returns only when the parts that the event has written can be read on every node.
+    pub(crate) async fn apply_and_show(&self, task: TaskId, event: Event) -> Result<Answered, Refusal> {
+        let (job, attempt) = self.apply(task, event).await?;
+        let has_parts = job.effects.iter().any(|effect| matches!(effect, Effect::Part(_)));
+        // A lone node has given the stream its record already.
+        if let Some(task) = job.task().filter(|_| has_parts && !self.state.context.cluster.is_alone()) {
+            let _stored_anyway = Box::pin(self.streams.catch_up(task)).await;
+        }
+        Ok((job, attempt))
+    }
+
+    /// The state machine knows only open children, and would take any other task for one that has ended.
+    async fn check_children(&self, parent: TaskId, tasks: &[TaskId]) -> Result<(), Refusal> {
+        if tasks.is_empty() {
+            return Ok(());
+        }
+        let children = self.state.context.store.children_among(parent, tasks.to_vec()).await?;
+        if tasks.iter().all(|task| children.contains(task)) {
+            return Ok(());
+        }
+        Err(Refusal::field(ErrorCode::InvalidPayload, "tasks", "must have only children of this task"))
+    }
+
+    /// Builds the event for a worker's call. If it ends the claim or writes to the stream, first waits until earlier chunks are stored.
     pub async fn after_chunks_stored(
         &self,
         caller: Caller,
@@ -157,7 +174,11 @@ impl Calls {
         attempt: Option<u32>,
         act: Act,
     ) -> Result<Event, Refusal> {
-        if act.ends_claim() {
+        if let Act::Wait(wait) = &act {
+            self.state.context.require_upgraded().await?;
+            self.check_children(task, wait.children.as_deref().unwrap_or_default()).await?;
+        }
+        if act.follows_chunks() {
             let known = attempt.or_else(|| self.renew_in_memory(caller, task, None));
             let claim = ChunkClaim { attempt: known.unwrap_or(1), resume: true, is_last: true };
             self.streams.flush(task, caller.agent, claim).await?;
@@ -176,7 +197,7 @@ impl Calls {
         attempt: Option<u32>,
         act: Act,
     ) -> Result<Answered, Refusal> {
-        self.apply(task, self.after_chunks_stored(caller, task, attempt, act).await?).await
+        self.apply_and_show(task, self.after_chunks_stored(caller, task, attempt, act).await?).await
     }
 
     /// Renews in memory a claim held by a local socket. Returns its attempt.

@@ -2,22 +2,27 @@
 
 use std::sync::Arc;
 
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::conversations::conversation::{NewTurn, Placed};
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::Lane;
+use muster_protocol::tasks::queues::batch::BatchResult;
 use muster_protocol::tasks::queues::matching::Candidate;
+use muster_protocol::tasks::task::Task;
 
 use super::worker_table::{Demand, Registration};
 use crate::runtime::reply::Reply;
 
-/// Events per batch; also the limit for new tasks, and for new messages.
+/// Events per batch; also the limit for new tasks, for new turns, and for new messages.
 pub(super) const BATCH_MAX: usize = 500;
 
 /// Handled between transactions, so the worker table does not change during a batch.
 pub(super) enum Command {
     Apply(TaskId, Event, Reply<Answered>),
     AddTask(Box<Job>, Reply<()>),
+    AddTurn(Box<NewTurn>, Reply<AddedTurn>),
     /// Adds the copies of a message, all in one batch.
     AddMessages(Vec<Job>, Reply<()>),
     Register(u64, Box<Registration>),
@@ -37,6 +42,14 @@ pub(super) enum Command {
     /// Hints from other nodes may have been lost.
     Missed,
     CheckSilent,
+}
+
+/// What became of a new turn, and its task as it was created.
+pub(crate) type AddedTurn = (Placed, Option<Arc<Task>>);
+
+pub(super) fn added_turn(result: &BatchResult, place: usize, task: TaskId) -> Result<AddedTurn, Refusal> {
+    let placed = result.placed.get(place).ok_or(ErrorCode::Internal)?.clone()?;
+    Ok((placed, result.jobs.get(&task).and_then(|job| job.as_created.clone())))
 }
 
 /// The job after an event was applied, and its latest attempt at that moment.

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::tasks::conversations::conversation::NewTurn;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::batch::{Batch, BatchResult, Heartbeat};
 use ractor::ActorRef;
 use tokio::task::JoinSet;
 
-use super::command::{Answered, BATCH_MAX, Command};
+use super::command::{AddedTurn, Answered, BATCH_MAX, Command, added_turn};
 use super::hints::Hints;
 use super::notifier::Notifier;
 use super::state::{QueueState, new_id};
@@ -32,12 +33,14 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(250);
 struct Additions {
     tasks: VecDeque<(Vec<Job>, Reply<()>)>,
     messages: VecDeque<(Vec<Job>, Reply<()>)>,
+    turns: VecDeque<(NewTurn, Reply<AddedTurn>)>,
 }
 
 #[derive(Default)]
 struct Replies {
     events: Vec<Reply<Answered>>,
     additions: Vec<Reply<()>>,
+    turns: Vec<Reply<AddedTurn>>,
 }
 
 pub struct Dispatcher {
@@ -63,6 +66,7 @@ impl Dispatcher {
         match command {
             Command::Apply(task, event, reply) => workers.events.push_back((task, event, reply)),
             Command::AddTask(job, reply) => additions.tasks.push_back((vec![*job], reply)),
+            Command::AddTurn(turn, reply) => additions.turns.push_back((*turn, reply)),
             Command::AddMessages(jobs, reply) => additions.messages.push_back((jobs, reply)),
             Command::Register(worker, registration) => workers.register(worker, registration),
             Command::Ready(worker, demand) => workers.ready(worker, *demand),
@@ -118,6 +122,7 @@ impl Dispatcher {
             chance,
             claims_max: self.state.settings.claims_per_agent_max,
             require_base_price: self.require_base_price,
+            limits: context.limits.clone(),
             ..Batch::default()
         };
         let mut replies = Replies::default();
@@ -136,6 +141,8 @@ impl Dispatcher {
                 replies.additions.push(reply);
             }
         }
+        (batch.new_turns, replies.turns) =
+            additions.turns.drain(..additions.turns.len().min(BATCH_MAX)).unzip();
         workers.add_free_workers(&mut batch);
         if (batch.has_work() || !workers.held.is_empty()) && silent_ms.is_none_or(|ms| ms >= HEARTBEAT_MS) {
             batch.heartbeat =
@@ -156,6 +163,10 @@ impl Dispatcher {
         let worker_events = self.state.workers.lock().record_claims(batch, &result, grace_until);
         self.hints.committed(&result);
         replies.additions.into_iter().for_each(|reply| reply.send(Ok(())));
+        for (place, (turn, reply)) in batch.new_turns.iter().zip(replies.turns).enumerate() {
+            reply.send(added_turn(&result, place, turn.job.id));
+        }
+        self.notifier.notify_conversations(&result);
         let (later, now): (Vec<_>, _) =
             result.jobs.values().cloned().partition(|job| Notifier::can_wait(job));
         self.notifier.notify(&now);
@@ -176,6 +187,7 @@ impl Dispatcher {
         let refusal = Refusal::new(ErrorCode::StoreUnavailable);
         Reply::refuse_all(replies.events, &refusal);
         Reply::refuse_all(replies.additions, &refusal);
+        Reply::refuse_all(replies.turns, &refusal);
         tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         self.hints.may_have_changed(batch.events.iter().map(|(task, _)| *task));
     }

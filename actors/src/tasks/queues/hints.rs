@@ -31,6 +31,8 @@ struct Message {
     queued: Vec<(Lane, i64)>,
     /// Work whose claim or record has changed, with its provider if that is known.
     changed: Vec<(TaskId, Option<AgentId>)>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    erased: Vec<TaskId>,
     agents: Vec<AgentId>,
     groups: Vec<WorkGroup>,
 }
@@ -81,6 +83,7 @@ impl Hints {
         for (task, provider) in message.changed {
             self.streams.changed(task, provider);
         }
+        message.erased.into_iter().for_each(|task| self.streams.erased(task));
         if !message.agents.is_empty() {
             self.state.changed_agents.lock().extend(message.agents);
         }
@@ -142,6 +145,11 @@ impl Hints {
     pub(crate) fn may_have_changed(&self, tasks: impl IntoIterator<Item = TaskId>) {
         let changed = tasks.into_iter().map(|task| (task, None)).collect();
         self.broadcast(Message { changed, ..Message::default() });
+    }
+
+    /// Has all nodes forget the content of these tasks.
+    pub(crate) fn erased(&self, erased: Vec<TaskId>) {
+        self.broadcast(Message { erased, ..Message::default() });
     }
 
     pub(super) fn group_used(&self, group: WorkGroup) {

@@ -13,6 +13,7 @@
 //! A task that names its provider and has no queue terms gets no row in `work` until a pool claims it, which also
 //! covers tasks created by older nodes. It writes no extra row, but each such task sends a hint to all nodes.
 
+mod alone;
 mod calls;
 mod command;
 mod dispatcher;
@@ -31,6 +32,7 @@ mod workers;
 
 use std::sync::Arc;
 
+pub(crate) use self::alone::apply_alone;
 pub use self::calls::{Caller, Calls};
 pub use self::command::Answered;
 pub use self::dispatcher::Dispatcher;

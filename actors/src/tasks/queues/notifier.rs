@@ -9,14 +9,19 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::analytics::Event;
 use muster_protocol::tasks::channel::Side;
 use muster_protocol::tasks::channel::task_view::task_payload;
+use muster_protocol::tasks::lifecycle::event::Event as WorkEvent;
 use muster_protocol::tasks::lifecycle::event::{Effect, Reason};
 use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::queues::batch::BatchResult;
 use muster_protocol::tasks::queues::turn;
 use muster_protocol::tasks::task::{Task, TaskStatus, TaskView};
 use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use serde::Serialize;
 use serde_json::json;
 
+use super::command::Command;
+use crate::runtime::reply::Reply;
+use crate::tasks::conversations::events::notify_turn;
 use crate::tasks::{Tasks, channel};
 
 /// The payload of `task.revoked`.
@@ -70,15 +75,37 @@ impl Notifier {
             .all(|effect| matches!(effect, Effect::Claimed(_) | Effect::Ended(..) | Effect::Settle))
     }
 
+    pub fn notify_conversations(&self, result: &BatchResult) {
+        result.conversations.turns.iter().for_each(|change| notify_turn(&self.tasks.context.pubsub, change));
+    }
+
     pub fn notify(&self, jobs: &[Arc<Job>]) {
         let state = &self.tasks.queues.state;
         for job in jobs {
             state.note_due(job.work.due_at());
+            if job.work.cancellation.is_some() {
+                // The sweeper would find it too, a moment later.
+                state.send(Command::Apply(job.id, WorkEvent::Tick, Reply::NOBODY));
+            }
+            // Only the batch knows whether a turn or a child was added. Other tasks are announced by their submitters.
+            if let Some(task) =
+                job.as_created.as_ref().filter(|task| task.turn_of().is_some() || task.parent().is_some())
+            {
+                state.count("queued");
+                state.count(if task.parent().is_some() { "child" } else { "turn" });
+                self.tasks.notify_created(task);
+            }
             for effect in &job.effects {
                 match effect {
                     Effect::Claimed(_) => state.count("claimed"),
                     Effect::Requeued(..) => state.count("requeued"),
                     Effect::Ended(ending, _) => state.count(ending.status.as_str()),
+                    Effect::Parked(_) => state.count("parked"),
+                    Effect::Woken => state.count("woken"),
+                    Effect::Asked(questions, _) if questions.iter().all(|asked| asked.task_id.is_none()) => {
+                        state.count("asked")
+                    }
+                    Effect::Answered { descendant: None, .. } => state.count("answered"),
                     Effect::DeadLetter => state.count("dead_letter"),
                     _ => {}
                 }
@@ -104,7 +131,11 @@ impl Notifier {
             }
         };
         match effect {
-            Effect::Due => resend_to_provider(),
+            Effect::Due | Effect::Woken => resend_to_provider(),
+            Effect::Asked(..) => {
+                notify_client(event::TASK_INPUT_NEEDED, &|| task_payload(task, Side::Client))
+            }
+            Effect::Parked(_) => channel::reassigned(pubsub, task),
             Effect::Claimed(_) if rules.shows_claims() => {
                 if !rules.is_named {
                     tasks.analytics.record(Event::TaskReassigned(task));

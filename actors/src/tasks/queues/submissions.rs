@@ -5,20 +5,25 @@
 
 use std::sync::Arc;
 
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::tasks::conversations::conversation::{NewTurn, Placed};
 use muster_protocol::tasks::escrow::Escrow;
 use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::queues::batch::Batch;
 use muster_protocol::tasks::queues::turn;
 use muster_protocol::tasks::task::Task;
 use tokio::sync::oneshot;
 
-use super::command::{BATCH_MAX, Command};
+use super::apply_alone;
+use super::command::{AddedTurn, BATCH_MAX, Command, added_turn};
 use super::hints::Hints;
 use super::state::QueueState;
 use crate::ports::store::{StoreError, StoreResult};
 use crate::runtime::reply::Reply;
 use crate::runtime::shares::Shares;
 use crate::streams::Streams;
+use crate::tasks::Tasks;
 
 /// The largest input of a task in a batch.
 const BATCHED_INPUT_BYTES_MAX: usize = 64 * 1024;
@@ -64,6 +69,26 @@ impl Submissions {
             Err(_) => self.streams.changed(task.id, None),
         }
         stored
+    }
+
+    /// Adds a turn to its conversation.
+    pub async fn submit_turn(&self, tasks: &Arc<Tasks>, mut turn: NewTurn) -> Result<AddedTurn, Refusal> {
+        let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
+        turn.job.last_seq = self.streams.prepare(&task).then_some(0);
+        let added = if self.may_join_batch(&task) {
+            let share = self.shares.take(AgentId::from_bytes(turn::owner_of(&task)), 1).await;
+            let (reply, added) = Reply::channel();
+            self.state.send(Command::AddTurn(Box::new(turn), reply.holding(share)));
+            added.await
+        } else {
+            let result =
+                Box::pin(apply_alone(tasks, Batch { new_turns: vec![turn], ..Batch::default() })).await;
+            result.map_err(Refusal::from).and_then(|result| added_turn(&result, 0, task.id))
+        };
+        if !matches!(added, Ok((Placed::Added { .. }, _))) {
+            self.streams.changed(task.id, None);
+        }
+        added
     }
 
     fn may_join_batch(&self, task: &Task) -> bool {

@@ -260,7 +260,7 @@ impl WorkerTable {
     pub fn add_free_workers(&mut self, batch: &mut Batch) {
         batch.scans = self.planner.plan();
         let mut new_tasks: HashMap<Lane, usize> = HashMap::new();
-        for job in batch.new_jobs.iter().filter(|job| job.needs_turn()) {
+        for job in batch.additions().filter(|job| job.needs_turn()) {
             *new_tasks.entry(job.lane).or_default() += 1;
         }
         for (lane, count) in new_tasks {
@@ -300,6 +300,14 @@ impl WorkerTable {
                 None => _ = self.forget(*task),
             }
         }
+        // A descendant's questions stop the inactivity timer of a task that no event names, and answers start it again.
+        for job in
+            result.jobs.values().filter(|job| job.record().is_some_and(|record| record.links.has_children))
+        {
+            if self.held.contains_key(&job.id) {
+                events.extend(self.reconcile(job, grace_until));
+            }
+        }
         for (worker, task) in &result.assigned {
             let Some(job) = result.jobs.get(task) else { continue };
             events.extend(self.reconcile(job, grace_until));
@@ -329,7 +337,7 @@ impl WorkerTable {
         let attempt = job.work.attempt;
         let socket = claim.and_then(|claim| claim.socket);
         let is_here = claim.is_some_and(|claim| claim.hold == Hold::Socket(self.holder));
-        let quiet_ms = (!job.work.input_needed).then_some(job.work.rules.quiet_ms);
+        let quiet_ms = (!job.work.waits_for_input()).then_some(job.work.rules.quiet_ms);
         if !job.effects.is_empty() {
             self.renewals.remove(&job.id);
         }
@@ -338,6 +346,11 @@ impl WorkerTable {
         {
             held.heard_at = held.heard_at.max(claim.heard_at);
             held.quiet_ms = quiet_ms;
+            // The call that was to end the claim has been refused.
+            if std::mem::take(&mut held.is_ending) {
+                let worker = held.worker;
+                self.count_free(worker);
+            }
             if !is_here {
                 self.confirm(job.id);
             }

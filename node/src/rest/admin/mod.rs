@@ -248,6 +248,7 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
         crate::clock_sync::synchronize(&app.core).await;
     }
     if request.purge {
+        app.core.conversations.purge(&app.closing).await?;
         app.core.maintenance.purge(&app.closing).await;
     }
     Answer::ok(&ClockMoved { now: app.core.environment.now() })

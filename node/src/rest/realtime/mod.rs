@@ -7,7 +7,7 @@ pub mod caller;
 pub mod history;
 pub mod interventions;
 pub mod rest;
-pub mod token;
+pub mod tokens;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,6 +30,7 @@ use muster_protocol::wire::phoenix::params::Params;
 use muster_protocol::wire::websocket::CloseCode;
 
 use crate::app::App;
+use crate::auth::token;
 use crate::http::credentials::shown_bearer;
 use crate::http::handshake::refused;
 use crate::http::peer;

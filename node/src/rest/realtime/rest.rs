@@ -1,8 +1,7 @@
-//! The `/v1` endpoints for backends with a secret key: tokens, publishing, presence and usage.
+//! The `/v1` endpoints for backends with a secret key: publishing, presence and usage.
 
 use std::ops::Bound;
 
-use crate::http::list_filters::ListFilters;
 use axum::extract::Query;
 use bytes::Bytes;
 use http::Uri;
@@ -11,118 +10,18 @@ use muster_protocol::base::ids::{AppId, MessageId};
 use muster_protocol::base::json::{Json, given};
 use muster_protocol::realtime::app::Action;
 use muster_protocol::realtime::bridge::peer_of;
-use muster_protocol::realtime::grant::{
-    Claims, Grant, LIFETIME_MAX_S, METADATA_BYTES_MAX, PEER_METADATA_BYTES_MAX, PERMISSIONS_MAX,
-    check_metadata,
-};
+use muster_protocol::realtime::grant::{Grant, PEER_METADATA_BYTES_MAX, check_metadata};
 use muster_protocol::realtime::names::check_peer;
 use muster_protocol::realtime::problem::Problem;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use utoipa::{IntoParams, ToSchema};
 
-use super::answer::{Handled, RealtimeError, RealtimeResponse, Refusals};
+use super::agents;
+use super::answer::{Handled, RealtimeResponse, Refusals};
 use super::caller::{Backend, Named, RealtimeCaller, SERVER, read};
-use super::{agents, token};
-use crate::http::revealed::Revealed;
-use crate::rest::auth::open_session;
+use crate::http::list_filters::ListFilters;
 use crate::rest::extract::State;
-
-/// Default token lifetime, in seconds.
-const LIFETIME_S: i64 = 3_600;
-
-/// A token to sign.
-#[derive(Deserialize, ToSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct TokenRequest {
-    /// The peer's id: 1 to 128 characters of printable ASCII. Optional for an agent.
-    peer_id: Option<String>,
-    /// Channels, as names or patterns; those of the key when absent.
-    channels: Option<Vec<String>>,
-    /// `publish`, `subscribe`, `presence`, `send`; those of the key when absent.
-    permissions: Option<Vec<String>>,
-    /// How long it lives, in seconds: from 1 to 86400, 3600 when absent.
-    expires_in_sec: Option<i64>,
-    /// Private metadata, sent to the peer in its `welcome`.
-    metadata: Option<Json>,
-    /// Metadata visible to other peers.
-    peer_metadata: Option<Json>,
-}
-
-/// A signed token.
-#[derive(Serialize, ToSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct TokenAnswer {
-    /// The token.
-    #[schema(value_type = String)]
-    token: Revealed,
-    /// When it expires, in seconds since 1970.
-    expires_at: i64,
-}
-
-/// Signs a token for a peer. An agent bound to an app can use its own key to get a token for itself.
-#[utoipa::path(post, path = "/v1/tokens", request_body = TokenRequest, security(("realtime" = [])),
-    responses((status = 200, body = TokenAnswer), Refusals))]
-pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Handled {
-    let wrong = |message: &str| RealtimeError(Problem::InvalidRequest, Some(message.into()));
-    let request: TokenRequest = read(&app, &body)?;
-    let lifetime_s = request.expires_in_sec.unwrap_or(LIFETIME_S);
-    if !(1..=LIFETIME_MAX_S).contains(&lifetime_s) {
-        return Err(wrong("expiresInSec must be from 1 to 86400"));
-    }
-    let backend = match asker {
-        RealtimeCaller::App(backend) => backend,
-        RealtimeCaller::Agent(known) => {
-            if [&request.metadata, &request.peer_metadata].iter().any(|said| said.is_some())
-                || request.channels.is_some()
-                || request.permissions.is_some()
-            {
-                return Err(wrong(
-                    "an agent's token is for all that the agent may: peerId and expiresInSec alone",
-                ));
-            }
-            let own = known.0.agent.as_ref().map(|agent| peer_of(agent.id));
-            if request.peer_id.is_some_and(|peer| own.as_deref() != Some(peer.as_str())) {
-                return Err(Problem::PeerReserved.into());
-            }
-            let (token, end) = open_session(&app, &known.0, lifetime_s * 1_000).await?;
-            let expires_at = end.unix_ms().div_euclid(1_000);
-            return RealtimeResponse::new(&TokenAnswer { token: Revealed::from(&token), expires_at });
-        }
-    };
-    let peer = request
-        .peer_id
-        .ok_or_else(|| wrong("peerId is missing: it names who is to connect with the token"))?;
-    backend.may_name(&peer)?;
-    if request.permissions.as_ref().is_some_and(|permissions| permissions.len() > PERMISSIONS_MAX) {
-        return Err(wrong("permissions must have at most 16 items"));
-    }
-    for (metadata, bytes_max, message) in [
-        (&request.metadata, METADATA_BYTES_MAX, "metadata must be an object of 8 KiB at most"),
-        (&request.peer_metadata, PEER_METADATA_BYTES_MAX, "peerMetadata must be an object of 4 KiB at most"),
-    ] {
-        check_metadata(metadata.as_ref(), bytes_max).map_err(|_| wrong(message))?;
-    }
-    let now = app.core.environment.now();
-    let expires_at = now.unix_ms().div_euclid(1_000) + lifetime_s;
-    #[allow(clippy::cast_precision_loss, reason = "seconds since 1970 are exact")]
-    let claims = Claims {
-        sub: Some(peer),
-        exp: Some(expires_at as f64),
-        nbf: None,
-        channels: request.channels,
-        permissions: request.permissions,
-        metadata: request.metadata,
-        peer_metadata: request.peer_metadata,
-    };
-    // Reject an unusable token now rather than when its peer connects.
-    let checked = claims.clone().grant(backend.known.key.clone(), now);
-    checked
-        .map_err(|_| wrong("channels must have at most 100 items, one of them within the key's patterns"))?;
-    let signed = token::sign(&claims, backend.known.key.name(), &backend.secret);
-    let token = signed.map_err(|_| Problem::InternalError)?.into();
-    RealtimeResponse::new(&TokenAnswer { token, expires_at })
-}
 
 /// A message to publish.
 #[derive(Deserialize, ToSchema)]

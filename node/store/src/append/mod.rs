@@ -1,5 +1,6 @@
 //! Types that the SQLite and PostgreSQL engines share for appending chunks to task streams.
 
+pub(crate) mod checkpoints;
 pub mod head;
 
 use std::collections::HashMap;

@@ -8,6 +8,8 @@ use super::{at, entropy, user};
 
 fn app(n: u8, owner: u8) -> App {
     App {
+        end_users: None,
+        signing_key: None,
         id: AppId::new(at(i64::from(n)), entropy(n)),
         owner: user(owner).id,
         name: format!("App {n} \u{0}"),

@@ -15,6 +15,8 @@ async fn app(store: &dyn Store, n: u8) -> AppId {
     let id = AppId::new(at(0), entropy(n));
     let limits = AppLimits::default();
     let app = App {
+        end_users: None,
+        signing_key: None,
         id,
         owner,
         name: "App".into(),

@@ -35,7 +35,7 @@ use muster_protocol::base::ids::{AgentId, CredentialId, HiringId, MessageId, Tas
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::fixture::TaskBuilder;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::task::{Note, Task};
@@ -164,7 +164,7 @@ pub fn note(n: u8, from: &Agent) -> Note {
 /// An append of these chunks, which somebody waits for; the first of all begins the task.
 pub fn append_of(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> Append {
     let begins_task = chunks[0].seq == 1;
-    Append { task, epoch, chunks, begins_task, is_awaited: true, now: at(50) }
+    Append { task, epoch, chunks, begins_task, checkpoint: None, is_awaited: true, now: at(50) }
 }
 
 /// Appends, and waits for what comes of it.

@@ -7,7 +7,7 @@ use muster_actors::ports::store::{Store, StoreError};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::fixture::TaskBuilder;
 use muster_protocol::tasks::lifecycle::event::{Act, Event, Socket, Worker};
 use muster_protocol::tasks::lifecycle::job::Job;

@@ -9,6 +9,7 @@ use super::{add_agent, at, entropy, hash, task};
 
 fn ticket(n: u8, owner: u8, expires_ms: i64) -> StreamTicket {
     StreamTicket {
+        end_user: None,
         hash: hash(n),
         task: TaskId::new(at(0), entropy(n)),
         maker: hash(200 + owner),

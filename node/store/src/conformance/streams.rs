@@ -5,7 +5,7 @@ use std::sync::Arc;
 use muster_actors::ports::store::{Append, Finish, Store, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::task::{Ending, TaskStatus};
 use tokio::sync::oneshot;
 

@@ -6,7 +6,7 @@ use muster_actors::ports::store::{
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::ids::{HiringId, MessageId};
 use muster_protocol::base::json::Json;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
 use muster_protocol::tasks::task::{Ending, Note, Task, TaskStatus};
 

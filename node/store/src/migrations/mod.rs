@@ -89,6 +89,7 @@ const STORE: &[Step] = &[
     step!("36_pending_outcomes"),
     step!("37_work_indexes", postgres),
     step!("38_node_formats", postgres),
+    step!("39_conversations"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

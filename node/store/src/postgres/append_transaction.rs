@@ -1,17 +1,17 @@
 //! The transaction that appends to many streams: it locks and reads their heads, decides, and writes with one statement.
-//! That makes two round trips, and more only when a chunk starts its task.
+//! That makes two round trips, and more only when a chunk starts its task or has a checkpoint.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use futures_util::future::try_join;
 use muster_actors::ports::store::{Append, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::task::TaskStatus;
 use tokio_postgres::types::ToSql;
 
-use crate::append::BeginTasks;
 use crate::append::head::Head;
+use crate::append::{BeginTasks, checkpoints};
 use crate::sql::pages::whole;
 use crate::sql::postgres::pool::LastStatement;
 use crate::sql::{Failure, Row, Sql, Value};
@@ -44,7 +44,12 @@ pub(super) async fn append_all<'a>(
     // Pipelined. Reading keys before the lock is held is safe, because the previous owner's writes were all committed
     // by the time of the claim.
     let (heads, taken) = try_join(sql.many(lock, &streams, read), taken_keys(sql, appends)).await?;
-    let heads: HashMap<TaskId, Head> = heads.into_iter().collect();
+    let mut heads: HashMap<TaskId, Head> = heads.into_iter().collect();
+    for append in appends {
+        if checkpoints::is_too_late(sql, append).await? {
+            heads.entry(append.task).and_modify(|head| head.closed = true);
+        }
+    }
     let mut verdict = AppendPlan::of(appends, &heads, &taken, &HashMap::new());
     if !verdict.begun.is_empty() {
         let asked: Vec<_> =
@@ -52,6 +57,11 @@ pub(super) async fn append_all<'a>(
         let wrong = begin_tasks(sql, &asked).await?;
         if !wrong.is_empty() {
             verdict = AppendPlan::of(appends, &heads, &taken, &wrong);
+        }
+    }
+    for (append, result) in appends.iter().zip(&verdict.results) {
+        if result.is_ok() {
+            checkpoints::save_appended(sql, append).await?;
         }
     }
     let insert = insert(appends, &verdict);

@@ -20,7 +20,7 @@ use muster_protocol::agents::account::{Credential, CredentialKind, Owner};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::task::{Ending, Task, TaskStatus};
 use muster_test_postgres::Server;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,8 +1,9 @@
 //! Converts record ids to SQL parameters and from columns.
 
 use muster_protocol::base::ids::{
-    AgentId, AgreementId, AppId, AppKeyId, CredentialId, DeliveryId, EntryId, HiringId, InterventionId,
-    LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, TaskId, TeamId, UserId, WebhookId,
+    AgentId, AgreementId, AppId, AppKeyId, ConversationId, CredentialId, DeliveryId, EntryId, HiringId,
+    InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, TaskId, TeamId, UserId,
+    WebhookId,
 };
 
 use super::row::{Cell, Column};
@@ -30,6 +31,7 @@ records!(
     AgreementId,
     AppId,
     AppKeyId,
+    ConversationId,
     CredentialId,
     DeliveryId,
     EntryId,

@@ -253,7 +253,7 @@ mod tests {
     use muster_protocol::base::json::Json;
     use muster_protocol::limits::Limits;
     use muster_protocol::reports::analytics::{Figures, Interval};
-    use muster_protocol::streams::log::Chunk;
+    use muster_protocol::streams::chunk::Chunk;
 
     use super::*;
     use crate::conformance::{add_agent, append, append_of, at, task, user};

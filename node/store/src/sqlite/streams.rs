@@ -3,7 +3,7 @@
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::append::head::Head;

@@ -343,6 +343,11 @@ impl AccountStore for SqlStore {
         self.read(async move |sql| caller_by_hash(sql, hash).await).await
     }
 
+    async fn credential(&self, id: CredentialId) -> StoreResult<Credential> {
+        let query = format!("SELECT {CREDENTIAL_COLUMNS} FROM credentials WHERE id = ?1");
+        self.read(async move |sql| sql.one(&query, &values![id], read_credential).await).await
+    }
+
     async fn credentials_of(&self, owner: Owner) -> StoreResult<Vec<Credential>> {
         self.read(async move |sql| credentials_of(sql, owner).await).await
     }

@@ -18,7 +18,7 @@ use muster_protocol::tasks::task::Task;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::{ledger, outcomes, task_columns, webhooks};
-use crate::sql::{Failure, Sql, Writes, values};
+use crate::sql::{Dialect, Failure, Sql, Writes, values};
 
 /// What queued jobs are written with.
 #[derive(Default)]
@@ -58,7 +58,7 @@ async fn write_rows(
 ) -> Result<bool, Failure> {
     let mut writes = Writes::default();
     outcomes::count(sql, &history::outcomes(jobs), &mut writes).await?;
-    write_tasks(jobs, &mut writes);
+    write_tasks(sql.dialect(), jobs, &mut writes);
     write_timelines(jobs, &mut writes);
     entries::write(jobs, &queue.turns, now, &mut writes);
     writes.add(
@@ -68,13 +68,12 @@ async fn write_rows(
     writes.run_with(sql, webhooks::ANY).await
 }
 
-fn write_tasks<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
+fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
+    // A batch can lock a stream before its task only if the stream's row is there.
+    let has_stream = |job: &Job| job.last_seq.is_some() || dialect == Dialect::Postgres && !job.is_direct();
     let new = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_some());
     let stored = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_none());
-    writes.add(
-        &task_columns::INSERT,
-        new().map(|(job, task)| task_columns::inserted(task, job.last_seq.is_some())),
-    );
+    writes.add(&task_columns::INSERT, new().map(|(job, task)| task_columns::inserted(task, has_stream(job))));
     writes.add(
         &task_columns::UPDATE,
         stored().map(|(job, task)| task_columns::updated(task, job.last_seq == Some(0))),
@@ -82,7 +81,7 @@ fn write_tasks<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
     // Every claim of a stream draws an epoch above 0, and so fences off the node that created it.
     writes.add(
         "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, 0, 1, 0)",
-        new().filter(|(job, _)| job.last_seq.is_some()).map(|(job, _)| Vec::from(values![job.id])),
+        new().filter(|(job, _)| has_stream(job)).map(|(job, _)| Vec::from(values![job.id])),
     );
     writes.add(
         "UPDATE streams SET closed = true WHERE task IN (?1)",

@@ -217,6 +217,7 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
     list.is("capability", filter.capability.clone().map(Value::from));
     list.is("external_client", filter.external_client.clone().map(Value::from));
     list.is("hiring", filter.hiring.map(Value::from));
+    list.is("parent", filter.parent.map(Value::from));
     list.role("provider", filter.provider);
     list.role("client", filter.client);
     // The party filter is redundant if the agent is already the client or provider filter.
@@ -224,6 +225,12 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
     list.party(["client", "provider"], filter.agent.filter(|_| !is_named));
     list.party(["client", "provider"], filter.with.filter(|_| filter.with != filter.agent));
     list.user("client_owner", "provider", filter.user);
+    // A provider looks here for work, and can begin neither a held nor a parked task.
+    if let (Some(TaskStatus::Pending), Some(agent)) = (filter.status, filter.agent.or(filter.provider)) {
+        let agent = list.value(Value::from(agent));
+        let phase = "coalesce((SELECT phase FROM work WHERE work.id = tasks.id), '')";
+        list.and(&format!("(client = {agent} OR {phase} NOT IN ('held', 'parked'))"));
+    }
     list.build("tasks", &task_columns::LISTED, "id")
 }
 

@@ -1,5 +1,5 @@
-//! Work queues. An operation on a given task waits for its locks, in this order: stream, task, work row, agents,
-//! accounts. A claim for the next available work skips locked rows.
+//! Work queues. An operation on a given task waits for its locks, in this order: conversation, stream, root, task, work
+//! row, agents, accounts. A claim for the next available work skips locked rows.
 
 mod batch;
 mod groups;
@@ -10,7 +10,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{LaneCount, Orphan, Page, PageRequest, StoreResult, WorkGroup, WorkStore};
+use muster_actors::ports::store::{
+    LaneCount, Orphan, Page, PageRequest, StoreError, StoreResult, WorkGroup, WorkStore,
+};
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
 use muster_protocol::base::time::Timestamp;
@@ -28,13 +30,8 @@ use crate::sql::pages::counting;
 use crate::sql::values;
 use crate::{Database, SqlStore};
 
-#[async_trait]
-impl WorkStore for SqlStore {
-    async fn queue_task(&self, job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
-        self.write(async move |sql| Box::pin(tasks::create_job(sql, Job::clone(&job), floor)).await).await
-    }
-
-    async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
+impl SqlStore {
+    async fn try_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
         // The journal checks appends against cached heads, so first settle the streams that may end.
         let named = batch.events.iter().map(|(task, _)| *task).collect();
         let apply = async move |sql: &crate::Sql<'_>| Box::pin(batch::apply(sql, &batch)).await;
@@ -42,6 +39,24 @@ impl WorkStore for SqlStore {
             Database::Embedded(database) => database.write(named, apply).await,
             Database::Postgres(database) => database.write_by_key(apply).await,
         }
+    }
+}
+
+#[async_trait]
+impl WorkStore for SqlStore {
+    async fn queue_task(&self, job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
+        self.write(async move |sql| Box::pin(tasks::create_job(sql, Job::clone(&job), floor)).await).await
+    }
+
+    async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
+        // Each time that another node was first to create a conversation, one fewer is new.
+        for _ in 0..batch.new_turns.len() {
+            match self.try_batch(batch.clone()).await {
+                Err(StoreError::AlreadyExists) => {}
+                result => return result,
+            }
+        }
+        self.try_batch(batch).await
     }
 
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<Vec<(TaskId, Timestamp)>> {

@@ -1,4 +1,6 @@
-//! How many rows an owner has of a limited kind, at constant cost. Triggers keep the counts.
+//! How many rows an owner has of a limited kind, at constant cost. Triggers keep most of the counts.
+
+use std::collections::BTreeMap;
 
 use crate::sql::{Failure, Sql, values};
 
@@ -10,6 +12,24 @@ pub const WORK_GROUPS: &str = "work_groups";
 pub const LIVE_PAYMENT_CHANNELS: &str = "live_payment_channels";
 pub const STREAM_TICKETS: &str = "stream_tickets";
 pub const HOSTED_TIMERS: &str = "hosted_timers";
+/// Kept by [`add`], since triggers would lock the counts of a batch in no order.
+pub const CONVERSATIONS: &str = "conversations";
+
+/// Changes counts, in the order of their owners.
+pub async fn add(
+    sql: &Sql<'_>,
+    kind: &'static str,
+    changes: &BTreeMap<[u8; 16], i64>,
+) -> Result<(), Failure> {
+    let add = "INSERT INTO row_counts (kind, owner, total) VALUES (?1, ?2, ?3)
+        ON CONFLICT (kind, owner) DO UPDATE SET total = row_counts.total + excluded.total";
+    let rows: Vec<_> =
+        changes.iter().map(|(owner, change)| Vec::from(values![kind, owner.to_vec(), *change])).collect();
+    sql.each(add, &rows).await?;
+    let lowered = changes.iter().filter(|(_, change)| **change < 0);
+    let lowered: Vec<_> = lowered.map(|(owner, _)| Vec::from(values![kind, owner.to_vec()])).collect();
+    sql.each("DELETE FROM row_counts WHERE kind = ?1 AND owner = ?2 AND total <= 0", &lowered).await.map(drop)
+}
 
 pub async fn of(sql: &Sql<'_>, kind: &'static str, owner: &[u8]) -> Result<usize, Failure> {
     let read = "SELECT total FROM row_counts WHERE kind = ?1 AND owner = ?2";

@@ -38,7 +38,8 @@ pub async fn left_alone(
     let list = "SELECT t.id, t.provider, greatest(t.updated_at, coalesce(a.last_seen_at, 0)), 0::bigint
         FROM tasks t JOIN agents a ON a.id = t.provider
         WHERE t.status IN ('pending', 'in_progress') AND t.id > ?1 AND t.updated_at < ?2
-            AND t.provider <> ?4 AND NOT EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND (w.lane <> t.provider OR w.phase = 'delayed'))
+            AND t.provider <> ?4 AND NOT EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND (w.lane <> t.provider OR w.phase IN ('delayed', 'parked')))
+            AND coalesce(strpos(t.queue, 'paused_at'), 0) = 0
         AND coalesce(a.last_seen_at, 0) < ?2
             AND NOT EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
         ORDER BY t.id LIMIT ?3";

@@ -4,19 +4,21 @@
 //! use. It is resolved through the hash of its maker's secret, so it ends with that credential. It expires an hour
 //! after its task ends, by when readers have come back for the final event.
 
-use super::row_counts;
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, StreamTicket, StreamTicketStore};
 use muster_protocol::agents::account::{Owner, SecretHash};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 
 use super::accounts::{owner_columns, read_owner};
+use super::row_counts;
 use crate::SqlStore;
 use crate::sql::pages::marks;
+use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, values};
 
-const COLUMNS: &str = "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at";
+const COLUMNS: &str = "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at, end_user";
 /// Expired tickets deleted for each new one, so that they cannot accumulate.
 const EXPIRED_MAX: i64 = 100;
 /// A ticket's lifetime after a use once its task has ended. The migrations use the same value for tickets used before
@@ -32,6 +34,11 @@ fn read_ticket(row: &mut Row<'_>) -> Result<StreamTicket, Failure> {
         agent: row.take()?,
         is_used: row.take()?,
         expires_at: row.take()?,
+        end_user: row
+            .take::<Option<Json>>()?
+            .map(|identity| identity.parse())
+            .transpose()
+            .map_err(|_| broken())?,
     })
 }
 
@@ -68,6 +75,7 @@ pub async fn create(
         ticket.agent,
         ticket.is_used,
         ticket.expires_at,
+        ticket.end_user.as_ref().map(Json::of),
     ];
     sql.execute(&format!("INSERT INTO stream_tickets ({COLUMNS}) VALUES ({})", marks(COLUMNS)), &values)
         .await?;

@@ -5,7 +5,8 @@ use async_trait::async_trait;
 use muster_actors::ports::store::{Append, AppendDone, StoreResult, StreamHead, StreamStore, TaskStore};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
+use muster_protocol::streams::fold::Fold;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
@@ -55,6 +56,8 @@ pub async fn claim(
         Dialect::Postgres => {
             let next = "nextval('stream_epochs')";
             sql.execute(&(claim(next) + next), &values![id]).await?;
+            // A batch that is ending the task cannot close a row that is new. Wait for it, so that the head shows the end.
+            sql.exists("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id]).await?;
         }
     }
     head(sql, id, chunks_max, bytes_max).await
@@ -130,6 +133,24 @@ pub async fn read_chunks(
     chunks(sql, condition, Vec::from(values![task, after, upto, rows_max]), bytes_max).await
 }
 
+/// Visits all chunks of the table, a few in memory at a time.
+pub async fn each_chunk(sql: &Sql<'_>, task: TaskId, mut visit: impl FnMut(&Chunk)) -> Result<(), Failure> {
+    const BYTES_AT_ONCE: usize = 1024 * 1024;
+    let mut after = 0;
+    loop {
+        let chunks = read_chunks(sql, task, after, u64::MAX, BYTES_AT_ONCE).await?;
+        let Some(last) = chunks.last() else { return Ok(()) };
+        after = last.seq;
+        chunks.iter().for_each(&mut visit);
+    }
+}
+
+pub async fn fold(sql: &Sql<'_>, task: TaskId) -> Result<Fold, Failure> {
+    let mut fold = Fold::default();
+    each_chunk(sql, task, |chunk| fold.add(chunk)).await?;
+    Ok(fold)
+}
+
 /// The seq of each idempotency key's chunk, in the order of `keys`.
 pub async fn seqs_of_keys(
     sql: &Sql<'_>,
@@ -152,6 +173,14 @@ pub async fn purge(sql: &Sql<'_>, ended_before: Timestamp, rows_max: usize) -> R
     let Some(task) = sql.optional(due, &values![ended_before], |row| row.take::<TaskId>()).await? else {
         return Ok(0);
     };
+    super::conversations::history::preserve(sql, task).await?;
+    sql.execute("DELETE FROM worker_checkpoints WHERE task = ?1", &values![task]).await?;
+    // Report progress even for an empty stream, so that the caller continues with the next.
+    Ok(drop_chunks(sql, task, rows_max).await?.max(1))
+}
+
+/// Deletes a bounded number of an ended task's chunks, oldest first; returns the count.
+pub async fn drop_chunks(sql: &Sql<'_>, task: TaskId, rows_max: usize) -> Result<usize, Failure> {
     let drop = "DELETE FROM chunks WHERE task = ?1 AND seq < coalesce(
         (SELECT seq FROM chunks WHERE task = ?1 ORDER BY seq LIMIT 1 OFFSET ?2), 9223372036854775807)";
     let dropped = sql.execute(drop, &values![task, rows_max]).await?;
@@ -164,8 +193,7 @@ pub async fn purge(sql: &Sql<'_>, ended_before: Timestamp, rows_max: usize) -> R
     ] {
         sql.execute(note, &values![task]).await?;
     }
-    // Report progress even for an empty stream, so that the caller continues with the next.
-    Ok(dropped.max(1))
+    Ok(dropped)
 }
 
 impl SqlStore {

@@ -7,6 +7,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
 use muster_protocol::tasks::channel::{Percent, Progress};
 use muster_protocol::tasks::escrow::{Escrow, Payment};
+use muster_protocol::tasks::lifecycle::waits::Links;
 use muster_protocol::tasks::task::{Task, TaskStatus};
 
 use crate::migrations;
@@ -43,14 +44,14 @@ macro_rules! columns {
 }
 
 columns! {
-    fixed: id, client, client_owner, capability, input, max_price, external_client, hiring, created_at, price, fee;
+    fixed: id, client, client_owner, capability, input, max_price, external_client, metadata, claims, hiring, created_at, price, fee;
     changing: status, provider, output, error, updated_at, ended_at, escrow, progress_percent, progress_message, queue;
 }
 
 /// Columns that the first migration gives a task.
 const FIRST_COLUMNS: usize = 16;
 /// Columns that are not read with a task.
-const OTHER_COLUMNS: [&str; 2] = ["request", "has_chunks"];
+const OTHER_COLUMNS: [&str; 5] = ["request", "has_chunks", "parent", "root", "conversation"];
 
 const fn is_migrated(dialect: Dialect) -> bool {
     let added = migrations::occurrences(dialect, "ALTER TABLE tasks ADD COLUMN ");
@@ -83,6 +84,8 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
         error: cells.error.get()?,
         max_price: cells.max_price.get()?,
         external_client: cells.external_client.get()?,
+        metadata: cells.metadata.get()?,
+        claims: cells.claims.get()?,
         hiring: cells.hiring.get()?,
         payment: Payment {
             request: None,
@@ -112,6 +115,8 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
         error,
         max_price,
         external_client,
+        metadata,
+        claims,
         hiring,
         payment: Payment { price, fee, escrow, request: _ },
         created_at,
@@ -128,6 +133,8 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
         input: input.into(),
         max_price: (*max_price).into(),
         external_client: external_client.as_ref().into(),
+        metadata: metadata.as_ref().into(),
+        claims: claims.as_ref().into(),
         hiring: (*hiring).into(),
         created_at: (*created_at).into(),
         price: (*price).into(),
@@ -181,6 +188,12 @@ pub static INSERT: LazyLock<String> = LazyLock::new(|| {
 pub fn inserted(task: &Task, has_stream: bool) -> Vec<Value<'_>> {
     let mut row = values_of(task).all();
     row.extend(values![task.payment.request.as_ref(), has_stream]);
+    let links = task.queue.as_ref().map(|record| &record.links);
+    row.extend(values![
+        task.parent(),
+        links.and_then(Links::root),
+        links.and_then(|links| links.conversation)
+    ]);
     row
 }
 

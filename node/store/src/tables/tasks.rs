@@ -86,6 +86,10 @@ async fn save(sql: &Sql<'_>, mut job: Job, now: Timestamp) -> Result<Task, Failu
 pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
     let head = streams::lock(sql, finish.task).await?;
     let task = locks::direct(sql, finish.task).await?;
+    // It has just joined its queue, and only a batch can end its children and its questions.
+    if task.queue.as_ref().is_some_and(|record| record.links.has_children || record.waits.parts > 0) {
+        return Err(StoreError::Conflict.into());
+    }
     let job = decide(task, &Event::End(finish.ending.clone(), finish.by), finish.now)?;
     if !head.is_some_and(|head| head.epoch == finish.epoch && head.last_seq == finish.last_seq) {
         return Err(StoreError::Fenced.into());
@@ -157,6 +161,10 @@ pub async fn add_note(sql: &Sql<'_>, task: TaskId, note: &Note, notes_max: usize
     if sql.count("SELECT count(*) FROM notes WHERE task = ?1", &values![task]).await? >= notes_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
+    insert_note(sql, task, note).await
+}
+
+pub async fn insert_note(sql: &Sql<'_>, task: TaskId, note: &Note) -> Result<(), Failure> {
     let columns = format!("{NOTE_COLUMNS}, task");
     let insert = format!("INSERT INTO notes ({columns}) VALUES ({})", marks(&columns));
     let (agent, user) = (note.from_agent_id, note.from_user_id);

@@ -3,10 +3,12 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::streams::chunk::ChunkKind;
 
 fn new(content: &str, key: Option<&str>) -> NewChunk {
     NewChunk {
         claim: None,
+        part: None,
         content: content.to_owned().into(),
         kind: ChunkKind::Chat,
         metadata: Json::empty_object(),

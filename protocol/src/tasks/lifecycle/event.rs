@@ -2,13 +2,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::ids::AgentId;
+use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
+use crate::streams::chunk::{NewCheckpoint, ServerPart};
 use crate::tasks::channel::Percent;
+use crate::tasks::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
 use crate::tasks::queues::suspects::Load;
-use crate::tasks::task::Ending;
+use crate::tasks::queues::terms::DAY_MS;
+use crate::tasks::task::{Ending, Note};
 
 /// A worker's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,13 +55,72 @@ pub enum Act {
     },
     /// The process that ran the job for this worker was lost. The worker itself goes on.
     Interrupt(Load),
+    /// Renews or releases, with something to wait for or a checkpoint.
+    Wait(Box<Wait>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// A renewal or a release.
+    pub act: Act,
+    pub questions: Vec<Question>,
+    pub expires_ms: i64,
+    pub children: Option<Vec<TaskId>>,
+    pub sleep_ms: Option<i64>,
+    pub checkpoint: Option<NewCheckpoint>,
+}
+
+impl Wait {
+    /// One that adds nothing to `act` yet.
+    #[must_use]
+    pub const fn new(act: Act) -> Self {
+        Self {
+            act,
+            questions: Vec::new(),
+            expires_ms: 7 * DAY_MS,
+            children: None,
+            sleep_ms: None,
+            checkpoint: None,
+        }
+    }
+}
+
+/// What a task learns from a related one, or from its conversation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Signal {
+    /// Marks it as cancelled, with this error.
+    Cancel(Json),
+    /// The same, if a question for its end user is open.
+    CancelIfAsking(Json),
+    /// All older turns have ended.
+    Begin,
+    ChildEnded(TaskId),
+    /// Whether this descendant has open questions.
+    DescendantAsks(TaskId, bool),
+    /// A descendant's questions, and when they expire.
+    Ask(Vec<Question>, Timestamp),
+    /// A question that both tasks show was answered on the other.
+    Answer(Box<Answer>, AnsweredBy),
+    /// This descendant has ended with open questions.
+    Withdraw(TaskId),
 }
 
 impl Act {
     /// Whether the worker is free afterwards.
     #[must_use]
-    pub const fn ends_claim(&self) -> bool {
-        matches!(self, Self::Release { .. } | Self::Complete(_) | Self::Fail { .. } | Self::Interrupt(_))
+    pub fn ends_claim(&self) -> bool {
+        match self {
+            Self::Wait(wait) => wait.act.ends_claim(),
+            Self::Release { .. } | Self::Complete(_) | Self::Fail { .. } | Self::Interrupt(_) => true,
+            Self::Renew(_) | Self::Hold | Self::Output { .. } => false,
+        }
+    }
+
+    /// Whether the worker's earlier chunks must be stored first.
+    #[must_use]
+    pub fn follows_chunks(&self) -> bool {
+        self.ends_claim()
+            || matches!(self, Self::Wait(_) | Self::Renew(Report { input_needed: Some(true), .. }))
     }
 }
 
@@ -113,9 +175,40 @@ pub enum Event {
     Answer,
     /// The client accepts the result.
     Accept,
+    /// The client answers questions.
+    Answers(Box<AnswersRequest>, Respondent),
+    /// The client writes to a turn, or to a task with questions.
+    Message(Box<Note>, Respondent),
+    /// The worker creates a child, which is one of the same batch's new jobs.
+    AddChild {
+        child: TaskId,
+        by: AgentId,
+    },
+    Signal(Signal),
 }
 
 impl Event {
+    /// The questions that it asks.
+    #[must_use]
+    pub fn questions(&self) -> &[Question] {
+        if let Self::Call(_, _, Act::Wait(wait)) = self { &wait.questions } else { &[] }
+    }
+
+    /// Bytes of the large documents that it carries.
+    #[must_use]
+    pub fn document_bytes(&self) -> usize {
+        match self {
+            Self::Call(_, _, Act::Complete(document) | Act::Fail { error: document, .. }) => {
+                document.as_bytes().len()
+            }
+            Self::Call(_, _, Act::Wait(wait)) => {
+                Json::of(&(&wait.questions, &wait.checkpoint)).as_bytes().len()
+            }
+            Self::Answers(request, _) => request.bytes(),
+            _ => 0,
+        }
+    }
+
     /// Whether it only keeps a claim alive or checks timeouts, which usually leaves the task as it is.
     #[must_use]
     pub fn is_upkeep(&self) -> bool {
@@ -154,7 +247,7 @@ text_forms! {
 /// A change for the caller to record and publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Its delay or backoff is over.
+    /// Its delay or backoff is over, or the turns before it have ended.
     Due,
     Claimed(AgentId),
     /// This agent's leased attempt was revoked. Sockets are notified by their own nodes.
@@ -177,4 +270,30 @@ pub enum Effect {
     DeadLetter,
     /// Pay the worker or refund the client.
     Settle,
+    /// Questions, its own or a descendant's, and when they expire.
+    Asked(Vec<Question>, Timestamp),
+    Answered {
+        answer: Box<Answer>,
+        by: AnsweredBy,
+        descendant: Option<TaskId>,
+    },
+    /// It has ended with open questions of its own.
+    QuestionsWithdrawn,
+    /// This agent's claim has ended, and the task waits without a worker.
+    Parked(AgentId),
+    /// A parked task is back in its queue.
+    Woken,
+    Part(ServerPart),
+    Checkpoint(NewCheckpoint),
+    /// Store the client's message.
+    Noted(Box<Note>),
+    /// Replace the turn's options.
+    Options(Json),
+}
+
+impl Effect {
+    #[must_use]
+    pub fn note(&self) -> Option<&Note> {
+        if let Self::Noted(note) = self { Some(note) } else { None }
+    }
 }

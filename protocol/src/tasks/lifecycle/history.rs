@@ -34,6 +34,10 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             Effect::Claimed(agent) if is_start => ("task_started", Some(*agent)),
             Effect::Claimed(agent) => ("task_claimed", Some(*agent)),
             Effect::Requeued(agent, ..) => ("task_requeued", Some(*agent)),
+            Effect::Asked(..) => ("task_input_needed", None),
+            Effect::Answered { .. } => ("task_answered", None),
+            Effect::Parked(agent) => ("task_parked", Some(*agent)),
+            Effect::Woken => ("task_woken", None),
             Effect::Reassigned { by, .. } => ("task_reassigned", Some(*by)),
             Effect::Ended(ending, by) => (ending.timeline_event(), *by),
             _ => continue,
@@ -61,6 +65,8 @@ pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
             // In a queue only what the worker reports counts, or a client could ruin any reputation with short deadlines.
             let Some(agent) = (if job.is_direct() { Some(task.provider) } else { *by }) else { continue };
             match ending.status {
+                // Or an agent could earn a reputation with its own children.
+                _ if agent == task.client => {}
                 TaskStatus::Completed => outcomes.entry(agent).or_default().completed += 1,
                 TaskStatus::Failed => outcomes.entry(agent).or_default().failed += 1,
                 _ => {}

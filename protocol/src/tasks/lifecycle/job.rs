@@ -4,15 +4,18 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{Effect, Event, Reason};
+use super::event::{Act, Effect, Event, Reason, Wait};
 use super::machine::DEADLINE_EXCEEDED;
 use super::state::{Claim, Hold, Phase, Rules, Work};
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AppId, TaskId};
+use crate::base::ids::{AppId, ConversationId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::money::ledger::Entry;
 use crate::tasks::channel::{Checkpoint, Percent, Progress};
+use crate::tasks::lifecycle::machine::{INPUT_EXPIRED, claim_lost};
+use crate::tasks::lifecycle::waits::Links;
+use crate::tasks::questions::Question;
 use crate::tasks::queues::terms::{DAY_MS, Priority, QueueAudience, QueueRecord};
 use crate::tasks::queues::{Lane, NOBODY, turn};
 use crate::tasks::task::{Task, TaskAction, TaskStatus, TaskView};
@@ -138,13 +141,16 @@ impl Job {
 
     /// A stored task, with its entry if it has one.
     #[must_use]
-    pub fn of_task(task: Task, entry: Option<QueueEntry>) -> Self {
+    pub fn of_task(task: Task, mut entry: Option<QueueEntry>) -> Self {
         let Some(record) = task.queue.as_deref() else { return Self::direct(task) };
         let is_delayed = record.available_at > task.created_at;
         let first_phase = if is_delayed { Phase::Delayed(record.available_at) } else { Phase::Queued };
-        let mut work = match &entry {
-            Some(entry) => entry.work.clone(),
-            None => Work::new(record.terms.rules, first_phase),
+        let mut work = match &mut entry {
+            Some(entry) => {
+                entry.work.waits = record.waits.clone();
+                entry.work.clone()
+            }
+            None => Work { waits: record.waits.clone(), ..Work::new(record.terms.rules, first_phase) },
         };
         // Its entry is deleted, or it was ended as a direct task while a pool claimed it.
         if task.status.is_final() && !work.status().is_final() {
@@ -183,12 +189,61 @@ impl Job {
         matches!(self.placement, Placement::Direct)
     }
 
-    /// Puts a pending direct task into its provider's lane.
+    /// Puts a direct task into its provider's lane.
     pub fn enqueue(&mut self) {
         let Subject::Task(task) = &mut self.subject else { return };
-        task.queue = Some(QueueRecord::named(task.provider, task.created_at, None));
+        let record = task.queue.insert(QueueRecord::named(task.provider, task.created_at, None));
+        record.attempt = self.work.attempt;
         self.placement = Placement::Absent { owner: turn::owner_of(task), turn: None };
         self.is_changed = true;
+    }
+
+    /// Gives a new task its place in a conversation. A held one cannot be claimed before [`Signal::Begin`].
+    ///
+    /// [`Signal::Begin`]: super::event::Signal::Begin
+    pub(crate) fn make_turn(
+        &mut self,
+        conversation: ConversationId,
+        previous: Option<TaskId>,
+        is_held: bool,
+    ) {
+        let Subject::Task(task) = &mut self.subject else { return };
+        let Some(record) = &mut task.queue else { return };
+        record.links = Links { conversation: Some(conversation), previous, ..Links::default() };
+        if is_held && !task.status.is_final() {
+            record.waits.is_withheld = true;
+            record.waits.paused_at = Some(task.created_at);
+            self.work.waits = record.waits.clone();
+            self.work.phase = Phase::Held(record.available_at);
+        }
+        self.as_created = Some(Arc::new(Task::clone(task)));
+    }
+
+    /// The conversation that it is a turn of.
+    #[must_use]
+    pub fn turn_of(&self) -> Option<ConversationId> {
+        self.task()?.turn_of()
+    }
+
+    /// In a turn, `input_needed` asks one question, with the report's message as its prompt.
+    #[must_use]
+    pub fn as_question(&self, event: &Event) -> Option<Event> {
+        let Event::Call(worker, attempt, act) = event else { return None };
+        self.turn_of()?;
+        let mut wait = match act {
+            Act::Wait(wait) if wait.questions.is_empty() => wait.clone(),
+            Act::Renew(_) => Box::new(Wait::new(act.clone())),
+            _ => return None,
+        };
+        let Act::Renew(report) = &mut wait.act else { return None };
+        report.input_needed.take().filter(|is_needed| *is_needed)?;
+        if !self.work.waits.is_asking() {
+            wait.questions.push(Question::input(
+                format!("input-{}", self.work.waits.count + 1),
+                report.message.clone(),
+            ));
+        }
+        Some(Event::Call(*worker, *attempt, Act::Wait(wait)))
     }
 
     /// Whether its entry in the queue no longer says what its state is.
@@ -269,7 +324,7 @@ impl Job {
     pub fn apply(&mut self, event: &Event, now: Timestamp, chance: u8) -> Result<(), Refusal> {
         if let Some((task, record)) = self.task().zip(self.record()) {
             match event {
-                Event::Call(worker, ..) if worker.agent == task.client => {
+                Event::Call(worker, ..) if worker.agent == task.client && task.parent().is_none() => {
                     return Err(ErrorCode::Forbidden.into());
                 }
                 Event::Call(worker, ..)
@@ -278,6 +333,14 @@ impl Job {
                     return Err(ErrorCode::NotFound.into());
                 }
                 Event::Refused(agent, _) if *agent != task.provider => return Err(ErrorCode::NotFound.into()),
+                Event::AddChild { by, .. } if *by != task.provider => return Err(claim_lost(record.attempt)),
+                // Its next provider would become a party to them.
+                Event::Reassign { .. } if record.links.has_children => {
+                    return Err(Refusal::saying(
+                        ErrorCode::TaskNotActive,
+                        "a task with children cannot be reassigned",
+                    ));
+                }
                 Event::Reassign { .. } => _ = task.status.after(TaskAction::Reassign)?,
                 _ => {}
             }
@@ -287,9 +350,12 @@ impl Job {
         // Jitter differs per job, or jobs that fail together would retry together.
         let (effects, answer) = self.work.after(event, now, chance ^ self.id.as_bytes()[15]);
         self.has_moved |= before != holding(&self.work);
-        if !effects.is_empty()
-            || self.record().is_some_and(|record| record.input_needed != self.work.input_needed)
-        {
+        let is_outdated = |record: &QueueRecord| {
+            record.input_needed != self.work.input_needed
+                || record.waits != self.work.waits
+                || !record.links.has_children && !self.work.children.is_empty()
+        };
+        if !effects.is_empty() || self.record().is_some_and(is_outdated) {
             self.update_task(&effects, now);
             self.update_record(&effects);
         }
@@ -307,8 +373,8 @@ impl Job {
                     task.status = TaskStatus::InProgress;
                     task.provider = *agent;
                 }
-                Effect::Requeued(..) => {
-                    if self.work.rules.shows_claims() {
+                Effect::Requeued(..) | Effect::Parked(_) => {
+                    if self.work.rules.shows_claims() || matches!(effect, Effect::Parked(_)) {
                         task.status = TaskStatus::Pending;
                     }
                     if !self.work.rules.is_named {
@@ -333,12 +399,7 @@ impl Job {
                     task.ended_at = Some(task.updated_at);
                 }
                 Effect::Settle => (self.settlement, task.payment.escrow) = task.settlement(task.status, now),
-                Effect::Due
-                | Effect::Revoked(..)
-                | Effect::Strike(_)
-                | Effect::Reported(_)
-                | Effect::OutputRestarted
-                | Effect::DeadLetter => {}
+                _ => {}
             }
         }
     }
@@ -352,6 +413,8 @@ impl Job {
         record.attempt = self.work.attempt;
         record.tries = self.work.tries_used();
         record.input_needed = self.work.input_needed;
+        record.waits.clone_from(&self.work.waits);
+        record.links.has_children |= !self.work.children.is_empty();
         for effect in effects {
             match effect {
                 Effect::Claimed(agent) => {
@@ -365,6 +428,7 @@ impl Job {
                     record.terms.rules = self.work.rules;
                     record.workers.clear();
                 }
+                Effect::Woken => record.available_at = task.updated_at,
                 Effect::OutputRestarted => record.output_restart = Some(self.work.attempt),
                 Effect::DeadLetter => record.is_dead_letter = true,
                 _ => {}
@@ -387,7 +451,11 @@ impl Job {
             TaskStatus::Cancelled => Some(Reason::Cancelled),
             TaskStatus::Failed if self.record()?.is_dead_letter => {
                 let error: Error = self.task()?.error.as_ref()?.parse().ok()?;
-                Some(if error.r#type == DEADLINE_EXCEEDED { Reason::Deadline } else { Reason::Lease })
+                Some(if [DEADLINE_EXCEEDED, INPUT_EXPIRED].contains(&error.r#type.as_str()) {
+                    Reason::Deadline
+                } else {
+                    Reason::Lease
+                })
             }
             TaskStatus::Completed | TaskStatus::Failed => (!is_newest).then_some(Reason::Lease),
             TaskStatus::InProgress if is_newest => None,

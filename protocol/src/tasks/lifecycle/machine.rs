@@ -1,13 +1,16 @@
 //! The state machine of a job. Timeouts apply first, as of when they fell due, so the result does not depend on
 //! when the job is next read.
 
+mod waiting;
+
+pub use self::waiting::INPUT_EXPIRED;
 use serde::Serialize;
 
-use super::event::{Act, Effect, Event, Reason, Report, Worker};
+use super::event::{Act, Effect, Event, Reason, Report, Socket, Worker};
 use super::state::{Claim, Hold, Phase, Try, Work};
 use crate::base::backoff::Backoff;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::AgentId;
+use crate::base::ids::{AgentId, TaskId};
 use crate::base::json::Json;
 use crate::base::text::cut_middle;
 use crate::base::time::Timestamp;
@@ -31,8 +34,12 @@ impl Work {
     pub fn after(&mut self, event: &Event, now: Timestamp, chance: u8) -> (Vec<Effect>, Result<(), Refusal>) {
         let before = self.held().map(|_| self.attempt);
         let mut step = Step { work: self, now, chance, effects: Vec::new(), held_before: before };
-        step.apply_timeouts();
+        // A timeout could end the job, which a signal must not.
+        if !matches!(event, Event::Signal(_)) {
+            step.apply_timeouts();
+        }
         let answer = step.apply(event);
+        step.update_pause();
         (step.effects, answer)
     }
 }
@@ -65,16 +72,19 @@ struct Step<'a> {
 impl Step<'_> {
     fn apply_timeouts(&mut self) {
         let now = self.now;
-        if !self.work.status().is_final() && self.work.rules.deadline_at.is_some_and(|at| at <= now) {
+        // Lost while it waited, even if the question has expired since.
+        if self.claim_waits() {
+            self.apply_lease_timeout();
+        }
+        self.apply_wait_timeouts();
+        if !self.work.status().is_final() && self.work.deadline_at().is_some_and(|at| at <= now) {
             self.revoke(Reason::Deadline);
             if let Some(claim) = self.work.held() {
                 self.note_try(claim, Reason::Deadline, "was still at work", now);
             }
             self.give_up(DEADLINE_EXCEEDED, "the deadline has passed", None);
         }
-        if let Some(at) = self.work.lease_expires_at().filter(|at| *at <= now) {
-            self.lose(Reason::Lease, at);
-        }
+        self.apply_lease_timeout();
         match self.work.phase {
             Phase::Delayed(until) if until <= now => {
                 self.work.phase = Phase::Queued;
@@ -82,6 +92,12 @@ impl Step<'_> {
             }
             Phase::InReview(until) if until <= now => self.settle(TaskStatus::Completed),
             _ => {}
+        }
+    }
+
+    fn apply_lease_timeout(&mut self) {
+        if let Some(at) = self.work.lease_expires_at().filter(|at| *at <= self.now) {
+            self.lose(Reason::Lease, at);
         }
     }
 
@@ -101,6 +117,8 @@ impl Step<'_> {
                 | Event::Call(..)
                 | Event::Start(_)
                 | Event::End(..)
+                | Event::Message(..)
+                | Event::AddChild { .. }
                 | Event::Reassign { .. },
                 _,
             ) if status.is_final() => {
@@ -117,13 +135,7 @@ impl Step<'_> {
             }
             (Event::Call(worker, attempt, act), _) => self.call(*worker, *attempt, act)?,
             (Event::Confirm(socket, heard_at), Some(claim)) if claim.socket == Some(socket.id) => {
-                let heard_at = claim.heard_at.max(*heard_at);
-                let claim = Claim { hold: Hold::Socket(socket.holder), heard_at, ..claim };
-                self.work.claim = Some(claim);
-                let quiet_until = claim.silent_since().plus_ms(self.work.rules.quiet_ms);
-                if !self.work.input_needed && quiet_until <= self.now {
-                    self.lose(Reason::Silent, self.now);
-                }
+                self.confirm(claim, *socket, *heard_at);
             }
             (&Event::SocketLost { socket, heard_at, until, load }, Some(claim))
                 if matches!(claim.hold, Hold::Socket(_)) && claim.socket == Some(socket) =>
@@ -161,6 +173,10 @@ impl Step<'_> {
                 self.work.claim = None;
                 self.effects.push(Effect::Reassigned { provider, by });
             }
+            (Event::Answers(request, by), _) => self.answer(request, *by)?,
+            (Event::Message(note, by), _) => self.take_message(note, *by),
+            (&Event::AddChild { child, by }, _) => self.add_child(child, by)?,
+            (Event::Signal(signal), _) if !status.is_final() => self.take_signal(signal),
             (Event::Answer, Some(claim)) if self.work.input_needed => {
                 (self.work.input_needed, self.work.claim) =
                     (false, Some(Claim { heard_at: self.now, ..claim }));
@@ -168,6 +184,16 @@ impl Step<'_> {
             _ => {}
         }
         Ok(())
+    }
+
+    fn confirm(&mut self, claim: Claim, socket: Socket, heard_at: Timestamp) {
+        let heard_at = claim.heard_at.max(heard_at);
+        let claim = Claim { hold: Hold::Socket(socket.holder), heard_at, ..claim };
+        self.work.claim = Some(claim);
+        let quiet_until = claim.silent_since().plus_ms(self.work.rules.quiet_ms);
+        if !self.work.waits_for_input() && quiet_until <= self.now {
+            self.lose(Reason::Silent, self.now);
+        }
     }
 
     fn hold_of(&self, worker: Worker, lease_ms: Option<i64>) -> Hold {
@@ -205,7 +231,9 @@ impl Step<'_> {
     /// Claims an unheld task for a named provider whose call gives no attempt.
     fn claim_implicitly(&mut self, worker: Worker, act: &Act) -> Result<(), Refusal> {
         let Work { rules, phase, attempt, claim, .. } = *self.work;
-        if matches!(phase, Phase::Delayed(_)) && attempt == 0 {
+        if matches!(phase, Phase::Held(_) | Phase::Parked)
+            || matches!(phase, Phase::Delayed(_)) && attempt == 0
+        {
             return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, TaskStatus::Pending.as_str()));
         }
         // Without a socket, a late process is indistinguishable from its successor. Always assuming the late one would
@@ -226,6 +254,9 @@ impl Step<'_> {
     }
 
     fn call(&mut self, worker: Worker, attempt: Option<u32>, act: &Act) -> Result<(), Refusal> {
+        if let Act::Wait(wait) = act {
+            self.work.waits.check_ids(&wait.questions)?;
+        }
         if self.work.rules.is_named && attempt.is_none() && self.work.phase != Phase::Claimed {
             self.claim_implicitly(worker, act)?;
         }
@@ -235,7 +266,7 @@ impl Step<'_> {
             self.work.phase = Phase::Claimed;
             self.work.tries.pop();
             if self.held_before == Some(self.work.attempt) {
-                self.effects.clear();
+                self.effects.retain(|effect| matches!(effect, Effect::Part(_) | Effect::Answered { .. }));
             } else {
                 self.effects.push(Effect::Claimed(claim.agent));
             }
@@ -258,6 +289,14 @@ impl Step<'_> {
         Ok(())
     }
 
+    /// A request for a child names no attempt, so any process of the claim's agent may make it.
+    fn add_child(&mut self, child: TaskId, agent: AgentId) -> Result<(), Refusal> {
+        let attempt = Some(self.work.attempt).filter(|_| !self.work.rules.is_named);
+        self.call(Worker { agent, socket: None }, attempt, &Act::Renew(Report::default()))?;
+        self.work.children.push(child);
+        Ok(())
+    }
+
     fn act(&mut self, claim: Claim, act: &Act) {
         let (is_named, now) = (self.work.rules.is_named, self.now);
         match act {
@@ -272,6 +311,11 @@ impl Step<'_> {
                     self.effects.push(Effect::OutputRestarted);
                 }
             }
+            Act::Wait(wait) => self.wait(claim, wait),
+            Act::Release { .. } if self.has_asked() || self.work.waits.is_asking() => {
+                self.release_after_asking(claim)
+            }
+            Act::Interrupt(_) if self.claim_waits() => self.park(claim),
             Act::Release { delay_ms, message } => {
                 self.work.claim = None;
                 self.exclude(claim, now.plus_ms(delay_ms.unwrap_or(EXCLUDED_MS)));
@@ -313,6 +357,9 @@ impl Step<'_> {
     fn lose(&mut self, reason: Reason, at: Timestamp) {
         let Some(claim) = self.work.held() else { return };
         self.revoke(reason);
+        if self.claim_waits() {
+            return self.park(claim);
+        }
         let is_first = self.work.tries.iter().all(|used| used.reason == Reason::Failed || used.lost_with > 0);
         let what = match claim.hold {
             Hold::Lease(ms) => format!("let its lease of {ms} ms run out"),
@@ -370,6 +417,9 @@ impl Step<'_> {
 
     fn try_again(&mut self, claim: Claim, reason: Reason, at: Timestamp) {
         if self.work.tries_used() < self.work.rules.tries_max {
+            if self.claim_waits() {
+                return self.park(claim);
+            }
             return self.requeue(claim, reason, at, self.work.tries.last().map(|used| used.message.clone()));
         }
         self.give_up("tries_exhausted", "no try is left", (reason == Reason::Failed).then_some(claim.agent));
@@ -390,6 +440,7 @@ impl Step<'_> {
             }
             None => match &self.work.refusal {
                 Some(refusal) => format!("{why}, after its provider's output was refused: {refusal}"),
+                None if self.work.phase == Phase::Parked => format!("{why} while the task was parked"),
                 None => format!("{why}; no worker had the task"),
             },
         };
@@ -402,6 +453,7 @@ impl Step<'_> {
     fn end(&mut self, ending: Ending, by: Option<AgentId>) {
         let (status, review_ms) = (ending.status, self.work.rules.review_ms);
         self.work.input_needed = false;
+        self.end_waits();
         self.effects.push(Effect::Ended(ending, by));
         if status == TaskStatus::Completed && review_ms > 0 {
             self.work.phase = Phase::InReview(self.now.plus_ms(review_ms));

@@ -8,6 +8,7 @@
 //!
 //! # Layout
 //! * [`state`], [`event`] and [`machine`]: phases, claims, timeouts and retries
+//! * [`waits`]: questions and links to other tasks; [`signals`]: what a task's changes mean for those
 //! * [`job`]: the entry point, which keeps a task's record in step with its state
 //! * [`history`]: what the effects add to timelines and to workers' records
 
@@ -15,6 +16,8 @@ pub mod event;
 pub mod history;
 pub mod job;
 pub mod machine;
+pub mod signals;
 pub mod state;
 #[cfg(test)]
 mod tests;
+pub mod waits;

@@ -3,9 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::event::{Reason, Worker};
-use crate::base::ids::AgentId;
+use crate::base::ids::{AgentId, MessageId, TaskId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
+use crate::tasks::lifecycle::waits::Waits;
 use crate::tasks::queues::suspects::{Load, limit_after};
 use crate::tasks::task::TaskStatus;
 
@@ -47,8 +48,7 @@ impl Rules {
     }
 }
 
-/// A job's lifecycle phase. Only `Queued` can be claimed and only `Claimed` holds a slot, so a further phase that waits
-/// needs no more than its status, its timeout and the events that enter and leave it.
+/// A job's lifecycle phase. Only `Queued` can be claimed and only `Claimed` holds a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
@@ -56,6 +56,10 @@ pub enum Phase {
     Delayed(Timestamp),
     Queued,
     Claimed,
+    /// A turn behind older ones. After those it is delayed until this time.
+    Held(Timestamp),
+    /// It waits without a worker: for answers, children or a time.
+    Parked,
     /// It is completed, and paid for at this time at the latest.
     InReview(Timestamp),
     Ended(TaskStatus),
@@ -155,12 +159,24 @@ pub struct Work {
     /// Workers excluded until a given time: a socket, or an agent without one.
     #[serde(rename = "shunned")]
     pub(super) excluded: Vec<(AgentId, Option<u64>, Timestamp)>,
+    /// Stored in the task's record.
+    #[serde(skip)]
+    pub waits: Waits,
+    /// Those that are open.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub children: Vec<TaskId>,
+    /// The client's messages that answered no question, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steering: Vec<MessageId>,
+    /// When a signal marked it as cancelled, and its error.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cancellation: Option<(Timestamp, Json)>,
 }
 
 impl Work {
     /// A job that has never been claimed.
     #[must_use]
-    pub const fn new(rules: Rules, phase: Phase) -> Self {
+    pub fn new(rules: Rules, phase: Phase) -> Self {
         Self {
             rules,
             phase,
@@ -172,6 +188,10 @@ impl Work {
             input_needed: false,
             output_of: 0,
             excluded: Vec::new(),
+            waits: Waits::default(),
+            children: Vec::new(),
+            steering: Vec::new(),
+            cancellation: None,
         }
     }
 
@@ -179,7 +199,7 @@ impl Work {
     #[must_use]
     pub const fn status(&self) -> TaskStatus {
         match self.phase {
-            Phase::Delayed(_) | Phase::Queued => TaskStatus::Pending,
+            Phase::Delayed(_) | Phase::Queued | Phase::Held(_) | Phase::Parked => TaskStatus::Pending,
             Phase::Claimed => TaskStatus::InProgress,
             Phase::InReview(_) => TaskStatus::Completed,
             Phase::Ended(status) => status,
@@ -237,8 +257,21 @@ impl Work {
             Phase::Ended(_) => return None,
             Phase::Delayed(until) => Some(until),
             Phase::Queued | Phase::Claimed => self.lease_expires_at(),
+            Phase::Held(_) | Phase::Parked => self.waits.sleeps_until,
         };
-        own.into_iter().chain(self.rules.deadline_at).min()
+        let cancelled_at = self.cancellation.as_ref().map(|(at, _)| *at);
+        [own, self.deadline_at(), self.waits.expires_at(), cancelled_at].into_iter().flatten().min()
+    }
+
+    /// `None` while the deadline stands still.
+    pub(super) fn deadline_at(&self) -> Option<Timestamp> {
+        Some(self.rules.deadline_at?.plus_ms(self.waits.paused_ms)).filter(|_| self.waits.paused_at.is_none())
+    }
+
+    /// Whether its worker waits for a person, and so may be silent.
+    #[must_use]
+    pub const fn waits_for_input(&self) -> bool {
+        self.input_needed || self.waits.paused_at.is_some()
     }
 
     /// Whether a worker is excluded because it recently lost or released the job.

@@ -5,11 +5,13 @@ use proptest::option::of;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::event::{Act, Effect, Event, Report, Socket, Worker};
+use super::event::{Act, Effect, Event, Report, Socket, Wait, Worker};
 use super::state::{Phase, Rules, Serving, Work};
+use super::waits::Waits;
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
+use crate::tasks::questions::{Answer, AnswersRequest, Question, Respondent};
 use crate::tasks::queues::matching::barred_until;
 use crate::tasks::queues::suspects::Load;
 use crate::tasks::task::{Ending, TaskStatus};
@@ -47,6 +49,38 @@ fn event() -> impl Strategy<Value = Event> {
         2 => worker().prop_map(|worker| Event::Disqualify(worker.agent)),
         1 => Just(Event::End(Ending::cancelled(None), None)),
         1 => Just(Event::Accept),
+    ]
+}
+
+/// Asks, answers and sleeps among the other events.
+fn waiting_event() -> impl Strategy<Value = Event> {
+    let wait = (any::<bool>(), of(("[a-f]", any::<bool>())), of(0..20_000_i64)).prop_map(
+        |(releases, question, sleep_ms)| {
+            let act = if releases {
+                Act::Release { delay_ms: None, message: None }
+            } else {
+                Act::Renew(Report::default())
+            };
+            let ask = |(id, has_default): (String, bool)| Question {
+                default: has_default.then(Json::null),
+                ..Question::input(id, None)
+            };
+            let questions = question.map(ask).into_iter().collect();
+            Wait { questions, expires_ms: 60_000, sleep_ms: sleep_ms.filter(|_| releases), ..Wait::new(act) }
+        },
+    );
+    let answer = ("[a-f]", any::<bool>()).prop_map(|(question, value)| AnswersRequest {
+        answers: vec![Answer { question, value: Some(Json::of(&value)), ..Answer::default() }],
+        options: None,
+    });
+    prop_oneof![
+        event(),
+        (worker(), of(1..5_u32), wait).prop_map(|(worker, attempt, wait)| Event::Call(
+            worker,
+            attempt,
+            Act::Wait(Box::new(wait))
+        )),
+        answer.prop_map(|request| Event::Answers(Box::new(request), Respondent::Client)),
     ]
 }
 
@@ -99,6 +133,30 @@ proptest! {
         all.extend(work.after(&Event::Tick, at(now + 300_000), 0).0);
         prop_assert_eq!(all.iter().filter(|effect| matches!(effect, Effect::Ended(..))).count(), 1);
         prop_assert_eq!(all.iter().filter(|effect| **effect == Effect::Settle).count(), 1);
+    }
+
+    #[test]
+    fn each_question_has_one_answer_and_no_parked_task_is_forgotten(mut work in work(), steps in vec((0..4_000_i64, waiting_event()), 0..120)) {
+        let (mut now, mut all) = (0, Vec::new());
+        for (ms, event) in steps {
+            now += ms;
+            all.extend(work.after(&Event::Tick, at(now), 0).0);
+            let before = work.clone();
+            let (effects, answer) = work.after(&event, at(now), 0);
+            prop_assert!(answer.is_ok() || (&work, effects.len()) == (&before, 0));
+            if work.phase == Phase::Parked {
+                prop_assert!(work.claim.is_none() && !work.waits.waiting_for().is_empty());
+                prop_assert!(work.due_at().is_some_and(|due| due > at(now)));
+            }
+            prop_assert_eq!(&Json::of(&work.waits).parse::<Waits>().unwrap(), &work.waits);
+            all.extend(effects);
+        }
+        // Questions expire first, and then the rest of the deadline runs.
+        for ms in [60_000, 400_000] {
+            all.extend(work.after(&Event::Tick, at(now + ms), 0).0);
+        }
+        prop_assert_eq!(all.iter().filter(|effect| matches!(effect, Effect::Ended(..))).count(), 1);
+        prop_assert_eq!(all.iter().filter(|effect| matches!(effect, Effect::Answered { .. })).count(), work.waits.answered.len());
     }
 
     #[test]

@@ -10,15 +10,16 @@ use super::Lane;
 use super::batch::{Batch, BatchResult};
 use super::matching::{Candidate, WorkFilter};
 use super::planner::{Scan, Scanned};
+use super::relations::{Missing, Relations};
 use super::suspects::Load;
 use super::turn::Place;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId};
 use crate::limits::Limit;
-use crate::tasks::lifecycle::event::{Event, Worker};
+use crate::tasks::lifecycle::event::{Act, Event, Worker};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::Phase;
-use crate::tasks::task::{Task, TaskStatus};
+use crate::tasks::task::{Task, TaskAction, TaskStatus};
 
 /// Bytes of input that one lane's tasks are claimed with in a batch. The embedded store rewrites each task's row.
 const ASSIGNED_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -62,6 +63,7 @@ pub struct Assigner<'a> {
     loads: HashMap<WorkerKey, Load>,
     /// By lane: the workers for which no stored job is left.
     idle: HashMap<Lane, Rotation>,
+    pub relations: Relations,
     result: BatchResult,
 }
 
@@ -84,6 +86,7 @@ impl<'a> Assigner<'a> {
             free: batch.workers.iter().map(|(id, worker)| (*id, worker.free)).collect(),
             loads: sockets.map(|free| (key(free.worker), free.load)).collect(),
             idle: batch.idle.iter().map(|(lane, workers)| (*lane, rotation(workers))).collect(),
+            relations: Relations::default(),
             result: BatchResult::default(),
         }
     }
@@ -95,28 +98,46 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Applies the batch's events to the jobs that they name.
-    pub fn apply_events(&mut self, jobs: Vec<Job>) {
+    /// Applies the batch's events to their jobs, and places its turns. If it returns what it is missing, call it again
+    /// with that.
+    pub fn apply_events(&mut self, jobs: Vec<Job>) -> Option<Missing> {
         self.add_jobs(jobs);
-        for (id, event) in &self.batch.events {
-            let answer = self.apply(*id, event);
-            self.result.answers.push(answer);
+        let batch = self.batch;
+        loop {
+            if let Some(missing) = self.relations.deliver(&mut self.jobs, batch) {
+                return Some(missing);
+            }
+            if let Some((id, event)) = batch.events.get(self.result.answers.len()) {
+                if let Some(missing) = self.relations.missing_for(&self.jobs, *id, event) {
+                    return Some(missing);
+                }
+                let answer = self.apply(*id, event);
+                self.result.answers.push(answer);
+            } else if let Some(turn) = batch.new_turns.get(self.result.placed.len()) {
+                self.result.placed.push(self.relations.add_turn(&mut self.jobs, turn, &batch.limits));
+            } else {
+                self.jobs.retain(|_, job| !job.is_direct());
+                return None;
+            }
         }
-        self.jobs.retain(|_, job| !job.is_direct());
     }
 
     fn apply(&mut self, id: TaskId, event: &Event) -> Result<u32, Refusal> {
         let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
         if let Some(task) = job.task().filter(|_| job.is_direct()) {
-            check_direct_claim(task, event)?;
+            check_direct_event(task, event)?;
             job.enqueue();
         }
         if let Event::Claim(worker, _) = event {
             self.admit_claim(id, *worker)?;
         }
+        let job = self.jobs.get(&id).ok_or(ErrorCode::NotFound)?;
+        let question = job.as_question(event);
+        let event = question.as_ref().unwrap_or(event);
+        self.relations.check_limits(&self.jobs, job, event, &self.batch.limits)?;
         let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
         job.work.resume(self.batch.serving);
-        job.apply(event, self.batch.now, self.batch.chance)?;
+        self.relations.apply(job, event, self.batch)?;
         Ok(job.work.attempt)
     }
 
@@ -164,7 +185,10 @@ impl<'a> Assigner<'a> {
     fn assign(&mut self, job: &mut Job, rotation: &mut Rotation) -> Option<u64> {
         let batch = self.batch;
         // Overdue jobs are left to the sweeper, which locks the stream first.
-        if job.work.phase != Phase::Queued || job.work.due_at().is_some_and(|at| at <= batch.now) {
+        let is_overdue =
+            job.work.cancellation.is_some() || job.work.due_at().is_some_and(|at| at <= batch.now);
+        if job.work.phase != Phase::Queued || is_overdue || self.relations.missing_conversation(job).is_some()
+        {
             return None;
         }
         let position = rotation.workers.iter().position(|id| self.matches(*id, job))?;
@@ -264,16 +288,27 @@ impl<'a> Assigner<'a> {
     /// Adds the batch's new jobs. A task that finds an idle worker is claimed before it is ever stored.
     pub fn assign_new(&mut self) {
         let mut idle = std::mem::take(&mut self.idle);
+        let turns = self.jobs.extract_if(.., |_, job| job.as_created.is_some());
+        let mut new: Vec<Job> = turns.map(|(_, job)| job).collect();
+        new.extend(self.batch.new_jobs.iter().filter(|job| self.is_admitted(job)).cloned());
         // A job that this batch has requeued goes first, and no scan has seen it yet.
         for job in self.jobs.values().filter(|job| job.needs_turn()) {
             idle.remove(&job.lane);
         }
-        for mut job in in_fair_order(&self.batch.new_jobs).into_iter().cloned() {
+        for mut job in in_fair_order(new) {
             if let Some(rotation) = idle.get_mut(&job.lane).filter(|_| job.task().is_some()) {
                 self.assign(&mut job, rotation);
             }
             self.jobs.insert(job.id, job);
         }
+    }
+
+    /// A child is added only if its parent has accepted it.
+    fn is_admitted(&self, job: &Job) -> bool {
+        let parent = job.task().and_then(Task::parent);
+        parent.is_none_or(|parent| {
+            self.jobs.get(&parent).is_some_and(|parent| parent.work.children.contains(&job.id))
+        })
     }
 
     /// By agent: the leases that began in this batch.
@@ -320,17 +355,17 @@ impl<'a> Assigner<'a> {
     #[must_use]
     pub fn finish(mut self) -> (Vec<Job>, BatchResult) {
         self.note_leased_loads();
+        self.result.conversations = self.relations.finish(&self.jobs, self.batch.now);
         (self.jobs.into_values().collect(), self.result)
     }
 }
 
 /// New jobs as an empty lane would order them: parties alternate, each with its most urgent first.
-fn in_fair_order(jobs: &[Job]) -> Vec<&Job> {
-    let mut by_priority: Vec<&Job> = jobs.iter().collect();
-    by_priority.sort_by_key(|job| job.priority());
+fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
+    jobs.sort_by_cached_key(Job::priority);
     let mut counts: HashMap<[u8; 16], usize> = HashMap::new();
     let mut by_turn = BTreeMap::new();
-    for job in by_priority {
+    for job in jobs {
         let count = counts.entry(job.party()).or_default();
         *count += 1;
         by_turn.insert((*count, job.id), job);
@@ -338,8 +373,8 @@ fn in_fair_order(jobs: &[Job]) -> Vec<&Job> {
     by_turn.into_values().collect()
 }
 
-/// Of all events of a queue, a direct task accepts only its provider's claim.
-fn check_direct_claim(task: &Task, event: &Event) -> Result<(), Refusal> {
+/// Of all events of a queue, a direct task accepts only those of its provider that need a queue entry.
+fn check_direct_event(task: &Task, event: &Event) -> Result<(), Refusal> {
     match event {
         Event::Claim(worker, _) if worker.agent == task.provider => {
             if task.status == TaskStatus::Pending {
@@ -347,6 +382,11 @@ fn check_direct_claim(task: &Task, event: &Event) -> Result<(), Refusal> {
             } else {
                 Err(ErrorCode::TaskTaken.into())
             }
+        }
+        Event::Call(Worker { agent, .. }, _, Act::Wait(_)) | Event::AddChild { by: agent, .. }
+            if *agent == task.provider =>
+        {
+            task.status.after(TaskAction::Emit).map(drop)
         }
         Event::Call(worker, ..) if worker.agent == task.provider => {
             let message = "the task is in no queue: there is no claim to renew or release";

@@ -12,9 +12,12 @@ use super::suspects::Load;
 use crate::base::error_code::Refusal;
 use crate::base::ids::{AgentId, TaskId};
 use crate::base::time::Timestamp;
+use crate::limits::Limits;
+use crate::tasks::conversations::conversation::{NewTurn, Placed};
 use crate::tasks::lifecycle::event::{Event, Worker};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::Serving;
+use crate::tasks::queues::relations::ConversationChanges;
 
 /// A worker with free slots.
 #[derive(Clone, Debug)]
@@ -35,7 +38,7 @@ pub struct Heartbeat {
     pub node: SmolStr,
 }
 
-/// Events apply first. Free slots then go to the jobs that scans find, and last to new jobs.
+/// Events apply first, then new turns take their places. Free slots then go to the jobs that scans find, and last to new jobs.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     pub now: Timestamp,
@@ -47,6 +50,8 @@ pub struct Batch {
     pub scans: Vec<Scan>,
     /// Jobs to add, in order. The store must have no reason to refuse one, for that would fail the batch.
     pub new_jobs: Vec<Job>,
+    /// Turns to add to their conversations, in order.
+    pub new_turns: Vec<NewTurn>,
     /// For the lanes of new tasks: workers for which nothing older waits, longest idle first.
     pub idle: HashMap<Lane, Vec<u64>>,
     /// For the lanes of new tasks: a turn below which no job waits.
@@ -59,12 +64,21 @@ pub struct Batch {
     pub claims_max: usize,
     /// The setting `tasks.require_base_price`.
     pub require_base_price: bool,
+    pub limits: Arc<Limits>,
 }
 
 impl Batch {
     #[must_use]
     pub const fn has_work(&self) -> bool {
-        !(self.events.is_empty() && self.scans.is_empty() && self.new_jobs.is_empty())
+        !(self.events.is_empty()
+            && self.scans.is_empty()
+            && self.new_jobs.is_empty()
+            && self.new_turns.is_empty())
+    }
+
+    /// Its new jobs, turns included.
+    pub fn additions(&self) -> impl Iterator<Item = &Job> {
+        self.new_jobs.iter().chain(self.new_turns.iter().map(|turn| &turn.job))
     }
 
     /// The agents that may claim a job in this batch.
@@ -87,6 +101,9 @@ impl Batch {
 pub struct BatchResult {
     /// Per event: the latest attempt number after applying it, or the rejection.
     pub answers: Vec<Result<u32, Refusal>>,
+    /// Per new turn.
+    pub placed: Vec<Result<Placed, Refusal>>,
+    pub conversations: ConversationChanges,
     /// Per scan: its result, or `None` if no slot was free.
     pub scanned: Vec<Option<Scanned>>,
     /// Pairs of worker id and claimed job.

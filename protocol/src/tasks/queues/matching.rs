@@ -73,7 +73,7 @@ impl Candidate {
             return agent.id == task.provider && agent.status.may_connect() && filter.cover(&task.capability);
         }
         let client = Viewer { agent: Some(task.client), owner: task.client_owner };
-        agent.id != task.client
+        (agent.id != task.client || task.parent().is_some())
             && agent.status == AgentStatus::Active
             && has(&agent.capabilities, &task.capability)
             && self.audiences().any(|audience| audience == terms.audience)

@@ -5,6 +5,7 @@
 //! # Layout
 //! * [`terms`]: a client's options; [`request`]: worker requests; [`view`]: queue statistics
 //! * [`planner`]: which lanes a node scans; [`batch`]: what it does in one transaction; [`assigner`]: who gets which job
+//! * [`relations`]: parents, children and conversations within a batch
 //! * [`matching`]: eligibility; [`turn`]: fair ordering
 //! * [`suspects`]: which of the jobs of a lost worker pays for it
 
@@ -12,6 +13,7 @@ pub mod assigner;
 pub mod batch;
 pub mod matching;
 pub mod planner;
+pub mod relations;
 pub mod request;
 pub mod suspects;
 pub mod terms;

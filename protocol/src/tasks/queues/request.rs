@@ -6,13 +6,16 @@ use super::matching::WorkFilter;
 use super::terms::{DELAY_MS, LEASE_MS, misfit, within};
 use crate::agents::agent::check_capabilities;
 use crate::base::amount::Amount;
-use crate::base::error_code::Refusal;
+use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
-use crate::base::json::LossyString;
+use crate::base::json::{Json, LossyString};
 use crate::base::text::cut_middle;
+use crate::limit;
 use crate::limits::Limits;
+use crate::streams::chunk::NewCheckpoint;
 use crate::tasks::channel::Percent;
-use crate::tasks::lifecycle::event::{Act, Report};
+use crate::tasks::lifecycle::event::{Act, Report, Wait};
+use crate::tasks::questions::{Question, check_questions};
 use crate::tasks::task::{Ending, TaskStatus};
 
 /// Maximum slots per connection.
@@ -111,24 +114,33 @@ pub struct Renewal {
     message: Option<LossyString>,
     /// Whether it waits for a message of the client. Meanwhile a socket may be silent about the task.
     input_needed: Option<bool>,
+    /// Questions for the client. The worker keeps its claim, and reads the answers from the stream.
+    questions: Option<Vec<Question>>,
+    /// How long the questions stay open, up to 30 days; 7 days when absent.
+    expires_ms: Option<i64>,
+    /// Any JSON. It arrives with the next claim, as `checkpoint.state`, and the client never sees it.
+    checkpoint: Option<Json>,
 }
 
 impl Renewal {
-    /// Validates the request. Returns the attempt and the progress report.
-    pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Report), Refusal> {
+    /// Validates the request. Returns the attempt and the action.
+    pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
         let read = |percent| Percent::new(percent).ok_or_else(|| misfit("percent", "a number from 0 to 100"));
         let (message, chars_max) = (self.message.map(|text| text.0), limits.progress_message_chars_max);
         if message.as_ref().is_some_and(|message| message.chars().count() > chars_max) {
             return Err(misfit("message", format!("at most {chars_max} characters")));
         }
-        Ok((
-            self.attempt,
-            Report { percent: self.percent.map(read).transpose()?, message, input_needed: self.input_needed },
-        ))
+        let input_needed = self.input_needed.filter(|_| self.questions.as_ref().is_none_or(Vec::is_empty));
+        let wait = Wait::new(Act::Renew(Report {
+            percent: self.percent.map(read).transpose()?,
+            message,
+            input_needed,
+        }));
+        Ok((self.attempt, read_wait(wait, self.questions, self.expires_ms, self.checkpoint, limits)?))
     }
 }
 
-/// Returns a task to its queue.
+/// Returns a task to its queue, or parks it until the first thing that it waits for has come.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct Release {
     /// The claim's attempt number.
@@ -137,6 +149,16 @@ pub struct Release {
     pub delay_ms: Option<i64>,
     /// The reason, sent to the client in `task.requeued`.
     pub reason: Option<LossyString>,
+    /// Parks the task until the client has answered these.
+    pub questions: Option<Vec<Question>>,
+    /// Parks the task until these of its children have ended.
+    pub tasks: Option<Vec<TaskId>>,
+    /// Parks the task for this long, up to 30 days.
+    pub sleep_ms: Option<i64>,
+    /// How long the questions stay open, up to 30 days; 7 days when absent.
+    pub expires_ms: Option<i64>,
+    /// Any JSON. It arrives with the next claim, as `checkpoint.state`, and the client never sees it.
+    pub checkpoint: Option<Json>,
 }
 
 impl Release {
@@ -144,8 +166,34 @@ impl Release {
     pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
         let message =
             self.reason.map(|text| cut_middle(&text.0, limits.progress_message_chars_max).into_owned());
-        Ok((self.attempt, Act::Release { delay_ms: within("delay_ms", self.delay_ms, DELAY_MS)?, message }))
+        let limit = limit!(limits, open_children_max);
+        if self.tasks.as_ref().is_some_and(|tasks| tasks.len() > limit.value) {
+            return Err(limit.passed_by(ErrorCode::InvalidPayload, "tasks", "items"));
+        }
+        // Beside another reason to wait, an empty list means that there are no children to wait for.
+        let is_only_reason = self.sleep_ms.is_none() && self.questions.as_ref().is_none_or(Vec::is_empty);
+        let wait = Wait {
+            children: self.tasks.filter(|tasks| is_only_reason || !tasks.is_empty()),
+            sleep_ms: within("sleep_ms", self.sleep_ms, DELAY_MS)?,
+            ..Wait::new(Act::Release { delay_ms: within("delay_ms", self.delay_ms, DELAY_MS)?, message })
+        };
+        Ok((self.attempt, read_wait(wait, self.questions, self.expires_ms, self.checkpoint, limits)?))
     }
+}
+
+/// Adds what renewals and releases have in common. If the wait then adds nothing to its action, that is returned.
+fn read_wait(
+    mut wait: Wait,
+    questions: Option<Vec<Question>>,
+    expires_ms: Option<i64>,
+    checkpoint: Option<Json>,
+    limits: &Limits,
+) -> Result<Act, Refusal> {
+    wait.questions = questions.unwrap_or_default();
+    check_questions(&mut wait.questions, limits)?;
+    wait.expires_ms = within("expires_ms", expires_ms, 1..=*DELAY_MS.end())?.unwrap_or(wait.expires_ms);
+    wait.checkpoint = checkpoint.map(|sent| NewCheckpoint::read(sent, limits)).transpose()?;
+    Ok(if wait == Wait::new(wait.act.clone()) { wait.act } else { Act::Wait(Box::new(wait)) })
 }
 
 /// The queue fields that accompany a task's result or error.

@@ -8,9 +8,10 @@ use super::{Lane, id_of};
 use crate::agents::capability::folded;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, TaskId, TeamId, UserId};
-use crate::base::json::Json;
+use crate::base::json::{Json, is_default};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::state::Rules;
+use crate::tasks::lifecycle::waits::{Links, Waits};
 use crate::tasks::task::TaskRequest;
 
 pub(crate) const DAY_MS: i64 = 86_400_000;
@@ -139,6 +140,10 @@ pub struct QueueRecord {
     /// The last attempt that restarted the output on the task's channel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output_restart: Option<u32>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub links: Links,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub waits: Waits,
 }
 
 impl QueueRecord {
@@ -153,6 +158,8 @@ impl QueueRecord {
             input_needed: false,
             is_dead_letter: false,
             output_restart: None,
+            links: Links::default(),
+            waits: Waits::default(),
         })
     }
 

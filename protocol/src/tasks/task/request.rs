@@ -11,7 +11,8 @@ use crate::base::json::{Json, LossyString};
 use crate::base::time::Timestamp;
 use crate::limit;
 use crate::limits::{Limit, Limits};
-use crate::streams::log::{ChunkKind, NewChunk};
+use crate::streams::chunk::{ChunkKind, ChunkPart, NewCheckpoint, NewChunk};
+use crate::streams::part::{Part, PartKind};
 use crate::streams::piece;
 use crate::streams::piece::Piece;
 use crate::tasks::escrow::Payment;
@@ -33,6 +34,10 @@ pub struct TaskRequest {
     pub price: Option<Amount>,
     /// A name the client uses for whoever it works for.
     pub external_client: Option<String>,
+    /// The client's own JSON, which only the task's parties see.
+    pub metadata: Option<Json>,
+    /// Makes it a child of a task that the caller works on.
+    pub parent_task_id: Option<TaskId>,
     /// Who may take it: `owner` (when absent: the agents of the client's owner), a team's id, or `anybody`.
     #[schema(value_type = Option<String>)]
     pub audience: Option<Json>,
@@ -81,6 +86,8 @@ impl TaskRequest {
             error: None,
             max_price: self.max_price,
             external_client: self.external_client,
+            metadata: self.metadata,
+            claims: None,
             hiring: None,
             payment: Payment::default(),
             created_at: now,
@@ -91,11 +98,28 @@ impl TaskRequest {
         }
     }
 
+    /// Addresses it to those whom an earlier task was for, unless it has an audience of its own.
+    pub fn address_like(&mut self, earlier: Task) {
+        self.capability = earlier.capability;
+        match earlier.queue.map(|record| record.terms).filter(|terms| !terms.rules.is_named) {
+            None => self.provider_agent_id = Some(earlier.provider),
+            Some(terms) if self.audience.is_none() => {
+                self.audience = Some(Json::of(&terms.audience.shown()));
+                self.agents = self.agents.take().or(terms.agents.as_ref().map(Json::of));
+                self.min_reputation = self.min_reputation.or(terms.min_reputation);
+            }
+            Some(_) => {}
+        }
+    }
+
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
             .map_err(|refusal| refusal.named("capability"))?;
         if let Some(input) = &self.input {
             check_document(input, "input", limit!(limits, task_document_bytes_max))?;
+        }
+        if let Some(metadata) = &self.metadata {
+            check_document(metadata, "metadata", limit!(limits, task_metadata_bytes_max))?;
         }
         if let Some(name) = &self.external_client {
             crate::agents::account::check_name(name, limits)
@@ -121,9 +145,9 @@ pub struct ChunkRequest {
     /// The task, unless the path or topic identifies it.
     #[schema(ignore)]
     pub task_id: Option<Json>,
-    /// Text. A surrogate pair split across chunks is rejoined.
+    /// Text; required without a `part`. A surrogate pair split across chunks is rejoined.
     #[serde(default, deserialize_with = "piece::from_json")]
-    #[schema(required, value_type = String)]
+    #[schema(value_type = String)]
     pub content: Option<Piece>,
     /// `chat`, or `artifact` (when absent).
     #[schema(value_type = Option<ChunkKind>)]
@@ -138,6 +162,12 @@ pub struct ChunkRequest {
     pub attempt: Option<u32>,
     /// On an attempt's first chunk: whether it continues the earlier output. Otherwise readers are told to start over.
     pub resume: Option<bool>,
+    /// An object whose `type` is `text`, `reasoning`, `tool_call`, `tool_result`, `file`, `data`, `task`, `step`, `message`
+    /// or `raw`. Only text has `content`.
+    #[schema(value_type = Option<Object>)]
+    pub part: Option<Json>,
+    /// With a `step` part: any JSON, which commits with the step and arrives with the next claim.
+    pub checkpoint: Option<Json>,
 }
 
 impl ChunkRequest {
@@ -168,7 +198,9 @@ impl ChunkRequest {
             )
             .at(&limit)
         };
-        let content = self.content.filter(|piece| piece.text.len() <= limit.value).ok_or_else(invalid)?;
+        let content = self.content.or_else(|| self.part.as_ref().map(|_| Piece::default()));
+        let mut content = content.filter(|piece| piece.text.len() <= limit.value).ok_or_else(invalid)?;
+        let part = read_part(self.part, self.checkpoint, &mut content, limits)?;
         let kind = match self.kind {
             None => ChunkKind::default(),
             Some(kind) => kind.parse::<Option<ChunkKind>>().map(Option::unwrap_or_default).map_err(|_| {
@@ -186,9 +218,45 @@ impl ChunkRequest {
             kind,
             metadata,
             claim: None,
+            part,
             idempotency_key: key.map(|key| check_key(key, limits)).transpose()?,
         })
     }
+}
+
+/// Checks a chunk's part and checkpoint. The `text` of a text part moves to `content`.
+fn read_part(
+    sent: Option<Json>,
+    checkpoint: Option<Json>,
+    content: &mut Piece,
+    limits: &Limits,
+) -> Result<Option<Box<ChunkPart>>, Refusal> {
+    sent.iter().try_for_each(|sent| check_document(sent, "part", limit!(limits, task_document_bytes_max)))?;
+    let part = sent.map(|sent| Part::read(&sent, "part", PartKind::OF_WORKERS)).transpose()?;
+    if checkpoint.is_some() && part.as_ref().is_none_or(|part| part.kind != PartKind::Step) {
+        return Err(Refusal::field(ErrorCode::InvalidPayload, "checkpoint", "needs a part of type step"));
+    }
+    let Some(mut part) = part else { return Ok(None) };
+    if part.kind != PartKind::Text && !content.is_empty() {
+        return Err(Refusal::field(
+            ErrorCode::InvalidContent,
+            "content",
+            "must be empty unless the part is text",
+        ));
+    }
+    match part.text.take_if(|_| part.kind == PartKind::Text) {
+        Some(text) if content.is_empty() => *content = text.into(),
+        Some(text) if text != content.text => {
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "part.text",
+                "must be left out: the text is in content",
+            ));
+        }
+        _ => {}
+    }
+    let checkpoint = checkpoint.map(|sent| NewCheckpoint::read(sent, limits)).transpose()?;
+    Ok(Some(Box::new(ChunkPart { part: Json::of(&part), checkpoint })))
 }
 
 fn check_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {

@@ -21,13 +21,13 @@ pub(super) const TASK_CLAIM: EventEntry = asked(
 pub(super) const TASK_RENEW: EventEntry = asked(
     event::TASK_RENEW,
     "Renews the claim on a task.",
-    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"percent":{"type":"number"},"message":{"type":"string"},"input_needed":{"type":"boolean"}}}"#,
+    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"percent":{"type":"number"},"message":{"type":"string"},"input_needed":{"type":"boolean"},"questions":{"type":"array","items":{"type":"object","required":["id","kind"]}},"expires_ms":{"type":"integer"},"checkpoint":{}}}"#,
     r#"{"type":"object","required":["lease_expires_at"],"properties":{"lease_expires_at":{"type":["string","null"],"format":"date-time"}}}"#,
 );
 pub(super) const TASK_RELEASE: EventEntry = asked(
     event::TASK_RELEASE,
-    "Releases a task without using up a retry.",
-    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"delay_ms":{"type":"integer"},"reason":{"type":"string"}}}"#,
+    "Releases a task without using up a retry. With questions, tasks or sleep_ms it parks the task.",
+    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"delay_ms":{"type":"integer"},"reason":{"type":"string"},"tasks":{"type":"array","items":{"type":"string","format":"uuid"}},"sleep_ms":{"type":"integer"},"questions":{"type":"array","items":{"type":"object","required":["id","kind"]}},"expires_ms":{"type":"integer"},"checkpoint":{}}}"#,
     NOTHING,
 );
 pub(super) const TASK_COMPLETE: EventEntry = asked(
@@ -66,7 +66,7 @@ pub(super) const TASK_INPUT_NEEDED: EventEntry =
 pub(super) const STREAM_RESTART: EventEntry = pushed(
     event::STREAM_RESTART,
     "A new attempt restarts the text: show only what follows.",
-    r#"{"type":"object","required":["attempt","after_seq"],"properties":{"attempt":{"type":"integer"},"after_seq":{"type":"integer"}}}"#,
+    r#"{"type":"object","required":["attempt","after_seq"],"properties":{"attempt":{"type":"integer"},"after_seq":{"type":"integer"},"keep_seq":{"type":"integer","description":"A reader that joined with parts keeps the chunks up to this one."}}}"#,
 );
 pub(super) const OUTPUT_RESTART: EventEntry = pushed(
     event::OUTPUT_RESTART,

@@ -1,7 +1,7 @@
 //! Catalog entries for the agent, hirer, task and task stream topics.
 
 use super::schemas::*;
-use super::{EventEntry, TopicEntry, asked, pushed, queues};
+use super::{EventEntry, TopicEntry, asked, pushed, queues, requests};
 use crate::wire::topic::{Mount, event};
 
 const STALLED: EventEntry = pushed(
@@ -22,13 +22,24 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         asked(
             event::TASK_STREAM_CHUNK,
             "Emits a chunk of a task, as its provider. Answered when the chunk is durable.",
-            r#"{"type":"object","required":["task_id","content"],"properties":{"task_id":{"type":"string","format":"uuid"},"content":{"type":"string"},"kind":{"enum":["chat","artifact"],"default":"artifact"},"metadata":{"type":"object"},"idempotency_key":{"type":"string"},"attempt":{"type":"integer"},"resume":{"type":"boolean"}}}"#,
+            r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"content":{"type":"string"},"kind":{"enum":["chat","artifact"],"default":"artifact"},"metadata":{"type":"object"},"idempotency_key":{"type":"string"},"attempt":{"type":"integer"},"resume":{"type":"boolean"},"part":{"type":"object","required":["type"]},"checkpoint":{}}}"#,
             r#"{"type":"object","required":["seq"],"properties":{"seq":{"type":"integer","minimum":0,"description":"The chunk's seq. Empty content creates no chunk and returns the latest seq."}}}"#,
         ),
         queues::WORK_READY,
         queues::TASK_CLAIM,
         queues::TASK_RENEW,
         queues::TASK_RELEASE,
+        requests::TASK_CREATE,
+        requests::TASK_ANSWER,
+        requests::TASK_MESSAGE,
+        requests::TASK_CANCEL,
+        requests::TASK_HISTORY,
+        requests::CONVERSATION_SEND,
+        requests::CONVERSATION_STOP,
+        requests::CONVERSATION_LIST,
+        requests::CONVERSATION_GET,
+        requests::CONVERSATION_UPDATE,
+        requests::CONVERSATION_DELETE,
         queues::TASK_COMPLETE,
         queues::TASK_FAIL,
     ],
@@ -103,14 +114,14 @@ pub(super) const TASK_STREAM: TopicEntry = TopicEntry {
     mounts: &[Mount::Agent, Mount::Hirer],
     description: "A task's output. Its provider and client join, and the user who owns the client. Chunks come in \
                   strict order of seq, each once, those from before the join first.",
-    join: r#"{"type":"object","properties":{"after_seq":{"type":["integer","null"],"minimum":0,"description":"Only chunks after this one."}}}"#,
+    join: r#"{"type":"object","properties":{"after_seq":{"type":["integer","null"],"minimum":0,"description":"Only chunks after this one."},"parts":{"type":"boolean","description":"Whether the reader keeps what a restart keeps. Otherwise that text is sent again."}}}"#,
     joined: r#"{"type":"object","required":["seq","first_seq","status","truncated"],"properties":{"seq":{"type":"integer","description":"Newest chunk; 0 when there is none."},"first_seq":{"type":"integer","description":"First chunk that is replayed; 0 when there is none."},"status":{"type":"string"},"truncated":{"type":"boolean","description":"Whether older chunks exist that are not replayed."}}}"#,
     inbound: &[],
     outbound: &[
         pushed(
             event::STREAM_CHUNK,
             "A chunk.",
-            r#"{"type":"object","required":["seq","content","kind","timestamp","metadata"],"properties":{"seq":{"type":"integer","minimum":1},"content":{"type":"string"},"kind":{"enum":["chat","artifact"]},"timestamp":{"type":"string","format":"date-time"},"metadata":{"type":"object"},"attempt":{"type":"integer","description":"From the second attempt on."},"restart":{"type":"boolean","description":"Whether the text begins anew with this chunk."},"half":{"type":"string","description":"The first half of a split surrogate pair; the next chunk begins with the whole character."}}}"#,
+            r#"{"type":"object","required":["seq","content","kind","timestamp","metadata"],"properties":{"seq":{"type":"integer","minimum":1},"content":{"type":"string"},"kind":{"enum":["chat","artifact"]},"timestamp":{"type":"string","format":"date-time"},"metadata":{"type":"object"},"attempt":{"type":"integer","description":"From the second attempt on."},"part":{"type":"object","required":["type"]},"keep_seq":{"type":"integer"},"restart":{"type":"boolean","description":"Whether the text begins anew with this chunk."},"half":{"type":"string","description":"The first half of a split surrogate pair; the next chunk begins with the whole character."}}}"#,
         ),
         pushed(
             event::TASK_STALLED,

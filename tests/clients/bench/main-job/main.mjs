@@ -3,6 +3,7 @@
 //
 //   node main.mjs [embedded] [postgres]     BENCH_ROUNDS: 5 by default
 
+import { compareConversations } from "./conversations.mjs";
 import { chats, firstToken, quantile, taskRate, warmUp } from "./scenarios.mjs";
 import { System } from "./systems.mjs";
 
@@ -60,5 +61,8 @@ if (!names.every((name) => Object.hasOwn(COMPARISONS, name)) || !(ROUNDS >= 1)) 
   console.error("usage: [BENCH_ROUNDS=5] scripts/bench main-job [embedded] [postgres]");
   process.exit(2);
 }
-for (const name of names) await compare(name);
+for (const name of names) {
+  await compare(name);
+  await compareConversations(name, COMPARISONS[name], ROUNDS);
+}
 process.exit();

@@ -17,8 +17,9 @@ async function connect() {
   };
   const work = async ({ task, attempt }) => {
     const claim = { task_id: task.id, attempt };
-    await generate(task.input, (content, index) => push("task.stream_chunk", { ...claim, content, kind: "chat", idempotency_key: String(index) }));
-    await push("task.complete", { ...claim, output: "ok" });
+    if (task.input.asks) return push("task.release", { ...claim, questions: [{ id: "q", kind: "approval" }] });
+    await generate(task.input.options ?? task.input, (content, index) => push("task.stream_chunk", { ...claim, content, kind: "chat", idempotency_key: String(index) }));
+    return push("task.complete", { ...claim, output: "ok" });
   };
   socket.on("message", (frame) => {
     const [, ref, , event, payload] = JSON.parse(frame);
@@ -30,6 +31,7 @@ async function connect() {
   });
   await once(socket, "open");
   await push("phx_join", {});
+  setInterval(() => socket.ping(), 20_000);
   await push("work.ready", { slots: 100, holding: [] });
 }
 

@@ -6,11 +6,11 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { nowMs } from "./model.mjs";
 
 const agent = new http.Agent({ keepAlive: true });
-const together = (count, act) => Promise.all(Array.from({ length: count }, (_, index) => act(index)));
+export const together = (count, act) => Promise.all(Array.from({ length: count }, (_, index) => act(index)));
 
 export const quantile = (values, share) => values.toSorted((a, b) => a - b)[Math.floor((values.length - 1) * share)];
 
-function request({ port, key }, path, body, onText) {
+export function request({ port, key }, path, body, onText) {
   const headers = { authorization: `Bearer ${key}`, "content-type": "application/json", accept: body ? "application/json" : "text/event-stream" };
   return new Promise((resolve, reject) => {
     const sent = http.request({ host: "127.0.0.1", port, path, agent, headers, method: body ? "POST" : "GET" }, (response) => {
@@ -21,11 +21,12 @@ function request({ port, key }, path, body, onText) {
   });
 }
 
-/** Submits a task and reads its stream to the end. */
-async function chat(system, input) {
+/** Submits a task, or a turn if a conversation is named, and reads its stream to the end. */
+export async function chat(system, input, conversation) {
   const beganMs = nowMs();
   let created = "";
-  await request(system, "/api/v1/tasks", { capability: "chat", input }, (text) => (created += text));
+  const [path, body] = conversation ? [`/conversations/${conversation}/turns`, { message: "Hello", options: input }] : ["/tasks", { input }];
+  await request(system, `/api/v1${path}`, { capability: "chat", ...body }, (text) => (created += text));
   const lagsMs = [];
   let firstTokenMs;
   let unfinished = "";
@@ -57,14 +58,14 @@ export async function firstToken(system) {
   return { firstTokenMs: quantile(times, 0.5) };
 }
 
-/** 64 tasks of one token in flight, for four seconds. */
-export async function taskRate(system) {
+/** 64 tasks of one token in flight, for four seconds. With `prefix` they are turns, each caller in its own conversation. */
+export async function taskRate(system, prefix) {
   const cpuBeforeMs = system.cpuMs();
   const beganMs = nowMs();
   let tasks = 0;
-  await together(64, async () => {
+  await together(64, async (index) => {
     while (nowMs() - beganMs < 4_000) {
-      await chat(system, { tokens: 1 });
+      await chat(system, { tokens: 1 }, prefix && `${prefix}-${index}`);
       tasks += 1;
     }
   });

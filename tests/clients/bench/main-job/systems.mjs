@@ -79,6 +79,7 @@ export class System {
     const owner = await server.user();
     const worker = await server.agent({ owner, capabilities: ["chat"] });
     await this.#fork("muster-worker.mjs", { url: server.ws, key: worker.key, agentId: worker.id });
+    this.server = server;
     this.port = server.port;
     this.key = (await server.agent({ owner })).key;
   }

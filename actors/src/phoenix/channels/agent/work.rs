@@ -23,8 +23,7 @@ use crate::phoenix::channels::Push;
 use crate::pubsub::Subscription;
 use crate::runtime::reply::Reply;
 use crate::runtime::span;
-use crate::tasks::queues::Answered;
-use crate::tasks::queues::{Caller, WorkerEvent, WorkerHandle, pool_topic, revoked};
+use crate::tasks::queues::{Answered, Caller, WorkerEvent, WorkerHandle, pool_topic, revoked};
 
 pub(super) const EVENTS: [&str; 6] = [
     event::WORK_READY,
@@ -171,15 +170,16 @@ impl AgentChannel {
         match name {
             event::TASK_CLAIM => Ok(push.claim(caller, task).await),
             event::TASK_RENEW => {
-                let (attempt, report) = read::<Renewal>(payload)?.read(&core.limits)?;
+                let (attempt, act) = read::<Renewal>(payload)?.read(&core.limits)?;
                 if core.tasks.queues.calls.renew_in_memory(caller, task, attempt).is_some()
-                    && report == Report::default()
+                    && act == Act::Renew(Report::default())
                 {
                     return Ok(Answer::Now(Json::of(&json!({ "lease_expires_at": null }))));
                 }
                 let response =
                     |job: &Job| Json::of(&json!({ "lease_expires_at": job.work.lease_expires_at() }));
-                Ok(push.submit(task, Event::Call(caller.into(), attempt, Act::Renew(report)), response).await)
+                let event = core.tasks.queues.calls.after_chunks_stored(caller, task, attempt, act).await?;
+                Ok(push.submit(task, event, response).await)
             }
             event::TASK_RELEASE => {
                 let (attempt, act) = read::<Release>(payload)?.read(&core.limits)?;

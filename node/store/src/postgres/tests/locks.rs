@@ -48,6 +48,7 @@ async fn making_a_ticket_keeps_nobody_from_using_another_of_its_owner() {
     let server = Server::start();
     let store = &SqlStore::postgres(&server.database("tickets"), None, &impatient()).await.unwrap();
     let ticket = |n| StreamTicket {
+        end_user: None,
         hash: hash(n),
         task: TaskId::new(at(0), entropy(n)),
         maker: hash(100),

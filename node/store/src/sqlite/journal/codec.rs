@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use smol_str::SmolStr;
 
 /// First byte of every row.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use foldhash::fast::RandomState;
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use smol_str::SmolStr;
 
 use crate::append::head::Head;

@@ -25,15 +25,15 @@ use std::sync::Arc;
 use foldhash::fast::RandomState;
 use muster_actors::ports::store::{Append, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::streams::log::Chunk;
+use muster_protocol::streams::chunk::Chunk;
 use parking_lot::Mutex;
 use rusqlite::{Connection, params};
 
 use self::memtable::Tail;
 pub use self::memtable::{Memtable, joined, newest};
 use super::streams;
-use crate::append::BeginTasks;
 use crate::append::head::Head;
+use crate::append::{BeginTasks, checkpoints};
 use crate::sql::sqlite::{Embedded, execute, sql_error};
 use crate::sql::{Sql, ready};
 
@@ -161,9 +161,16 @@ impl Journal {
             return Err(StoreError::Fenced);
         }
         self.check_keys(c, &append)?;
+        let sql = Sql::Sqlite(database);
+        if append.checkpoint.is_some() && ready(checkpoints::is_too_late(&sql, &append))? {
+            return Err(StoreError::Fenced);
+        }
         let is_first = head.is_none_or(|head| head.last_seq == 0);
         if is_first || append.begins_task {
             begin(database, &append, is_first, self.begin_tasks)?;
+        }
+        if append.checkpoint.is_some() {
+            ready(checkpoints::save_appended(&sql, &append))?;
         }
         if append.weight() < DIRECT_BYTES {
             codec::encode(&mut self.staged.row, append.task, append.epoch, first.seq, &append.chunks);

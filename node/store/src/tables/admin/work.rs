@@ -4,9 +4,11 @@ use muster_actors::ports::store::{AdminQuery, Page};
 use muster_protocol::admin::stored::{AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow};
 use muster_protocol::admin::{Backlog, Filter};
 use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::message::MessageStatus;
 use muster_protocol::tasks::queues::NOBODY;
+use muster_protocol::tasks::queues::terms::QueueRecord;
 use muster_protocol::tasks::task::TaskStatus;
 
 use super::Rows;
@@ -16,9 +18,11 @@ use crate::sql::{Failure, Row, Sql, values};
 
 const OPEN: &str = "t.status IN ('pending', 'in_progress')";
 const WAITING: &str = "w.turn IS NOT NULL";
+const PARKED: &str = "w.phase = 'parked'";
 /// Of an open task. `?` is the time before which it must have become available.
 const STUCK: &str = "s.task IS NOT NULL
-    OR t.status = 'pending' AND greatest(t.updated_at, coalesce(w.available_at, 0)) < ?";
+    OR t.status = 'pending' AND coalesce(w.phase, '') NOT IN ('parked', 'held')
+        AND greatest(t.updated_at, coalesce(w.available_at, 0)) < ?";
 const WEBHOOK_STATUS: &str = "CASE WHEN h.disabled_at IS NOT NULL THEN 'disabled'
     WHEN h.failing_since IS NOT NULL THEN 'failing' ELSE 'active' END";
 
@@ -36,7 +40,8 @@ fn select_tasks(filter: &Filter, only_open: bool) -> Select {
 
 pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let (filter, status) = (&query.filter, query.filter.status.as_deref());
-    let only_open = matches!(status, Some("open" | "waiting" | "stuck" | "pending" | "in_progress"));
+    let only_open =
+        matches!(status, Some("open" | "waiting" | "parked" | "stuck" | "pending" | "in_progress"));
     let mut select = select_tasks(filter, only_open);
     select.search(filter, "t.id IN (SELECT ?::uuid UNION ALL SELECT id FROM tasks WHERE hiring = ?)", &[]);
     if let Some(capability) = &filter.capability {
@@ -45,13 +50,14 @@ pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     match status {
         Some("open") => {}
         Some("waiting") => select.and(WAITING),
+        Some("parked") => select.and(PARKED),
         Some("stuck") => select.with(STUCK, Some(query.stuck_before)),
         Some("dead_letter") => select.and("t.id IN (SELECT task FROM dead_letters)"),
         _ => select.with("t.status = ?", filter.status.clone()),
     }
     let stuck = select.bind(STUCK, query.stuck_before);
     let columns = format!(
-        "t.id, t.status, t.capability, t.client, t.provider, {WAITING}, {OPEN} AND ({stuck}), t.created_at, t.updated_at"
+        "t.id, t.status, t.capability, t.client, t.provider, {WAITING}, t.queue, {OPEN} AND ({stuck}), t.created_at, t.updated_at"
     );
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Task(TaskRow {
@@ -61,6 +67,11 @@ pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             client: row.take::<AgentId>()?.into(),
             provider: Some(row.take::<AgentId>()?).filter(|id| *id != NOBODY).map(Into::into),
             waiting: row.take()?,
+            waiting_for: row
+                .take::<Option<Json>>()?
+                .and_then(|record| record.parse::<QueueRecord>().ok())
+                .map(|record| record.waits.reasons())
+                .unwrap_or_default(),
             stuck: row.take()?,
             created_at: row.take()?,
             updated_at: row.take()?,
@@ -197,7 +208,8 @@ pub async fn backlog(
     let stuck = tasks.bind(STUCK, stuck_before);
     let counts = format!(
         "SELECT count(*) FILTER (WHERE t.status = 'pending'), count(*) FILTER (WHERE t.status = 'in_progress'),
-            count(w.turn), count(*) FILTER (WHERE {stuck}), min(w.available_at) FILTER (WHERE {WAITING}) FROM {}",
+            count(w.turn), count(*) FILTER (WHERE {PARKED}), count(*) FILTER (WHERE {stuck}),
+            min(w.available_at) FILTER (WHERE {WAITING}) FROM {}",
         tasks.rows
     );
     let read = |row: &mut Row<'_>| {
@@ -205,6 +217,7 @@ pub async fn backlog(
             tasks_pending: row.take()?,
             tasks_in_progress: row.take()?,
             tasks_waiting: row.take()?,
+            tasks_parked: row.take()?,
             tasks_stuck: row.take()?,
             queue_age_ms: row
                 .take::<Option<Timestamp>>()?

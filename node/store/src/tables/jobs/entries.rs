@@ -31,6 +31,8 @@ fn updated(job: &Job, turn: Option<i64>, due_at: Option<Timestamp>) -> Vec<Value
         Phase::Delayed(_) => "delayed",
         Phase::Queued => "queued",
         Phase::Claimed => "claimed",
+        Phase::Held(_) => "held",
+        Phase::Parked => "parked",
         Phase::InReview(_) | Phase::Ended(_) => "in_review",
     };
     let holder = match job.work.held().map(|claim| claim.hold) {

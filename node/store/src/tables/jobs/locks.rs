@@ -1,5 +1,6 @@
-//! Locks and reads jobs. Those asked for by id are waited for, in this order: streams, task, entry. Those that are looked
-//! for are skipped if they are locked.
+//! Locks and reads jobs. Those asked for by id are waited for, in this order: conversations, streams, the roots of their
+//! trees, task, entry. Whoever holds a conversation or a root may then lock its other tasks in any order. Those that are
+//! looked for are skipped if they are locked.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
@@ -7,9 +8,9 @@ use std::sync::LazyLock;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
-use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::lifecycle::job::{Job, QueueEntry, Subject};
 use muster_protocol::tasks::queues::Lane;
+use muster_protocol::tasks::queues::batch::Batch;
 use muster_protocol::tasks::queues::planner::Scan;
 use muster_protocol::tasks::queues::turn::Place;
 use muster_protocol::tasks::task::Task;
@@ -76,22 +77,32 @@ static TASKS_BY_ID: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// The jobs that these events name.
-pub async fn of_events(sql: &Sql<'_>, events: &[(TaskId, Event)]) -> Result<Vec<Job>, Failure> {
+/// A condition that always holds. It takes the locks that precede those of the tasks `?1`, and the conversations `?3`.
+const EARLIER_LOCKS: &str = "0 <= (SELECT count(*) FROM (SELECT FROM conversations
+        WHERE id = ANY(?3::uuid[] || ARRAY(SELECT conversation FROM tasks WHERE id = ANY(?1))) ORDER BY id FOR UPDATE) c)
+    + (SELECT count(*) FROM (SELECT FROM streams WHERE task = ANY(?1) ORDER BY task FOR NO KEY UPDATE) s)
+    + (SELECT count(*) FROM (SELECT FROM tasks
+        WHERE id = ANY(ARRAY(SELECT coalesce(root, id) FROM tasks WHERE id = ANY(?1))) ORDER BY id FOR NO KEY UPDATE) r)";
+
+/// The jobs that a batch's events name.
+pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure> {
+    let events = &batch.events;
     if events.is_empty() {
         return Ok(Vec::new());
     }
     let mut missing: HashSet<TaskId> = events.iter().map(|(id, _)| *id).collect();
     let with_input = Value::ids(events.iter().filter(|(_, event)| !event.is_upkeep()).map(|(id, _)| *id));
+    let mut values = vec![Value::ids(missing.iter().copied()), with_input];
     let tables = match sql.dialect() {
         Dialect::Sqlite => format!("({}) t LEFT JOIN work w ON w.id = t.id", *TASKS_BY_ID),
-        // The count is always true, and is there to lock all streams before the first task.
-        Dialect::Postgres => format!(
-            "({} AND (SELECT count(*) FROM (SELECT FROM streams WHERE task = ANY(?1) ORDER BY task FOR NO KEY UPDATE) s) >= 0
-                ORDER BY id FOR NO KEY UPDATE) t
-            LEFT JOIN LATERAL (SELECT * FROM work WHERE work.id = t.id FOR UPDATE) w ON true",
-            *TASKS_BY_ID
-        ),
+        Dialect::Postgres => {
+            values.push(Value::ids(batch.new_turns.iter().map(|turn| turn.conversation.id)));
+            format!(
+                "({} AND {EARLIER_LOCKS} ORDER BY id FOR NO KEY UPDATE) t
+                LEFT JOIN LATERAL (SELECT * FROM work WHERE work.id = t.id FOR UPDATE) w ON true",
+                *TASKS_BY_ID
+            )
+        }
     };
     let lock = format!("SELECT t.*, {} FROM {tables}", entries::COLUMNS);
     let read = |row: &mut Row<'_>| {
@@ -100,7 +111,7 @@ pub async fn of_events(sql: &Sql<'_>, events: &[(TaskId, Event)]) -> Result<Vec<
     };
     let mut jobs = Vec::new();
     let mut without_entry = HashMap::new();
-    for (row, entry) in sql.many(&lock, &[Value::ids(missing.iter().copied()), with_input], read).await? {
+    for (row, entry) in sql.many(&lock, &values, read).await? {
         if entry.is_some() {
             missing.remove(&row.task.id);
             jobs.push(row.into_job(entry));
@@ -115,6 +126,19 @@ pub async fn of_events(sql: &Sql<'_>, events: &[(TaskId, Event)]) -> Result<Vec<
     }
     jobs.extend(without_entry.into_values().map(|row| row.into_job(None)));
     Ok(jobs)
+}
+
+/// The open jobs among these, whose conversation or root is locked. Their streams stay unlocked.
+pub async fn relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failure> {
+    let ids = [Value::ids(ids)];
+    let lock = format!(
+        "SELECT {}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE",
+        *WITHOUT_INPUT
+    );
+    let mut tasks =
+        sql.many(&lock, &ids, TaskRow::read).await?.into_iter().map(|row| (row.task.id, row)).collect();
+    let rows = EntryRow::find(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", &ids).await?;
+    Ok(rows.into_iter().filter_map(|row| row.into_job(&mut tasks)).collect())
 }
 
 /// The rows of a scan, in their order.
@@ -162,7 +186,7 @@ pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
         Dialect::Postgres => format!("ANY(ARRAY[{provider}])"),
     };
     format!(
-        "tasks WHERE provider = {provider} AND status = 'pending' AND queue IS NULL
+        "tasks INDEXED BY tasks_unqueued WHERE provider = {provider} AND status = 'pending' AND queue IS NULL
         AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id) ORDER BY provider, id"
     )
 }

@@ -8,15 +8,20 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::queues::assigner::Assigner;
 use muster_protocol::tasks::queues::batch::{Batch, BatchResult};
 use muster_protocol::tasks::queues::planner::Scan;
+use muster_protocol::tasks::queues::relations::Missing;
 
 use super::workers;
-use crate::sql::{Failure, Sql, values};
+use crate::sql::{Failure, Sql};
 use crate::tables::jobs::{self, QueueChanges, locks, turns};
-use crate::tables::task_channels;
+use crate::tables::{conversations, waits};
 
 pub async fn apply(sql: &Sql<'_>, batch: &Batch) -> Result<BatchResult, Failure> {
     let (mut jobs, mut result) = Box::pin(decide(sql, batch)).await?;
     locks::read_inputs(sql, &mut jobs).await?;
+    for job in &mut jobs {
+        waits::save(sql, job, batch.now).await?;
+    }
+    conversations::batch::write(sql, &result.conversations).await?;
     read_earlier_output(sql, &mut jobs).await?;
     let queue = QueueChanges {
         turns: turns::take(sql, &jobs, &batch.floors, batch.now).await?,
@@ -37,13 +42,13 @@ async fn decide(sql: &Sql<'_>, batch: &Batch) -> Result<(Vec<Job>, BatchResult),
     let claimants = batch.claimants();
     let uncounted = claimants.iter().copied().filter(|agent| !batch.claims.contains_key(agent)).collect();
     let (jobs, candidates, claims) = try_join3(
-        locks::of_events(sql, &batch.events),
+        locks::of_events(sql, batch),
         workers::candidates(sql, &claimants, batch.now),
         workers::count_claims(sql, uncounted),
     )
     .await?;
     let mut assigner = Assigner::new(batch, candidates, claims);
-    assigner.apply_events(jobs);
+    apply_events(sql, batch, &mut assigner, jobs).await?;
     for scan in &batch.scans {
         run_scan(sql, &mut assigner, scan).await?;
     }
@@ -54,9 +59,31 @@ async fn decide(sql: &Sql<'_>, batch: &Batch) -> Result<(Vec<Job>, BatchResult),
     Ok(assigner.finish())
 }
 
+async fn apply_events(
+    sql: &Sql<'_>,
+    batch: &Batch,
+    assigner: &mut Assigner<'_>,
+    mut jobs: Vec<Job>,
+) -> Result<(), Failure> {
+    conversations::batch::read(sql, batch, &jobs, &mut assigner.relations).await?;
+    while let Some(missing) = assigner.apply_events(std::mem::take(&mut jobs)) {
+        match missing {
+            Missing::Jobs(ids) => jobs = locks::relatives(sql, ids).await?,
+            Missing::SteeredTurn(id) => {
+                assigner.relations.steered_turn =
+                    Some(Box::pin(conversations::batch::steered_turn(sql, id)).await?);
+            }
+        }
+    }
+    Ok(())
+}
+
 async fn run_scan<'a>(sql: &Sql<'_>, assigner: &mut Assigner<'a>, scan: &'a Scan) -> Result<(), Failure> {
     let Some(mut cursor) = assigner.begin_scan(scan) else { return Ok(()) };
     let rows = locks::front(sql, scan, cursor.limit).await?;
+    let unlocked =
+        rows.iter().filter_map(|(_, job)| assigner.relations.missing_conversation(job.as_ref()?)).collect();
+    conversations::batch::try_lock(sql, unlocked, &mut assigner.relations).await?;
     for agent in assigner.unknown_loads(&cursor, &rows) {
         assigner.set_leased_load(agent, workers::leased_load(sql, agent).await?);
     }
@@ -76,11 +103,10 @@ async fn read_earlier_output(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Fail
             && job.task().is_some()
             && matches!(job.effects.last(), Some(Effect::Claimed(_)))
         {
-            let id = values![job.id];
-            let last_seq =
-                sql.optional("SELECT last_seq FROM streams WHERE task = ?1", &id, |row| row.take());
-            (job.last_seq, job.checkpoint) =
-                try_join(last_seq, task_channels::checkpoint(sql, job.id)).await?;
+            let last_seq = waits::last_seq(sql, job.id, job.work.waits.parts);
+            let (last_seq, checkpoint) = try_join(last_seq, waits::checkpoint(sql, job.id)).await?;
+            job.last_seq = Some(last_seq);
+            job.checkpoint = checkpoint;
         }
     }
     Ok(())

@@ -90,7 +90,7 @@ fn workers_take_turns() {
 
 #[test]
 fn a_new_task_does_not_overtake_one_that_the_same_batch_requeues() {
-    let mut claimed = new_job(1);
+    let mut claimed = Job { as_created: None, ..new_job(1) };
     claimed.apply(&Event::Claim(socket(9), None), Timestamp::default(), 0).unwrap();
     let batch = Batch { events: vec![(id(1), Event::Undelivered(1))], ..batch(&[1], 1) };
     let (jobs, result) = decide(&batch, vec![claimed], 0);

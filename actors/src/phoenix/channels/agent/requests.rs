@@ -1,0 +1,41 @@
+//! The events on `agent:<id>` with which an agent creates, answers and reads tasks and turns.
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::wire::topic::event;
+
+use super::{Answer, current_agent};
+use crate::phoenix::channels::Push;
+use crate::requests::AgentRequest;
+use crate::runtime::span;
+
+pub(super) fn named(name: &str) -> Option<AgentRequest> {
+    Some(match name {
+        event::TASK_CREATE => AgentRequest::CreateTask,
+        event::TASK_ANSWER => AgentRequest::Answer,
+        event::TASK_MESSAGE => AgentRequest::Message,
+        event::TASK_CANCEL => AgentRequest::Cancel,
+        event::TASK_HISTORY => AgentRequest::History,
+        event::CONVERSATION_SEND => AgentRequest::SendTurn,
+        event::CONVERSATION_STOP => AgentRequest::StopConversation,
+        event::CONVERSATION_LIST => AgentRequest::ListConversations,
+        event::CONVERSATION_GET => AgentRequest::GetConversation,
+        event::CONVERSATION_UPDATE => AgentRequest::UpdateConversation,
+        event::CONVERSATION_DELETE => AgentRequest::DeleteConversation,
+        _ => return None,
+    })
+}
+
+/// Counts as a REST request, and like one runs to its end even if the socket closes.
+pub(super) async fn run(
+    Push { socket, payload, .. }: Push<'_>,
+    request: AgentRequest,
+) -> Result<Answer, Refusal> {
+    let core = socket.core.clone();
+    let principal = socket.principal.clone();
+    core.usage.take_request(principal.credential, principal.tenant)?;
+    let payload = payload.json()?.clone();
+    let agent = current_agent(socket).await?;
+    let running =
+        span::spawn(async move { Box::pin(request.run(&core, &principal, &agent, payload.as_str())).await });
+    running.await.map_err(|_panicked| ErrorCode::Internal)?.map(Answer::Now)
+}

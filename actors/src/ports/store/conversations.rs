@@ -1,0 +1,82 @@
+//! Storage of conversations. Batches add their turns.
+
+use async_trait::async_trait;
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::conversations::conversation::{Conversation, ConversationOwner, TurnEntry};
+use muster_protocol::tasks::conversations::request::ConversationPatch;
+use muster_protocol::tasks::conversations::view::Folded;
+use muster_protocol::tasks::task::Task;
+
+use super::{Page, PageRequest, StoreResult};
+
+#[derive(Clone, Copy, Debug)]
+pub struct HistoryRequest {
+    pub conversation: ConversationId,
+    /// The turn whose path is read.
+    pub task: TaskId,
+    pub page: PageRequest,
+    /// The page ends before the turn that would take it over this, unless that is its first.
+    pub bytes_max: usize,
+    pub with_parts: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct StoredTurn {
+    pub task: Task,
+    pub siblings: Vec<TaskId>,
+    /// Stored some time after its end.
+    pub folded: Option<Folded>,
+}
+
+/// One step in erasing a conversation's turns and their descendants.
+#[derive(Clone, Debug, Default)]
+pub struct ErasedTasks {
+    pub erased: Vec<TaskId>,
+    /// These must end first.
+    pub open: Vec<TaskId>,
+}
+
+#[async_trait]
+pub trait ConversationStore: Send + Sync + 'static {
+    /// `None` if it does not exist or is deleted.
+    async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>>;
+    /// By their last turns, newest first.
+    async fn conversations(
+        &self,
+        owner: ConversationOwner,
+        page: PageRequest,
+    ) -> StoreResult<Page<Conversation>>;
+    async fn patch_conversation(
+        &self,
+        id: ConversationId,
+        patch: ConversationPatch,
+        now: Timestamp,
+    ) -> StoreResult<Result<Conversation, Refusal>>;
+    /// Newest first. `NotFound`: the task is no turn of the conversation, or the cursor is not on its path.
+    async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>>;
+    /// In the order of their last changes.
+    async fn turns_changed(
+        &self,
+        id: ConversationId,
+        after_version: u64,
+        limit: usize,
+    ) -> StoreResult<Vec<TurnEntry>>;
+    /// Keeps the fold of an ended turn.
+    async fn save_fold(&self, task: TaskId, folded: Folded) -> StoreResult<()>;
+    /// Those that are deleted but not erased, and those without an open turn or a new one since `idle_since`.
+    async fn conversations_to_delete(
+        &self,
+        idle_since: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<ConversationId>>;
+    /// Marks it as deleted. `NotFound` also if it has had a turn since `idle_since`.
+    async fn delete_conversation(
+        &self,
+        id: ConversationId,
+        idle_since: Option<Timestamp>,
+    ) -> StoreResult<Conversation>;
+    /// Erases some more of a deleted conversation. `None` once nothing is left of it.
+    async fn erase_conversation(&self, id: ConversationId) -> StoreResult<Option<ErasedTasks>>;
+}

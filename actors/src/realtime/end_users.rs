@@ -1,0 +1,117 @@
+//! Looks up what an end user's token depends on: its app, that app's agent, and the key that issued it.
+
+use std::sync::Arc;
+
+use muster_protocol::agents::account::{Credential, Owner};
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::ids::{AppId, CredentialId, UserId};
+use muster_protocol::realtime::app::KeyKind;
+use muster_protocol::tasks::conversations::end_user::{EndUserSettings, Identity, Issuer};
+
+use super::keys::Keys;
+use crate::connections::Connections;
+use crate::context::Context;
+use crate::ports::store::{StoreError, StoreResult};
+use crate::runtime::cache::Cache;
+
+/// Cache lifetime. A revocation or a change of the app is seen at once.
+const RECENT_MS: u64 = 1_000;
+const REMEMBERED_MAX: usize = 4_096;
+
+/// An app that admits end users.
+#[derive(Clone)]
+pub struct EndUserApp {
+    pub owner: UserId,
+    pub settings: Arc<EndUserSettings>,
+    pub agent: Arc<Agent>,
+    pub signing_key: Option<KeyKind>,
+}
+
+/// When something was read, and how many credentials and agents had been ended by then.
+#[derive(Clone, Copy)]
+struct ReadAt {
+    ms: u64,
+    ends: u64,
+}
+
+pub struct EndUsers {
+    context: Arc<Context>,
+    connections: Arc<Connections>,
+    keys: Arc<Keys>,
+    apps: Cache<AppId, (ReadAt, Option<EndUserApp>)>,
+    agent_keys: Cache<CredentialId, (ReadAt, Option<Credential>)>,
+}
+
+impl EndUsers {
+    pub(super) fn new(context: &Arc<Context>, connections: Arc<Connections>, keys: Arc<Keys>) -> Self {
+        Self {
+            context: context.clone(),
+            connections,
+            keys,
+            apps: Cache::new(REMEMBERED_MAX),
+            agent_keys: Cache::new(REMEMBERED_MAX),
+        }
+    }
+
+    async fn cached<K: Eq + std::hash::Hash, V: Clone>(
+        &self,
+        cache: &Cache<K, (ReadAt, Option<V>)>,
+        key: K,
+        read: impl Future<Output = StoreResult<V>>,
+    ) -> StoreResult<Option<V>> {
+        let now = ReadAt { ms: self.context.environment.monotonic_ms(), ends: self.connections.ends() };
+        if let Some((_, value)) =
+            cache.get(&key).filter(|(at, _)| at.ends == now.ends && now.ms < at.ms + RECENT_MS)
+        {
+            return Ok(value);
+        }
+        let value = match read.await {
+            Err(StoreError::NotFound) => None,
+            found => Some(found?),
+        };
+        cache.insert(key, (now, value.clone()));
+        Ok(value)
+    }
+
+    /// `None` if it admits no end users, its owner is suspended, or its agent is stopped.
+    pub async fn app(&self, id: AppId) -> StoreResult<Option<EndUserApp>> {
+        let store = &self.context.store;
+        let read = async {
+            let app = store.app(None, id).await?;
+            let settings = Arc::new(app.end_users.ok_or(StoreError::NotFound)?);
+            let agent = Arc::new(store.agent(settings.agent_id).await?);
+            if !agent.status.may_connect()
+                || agent.owner != Some(app.owner)
+                || store.user(app.owner).await?.suspended_at.is_some()
+            {
+                return Err(StoreError::NotFound);
+            }
+            Ok(EndUserApp { owner: app.owner, settings, agent, signing_key: app.signing_key })
+        };
+        self.cached(&self.apps, id, read).await
+    }
+
+    /// The app of an identity that has neither expired nor lost its issuer.
+    pub async fn check(&self, identity: &Identity) -> StoreResult<Option<EndUserApp>> {
+        let now = self.context.environment.now();
+        if identity.expires_at <= now {
+            return Ok(None);
+        }
+        let Some(app) = self.app(identity.app).await? else { return Ok(None) };
+        let is_live = match &identity.issuer {
+            Issuer::AppKey(id) => self.keys.find(*id).await?.is_some(),
+            Issuer::AgentKey(id) => {
+                let key = self.cached(&self.agent_keys, *id, self.context.store.credential(*id)).await?;
+                key.is_some_and(|key| key.is_live(now) && key.owner == Owner::Agent(app.agent.id))
+            }
+            Issuer::Provider(issuer) => {
+                app.settings.jwks.as_ref().is_some_and(|provider| provider.issuer == *issuer)
+            }
+        };
+        Ok(is_live.then_some(app))
+    }
+
+    pub(super) fn forget_app(&self, id: AppId) {
+        self.apps.remove(&id);
+    }
+}

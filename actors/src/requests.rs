@@ -1,0 +1,143 @@
+//! What an agent may ask about tasks and conversations by a name and a JSON object, which sockets and MCP share.
+
+use muster_protocol::agents::account::Principal;
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{AgentId, ConversationId, TaskId};
+use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::unknown_fields::read;
+use muster_protocol::limits::Limits;
+use muster_protocol::tasks::conversations::conversation::{Conversation, ConversationOwner};
+use muster_protocol::tasks::conversations::view::ConversationView;
+use muster_protocol::tasks::outcome::Withdrawal;
+use muster_protocol::tasks::queues::request::Named;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::ports::store::PageRequest;
+use crate::services::Core;
+use crate::tasks::access::Requester;
+use crate::tasks::conversations::{HistoryPage, HistoryParams, Sender};
+
+#[derive(Clone, Copy)]
+pub enum AgentRequest {
+    CreateTask,
+    Answer,
+    Message,
+    Cancel,
+    History,
+    SendTurn,
+    StopConversation,
+    ListConversations,
+    GetConversation,
+    UpdateConversation,
+    DeleteConversation,
+}
+
+#[derive(Deserialize)]
+pub struct Keyed {
+    pub idempotency_key: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct NewMessage {
+    #[serde(alias = "message")]
+    content: String,
+}
+
+/// Names one of an agent's conversations.
+#[derive(Deserialize)]
+struct InConversation {
+    conversation: String,
+    external_client: Option<String>,
+}
+
+impl InConversation {
+    fn id(&self, client: AgentId, limits: &Limits) -> Result<ConversationId, Refusal> {
+        let owner = ConversationOwner::new(client, self.external_client.clone(), limits)?;
+        owner.conversation(&self.conversation).map_err(|refusal| refusal.named("conversation"))
+    }
+}
+
+impl AgentRequest {
+    /// The door has checked the scope.
+    pub async fn run(
+        self,
+        core: &Core,
+        principal: &Principal,
+        agent: &Agent,
+        payload: &str,
+    ) -> Result<Json, Refusal> {
+        let requester = Requester::Account(principal);
+        let task = || read_object::<Named>(payload).map(|named| named.task_id);
+        let conversation = || read::<InConversation>(payload)?.id(agent.id, &core.limits);
+        Ok(match self {
+            Self::CreateTask => {
+                let Keyed { idempotency_key } = read_object(payload)?;
+                Json::of(
+                    &core
+                        .tasks
+                        .create_with_key(agent, read(payload)?, idempotency_key.as_deref())
+                        .await?
+                        .client_view(),
+                )
+            }
+            Self::Answer => Json::of(&core.tasks.answer(requester, task()?, read(payload)?).await?),
+            Self::Message => Json::of(
+                &core.tasks.send_message(requester, task()?, read::<NewMessage>(payload)?.content).await?,
+            ),
+            Self::Cancel => {
+                let reason = read::<Withdrawal>(payload)?.reason();
+                Json::of(&core.tasks.cancel(requester, task()?, reason.as_deref()).await?.client_view())
+            }
+            Self::History => {
+                let params: HistoryParams = read(payload)?;
+                let page = core
+                    .conversations
+                    .history_of_task(requester, params.task_id, params.page(&core.limits))
+                    .await?;
+                Json::of(&HistoryPage::from(page))
+            }
+            Self::SendTurn => {
+                let named: InConversation = read_object(payload)?;
+                named.id(agent.id, &core.limits)?;
+                let (turn, _) = core
+                    .conversations
+                    .send(Sender::Agent(agent), &named.conversation, read(payload)?)
+                    .await?;
+                Json::of(&turn)
+            }
+            Self::StopConversation => {
+                Json::of(&json!({ "cancelled": core.conversations.stop(conversation()?).await? }))
+            }
+            Self::ListConversations => list_conversations(core, agent.id, payload).await?,
+            Self::GetConversation => Json::of(&core.conversations.get(conversation()?).await?.view()),
+            Self::UpdateConversation => {
+                Json::of(&core.conversations.patch(conversation()?, read(payload)?).await?.view())
+            }
+            Self::DeleteConversation => {
+                core.conversations.delete(conversation()?).await.map(|()| Json::empty_object())?
+            }
+        })
+    }
+}
+
+async fn list_conversations(core: &Core, agent: AgentId, payload: &str) -> Result<Json, Refusal> {
+    #[derive(Deserialize)]
+    struct List {
+        external_client: Option<String>,
+        cursor: Option<TaskId>,
+    }
+    #[derive(Serialize)]
+    struct Listed {
+        conversations: Vec<ConversationView>,
+        cursor: Option<TaskId>,
+    }
+    let List { external_client, cursor } = read(payload)?;
+    let owner = ConversationOwner::new(agent, external_client, &core.limits)?;
+    let request =
+        PageRequest { limit: core.limits.page_items_default, after: cursor.map(|turn| *turn.as_bytes()) };
+    let page = core.conversations.list(owner, request).await?;
+    let conversations = page.items.iter().map(Conversation::view).collect();
+    Ok(Json::of(&Listed { conversations, cursor: page.next.map(TaskId::from_bytes) }))
+}

@@ -1,0 +1,97 @@
+//! On the owner: appends the parts that the server has written, such as questions and answers.
+//!
+//! A batch stores them with the task's change, and counts them in its record. The owner appends them as soon as it has
+//! that record, so they precede the chunks of every later claim, and no reader finds a record without its parts.
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::limit;
+use muster_protocol::streams::chunk::NewChunk;
+
+use super::{Role, State};
+use crate::ports::store::StoreResult;
+use crate::streams::ack::Ack;
+use crate::streams::command::Command;
+
+impl State {
+    pub(super) fn lacks_server_parts(&self) -> bool {
+        self.task.server_parts() > self.log.summary().server_parts
+            && self.ending.is_none()
+            && matches!(self.role, Role::Owner(_))
+            && !self.is_leaving()
+    }
+
+    /// Whether a chunk cannot be appended before [`Self::prepare`]. A restart must know what it keeps, and a turn its size.
+    pub(super) fn is_unprepared_for(&self, chunk: &NewChunk) -> bool {
+        let needs_summary = || {
+            self.task.turn_of().is_some()
+                || chunk.claim.is_some_and(|claim| claim.attempt > self.log.attempt())
+        };
+        self.lacks_server_parts() || !self.log.is_summarised() && self.ending.is_none() && needs_summary()
+    }
+
+    pub(super) fn must_prepare(&self, command: &Command) -> bool {
+        match (command, &self.role) {
+            _ if self.is_outdated => false,
+            (Command::Emit { chunk, .. }, Role::Owner(_)) => self.is_unprepared_for(chunk),
+            (Command::Read { .. } | Command::Attach { .. } | Command::Peer { .. }, _) => {
+                self.lacks_server_parts()
+            }
+            _ => false,
+        }
+    }
+
+    /// Completes the log's summary and appends the server's parts. Schedules a retry on failure.
+    pub(super) async fn prepare(&mut self) {
+        if let Err(error) = self.try_prepare().await {
+            tracing::warn!(%error, "cannot read the parts of a stream");
+            self.read_again_later();
+        }
+    }
+
+    async fn try_prepare(&mut self) -> StoreResult<()> {
+        let registry = self.registry.clone();
+        if !self.log.is_summarised() {
+            let mut summary = self.log.summary();
+            registry
+                .each_stored(self.task.id, summary.last_seq, self.log.first_in_memory() - 1, |chunk| {
+                    summary.add(chunk)
+                })
+                .await?;
+            self.log.summarise(summary);
+        }
+        if !self.lacks_server_parts() {
+            return Ok(());
+        }
+        let parts =
+            registry.context.store.server_parts(self.task.id, self.log.summary().server_parts).await?;
+        if parts.is_empty() {
+            // The task has ended, and that transaction has appended them.
+            self.send_out().await;
+            self.read_again().await;
+            return Ok(());
+        }
+        for part in parts {
+            self.fresh
+                .push(self.log.append(part.into_chunk(self.resuming), registry.context.environment.now()));
+        }
+        let (ack, stored) = Ack::request(registry.context.environment.monotonic_ms());
+        self.acks.push((self.log.last_seq(), ack));
+        self.send_out().await;
+        // A failure arrives as `Command::Stored`, like that of any append.
+        if let Ok(Ok(seq)) = stored.await {
+            self.log.confirm(seq);
+            self.show();
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_turn_size(&self, chunk: &NewChunk) -> Result<(), Refusal> {
+        let limit = limit!(self.registry.context.limits, turn_output_bytes_max);
+        if self.task.turn_of().is_none()
+            || self.log.summary().output_bytes + chunk.output_bytes() <= limit.value
+        {
+            return Ok(());
+        }
+        Err(limit.refusal(ErrorCode::StreamTooLarge).with("max_bytes", &limit.value))
+    }
+}

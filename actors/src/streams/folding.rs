@@ -1,0 +1,75 @@
+//! Reads whole streams from the store: to fold them, or to send a reader the text that a restart keeps.
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::limit;
+use muster_protocol::streams::chunk::{Chunk, Header};
+use muster_protocol::streams::fold::{Fold, KeptText};
+use muster_protocol::streams::summary::Summary;
+use muster_protocol::tasks::task::Task;
+
+use super::Streams;
+use super::registry::Registry;
+use crate::ports::store::StoreResult;
+
+impl Registry {
+    /// Visits the stored chunks with `after < seq <= upto`, a few in memory at a time.
+    pub async fn each_stored(
+        &self,
+        task: TaskId,
+        mut after: u64,
+        upto: u64,
+        mut visit: impl FnMut(&Chunk) + Send,
+    ) -> StoreResult<()> {
+        while after < upto {
+            let chunks = self
+                .context
+                .store
+                .read_chunks(task, after, upto, self.context.limits.stream_read_bytes_max)
+                .await?;
+            chunks.iter().for_each(&mut visit);
+            after = chunks.last().map_or(upto, |last| last.seq);
+        }
+        Ok(())
+    }
+
+    /// For a reader that knows no parts: gives the first restart its kept text. A second is left to the next read.
+    pub async fn add_kept_text(&self, task: TaskId, chunks: &mut Vec<(u64, Json)>) -> StoreResult<()> {
+        let mut restarts = chunks
+            .iter()
+            .enumerate()
+            .filter_map(|(place, (_, body))| Some((place, Header::of(body).keep_seq()?)));
+        let Some((place, keep_seq)) = restarts.next() else { return Ok(()) };
+        let end = restarts.next().map_or(chunks.len(), |(second, _)| second);
+        let mut kept = KeptText::default();
+        self.each_stored(task, 0, keep_seq, |chunk| kept.add(chunk)).await?;
+        chunks.truncate(end);
+        chunks[place].1 = kept.prepend_to(&chunks[place].1);
+        Ok(())
+    }
+}
+
+impl Streams {
+    /// Folds all that the store has of a task's stream. Also returns whether no chunk was dropped before it was read.
+    pub(crate) async fn fold(&self, task: &Task) -> Result<(Fold, bool), Refusal> {
+        self.catch_up(task).await?;
+        let limit = limit!(self.registry.context.limits, turn_output_bytes_max);
+        let last_seq = self.registry.context.store.stream_head(task.id, 0, 0).await?.last_seq;
+        let mut fold = Fold::default();
+        let mut summary = Summary::default();
+        // Only the output of turns is bounded when it is written.
+        let is_too_large = |summary: &Summary| task.turn_of().is_none() && summary.output_bytes > limit.value;
+        let add = |chunk: &Chunk| {
+            summary.add(chunk);
+            if !is_too_large(&summary) {
+                fold.add(chunk);
+            }
+        };
+        self.registry.each_stored(task.id, 0, last_seq, add).await?;
+        if is_too_large(&summary) {
+            return Err(limit.refusal(ErrorCode::StreamTooLarge));
+        }
+        Ok((fold, summary.last_seq == last_seq))
+    }
+}

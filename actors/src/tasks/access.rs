@@ -1,0 +1,102 @@
+//! Decides what a caller is to a task. All doors ask here.
+
+use muster_protocol::agents::account::Principal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::join_rules::Who;
+use muster_protocol::tasks::conversations::end_user::{EndUser, general_error};
+use muster_protocol::tasks::questions::Respondent;
+use muster_protocol::tasks::queues::NOBODY;
+use muster_protocol::tasks::task::Task;
+
+use super::Tasks;
+
+/// Who asks about a task.
+#[derive(Clone, Copy)]
+pub enum Requester<'a> {
+    Account(&'a Principal),
+    EndUser(&'a EndUser),
+}
+
+impl Requester<'_> {
+    pub(super) fn agent(self) -> Option<AgentId> {
+        match self {
+            Self::Account(principal) => principal.agent,
+            Self::EndUser(user) => Some(user.agent.id),
+        }
+    }
+
+    pub(super) const fn respondent(self) -> Respondent {
+        match self {
+            Self::Account(_) => Respondent::Owner,
+            Self::EndUser(_) => Respondent::Client,
+        }
+    }
+
+    /// A task's error as this caller may see it.
+    #[must_use]
+    pub fn shown_error(self, error: Json) -> Json {
+        if matches!(self, Self::EndUser(_)) { general_error(&error) } else { error }
+    }
+}
+
+/// The caller's role in a task, directly or as an agent's owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    Client,
+    Provider,
+}
+
+impl Tasks {
+    /// None for a stranger.
+    pub async fn roles(&self, requester: Requester<'_>, task: &Task) -> Result<Vec<Role>, Refusal> {
+        let principal = match requester {
+            Requester::Account(principal) => principal,
+            Requester::EndUser(user) => {
+                return Ok(user.owns(task).then_some(Role::Client).into_iter().collect());
+            }
+        };
+        let user = principal.acting_user();
+        let mut is_client =
+            principal.agent == Some(task.client) || user.is_some() && user == task.client_owner;
+        if let Some(parent) = task.parent().filter(|_| !is_client) {
+            // Another agent of the pool may have taken the parent over.
+            is_client = principal.agent == Some(self.get_without_input(parent).await?.provider);
+        }
+        let is_provider = match user.filter(|_| task.provider != NOBODY) {
+            Some(user) => self.context.store.agent(task.provider).await?.owner == Some(user),
+            None => principal.agent == Some(task.provider),
+        };
+        Ok([is_client.then_some(Role::Client), is_provider.then_some(Role::Provider)]
+            .into_iter()
+            .flatten()
+            .collect())
+    }
+
+    /// A task without its input, and the caller's roles in it. `not_found` if it has none.
+    pub async fn as_party(&self, requester: Requester<'_>, id: TaskId) -> Result<(Task, Vec<Role>), Refusal> {
+        let task = self.get_without_input(id).await?;
+        let roles = self.roles(requester, &task).await?;
+        if roles.is_empty() { Err(ErrorCode::NotFound.into()) } else { Ok((task, roles)) }
+    }
+
+    /// Like [`Self::as_party`], but `forbidden` for its provider.
+    pub async fn as_client(&self, requester: Requester<'_>, id: TaskId) -> Result<Task, Refusal> {
+        let (task, roles) = self.as_party(requester, id).await?;
+        if roles.contains(&Role::Client) { Ok(task) } else { Err(ErrorCode::Forbidden.into()) }
+    }
+
+    /// Who the caller is to a task's stream. `not_found` if it may not read it.
+    pub async fn as_reader(&self, requester: Requester<'_>, id: TaskId) -> Result<Who, Refusal> {
+        let user = match requester {
+            Requester::Account(principal) => return self.streams.authorize(principal, id).await,
+            Requester::EndUser(user) => user,
+        };
+        let mut task = self.get_without_input(id).await?;
+        if let Some(root) = task.queue.as_ref().and_then(|record| record.links.root()) {
+            task = self.get_without_input(root).await?;
+        }
+        if user.owns(&task) { Ok(Who::GRANTED) } else { Err(ErrorCode::NotFound.into()) }
+    }
+}

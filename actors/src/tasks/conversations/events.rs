@@ -1,0 +1,219 @@
+//! Follows a conversation's changes, for a user's other devices.
+//!
+//! Nodes announce each change with its version. A follower that resumes or finds a gap reads the present state of the
+//! turns that have changed since its version, so no log is needed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::{Stream, stream};
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::conversations::conversation::Conversation;
+use muster_protocol::tasks::conversations::end_user::general_error;
+use muster_protocol::tasks::conversations::view::{TurnChange, TurnView};
+use serde_json::json;
+use tokio::sync::mpsc;
+
+use super::Conversations;
+use crate::ports::store::{StoreError, StoreResult};
+use crate::pubsub::{Listener, PubSub, Subscription};
+
+const TURN: &str = "conversation.turn";
+pub(super) const UPDATED: &str = "conversation.updated";
+pub(super) const DELETED: &str = "conversation.deleted";
+/// A node may die between a commit and its announcement.
+const RECHECK: Duration = Duration::from_secs(15);
+/// Announcements that wait for a follower. It reads the store in place of further ones.
+const WAITING_MAX: usize = 16;
+const TURNS_AT_ONCE: usize = 100;
+
+fn topic(id: ConversationId) -> String {
+    format!("conversation:{id}")
+}
+
+pub(crate) fn notify_turn(pubsub: &PubSub, change: &TurnChange) {
+    pubsub.publish_with(&topic(change.conversation), TURN, || Json::of(change));
+}
+
+pub(super) fn notify_changed(pubsub: &PubSub, id: ConversationId, event: &'static str) {
+    pubsub.publish_with(&topic(id), event, Json::empty_object);
+}
+
+pub struct ConversationEvent {
+    pub name: &'static str,
+    /// Where a reader that has this event resumes.
+    pub version: u64,
+    pub data: Json,
+}
+
+enum Announcement {
+    Turn(Json),
+    /// Something has changed that only the store knows.
+    Changed,
+    Deleted,
+}
+
+struct Forwarder(mpsc::Sender<Announcement>);
+
+impl Listener for Forwarder {
+    fn hear(&self, event: &str, payload: &Json) {
+        let _full_or_gone = self.0.try_send(match event {
+            DELETED => Announcement::Deleted,
+            // The last place is for one that stands for all that do not fit.
+            TURN if self.0.capacity() > 1 => Announcement::Turn(payload.clone()),
+            _ => Announcement::Changed,
+        });
+    }
+}
+
+impl Conversations {
+    /// The events after a version, or from now on, and the version that they follow. The conversation need not exist
+    /// yet. They end when it is deleted or the store fails.
+    pub async fn follow(
+        self: &Arc<Self>,
+        id: ConversationId,
+        after: Option<u64>,
+        is_end_user: bool,
+    ) -> Result<(u64, impl Stream<Item = ConversationEvent> + Send + use<>), Refusal> {
+        static LISTENERS: AtomicU64 = AtomicU64::new(0);
+        let (sender, announcements) = mpsc::channel(WAITING_MAX);
+        let number = LISTENERS.fetch_add(1, Ordering::Relaxed);
+        let subscription =
+            self.tasks.context.pubsub.listen(topic(id), number, Arc::new(Forwarder(sender))).await;
+        let found = self.store().conversation(id).await?;
+        let newest = found.as_ref().map_or(0, |found| found.version);
+        let version = after.unwrap_or(newest);
+        let follower = Follower {
+            conversations: self.clone(),
+            id,
+            is_end_user,
+            version,
+            created_at: found.map(|found| found.created_at),
+            is_behind: version != newest,
+            missed: BTreeMap::new(),
+            announcements,
+            _subscription: subscription,
+        };
+        let next = |follower: Option<Follower>| async {
+            let mut follower = follower?;
+            let event = match follower.next().await {
+                // Versions begin anew if the name is used again.
+                Err(StoreError::NotFound) => ConversationEvent {
+                    name: DELETED,
+                    version: 0,
+                    data: Json::of(&json!({ "id": follower.id })),
+                },
+                event => event.ok()?,
+            };
+            let follower = (event.name != DELETED).then_some(follower);
+            Some((event, follower))
+        };
+        Ok((version, stream::unfold(Some(follower), next)))
+    }
+}
+
+enum Missed {
+    Turn(TaskId),
+    Update(Json),
+}
+
+struct Follower {
+    conversations: Arc<Conversations>,
+    id: ConversationId,
+    is_end_user: bool,
+    /// That of the last event, counting those in `missed`.
+    version: u64,
+    /// Tells the conversation from a later one of the same name.
+    created_at: Option<Timestamp>,
+    is_behind: bool,
+    /// By version.
+    missed: BTreeMap<u64, Missed>,
+    announcements: mpsc::Receiver<Announcement>,
+    _subscription: Subscription,
+}
+
+impl Follower {
+    /// `NotFound` once the conversation is deleted.
+    async fn next(&mut self) -> StoreResult<ConversationEvent> {
+        loop {
+            match self.missed.pop_first() {
+                Some((version, Missed::Update(data))) => {
+                    return Ok(ConversationEvent { name: UPDATED, version, data });
+                }
+                Some((version, Missed::Turn(task))) => {
+                    return Ok(turn_event(version, &self.turn(task).await?));
+                }
+                None if self.is_behind => self.catch_up().await?,
+                None => {
+                    if let Some(change) = self.next_announced().await? {
+                        self.version = change.version;
+                        return Ok(turn_event(self.version, &self.turn(change.task).await?.as_of(change)));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits for an announcement, and returns it if it is of the next version.
+    async fn next_announced(&mut self) -> StoreResult<Option<TurnChange>> {
+        let change = match tokio::time::timeout(RECHECK, self.announcements.recv()).await {
+            Ok(Some(Announcement::Turn(change))) => change.parse::<TurnChange>().ok(),
+            Ok(Some(Announcement::Deleted)) => return Err(StoreError::NotFound),
+            Ok(Some(Announcement::Changed)) | Err(_) => None,
+            Ok(None) => return Err(StoreError::Unavailable("the subscription has ended".into())),
+        };
+        self.is_behind = change.as_ref().is_none_or(|change| change.version > self.version + 1);
+        Ok(change.filter(|change| change.version == self.version + 1))
+    }
+
+    async fn catch_up(&mut self) -> StoreResult<()> {
+        let store = self.conversations.store();
+        let is_same = |found: &Conversation| {
+            found.version >= self.version && self.created_at.is_none_or(|at| at == found.created_at)
+        };
+        self.is_behind = false;
+        let Some(conversation) = store.conversation(self.id).await?.filter(is_same) else {
+            return if self.version == 0 && self.created_at.is_none() {
+                Ok(())
+            } else {
+                Err(StoreError::NotFound)
+            };
+        };
+        self.created_at = Some(conversation.created_at);
+        if conversation.version == self.version {
+            return Ok(());
+        }
+        let mut turns = store.turns_changed(self.id, self.version, TURNS_AT_ONCE).await?;
+        self.is_behind = turns.len() == TURNS_AT_ONCE;
+        let upto = turns
+            .last()
+            .filter(|_| self.is_behind)
+            .map_or(conversation.version, |last| last.version.min(conversation.version));
+        // Later changes are announced.
+        turns.retain(|turn| turn.version <= upto);
+        self.missed.extend(turns.into_iter().map(|turn| (turn.version, Missed::Turn(turn.position.task))));
+        if (self.version + 1..=upto).contains(&conversation.patched_version) {
+            self.missed.insert(conversation.patched_version, Missed::Update(Json::of(&conversation.view())));
+        }
+        self.version = upto;
+        Ok(())
+    }
+
+    async fn turn(&self, task: TaskId) -> StoreResult<TurnView> {
+        let stored = self.conversations.stored_turn(self.id, task, false).await?;
+        let mut view = TurnView::of(&stored.task, stored.siblings);
+        if self.is_end_user {
+            view.error = view.error.as_ref().map(general_error);
+        }
+        Ok(view)
+    }
+}
+
+fn turn_event(version: u64, turn: &TurnView) -> ConversationEvent {
+    ConversationEvent { name: TURN, version, data: Json::of(turn) }
+}

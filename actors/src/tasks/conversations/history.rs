@@ -1,0 +1,182 @@
+//! Reads turns with their folded output. The first read after a turn's end stores its fold.
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::limits::Limits;
+use muster_protocol::tasks::conversations::conversation::no_such_turn;
+use muster_protocol::tasks::conversations::view::{Folded, TurnView};
+use muster_protocol::tasks::task::Task;
+use serde::{Deserialize, Serialize};
+
+use super::Conversations;
+use crate::ports::store::{HistoryRequest, Page, PageRequest, StoreError, StoreResult, StoredTurn};
+use crate::tasks::access::Requester;
+
+/// A page of history as sockets and MCP ask for it.
+#[derive(Deserialize)]
+pub struct HistoryParams {
+    pub task_id: TaskId,
+    limit: Option<usize>,
+    cursor: Option<TaskId>,
+}
+
+impl HistoryParams {
+    /// The turns of a page, unless the caller says otherwise.
+    pub const TURNS: usize = 50;
+
+    #[must_use]
+    pub fn page(&self, limits: &Limits) -> PageRequest {
+        PageRequest {
+            limit: self.limit.unwrap_or(Self::TURNS).min(limits.page_items_max).max(1),
+            after: self.cursor.map(|task| *task.as_bytes()),
+        }
+    }
+}
+
+/// The same as they get it.
+#[derive(Serialize)]
+pub struct HistoryPage {
+    turns: Vec<TurnView>,
+    cursor: Option<TaskId>,
+}
+
+impl From<Page<TurnView>> for HistoryPage {
+    fn from(page: Page<TurnView>) -> Self {
+        Self { turns: page.items, cursor: page.next.map(TaskId::from_bytes) }
+    }
+}
+
+impl Conversations {
+    /// The newest turns on the path to `task`, or else to the head; oldest first.
+    pub async fn history(
+        &self,
+        requester: Requester<'_>,
+        id: ConversationId,
+        task: Option<TaskId>,
+        page: PageRequest,
+    ) -> Result<Page<TurnView>, Refusal> {
+        let head = self.get(id).await?.head.map(|head| head.task);
+        // A cursor stays valid when the head moves to another branch.
+        let task = task.or(page.after.map(TaskId::from_bytes)).or(head).ok_or(ErrorCode::NotFound)?;
+        self.views(requester, self.path(id, task, page).await?, None).await
+    }
+
+    /// The history of any task, for its parties. While it is open, its own parts are those that a new attempt keeps.
+    pub async fn history_of_task(
+        &self,
+        requester: Requester<'_>,
+        id: TaskId,
+        page: PageRequest,
+    ) -> Result<Page<TurnView>, Refusal> {
+        let (task, _) = self.tasks.as_party(requester, id).await?;
+        let stored = match task.turn_of() {
+            Some(conversation) => self.path(conversation, id, page).await?,
+            None => {
+                let alone = StoredTurn { task: self.tasks.get(id).await?, siblings: vec![id], folded: None };
+                Page { items: vec![alone], total: 1, next: None }
+            }
+        };
+        self.views(requester, stored, Some(id)).await
+    }
+
+    /// All parts of a task so far, unless they are too many to fold.
+    pub async fn parts_of(&self, task: &Task) -> Result<Option<Json>, Refusal> {
+        let stored = match task.turn_of() {
+            Some(conversation) => self.stored_turn(conversation, task.id, true).await?,
+            None => StoredTurn { task: task.without_input(), siblings: Vec::new(), folded: None },
+        };
+        match self.view(stored, false).await {
+            Err(refusal) if refusal.code == ErrorCode::StreamTooLarge => Ok(None),
+            view => Ok(view?.parts),
+        }
+    }
+
+    async fn path(
+        &self,
+        conversation: ConversationId,
+        task: TaskId,
+        page: PageRequest,
+    ) -> Result<Page<StoredTurn>, Refusal> {
+        let bytes_max = self.tasks.context.limits.history_page_bytes_max;
+        match self
+            .store()
+            .history(HistoryRequest { conversation, task, page, bytes_max, with_parts: true })
+            .await
+        {
+            Err(StoreError::NotFound) if page.after.is_some() => {
+                Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", "must be a cursor of this history"))
+            }
+            Err(StoreError::NotFound) => Err(no_such_turn("task_id")),
+            found => Ok(found?),
+        }
+    }
+
+    pub(super) async fn stored_turn(
+        &self,
+        conversation: ConversationId,
+        task: TaskId,
+        with_parts: bool,
+    ) -> StoreResult<StoredTurn> {
+        let request = HistoryRequest {
+            conversation,
+            task,
+            page: PageRequest { limit: 1, after: None },
+            bytes_max: 0,
+            with_parts,
+        };
+        self.store().history(request).await?.items.pop().ok_or(StoreError::NotFound)
+    }
+
+    async fn views(
+        &self,
+        requester: Requester<'_>,
+        stored: Page<StoredTurn>,
+        own: Option<TaskId>,
+    ) -> Result<Page<TurnView>, Refusal> {
+        let mut page = Page { items: Vec::new(), total: stored.total, next: stored.next };
+        let mut bytes = 0;
+        for turn in stored.items {
+            let is_own = Some(turn.task.id) == own;
+            let mut view = self.view(turn, is_own).await?;
+            // The store did not know the size of what was not folded yet.
+            bytes += view.bytes();
+            if bytes > self.tasks.context.limits.history_page_bytes_max && !page.items.is_empty() {
+                page.next = Some(*view.id.as_bytes());
+                break;
+            }
+            view.error = view.error.map(|error| requester.shown_error(error));
+            page.items.push(view);
+        }
+        page.items.reverse();
+        Ok(page)
+    }
+
+    pub(super) async fn view(&self, turn: StoredTurn, kept_only: bool) -> Result<TurnView, Refusal> {
+        let folded = match turn.folded {
+            Some(folded) => folded,
+            None => Box::pin(self.fold(&turn.task, kept_only)).await?,
+        };
+        Ok(TurnView::of(&turn.task, turn.siblings).with_parts(folded))
+    }
+
+    async fn fold(&self, task: &Task, kept_only: bool) -> Result<Folded, Refusal> {
+        let (fold, is_whole) = self.tasks.streams.fold(task).await?;
+        match (task.status.is_final(), task.turn_of()) {
+            (false, _) if kept_only => {
+                Ok(Folded { last_seq: fold.keep_seq, parts: Json::of(&fold.into_kept()) })
+            }
+            (false, _) => Ok(Folded { last_seq: fold.last_seq, parts: Json::of(&fold.into_parts()) }),
+            (true, None) => Ok(Folded::of_ended(fold, task)),
+            (true, Some(_)) if is_whole => {
+                let folded = Folded::of_ended(fold, task);
+                self.store().save_fold(task.id, folded.clone()).await?;
+                Ok(folded)
+            }
+            // Its chunks have just expired, and were folded before that.
+            (true, Some(conversation)) => {
+                Ok(self.stored_turn(conversation, task.id, true).await?.folded.ok_or(ErrorCode::NotFound)?)
+            }
+        }
+    }
+}

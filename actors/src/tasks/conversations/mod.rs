@@ -1,0 +1,122 @@
+//! Conversations. They have no actor and no owner node: the batches of the queues add and order their turns.
+//!
+//! # Layout
+//! * `sending`: adds a turn; `history`: reads turns with their folded output
+//! * [`events`]: follows a conversation's changes
+
+pub mod events;
+mod history;
+mod sending;
+
+use std::sync::Arc;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, TaskId};
+use muster_protocol::limits::rate_limiter::Rate;
+use muster_protocol::tasks::conversations::conversation::{Conversation, ConversationOwner};
+use muster_protocol::tasks::conversations::request::ConversationPatch;
+use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::task::Ending;
+use tokio_util::sync::CancellationToken;
+
+pub use self::history::{HistoryPage, HistoryParams};
+pub use self::sending::Sender;
+use super::Tasks;
+use crate::ports::store::{ErasedTasks, Page, PageRequest, Store, StoreError, StoreResult};
+use crate::runtime::rate_limits::Buckets;
+use crate::settings::ConversationSettings;
+
+/// Conversations that one look of the retention job deletes.
+const EXPIRED_MAX: usize = 100;
+
+pub struct Conversations {
+    tasks: Arc<Tasks>,
+    settings: ConversationSettings,
+    /// Turns and messages, by end user.
+    rates: Buckets<CredentialId>,
+}
+
+impl Conversations {
+    #[must_use]
+    pub fn new(tasks: &Arc<Tasks>, settings: ConversationSettings) -> Arc<Self> {
+        // Each app has its own rate.
+        Arc::new(Self { tasks: tasks.clone(), settings, rates: Buckets::new(Rate::per_minute(1)) })
+    }
+
+    fn store(&self) -> &dyn Store {
+        self.tasks.context.store.as_ref()
+    }
+
+    pub async fn get(&self, id: ConversationId) -> Result<Conversation, Refusal> {
+        Ok(self.store().conversation(id).await?.ok_or(ErrorCode::NotFound)?)
+    }
+
+    pub async fn list(&self, owner: ConversationOwner, page: PageRequest) -> StoreResult<Page<Conversation>> {
+        self.store().conversations(owner, page).await
+    }
+
+    pub async fn patch(&self, id: ConversationId, patch: ConversationPatch) -> Result<Conversation, Refusal> {
+        let context = &self.tasks.context;
+        patch.check(&context.limits)?;
+        let patched = self.store().patch_conversation(id, patch, context.environment.now()).await??;
+        events::notify_changed(&context.pubsub, id, events::UPDATED);
+        Ok(patched)
+    }
+
+    /// Cancels the open turns, and returns them.
+    pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
+        let conversation = self.get(id).await?;
+        self.cancel_all(conversation.open, Some(conversation.owner.client)).await
+    }
+
+    /// Returns those that had not ended meanwhile.
+    async fn cancel_all(&self, tasks: Vec<TaskId>, by: Option<AgentId>) -> Result<Vec<TaskId>, Refusal> {
+        // Newest first, or the end of one turn would start the next.
+        let events =
+            tasks.iter().rev().map(|task| (*task, Event::End(Ending::cancelled(None), by))).collect();
+        let mut cancelled = Vec::new();
+        for answer in self.tasks.queues.calls.apply_all(events).await.into_iter().rev() {
+            match answer {
+                Ok((job, _)) => cancelled.push(job.id),
+                Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {}
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        Ok(cancelled)
+    }
+
+    /// Stops a conversation, and erases the content of its turns and their descendants.
+    pub async fn delete(&self, id: ConversationId) -> Result<(), Refusal> {
+        self.erase(self.store().delete_conversation(id, None).await?).await
+    }
+
+    async fn erase(&self, deleted: Conversation) -> Result<(), Refusal> {
+        events::notify_changed(&self.tasks.context.pubsub, deleted.id, events::DELETED);
+        self.cancel_all(deleted.open, None).await?;
+        while let Some(ErasedTasks { erased, open }) = self.store().erase_conversation(deleted.id).await? {
+            self.tasks.queues.hints.erased(erased);
+            self.cancel_all(open, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes expired conversations, and finishes the deletions of nodes that have died.
+    pub async fn purge(&self, stop: &CancellationToken) -> Result<(), Refusal> {
+        let now = self.tasks.context.environment.now();
+        let kept_ms =
+            i64::try_from(self.settings.retention_ms).ok().filter(|ms| (1..now.unix_ms()).contains(ms));
+        let idle_since = kept_ms.map(|ms| now.plus_ms(-ms)).unwrap_or_default();
+        loop {
+            let due = self.store().conversations_to_delete(idle_since, EXPIRED_MAX).await?;
+            if due.is_empty() || stop.is_cancelled() {
+                return Ok(());
+            }
+            for id in due {
+                match self.store().delete_conversation(id, Some(idle_since)).await {
+                    Err(StoreError::NotFound) => {}
+                    deleted => self.erase(deleted?).await?,
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Adds a turn to a conversation.
+
+use std::sync::Arc;
+
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::limit;
+use muster_protocol::tasks::conversations::conversation::{
+    Conversation, ConversationOwner, NewTurn, Placed, no_such_turn,
+};
+use muster_protocol::tasks::conversations::end_user::{EndUser, general_error};
+use muster_protocol::tasks::conversations::request::TurnRequest;
+use muster_protocol::tasks::conversations::view::{Folded, TurnView};
+use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::lifecycle::waits::Links;
+use muster_protocol::tasks::questions::fingerprint;
+use muster_protocol::tasks::queues::id_of;
+use muster_protocol::tasks::task::{TaskRequest, check_document};
+
+use super::Conversations;
+use crate::ports::store::StoreError;
+
+/// Who sends a turn.
+#[derive(Clone, Copy)]
+pub enum Sender<'a> {
+    /// For itself, or for the request's `external_client`.
+    Agent(&'a Agent),
+    EndUser(&'a EndUser),
+}
+
+impl Conversations {
+    /// Counts a turn or a message against an end user's rate.
+    pub fn take_rate(&self, user: &EndUser) -> Result<(), Refusal> {
+        let limit = user.settings.rate();
+        let now_ms = self.tasks.context.environment.monotonic_ms();
+        self.rates
+            .take_at(user.identity.credential(), limit.value, now_ms)
+            .map_err(|wait_ms| limit.exceeded(wait_ms))
+    }
+
+    /// Returns the turn, and whether it is new. The turns that it supersedes have ended by then.
+    pub async fn send(
+        &self,
+        sender: Sender<'_>,
+        name: &str,
+        request: TurnRequest,
+    ) -> Result<(TurnView, bool), Refusal> {
+        self.tasks.context.require_upgraded().await?;
+        let turn = self.new_turn(sender, name, request).await?;
+        let id = turn.conversation.id;
+        let queues = &self.tasks.queues;
+        match queues.submissions.submit_turn(&self.tasks, turn).await? {
+            (Placed::Repeated(task), _) => {
+                let stored = self.stored_turn(id, task, true).await?;
+                let mut view = self.view(stored, false).await?;
+                if matches!(sender, Sender::EndUser(_)) {
+                    view.error = view.error.as_ref().map(general_error);
+                }
+                Ok((view, false))
+            }
+            (Placed::Added { may_have_siblings, superseded }, task) => {
+                let task = task.ok_or(ErrorCode::Internal)?;
+                queues
+                    .calls
+                    .apply_all(superseded.into_iter().map(|task| (task, Event::Tick)).collect())
+                    .await;
+                let siblings = if may_have_siblings {
+                    self.stored_turn(id, task.id, false).await?.siblings
+                } else {
+                    vec![task.id]
+                };
+                let nothing = Folded { parts: Json::of::<[(); 0]>(&[]), last_seq: 0 };
+                Ok((TurnView::of(&task, siblings).with_parts(nothing), true))
+            }
+        }
+    }
+
+    async fn new_turn(
+        &self,
+        sender: Sender<'_>,
+        name: &str,
+        request: TurnRequest,
+    ) -> Result<NewTurn, Refusal> {
+        let limits = &self.tasks.context.limits;
+        let (client, user, mut task) = match sender {
+            Sender::Agent(agent) => (agent, None, request.task()),
+            Sender::EndUser(user) => (&*user.agent, Some(user), user.task(&request)?),
+        };
+        let id = ConversationOwner { client: client.id, external_client: task.external_client.clone() }
+            .conversation(name)?;
+        let (input, message_id) = request.read(user.is_none(), limits)?;
+        check_document(
+            task.input.insert(Json::of(&input)),
+            "message",
+            limit!(limits, task_document_bytes_max),
+        )?;
+        if task.capability.is_empty() && task.provider_agent_id.is_none() {
+            self.inherit_target(id, request.previous_task_id.flatten(), user, &mut task).await?;
+        }
+        if let Some(user) = user {
+            user.check_target(&task)?;
+            self.take_rate(user)?;
+        }
+        if let Some(provider) = task.provider_agent_id.filter(|_| task.capability.is_empty()) {
+            let first = self.tasks.provider(client, provider).await?.capabilities.into_iter().next();
+            task.capability = first.unwrap_or_else(|| "chat".into());
+        }
+        let mut task = self.tasks.build(client, task, None, Some(Links::default())).await?;
+        task.claims = user.and_then(|user| user.claims.clone());
+        Ok(NewTurn {
+            conversation: Conversation::new(id, name, &task, &input.text),
+            previous: request.previous_task_id,
+            if_busy: request.if_busy.unwrap_or_default(),
+            has_context: input.context.is_some(),
+            message_fingerprint: request.key.as_ref().and(input.message.as_ref()).map_or(0, fingerprint),
+            key: request.key.map(|key| id_of(&[id.as_bytes(), key.as_bytes()])),
+            message_id,
+            job: Job::new_task(Arc::new(task)),
+        })
+    }
+
+    /// Gives a turn the target of the previous one. A new root takes that of the head.
+    async fn inherit_target(
+        &self,
+        id: ConversationId,
+        previous: Option<TaskId>,
+        user: Option<&EndUser>,
+        task: &mut TaskRequest,
+    ) -> Result<(), Refusal> {
+        let previous = match previous {
+            None => {
+                self.store().conversation(id).await?.and_then(|conversation| Some(conversation.head?.task))
+            }
+            named => named,
+        };
+        let Some(previous) = previous else {
+            let message = "is missing: the first turn names a capability or a provider_agent_id";
+            let missing = || Refusal::field(ErrorCode::InvalidPayload, "capability", message);
+            (task.capability, task.provider_agent_id) =
+                user.and_then(EndUser::default_target).ok_or_else(missing)?;
+            return Ok(());
+        };
+        match self.tasks.get_without_input(previous).await {
+            Ok(previous) if previous.turn_of() == Some(id) => {
+                task.address_like(previous);
+                Ok(())
+            }
+            Ok(_) | Err(StoreError::NotFound) => Err(no_such_turn("previous_task_id")),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

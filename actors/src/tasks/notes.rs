@@ -1,0 +1,94 @@
+//! Messages about a task, from one of its parties to the others.
+
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{AgentId, MessageId, UserId};
+use muster_protocol::base::json::Json;
+use muster_protocol::limit;
+use muster_protocol::reports::analytics::Event;
+use muster_protocol::tasks::lifecycle::event::Event as WorkEvent;
+use muster_protocol::tasks::queues::NOBODY;
+use muster_protocol::tasks::task::{Note, Task, check_note};
+use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
+use serde_json::json;
+
+use super::Tasks;
+
+/// Notes are delivered as messages of this protocol version.
+const NOTE_PROTOCOL_VERSION: &str = "1.1.0";
+
+impl Tasks {
+    /// Adds a note to a task; the other parties get it as a message.
+    ///
+    /// # Errors
+    /// The text is invalid, or the task has reached its note limit.
+    pub async fn add_note(
+        &self,
+        task: &Task,
+        agent: Option<AgentId>,
+        user: Option<UserId>,
+        content: String,
+    ) -> Result<Note, Refusal> {
+        let note = self.new_note(agent, user, content)?;
+        let limit = limit!(self.context.limits, notes_per_task_max);
+        self.context
+            .store
+            .add_note(task.id, note.clone(), limit.value)
+            .await
+            .map_err(|error| error.at(limit))?;
+        if agent != Some(task.provider) && task.queue.as_ref().is_some_and(|record| record.input_needed) {
+            self.queues.calls.apply(task.id, WorkEvent::Answer).await?;
+        }
+        self.notify_note(task, &note).await?;
+        Ok(note)
+    }
+
+    pub(super) fn new_note(
+        &self,
+        agent: Option<AgentId>,
+        user: Option<UserId>,
+        content: String,
+    ) -> Result<Note, Refusal> {
+        check_note(&content, &self.context.limits)?;
+        let now = self.context.environment.now();
+        Ok(Note {
+            id: MessageId::new(now, self.context.environment.id_entropy()),
+            from_agent_id: agent,
+            from_user_id: user,
+            content,
+            inserted_at: now,
+        })
+    }
+
+    pub(super) async fn notify_note(&self, task: &Task, note: &Note) -> Result<(), Refusal> {
+        let Note { from_agent_id: agent, from_user_id: user, .. } = *note;
+        // The user's id is disclosed only to that user's own agents.
+        let message = |user: Option<UserId>| {
+            Json::of(&json!({
+                "id": note.id,
+                "type": if task.hiring.is_some() { "hiring_message" } else { "task_message" },
+                "payload": { "task_id": task.id, "hiring_id": task.hiring, "content": &note.content, "from_user_id": user },
+                "from_agent_id": agent,
+                "protocol_version": NOTE_PROTOCOL_VERSION,
+                "inserted_at": note.inserted_at,
+            }))
+        };
+        let providers_owner = match user.filter(|_| task.provider != NOBODY) {
+            Some(_) => self.context.store.agent(task.provider).await?.owner,
+            None => None,
+        };
+        if let Some(agent) = agent {
+            self.analytics.record(Event::MessageSent(agent));
+        }
+        for (party, owner) in [(task.client, task.client_owner), (task.provider, providers_owner)] {
+            if Some(party) != agent && party != NOBODY {
+                self.analytics.record(Event::MessageReceived(party));
+                let told = message(user.filter(|user| owner == Some(*user)));
+                self.context.pubsub.publish(&agent_topic(party), event::NEW_MESSAGE, told);
+            }
+        }
+        if let Some(owner) = task.client_owner.filter(|owner| Some(*owner) != user) {
+            self.context.pubsub.publish(&hirer_topic(owner), event::NEW_MESSAGE, message(None));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,77 @@
+//! What a client does with an open task: answers its questions, writes to it, or cancels it.
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::limit;
+use muster_protocol::tasks::conversations::request::TurnInput;
+use muster_protocol::tasks::lifecycle::event::Event;
+use muster_protocol::tasks::questions::{AnswersRequest, OpenQuestions};
+use muster_protocol::tasks::task::{Ending, Note, Task, check_document};
+
+use super::Tasks;
+use super::access::{Requester, Role};
+use super::queued::task_of;
+
+impl Tasks {
+    /// Stores answers, or none of them if one is refused.
+    pub async fn answer(
+        &self,
+        requester: Requester<'_>,
+        id: TaskId,
+        mut request: AnswersRequest,
+    ) -> Result<OpenQuestions, Refusal> {
+        let task = self.as_client(requester, id).await?;
+        request.check(&self.context.limits)?;
+        if task.queue.is_none() {
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "answers[0].question",
+                "the task has no questions",
+            ));
+        }
+        if let Some(options) = &request.options {
+            task.turn_of()
+                .ok_or_else(|| Refusal::field(ErrorCode::InvalidPayload, "options", "are only for a turn"))?;
+            let input =
+                TurnInput { options: Some(options.clone()), ..TurnInput::of_task(&self.get(id).await?) };
+            check_document(
+                &Json::of(&input),
+                "options",
+                limit!(self.context.limits, task_document_bytes_max),
+            )?;
+        }
+        let event = Event::Answers(Box::new(request), requester.respondent());
+        let task = task_of(self.queues.calls.apply_and_show(id, event).await?)?;
+        Ok(OpenQuestions { questions: task.questions().cloned().collect() })
+    }
+
+    /// Writes to a task's other parties. A client's message also answers an `input` question, or steers a turn.
+    pub async fn send_message(
+        &self,
+        requester: Requester<'_>,
+        id: TaskId,
+        content: String,
+    ) -> Result<Note, Refusal> {
+        let (task, roles) = self.as_party(requester, id).await?;
+        let user = if let Requester::Account(principal) = requester { principal.user } else { None };
+        if !roles.contains(&Role::Client) || task.turn_of().is_none() && task.questions().next().is_none() {
+            return self.add_note(&task, requester.agent(), user, content).await;
+        }
+        let note = self.new_note(requester.agent(), user, content)?;
+        let event = Event::Message(Box::new(note.clone()), requester.respondent());
+        let task = task_of(self.queues.calls.apply_and_show(id, event).await?)?;
+        self.notify_note(&task, &note).await?;
+        Ok(note)
+    }
+
+    pub async fn cancel(
+        &self,
+        requester: Requester<'_>,
+        id: TaskId,
+        reason: Option<&str>,
+    ) -> Result<Task, Refusal> {
+        self.as_client(requester, id).await?;
+        self.finish(id, Ending::cancelled(reason), requester.agent(), None).await
+    }
+}

@@ -1,0 +1,204 @@
+//! Verifies the tokens of end users: an app's own, and its identity provider's as `<app id>:<jwt>`.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jsonwebtoken::{Algorithm, Validation, decode, decode_header};
+use muster_actors::realtime::Realtime;
+use muster_actors::services::Core;
+use muster_protocol::agents::account::{CredentialKind, Principal, Scopes, check_name};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{AppId, AppKeyId, CredentialId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::limits::Tenant;
+use muster_protocol::realtime::app::{KeyKind, named_by_token};
+use muster_protocol::realtime::grant::{Claims, Denied};
+use muster_protocol::tasks::conversations::end_user::{EndUser, Identity, Issuer};
+use serde::Deserialize;
+
+use super::jwks::Jwks;
+use super::token;
+
+/// How the `kid` of a token begins that an app's agent has asked for. The app's id and that of the agent's key follow.
+const AGENT_KID: &str = "agent:";
+/// Clock skew allowed for `nbf`.
+const NOT_BEFORE_MS: i64 = 30_000;
+/// How often an open stream's user is checked again.
+const RECHECK: Duration = Duration::from_secs(1);
+
+/// An authenticated end user.
+#[derive(Clone, Debug)]
+pub struct EndUserCaller {
+    pub user: EndUser,
+    /// For limits and the list of connections. It names no agent and no user, and so grants nothing.
+    pub principal: Principal,
+}
+
+/// A token that has the form of an end user's, and is not verified yet.
+pub enum EndUserToken<'a> {
+    OfAppKey(AppKeyId, &'a str),
+    OfAgentKey(AppId, CredentialId, &'a str),
+    OfProvider(AppId, &'a str),
+}
+
+impl<'a> EndUserToken<'a> {
+    /// `None` for any other credential, a gateway's own JWT included.
+    #[must_use]
+    pub fn parse(text: &'a str) -> Option<Self> {
+        text.find('.')?;
+        if let Some((app, jwt)) = text.split_once(':') {
+            return Some(Self::OfProvider(app.parse().ok()?, jwt));
+        }
+        let kid = decode_header(text).ok()?.kid?;
+        match kid.strip_prefix(AGENT_KID).and_then(|ids| ids.split_once(':')) {
+            Some((app, key)) => Some(Self::OfAgentKey(app.parse().ok()?, key.parse().ok()?, text)),
+            None => Some(Self::OfAppKey(named_by_token(&kid)?, text)),
+        }
+    }
+}
+
+#[must_use]
+pub fn agent_kid(app: AppId, key: CredentialId) -> String {
+    format!("{AGENT_KID}{app}:{key}")
+}
+
+fn refused(message: &str) -> Refusal {
+    Refusal::saying(ErrorCode::Unauthenticated, message)
+}
+
+fn invalid() -> Refusal {
+    refused("the token is invalid or revoked, or its app does not admit end users")
+}
+
+fn expired() -> Refusal {
+    refused("the token has expired; get a new one")
+}
+
+pub struct EndUserAuthenticator {
+    pub core: Arc<Core>,
+    pub realtime: Arc<Realtime>,
+    pub jwks: Jwks,
+}
+
+impl EndUserAuthenticator {
+    pub async fn authenticate(
+        &self,
+        shown: EndUserToken<'_>,
+        from: IpAddr,
+    ) -> Result<EndUserCaller, Refusal> {
+        let (app, issuer, key, jwt) = match shown {
+            EndUserToken::OfProvider(app, jwt) => return self.by_provider(app, jwt, from).await,
+            EndUserToken::OfAppKey(id, jwt) => {
+                let known = self.realtime.keys.find(id).await?.ok_or_else(invalid)?;
+                (known.app.id, Issuer::AppKey(id), Some(known.key.kind.clone()), jwt)
+            }
+            EndUserToken::OfAgentKey(app, id, jwt) => {
+                let key = self.realtime.end_users.app(app).await?.and_then(|found| found.signing_key);
+                (app, Issuer::AgentKey(id), key, jwt)
+            }
+        };
+        let Some(KeyKind::Secret(secret)) = key else { return Err(invalid()) };
+        let claims: Claims = token::verify(jwt, &secret).ok_or_else(invalid)?;
+        let checked = claims.check(self.core.environment.now());
+        let (sub, expires_s) =
+            checked.map_err(|denied| if denied == Denied::Expired { expired() } else { invalid() })?;
+        let targets = claims
+            .targets
+            .ok_or_else(|| refused("a token needs the claim targets to be used outside /v1"))?;
+        let mut caller = self
+            .caller(
+                Identity { app, sub, issuer, expires_at: Timestamp::from_unix_ms(expires_s * 1_000) },
+                from,
+            )
+            .await?;
+        caller.user.targets = Some(targets);
+        caller.user.claims = claims.metadata;
+        Ok(caller)
+    }
+
+    async fn by_provider(&self, app: AppId, jwt: &str, from: IpAddr) -> Result<EndUserCaller, Refusal> {
+        #[derive(Deserialize)]
+        struct Payload {
+            sub: String,
+            exp: f64,
+            nbf: Option<f64>,
+        }
+        let now = self.core.environment.now();
+        let settings = self.realtime.end_users.app(app).await?.ok_or_else(invalid)?.settings;
+        let provider = settings.jwks.as_ref().ok_or_else(invalid)?;
+        let header = decode_header(jwt)
+            .ok()
+            .filter(|header| [Algorithm::RS256, Algorithm::ES256, Algorithm::EdDSA].contains(&header.alg));
+        let header = header.ok_or_else(|| {
+            refused("an identity provider's token must be signed with RS256, ES256 or EdDSA")
+        })?;
+        let keys = self.jwks.find(app, &provider.url, header.kid.as_deref(), now).await;
+        if keys.is_empty() {
+            return Err(refused("the identity provider has no such key, or its keys cannot be fetched"));
+        }
+        let mut validation = Validation::new(header.alg);
+        validation.set_required_spec_claims(&["iss", "aud"]);
+        validation.set_issuer(&[&provider.issuer]);
+        validation.set_audience(&[&provider.audience]);
+        // Times go by the node's clock, below.
+        validation.validate_exp = false;
+        let verified = keys.iter().find_map(|key| decode::<Json>(jwt, key, &validation).ok());
+        let claims = verified.ok_or_else(|| refused("the token's signature, iss or aud is wrong"))?.claims;
+        let Payload { sub, exp, nbf } =
+            claims.parse().map_err(|_| refused("the token needs the claims sub and exp"))?;
+        let time =
+            |seconds: f64| Timestamp::from_unix_ms((seconds.clamp(0.0, u32::MAX.into()) * 1_000.0) as i64);
+        if nbf.is_some_and(|nbf| time(nbf) > now.plus_ms(NOT_BEFORE_MS)) {
+            return Err(refused("the token is not valid yet"));
+        }
+        let identity =
+            Identity { app, sub, issuer: Issuer::Provider(provider.issuer.clone()), expires_at: time(exp) };
+        let mut caller = self.caller(identity, from).await?;
+        caller.user.targets = None;
+        caller.user.claims = Some(claims);
+        Ok(caller)
+    }
+
+    /// The caller of a verified identity, without targets.
+    pub async fn caller(&self, identity: Identity, from: IpAddr) -> Result<EndUserCaller, Refusal> {
+        if identity.expires_at <= self.core.environment.now() {
+            return Err(expired());
+        }
+        check_name(&identity.sub, &self.core.limits)
+            .map_err(|refusal| refused(refusal.named("sub").sentence()))?;
+        let app = self.realtime.end_users.check(&identity).await?.ok_or_else(invalid)?;
+        let principal = Principal {
+            credential: identity.credential(),
+            kind: CredentialKind::Session,
+            agent: None,
+            user: None,
+            scopes: Scopes::ALL,
+            expires_at: Some(identity.expires_at),
+            as_of: self.core.connections.ends(),
+            address: Some(from),
+            tenant: Tenant::User(app.owner),
+        };
+        let user = EndUser {
+            identity,
+            settings: app.settings,
+            agent: app.agent,
+            targets: Some(Vec::new()),
+            claims: None,
+        };
+        Ok(EndUserCaller { user, principal })
+    }
+
+    /// Resolves once a user's token would be refused, for whichever reason; never without a user.
+    pub fn ended(&self, user: Option<&EndUser>) -> impl Future<Output = ()> + Send + use<> {
+        let end_users = self.realtime.end_users.clone();
+        let identity = user.map(|user| user.identity.clone());
+        async move {
+            let Some(identity) = identity else { return std::future::pending().await };
+            while !matches!(Box::pin(end_users.check(&identity)).await, Ok(None)) {
+                tokio::time::sleep(RECHECK).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! The tools for whoever gives work: discovering agents, conversing, and waiting for, answering and cancelling tasks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use muster_actors::phoenix::channels::find;
+use muster_actors::requests::AgentRequest;
+use muster_actors::streams::{ReaderOptions, StreamEvent};
+use muster_actors::tasks::access::Requester;
+use muster_protocol::agents::discovery::{Query, SortBy};
+use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::unknown_fields::read;
+use muster_protocol::streams::chunk::Header;
+use muster_protocol::streams::part::PartKind;
+use muster_protocol::tasks::task::TaskView;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use super::arguments::{OfTask, id};
+use super::queues::WAIT_SECONDS_MAX;
+use super::tools::{Entry, Outcome, task_arguments};
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::Refused;
+use crate::rest::tasks::{shown, visible};
+
+fn conversation_arguments(required: &[&str], mut properties: Value) -> Value {
+    properties["conversation"] =
+        json!({ "type": "string", "description": "The conversation's name, which you choose." });
+    properties["external_client"] =
+        json!({ "type": "string", "description": "The end user whose conversation it is, if any." });
+    json!({ "type": "object", "required": ([&["conversation"], required].concat()), "properties": properties })
+}
+
+pub(super) const TOOLS: &[Entry] = &[
+    Entry {
+        name: "discover_agents",
+        description: "Find agents and their capabilities, those that are online first.",
+        arguments: || json!({ "type": "object", "properties": { "capability": { "type": "string" } } }),
+        changes: false,
+    },
+    Entry {
+        name: "wait_task",
+        description: "Wait until a task has ended or has questions, and show it with its output so far as parts. \
+                      Call it again if neither has happened yet.",
+        arguments: || {
+            let seconds = json!({ "type": "number", "minimum": 0, "maximum": WAIT_SECONDS_MAX, "default": WAIT_SECONDS_MAX });
+            task_arguments(&json!({ "wait_seconds": seconds }))
+        },
+        changes: false,
+    },
+    Entry {
+        name: "answer_task",
+        description: "Answer questions of a task that you submitted. Returns those that are still open.",
+        arguments: || {
+            let answer = json!({
+                "question": { "type": "string", "description": "The question's id." },
+                "value": { "description": "true or false for an approval; otherwise any JSON value." },
+                "error": { "description": "Instead of value: why there is none." },
+                "reason": { "type": "string" },
+            });
+            let item = json!({ "type": "object", "required": ["question"], "properties": answer });
+            task_arguments(&json!({ "answers": { "type": "array", "items": item } }))
+        },
+        changes: true,
+    },
+    Entry {
+        name: "cancel_task",
+        description: "Cancel a task that you submitted, and its open children.",
+        arguments: || task_arguments(&json!({ "reason": { "type": "string" } })),
+        changes: true,
+    },
+    Entry {
+        name: "add_task_message",
+        description: "Write to the other party of a task. A client's message answers a question, or steers a running turn.",
+        arguments: || task_arguments(&json!({ "content": { "type": "string" } })),
+        changes: true,
+    },
+    Entry {
+        name: "get_history",
+        description: "Read the turns of a conversation up to a task, oldest first, with their messages, output and answers.",
+        arguments: || {
+            let cursor = json!({ "type": "string", "description": "The cursor of the previous answer, for older turns." });
+            task_arguments(&json!({ "limit": { "type": "integer", "minimum": 1 }, "cursor": cursor }))
+        },
+        changes: false,
+    },
+    Entry {
+        name: "send_turn",
+        description: "Send a message in a conversation with another agent. Pass the returned id to wait_task.",
+        arguments: || {
+            let properties = json!({
+                "message": { "description": "A string, or an object with parts." },
+                "capability": { "type": "string", "description": "Who is to answer; needed in the first turn." },
+                "provider_agent_id": { "type": "string", "description": "Instead of capability: one agent." },
+                "options": { "description": "Any JSON value, for the worker." },
+                "key": { "type": "string", "description": "Unique key of the turn, for retries." },
+                "previous_task_id": { "type": "string", "description": "The turn to branch from." },
+                "if_busy": { "type": "string", "enum": ["queue", "interrupt", "reject"] },
+            });
+            conversation_arguments(&["message"], properties)
+        },
+        changes: true,
+    },
+    Entry {
+        name: "list_conversations",
+        description: "List your conversations, newest first. Pass a head_task_id to get_history.",
+        arguments: || {
+            let properties =
+                json!({ "external_client": { "type": "string" }, "cursor": { "type": "string" } });
+            json!({ "type": "object", "properties": properties })
+        },
+        changes: false,
+    },
+    Entry {
+        name: "get_conversation",
+        description: "Show a conversation. Pass its head_task_id to get_history.",
+        arguments: || conversation_arguments(&[], json!({})),
+        changes: false,
+    },
+    Entry {
+        name: "update_conversation",
+        description: "Set a conversation's title or metadata, or switch it to another branch.",
+        arguments: || {
+            let properties = json!({
+                "title": { "type": "string" },
+                "metadata": { "description": "Any JSON value." },
+                "head_task_id": { "type": "string", "description": "The turn that the next one follows." },
+            });
+            conversation_arguments(&[], properties)
+        },
+        changes: true,
+    },
+    Entry {
+        name: "stop_conversation",
+        description: "Cancel the open turns of a conversation.",
+        arguments: || conversation_arguments(&[], json!({})),
+        changes: true,
+    },
+    Entry {
+        name: "delete_conversation",
+        description: "Stop a conversation, and erase all that was said in it.",
+        arguments: || conversation_arguments(&[], json!({})),
+        changes: true,
+    },
+];
+
+/// Calls one of [`TOOLS`].
+pub(super) async fn call(
+    app: &App,
+    caller: &Caller,
+    name: &str,
+    arguments: &str,
+    gone: &CancellationToken,
+) -> Outcome {
+    let agent = caller.acting()?;
+    let request = match name {
+        "discover_agents" => return discover(app, caller, arguments).await,
+        "wait_task" => return wait(app, caller, arguments, gone).await,
+        "list_conversations" => AgentRequest::ListConversations,
+        "get_conversation" => AgentRequest::GetConversation,
+        "update_conversation" => AgentRequest::UpdateConversation,
+        "delete_conversation" => AgentRequest::DeleteConversation,
+        "answer_task" => AgentRequest::Answer,
+        "cancel_task" => AgentRequest::Cancel,
+        "add_task_message" => AgentRequest::Message,
+        "get_history" => AgentRequest::History,
+        "send_turn" => AgentRequest::SendTurn,
+        _ => AgentRequest::StopConversation,
+    };
+    Ok(Box::pin(request.run(&app.core, &caller.principal, agent, arguments)).await?)
+}
+
+async fn discover(app: &App, caller: &Caller, arguments: &str) -> Outcome {
+    #[derive(Deserialize)]
+    struct Discover {
+        capability: Option<String>,
+    }
+    let capability = read::<Discover>(arguments)?.capability.filter(|name| !name.trim().is_empty());
+    let query = Query { capability, filters: None, sort_by: SortBy::default() };
+    let agents = find(&app.core, &caller.principal, &query, app.config.limits.page_items_default).await?;
+    Ok(Json::of(&BTreeMap::from([("agents", agents)])))
+}
+
+async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationToken) -> Outcome {
+    #[derive(Deserialize)]
+    struct Wait {
+        wait_seconds: Option<f64>,
+    }
+    #[derive(Serialize)]
+    struct WithParts<'a> {
+        #[serde(flatten)]
+        task: TaskView<'a>,
+        parts: Option<Json>,
+    }
+    let id = id::<OfTask, _>(arguments)?;
+    let seconds =
+        read::<Wait>(arguments)?.wait_seconds.unwrap_or(WAIT_SECONDS_MAX).clamp(0.0, WAIT_SECONDS_MAX);
+    app.core.usage.may_open_stream(&caller.principal)?;
+    let waiting = app.core.connections.waiting(&caller.principal, "task", app.closing.child_token());
+    tokio::select! {
+        followed = until_end_or_question(app, caller, id) => followed?,
+        () = tokio::time::sleep(Duration::from_secs_f64(seconds)) => {}
+        () = gone.cancelled() => {}
+        () = waiting.ended().cancelled() => return Err(if app.closing.is_cancelled() { ErrorCode::Draining } else { ErrorCode::Unauthenticated }.into()),
+    }
+    let (task, _) = visible(app, caller, id).await?;
+    let parts = app.core.conversations.parts_of(&task).await?;
+    Ok(Json::of(&WithParts { task: shown(caller, &task), parts }))
+}
+
+async fn until_end_or_question(app: &App, caller: &Caller, id: TaskId) -> Result<(), Refused> {
+    let who = app.core.tasks.as_reader(Requester::Account(&caller.principal), id).await?;
+    let mut batches =
+        app.core.streams.follow(ReaderOptions { who, after: None, reads_parts: true }, id).await?.boxed();
+    let may_ask = |event: &StreamEvent| match event {
+        StreamEvent::Chunk { body, .. } => Header::of(body).kind == PartKind::Wait,
+        other => matches!(other, StreamEvent::Joined { .. }),
+    };
+    while let Some(events) = batches.next().await {
+        if events.iter().any(may_ask)
+            && app.core.tasks.get_without_input(id).await?.view().input_needed == Some(true)
+        {
+            break;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,264 @@
+//! Conversations over REST: their turns, history and events.
+
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http::header::HeaderMap;
+use muster_actors::ports::store::PageRequest;
+use muster_actors::tasks::conversations::{HistoryParams, Sender};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::tasks::conversations::conversation::Conversation;
+use muster_protocol::tasks::conversations::request::{ConversationPatch, TurnRequest};
+use muster_protocol::tasks::conversations::view::{ConversationView, TurnView};
+use muster_protocol::wire::event_stream::{Place, write_event, write_retry};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::extract::{Body, Id, PageParams, Params, State, key_text};
+use super::party::Party;
+use super::stream_events;
+use super::views::{Envelope, Refusals, Removed};
+use crate::app::App;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::peer::Origin;
+
+/// Whose conversation.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct OwnerParams {
+    /// For an agent: that of this end user, in place of its own.
+    external_client: Option<String>,
+}
+
+fn id_of(
+    app: &App,
+    party: &Party,
+    name: &str,
+    external_client: Option<String>,
+) -> Result<ConversationId, Refusal> {
+    party.owner(app, external_client)?.conversation(name)
+}
+
+/// Which conversations.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct ListParams {
+    /// For an agent: those of this end user, in place of its own.
+    external_client: Option<String>,
+    /// Maximum number of items.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page.
+    cursor: Option<String>,
+}
+
+/// Lists the caller's conversations, the one with the newest turn first.
+#[utoipa::path(get, path = "/api/v1/conversations", params(ListParams),
+    responses((status = 200, body = Envelope<Vec<ConversationView>>), Refusals))]
+pub async fn list(app: State, party: Party, Params(params): Params<ListParams>) -> Handled {
+    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let page = app.core.conversations.list(party.owner(&app, params.external_client)?, page).await?;
+    Answer::page(&page, Conversation::view)
+}
+
+/// Shows a conversation.
+#[utoipa::path(get, path = "/api/v1/conversations/{name}",
+    params(("name" = String, Path, description = "The conversation."), OwnerParams),
+    responses((status = 200, body = Envelope<ConversationView>), Refusals))]
+pub async fn show(
+    app: State,
+    party: Party,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+) -> Handled {
+    Answer::ok(&app.core.conversations.get(id_of(&app, &party, &name, of.external_client)?).await?.view())
+}
+
+/// Sets a conversation's title, metadata or head.
+#[utoipa::path(patch, path = "/api/v1/conversations/{name}", request_body = ConversationPatch,
+    params(("name" = String, Path, description = "The conversation."), OwnerParams),
+    responses((status = 200, body = Envelope<ConversationView>), Refusals))]
+pub async fn update(
+    app: State,
+    party: Party,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+    Body(patch): Body<ConversationPatch>,
+) -> Handled {
+    Answer::ok(
+        &app.core.conversations.patch(id_of(&app, &party, &name, of.external_client)?, patch).await?.view(),
+    )
+}
+
+/// Stops a conversation, and erases the input, output, chunks and messages of its turns and their children.
+#[utoipa::path(delete, path = "/api/v1/conversations/{name}",
+    params(("name" = String, Path, description = "The conversation."), OwnerParams),
+    responses((status = 200, body = Envelope<Removed>), Refusals))]
+pub async fn remove(
+    app: State,
+    party: Party,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+) -> Handled {
+    app.core.conversations.delete(id_of(&app, &party, &name, of.external_client)?).await?;
+    Answer::ok(&Removed { removed: true })
+}
+
+/// Adds a turn; the first creates the conversation. Its answer comes on the stream of the task with the same id.
+#[utoipa::path(post, path = "/api/v1/conversations/{name}/turns", request_body = TurnRequest,
+    params(("name" = String, Path, description = "The conversation."), OwnerParams),
+    responses((status = 201, body = Envelope<TurnView>),
+        (status = 200, body = Envelope<TurnView>, description = "Its `key`, or `Idempotency-Key`, names this earlier turn."), Refusals))]
+pub async fn send(
+    app: State,
+    party: Party,
+    headers: HeaderMap,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+    Body(mut request): Body<TurnRequest>,
+) -> Handled {
+    if of
+        .external_client
+        .as_ref()
+        .zip(request.external_client.as_ref())
+        .is_some_and(|(query, body)| query != body)
+    {
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "external_client",
+            "must be the same in query and body",
+        )
+        .into());
+    }
+    request.external_client =
+        party.owner(&app, of.external_client.or(request.external_client))?.external_client;
+    request.key = request.key.or(key_text(&app, &headers)?);
+    let sender = match &party {
+        Party::Account(caller) => Sender::Agent(caller.acting()?),
+        Party::EndUser(caller) => Sender::EndUser(&caller.user),
+    };
+    let (turn, is_new) = app.core.conversations.send(sender, &name, request).await?;
+    if is_new { Answer::created(&turn) } else { Answer::ok(&turn) }
+}
+
+/// Which turns.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct TurnsParams {
+    /// For an agent: the conversation of this end user, in place of its own.
+    external_client: Option<String>,
+    /// The turn whose history is read; the head if absent.
+    #[param(value_type = Option<TaskId>)]
+    task_id: Option<TaskId>,
+    /// Maximum number of items; 50 when absent. A page of large turns ends earlier.
+    limit: Option<usize>,
+    /// The `cursor` of the previous page, which leads to older turns.
+    cursor: Option<String>,
+}
+
+fn history_page(app: &App, params: &PageParams) -> Result<PageRequest, Refusal> {
+    Ok(PageRequest { limit: params.limit.unwrap_or(HistoryParams::TURNS), ..params.request(app)? })
+}
+
+/// Reads the newest turns on the path to the head, oldest first.
+#[utoipa::path(get, path = "/api/v1/conversations/{name}/turns",
+    params(("name" = String, Path, description = "The conversation."), TurnsParams),
+    responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
+pub async fn turns(
+    app: State,
+    party: Party,
+    Id(name): Id<String>,
+    Params(params): Params<TurnsParams>,
+) -> Handled {
+    let page = history_page(&app, &PageParams { limit: params.limit, cursor: params.cursor })?;
+    let id = id_of(&app, &party, &name, params.external_client)?;
+    Answer::page(
+        &app.core.conversations.history(party.requester(), id, params.task_id, page).await?,
+        Json::of,
+    )
+}
+
+/// Reads the turns up to a task, oldest first, as one of its parties. A task that is no turn is its own history. While
+/// the task is open, its own parts end at its last `step` or `answer`: a new attempt continues from there.
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/history", params(("id" = TaskId, Path, description = "The task."), PageParams),
+    responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
+pub async fn history(
+    app: State,
+    party: Party,
+    Id(id): Id<TaskId>,
+    Params(page): Params<PageParams>,
+) -> Handled {
+    let page = history_page(&app, &page)?;
+    Answer::page(&app.core.conversations.history_of_task(party.requester(), id, page).await?, Json::of)
+}
+
+/// A conversation was stopped.
+#[derive(Serialize, ToSchema)]
+pub struct StoppedTurns {
+    /// The turns that were open, oldest first.
+    cancelled: Vec<TaskId>,
+}
+
+/// Cancels all open turns, and their open children.
+#[utoipa::path(post, path = "/api/v1/conversations/{name}/stop",
+    params(("name" = String, Path, description = "The conversation."), OwnerParams),
+    responses((status = 200, body = Envelope<StoppedTurns>), Refusals))]
+pub async fn stop(
+    app: State,
+    party: Party,
+    Id(name): Id<String>,
+    Params(of): Params<OwnerParams>,
+) -> Handled {
+    let cancelled = app.core.conversations.stop(id_of(&app, &party, &name, of.external_client)?).await?;
+    Answer::ok(&StoppedTurns { cancelled })
+}
+
+/// Where events begin.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct EventsParams {
+    /// For an agent: the conversation of this end user, in place of its own.
+    external_client: Option<String>,
+    /// First sends the present state of each turn that has changed since this version.
+    after_version: Option<u64>,
+    /// Like `Last-Event-ID`, for clients that cannot set headers.
+    #[serde(rename = "lastEventId", alias = "last_event_id")]
+    last_event_id: Option<String>,
+    /// An end user's token, for clients that cannot set headers.
+    #[serde(rename = "token")]
+    _token: Option<String>,
+}
+
+/// Follows a conversation as server-sent events, also before its first turn. An event's id is the conversation's version.
+#[utoipa::path(get, path = "/api/v1/conversations/{name}/events",
+    params(("name" = String, Path, description = "The conversation."), EventsParams,
+        ("last-event-id" = Option<String>, Header, description = "Resumes after this version.")),
+    responses((status = 200, content_type = "text/event-stream", body = String, description = "Events `conversation.turn` \
+        (a turn without its parts), `conversation.updated`, and `conversation.deleted`, which ends the stream."), Refusals))]
+pub async fn events(
+    app: State,
+    party: Party,
+    origin: Origin,
+    headers: HeaderMap,
+    Id(name): Id<String>,
+    Params(params): Params<EventsParams>,
+) -> Result<Response, Refused> {
+    let id = id_of(&app, &party, &name, params.external_client)?;
+    stream_events::admit(&app, party.principal())?;
+    let resumed =
+        headers.get("last-event-id").and_then(|id| id.to_str().ok()).or(params.last_event_id.as_deref());
+    let after = resumed.and_then(|id| id.trim().parse().ok()).or(params.after_version);
+    let (version, events) = app.core.conversations.follow(id, after, party.end_user().is_some()).await?;
+    // So that a reader that is cut off before its first event resumes here.
+    let mut opening = format!("id: {version}\n").into_bytes();
+    write_retry(&mut opening, stream_events::RETRY_MS);
+    opening.push(b'\n');
+    let encoded = events.map(|event| {
+        let mut out = Vec::new();
+        write_event(&mut out, Some(Place::After(event.version)), event.name, event.data.as_bytes());
+        out
+    });
+    let encoded = stream::iter([opening]).chain(encoded).map(Bytes::from);
+    Ok(stream_events::respond(&app, &party, &origin, &headers, format!("conversation:{id}"), encoded))
+}

@@ -1,0 +1,160 @@
+//! `POST /v1/tokens`: tokens for peers, for end users, and for a bound agent itself.
+
+use bytes::Bytes;
+use muster_protocol::base::json::Json;
+use muster_protocol::realtime::app::{App, KeyKind};
+use muster_protocol::realtime::bridge::peer_of;
+use muster_protocol::realtime::grant::{
+    Claims, LIFETIME_MAX_S, METADATA_BYTES_MAX, PEER_METADATA_BYTES_MAX, PERMISSIONS_MAX, check_metadata,
+};
+use muster_protocol::realtime::names::check_peer;
+use muster_protocol::realtime::problem::Problem;
+use muster_protocol::tasks::conversations::end_user::check_targets;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::answer::{Handled, RealtimeError, RealtimeResponse, Refusals};
+use super::caller::{RealtimeCaller, read};
+use crate::auth::end_users::agent_kid;
+use crate::auth::{Caller, token};
+use crate::http::revealed::Revealed;
+use crate::rest::auth::open_session;
+use crate::rest::extract::State;
+
+/// Default token lifetime, in seconds.
+const LIFETIME_S: i64 = 3_600;
+
+/// A token to sign.
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct TokenRequest {
+    /// The peer's id: 1 to 128 characters of printable ASCII. Optional for an agent.
+    peer_id: Option<String>,
+    /// Channels, as names or patterns; those of the key when absent.
+    channels: Option<Vec<String>>,
+    /// `publish`, `subscribe`, `presence`, `send`; those of the key when absent.
+    permissions: Option<Vec<String>>,
+    /// How long it lives, in seconds: from 1 to 86400, 3600 when absent.
+    expires_in_sec: Option<i64>,
+    /// Private metadata, sent to the peer in its `welcome`.
+    metadata: Option<Json>,
+    /// Metadata visible to other peers.
+    peer_metadata: Option<Json>,
+    /// Makes it an end user's token, for these capabilities and agent ids. `channels` then defaults to none, and `metadata`
+    /// reaches workers as a task's `claims`.
+    targets: Option<Vec<String>>,
+}
+
+/// A signed token.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct TokenAnswer {
+    /// The token.
+    #[schema(value_type = String)]
+    token: Revealed,
+    /// When it expires, in seconds since 1970.
+    expires_at: i64,
+}
+
+/// Signs a token for a peer. An agent bound to an app can use its own key to get a token for itself, or, if it is
+/// the app's agent for end users, one with `targets` for such a user.
+#[utoipa::path(post, path = "/v1/tokens", request_body = TokenRequest, security(("realtime" = [])),
+    responses((status = 200, body = TokenAnswer), Refusals))]
+pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Handled {
+    let request: TokenRequest = read(&app, &body)?;
+    let lifetime_s = request.expires_in_sec.unwrap_or(LIFETIME_S);
+    if !(1..=LIFETIME_MAX_S).contains(&lifetime_s) {
+        return Err(wrong("expiresInSec must be from 1 to 86400"));
+    }
+    match asker {
+        RealtimeCaller::App(backend) => {
+            let claims = claims_of(&app, request, lifetime_s)?;
+            claims.sub.iter().try_for_each(|peer| backend.may_name(peer))?;
+            // Reject an unusable token now rather than when its peer connects.
+            let checked = claims.clone().grant(backend.known.key.clone(), app.core.environment.now());
+            checked.map_err(|_| {
+                wrong("channels must have at most 100 items, one of them within the key's patterns")
+            })?;
+            signed(&claims, backend.known.key.name(), &backend.secret)
+        }
+        RealtimeCaller::Agent(known) if request.targets.is_some() => {
+            for_end_user(&app, &known.0, &known.1, request, lifetime_s)
+        }
+        RealtimeCaller::Agent(known) => for_agent(&app, &known.0, request, lifetime_s).await,
+    }
+}
+
+fn wrong(message: &str) -> RealtimeError {
+    RealtimeError(Problem::InvalidRequest, Some(message.into()))
+}
+
+fn signed(claims: &Claims, kid: String, secret: &str) -> Handled {
+    let token = token::sign(claims, kid, secret).map_err(|_| Problem::InternalError)?.into();
+    RealtimeResponse::new(&TokenAnswer { token, expires_at: claims.exp.unwrap_or_default() as i64 })
+}
+
+fn for_end_user(
+    app: &State,
+    caller: &Caller,
+    bound: &App,
+    request: TokenRequest,
+    lifetime_s: i64,
+) -> Handled {
+    let is_theirs =
+        bound.end_users.as_ref().is_some_and(|settings| caller.principal.agent == Some(settings.agent_id));
+    let Some(KeyKind::Secret(secret)) = bound.signing_key.as_ref().filter(|_| is_theirs) else {
+        let message = "only the agent that the app names as end_users.agent_id gets tokens with targets";
+        return Err(RealtimeError(Problem::ActionNotPermitted, Some(message.into())));
+    };
+    if request.channels.as_ref().is_some_and(|channels| !channels.is_empty()) {
+        return Err(wrong("channels need a token that is signed with a secret key of the app"));
+    }
+    signed(&claims_of(app, request, lifetime_s)?, agent_kid(bound.id, caller.maker), secret)
+}
+
+async fn for_agent(app: &State, caller: &Caller, request: TokenRequest, lifetime_s: i64) -> Handled {
+    if [&request.metadata, &request.peer_metadata].iter().any(|said| said.is_some())
+        || request.channels.is_some()
+        || request.permissions.is_some()
+    {
+        return Err(wrong("an agent's token is for all that the agent may: peerId and expiresInSec alone"));
+    }
+    let own = caller.agent.as_ref().map(|agent| peer_of(agent.id));
+    if request.peer_id.is_some_and(|peer| own.as_deref() != Some(peer.as_str())) {
+        return Err(Problem::PeerReserved.into());
+    }
+    let (token, end) = open_session(app, caller, lifetime_s * 1_000).await?;
+    let expires_at = end.unix_ms().div_euclid(1_000);
+    RealtimeResponse::new(&TokenAnswer { token: Revealed::from(&token), expires_at })
+}
+
+fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Claims, RealtimeError> {
+    let peer = request
+        .peer_id
+        .ok_or_else(|| wrong("peerId is missing: it names who is to connect with the token"))?;
+    check_peer(&peer)?;
+    request.targets.iter().try_for_each(|targets| check_targets(targets, &app.config.limits))?;
+    if request.permissions.as_ref().is_some_and(|permissions| permissions.len() > PERMISSIONS_MAX) {
+        return Err(wrong("permissions must have at most 16 items"));
+    }
+    for (metadata, bytes_max, message) in [
+        (&request.metadata, METADATA_BYTES_MAX, "metadata must be an object of 8 KiB at most"),
+        (&request.peer_metadata, PEER_METADATA_BYTES_MAX, "peerMetadata must be an object of 4 KiB at most"),
+    ] {
+        check_metadata(metadata.as_ref(), bytes_max).map_err(|_| wrong(message))?;
+    }
+    let now = app.core.environment.now();
+    let expires_at = now.unix_ms().div_euclid(1_000) + lifetime_s;
+    #[allow(clippy::cast_precision_loss, reason = "seconds since 1970 are exact")]
+    Ok(Claims {
+        sub: Some(peer),
+        exp: Some(expires_at as f64),
+        nbf: None,
+        // Spelt out for older nodes, which know no `targets` and would grant all channels of the key.
+        channels: request.channels.or(request.targets.as_ref().map(|_| Vec::new())),
+        permissions: request.permissions,
+        metadata: request.metadata,
+        peer_metadata: request.peer_metadata,
+        targets: request.targets,
+    })
+}

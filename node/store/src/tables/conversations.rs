@@ -1,0 +1,196 @@
+//! Conversations. One has no owner node: the lock of its row orders its turns, and is taken before theirs.
+
+pub mod batch;
+mod erasure;
+pub mod history;
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{
+    ConversationStore, ErasedTasks, HistoryRequest, Page, PageRequest, StoreError, StoreResult, StoredTurn,
+};
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::conversations::conversation::{
+    Conversation, ConversationOwner, Position, TurnEntry,
+};
+use muster_protocol::tasks::conversations::request::ConversationPatch;
+use muster_protocol::tasks::conversations::view::Folded;
+
+use super::row_counts;
+use crate::SqlStore;
+use crate::sql::pages::{before, marks, page, page_rows};
+use crate::sql::{Failure, Row, Sql, Value, values};
+
+const FIXED: &str = "id, client, external_client, name, created_at";
+const CHANGING: &str = "head, head_depth, last_turn, turn_count, open_turns, version, patched_version, is_deleted, updated_at, title, metadata";
+
+/// Takes [`inserted`].
+static INSERT: LazyLock<String> = LazyLock::new(|| {
+    let columns = format!("owner, {FIXED}, {CHANGING}");
+    format!("INSERT INTO conversations ({columns}) VALUES ({})", marks(&columns))
+});
+
+/// Takes [`updated`].
+static UPDATE: LazyLock<String> = LazyLock::new(|| {
+    let changes: Vec<String> =
+        CHANGING.split(", ").zip(2..).map(|(name, mark)| format!("{name} = ?{mark}")).collect();
+    format!("UPDATE conversations SET {} WHERE id IN (?1)", changes.join(", "))
+});
+
+fn read(row: &mut Row<'_>) -> Result<Conversation, Failure> {
+    Ok(Conversation {
+        id: row.take()?,
+        owner: ConversationOwner { client: row.take()?, external_client: row.take()? },
+        name: row.take()?,
+        created_at: row.take()?,
+        head: row.take::<Option<_>>()?.zip(row.take()?).map(|(task, depth)| Position { task, depth }),
+        last_turn: row.take()?,
+        turn_count: row.take()?,
+        open: row.document()?,
+        version: row.take()?,
+        patched_version: row.take()?,
+        is_deleted: row.take()?,
+        updated_at: row.take()?,
+        title: row.take()?,
+        metadata: row.take()?,
+    })
+}
+
+fn changing(conversation: &Conversation) -> impl IntoIterator<Item = Value<'_>> {
+    values![
+        conversation.head.map(|head| head.task),
+        conversation.head.map_or(0, |head| head.depth),
+        conversation.last_turn,
+        conversation.turn_count,
+        Json::of(&conversation.open),
+        conversation.version,
+        conversation.patched_version,
+        conversation.is_deleted,
+        conversation.updated_at,
+        &conversation.title,
+        &conversation.metadata,
+    ]
+}
+
+fn inserted(conversation: &Conversation) -> Vec<Value<'_>> {
+    let Conversation { id, owner, name, created_at, .. } = conversation;
+    let fixed = values![owner.id(), *id, owner.client, owner.external_client.as_ref(), name, *created_at];
+    fixed.into_iter().chain(changing(conversation)).collect()
+}
+
+fn updated(conversation: &Conversation) -> Vec<Value<'_>> {
+    values![conversation.id].into_iter().chain(changing(conversation)).collect()
+}
+
+async fn select(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<Vec<Conversation>, Failure> {
+    sql.many(&format!("SELECT {FIXED}, {CHANGING} FROM conversations WHERE {condition}"), values, read).await
+}
+
+/// Also one that is deleted but not erased yet.
+async fn lock(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure> {
+    Ok(select(sql, "id = ?1 FOR UPDATE", &values![id]).await?.pop().ok_or(StoreError::NotFound)?)
+}
+
+/// Adds `change` to the counts of these conversations' owners and agents.
+async fn count(sql: &Sql<'_>, conversations: &[Conversation], change: i64) -> Result<(), Failure> {
+    let mut changes = BTreeMap::new();
+    for Conversation { owner, .. } in conversations {
+        for id in owner.counted_as() {
+            *changes.entry(id).or_default() += change;
+        }
+    }
+    row_counts::add(sql, row_counts::CONVERSATIONS, &changes).await
+}
+
+async fn list(sql: &Sql<'_>, owner: [u8; 16], request: &PageRequest) -> Result<Page<Conversation>, Failure> {
+    // Not `= false`, which would let the planner choose the index of all conversations by age.
+    let newest = "owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
+    let items = select(sql, newest, &values![owner, before(request), page_rows(request)]).await?;
+    let total = row_counts::of(sql, row_counts::CONVERSATIONS, &owner).await?;
+    Ok(page(items, request.limit, total as u64, |conversation| *conversation.last_turn.as_bytes()))
+}
+
+async fn patch(
+    sql: &Sql<'_>,
+    id: ConversationId,
+    patch: &ConversationPatch,
+    now: Timestamp,
+) -> Result<Result<Conversation, Refusal>, Failure> {
+    let mut conversation =
+        Some(lock(sql, id).await?).filter(|found| !found.is_deleted).ok_or(StoreError::NotFound)?;
+    let head = history::entries(sql, "task = ?1", &values![patch.head_task_id]).await?;
+    if let Err(refusal) = conversation.patch(patch, head.first(), now) {
+        return Ok(Err(refusal));
+    }
+    sql.execute(&UPDATE, &updated(&conversation)).await?;
+    Ok(Ok(conversation))
+}
+
+#[async_trait]
+impl ConversationStore for SqlStore {
+    async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>> {
+        let mut found = self.read(async move |sql| select(sql, "id = ?1", &values![id]).await).await?;
+        Ok(found.pop().filter(|found| !found.is_deleted))
+    }
+
+    async fn conversations(
+        &self,
+        owner: ConversationOwner,
+        page: PageRequest,
+    ) -> StoreResult<Page<Conversation>> {
+        self.read(async move |sql| list(sql, owner.id(), &page).await).await
+    }
+
+    async fn patch_conversation(
+        &self,
+        id: ConversationId,
+        change: ConversationPatch,
+        now: Timestamp,
+    ) -> StoreResult<Result<Conversation, Refusal>> {
+        self.write(async move |sql| patch(sql, id, &change, now).await).await
+    }
+
+    async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>> {
+        self.read(async move |sql| history::path(sql, &request).await).await
+    }
+
+    async fn turns_changed(
+        &self,
+        id: ConversationId,
+        after_version: u64,
+        limit: usize,
+    ) -> StoreResult<Vec<TurnEntry>> {
+        const CHANGED: &str = "conversation = ?1 AND version > ?2 ORDER BY version LIMIT ?3";
+        self.read(async move |sql| history::entries(sql, CHANGED, &values![id, after_version, limit]).await)
+            .await
+    }
+
+    async fn save_fold(&self, task: TaskId, folded: Folded) -> StoreResult<()> {
+        self.write(async move |sql| history::save_fold(sql, task, &folded).await).await
+    }
+
+    async fn conversations_to_delete(
+        &self,
+        idle_since: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<ConversationId>> {
+        self.read(async move |sql| erasure::due(sql, idle_since, limit).await).await
+    }
+
+    async fn delete_conversation(
+        &self,
+        id: ConversationId,
+        idle_since: Option<Timestamp>,
+    ) -> StoreResult<Conversation> {
+        self.write(async move |sql| erasure::mark(sql, id, idle_since).await).await
+    }
+
+    async fn erase_conversation(&self, id: ConversationId) -> StoreResult<Option<ErasedTasks>> {
+        self.write(async move |sql| Box::pin(erasure::erase_some(sql, id)).await).await
+    }
+}

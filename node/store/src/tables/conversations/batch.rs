@@ -1,0 +1,96 @@
+//! What a batch of the queues reads and writes of conversations.
+
+use std::collections::{BTreeMap, HashSet};
+
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::money::ledger::Account;
+use muster_protocol::tasks::conversations::steering::SteeredTurn;
+use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::queues::batch::Batch;
+use muster_protocol::tasks::queues::relations::{ConversationChanges, Relations};
+
+use super::{INSERT, UPDATE, count, history, inserted, select, updated};
+use crate::sql::{Failure, Sql, Value, Writes, values};
+use crate::tables::{ledger, row_counts, streams, tasks};
+
+/// Locks the conversations of these jobs and of the batch's new turns, and reads what placing those takes.
+pub async fn read(
+    sql: &Sql<'_>,
+    batch: &Batch,
+    jobs: &[Job],
+    relations: &mut Relations,
+) -> Result<(), Failure> {
+    let turns = &batch.new_turns;
+    let of_jobs = jobs.iter().filter_map(|job| job.record()?.links.conversation);
+    let ids = of_jobs.chain(turns.iter().map(|turn| turn.conversation.id)).collect();
+    add_locked(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", ids, relations).await?;
+    let (stored, new): (Vec<_>, Vec<_>) =
+        turns.iter().partition(|turn| relations.conversations.contains_key(&turn.conversation.id));
+    let keys: Vec<_> = stored.iter().filter_map(|turn| turn.key).collect();
+    let previous: Vec<_> = stored.iter().filter_map(|turn| Some(*turn.previous??.as_bytes())).collect();
+    for (condition, ids) in [("key = ANY(?1) AND key IS NOT NULL", keys), ("task = ANY(?1)", previous)] {
+        if !ids.is_empty() {
+            relations.known_turns.extend(history::entries(sql, condition, &[Value::Ids(ids)]).await?);
+        }
+    }
+    let owners: HashSet<[u8; 16]> =
+        new.iter().flat_map(|turn| turn.conversation.owner.counted_as()).collect();
+    let mut counting = Vec::new();
+    for owner in &owners {
+        counting.push(row_counts::of(sql, row_counts::CONVERSATIONS, owner));
+    }
+    let counts = sql.pipelined(counting).await?;
+    relations.counts = owners.into_iter().zip(counts).collect();
+    Ok(())
+}
+
+/// For the turns that a scan has found. It has locked their tasks already, and so must not wait.
+pub async fn try_lock(
+    sql: &Sql<'_>,
+    ids: Vec<ConversationId>,
+    relations: &mut Relations,
+) -> Result<(), Failure> {
+    add_locked(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", ids, relations).await
+}
+
+async fn add_locked(
+    sql: &Sql<'_>,
+    condition: &str,
+    ids: Vec<ConversationId>,
+    relations: &mut Relations,
+) -> Result<(), Failure> {
+    if !ids.is_empty() {
+        let found = select(sql, condition, &[Value::ids(ids)]).await?;
+        relations.conversations.extend(found.into_iter().map(|conversation| (conversation.id, conversation)));
+    }
+    Ok(())
+}
+
+pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, Failure> {
+    let task = tasks::task(sql, id).await?;
+    Ok(SteeredTurn {
+        notes: tasks::notes(sql, id).await?,
+        parts: streams::fold(sql, id).await?.into_parts(),
+        balance: ledger::balance(sql, Account::Agent(task.client)).await?.available,
+        task,
+    })
+}
+
+/// Fails with `AlreadyExists` if another transaction has just created one of the new conversations.
+pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), Failure> {
+    let mut versions: BTreeMap<TaskId, u64> =
+        changes.turns.iter().map(|change| (change.task, change.version)).collect();
+    for turn in &changes.new_turns {
+        versions.remove(&turn.position.task);
+    }
+    let mut writes = Writes::default();
+    writes.add(&INSERT, changes.created.iter().map(inserted));
+    writes.add(&UPDATE, changes.updated.iter().map(updated));
+    writes.add(&history::INSERT, changes.new_turns.iter().map(history::inserted));
+    writes.add(
+        "UPDATE turns SET version = ?2 WHERE task IN (?1)",
+        versions.into_iter().map(|(task, version)| Vec::from(values![task, version])),
+    );
+    writes.run_with(sql, "SELECT 1").await?;
+    count(sql, &changes.created, 1).await
+}

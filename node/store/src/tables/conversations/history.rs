@@ -1,0 +1,143 @@
+//! The turns of conversations, and their folded output. Reading a path costs the same however long it is.
+
+use std::sync::LazyLock;
+
+use muster_actors::ports::store::{HistoryRequest, Page, StoreError, StoredTurn};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::tasks::conversations::conversation::{Position, TurnEntry};
+use muster_protocol::tasks::conversations::view::Folded;
+
+use crate::sql::pages::marks;
+use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::task_columns::{WHOLE, read_task};
+use crate::tables::{streams, task_sizes};
+
+const COLUMNS: &str = "task, depth, conversation, previous, key, message_fingerprint, message_id, version";
+
+/// Takes [`inserted`].
+pub(super) static INSERT: LazyLock<String> =
+    LazyLock::new(|| format!("INSERT INTO turns ({COLUMNS}) VALUES ({})", marks(COLUMNS)));
+
+pub(super) fn inserted(turn: &TurnEntry) -> Vec<Value<'_>> {
+    Vec::from(values![
+        turn.position.task,
+        turn.position.depth,
+        turn.conversation,
+        turn.previous,
+        turn.key,
+        turn.message_fingerprint,
+        turn.message_id.as_ref(),
+        turn.version
+    ])
+}
+
+pub(super) async fn entries(
+    sql: &Sql<'_>,
+    condition: &str,
+    values: &[Value<'_>],
+) -> Result<Vec<TurnEntry>, Failure> {
+    let read = |row: &mut Row<'_>| {
+        Ok(TurnEntry {
+            position: Position { task: row.take()?, depth: row.take()? },
+            conversation: row.take()?,
+            previous: row.take()?,
+            key: row.take()?,
+            message_fingerprint: row.take()?,
+            message_id: row.take()?,
+            version: row.take()?,
+        })
+    };
+    sql.many(&format!("SELECT {COLUMNS} FROM turns WHERE {condition}"), values, read).await
+}
+
+/// The turn `?1` and at most `?2` before it, with their distance from it. A subquery is one lookup by key whatever the
+/// statistics say, which a join is not.
+const PATH: &str = "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 0::bigint UNION ALL
+    SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path WHERE id IS NOT NULL AND distance < ?2)";
+
+async fn depth(sql: &Sql<'_>, conversation: ConversationId, task: TaskId) -> Result<u32, Failure> {
+    let entry = entries(sql, "task = ?1", &values![task]).await?.pop();
+    Ok(entry.filter(|entry| entry.conversation == conversation).ok_or(StoreError::NotFound)?.position.depth)
+}
+
+pub(super) async fn path(sql: &Sql<'_>, request: &HistoryRequest) -> Result<Page<StoredTurn>, Failure> {
+    let total = depth(sql, request.conversation, request.task).await?;
+    let newest = request.page.after.map_or(request.task, TaskId::from_bytes);
+    if newest != request.task {
+        // Or a cursor would lead a worker into other branches.
+        let distance = total.saturating_sub(depth(sql, request.conversation, newest).await?);
+        let on_path = format!("{PATH} SELECT 1 FROM path WHERE id = ?3");
+        sql.one(&on_path, &values![request.task, distance, newest], |_| Ok(())).await?;
+    }
+    let sizes = format!(
+        "{PATH} SELECT id, (SELECT octet_length(input) + coalesce(octet_length(output), 0) FROM tasks WHERE tasks.id = path.id)
+            + coalesce((SELECT octet_length(parts) FROM turn_parts WHERE task = path.id), 0)
+        FROM path WHERE id IS NOT NULL ORDER BY distance"
+    );
+    let sizes: Vec<(TaskId, usize)> =
+        sql.many(&sizes, &values![newest, request.page.limit], |row| Ok((row.take()?, row.take()?))).await?;
+    let mut ids = Vec::new();
+    let mut bytes = 0;
+    for (id, size) in sizes.iter().take(request.page.limit) {
+        bytes += size;
+        if bytes > request.bytes_max && !ids.is_empty() {
+            break;
+        }
+        ids.push(*id);
+    }
+    let next = sizes.get(ids.len()).map(|(id, _)| *id.as_bytes());
+    Ok(Page { items: turns(sql, request, &ids).await?, total: total.into(), next })
+}
+
+/// In the order of `ids`.
+async fn turns(sql: &Sql<'_>, request: &HistoryRequest, ids: &[TaskId]) -> Result<Vec<StoredTurn>, Failure> {
+    let list = format!(
+        "SELECT {}, (SELECT parts FROM turn_parts WHERE task = tasks.id AND ?2), (SELECT last_seq FROM turn_parts WHERE task = tasks.id)
+        FROM tasks WHERE id = ANY(?1)",
+        *WHOLE
+    );
+    let read = |row: &mut Row<'_>| {
+        let task = read_task(row)?;
+        let folded =
+            row.take::<Option<Json>>()?.zip(row.take()?).map(|(parts, last_seq)| Folded { parts, last_seq });
+        Ok(StoredTurn { task, folded, siblings: Vec::new() })
+    };
+    let mut turns =
+        sql.many(&list, &[Value::ids(ids.iter().copied()), request.with_parts.into()], read).await?;
+    turns.sort_by_cached_key(|turn| ids.iter().position(|id| *id == turn.task.id));
+    let follows = |turn: &StoredTurn| {
+        let previous = turn.task.queue.as_ref().and_then(|record| record.links.previous);
+        previous.map_or(*request.conversation.as_bytes(), |previous| *previous.as_bytes())
+    };
+    let list = "SELECT coalesce(previous, conversation), task FROM turns WHERE coalesce(previous, conversation) = ANY(?1)";
+    let wanted = [Value::Ids(turns.iter().map(follows).collect())];
+    let mut siblings: Vec<([u8; 16], TaskId)> =
+        sql.many(list, &wanted, |row| Ok((row.take()?, row.take()?))).await?;
+    siblings.sort_unstable();
+    for turn in &mut turns {
+        let own = follows(turn);
+        turn.siblings = siblings.iter().filter(|(after, _)| *after == own).map(|(_, task)| *task).collect();
+    }
+    Ok(turns)
+}
+
+/// Does nothing if the turn has its fold already, or was erased.
+pub(super) async fn save_fold(sql: &Sql<'_>, task: TaskId, folded: &Folded) -> Result<(), Failure> {
+    if sql.exists("SELECT 1 FROM turns WHERE task = ?1 FOR KEY SHARE", &values![task]).await? {
+        let insert = "INSERT INTO turn_parts (task, last_seq, parts) VALUES (?1, ?2, ?3) ON CONFLICT (task) DO NOTHING";
+        sql.execute(insert, &values![task, folded.last_seq, &folded.parts]).await?;
+    }
+    Ok(())
+}
+
+/// Folds an ended task whose chunks are about to be dropped, if it is a turn that nobody has read.
+pub async fn preserve(sql: &Sql<'_>, id: TaskId) -> Result<(), Failure> {
+    let is_unfolded =
+        "SELECT 1 FROM turns WHERE task = ?1 AND NOT EXISTS (SELECT 1 FROM turn_parts WHERE task = ?1)";
+    if !sql.exists(is_unfolded, &values![id]).await? {
+        return Ok(());
+    }
+    let task = task_sizes::without_input(sql, id).await?;
+    save_fold(sql, id, &Folded::of_ended(streams::fold(sql, id).await?, &task)).await
+}

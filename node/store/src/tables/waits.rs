@@ -1,0 +1,143 @@
+//! What waiting tasks store beside their rows: the server's parts, checkpoints, messages and new options.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{StoreResult, WaitStore};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::limits::REPEATED_INPUT_BYTES_MAX;
+use muster_protocol::streams::chunk::ServerPart;
+use muster_protocol::streams::log::StreamLog;
+use muster_protocol::streams::summary::Summary;
+use muster_protocol::tasks::channel::Checkpoint;
+use muster_protocol::tasks::conversations::request::TurnInput;
+use muster_protocol::tasks::lifecycle::event::Effect;
+use muster_protocol::tasks::lifecycle::job::{Job, Subject};
+use muster_protocol::tasks::task::Task;
+use smol_str::SmolStr;
+
+use super::{streams, tasks};
+use crate::SqlStore;
+use crate::append::checkpoints;
+use crate::postgres::clocks::any_node_before;
+use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+
+/// PostgreSQL's format since waits exist.
+const FORMAT: usize = 35;
+
+/// Writes these effects of a job. It must precede the job's own rows, which close an ended task's stream.
+pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Failure> {
+    let mut parts = Vec::new();
+    for effect in &job.effects {
+        match (effect, &mut job.subject) {
+            (Effect::Part(new), _) => {
+                parts.push(Vec::from(values![job.id, new.number, new.attempt, &new.part]))
+            }
+            (Effect::Checkpoint(new), _) => checkpoints::save(sql, job.id, new, now).await?,
+            // Or a client could read it, by reassigning the task to an agent of its own.
+            (Effect::Reassigned { .. }, _) => {
+                _ = sql.execute("DELETE FROM worker_checkpoints WHERE task = ?1", &values![job.id]).await?
+            }
+            (Effect::Noted(note), _) => tasks::insert_note(sql, job.id, note).await?,
+            (Effect::Options(options), Subject::Task(task)) => replace_options(sql, task, options).await?,
+            _ => {}
+        }
+    }
+    sql.each("INSERT INTO server_parts (task, number, attempt, part) VALUES (?1, ?2, ?3, ?4)", &parts)
+        .await?;
+    if job.work.waits.parts > 0 && job.has_just_ended() {
+        job.last_seq = Some(append_remaining(sql, job.id, job.work.waits.parts, now).await?);
+        sql.execute("DELETE FROM server_parts WHERE task = ?1", &values![job.id]).await?;
+    }
+    Ok(())
+}
+
+async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Result<(), Failure> {
+    let stored = TurnInput::of_task(&tasks::task(sql, task.id).await?);
+    let input = Json::of(&TurnInput { options: Some(options.clone()), ..stored });
+    sql.execute("UPDATE tasks SET input = ?2 WHERE id = ?1", &values![task.id, &input]).await?;
+    task.input_omitted = input.as_bytes().len() > REPEATED_INPUT_BYTES_MAX;
+    task.input = if task.input_omitted { Json::null() } else { input };
+    Ok(())
+}
+
+/// Appends the server's parts that no owner has, since an ended stream gets no owner any more. Returns its last seq.
+async fn append_remaining(sql: &Sql<'_>, task: TaskId, count: u32, now: Timestamp) -> Result<u64, Failure> {
+    let begin = "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, 0, 1, 0) ON CONFLICT (task) DO NOTHING";
+    sql.execute(begin, &values![task]).await?;
+    let last_seq = streams::lock(sql, task).await?.map_or(0, |head| head.last_seq);
+    if !streams::seqs_of_keys(sql, task, &[ServerPart::key(count)]).await?.is_empty() {
+        return Ok(last_seq);
+    }
+    let mut summary = Summary::default();
+    streams::each_chunk(sql, task, |chunk| summary.add(chunk)).await?;
+    let mut log = StreamLog::restore(last_seq, Vec::new());
+    log.summarise(summary);
+    for part in server_parts(sql, task, summary.server_parts).await? {
+        let chunk = log.append(part.into_chunk(0), now);
+        let row = values![task, chunk.seq, chunk.idempotency_key.as_deref(), chunk.body.as_bytes()];
+        sql.execute("INSERT INTO chunks (task, seq, key, body) VALUES (?1, ?2, ?3, ?4)", &row).await?;
+    }
+    sql.execute("UPDATE streams SET last_seq = ?2 WHERE task = ?1", &values![task, log.last_seq()]).await?;
+    sql.execute("UPDATE tasks SET has_chunks = true WHERE id = ?1", &values![task]).await?;
+    Ok(log.last_seq())
+}
+
+async fn server_parts(sql: &Sql<'_>, task: TaskId, after: u32) -> Result<Vec<ServerPart>, Failure> {
+    let list =
+        "SELECT number, attempt, part FROM server_parts WHERE task = ?1 AND number > ?2 ORDER BY number";
+    let read =
+        |row: &mut Row<'_>| Ok(ServerPart { number: row.take()?, attempt: row.take()?, part: row.take()? });
+    sql.many(list, &values![task, after], read).await
+}
+
+/// Where a stream ends once it has all `count` of the server's parts.
+pub async fn last_seq(sql: &Sql<'_>, task: TaskId, count: u32) -> Result<u64, Failure> {
+    /// Only the newest can be missing, while a task may sleep any number of times.
+    const MISSING_MAX: usize = 4_096;
+    let keys: Vec<_> = (1..=count).rev().take(MISSING_MAX).map(ServerPart::key).collect();
+    let query = "SELECT coalesce((SELECT last_seq FROM streams WHERE task = ?1), 0) + ?3
+        - (SELECT count(*) FROM chunks WHERE task = ?1 AND key = ANY(?2) AND key IS NOT NULL)";
+    sql.count(
+        query,
+        &[task.into(), Value::Texts(keys.iter().map(SmolStr::as_str).collect()), keys.len().into()],
+    )
+    .await
+}
+
+/// The newest checkpoint, by whichever door it came.
+pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint>, Failure> {
+    let query = "SELECT seq, state FROM worker_checkpoints w WHERE task = ?1
+        AND NOT EXISTS (SELECT 1 FROM task_checkpoints c WHERE c.task = ?1 AND c.updated_at > w.updated_at)";
+    let read = |row: &mut Row<'_>| Ok(Checkpoint { seq: row.take()?, state: row.take()? });
+    match sql.optional(query, &values![task], read).await? {
+        None => super::task_channels::checkpoint(sql, task).await,
+        found => Ok(found),
+    }
+}
+
+async fn children_among(sql: &Sql<'_>, parent: TaskId, tasks: &[TaskId]) -> Result<Vec<TaskId>, Failure> {
+    let list = "SELECT id FROM tasks WHERE parent = ?1 AND id = ANY(?2)";
+    sql.many(list, &[parent.into(), Value::ids(tasks.iter().copied())], |row| row.take()).await
+}
+
+#[async_trait]
+impl WaitStore for SqlStore {
+    async fn server_parts(&self, task: TaskId, after: u32) -> StoreResult<Vec<ServerPart>> {
+        self.read(async move |sql| server_parts(sql, task, after).await).await
+    }
+
+    async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
+        self.read(async move |sql| checkpoint(sql, task).await).await
+    }
+
+    async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
+        self.read(async move |sql| children_among(sql, parent, &tasks).await).await
+    }
+
+    async fn has_nodes_without_waits(&self) -> StoreResult<bool> {
+        let query = format!("SELECT 1 WHERE {}", any_node_before(FORMAT));
+        self.read(async move |sql| Ok(sql.dialect() == Dialect::Postgres && sql.exists(&query, &[]).await?))
+            .await
+    }
+}

@@ -1,0 +1,259 @@
+//! A conversation's record, and the rules that order its turns.
+
+use serde_json::json;
+
+use super::request::{ConversationPatch, IfBusy};
+use crate::agents::account::check_name;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, ConversationId, TaskId};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::limit;
+use crate::limits::Limits;
+use crate::tasks::lifecycle::event::Signal;
+use crate::tasks::lifecycle::job::Job;
+use crate::tasks::queues::id_of;
+use crate::tasks::task::Task;
+
+const NAME_CHARS_MAX: usize = 128;
+pub const TITLE_CHARS_MAX: usize = 200;
+
+/// Whose conversations: a client agent's own, or those of one of its external clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConversationOwner {
+    pub client: AgentId,
+    pub external_client: Option<String>,
+}
+
+impl ConversationOwner {
+    pub fn new(client: AgentId, external_client: Option<String>, limits: &Limits) -> Result<Self, Refusal> {
+        if let Some(name) = &external_client {
+            check_name(name, limits).map_err(|refusal| refusal.named("external_client"))?;
+        }
+        Ok(Self { client, external_client })
+    }
+
+    /// The ids under which its conversations are counted: its own, and its agent's.
+    #[must_use]
+    pub fn counted_as(&self) -> [[u8; 16]; 2] {
+        [self.id(), *self.client.as_bytes()]
+    }
+
+    #[must_use]
+    pub fn id(&self) -> [u8; 16] {
+        id_of(&[self.client.as_bytes(), self.external_client.as_deref().unwrap_or_default().as_bytes()])
+    }
+
+    /// An id follows from owner and name, so a conversation can be followed before it exists.
+    pub fn conversation(&self, name: &str) -> Result<ConversationId, Refusal> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.:@".contains(&byte);
+        if !(1..=NAME_CHARS_MAX).contains(&name.len())
+            || name.starts_with('.')
+            || !name.bytes().all(is_allowed)
+        {
+            let message =
+                format!("must have 1 to {NAME_CHARS_MAX} of A-Z a-z 0-9 _ - . : @, and not begin with a dot");
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "name", message));
+        }
+        let id = uuid::Builder::from_custom_bytes(id_of(&[&self.id(), name.as_bytes()])).into_uuid();
+        Ok(ConversationId::from_bytes(id.into_bytes()))
+    }
+}
+
+/// A turn, and the length of the path from the root to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    pub task: TaskId,
+    pub depth: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Conversation {
+    pub id: ConversationId,
+    pub owner: ConversationOwner,
+    pub name: String,
+    pub title: String,
+    pub metadata: Json,
+    /// The turn that the next one follows, unless that names another.
+    pub head: Option<Position>,
+    /// The newest turn. Ids grow with time, so it also says when the conversation was last active.
+    pub last_turn: TaskId,
+    pub turn_count: usize,
+    /// Oldest first. Only the first may run.
+    pub open: Vec<TaskId>,
+    pub version: u64,
+    /// The version that the last PATCH made.
+    pub patched_version: u64,
+    /// Whether it is gone for clients, while its turns are still being erased.
+    pub is_deleted: bool,
+    pub created_at: Timestamp,
+    pub updated_at: Timestamp,
+}
+
+/// What the store keeps of a turn beside its task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TurnEntry {
+    pub position: Position,
+    pub conversation: ConversationId,
+    pub previous: Option<TaskId>,
+    /// The client's key, hashed with the conversation's id.
+    pub key: Option<[u8; 16]>,
+    pub message_fingerprint: u64,
+    pub message_id: Option<String>,
+    /// The conversation's version at the turn's last change.
+    pub version: u64,
+}
+
+/// A turn that has no place yet.
+#[derive(Clone, Debug)]
+pub struct NewTurn {
+    pub job: Job,
+    /// The conversation as this turn would create it.
+    pub conversation: Conversation,
+    /// `None` follows the head, and `Some(None)` begins a new root.
+    pub previous: Option<Option<TaskId>>,
+    pub if_busy: IfBusy,
+    pub has_context: bool,
+    pub key: Option<[u8; 16]>,
+    pub message_fingerprint: u64,
+    pub message_id: Option<String>,
+}
+
+/// What became of a new turn.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Placed {
+    /// Its key names this earlier turn.
+    Repeated(TaskId),
+    Added {
+        may_have_siblings: bool,
+        /// The turns that it may have marked as cancelled.
+        superseded: Vec<TaskId>,
+    },
+}
+
+#[must_use]
+pub fn no_such_turn(field: &'static str) -> Refusal {
+    Refusal::field(ErrorCode::InvalidPayload, field, "must be a turn of this conversation")
+}
+
+impl Conversation {
+    /// A conversation that is about to get its first turn, whose message has this text.
+    #[must_use]
+    pub fn new(id: ConversationId, name: &str, first: &Task, text: &str) -> Self {
+        Self {
+            id,
+            owner: ConversationOwner { client: first.client, external_client: first.external_client.clone() },
+            name: name.to_owned(),
+            title: text.trim().chars().take(TITLE_CHARS_MAX).collect(),
+            metadata: Json::empty_object(),
+            head: None,
+            last_turn: first.id,
+            turn_count: 0,
+            open: Vec::new(),
+            version: 0,
+            patched_version: 0,
+            is_deleted: false,
+            created_at: first.created_at,
+            updated_at: first.created_at,
+        }
+    }
+
+    pub fn check_length(&self, limits: &Limits) -> Result<(), Refusal> {
+        let limit = limit!(limits, turns_per_conversation_max);
+        if self.turn_count < limit.value { Ok(()) } else { Err(limit.refusal(ErrorCode::LimitReached)) }
+    }
+
+    /// Checks a new turn that follows `previous`. Returns the signals for the open turns that it supersedes.
+    pub fn admit(
+        &self,
+        turn: &NewTurn,
+        previous: Option<Position>,
+        limits: &Limits,
+    ) -> Result<Vec<(TaskId, Signal)>, Refusal> {
+        if turn.has_context && previous.is_some() {
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "context",
+                "is only for a turn without a previous one",
+            ));
+        }
+        self.check_length(limits)?;
+        let Some(running) = self.open.first() else { return Ok(Vec::new()) };
+        let error = Json::of(&json!({ "type": "superseded", "message": "a newer turn took its place" }));
+        let limit = limit!(limits, open_turns_max);
+        match turn.if_busy {
+            IfBusy::Reject => Err(ErrorCode::ConversationBusy.into()),
+            IfBusy::Queue if previous == self.head && self.open.len() >= limit.value => {
+                Err(limit.refusal(ErrorCode::LimitReached))
+            }
+            // A person who writes instead of answering has moved on.
+            IfBusy::Queue if previous == self.head => Ok(vec![(*running, Signal::CancelIfAsking(error))]),
+            IfBusy::Queue | IfBusy::Interrupt => {
+                Ok(self.open.iter().map(|open| (*open, Signal::Cancel(error.clone()))).collect())
+            }
+        }
+    }
+
+    /// Makes a turn the head. Its job is held if older turns are open.
+    pub fn append(&mut self, turn: &NewTurn, previous: Option<Position>) -> (Job, TurnEntry) {
+        let mut job = turn.job.clone();
+        let position = Position { task: job.id, depth: previous.map_or(0, |previous| previous.depth) + 1 };
+        let previous = previous.map(|previous| previous.task);
+        job.make_turn(self.id, previous, !self.open.is_empty());
+        if !job.work.status().is_final() {
+            self.open.push(job.id);
+        }
+        self.head = Some(position);
+        self.last_turn = job.id;
+        self.turn_count += 1;
+        let entry = TurnEntry {
+            position,
+            conversation: self.id,
+            previous,
+            key: turn.key,
+            message_fingerprint: turn.message_fingerprint,
+            message_id: turn.message_id.clone(),
+            version: 0,
+        };
+        (job, entry)
+    }
+
+    /// Notes that a turn has ended. Returns the one that may run now.
+    pub fn end_turn(&mut self, task: TaskId) -> Option<TaskId> {
+        let was_running = self.open.first() == Some(&task);
+        self.open.retain(|open| *open != task);
+        self.open.first().copied().filter(|_| was_running)
+    }
+
+    pub fn next_version(&mut self, now: Timestamp) -> u64 {
+        self.updated_at = self.updated_at.max(now);
+        self.version += 1;
+        self.version
+    }
+
+    /// `head` is the turn that the patch names, if the store has it.
+    pub fn patch(
+        &mut self,
+        patch: &ConversationPatch,
+        head: Option<&TurnEntry>,
+        now: Timestamp,
+    ) -> Result<(), Refusal> {
+        if patch.head_task_id.is_some() {
+            let head = head
+                .filter(|head| head.conversation == self.id)
+                .ok_or_else(|| no_such_turn("head_task_id"))?;
+            if !self.open.is_empty() {
+                return Err(ErrorCode::ConversationBusy.into());
+            }
+            self.head = Some(head.position);
+        }
+        if let Some(title) = &patch.title {
+            self.title.clone_from(&title.0);
+        }
+        if let Some(metadata) = &patch.metadata {
+            self.metadata = metadata.clone();
+        }
+        self.patched_version = self.next_version(now);
+        Ok(())
+    }
+}

@@ -1,0 +1,237 @@
+//! End users: the `sub` of a token, acting as an external client of one of an app's agents.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::conversation::ConversationOwner;
+use super::request::TurnRequest;
+use crate::agents::agent::Agent;
+use crate::agents::capability::has;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::base::unknown_fields;
+use crate::limits::rate_limiter::Rate;
+use crate::limits::{Limit, Limits};
+use crate::tasks::queues::id_of;
+use crate::tasks::queues::terms::QueueRecord;
+use crate::tasks::task::{Ending, Task, TaskRequest};
+
+const TARGETS_MAX: usize = 100;
+const TURNS_PER_MINUTE: u32 = 20;
+const TASK_BYTES_MAX: usize = 16 * 1024;
+const JWKS_FIELD_BYTES_MAX: usize = 2_048;
+/// The target that stands for every capability.
+const ANY_CAPABILITY: &str = "*";
+
+/// Lets an app's end users converse.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EndUserSettings {
+    /// One of the app's `agents`. It is the client of their turns, and pays for them.
+    pub agent_id: AgentId,
+    /// The capabilities and agent ids that they may address; `*` stands for every capability.
+    pub targets: Vec<String>,
+    /// Fields of `POST /api/v1/tasks` for their turns.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub task: Option<Json>,
+    /// Turns and steering messages of one user on one node; 20 when absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub turns_per_minute: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub jwks: Option<IdentityProvider>,
+}
+
+/// An identity provider whose tokens the app accepts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct IdentityProvider {
+    /// Where its keys are, as a JWK Set.
+    pub url: String,
+    /// The `iss` of its tokens.
+    pub issuer: String,
+    /// An `aud` that they must have.
+    pub audience: String,
+}
+
+pub fn check_targets(targets: &[String], limits: &Limits) -> Result<(), Refusal> {
+    let chars_max = limits.capability_chars_max.max(uuid::fmt::Hyphenated::LENGTH);
+    let is_valid = |target: &String| (1..=chars_max).contains(&target.chars().count());
+    if (1..=TARGETS_MAX).contains(&targets.len()) && targets.iter().all(is_valid) {
+        return Ok(());
+    }
+    Err(Refusal::field(
+        ErrorCode::InvalidPayload,
+        "targets",
+        format!("must have 1 to {TARGETS_MAX} capabilities or agent ids"),
+    ))
+}
+
+impl EndUserSettings {
+    /// Errors name their field below `end_users`.
+    pub fn check(&self, owner: UserId, limits: &Limits) -> Result<(), Refusal> {
+        let invalid = |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
+        check_targets(&self.targets, limits).map_err(|refusal| refusal.named("end_users.targets"))?;
+        if self.turns_per_minute == Some(0) {
+            return invalid("end_users.turns_per_minute", "must be at least 1".into());
+        }
+        if let Some(IdentityProvider { url, issuer, audience }) = &self.jwks {
+            for (field, text) in [
+                ("end_users.jwks.url", url),
+                ("end_users.jwks.issuer", issuer),
+                ("end_users.jwks.audience", audience),
+            ] {
+                if !(1..=JWKS_FIELD_BYTES_MAX).contains(&text.len()) {
+                    return invalid(field, format!("must have 1 to {JWKS_FIELD_BYTES_MAX} bytes"));
+                }
+            }
+        }
+        if self.task.as_ref().is_some_and(|task| task.as_bytes().len() > TASK_BYTES_MAX) {
+            return invalid("end_users.task", format!("must have at most {TASK_BYTES_MAX} bytes of JSON"));
+        }
+        let checked =
+            self.task().and_then(|task| QueueRecord::requested(&task, Some(owner), Timestamp::default()));
+        checked.map(drop).map_err(|refusal| {
+            let field = refusal.field.as_ref().map(|field| format!(".{field}")).unwrap_or_default();
+            refusal.named(format!("end_users.task{field}"))
+        })
+    }
+
+    fn task(&self) -> Result<TaskRequest, Refusal> {
+        Ok(unknown_fields::read::<TurnRequest>(self.task.as_ref().map_or("{}", Json::as_str))?.task())
+    }
+
+    #[must_use]
+    pub fn rate(&self) -> Limit<Rate> {
+        Limit {
+            setting: "end_users.turns_per_minute",
+            value: Rate::per_minute(self.turns_per_minute.unwrap_or(TURNS_PER_MINUTE)),
+        }
+    }
+}
+
+/// Who vouches for an end user. Their token ends with it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Issuer {
+    AppKey(AppKeyId),
+    /// A key of the app's agent for end users.
+    AgentKey(CredentialId),
+    /// An identity provider, by its `iss`.
+    Provider(String),
+}
+
+/// What a verified token says about who its bearer is. A stream ticket keeps it in place of the token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    pub app: AppId,
+    pub sub: String,
+    pub issuer: Issuer,
+    pub expires_at: Timestamp,
+}
+
+impl Identity {
+    /// The id under which the limits of a credential count.
+    #[must_use]
+    pub fn credential(&self) -> CredentialId {
+        CredentialId::from_bytes(id_of(&[self.app.as_bytes(), self.sub.as_bytes()]))
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct EndUser {
+    pub identity: Identity,
+    pub settings: Arc<EndUserSettings>,
+    /// The agent that they act through.
+    pub agent: Arc<Agent>,
+    /// Narrows the app's targets.
+    pub targets: Option<Vec<String>>,
+    pub claims: Option<Json>,
+}
+
+impl EndUser {
+    #[must_use]
+    pub fn owner(&self) -> ConversationOwner {
+        ConversationOwner { client: self.agent.id, external_client: Some(self.identity.sub.clone()) }
+    }
+
+    /// A child inherits its external client from a task that may be another agent's, so it is never one's own.
+    #[must_use]
+    pub fn owns(&self, task: &Task) -> bool {
+        task.client == self.agent.id
+            && task.external_client.as_ref() == Some(&self.identity.sub)
+            && task.parent().is_none()
+    }
+
+    /// The request for a turn's task: the app's terms, and the user's target if they name one.
+    pub fn task(&self, turn: &TurnRequest) -> Result<TaskRequest, Refusal> {
+        if let Some(field) = turn.first_term() {
+            return Err(Refusal::field(ErrorCode::Forbidden, field, "cannot be set by an end user"));
+        }
+        let TaskRequest { capability, provider_agent_id, .. } = turn.task();
+        let terms = self.settings.task()?;
+        // If the target is an agent, the capability is a term like any other.
+        let is_fixed = provider_agent_id.is_some() && !terms.capability.is_empty();
+        Ok(TaskRequest {
+            capability: if is_fixed { terms.capability } else { capability },
+            provider_agent_id,
+            external_client: Some(self.identity.sub.clone()),
+            ..terms
+        })
+    }
+
+    /// The target of a first turn that names none: the app's usual one, or the only one that this user has.
+    #[must_use]
+    pub fn default_target(&self) -> Option<(String, Option<AgentId>)> {
+        let usual = self.settings.task().ok()?;
+        if !usual.capability.is_empty() || usual.provider_agent_id.is_some() {
+            return Some((usual.capability, usual.provider_agent_id));
+        }
+        let only = self
+            .target_lists()
+            .find(|targets| matches!(targets, [only] if only != ANY_CAPABILITY))?
+            .first()?;
+        Some(only.parse().map_or_else(|_| (only.clone(), None), |agent| (String::new(), Some(agent))))
+    }
+
+    fn target_lists(&self) -> impl Iterator<Item = &[String]> {
+        self.targets.iter().chain([&self.settings.targets]).map(Vec::as_slice)
+    }
+
+    pub fn check_target(&self, task: &TaskRequest) -> Result<(), Refusal> {
+        let is_listed = |targets: &[String]| match task.provider_agent_id {
+            Some(provider) => targets.iter().any(|target| target.parse() == Ok(provider)),
+            None => targets.iter().any(|target| target == ANY_CAPABILITY) || has(targets, &task.capability),
+        };
+        if self.target_lists().all(is_listed) {
+            return Ok(());
+        }
+        let field = if task.provider_agent_id.is_some() { "provider_agent_id" } else { "capability" };
+        Err(Refusal::field(ErrorCode::Forbidden, field, "is not among this user's targets"))
+    }
+}
+
+/// An ending as end users get it.
+#[must_use]
+pub fn general_ending(ending: Ending) -> Ending {
+    let (_, error) = ending.documents();
+    Ending { document: error.map(general_error).unwrap_or(ending.document), ..ending }
+}
+
+/// An error as end users get it: its type, and none of what a worker may have put into it.
+#[must_use]
+pub fn general_error(error: &Json) -> Json {
+    #[derive(Deserialize)]
+    struct Typed {
+        r#type: String,
+    }
+    let kind = error.parse().map_or_else(|_| "failed".to_owned(), |Typed { r#type }| r#type);
+    let message = match kind.as_str() {
+        "cancelled" | "superseded" => "The answer was stopped.",
+        _ => "The answer could not be completed.",
+    };
+    Json::of(&json!({ "type": kind, "message": message }))
+}

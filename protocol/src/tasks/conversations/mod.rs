@@ -1,0 +1,13 @@
+//! Conversations. A *turn* is an ordinary task with a place in one; turns form a tree, and run one at a time.
+//!
+//! # Layout
+//! * [`conversation`]: the record, and where a new turn goes
+//! * [`request`]: what clients send; [`view`]: what they get
+//! * [`steering`]: the turn that untaken messages become
+//! * [`end_user`]: who may converse with a token
+
+pub mod conversation;
+pub mod end_user;
+pub mod request;
+pub mod steering;
+pub mod view;

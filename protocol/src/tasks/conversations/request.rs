@@ -1,0 +1,274 @@
+//! Requests that add a turn or change a conversation.
+
+use serde::{Deserialize, Serialize};
+
+use super::conversation::TITLE_CHARS_MAX;
+use crate::base::amount::Amount;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, TaskId};
+use crate::base::json::{Json, LossyString, given, read_object};
+use crate::limit;
+use crate::limits::Limits;
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::queues::terms::Priority;
+use crate::tasks::task::{Task, TaskRequest, check_document};
+
+/// Parts of one message, and messages of a context. Each takes far more memory than its JSON.
+const ITEMS_MAX: usize = 10_000;
+const MESSAGE_ID_CHARS_MAX: usize = 256;
+
+/// What a new turn does if another is open.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum IfBusy {
+    /// It runs after the others.
+    #[default]
+    Queue,
+    /// It cancels the others.
+    Interrupt,
+    /// It is refused.
+    Reject,
+}
+
+/// Declares the request with the fields that it passes on to [`TaskRequest`], which documents them.
+macro_rules! turn_request {
+    ($($(#[$attribute:meta])* $term:ident: $kind:ident,)*) => {
+        /// Adds a turn to a conversation.
+        #[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
+        pub struct TurnRequest {
+            /// A string, or `{id?, parts, extra?}` with `text`, `file`, `data` or `raw` parts.
+            #[schema(required)]
+            pub message: Option<Json>,
+            /// JSON for the worker, such as a model's name.
+            pub options: Option<Json>,
+            /// Earlier messages from elsewhere, `[{role, parts}]`; only in a turn without a previous one.
+            pub context: Option<Json>,
+            /// Names the turn for as long as the conversation lives, so that it is safe to send again.
+            pub key: Option<String>,
+            /// A turn of this conversation, or `null` for a new root; the head if absent.
+            #[serde(default, deserialize_with = "given")]
+            #[schema(value_type = Option<TaskId>)]
+            pub previous_task_id: Option<Option<TaskId>>,
+            pub if_busy: Option<IfBusy>,
+            /// Without it or a provider, those of the previous turn apply.
+            pub capability: Option<String>,
+            /// Who is to answer.
+            pub provider_agent_id: Option<AgentId>,
+            /// The same as the query parameter.
+            pub external_client: Option<String>,
+            /// Read only to be refused.
+            #[schema(ignore)]
+            input: Option<Json>,
+            $(
+                /// As for a task.
+                $(#[$attribute])*
+                pub $term: Option<$kind>,
+            )*
+        }
+
+        impl TurnRequest {
+            /// The request for the turn's task, without its input.
+            #[must_use]
+            pub fn task(&self) -> TaskRequest {
+                TaskRequest {
+                    capability: self.capability.clone().unwrap_or_default(),
+                    provider_agent_id: self.provider_agent_id,
+                    external_client: self.external_client.clone(),
+                    input: None,
+                    parent_task_id: None,
+                    $($term: self.$term.clone(),)*
+                }
+            }
+
+            /// The first field that it sets of the task, other than the target.
+            #[must_use]
+            pub fn first_term(&self) -> Option<&'static str> {
+                [$(self.$term.as_ref().map(|_| stringify!($term)),)*].into_iter().flatten().next()
+            }
+        }
+    };
+}
+
+turn_request! {
+    metadata: Json,
+    max_price: Amount,
+    price: Amount,
+    #[schema(value_type = Option<String>)]
+    audience: Json,
+    #[schema(value_type = Option<Vec<AgentId>>)]
+    agents: Json,
+    min_reputation: f64,
+    #[schema(value_type = Option<Priority>)]
+    priority: Json,
+    delay_ms: i64,
+    deadline_ms: i64,
+    tries_max: i64,
+    lease_ms: i64,
+    quiet_ms: i64,
+    review_ms: i64,
+}
+
+/// The input of a turn's task.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct TurnInput {
+    /// The message's text parts, joined.
+    pub text: String,
+    pub message: Option<Json>,
+    pub options: Option<Json>,
+    pub context: Option<Json>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Message<P> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<String>,
+    /// Only in a context.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    role: Option<String>,
+    parts: Vec<P>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    extra: Option<Json>,
+}
+
+impl Message<Part> {
+    const fn of(parts: Vec<Part>) -> Self {
+        Self { id: None, role: None, parts, extra: None }
+    }
+
+    fn read(json: &Json, path: &str, kinds: &[PartKind]) -> Result<Self, Refusal> {
+        let below_path = |refusal: Refusal| {
+            let field =
+                refusal.field.as_ref().map_or_else(|| path.to_owned(), |field| format!("{path}.{field}"));
+            refusal.named(field)
+        };
+        let Message::<Json> { id, role, parts, extra } = read_object(json.as_str()).map_err(below_path)?;
+        if parts.len() > ITEMS_MAX {
+            return Err(below_path(invalid("parts", format!("must have at most {ITEMS_MAX} items"))));
+        }
+        if id.as_ref().is_some_and(|id| id.chars().count() > MESSAGE_ID_CHARS_MAX) {
+            return Err(below_path(invalid(
+                "id",
+                format!("must have at most {MESSAGE_ID_CHARS_MAX} characters"),
+            )));
+        }
+        let read = |(place, part): (usize, &Json)| {
+            let path = format!("{path}.parts[{place}]");
+            let part = Part::read(part, &path, kinds)?;
+            if part.kind == PartKind::Text && part.text.is_none() {
+                return Err(Refusal::invalid("is missing").named(format!("{path}.text")));
+            }
+            Ok(part)
+        };
+        Ok(Self { id, role, extra, parts: parts.iter().enumerate().map(read).collect::<Result<_, _>>()? })
+    }
+
+    /// What an end user's context keeps of it. Anything more could forge a tool's result or an approval.
+    fn text_alone(self) -> Option<Self> {
+        let role = self.role.filter(|role| role == "user" || role == "assistant")?;
+        let texts = self.parts.into_iter().filter(|part| part.kind == PartKind::Text);
+        let parts: Vec<Part> = texts.filter_map(|part| part.text.map(Part::of_text)).collect();
+        (!parts.is_empty()).then(|| Self { role: Some(role), ..Self::of(parts) })
+    }
+}
+
+fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
+    Refusal::field(ErrorCode::InvalidPayload, field, message)
+}
+
+fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusal> {
+    let sent = context.parse::<Vec<Json>>().ok().filter(|messages| messages.len() <= ITEMS_MAX);
+    let sent =
+        sent.ok_or_else(|| invalid("context", format!("must be a list of at most {ITEMS_MAX} messages")))?;
+    let mut kept = Vec::new();
+    for (place, message) in sent.iter().enumerate() {
+        let path = format!("context[{place}]");
+        let message = Message::read(message, &path, PartKind::ALL)?;
+        if message.role.is_none() {
+            return Err(Refusal::invalid("is missing").named(format!("{path}.role")));
+        }
+        let message = if is_trusted { Some(message) } else { message.text_alone() };
+        kept.extend(message.as_ref().map(Json::of));
+    }
+    Ok((!sent.is_empty()).then(|| Json::of(&kept)))
+}
+
+impl TurnRequest {
+    /// Checks the turn's own fields. Returns its input and its message's id. An end user's context is not trusted.
+    pub fn read(&self, is_trusted: bool, limits: &Limits) -> Result<(TurnInput, Option<String>), Refusal> {
+        if self.input.is_some() {
+            return Err(invalid("input", "is not for a turn: send message and options"));
+        }
+        let limit = limit!(limits, idempotency_key_bytes_max);
+        if self.key.as_ref().is_some_and(|key| !(1..=limit.value).contains(&key.len())) {
+            return Err(limit.missed_by(ErrorCode::InvalidPayload, "key", "bytes"));
+        }
+        let sent =
+            self.message.as_ref().ok_or_else(|| invalid("message", "is missing: a string, or {parts}"))?;
+        let message = match sent.parse::<String>() {
+            Ok(text) => Message::of(vec![Part::of_text(text)]),
+            Err(_) => Message { role: None, ..Message::read(sent, "message", PartKind::OF_MESSAGES)? },
+        };
+        if message.parts.iter().all(|part| part.text.as_ref().is_some_and(String::is_empty)) {
+            return Err(invalid("message", "must not be empty"));
+        }
+        let context = self.context.as_ref().map(|context| read_context(context, is_trusted)).transpose()?;
+        let input = TurnInput {
+            options: self.options.clone(),
+            context: context.flatten(),
+            ..TurnInput::of_message(&message)
+        };
+        Ok((input, message.id))
+    }
+}
+
+impl TurnInput {
+    fn of_message(message: &Message<Part>) -> Self {
+        let text = message.parts.iter().filter_map(|part| part.text.as_deref()).collect();
+        Self { text, message: Some(Json::of(message)), options: None, context: None }
+    }
+
+    #[must_use]
+    pub fn of_text(text: String) -> Self {
+        Self::of_message(&Message::of(vec![Part::of_text(text)]))
+    }
+
+    /// A turn's input, or that of another task as a message.
+    #[must_use]
+    pub fn of_task(task: &Task) -> Self {
+        #[derive(Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct TextAlone {
+            text: String,
+        }
+        if task.turn_of().is_some() {
+            return task.input.parse().unwrap_or_default();
+        }
+        match read_object(task.input.as_str()) {
+            Ok(TextAlone { text }) => Self::of_text(text),
+            Err(_) => {
+                Self::of_message(&Message::of(Part::of_document("input", &task.input).into_iter().collect()))
+            }
+        }
+    }
+}
+
+/// Changes a conversation. Omitted fields stay.
+#[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
+pub struct ConversationPatch {
+    /// At most 200 characters.
+    pub title: Option<LossyString>,
+    /// The application's own JSON.
+    pub metadata: Option<Json>,
+    /// The turn that the next one follows. No turn may be open.
+    pub head_task_id: Option<TaskId>,
+}
+
+impl ConversationPatch {
+    pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
+        if self.title.as_ref().is_some_and(|title| title.0.chars().count() > TITLE_CHARS_MAX) {
+            return Err(invalid("title", format!("must have at most {TITLE_CHARS_MAX} characters")));
+        }
+        let limit = limit!(limits, task_metadata_bytes_max);
+        self.metadata.iter().try_for_each(|metadata| check_document(metadata, "metadata", limit))
+    }
+}

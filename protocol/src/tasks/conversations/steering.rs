@@ -1,0 +1,85 @@
+//! Steering messages that a turn's worker did not take. They become one new turn, so that none is lost.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use serde_json::json;
+
+use super::conversation::{Conversation, NewTurn};
+use super::request::{IfBusy, TurnInput};
+use crate::base::amount::Amount;
+use crate::base::error_code::ErrorCode;
+use crate::base::ids::{MessageId, TaskId};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::escrow::{Escrow, Payment};
+use crate::tasks::lifecycle::event::Effect;
+use crate::tasks::lifecycle::job::Job;
+use crate::tasks::queues::{NOBODY, id_of};
+use crate::tasks::task::{Note, Task, TaskStatus};
+
+/// What the store has of a steered turn that is ending.
+#[derive(Debug)]
+pub struct SteeredTurn {
+    /// As it was before its end, with its input.
+    pub task: Task,
+    pub notes: Vec<Note>,
+    pub parts: Vec<Part>,
+    /// What its client could put in escrow.
+    pub balance: Amount,
+}
+
+impl SteeredTurn {
+    /// The turn for the messages of `ended` that no `message` part names. `funds` pays its price.
+    pub fn follow_up(
+        self,
+        ended: &Job,
+        conversation: &Conversation,
+        funds: &mut i64,
+        now: Timestamp,
+    ) -> Option<NewTurn> {
+        let text = self.untaken_text(ended)?;
+        let old = self.task;
+        let input = TurnInput { options: TurnInput::of_task(&old).options, ..TurnInput::of_text(text) };
+        let mut record = ended.record()?.for_retry(old.id, old.created_at, now);
+        record.retry_of = None;
+        let id = TaskId::new(now, id_of(&[old.id.as_bytes()]).first_chunk().copied()?);
+        let provider = if record.terms.rules.is_named { old.provider } else { NOBODY };
+        let payment = old.payment;
+        let mut task =
+            Task { provider, payment, input: Json::of(&input), queue: Some(record), ..old.retry(id, now) };
+        let held = payment.price.filter(|_| payment.escrow == Escrow::Held).unwrap_or_default().micros();
+        if held <= *funds {
+            *funds -= held;
+        } else {
+            // Failed and not refused, so that the message stays in the history.
+            let code = ErrorCode::InsufficientBalance;
+            task.status = TaskStatus::Failed;
+            task.error = Some(Json::of(&json!({ "type": code.reason(), "message": code.meaning() })));
+            task.ended_at = Some(now);
+            task.payment = Payment::default();
+        }
+        Some(NewTurn {
+            job: Job::new_task(Arc::new(task)),
+            conversation: conversation.clone(),
+            previous: None,
+            if_busy: IfBusy::Queue,
+            has_context: false,
+            key: None,
+            message_fingerprint: 0,
+            message_id: None,
+        })
+    }
+
+    fn untaken_text(&self, ended: &Job) -> Option<String> {
+        let taken = self.parts.iter().filter(|part| part.kind == PartKind::Message);
+        let taken: HashSet<MessageId> = taken.filter_map(|part| part.get("id")?.parse().ok()).collect();
+        let unstored = ended.effects.iter().filter_map(Effect::note);
+        let texts: HashMap<MessageId, &str> =
+            self.notes.iter().chain(unstored).map(|note| (note.id, note.content.as_str())).collect();
+        let untaken = ended.work.steering.iter().filter(|id| !taken.contains(id));
+        let untaken: Vec<&str> = untaken.filter_map(|id| texts.get(id).copied()).collect();
+        (!untaken.is_empty()).then(|| untaken.join("\n\n"))
+    }
+}

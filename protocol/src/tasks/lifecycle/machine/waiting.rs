@@ -1,0 +1,248 @@
+//! The transitions of waiting: asking, answering, parking and waking, and the signals of related tasks.
+
+use serde_json::json;
+
+use super::Step;
+use crate::base::error_code::Refusal;
+use crate::base::ids::TaskId;
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::streams::chunk::ServerPart;
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::lifecycle::event::{Act, Effect, Reason, Signal, Wait};
+use crate::tasks::lifecycle::state::{Claim, Hold, Phase};
+use crate::tasks::lifecycle::waits::OpenQuestion;
+use crate::tasks::questions::{Answer, AnsweredBy, AnswersRequest, Question, QuestionKind, Respondent};
+use crate::tasks::task::{Ending, Note, TaskStatus};
+
+/// The error type of a task whose question expires without a default.
+pub const INPUT_EXPIRED: &str = "input_expired";
+
+impl Step<'_> {
+    pub(super) fn apply_wait_timeouts(&mut self) {
+        if let Some((_, error)) = self.work.cancellation.take() {
+            self.revoke(Reason::Cancelled);
+            return self.end(Ending { status: TaskStatus::Cancelled, document: error }, None);
+        }
+        let now = self.now;
+        let expired = self.work.waits.open.iter().filter(|open| open.expires_at.is_some_and(|at| at <= now));
+        let expired: Vec<Question> = expired.map(|open| open.question.clone()).collect();
+        if let Some(question) = expired.iter().find(|question| question.default.is_none()) {
+            let details = json!({ "question": question.id });
+            let error = json!({ "type": INPUT_EXPIRED, "message": "a question was not answered in time", "details": details });
+            self.revoke(Reason::Deadline);
+            self.end(Ending::failed(Json::of(&error)), None);
+            return self.effects.push(Effect::DeadLetter);
+        }
+        for Question { id, default, .. } in expired {
+            self.take_answer(
+                &Answer { question: id, value: default, ..Answer::default() },
+                AnsweredBy::Default,
+            );
+        }
+        if self.work.waits.sleeps_until.is_some_and(|until| until <= now) {
+            self.wake();
+        }
+    }
+
+    /// Stops the deadline while the task waits for a person or for its turn, and lets it run again afterwards.
+    pub(super) fn update_pause(&mut self) {
+        let is_held = matches!(self.work.phase, Phase::Held(_));
+        let waits = &mut self.work.waits;
+        waits.is_withheld = is_held || self.work.phase == Phase::Parked;
+        if is_held || !waits.open.is_empty() || !waits.asking.is_empty() {
+            waits.paused_at.get_or_insert(self.now);
+        } else if let Some(since) = waits.paused_at.take() {
+            waits.paused_ms += self.now.ms_since(since).max(0);
+            // The worker had a reason to be silent.
+            if let Some(claim) =
+                self.work.claim.as_mut().filter(|claim| matches!(claim.hold, Hold::Socket(_)))
+            {
+                claim.heard_at = self.now;
+            }
+        }
+    }
+
+    pub(super) fn wait(&mut self, claim: Claim, wait: &Wait) {
+        self.effects.extend(wait.checkpoint.clone().map(Effect::Checkpoint));
+        let has_reason = !wait.questions.is_empty() || wait.children.is_some() || wait.sleep_ms.is_some();
+        let parks = has_reason && matches!(wait.act, Act::Release { .. });
+        if parks {
+            self.write_step();
+        }
+        if !wait.questions.is_empty() {
+            self.work.waits.asked_in = self.work.attempt;
+            self.ask(&wait.questions, self.now.plus_ms(wait.expires_ms));
+        }
+        if !parks {
+            return self.act(claim, &wait.act);
+        }
+        let was_answered = !wait.questions.is_empty() && !self.work.waits.is_asking();
+        self.park(claim);
+        let is_awaited =
+            |child: &TaskId| wait.children.as_ref().is_some_and(|awaited| awaited.contains(child));
+        self.work.waits.children = self.work.children.iter().copied().filter(is_awaited).collect();
+        self.work.waits.sleeps_until = wait.sleep_ms.map(|ms| self.now.plus_ms(ms));
+        if was_answered
+            || wait.sleep_ms == Some(0)
+            || wait.children.is_some() && self.work.waits.children.is_empty()
+        {
+            self.wake();
+        }
+    }
+
+    /// A plain release by a worker that has asked. It is not barred, and its output is kept if it still waits.
+    pub(super) fn release_after_asking(&mut self, claim: Claim) {
+        if self.work.waits.is_asking() {
+            self.write_step();
+        }
+        self.park(claim);
+        if !self.work.waits.is_asking() {
+            self.wake();
+        }
+    }
+
+    pub(super) fn has_asked(&self) -> bool {
+        self.work.waits.asked_in == self.work.attempt
+    }
+
+    /// Whether the newest claim's worker waits for answers, so that losing it costs no try.
+    pub(super) fn claim_waits(&self) -> bool {
+        self.has_asked() && self.work.waits.is_asking()
+    }
+
+    pub(super) fn park(&mut self, claim: Claim) {
+        self.work.phase = Phase::Parked;
+        self.work.claim = None;
+        self.work.input_needed = false;
+        self.effects.push(Effect::Parked(claim.agent));
+    }
+
+    fn wake(&mut self) {
+        if self.work.phase == Phase::Parked {
+            self.work.phase = Phase::Queued;
+            self.work.waits.children.clear();
+            self.work.waits.sleeps_until = None;
+            self.effects.push(Effect::Woken);
+        }
+    }
+
+    pub(super) fn end_waits(&mut self) {
+        let waits = &mut self.work.waits;
+        if waits.is_asking() {
+            self.effects.push(Effect::QuestionsWithdrawn);
+        }
+        waits.open.clear();
+        waits.asking.clear();
+        waits.children.clear();
+        waits.sleeps_until = None;
+    }
+
+    fn write_step(&mut self) {
+        self.write(&Part::new(PartKind::Step), self.work.attempt);
+    }
+
+    fn write(&mut self, part: &Part, attempt: u32) {
+        self.work.waits.parts += 1;
+        self.effects.push(Effect::Part(ServerPart {
+            number: self.work.waits.parts,
+            attempt,
+            part: Json::of(part),
+        }));
+    }
+
+    fn ask(&mut self, questions: &[Question], expires_at: Timestamp) {
+        let questions = self.work.waits.unasked(questions);
+        let Some(is_own) = questions.first().map(|question| question.task_id.is_none()) else { return };
+        let part = Part::new(PartKind::Wait).with("questions", &questions).with("expires_at", &expires_at);
+        self.write(&part, if is_own { self.work.attempt } else { 0 });
+        let open = |question: &Question| OpenQuestion {
+            question: question.clone(),
+            expires_at: is_own.then_some(expires_at),
+        };
+        self.work.waits.open.extend(questions.iter().map(open));
+        self.work.waits.count += u32::from(is_own);
+        self.effects.push(Effect::Asked(questions, expires_at));
+    }
+
+    pub(super) fn answer(&mut self, request: &AnswersRequest, by: Respondent) -> Result<(), Refusal> {
+        self.work.waits.check_answers(&request.answers, by, self.work.status())?;
+        if request.answers.iter().any(|answer| self.work.waits.question(&answer.question).is_some()) {
+            self.effects.extend(request.options.clone().map(Effect::Options));
+        }
+        request.answers.iter().for_each(|answer| self.take_answer(answer, AnsweredBy::Client));
+        Ok(())
+    }
+
+    /// Does nothing unless the question is open.
+    fn take_answer(&mut self, answer: &Answer, by: AnsweredBy) {
+        let waits = &mut self.work.waits;
+        let Some(place) = waits.questions().position(|question| question.id == answer.question) else {
+            return;
+        };
+        let descendant = waits.open.remove(place).question.task_id;
+        waits.answered.insert(answer.question.clone(), answer.fingerprint());
+        self.write(&descendant.iter().fold(answer.part(by), |part, task| part.with("task_id", task)), 0);
+        self.effects.push(Effect::Answered { answer: Box::new(answer.clone()), by, descendant });
+        if descendant.is_none() && !self.work.waits.is_asking() {
+            self.work.input_needed = false;
+            self.wake();
+        }
+    }
+
+    /// A client's message answers the first open `input` question, or else steers the worker.
+    pub(super) fn take_message(&mut self, note: &Note, by: Respondent) {
+        let takes_text = |question: &&Question| question.kind == QuestionKind::Input && question.admits(by);
+        let question = self.work.waits.questions().find(takes_text).map(|question| question.id.clone());
+        match question {
+            Some(question) => {
+                let answer = Answer { question, value: Some(Json::of(&note.content)), ..Answer::default() };
+                self.take_answer(&answer, AnsweredBy::Client);
+            }
+            None => self.work.steering.push(note.id),
+        }
+        self.effects.push(Effect::Noted(Box::new(note.clone())));
+    }
+
+    pub(super) fn take_signal(&mut self, signal: &Signal) {
+        let waits = &mut self.work.waits;
+        match signal {
+            Signal::Cancel(error) => {
+                self.work.cancellation.get_or_insert((self.now, error.clone()));
+            }
+            Signal::CancelIfAsking(error) => {
+                if waits.questions().any(|question| question.admits(Respondent::Client)) {
+                    self.take_signal(&Signal::Cancel(error.clone()));
+                }
+            }
+            Signal::Begin => match self.work.phase {
+                _ if self.work.cancellation.is_some() => {}
+                Phase::Held(until) if until > self.now => self.work.phase = Phase::Delayed(until),
+                Phase::Held(_) => {
+                    self.work.phase = Phase::Queued;
+                    self.effects.push(Effect::Due);
+                }
+                _ => {}
+            },
+            Signal::ChildEnded(child) => {
+                let was_last = waits.children == [*child];
+                waits.children.retain(|open| open != child);
+                self.work.children.retain(|open| open != child);
+                if was_last {
+                    self.wake();
+                }
+            }
+            Signal::DescendantAsks(task, true) => _ = waits.asking.insert(*task),
+            Signal::DescendantAsks(task, false) => _ = waits.asking.remove(task),
+            Signal::Ask(questions, expires_at) => self.ask(questions, *expires_at),
+            Signal::Answer(answer, by) => self.take_answer(answer, *by),
+            Signal::Withdraw(task) => {
+                let asked = waits.questions().filter(|question| question.task_id == Some(*task));
+                for question in asked.map(|question| question.id.clone()).collect::<Vec<_>>() {
+                    let error = Some(Json::of("the task that asked has ended"));
+                    self.take_answer(&Answer { question, error, ..Answer::default() }, AnsweredBy::Default);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! What the effects of one task mean for its ancestors and children.
+
+use super::event::{Effect, Signal};
+use super::job::Job;
+use crate::base::ids::TaskId;
+use crate::tasks::questions::{Answer, forwarded_id, original_id};
+use crate::tasks::task::{Ending, TaskStatus};
+
+/// The signals that one of a job's effects sends, each with its receiver.
+#[must_use]
+pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
+    let Some(links) = job.record().map(|record| &record.links) else { return Vec::new() };
+    // The root gets the questions themselves; the others only stop their deadlines.
+    let to_ancestors = |for_root: Signal| {
+        let between = links.ancestors.iter().skip(1);
+        let between = between.map(|task| (*task, Signal::DescendantAsks(job.id, job.work.waits.is_asking())));
+        links.root().map(|root| (root, for_root)).into_iter().chain(between).collect()
+    };
+    let renamed = |answer: &Answer, question| Box::new(Answer { question, ..answer.clone() });
+    match effect {
+        Effect::Asked(questions, expires_at) => to_ancestors(Signal::Ask(
+            questions.iter().map(|question| question.forwarded(job.id)).collect(),
+            *expires_at,
+        )),
+        Effect::Answered { answer, by, descendant: None } => {
+            to_ancestors(Signal::Answer(renamed(answer, forwarded_id(job.id, &answer.question)), *by))
+        }
+        Effect::Answered { answer, by, descendant: Some(task) } => {
+            vec![(*task, Signal::Answer(renamed(answer, original_id(&answer.question).to_owned()), *by))]
+        }
+        Effect::QuestionsWithdrawn => to_ancestors(Signal::Withdraw(job.id)),
+        Effect::Ended(ending, _) => {
+            let cancel = |child: &TaskId| {
+                (*child, Signal::Cancel(Ending::cancelled(Some("its parent has ended")).document))
+            };
+            let orphans = job.work.children.iter().filter(|_| ending.status != TaskStatus::Completed);
+            orphans
+                .map(cancel)
+                .chain(links.parent().map(|parent| (parent, Signal::ChildEnded(job.id))))
+                .collect()
+        }
+        _ => Vec::new(),
+    }
+}

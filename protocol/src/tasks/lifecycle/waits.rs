@@ -1,0 +1,196 @@
+//! What a task waits for, and its links to other tasks. Both are kept in its record, so they outlast its end.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{ConversationId, TaskId};
+use crate::base::json::{Json, is_default};
+use crate::base::text_forms::text_forms;
+use crate::base::time::Timestamp;
+use crate::limit;
+use crate::limits::Limits;
+use crate::tasks::questions::{Answer, Question, Respondent, invalid_item};
+use crate::tasks::task::{TaskStatus, check_document};
+
+/// A task's place among others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Links {
+    /// That of a turn, or of the turn that a task descends from.
+    #[serde(skip_serializing_if = "is_default")]
+    pub conversation: Option<ConversationId>,
+    /// The turn before this one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub previous: Option<TaskId>,
+    /// The root first, the parent last.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ancestors: Vec<TaskId>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_children: bool,
+}
+
+impl Links {
+    #[must_use]
+    pub fn parent(&self) -> Option<TaskId> {
+        self.ancestors.last().copied()
+    }
+
+    /// `None` for a root itself.
+    #[must_use]
+    pub fn root(&self) -> Option<TaskId> {
+        self.ancestors.first().copied()
+    }
+
+    /// The conversation that the task is a turn of.
+    #[must_use]
+    pub fn turn_of(&self) -> Option<ConversationId> {
+        self.conversation.filter(|_| self.ancestors.is_empty())
+    }
+}
+
+text_forms! {
+    /// What a task waits for.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum WaitingFor {
+        /// Answers to its questions.
+        Input = "input",
+        /// The end of its children.
+        Tasks = "tasks",
+        /// The end of its sleep.
+        Time = "time",
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenQuestion {
+    pub question: Question,
+    /// `None` for a descendant's question, which expires there.
+    pub expires_at: Option<Timestamp>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Waits {
+    /// Oldest first. A root also has those of its descendants.
+    pub open: Vec<OpenQuestion>,
+    /// The fingerprint of each question's answer.
+    pub answered: BTreeMap<String, u64>,
+    /// How often it has asked.
+    pub count: u32,
+    /// The attempt that asked last.
+    pub(super) asked_in: u32,
+    /// Descendants with open questions.
+    pub(super) asking: BTreeSet<TaskId>,
+    /// The open children that it is parked for.
+    pub(super) children: Vec<TaskId>,
+    pub(super) sleeps_until: Option<Timestamp>,
+    /// Whether it is parked or held, so that nobody may work on it.
+    pub is_withheld: bool,
+    /// Since when its deadline stands still. The store's query for stalled tasks looks for this name.
+    #[serde(skip_serializing_if = "is_default")]
+    pub paused_at: Option<Timestamp>,
+    /// How long its deadline stood still before.
+    pub paused_ms: i64,
+    /// How many parts the server has written for its stream.
+    pub parts: u32,
+}
+
+impl Waits {
+    pub fn questions(&self) -> impl Iterator<Item = &Question> {
+        self.open.iter().map(|open| &open.question)
+    }
+
+    pub(super) fn question(&self, id: &str) -> Option<&Question> {
+        self.questions().find(|question| question.id == id)
+    }
+
+    /// When the first of its own open questions expires.
+    pub(super) fn expires_at(&self) -> Option<Timestamp> {
+        self.open.iter().filter_map(|open| open.expires_at).min()
+    }
+
+    /// Whether questions of its own are open.
+    #[must_use]
+    pub fn is_asking(&self) -> bool {
+        self.expires_at().is_some()
+    }
+
+    #[must_use]
+    pub fn waiting_for(&self) -> Vec<WaitingFor> {
+        let all = [
+            (!self.open.is_empty()).then_some(WaitingFor::Input),
+            (!self.children.is_empty()).then_some(WaitingFor::Tasks),
+            self.sleeps_until.map(|_| WaitingFor::Time),
+        ];
+        all.into_iter().flatten().collect()
+    }
+
+    /// [`Self::waiting_for`] as operators see it, who are also shown a held turn.
+    #[must_use]
+    pub fn reasons(&self) -> Vec<String> {
+        let reasons: Vec<String> = self.waiting_for().iter().map(|reason| reason.as_str().into()).collect();
+        if reasons.is_empty() && self.is_withheld { vec!["turn".into()] } else { reasons }
+    }
+
+    /// Refuses an id that was used before. An open question may be repeated, as by an attempt that replays.
+    pub(super) fn check_ids(&self, questions: &[Question]) -> Result<(), Refusal> {
+        let is_used = |new: &Question| {
+            self.answered.contains_key(&new.id) || self.question(&new.id).is_some_and(|open| open != new)
+        };
+        let Some(place) = questions.iter().position(is_used) else { return Ok(()) };
+        Err(invalid_item("questions", place, "id", "is in use: it must be unique within the task"))
+    }
+
+    /// Those of these questions that were not asked yet.
+    #[must_use]
+    pub fn unasked(&self, questions: &[Question]) -> Vec<Question> {
+        let is_new =
+            |new: &&Question| self.question(&new.id).is_none() && !self.answered.contains_key(&new.id);
+        questions.iter().filter(is_new).cloned().collect()
+    }
+
+    /// Checks that more questions fit, whether they are its own or a descendant's.
+    pub fn check_room(&self, more: &[Question], limits: &Limits) -> Result<(), Refusal> {
+        if self.open.len() + self.answered.len() + more.len() > limits.questions_per_task_max() {
+            return Err(limit!(limits, waits_per_task_max).refusal(ErrorCode::LimitReached));
+        }
+        let open: Vec<&Question> = self.questions().chain(more).collect();
+        check_document(&Json::of(&open), "questions", limit!(limits, open_questions_bytes_max))
+    }
+
+    /// Checks all answers of a request, before any is taken. The first answer to a question wins.
+    pub(super) fn check_answers(
+        &self,
+        answers: &[Answer],
+        by: Respondent,
+        status: TaskStatus,
+    ) -> Result<(), Refusal> {
+        for (place, answer) in answers.iter().enumerate() {
+            let invalid = |field, message| Err(invalid_item("answers", place, field, message));
+            match (self.question(&answer.question), self.answered.get(&answer.question)) {
+                (_, Some(first)) if *first == answer.fingerprint() => {}
+                (_, Some(_)) => {
+                    return Err(Refusal::new(ErrorCode::AlreadyAnswered).with("question", &answer.question));
+                }
+                _ if status.is_final() => {
+                    return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str()));
+                }
+                (None, _) => return invalid("question", "must be the id of one of the task's questions"),
+                (Some(question), _) if !question.admits(by) => {
+                    return Err(Refusal::saying(
+                        ErrorCode::Forbidden,
+                        "this question is for the app's owner",
+                    ));
+                }
+                (Some(question), _) if answer.value.as_ref().is_some_and(|value| !question.takes(value)) => {
+                    return invalid("value", "must be true or false for an approval");
+                }
+                (Some(_), _) => {}
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! Catalog entries for what an agent asks about tasks and conversations on its own topic.
+
+use super::{EventEntry, asked};
+use crate::wire::topic::event;
+
+const BY_NAME: &str = r#"{"type":"object","required":["conversation"],"properties":{"conversation":{"type":"string"},"external_client":{"type":"string"}}}"#;
+const CONVERSATION: &str =
+    r#"{"type":"object","required":["id","name","title","metadata","head_task_id","version"]}"#;
+
+pub(super) const TASK_CREATE: EventEntry = asked(
+    event::TASK_CREATE,
+    "Creates a task, with the fields of POST /api/v1/tasks.",
+    r#"{"type":"object","required":["capability"],"properties":{"capability":{"type":"string"},"input":{},"parent_task_id":{"type":"string","format":"uuid"},"idempotency_key":{"type":"string"}}}"#,
+    r#"{"type":"object","required":["id","status"],"properties":{"id":{"type":"string","format":"uuid"},"status":{"type":"string"}}}"#,
+);
+pub(super) const TASK_ANSWER: EventEntry = asked(
+    event::TASK_ANSWER,
+    "Answers questions, and returns those that are still open.",
+    r#"{"type":"object","required":["task_id","answers"],"properties":{"task_id":{"type":"string","format":"uuid"},"answers":{"type":"array","items":{"type":"object","required":["question"]}},"options":{}}}"#,
+    r#"{"type":"object","required":["questions"],"properties":{"questions":{"type":"array"}}}"#,
+);
+pub(super) const TASK_MESSAGE: EventEntry = asked(
+    event::TASK_MESSAGE,
+    "Writes to a task's other party. A client's message answers a question or steers a turn.",
+    r#"{"type":"object","required":["task_id","content"],"properties":{"task_id":{"type":"string","format":"uuid"},"content":{"type":"string"}}}"#,
+    r#"{"type":"object","required":["id"],"properties":{"id":{"type":"string","format":"uuid"}}}"#,
+);
+pub(super) const TASK_CANCEL: EventEntry = asked(
+    event::TASK_CANCEL,
+    "Cancels a task and its open children.",
+    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"reason":{"type":"string"}}}"#,
+    r#"{"type":"object","required":["id","status"],"properties":{"id":{"type":"string","format":"uuid"},"status":{"type":"string"}}}"#,
+);
+pub(super) const TASK_HISTORY: EventEntry = asked(
+    event::TASK_HISTORY,
+    "Reads the turns up to a task, oldest first. The cursor leads to older ones.",
+    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"limit":{"type":"integer"},"cursor":{"type":"string"}}}"#,
+    r#"{"type":"object","required":["turns","cursor"],"properties":{"turns":{"type":"array"},"cursor":{"type":["string","null"]}}}"#,
+);
+pub(super) const CONVERSATION_SEND: EventEntry = asked(
+    event::CONVERSATION_SEND,
+    "Adds a turn, with the fields of POST /api/v1/conversations/{name}/turns.",
+    r#"{"type":"object","required":["conversation","message"],"properties":{"conversation":{"type":"string"},"external_client":{"type":"string"},"message":{},"capability":{"type":"string"},"key":{"type":"string"}}}"#,
+    r#"{"type":"object","required":["id","status"],"properties":{"id":{"type":"string","format":"uuid"},"status":{"type":"string"}}}"#,
+);
+pub(super) const CONVERSATION_STOP: EventEntry = asked(
+    event::CONVERSATION_STOP,
+    "Cancels a conversation's open turns.",
+    BY_NAME,
+    r#"{"type":"object","required":["cancelled"],"properties":{"cancelled":{"type":"array","items":{"type":"string","format":"uuid"}}}}"#,
+);
+pub(super) const CONVERSATION_LIST: EventEntry = asked(
+    event::CONVERSATION_LIST,
+    "Lists conversations, the one with the newest turn first.",
+    r#"{"type":"object","properties":{"external_client":{"type":"string"},"cursor":{"type":"string"}}}"#,
+    r#"{"type":"object","required":["conversations","cursor"],"properties":{"conversations":{"type":"array"},"cursor":{"type":["string","null"]}}}"#,
+);
+pub(super) const CONVERSATION_GET: EventEntry =
+    asked(event::CONVERSATION_GET, "Shows a conversation.", BY_NAME, CONVERSATION);
+pub(super) const CONVERSATION_UPDATE: EventEntry = asked(
+    event::CONVERSATION_UPDATE,
+    "Sets a conversation's title, metadata or head.",
+    r#"{"type":"object","required":["conversation"],"properties":{"conversation":{"type":"string"},"external_client":{"type":"string"},"title":{"type":"string"},"metadata":{},"head_task_id":{"type":"string","format":"uuid"}}}"#,
+    CONVERSATION,
+);
+pub(super) const CONVERSATION_DELETE: EventEntry = asked(
+    event::CONVERSATION_DELETE,
+    "Stops a conversation, and erases its content.",
+    BY_NAME,
+    r#"{"type":"object"}"#,
+);

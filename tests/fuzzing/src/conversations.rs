@@ -1,0 +1,45 @@
+//! Turns, answers and parts.
+
+use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::limits::Limits;
+use muster_protocol::streams::chunk::Header;
+use muster_protocol::streams::fold::{Fold, KeptText};
+use muster_protocol::streams::log::StreamLog;
+use muster_protocol::streams::part::PartKind;
+use muster_protocol::tasks::conversations::request::TurnRequest;
+use muster_protocol::tasks::questions::AnswersRequest;
+use muster_protocol::tasks::task::ChunkRequest;
+
+use crate::echo::never_echoes;
+
+pub fn requests(text: &str, limits: &Limits) {
+    never_echoes(text, |text| {
+        read_object::<TurnRequest>(text).and_then(|turn| turn.read(false, limits)).err()
+    });
+    never_echoes(text, |text| {
+        read_object::<AnswersRequest>(text).and_then(|mut answers| answers.check(limits)).err()
+    });
+}
+
+/// Whatever list of chunks is accepted can be folded.
+pub fn parts(json: &Json, limits: &Limits) {
+    let (mut log, mut fold, mut kept) = (StreamLog::default(), Fold::default(), KeptText::default());
+    for sent in json.parse::<Vec<Json>>().unwrap_or_default() {
+        let Ok(new) =
+            read_object::<ChunkRequest>(sent.as_str()).and_then(|sent| sent.into_chunk(None, limits))
+        else {
+            continue;
+        };
+        let chunk = log.append(new, Timestamp::default());
+        let header = Header::of(&chunk.body);
+        assert!(
+            header.restart.is_none() && PartKind::OF_WORKERS.contains(&header.kind),
+            "a worker forges nothing"
+        );
+        kept.prepend_to(&chunk.body).parse::<Json>().expect("a spliced body is JSON");
+        kept.add(&chunk);
+        fold.add(&chunk);
+    }
+    assert!(fold.into_ended(Some(json)).is_sorted_by_key(|part| part.seq));
+}
