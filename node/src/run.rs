@@ -30,6 +30,7 @@ use crate::app::App;
 use crate::auth::OperatorToken;
 use crate::client::webhook::WebhookClient;
 use crate::config::{Config, cluster_secret};
+use crate::console::session::Session;
 use crate::event_loops::Loops;
 use crate::http::tcp::Listener;
 use crate::metric_definitions::{HttpMetrics, registry};
@@ -245,11 +246,21 @@ async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationTok
 }
 
 impl Node {
-    /// The console's address. Browsers refuse a wildcard address, so that becomes `localhost`.
+    /// Its address on this machine. Browsers refuse a wildcard address, so that becomes `localhost`.
+    #[must_use]
+    pub fn local_url(&self) -> String {
+        self.url.replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:")
+    }
+
     #[must_use]
     pub fn console_url(&self) -> String {
-        let url = self.url.replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:");
-        format!("{url}/console")
+        format!("{}/console", self.local_url())
+    }
+
+    /// An address that opens the console signed in. It does not reveal the token.
+    #[must_use]
+    pub fn console_link(&self, token: Secret) -> String {
+        format!("{}?{}", self.console_url(), Session::new(&self.app, token).link_query(&self.app))
     }
 
     /// Waits until the node cannot go on.

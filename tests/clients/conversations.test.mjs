@@ -23,10 +23,10 @@ const list = ({ node, client }, query = "") => node.request("GET", `/api/v1/conv
 describe("conversations", () => {
   const world = onQueues(["ledger.required=true"]);
 
-  test("C1: the README's worker answers three turns, each as one text part", async (t) => {
+  test("C1: the manual's REST worker answers three turns, each as one text part", async (t) => {
     const [fleet, home] = [await world.fleet(), await scratch()];
     t.after(() => home.remove());
-    const { code } = (await codeBlocks("README.md", "Quick start")).find(({ language }) => language === "python");
+    const { code } = (await codeBlocks("docs/rest.md", "Walkthrough")).find(({ language }) => language === "python");
     await writeFile(home.file("work.py"), code.replace("http://localhost:4000", world.server.url));
     const [chat, { key }] = [new Chat(fleet), await fleet.agent()];
     for (const [n, message] of ["one a", "two b", "three c"].entries()) {
@@ -222,6 +222,20 @@ describe("conversations", () => {
     }
     assert.deepEqual([(await chat.ask("GET /turns")).status, (await list(fleet)).data], [404, []]);
     assert.equal((await chat.send("anew", { key: "k" })).previous_task_id, null);
+  });
+
+  test("C13: a response that was stored for a retry is not replayed after a deletion", async () => {
+    const { fleet, chat, worker } = await chatting(world);
+    await worker.push("work.ready", { slots: 0 });
+    const { id } = await chat.send("secret");
+    const requests = [
+      () => fleet.ask(worker.agent, "POST /claim", { idempotency_key: "k", wait_ms: 5_000 }),
+      () => fleet.ask(fleet.client, `POST /${id}/messages`, { idempotency_key: "k", content: "secret" }),
+      () => fleet.ask(worker.agent, `PUT /${id}/complete`, { idempotency_key: "k", output: "secret" }),
+    ];
+    for (const request of [...requests, ...requests]) assert.match((await request()).text, /secret/);
+    await chat.ok("DELETE");
+    for (const request of requests) assert.equal((await request()).error.details.reason, "answer_not_kept");
   });
 
   test("a malformed turn is refused by its field, and stores nothing", async () => {

@@ -27,7 +27,7 @@ describe("the manual's examples", { concurrency: 2 }, () => {
   test("docs/tasks.md: the stream is whole although a worker is killed", async (t) => {
     const terminal = await openTerminal(t, { MUSTER_QUEUE_GRACE_MS: "1000" });
     await cp(inRepository("examples/workers"), terminal.home.file("examples/workers"), { recursive: true });
-    await terminal.paste((await terminal.examples("README.md", "Quick start"))[0]);
+    await terminal.paste((await terminal.examples("docs/rest.md", "Walkthrough"))[0]);
     const [commands] = await terminal.examples("docs/tasks.md", "Try it");
     const printed = await terminal.paste(commands, INSTALL_MS);
     const chunks = [...printed.matchAll(/"content":"(.*?)"/g)].map(([, content]) => content);

@@ -6,7 +6,8 @@ import path from "node:path";
 import { test } from "node:test";
 import { codeBlocks, inRepository, parseBlocks } from "./lib/manual.mjs";
 
-const README = "tests/clients/readme.test.mjs";
+const REST = "tests/clients/manual-rest.test.mjs";
+const PACKAGES = "tests/clients/library-packages.test.mjs";
 const CONNECT = "tests/clients/manual-connect.test.mjs";
 const EXAMPLES = "tests/clients/manual-examples.test.mjs";
 const HOSTED = "tests/clients/hosted-package.test.mjs";
@@ -17,7 +18,7 @@ const VECTORS = ["negotiation.offer", "negotiation.accept", "negotiation.agreeme
 const CLAIMS = {
   "README.md": [
     ["", "sh", { cannotRun: "it makes a release build and starts these tests; demo.test.mjs runs the demo" }],
-    ["Quick start", "sh python ts html sh", README],
+    ["Quick start", "python sh", PACKAGES],
   ],
   "docs/agents.md": [
     ["Five minutes", "sh", { cannotRun: "it makes a release build; hosted-package.test.mjs runs its packaging step" }],
@@ -37,18 +38,24 @@ const CLAIMS = {
     ["curl", "sh", CONNECT],
     ["Frames", "text", CONNECT],
   ],
-  "docs/conversations.md": [["Try it", "sh", README]],
-  "docs/end-users.md": [["Try it", "sh", README]],
-  "docs/waiting.md": [["Try it", "sh", README]],
+  "docs/conversations.md": [["Try it", "sh", REST]],
+  "docs/end-users.md": [["Try it", "sh", REST]],
+  "docs/waiting.md": [["Try it", "sh", REST]],
+  "docs/libraries.md": [
+    ["The first minute", "js rust", PACKAGES],
+    ["A worker", "python js rust", PACKAGES],
+    ["A caller", "python js rust", PACKAGES],
+  ],
+  "docs/rest.md": [["Walkthrough", "sh python ts html sh", REST]],
   "docs/messages.md": [
-    ["Sending and receiving", "sh", README],
+    ["Sending and receiving", "sh", REST],
     ["Handoffs", "text", { cannotRun: "it lists a payload's fields and is not code" }],
   ],
-  "docs/money.md": [["Ledger", "sh", README]],
+  "docs/money.md": [["Ledger", "sh", REST]],
   "docs/node.md": [
     ["", "sh", EXAMPLES],
     ["TLS and origins", "sh", EXAMPLES],
-    ["Backup and restore", "sh", README],
+    ["Backup and restore", "sh", REST],
   ],
   "docs/realtime.md": [
     ["Getting started", "sh sh js python html", REALTIME],
@@ -58,8 +65,8 @@ const CLAIMS = {
   ],
   "docs/signing.md": [["", "js", EXAMPLES], ...VECTORS.map((purpose) => [`\`${purpose}\``, "text", "protocol/src/signing/statement/tests.rs"])],
   "docs/streams.md": [
-    ["A task with curl", "sh", README],
-    ["Many chunks in one request", "sh", README],
+    ["A task with curl", "sh", REST],
+    ["Many chunks in one request", "sh", REST],
     ["Two-way streams", "js", "tests/clients/rejoining.test.mjs"],
   ],
   "docs/tasks.md": [["Try it", "sh", EXAMPLES]],

@@ -33,8 +33,8 @@ describe("docs/realtime.md", () => {
 
   test("an app is made in a shell, and agents in Node and Python work for it", async () => {
     await symlink(path.resolve(binary()), path.join(folder, "muster"));
-    const readme = await readFile(new URL("../../README.md", import.meta.url), "utf8");
-    const value = readme.split("\n").find((line) => line.startsWith("value() {"));
+    const walkthrough = await readFile(new URL("../../docs/rest.md", import.meta.url), "utf8");
+    const value = walkthrough.split("\n").find((line) => line.startsWith("value() {"));
     const { token: userToken } = await server.user();
     const agent = await server.agent({ owner: { token: userToken } });
     const lines = [value, ...blocks.sh, "echo; echo; echo \"$REALTIME_KEY $TOKEN\""].join("\n");

@@ -179,6 +179,11 @@ impl Answering {
         part
     }
 
+    /// Answers a host's `flush`.
+    pub(super) fn confirm_flush(&self) {
+        self.notify_owner(Visit::Taken(self.number, 0));
+    }
+
     /// Waits for the response to end, discarding its content.
     pub(super) async fn ended(mut self) -> Result<(), Failure> {
         loop {

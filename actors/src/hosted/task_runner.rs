@@ -31,6 +31,11 @@ const TASKS_PER_READ: usize = 100;
 /// Unacknowledged chunks per task.
 const CHUNKS_IN_FLIGHT_MAX: usize = 64;
 
+/// In place of a chunk: the host wants to know when all earlier ones are stored.
+const FLUSH: &str = r#""flush""#;
+/// In place of a chunk: the host has parked or failed the task by REST.
+const RELEASED: &str = r#""released""#;
+
 type Acknowledgement = oneshot::Receiver<Result<u64, Refusal>>;
 
 /// Runs the agent's open tasks, oldest first, until the future is dropped.
@@ -53,6 +58,15 @@ pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
                 tokio::spawn(async move {
                     stand_in.work_on(task).await;
                     stand_in.marketplace.running.lock().remove(&task);
+                    // A parked task may have woken while it still counted as running.
+                    if stand_in
+                        .own_task(task)
+                        .await
+                        .is_some_and(|task| task.queue.is_some() && is_assigned(&task))
+                    {
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        stand_in.assigned.notify_one();
+                    }
                     stand_in.freed.notify_one();
                 });
             }
@@ -69,15 +83,22 @@ pub(super) fn refused(refusal: &Refusal) -> Ending {
     failed(refusal.code.reason(), refusal.sentence())
 }
 
-/// Whether a task names the agent and is not delayed. Others come with a claim.
+/// Whether a task names the agent and is not delayed, parked or held. Others come with a claim.
 fn is_assigned(task: &Task) -> bool {
-    task.queue
-        .as_ref()
-        .is_none_or(|record| record.terms.rules.is_named && record.available_at <= task.updated_at)
+    task.queue.as_ref().is_none_or(|record| {
+        record.terms.rules.is_named && !task.is_withheld() && record.available_at <= task.updated_at
+    })
 }
 
 async fn acknowledged(acknowledgement: Acknowledgement) -> Result<u64, Refusal> {
     acknowledgement.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
+}
+
+async fn all_acknowledged(in_flight: &mut VecDeque<Acknowledgement>) -> Result<(), Refusal> {
+    while let Some(oldest) = in_flight.pop_front() {
+        acknowledged(oldest).await?;
+    }
+    Ok(())
 }
 
 impl StandIn {
@@ -122,7 +143,7 @@ impl StandIn {
             while !marketplace.mark_suspect(id, &self.key, suspect_limit) {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            let Some(task) = self.own_task(id).await else { return };
+            let Some(task) = self.own_task(id).await.filter(is_assigned) else { return };
             let again = suspect_limit.is_some() || task.status == TaskStatus::InProgress;
             let until_withdrawn = async {
                 loop {
@@ -177,6 +198,11 @@ impl StandIn {
         let mut output = Json::null();
         let ended = loop {
             match answering.next().await {
+                Part::Chunk(chunk) if chunk.as_str() == RELEASED => break Err(Failure::Moved),
+                Part::Chunk(chunk) if chunk.as_str() == FLUSH => {
+                    all_acknowledged(&mut in_flight).await?;
+                    answering.confirm_flush();
+                }
                 Part::Chunk(chunk) => in_flight.extend(self.emit(task.id, attempt, &chunk).await?),
                 Part::Value(value) => output = value,
                 Part::Head(_) | Part::Body(_) => {}
@@ -189,9 +215,7 @@ impl StandIn {
                 acknowledged(oldest).await?;
             }
         };
-        for acknowledgement in in_flight {
-            acknowledged(acknowledgement).await?;
-        }
+        all_acknowledged(&mut in_flight).await?;
         Ok(ended)
     }
 

@@ -24,8 +24,7 @@ const FIELD: &str = "parent_task_id";
 
 /// What the store keeps of a child's idempotency key. It is scoped to the parent and not to the agent, so that any later
 /// attempt finds the same child, and it does not expire.
-#[must_use]
-pub fn child_key(parent: TaskId, key: &str) -> RequestHash {
+fn child_key(parent: TaskId, key: &str) -> RequestHash {
     hash(&[b"child", parent.as_bytes(), key.as_bytes()])
 }
 
@@ -37,9 +36,11 @@ impl Tasks {
         request: TaskRequest,
         key: Option<&str>,
     ) -> Result<Task, Refusal> {
-        let key = key.filter(|key| !key.is_empty()).map(|key| match request.parent_task_id {
-            Some(parent) => child_key(parent, key),
-            None => hash(&[b"task", client.id.as_bytes(), key.as_bytes()]),
+        let key = request.key.as_deref().or(key).filter(|key| !key.is_empty()).map(|key| {
+            match request.parent_task_id {
+                Some(parent) => child_key(parent, key),
+                None => hash(&[b"task", client.id.as_bytes(), key.as_bytes()]),
+            }
         });
         self.create(client, request, key).await
     }

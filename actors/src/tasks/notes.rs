@@ -1,7 +1,7 @@
 //! Messages about a task, from one of its parties to the others.
 
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::ids::{AgentId, MessageId, UserId};
+use muster_protocol::base::ids::{AgentId, MessageId, TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limit;
 use muster_protocol::reports::analytics::Event;
@@ -40,6 +40,19 @@ impl Tasks {
         }
         self.notify_note(task, &note).await?;
         Ok(note)
+    }
+
+    /// The notes of the client's side that answered no question.
+    pub async fn steering_notes(&self, id: TaskId) -> Result<Vec<Note>, Refusal> {
+        let mut notes = self.notes(id).await?;
+        // Read second, so that it knows of every note that was an answer.
+        let task = self.get_without_input(id).await?;
+        let is_of_client = |note: &Note| {
+            note.from_agent_id.map_or(note.from_user_id == task.client_owner, |agent| agent == task.client)
+        };
+        let answers = task.queue.as_ref().map_or(&[][..], |record| &record.waits.answering_messages);
+        notes.retain(|note| is_of_client(note) && !answers.contains(&note.id));
+        Ok(notes)
     }
 
     pub(super) fn new_note(

@@ -8,11 +8,15 @@ mod apps;
 pub mod backup;
 mod bench;
 pub mod demo;
+mod dev;
 mod doctor;
 pub mod documents;
+mod env_file;
+mod init;
 mod lists;
 pub mod operator_token;
 mod output;
+mod run;
 mod serve;
 mod task;
 mod top;
@@ -28,8 +32,7 @@ use http::Method;
 use muster_cluster::certificates;
 use muster_cluster::certificates::CertificateArguments;
 use muster_platform::error::{ConfigError, RunError};
-use muster_platform::system_clock;
-use muster_platform::tls;
+use muster_platform::{system_clock, tls};
 use rustls::RootCertStore;
 use serde_json::{Value, json};
 
@@ -46,6 +49,12 @@ pub struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Run a node for this folder, with its store in ./.muster and its keys in ./.env.
+    Dev(Serve),
+    /// Set up agents and an app on a running node, and write their keys to ./.env.
+    Init(Server),
+    /// Submit a task, print its answer as it comes, and ask its questions.
+    Run(run::RunArguments),
     /// Run a node.
     Serve(Serve),
     /// Run a node in a fresh folder with a small fleet that streams, and print how to try it.
@@ -223,9 +232,16 @@ impl Server {
     }
 
     fn at_once(&self) -> Result<Client, RunError> {
+        let token = self.token.as_deref().and_then(config::given);
+        // The token of `muster dev` goes only to its own node.
+        if let Some((url, dev_token)) = dev::local_node()
+            && token.is_none()
+            && self.url.as_ref().is_none_or(|given| *given == url)
+        {
+            return Ok(Client::new(&url, Some(dev_token), roots(self.ca.as_deref())?));
+        }
         let url = config::given(&self.url.clone().unwrap_or_else(config::local_url))
             .ok_or("--url, or MUSTER_URL, is empty: give the address of a node")?;
-        let token = self.token.as_deref().and_then(config::given);
         Ok(Client::new(&url, token, roots(self.ca.as_deref())?))
     }
 }
@@ -261,6 +277,9 @@ fn fail(error: &RunError) -> ExitCode {
 async fn execute(command: Command) -> Result<(), RunError> {
     match command {
         Command::Serve(arguments) => Box::pin(serve::run(arguments.load()?)).await,
+        Command::Dev(arguments) => Box::pin(dev::run(arguments)).await,
+        Command::Init(server) => Box::pin(init::set_up(&server.client()?)).await.map(|()| print(init::DONE)),
+        Command::Run(arguments) => Box::pin(run::run(arguments)).await,
         Command::Demo(arguments) => Box::pin(demo::run(arguments)).await,
         Command::Top(arguments) => Box::pin(top::run(arguments)).await,
         Command::List(command) => Box::pin(lists::run(command)).await,

@@ -16,7 +16,7 @@ pub fn hand_over(token: &Secret, folder: &Path) -> String {
         return format!("operator token, shown this once: {}", token.reveal());
     }
     let path = folder.join(FILE);
-    match keep(token, folder, &path) {
+    match keep(token, folder) {
         Ok(()) => format!("operator token: in {}, which only this user may read", path.display()),
         Err(error) => format!(
             "operator token: it cannot be kept in {} ({error}), and is lost; give one of your own in MUSTER_ADMIN_TOKEN",
@@ -41,7 +41,12 @@ pub fn is_kept(folder: &Path) -> bool {
     folder.join(FILE).exists()
 }
 
-fn keep(token: &Secret, folder: &Path, path: &Path) -> std::io::Result<()> {
+pub(super) fn kept(folder: &Path) -> Option<String> {
+    crate::config::given(&std::fs::read_to_string(folder.join(FILE)).ok()?)
+}
+
+pub(super) fn keep(token: &Secret, folder: &Path) -> std::io::Result<()> {
+    let path = &folder.join(FILE);
     private_files::make_folder(folder)?;
     // Of a store that was there before.
     if path.exists() {

@@ -54,6 +54,10 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
     } else {
         new_token.unwrap_or_default()
     });
+    until_stopped(node, stop).await
+}
+
+pub(super) async fn until_stopped(node: Node, stop: impl Future<Output = ()>) -> Result<(), RunError> {
     tokio::select! {
         () = node.failed() => Err("the node's actors cannot be kept running".into()),
         () = stop => {
@@ -77,7 +81,7 @@ fn banner(node: &Node, low_limit: Option<u64>, token: &str) -> String {
 }
 
 /// Raises the open-file limit to the hard limit and returns it; `None` is unlimited.
-fn raise_descriptors() -> Option<u64> {
+pub(super) fn raise_descriptors() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // macOS reports no hard limit, but rejects a limit above its own maximum.
     let mut wanted = [maximum, Some(1 << 16), Some(10_240)]

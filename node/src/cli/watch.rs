@@ -6,12 +6,12 @@ use std::io::{IsTerminal, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use muster_agents::sse::Event;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::wire::topic::event::{STREAM_CHUNK, STREAM_DONE, STREAM_ERROR, STREAM_RESTART};
 use serde_json::json;
 
 use super::{RunError, asked_to_stop, output};
-use crate::client::events::Event;
 use crate::client::rest::Client;
 
 /// Consecutive reconnects before giving up. With the growing pause they take five minutes or more.
@@ -19,7 +19,7 @@ const RECONNECTS_MAX: u32 = 70;
 const PAUSE_STEP: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-struct Printer {
+pub(super) struct Printer {
     json: bool,
     is_terminal: bool,
     has_written: bool,
@@ -40,15 +40,7 @@ fn output_file() -> Option<(File, u64)> {
 }
 
 pub(super) async fn run(client: &Client, task: TaskId, after: u64, json: bool) -> Result<(), RunError> {
-    let mut printer = Printer {
-        json,
-        is_terminal: std::io::stdout().is_terminal(),
-        has_written: false,
-        mid_line: false,
-        joined_seq: 0,
-        held: String::new(),
-        file: output_file(),
-    };
+    let mut printer = Printer::new(json);
     let mut position = after.to_string();
     let ended = tokio::select! {
         ended = Box::pin(follow(client, task, &mut position, &mut printer)) => Some(ended),
@@ -112,6 +104,27 @@ async fn follow(
 }
 
 impl Printer {
+    pub fn new(json: bool) -> Self {
+        Self {
+            json,
+            is_terminal: std::io::stdout().is_terminal(),
+            has_written: false,
+            mid_line: false,
+            joined_seq: 0,
+            held: String::new(),
+            file: output_file(),
+        }
+    }
+
+    /// Holds output until the next flush.
+    pub fn add(&mut self, text: &str) {
+        if self.is_terminal {
+            self.held += &output::printable(text);
+        } else {
+            self.held += text;
+        }
+    }
+
     /// Returns false if standard output is closed.
     fn show(&mut self, Event { name, data, .. }: &Event) -> bool {
         if self.json {
@@ -124,8 +137,7 @@ impl Printer {
         }
         match name.as_str() {
             STREAM_CHUNK => {
-                let content = output::text(data.get("content").unwrap_or(data));
-                self.held.push_str(&if self.is_terminal { output::printable(&content) } else { content });
+                self.add(&output::text(data.get("content").unwrap_or(data)));
                 let is_behind = data["seq"].as_u64().is_some_and(|seq| seq < self.joined_seq);
                 return is_behind && !self.is_terminal || self.flush();
             }
@@ -146,7 +158,7 @@ impl Printer {
     }
 
     /// Writes the held output. Returns false if standard output is closed.
-    fn flush(&mut self) -> bool {
+    pub fn flush(&mut self) -> bool {
         let text = std::mem::take(&mut self.held);
         if !text.is_empty() {
             self.has_written = true;
@@ -156,7 +168,7 @@ impl Printer {
     }
 
     /// Takes back the output of earlier attempts. Returns false if it has gone into a pipe.
-    fn start_over(&mut self) -> bool {
+    pub fn start_over(&mut self) -> bool {
         self.held.clear();
         if self.json || self.is_terminal || !self.has_written {
             return true;
@@ -165,12 +177,12 @@ impl Printer {
         file.set_len(*length).and_then(|()| file.seek(SeekFrom::Start(*length))).is_ok()
     }
 
-    fn note(&mut self, text: &str) {
+    pub fn note(&mut self, text: &str) {
         self.end_line();
         output::note(text);
     }
 
-    fn end_line(&mut self) {
+    pub fn end_line(&mut self) {
         if std::mem::take(&mut self.mid_line) {
             // On standard error, so that redirected output stays exact.
             output::note("");

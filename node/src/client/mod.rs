@@ -1,6 +1,5 @@
-//! Outbound clients: REST, events and Phoenix for the command line and the demo, and webhook delivery for the node.
+//! Outbound clients: REST and Phoenix for the command line and the demo, and webhook delivery for the node.
 
-pub mod events;
 pub mod phoenix;
 pub mod rest;
 pub mod webhook;

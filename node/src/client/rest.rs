@@ -1,7 +1,6 @@
 //! A small HTTP client for the command line and the demo: one connection per request.
 
 use std::io::ErrorKind;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +12,8 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use muster_agents::settings::base_url;
+use muster_agents::sse::Events;
 use muster_platform::tls::client_config;
 use muster_protocol::agents::account::Secret;
 use rustls::RootCertStore;
@@ -21,8 +22,6 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-
-use super::events::Events;
 
 /// Time for a response's head, and again for its body. A node answers sooner even while its store is down.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -74,7 +73,12 @@ impl Client {
     #[must_use]
     pub fn new(base: &str, token: Option<String>, roots: RootCertStore) -> Self {
         let token = token.as_deref().and_then(Secret::presented);
-        Self { base: address(base), token, roots: Arc::new(roots), tries: 0 }
+        Self { base: base_url(base), token, roots: Arc::new(roots), tries: 0 }
+    }
+
+    #[must_use]
+    pub fn url(&self) -> &str {
+        &self.base
     }
 
     /// The same server, which may not listen yet.
@@ -117,11 +121,7 @@ impl Client {
     pub async fn events(&self, path: &str, after: &str) -> Result<Events, ClientError> {
         let headers = [("accept", "text/event-stream"), ("last-event-id", after)];
         let response = self.open(Method::GET, path, &headers, None).await?;
-        if response
-            .headers()
-            .get(CONTENT_TYPE)
-            .is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"))
-        {
+        if Events::are_in(&response) {
             return Ok(Events::new(response.into_body()));
         }
         let (status, bytes) = self.collect(response).await?;
@@ -233,26 +233,6 @@ impl Client {
     }
 }
 
-/// Trims the URL and adds a missing scheme. That is `http` only for local and private addresses, to protect the token.
-fn address(base: &str) -> String {
-    let base = base.trim().trim_end_matches('/');
-    let base = base.strip_suffix("/api/v1").unwrap_or(base).trim_end_matches('/');
-    if let Some((scheme, rest)) = base.split_once("://") {
-        return format!("{}://{rest}", scheme.to_lowercase());
-    }
-    let authority = base.split('/').next().unwrap_or_default();
-    let host = match authority.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
-        _ => authority,
-    };
-    let is_near = match host.trim_matches(['[', ']']).parse() {
-        Ok(IpAddr::V4(address)) => address.is_loopback() || address.is_private(),
-        Ok(IpAddr::V6(address)) => address.is_loopback() || address.is_unique_local(),
-        Err(_) => host.eq_ignore_ascii_case("localhost"),
-    };
-    format!("{}://{base}", if is_near { "http" } else { "https" })
-}
-
 async fn exchange<S>(stream: S, request: Request<Full<Bytes>>) -> hyper::Result<Response<Incoming>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -281,26 +261,4 @@ fn refusal(status: u16, bytes: &[u8]) -> ClientError {
     let state =
         first["details"]["status"].as_str().map(|state| format!(" (status: {state})")).unwrap_or_default();
     ClientError::Refused { status, message: format!("{}{place}: {}{state}", text("code"), text("message")) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn addresses_are_taken_as_they_are_typed() {
-        for (typed, meant) in [
-            ("http://127.0.0.1:4000", "http://127.0.0.1:4000"),
-            ("http://127.0.0.1:4000/", "http://127.0.0.1:4000"),
-            (" HTTPS://muster.example/api/v1/\r\n", "https://muster.example"),
-            ("localhost:4000", "http://localhost:4000"),
-            ("[::1]:4000", "http://[::1]:4000"),
-            ("10.0.0.7:4000", "http://10.0.0.7:4000"),
-            ("muster.example", "https://muster.example"),
-            ("muster.example:4000/agents", "https://muster.example:4000/agents"),
-            ("8.8.8.8", "https://8.8.8.8"),
-        ] {
-            assert_eq!(address(typed), meant, "{typed}");
-        }
-    }
 }

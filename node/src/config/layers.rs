@@ -23,11 +23,12 @@ pub(super) const PREFIX: &str = "MUSTER_";
 const OTHER_VARIABLES: [&str; 4] =
     ["MUSTER_ADMIN_TOKEN", "MUSTER_CLUSTER_SECRET", "MUSTER_CONFIG", "MUSTER_URL"];
 /// Variables of clients, scripts and balancers, which often share a shell with a node.
-const OF_CLIENTS: [&str; 8] = [
+const OF_CLIENTS: [&str; 9] = [
     "MUSTER_AGENT_ID",
     "MUSTER_API_KEY",
     "MUSTER_BIN",
     "MUSTER_BIND",
+    "MUSTER_CLIENT_KEY",
     "MUSTER_KEY",
     "MUSTER_RESOLVER",
     "MUSTER_STATS",

@@ -6,7 +6,7 @@
 mod forms;
 pub mod live;
 mod pages;
-mod session;
+pub mod session;
 mod templates;
 
 use axum::response::{Html, IntoResponse, Redirect, Response};
@@ -69,6 +69,11 @@ async fn root(head: Parts) -> Response {
 }
 
 async fn page(app: State, origin: Origin, head: Parts) -> Response {
+    if let Some(cookie) =
+        Session::of_link(&app, &head).and_then(|session| session.cookie(&app, &head.headers))
+    {
+        return ([(header::SET_COOKIE, cookie)], Redirect::to("/console")).into_response();
+    }
     let address = head.uri.path_and_query().map_or("/console", |address| address.as_str());
     let Some(session) = Session::of(&app, &head.headers) else {
         let status = if address == "/console" { StatusCode::OK } else { StatusCode::UNAUTHORIZED };

@@ -9,6 +9,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKe
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::header::{COOKIE, HOST, ORIGIN};
+use http::request::Parts;
 use http::{HeaderMap, Uri};
 use muster_protocol::agents::account::{Principal, Scope, Secret};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -20,6 +21,7 @@ use crate::rest::admin::administrator::Administrator;
 
 /// Hosted agents can neither read nor set cookies whose name begins with `muster_`.
 const NAME: &str = "muster_console";
+const LINK_QUERY: &str = "session=";
 const LIFETIME_S: i64 = 12 * 3_600;
 
 pub struct Session {
@@ -38,7 +40,23 @@ impl Session {
             headers.get_all(COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
         let mut values = cookies
             .filter_map(|cookie| cookie.trim_ascii().strip_prefix(NAME.as_bytes())?.strip_prefix(b"="));
-        let mut sealed = URL_SAFE_NO_PAD.decode(values.next()?).ok()?;
+        Self::unseal(app, values.next()?)
+    }
+
+    /// The session in a link of `muster dev`.
+    pub fn of_link(app: &App, request: &Parts) -> Option<Self> {
+        // Another site must not sign its visitors in as somebody else.
+        let is_followed = request.headers.get("sec-fetch-site").is_some_and(|site| site != "none");
+        let sealed = request.uri.query()?.strip_prefix(LINK_QUERY).filter(|_| !is_followed)?;
+        Self::unseal(app, sealed.as_bytes())
+    }
+
+    pub fn link_query(&self, app: &App) -> String {
+        format!("{LINK_QUERY}{}", self.seal(app).unwrap_or_default())
+    }
+
+    fn unseal(app: &App, text: &[u8]) -> Option<Self> {
+        let mut sealed = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (nonce, content) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
         let content =
             key(app)?.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), content).ok()?;
@@ -48,16 +66,24 @@ impl Session {
         (app.core.environment.now() < expires_at).then_some(Self { token, expires_at })
     }
 
-    /// The `Set-Cookie` value for a sign-in request with these headers.
-    pub fn cookie(&self, app: &App, headers: &HeaderMap) -> Option<String> {
+    fn seal(&self, app: &App) -> Option<String> {
         let nonce: [u8; NONCE_LEN] = app.core.environment.random();
         let mut content = [&self.expires_at.unix_ms().to_be_bytes(), self.token.reveal().as_bytes()].concat();
         key(app)?
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut content)
             .ok()?;
-        let value = URL_SAFE_NO_PAD.encode([&nonce[..], &content].concat());
+        Some(URL_SAFE_NO_PAD.encode([&nonce[..], &content].concat()))
+    }
+
+    /// The `Set-Cookie` value for a sign-in request with these headers.
+    pub fn cookie(&self, app: &App, headers: &HeaderMap) -> Option<String> {
+        let value = self.seal(app)?;
         // The origin shows HTTPS even where TLS ends at a load balancer.
-        let secure = if header(headers, &ORIGIN)?.starts_with("https:") { "; Secure" } else { "" };
+        let secure = if header(headers, &ORIGIN).is_some_and(|origin| origin.starts_with("https:")) {
+            "; Secure"
+        } else {
+            ""
+        };
         Some(format!("{NAME}={value}; Path=/console; Max-Age={LIFETIME_S}; HttpOnly; SameSite=Lax{secure}"))
     }
 

@@ -9,6 +9,7 @@ use muster_protocol::agents::agent::{
     Agent, AgentStatus, PricingModel, Registration, check_capabilities, merge_metadata,
 };
 use muster_protocol::agents::audience::{Audience, Viewer};
+use muster_protocol::agents::capability::has;
 use muster_protocol::agents::protocol_version::Version;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -20,7 +21,7 @@ use muster_protocol::signing::{PublicKey, public_key_statement};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::{AgentInPath, Body, Id, PageParams, Params, State};
+use super::extract::{AgentInPath, Body, Id, ME, PageParams, Params, State};
 use super::views::{AgentView, Envelope, Refusals, Registered, VersionBlocked};
 use crate::app::App;
 use crate::auth::{Caller, Terms};
@@ -206,7 +207,10 @@ pub async fn by_name(app: &App, name: &str) -> Result<Agent, Refused> {
 /// Finds an agent by id or DID. Another owner's agent is `not_found` unless it is published, visible to the caller, and
 /// neither blocks the other.
 pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Refused> {
-    let agent = by_name(app, name).await?;
+    let agent = match caller.principal.agent.filter(|_| name == ME) {
+        Some(id) => app.core.agents.get(id).await?,
+        None => by_name(app, name).await?,
+    };
     if owns(caller, &agent) {
         return Ok(agent);
     }
@@ -224,7 +228,7 @@ pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Ref
 
 /// Shows an agent, by id or DID.
 #[utoipa::path(get, path = "/api/v1/agents/{id}",
-    params(("id" = String, Path, description = "The agent's id or DID.")),
+    params(("id" = String, Path, description = "The agent's id or DID, or `me`.")),
     responses((status = 200, body = Envelope<AgentView>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
     let agent = lookup(&app, &caller, &name).await?;
@@ -267,6 +271,8 @@ pub struct AgentChanges {
     name: Option<String>,
     /// The agent's capabilities.
     capabilities: Option<Vec<String>>,
+    /// Capabilities to add. Processes that share an agent can each add their own at the same time.
+    add_capabilities: Option<Vec<String>>,
     /// How it prices its work.
     pricing_model: Option<PricingModel>,
     /// Base price.
@@ -293,6 +299,7 @@ impl AgentChanges {
         Self {
             name: self.name.or(inner.name),
             capabilities: self.capabilities.or(inner.capabilities),
+            add_capabilities: self.add_capabilities.or(inner.add_capabilities),
             pricing_model: self.pricing_model.or(inner.pricing_model),
             base_price: self.base_price.or(inner.base_price),
             metadata: self.metadata.or(inner.metadata),
@@ -301,6 +308,18 @@ impl AgentChanges {
             takes_work_from: self.takes_work_from.or(inner.takes_work_from),
             agent: None,
         }
+    }
+
+    fn capabilities_of(&self, agent: &Agent, limits: &Limits) -> Result<Vec<String>, Refusal> {
+        let mut capabilities = self.capabilities.as_ref().unwrap_or(&agent.capabilities).clone();
+        for added in self.add_capabilities.iter().flatten() {
+            if !has(&capabilities, added) {
+                capabilities.push(added.clone());
+                check_capabilities(&capabilities, limits)
+                    .map_err(|refusal| refusal.named("add_capabilities"))?;
+            }
+        }
+        Ok(capabilities)
     }
 
     /// The requested audiences. An agent that has an owner cannot change them itself.
@@ -327,7 +346,7 @@ impl AgentChanges {
     }
 }
 
-/// Updates the caller's agent and notifies its subscribers.
+/// Updates the caller's agent, for which `me` may stand, and notifies its subscribers.
 #[utoipa::path(put, path = "/api/v1/agents/{id}", request_body = AgentChanges,
     params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 200, body = Envelope<AgentView>), Refusals))]
@@ -363,7 +382,7 @@ pub async fn update(
             };
             Ok(Agent {
                 name: changes.name.clone().unwrap_or_else(|| agent.name.clone()),
-                capabilities: changes.capabilities.clone().unwrap_or_else(|| agent.capabilities.clone()),
+                capabilities: changes.capabilities_of(&agent, limits)?,
                 pricing_model: changes.pricing_model.unwrap_or(agent.pricing_model),
                 base_price: changes.base_price.unwrap_or(agent.base_price),
                 status: changes.status.unwrap_or(agent.status),

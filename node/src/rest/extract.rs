@@ -262,11 +262,18 @@ impl FromRequestParts<Arc<App>> for AgentInPath {
         let Id(name) = Id::<String>::from_request_parts(parts, app).await?;
         match name.parse() {
             Ok(id) => Ok(Self(id)),
+            Err(_) if name == ME => {
+                let caller = Caller::from_request_parts(parts, app).await?;
+                Ok(Self(caller.principal.agent.ok_or(ErrorCode::NotFound)?))
+            }
             // Anything that is neither an id nor a DID is `not_found`.
             Err(_) => Ok(Self(app.core.agents.by_did(&name).await?.id)),
         }
     }
 }
+
+/// In a path, the agent that the caller acts as.
+pub const ME: &str = "me";
 
 /// Two ids in the path.
 pub struct Pair<A, B>(pub A, pub B);

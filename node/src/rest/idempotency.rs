@@ -16,12 +16,13 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
-use muster_actors::ports::store::KeyedRequest;
+use muster_actors::ports::store::{KeyedRequest, StoreError};
 use muster_protocol::agents::account::{Owner, Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::{Begun, Hash, KeptAnswer, hash};
-use muster_protocol::base::ids::CredentialId;
+use muster_protocol::base::ids::{CredentialId, TaskId};
 use muster_protocol::limits::Tenant;
+use serde::Deserialize;
 
 use super::extract::Key;
 use super::request_key::{NAMES, adopt, request_key};
@@ -71,7 +72,12 @@ pub async fn once<F: Future<Output = Response<Body>>>(
             response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
             return response;
         }
-        Ok(Ok(Begun::Replay(answer))) => return replay(answer).unwrap_or_else(refused),
+        Ok(Ok(Begun::Replay(answer))) => {
+            return unless_erased(app, request.uri().path(), answer)
+                .await
+                .and_then(replay)
+                .unwrap_or_else(refused);
+        }
         Ok(Err(refusal)) => return refused(refusal),
         Err(error) => {
             tracing::error!(%error, "store");
@@ -89,6 +95,35 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         tracing::error!(%error, "cannot store a response; its idempotency key is free in a minute");
     }
     Response::from_parts(head, Body::from(body))
+}
+
+/// Drops the body of a stored response if it is about a task whose content has been erased since.
+async fn unless_erased(app: &App, path: &str, answer: KeptAnswer) -> Result<KeptAnswer, Refusal> {
+    #[derive(Deserialize)]
+    struct Claims {
+        data: Vec<Claim>,
+    }
+    #[derive(Deserialize)]
+    struct Claim {
+        task: Claimed,
+    }
+    #[derive(Deserialize)]
+    struct Claimed {
+        id: TaskId,
+    }
+    let Some(name) = path.split('/').skip_while(|segment| *segment != "tasks").nth(1) else {
+        return Ok(answer);
+    };
+    let claims = answer.body.as_ref().and_then(|body| serde_json::from_slice::<Claims>(body).ok());
+    let claimed = claims.into_iter().flat_map(|claims| claims.data).map(|claim| claim.task.id);
+    for id in claimed.chain(name.parse().ok()).collect::<Vec<_>>() {
+        match app.core.tasks.get_without_input(id).await.map(|task| task.queue) {
+            Ok(Some(record)) if record.links.is_erased => return Ok(KeptAnswer { body: None, ..answer }),
+            Ok(_) | Err(StoreError::NotFound) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(answer)
 }
 
 /// Rebuilds a stored response.

@@ -4,7 +4,6 @@ use http::header::HeaderMap;
 use muster_actors::ports::store::TaskFilter;
 use muster_actors::tasks::access::Requester;
 pub use muster_actors::tasks::access::Role;
-use muster_actors::tasks::children::child_key;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
 use muster_protocol::base::json::Json;
@@ -109,14 +108,16 @@ pub(super) fn names_parent(body: &[u8]) -> bool {
 pub async fn create(
     app: State,
     FrequentCaller(caller): FrequentCaller,
-    Key(mut key): Key,
+    Key(key): Key,
     headers: HeaderMap,
     Body(request): Body<TaskRequest>,
 ) -> Handled {
-    if let Some(parent) = request.parent_task_id {
-        key = key_text(&app, &headers)?.map(|key| child_key(parent, &key));
-    }
-    let task = app.core.tasks.create(caller.acting()?, request, key).await?;
+    let (tasks, client) = (&app.core.tasks, caller.acting()?);
+    let task = if request.key.is_some() || request.parent_task_id.is_some() {
+        tasks.create_with_key(client, request, key_text(&app, &headers)?.as_deref()).await?
+    } else {
+        tasks.create(client, request, key).await?
+    };
     Answer::created(&NewTask::of(&app, &task).await)
 }
 
@@ -350,12 +351,28 @@ pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled
     Answer::ok(&app.core.tasks.timeline(id).await?)
 }
 
+/// Which messages about a task.
+#[derive(Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct MessageParams {
+    /// Only those of the client's side that answered no question.
+    steering: Option<bool>,
+}
+
 /// The messages about a task, oldest first.
-#[utoipa::path(get, path = "/api/v1/tasks/{id}/messages", params(("id" = TaskId, Path, description = "The task.")),
+#[utoipa::path(get, path = "/api/v1/tasks/{id}/messages",
+    params(("id" = TaskId, Path, description = "The task."), MessageParams),
     responses((status = 200, body = Envelope<Vec<Note>>), Refusals))]
-pub async fn list_messages(app: State, party: Party, Id(id): Id<TaskId>) -> Handled {
-    app.core.tasks.as_party(party.requester(), id).await?;
-    let notes = app.core.tasks.notes(id).await?;
+pub async fn list_messages(
+    app: State,
+    party: Party,
+    Id(id): Id<TaskId>,
+    Params(params): Params<MessageParams>,
+) -> Handled {
+    let tasks = &app.core.tasks;
+    tasks.as_party(party.requester(), id).await?;
+    let notes =
+        if params.steering == Some(true) { tasks.steering_notes(id).await? } else { tasks.notes(id).await? };
     Answer::ok(&match party {
         Party::Account(caller) => shown_notes(&caller, notes),
         Party::EndUser(_) => notes.into_iter().map(|note| Note { from_user_id: None, ..note }).collect(),

@@ -53,7 +53,12 @@ pub(super) fn ends_step(chunk: &Chunk, kind: PartKind) -> bool {
     #[derive(Deserialize)]
     struct Answer {
         task_id: Option<IgnoredAny>,
+        ends_step: Option<bool>,
     }
     kind == PartKind::Step
-        || kind == PartKind::Answer && chunk.body.parse().is_ok_and(|Body { part }| part.task_id.is_none())
+        || kind == PartKind::Answer
+            && chunk
+                .body
+                .parse()
+                .is_ok_and(|Body { part }| part.task_id.is_none() && part.ends_step != Some(false))
 }

@@ -62,6 +62,9 @@ pub struct Question {
     /// Other fields, by protocol.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub extra: Option<Json>,
+    /// `false` keeps the answer from ending a step, for a worker that goes on writing while it waits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ends_step: Option<bool>,
     /// The descendant that asks; only the server sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task_id: Option<TaskId>,
@@ -80,6 +83,7 @@ impl Question {
             default: None,
             to: None,
             extra: None,
+            ends_step: None,
             task_id: None,
         }
     }

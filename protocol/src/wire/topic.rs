@@ -251,6 +251,8 @@ pub mod event {
     pub const TASK_OFFERED: &str = "task.offered";
     /// Tells a worker that its claim has ended.
     pub const TASK_REVOKED: &str = "task.revoked";
+    /// Tells a worker that has kept its claim of an answer.
+    pub const TASK_ANSWERED: &str = "task.answered";
     /// Tells the client that a worker claimed its task.
     pub const TASK_CLAIMED: &str = "task.claimed";
     pub const TASK_REQUEUED: &str = "task.requeued";

@@ -2,9 +2,16 @@
 
 use std::any::Any;
 use std::fmt;
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, Location};
+use std::time::Duration;
 
 use futures_util::FutureExt;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::client::as_text;
+use crate::limits::ERROR_BYTES_MAX;
+use crate::worker::waits::milliseconds;
 
 /// What others are told in place of a text that is not meant for them.
 pub(crate) const FAILED: &str = "The agent's code failed";
@@ -12,17 +19,32 @@ pub(crate) const FAILED: &str = "The agent's code failed";
 /// Why something failed. `?` converts any [`std::error::Error`] into it.
 ///
 /// The text of an error that a call or a task returns reaches the caller. All other texts, and those of panics, stay in the host.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Error {
     message: String,
     kind: Kind,
+    code: Option<String>,
+    details: Box<Value>,
+    /// Where it was made, or converted by `?`.
+    #[serde(skip)]
+    location: Option<&'static Location<'static>>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+impl PartialEq for Error {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.message, self.kind, &self.code) == (&other.message, other.kind, &other.code)
+    }
+}
+
+impl Eq for Error {}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Kind {
     Other,
     Retryable,
     Panic,
+    Fatal,
+    RetryAfterMs(u64),
 }
 
 /// The result of hooks and of most functions here.
@@ -31,8 +53,42 @@ pub type Result<T = (), E = Error> = std::result::Result<T, E>;
 impl Error {
     /// An error with this text.
     #[must_use]
+    #[track_caller]
     pub fn new(message: impl fmt::Display) -> Self {
-        Self { message: message.to_string(), kind: Kind::Other }
+        let location = Some(Location::caller());
+        Self {
+            message: message.to_string(),
+            kind: Kind::Other,
+            code: None,
+            details: Box::default(),
+            location,
+        }
+    }
+
+    /// Fails a [`Worker`](crate::Worker)'s task without another try.
+    #[must_use]
+    #[track_caller]
+    pub fn fatal(message: impl fmt::Display) -> Self {
+        Self::new(message).into_fatal()
+    }
+
+    /// Fails this try of a [`Worker`](crate::Worker)'s task. The next begins after that time.
+    #[must_use]
+    #[track_caller]
+    pub fn retry(after: Duration) -> Self {
+        Self { kind: Kind::RetryAfterMs(milliseconds(after)), ..Self::new("the handler asked for a retry") }
+    }
+
+    /// The server's stable name for it, such as `not_found`, or the type of a task's failure.
+    #[must_use]
+    pub fn code(&self) -> Option<&str> {
+        self.code.as_deref()
+    }
+
+    /// What else the server has said about it.
+    #[must_use]
+    pub fn details(&self) -> &Value {
+        &self.details
     }
 
     /// There is no method of this name.
@@ -64,9 +120,56 @@ impl Error {
         Self { kind: Kind::Retryable, ..Self::new(message) }
     }
 
+    pub(crate) fn coded(code: &str, message: impl fmt::Display) -> Self {
+        Self { code: Some(code.to_owned()), location: None, ..Self::new(message) }
+    }
+
+    pub(crate) fn of_task(error: &Value) -> Self {
+        let message = as_text(error.get("message").filter(|message| !message.is_null()).unwrap_or(error));
+        Self::coded(error["type"].as_str().unwrap_or("failed"), message)
+            .with_details(error["details"].clone())
+    }
+
+    pub(crate) fn with_details(self, details: Value) -> Self {
+        Self { details: Box::new(details), ..self }
+    }
+
+    pub(crate) fn retryable_if(self, is_retryable: bool) -> Self {
+        Self { kind: if is_retryable { Kind::Retryable } else { Kind::Other }, ..self }
+    }
+
+    pub(crate) fn into_fatal(self) -> Self {
+        Self { kind: Kind::Fatal, ..self }
+    }
+
+    pub(crate) fn is_fatal(&self) -> bool {
+        self.kind == Kind::Fatal
+    }
+
+    pub(crate) fn retry_after_ms(&self) -> Option<u64> {
+        if let Kind::RetryAfterMs(ms) = self.kind { Some(ms) } else { None }
+    }
+
+    /// As the error of a worker's task.
+    pub(crate) fn described(&self) -> Value {
+        let kind = match self.kind {
+            Kind::Other | Kind::Retryable => "Error",
+            Kind::Panic => "Panic",
+            Kind::Fatal => "Fatal",
+            Kind::RetryAfterMs(_) => "Retry",
+        };
+        let message = &self.message[..self.message.floor_char_boundary(ERROR_BYTES_MAX)];
+        let traceback = self.location.map(|location| format!("at {location}"));
+        json!({ "type": self.code().unwrap_or(kind), "message": message, "details": { "traceback": traceback } })
+    }
+
     fn from_panic(panic: &(dyn Any + Send)) -> Self {
         let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref().map(String::as_str));
-        Self { message: format!("panicked: {}", text.unwrap_or("no message")), kind: Kind::Panic }
+        Self {
+            kind: Kind::Panic,
+            location: None,
+            ..Self::new(format_args!("panicked: {}", text.unwrap_or("no message")))
+        }
     }
 
     /// The text for the caller of a method or the client of a task.
@@ -97,6 +200,7 @@ impl fmt::Debug for Error {
 
 // This impl is why `Error` cannot implement `std::error::Error` itself.
 impl<E: std::error::Error> From<E> for Error {
+    #[track_caller]
     fn from(error: E) -> Self {
         Self::new(error)
     }

@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::limits::SLOTS_MAX;
 use crate::remote::Agents;
 use crate::session::{Log, Runner};
+use crate::signals::Signals;
 use crate::socket::Endpoint;
 
 /// Longer than Muster takes to stop the busiest instance.
@@ -182,31 +183,5 @@ impl Running {
         tokio::time::timeout(DRAIN_WITHIN, self.ended())
             .await
             .map_err(|_| Error::new("draining timed out"))?
-    }
-}
-
-/// The signals that ask a program to end.
-struct Signals {
-    #[cfg(unix)]
-    terminate: tokio::signal::unix::Signal,
-}
-
-impl Signals {
-    fn listen() -> Result<Self> {
-        Ok(Self {
-            #[cfg(unix)]
-            terminate: tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?,
-        })
-    }
-
-    async fn next(&mut self) {
-        #[cfg(unix)]
-        let terminate = self.terminate.recv();
-        #[cfg(not(unix))]
-        let terminate = std::future::pending::<()>();
-        tokio::select! {
-            _ = terminate => {}
-            Ok(()) = tokio::signal::ctrl_c() => {}
-        }
     }
 }

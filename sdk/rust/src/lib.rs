@@ -1,4 +1,4 @@
-//! Agents with state, hosted wherever you like.
+//! Muster's library for Rust: a [`worker`] takes tasks, a [`client`] submits them, and a [`Host`] runs agents with state.
 //!
 //! An agent is a type that implements [`Agent`]. Of each there are any number of **instances**, each with a name, a state and
 //! clients. A [`Host`] connects to Muster and runs an instance when something happens to it; the clients' sockets, the state and the
@@ -37,6 +37,7 @@ extern crate serde_json_plain as serde_json;
 mod agent;
 mod call;
 mod class;
+pub mod client;
 mod connection;
 mod context;
 mod error;
@@ -52,12 +53,21 @@ mod outlet;
 mod remote;
 mod retry;
 mod session;
+// This module and `sse` are public for the `muster` command alone.
+#[doc(hidden)]
+pub mod settings;
+mod signals;
 mod socket;
 #[cfg(feature = "sql")]
 mod sql;
+#[doc(hidden)]
+pub mod sse;
 mod state;
 mod task;
 mod timer;
+#[cfg(feature = "opentelemetry")]
+mod trace;
+pub mod worker;
 
 pub use bytes::Bytes;
 #[cfg(feature = "sql")]
@@ -67,6 +77,7 @@ pub use serde_json::{Value, json};
 pub use crate::agent::Agent;
 pub use crate::call::{Args, Stream};
 pub use crate::class::{Access, Options};
+pub use crate::client::Client;
 pub use crate::connection::{Admission, Caller, Closed, Connection, Upgrade};
 pub use crate::context::Context;
 pub use crate::error::{Error, Result};
@@ -79,3 +90,4 @@ pub use crate::retry::retry;
 pub use crate::state::Source;
 pub use crate::task::{Chunk, Task, TaskStream};
 pub use crate::timer::{Schedule, Timer, When};
+pub use crate::worker::Worker;

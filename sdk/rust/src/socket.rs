@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 use crate::error::{Error, Result};
 use crate::limits::{self, INCOMING_BYTES_MAX};
 
-trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// Why a socket ended, or never opened.
@@ -59,11 +59,10 @@ impl Endpoint {
             host: authority.host().trim_matches(['[', ']']).to_owned(),
             port: authority.port_u16().unwrap_or(default_port),
             authority: authority.to_string(),
-            path: format!(
-                "{}/socket/host",
-                url.path().trim_end_matches('/').trim_end_matches("/socket/host")
-            ),
-            key: key.trim().parse().map_err(|_| Error::new("the key contains invalid characters"))?,
+            path: url.path().trim_end_matches('/').trim_end_matches("/socket/host").to_owned(),
+            key: format!("Bearer {}", key.trim())
+                .parse()
+                .map_err(|_| Error::new("the key contains invalid characters"))?,
             tls,
         })
     }
@@ -72,15 +71,23 @@ impl Endpoint {
         &self.authority
     }
 
-    pub async fn connect(&self) -> Result<(Reader, Writer), Ended> {
-        let request = http::Request::get(&self.path)
+    pub fn request(&self, path: &str) -> http::request::Builder {
+        http::Request::get(format!("{}{path}", self.path))
             .header("host", &self.authority)
+            .header("authorization", &self.key)
+    }
+
+    /// Opens a host's socket.
+    pub async fn connect(&self) -> Result<(Reader, Writer), Ended> {
+        self.open(self.request("/socket/host").header("sec-websocket-protocol", "muster-host.1")).await
+    }
+
+    pub async fn open(&self, request: http::request::Builder) -> Result<(Reader, Writer), Ended> {
+        let request = request
             .header("connection", "upgrade")
             .header("upgrade", "websocket")
             .header("sec-websocket-version", "13")
             .header("sec-websocket-key", handshake::generate_key())
-            .header("sec-websocket-protocol", "muster-host.1")
-            .header("x-api-key", &self.key)
             .body(String::new())
             .map_err(Error::new)?;
         let upgraded: Box<dyn Io> = match handshake::client(&Spawner, request, self.dial().await?).await {
@@ -101,7 +108,7 @@ impl Endpoint {
         Ok((Reader { socket, message: Vec::new() }, Writer { io: write, buffer: Vec::new() }))
     }
 
-    async fn dial(&self) -> Result<Box<dyn Io>> {
+    pub async fn dial(&self) -> Result<Box<dyn Io>> {
         let tcp = TcpStream::connect((self.host.as_str(), self.port)).await?;
         tcp.set_nodelay(true)?;
         Ok(match &self.tls {

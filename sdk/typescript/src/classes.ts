@@ -20,7 +20,7 @@ export interface HostedClass {
   marketplace: string | undefined;
 }
 
-const TASK_SLOTS = 10;
+export const TASK_SLOTS = 10;
 
 export const isAgentClass = (value: unknown): value is AgentClass => typeof value === "function" && value.prototype instanceof Agent;
 

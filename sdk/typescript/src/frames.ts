@@ -50,6 +50,7 @@ export interface TaskRecord<Input = unknown> {
   provider_agent_id: string;
   /** Of a task from a work queue: counts its claims, from 1. */
   attempt?: number;
+  audience?: string;
   hiring_id?: string | null;
   price?: string | null;
   max_price?: string | null;

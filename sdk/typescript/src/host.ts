@@ -2,6 +2,8 @@
 
 import { createRequire } from "node:module";
 import { type AgentClass, announce, type HostedClass, hostedClasses } from "./classes.js";
+import { Api } from "./client/api.js";
+import { setting } from "./client/settings.js";
 import { json } from "./encoding.js";
 import type { CountedFrame, Frame } from "./frames.js";
 import { Instance, type Services } from "./instance.js";
@@ -44,9 +46,9 @@ export class Host<C extends Classes = Classes> {
   readonly #services: Services;
 
   constructor(classes: C, options: HostOptions = {}) {
-    const { url = process.env["MUSTER_URL"], slots } = options;
+    const { url = setting(["MUSTER_URL"]), slots } = options;
     // A pasted key brings blanks and quotes along.
-    const key = (options.key ?? process.env["MUSTER_KEY"])?.replaceAll(/^\W+|\W+$/g, "");
+    const key = (options.key ?? setting(["MUSTER_KEY"]))?.replaceAll(/^\W+|\W+$/g, "");
     if (!url?.trim()) throw new TypeError("Set MUSTER_URL to Muster's address");
     if (!key) throw new TypeError("Set MUSTER_KEY to the key of an agent");
     if (slots !== undefined && !(Number.isInteger(slots) && slots > 0)) throw new RangeError("slots must be a positive integer");
@@ -61,7 +63,8 @@ export class Host<C extends Classes = Classes> {
     const questions = new Questions(link);
     const namespaces = Object.fromEntries(Object.keys(classes).map((name) => [name, new Namespace(questions, name)]));
     this.env = { ...process.env, ...options.env, ...namespaces } as typeof this.env;
-    this.#services = { link, questions, env: this.env, options, onEnded: (i) => this.#instances.delete(i) };
+    let api: Api | undefined;
+    this.#services = { link, api: () => (api ??= new Api({ url, key }, "MUSTER_KEY")), questions, env: this.env, options, onEnded: (i) => this.#instances.delete(i) };
     setDefaultQuestions(questions);
     this.#run().catch((error: Error) => link.end(error));
   }

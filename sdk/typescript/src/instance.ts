@@ -4,6 +4,7 @@ import type { Agent } from "./agent.js";
 import { AgentContext } from "./agent-context.js";
 import { handleCall } from "./calls.js";
 import type { HostedClass } from "./classes.js";
+import type { Api } from "./client/api.js";
 import { Clients } from "./clients.js";
 import type { Connection } from "./connection.js";
 import { type Scope, scopes } from "./context.js";
@@ -18,12 +19,15 @@ import { Reply } from "./reply.js";
 import { SharedState } from "./shared-state.js";
 import { Database } from "./sql/database.js";
 import { Timers } from "./timers.js";
+import type { Attempt } from "./worker/attempt.js";
 
 const SLEEP_AFTER_MS = 30_000;
 
 /** What the instances of a host share. */
 export interface Services {
   link: Link;
+  /** Made on demand, since most hosts need only the link. */
+  api: () => Api;
   questions: Questions;
   env: object;
   options: HostOptions;
@@ -34,6 +38,7 @@ export class Instance {
   readonly name: string;
   readonly clients = new Clients(this);
   readonly timers = new Timers(this);
+  readonly attempts = new Set<Attempt>();
   readonly state: SharedState;
   /** Set by the constructor of `Agent`, so that those of its subclasses can use all of it. */
   agent!: Agent;

@@ -1,9 +1,16 @@
 // The tasks and notices of the agent whose key the host has.
 
+import { pathOf } from "./client/api.js";
+import { Unavailable } from "./client/errors.js";
+import type { Fields, Part } from "./client/values.js";
 import { checkSize, opaqueJson } from "./encoding.js";
 import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
+import { TaskTransport } from "./task-transport.js";
+import { Attempt, type Claim } from "./worker/attempt.js";
+import { supervise } from "./worker/supervisor.js";
+import { outputOf, taskOf, type WorkerTask } from "./worker/task.js";
 
 const CHUNK_BYTES_MAX = 64 * 1024;
 
@@ -15,56 +22,61 @@ export interface ChunkOptions {
 /** What a generator yields. */
 export type TaskChunk = string | ({ content: string } & ChunkOptions);
 
-export interface Task<Input = unknown> extends TaskRecord<Input> {
+export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt">, WorkerTask<Input> {
   /** A host was lost with this task. What that one sent is still in the stream. */
   again: boolean;
-  /** Aborted when the task is cancelled, or goes on at another host. */
-  signal: AbortSignal;
   /** Adds a chunk to the task's stream. Resolves when there is room for more. */
   send: (content: string, options?: ChunkOptions) => Promise<void>;
 }
 
-function sendChunk(reply: Reply, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
+function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
   if (typeof content !== "string") throw new TypeError("The content of a chunk is a string");
-  const value = { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata };
-  reply.partValue(value);
-  return reply.pace(Buffer.byteLength(JSON.stringify(value)));
+  // Copied, since it may be sent later.
+  const chunk = JSON.parse(opaqueJson("The chunk", { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata })) as Fields;
+  return attempt.hasEnded ? Promise.resolve() : attempt.write({ chunk });
 }
 
-type Chunks = AsyncIterable<TaskChunk, unknown>;
-
-const isChunks = (value: unknown): value is Chunks => typeof value === "object" && value !== null && Symbol.asyncIterator in value;
-
-/** Not `for await`, which drops what a generator returns. */
-async function sendAll(chunks: Chunks, task: Task): Promise<unknown> {
-  const iterator = chunks[Symbol.asyncIterator]();
+async function readCheckpoint(instance: Instance, id: string): Promise<Claim["checkpoint"]> {
   try {
-    for (;;) {
-      task.signal.throwIfAborted();
-      const { done, value } = await iterator.next();
-      if (done) return value;
-      await (typeof value === "string" ? task.send(value) : task.send(value.content, value));
-    }
-  } finally {
-    await iterator.return?.();
+    return (await instance.services.api().request<Pick<Claim, "checkpoint">>("GET", pathOf("tasks", id))).checkpoint;
+  } catch (error) {
+    if (error instanceof Unavailable) throw error;
+    // A host that only sends chunks needs neither REST nor the scope `read`.
+    return null;
   }
+}
+
+async function callHandler(instance: Instance, task: Task): Promise<unknown> {
+  const write = (item: TaskChunk | Part): Promise<void> => {
+    if (typeof item === "string") return task.send(item);
+    return "type" in item && !("content" in item) ? task.part(item) : task.send(item.content as string, item as ChunkOptions);
+  };
+  const output = await outputOf(await instance.agent.onTask?.(task), task.signal, (item) => write(item as Part));
+  if (output !== undefined) opaqueJson("The output", output);
+  return output;
 }
 
 export async function handleTask({ task: record, again = false }: Frame<"task">, reply: Reply, instance: Instance): Promise<void> {
   if (!instance.agent.onTask) throw new Error("This agent takes no tasks");
-  const task: Task = { ...record, again, signal: reply.signal, send: (content, options) => sendChunk(reply, content, options) };
-  try {
-    const result = await instance.agent.onTask(task);
-    const output = isChunks(result) ? await sendAll(result, task) : result;
-    if (output !== undefined) opaqueJson("The output", output);
-    reply.done({ value: output });
-  } catch (error) {
-    if (reply.isOpen) await instance.report(error);
-    throw error;
-  }
+  // A task that names its provider comes without a claim, so its `attempt` is that of an earlier run.
+  const isNamed = record.audience === "provider";
+  const checkpoint = again || (isNamed && record.attempt) ? await readCheckpoint(instance, record.id) : null;
+  const claim = { task: record, attempt: isNamed ? undefined : record.attempt, checkpoint, last_seq: checkpoint ? 1 : 0 };
+  const attempt = new Attempt(new TaskTransport(reply, instance), claim);
+  const task: Task = { ...taskOf(attempt), ...record, again, send: (content, options) => sendChunk(attempt, content, options) };
+  reply.signal.throwIfAborted();
+  reply.signal.addEventListener("abort", () => attempt.interrupt({ isLost: true }));
+  instance.attempts.add(attempt);
+  let running: Promise<unknown> | undefined;
+  await supervise(attempt, () => (running = callHandler(instance, task))).finally(() => instance.attempts.delete(attempt));
+  // Unless the reply has ended the task, the end of this event must not.
+  reply.partValue("released");
+  // The instance stays busy until an interrupted handler has unwound.
+  await running?.catch(() => {});
 }
 
 export async function handleNotice({ event, payload }: Frame<"notice">, instance: Instance): Promise<void> {
+  for (const attempt of instance.attempts) attempt.onEvent(event, payload ?? {});
   // A message that no code has seen must not count as acknowledged.
   if (!instance.agent.onNotice && event === "new_message") throw new Error("This agent takes no messages");
   try {

@@ -18,6 +18,8 @@ export class Reply {
   #done = false;
   #ahead = 0;
   #taken: Deferred | undefined;
+  #flushes = 0;
+  #confirmedFlushes = 0;
 
   /** @param client The connection whose event this is. */
   constructor(
@@ -71,8 +73,16 @@ export class Reply {
 
   taken(bytes: number): void {
     this.#ahead -= bytes;
+    if (bytes === 0) this.#confirmedFlushes += 1;
     this.#taken?.resolve();
     this.#taken = undefined;
+  }
+
+  /** Resolves when Muster has stored the chunks of a task so far. */
+  async flush(): Promise<void> {
+    const number = (this.#flushes += 1);
+    this.partValue("flush");
+    while (this.#confirmedFlushes < number && this.isOpen) await (this.#taken ??= new Deferred()).promise;
   }
 
   /** Counts bytes as sent, and resolves when both the reader and the link can take more. */

@@ -1,8 +1,12 @@
 // A TCP proxy in front of a node, so that a connection can break without either side wanting it.
 
 import net from "node:net";
+import { Transform } from "node:stream";
 
 export class Proxy {
+  /** Called for each piece that a client sends, which is dropped unless this returns true. */
+  passes = () => true;
+
   static async before(server) {
     const proxy = new Proxy();
     proxy.pairs = new Set();
@@ -10,7 +14,7 @@ export class Proxy {
       const far = net.connect(server.port, "127.0.0.1");
       const pair = [near, far];
       proxy.pairs.add(pair);
-      near.pipe(far);
+      near.pipe(new Transform({ transform: (data, _, done) => done(null, proxy.passes() ? data : undefined) })).pipe(far);
       far.pipe(near);
       for (const side of pair) {
         side.on("error", () => {});

@@ -8,6 +8,8 @@ import { PATIENCE_MS } from "./server.mjs";
 const here = path.dirname(fileURLToPath(import.meta.url));
 const environments = process.env.TEST_PYTHON_CLIENTS ?? path.resolve(here, "../../../target/python-clients");
 
+export const interpreter = (environment) => path.join(environments, environment, "bin/python");
+
 /**
  * Runs a script of `tests/clients/python` with these arguments to its end, and gives { code, out, err }.
  * `environment` is "current", or "mcp-1" for the first major version of MCP's client, or "realtime".
@@ -32,7 +34,7 @@ export async function python(script, args = [], { environment = "current", env =
 
 /** The same, as a process that the caller talks to and ends. */
 export function startPython(script, args = [], { environment = "current", env = {} } = {}) {
-  return spawn(path.join(environments, environment, "bin/python"), [path.resolve(here, "../python", script), ...args], {
+  return spawn(interpreter(environment), [path.resolve(here, "../python", script), ...args], {
     env: { PATH: process.env.PATH, PYTHONUNBUFFERED: "1", ...env },
     stdio: ["pipe", "pipe", "pipe"],
   });

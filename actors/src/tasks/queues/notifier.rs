@@ -105,12 +105,23 @@ impl Notifier {
                     Effect::Asked(questions, _) if questions.iter().all(|asked| asked.task_id.is_none()) => {
                         state.count("asked")
                     }
-                    Effect::Answered { descendant: None, .. } => state.count("answered"),
+                    Effect::Answered { answer, descendant: None, .. } => {
+                        state.count("answered");
+                        self.notify_answered(job, &answer.question);
+                    }
                     Effect::DeadLetter => state.count("dead_letter"),
                     _ => {}
                 }
                 job.task().into_iter().for_each(|task| self.notify_effect(job, task, effect));
             }
+        }
+    }
+
+    /// Tells a worker that has kept its claim.
+    fn notify_answered(&self, job: &Job, question: &str) {
+        if let Some(claim) = job.work.held() {
+            let payload = Json::of(&json!({ "task_id": job.id, "question": question }));
+            self.tasks.context.pubsub.publish(&agent_topic(claim.agent), event::TASK_ANSWERED, payload);
         }
     }
 

@@ -75,6 +75,7 @@ macro_rules! turn_request {
                     provider_agent_id: self.provider_agent_id,
                     external_client: self.external_client.clone(),
                     input: None,
+                    key: None,
                     parent_task_id: None,
                     $($term: self.$term.clone(),)*
                 }
@@ -239,12 +240,13 @@ impl TurnInput {
         #[serde(deny_unknown_fields)]
         struct TextAlone {
             text: String,
+            options: Option<Json>,
         }
         if task.turn_of().is_some() {
             return task.input.parse().unwrap_or_default();
         }
         match read_object(task.input.as_str()) {
-            Ok(TextAlone { text }) => Self::of_text(text),
+            Ok(TextAlone { text, options }) => Self { options, ..Self::of_text(text) },
             Err(_) => {
                 Self::of_message(&Message::of(Part::of_document("input", &task.input).into_iter().collect()))
             }

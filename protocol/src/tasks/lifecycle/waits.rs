@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{ConversationId, TaskId};
+use crate::base::ids::{ConversationId, MessageId, TaskId};
 use crate::base::json::{Json, is_default};
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
@@ -29,6 +29,9 @@ pub struct Links {
     pub ancestors: Vec<TaskId>,
     #[serde(skip_serializing_if = "is_default")]
     pub has_children: bool,
+    /// Whether its content went with its conversation.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_erased: bool,
 }
 
 impl Links {
@@ -78,6 +81,9 @@ pub struct Waits {
     pub open: Vec<OpenQuestion>,
     /// The fingerprint of each question's answer.
     pub answered: BTreeMap<String, u64>,
+    /// The client's messages that were taken as answers.
+    #[serde(skip_serializing_if = "is_default")]
+    pub answering_messages: Vec<MessageId>,
     /// How often it has asked.
     pub count: u32,
     /// The attempt that asked last.

@@ -36,6 +36,8 @@ pub struct TaskRequest {
     pub external_client: Option<String>,
     /// The client's own JSON, which only the task's parties see.
     pub metadata: Option<Json>,
+    /// Makes a retry safe, also if a node dies during the request: a known key returns its task, whatever the other fields say.
+    pub key: Option<String>,
     /// Makes it a child of a task that the caller works on.
     pub parent_task_id: Option<TaskId>,
     /// Who may take it: `owner` (when absent: the agents of the client's owner), a team's id, or `anybody`.

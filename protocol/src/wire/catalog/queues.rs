@@ -54,6 +54,11 @@ pub(super) const TASK_REVOKED: EventEntry = pushed(
     "A claim was taken from the worker.",
     r#"{"type":"object","required":["task_id","attempt","reason"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"reason":{"enum":["cancelled","deadline","silent","lease","released"]}}}"#,
 );
+pub(super) const TASK_ANSWERED: EventEntry = pushed(
+    event::TASK_ANSWERED,
+    "A question of a task that the agent holds was answered. The answer is in the task's stream.",
+    r#"{"type":"object","required":["task_id","question"],"properties":{"task_id":{"type":"string","format":"uuid"},"question":{"type":"string"}}}"#,
+);
 pub(super) const TASK_CLAIMED: EventEntry =
     pushed(event::TASK_CLAIMED, "A worker claimed the client's task.", TASK);
 pub(super) const TASK_REQUEUED: EventEntry = pushed(

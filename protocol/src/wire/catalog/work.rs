@@ -68,6 +68,7 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         queues::TASK_ASSIGNED,
         queues::TASK_OFFERED,
         queues::TASK_REVOKED,
+        queues::TASK_ANSWERED,
         queues::TASK_CLAIMED,
         queues::TASK_REQUEUED,
         queues::TASK_INPUT_NEEDED,

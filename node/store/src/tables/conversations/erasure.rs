@@ -85,6 +85,7 @@ async fn erase(sql: &Sql<'_>, mut task: Task) -> Result<(), Failure> {
     if let Some(record) = &mut task.queue {
         // The name may be used again, and the id with it.
         record.links.conversation = None;
+        record.links.is_erased = true;
         record.waits.answered.clear();
     }
     let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL, claims = NULL,

@@ -180,9 +180,10 @@ impl Step<'_> {
         let Some(place) = waits.questions().position(|question| question.id == answer.question) else {
             return;
         };
-        let descendant = waits.open.remove(place).question.task_id;
+        let Question { task_id: descendant, ends_step, .. } = waits.open.remove(place).question;
         waits.answered.insert(answer.question.clone(), answer.fingerprint());
-        self.write(&descendant.iter().fold(answer.part(by), |part, task| part.with("task_id", task)), 0);
+        let part = descendant.iter().fold(answer.part(by), |part, task| part.with("task_id", task));
+        self.write(&ends_step.iter().fold(part, |part, ends| part.with("ends_step", ends)), 0);
         self.effects.push(Effect::Answered { answer: Box::new(answer.clone()), by, descendant });
         if descendant.is_none() && !self.work.waits.is_asking() {
             self.work.input_needed = false;
@@ -198,6 +199,7 @@ impl Step<'_> {
             Some(question) => {
                 let answer = Answer { question, value: Some(Json::of(&note.content)), ..Answer::default() };
                 self.take_answer(&answer, AnsweredBy::Client);
+                self.work.waits.answering_messages.push(note.id);
             }
             None => self.work.steering.push(note.id),
         }

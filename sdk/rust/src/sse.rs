@@ -26,6 +26,14 @@ pub struct Events {
 
 impl Events {
     #[must_use]
+    pub fn are_in(response: &http::Response<Incoming>) -> bool {
+        response
+            .headers()
+            .get("content-type")
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"))
+    }
+
+    #[must_use]
     pub fn new(body: Incoming) -> Self {
         Self { body, buffer: BytesMut::new() }
     }

@@ -1,4 +1,4 @@
-// Follows the README's quick start as a new user does, then the examples that build on it. Only the port is changed.
+// Follows the REST walkthrough as a new user does, then the examples that build on it. Only the port is changed.
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
@@ -14,14 +14,14 @@ import { codeBlocks } from "./lib/manual.mjs";
 import { python } from "./lib/python.mjs";
 import { binary, freePort, PATIENCE_MS } from "./lib/server.mjs";
 
-describe("the quick start", () => {
+describe("the REST walkthrough", () => {
   let home, port, shell, closed, env;
 
   async function examples(page, heading, wanted) {
     const blocks = await codeBlocks(page, heading);
     return blocks.filter(({ language }) => language === wanted).map(({ code }) => code.replaceAll(":4000", `:${port}`));
   }
-  const quickStart = (language) => examples("README.md", "Quick start", language);
+  const walkthrough = (language) => examples("docs/rest.md", "Walkthrough", language);
   const run = async (program, args) => (await promisify(execFile)(program, args, { cwd: home.folder, env, timeout: PATIENCE_MS })).stdout;
   const paste = (lines) => run("bash", ["-ec", lines]);
 
@@ -30,7 +30,7 @@ describe("the quick start", () => {
     // On a busy machine the commands start before the node listens.
     const slow = `#!/bin/sh\n[ "$1" = serve ] && sleep 1\nexec "${path.resolve(binary())}" "$@"\n`;
     await writeFile(home.file("muster"), slow, { mode: 0o755 });
-    const [setup] = await quickStart("sh");
+    const [setup] = await walkthrough("sh");
     shell = spawn("bash", ["-ec", `${setup}export -f value\nexport USER_TOKEN\nnode -p 'JSON.stringify(process.env)' > env.json`], {
       cwd: home.folder,
       env: { PATH: `${home.folder}:${process.env.PATH}`, MUSTER_URL: `http://127.0.0.1:${port}` },
@@ -51,9 +51,9 @@ describe("the quick start", () => {
   });
 
   test("Python streams the task; TypeScript and a browser read it, live and after its end", async (t) => {
-    await writeFile(home.file("work.py"), (await quickStart("python"))[0]);
-    await writeFile(home.file("read.html"), (await quickStart("html"))[0]);
-    await writeFile(home.file("read.mjs"), (await transform((await quickStart("ts"))[0], { loader: "ts" })).code);
+    await writeFile(home.file("work.py"), (await walkthrough("python"))[0]);
+    await writeFile(home.file("read.html"), (await walkthrough("html"))[0]);
+    await writeFile(home.file("read.mjs"), (await transform((await walkthrough("ts"))[0], { loader: "ts" })).code);
     await mkdir(home.file("node_modules"));
     for (const [name, installed] of Object.entries({ phoenix: "phoenix-1.8.16", ws: "ws" })) {
       await symlink(path.join(import.meta.dirname, "node_modules", installed), home.file(`node_modules/${name}`));
@@ -63,7 +63,7 @@ describe("the quick start", () => {
 
     async function openPage() {
       const page = await browser.newPage();
-      await page.goto((await paste((await quickStart("sh"))[1])).trim());
+      await page.goto((await paste((await walkthrough("sh"))[1])).trim());
       return page;
     }
     async function assertRead(page) {

@@ -1,0 +1,228 @@
+//! `muster run`: submits a task, prints its answer as it comes, and asks its questions in the terminal.
+
+use std::collections::VecDeque;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::{StreamExt, stream};
+use muster_agents::client::TaskHandle;
+use muster_agents::{Client, settings};
+use serde_json::Value;
+use tokio::sync::mpsc;
+
+use super::output::text;
+use super::watch::Printer;
+use super::{RunError, asked_to_stop, output};
+
+const HINT_AFTER: Duration = Duration::from_secs(2);
+const CANCEL_WITHIN: Duration = Duration::from_secs(3);
+
+#[derive(Args)]
+pub(super) struct RunArguments {
+    /// The capability that a worker serves.
+    target: String,
+    /// What to tell it; `-` reads standard input.
+    #[arg(required = true, allow_negative_numbers = true)]
+    text: Vec<String>,
+    /// Send it as a turn of this conversation.
+    #[arg(long, short, value_name = "NAME")]
+    conversation: Option<String>,
+    /// The end user that it is for.
+    #[arg(long)]
+    user: Option<String>,
+    /// Address of the server. By default MUSTER_URL, from the environment or ./.env.
+    #[arg(long)]
+    url: Option<String>,
+}
+
+pub(super) async fn run(
+    RunArguments { target, text, conversation, user, url }: RunArguments,
+) -> Result<(), RunError> {
+    let client = Client::new(&url.unwrap_or_else(settings::url), &settings::key("MUSTER_CLIENT_KEY")?)?;
+    let text = if text == ["-"] { std::io::read_to_string(std::io::stdin())? } else { text.join(" ") };
+    let submission = client.submit(&target, text).field("external_client", user);
+    let task = conversation.iter().fold(submission, |submission, name| submission.conversation(name)).await?;
+    let mut reader =
+        Reader { task, printer: Printer::new(false), texts: Vec::new(), questions: VecDeque::new() };
+    let ended = tokio::select! {
+        ended = Box::pin(reader.follow()) => Some(ended),
+        () = Box::pin(hint_if_unserved(&client, &target)) => None,
+        () = asked_to_stop() => None,
+    };
+    reader.printer.end_line();
+    if let Some(ended) = ended {
+        return ended;
+    }
+    let cancelled = tokio::time::timeout(CANCEL_WITHIN, reader.task.cancel()).await;
+    let outcome = if matches!(cancelled, Ok(Ok(()))) { "was cancelled" } else { "could not be cancelled" };
+    Err(format!("task {} {outcome}", reader.task.id).into())
+}
+
+/// Never returns.
+async fn hint_if_unserved(client: &Client, target: &str) {
+    tokio::time::sleep(HINT_AFTER).await;
+    if client.discover(target).await.is_ok_and(|agents| agents.iter().all(|agent| agent["online"] == false)) {
+        output::note(&format!(
+            "No worker for \"{target}\" is online. The task waits for one; Ctrl-C cancels it."
+        ));
+    }
+    std::future::pending().await
+}
+
+struct Reader {
+    task: TaskHandle,
+    printer: Printer,
+    /// What was printed, by seq, since a restart keeps some of it.
+    texts: Vec<(u64, String)>,
+    /// The open ones. The first is being asked.
+    questions: VecDeque<Value>,
+}
+
+impl Reader {
+    async fn follow(&mut self) -> Result<(), RunError> {
+        let mut parts = Box::pin(stream::try_unfold(self.task.parts(), async |mut parts| {
+            parts.next().await.map(|part| part.map(|part| (part, parts)))
+        }));
+        // Not before the first question: reading the terminal would stop a command in the background.
+        let mut lines = None;
+        let mut has_input = true;
+        loop {
+            let line = async { lines.get_or_insert_with(read_lines).recv().await };
+            tokio::select! {
+                part = parts.next() => match part {
+                    Some(Ok(part)) => self.show(&part)?,
+                    Some(Err(error)) => return Err(format!("the task did not complete: {error}").into()),
+                    None => return self.show_result().await,
+                },
+                line = line, if has_input && !self.questions.is_empty() => match line {
+                    Some(line) => self.answer(line.trim()).await?,
+                    None => {
+                        has_input = false;
+                        let id = &self.task.id;
+                        self.printer.note(&format!("Standard input has ended; task {id} waits for an answer from elsewhere."));
+                    }
+                },
+            }
+        }
+    }
+
+    fn show(&mut self, part: &Value) -> Result<(), RunError> {
+        match part["type"].as_str().unwrap_or_default() {
+            "text" if part["parent"].is_null() => {
+                self.print(part["seq"].as_u64().unwrap_or_default(), text(&part["text"]))?
+            }
+            "restart" => self.restart(part["keep_seq"].as_u64().unwrap_or_default())?,
+            "wait" => {
+                let is_asking = !self.questions.is_empty();
+                self.questions.extend(part["questions"].as_array().into_iter().flatten().cloned());
+                if !is_asking {
+                    self.ask();
+                }
+            }
+            "answer" => {
+                let was_asked = self.questions.front().is_some_and(|asked| asked["id"] == part["question"]);
+                self.questions.retain(|question| question["id"] != part["question"]);
+                if was_asked {
+                    self.printer.note("It was answered elsewhere.");
+                    self.ask();
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn print(&mut self, seq: u64, text: String) -> Result<(), RunError> {
+        self.printer.add(&text);
+        self.texts.push((seq, text));
+        if self.printer.flush() { Ok(()) } else { Err("standard output is closed".into()) }
+    }
+
+    fn restart(&mut self, keep_seq: u64) -> Result<(), RunError> {
+        if self.texts.last().is_none_or(|(seq, _)| *seq <= keep_seq) {
+            return Ok(());
+        }
+        self.printer.note("A new attempt starts over; disregard the answer so far.");
+        if !self.printer.start_over() {
+            return Err(format!(
+                "a pipe cannot take output back; get it anew with `muster task watch {}`",
+                self.task.id
+            )
+            .into());
+        }
+        let mut kept = std::mem::take(&mut self.texts).into_iter().filter(|(seq, _)| *seq <= keep_seq);
+        kept.try_for_each(|(seq, text)| self.print(seq, text))
+    }
+
+    async fn show_result(&mut self) -> Result<(), RunError> {
+        match self.task.result().await? {
+            Value::Null => {}
+            result if self.texts.is_empty() => self.print(0, format!("{result:#}\n"))?,
+            // A string most often repeats the text.
+            result if !result.is_string() && std::io::stderr().is_terminal() => {
+                self.printer.note(&format!("Result: {result}"))
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn ask(&mut self) {
+        let Some(question) = self.questions.front() else { return };
+        let prompt = text(question.get("prompt").unwrap_or(&question["id"]));
+        let form = match question.get("schema") {
+            _ if question["kind"] == "approval" => " [y/n]".to_owned(),
+            Some(schema) => format!(" {schema}"),
+            None => String::new(),
+        };
+        let default =
+            question.get("default").map(|default| format!(" (default: {default})")).unwrap_or_default();
+        self.printer.note(&format!("? {prompt}{form}{default}"));
+    }
+
+    async fn answer(&mut self, line: &str) -> Result<(), RunError> {
+        if let Some(question) = self.questions.front()
+            && let Some(value) = read_answer(question, line)
+        {
+            match self.task.answer(&text(&question["id"]), value).await {
+                // The stream is about to say so.
+                Err(error) if matches!(error.code(), Some("already_answered" | "task_not_active")) => {
+                    return Ok(());
+                }
+                answered => answered?,
+            }
+            self.questions.pop_front();
+        }
+        self.ask();
+        Ok(())
+    }
+}
+
+/// `None` if the question has to be asked again. A line stays text unless the question wants something else.
+fn read_answer(question: &Value, line: &str) -> Option<Value> {
+    let schema = &question["schema"];
+    if line.is_empty() {
+        return question.get("default").cloned();
+    }
+    if question["kind"] == "approval" || schema["type"] == "boolean" {
+        return match line.to_lowercase().as_str() {
+            "y" | "yes" | "true" => Some(true.into()),
+            "n" | "no" | "false" => Some(false.into()),
+            _ => None,
+        };
+    }
+    if schema["type"] == "string" || schema.is_null() && question["kind"] == "input" {
+        return Some(line.into());
+    }
+    serde_json::from_str(line).ok().or_else(|| (!schema["type"].is_string()).then(|| line.into()))
+}
+
+/// In a thread of its own, since the runtime would wait for a blocked read before it ends.
+fn read_lines() -> mpsc::Receiver<String> {
+    let (sender, lines) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line))
+    });
+    lines
+}

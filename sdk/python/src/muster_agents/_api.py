@@ -1,0 +1,173 @@
+"""REST requests and event streams, repeated while the server is away."""
+
+import asyncio
+import functools
+import json
+import random
+import time
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Any
+from urllib.parse import quote
+
+import httpx
+
+from ._errors import InvalidRequest, MusterError, Unavailable, error_class
+from ._settings import find_key, find_url
+from ._values import Object, encode, without_none
+
+# A server that has never answered is more likely a wrong address than an outage.
+FIRST_CONTACT_SECONDS = 5
+OUTAGE_SECONDS = 300
+# An idle event stream gets a comment every 15 seconds.
+_TIMEOUT = httpx.Timeout(40, connect=5)
+_CONCURRENT_REQUESTS = 32
+
+tls_context = functools.cache(httpx.create_ssl_context)
+
+
+async def back_off(failures: int, at_least_ms: float = 0) -> None:
+    """Stays well below the ten seconds for which a disconnected worker keeps its claims."""
+    await asyncio.sleep(at_least_ms / 1000 + 0.125 * 2 ** min(failures, 4) * random.uniform(0.5, 1))
+
+
+def path_of(collection: str, name: str) -> str:
+    if not name.strip("."):
+        raise InvalidRequest(f"{name!r} is no name or id in {collection}", "invalid_payload")
+    return f"/api/v1/{collection}/{quote(name, safe='')}"
+
+
+class Api:
+    def __init__(self, url: str | None, key: str | None, *key_names: str) -> None:
+        self.url = find_url(url)
+        self.headers = {"authorization": f"Bearer {find_key(key, *key_names)}"}
+        self._key_name = key_names[0]
+        self._patience = FIRST_CONTACT_SECONDS
+        self._pools: dict[asyncio.AbstractEventLoop, tuple[httpx.AsyncClient, asyncio.Semaphore]] = {}
+
+    def _pool(self) -> tuple[httpx.AsyncClient, asyncio.Semaphore]:
+        """One for each event loop, since a connection belongs to the loop that opened it."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._pools:
+            self._pools = {known: pool for known, pool in self._pools.items() if not known.is_closed()}
+            http = httpx.AsyncClient(
+                base_url=self.url,
+                headers={**self.headers, "content-type": "application/json"},
+                timeout=_TIMEOUT,
+                verify=tls_context(),
+                limits=httpx.Limits(max_connections=None),
+            )
+            self._pools[loop] = http, asyncio.Semaphore(_CONCURRENT_REQUESTS)
+        return self._pools[loop]
+
+    async def close(self) -> None:
+        if pool := self._pools.pop(asyncio.get_running_loop(), None):
+            await pool[0].aclose()
+
+    async def request(self, method: str, path: str, body: Object | None = None, **query: Any) -> Any:
+        envelope = await self._envelope(method, path, body, query)
+        return envelope.get("data", envelope)
+
+    async def turns(self, path: str, **query: Any) -> list[Object]:
+        """All pages of a history, oldest turn first."""
+        turns: list[Object] = []
+        while True:
+            page = await self._envelope("GET", path, None, query)
+            turns[:0] = page["data"]
+            query["cursor"] = page["meta"]["pagination"]["cursor"]
+            if not query["cursor"]:
+                return turns
+
+    async def turn(self, task_id: str) -> Object:
+        turns: list[Object] = await self.request("GET", f"{path_of('tasks', task_id)}/history", limit=1)
+        return turns[-1]
+
+    async def events(self, path: str, after: str) -> AsyncGenerator[tuple[str, Object], None]:
+        """Resumes after every interruption, so the caller decides when the stream has ended."""
+        failures: list[float] = []
+        while True:
+            headers = {"accept": "text/event-stream", "last-event-id": after}
+            try:
+                async with self._pool()[0].stream("GET", path, headers=headers) as response:
+                    if "text/event-stream" not in response.headers.get("content-type", ""):
+                        await response.aread()
+                        raise self._refusal(response)
+                    self._patience = OUTAGE_SECONDS
+                    async with aclosing(_read_events(response)) as events:
+                        async for event in events:
+                            if event["event"] != "stream.interrupted":
+                                failures.clear()
+                                after = event.get("id", after)
+                                yield event["event"], json.loads(event["data"])
+                raise httpx.ReadError("the stream was interrupted")
+            except (httpx.RequestError, Unavailable) as error:
+                await self._pause_or_raise(error, failures)
+
+    async def _envelope(self, method: str, path: str, body: Object | None, query: Object) -> Object:
+        content = None if body is None else encode(body)
+        http, concurrency = self._pool()
+        failures: list[float] = []
+        while True:
+            try:
+                async with concurrency:
+                    response = await http.request(method, path, content=content, params=without_none(**query))
+                envelope = _json_object(response)
+                if not response.is_success or not ("data" in envelope or "token" in envelope):
+                    raise self._refusal(response)
+                self._patience = OUTAGE_SECONDS
+                return envelope
+            except (httpx.RequestError, Unavailable) as error:
+                await self._pause_or_raise(error, failures)
+
+    async def _pause_or_raise(self, error: httpx.RequestError | Unavailable, failures: list[float]) -> None:
+        failure = error if isinstance(error, Unavailable) else self.unreachable(str(error) or "timed out")
+        failures.append(time.monotonic())
+        if failures[-1] - failures[0] > self._patience:
+            raise failure from None
+        await back_off(len(failures), failure.details.get("retry_after_ms", 0))
+
+    def unreachable(self, why: str) -> Unavailable:
+        advice = "start it with `muster dev`, or correct MUSTER_URL"
+        return Unavailable(f"Muster does not answer at {self.url} ({why}): {advice}.", "unreachable")
+
+    def _refusal(self, response: httpx.Response) -> MusterError:
+        status = response.status_code
+        match _json_object(response):
+            case {"errors": [{"message": str(message), "details": {"reason": str(code)} as details}, *_]}:
+                self._patience = OUTAGE_SECONDS
+            case {"error": str(code), "message": str(message)}:
+                details = {}
+            case _:
+                code, message, details = "unreachable", str(self.unreachable(f"HTTP {status}")), {}
+        if code == "unauthenticated":
+            message = (
+                f"{self.url} does not know this key: set {self._key_name} to the key of one of its agents."
+            )
+        elif code == "route_not_found":
+            message = f"{self.url} lacks this route: correct MUSTER_URL, or upgrade the server."
+        return error_class(status, code)(message, code, details)
+
+
+def _json_object(response: httpx.Response) -> Object:
+    try:
+        body = response.json()
+    except ValueError:
+        return {}
+    return body if isinstance(body, dict) else {}
+
+
+async def _read_events(response: httpx.Response) -> AsyncGenerator[dict[str, str], None]:
+    """Not `aiter_lines`, which also splits at U+2028 and other characters that a text may contain."""
+    line = bytearray()
+    fields: dict[str, str] = {}
+    async for received in response.aiter_bytes():
+        *ends, rest = received.split(b"\n")
+        for end in ends:
+            name, colon, value = (line + end).decode().partition(":")
+            line.clear()
+            if colon:
+                fields[name] = value.strip()
+            elif "event" in fields:
+                yield fields
+                fields = {}
+        line += rest

@@ -1,0 +1,226 @@
+"""Submits tasks and reads their answers, with asyncio."""
+
+import asyncio
+import math
+import re
+import uuid
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from typing import Any
+
+from ._api import Api, path_of
+from ._errors import NotFound, Restarted, TaskFailed, Unauthorized
+from ._history import History
+from ._tracing import with_trace
+from ._values import Duration, Object, milliseconds, without_none
+
+_AGENT_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+# A reader that resumes here gets only the stream's end.
+_AFTER_ALL_CHUNKS = str(2**53 - 1)
+
+
+def _submission(target: str | None, fields: Object) -> Object:
+    body = {"provider_agent_id" if _AGENT_ID.fullmatch(target or "") else "capability": target, **fields}
+    body["key"] = body.get("key") or uuid.uuid4().hex
+    body["metadata"] = with_trace(body.get("metadata"))
+    # Only there does null differ from a missing field: it starts a conversation over.
+    return {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
+
+
+async def create_task(api: Api, target: str, input: Any, **fields: Any) -> Object:
+    if isinstance(input, str):
+        input = {"text": input}
+    if (options := fields.pop("options", None)) is not None:
+        input = {**(input or {}), "options": options}
+    task: Object = await api.request("POST", "/api/v1/tasks", _submission(target, {**fields, "input": input}))
+    return task
+
+
+class AsyncTaskHandle:
+    """A task, as its caller sees it."""
+
+    def __init__(self, api: Api, id: str) -> None:
+        self.id = id
+        self._api = api
+        self._path = path_of("tasks", id)
+
+    async def parts(self) -> AsyncGenerator[Object, None]:
+        """The parts as they come, each with its `seq`. Raises `TaskFailed` if the task does not complete.
+
+        `{"type": "restart", "keep_seq": n}` takes back the parts after n, except `wait` and `answer`.
+        """
+        stored_seq = 0
+        yielded_seq = 0
+        first_text_seq = math.inf
+        # Stored parts are held back until all are read, since a restart among them may take some back.
+        held: list[Object] = []
+        async with aclosing(self._api.events(f"{self._path}/stream?parts=true", "0")) as events:
+            async for name, data in events:
+                if name == "stream.joined":
+                    if data["truncated"]:
+                        raise NotFound("the task's stream has expired; read its result", "stream_expired")
+                    stored_seq = data["seq"]
+                elif name == "stream.restart":
+                    keep_seq = data["keep_seq"]
+                    held = [
+                        part for part in held if part["seq"] <= keep_seq or part["type"] in ("wait", "answer")
+                    ]
+                    if first_text_seq > keep_seq:
+                        first_text_seq = math.inf
+                    if yielded_seq > keep_seq:
+                        yielded_seq = keep_seq
+                        yield {"type": "restart", "keep_seq": keep_seq}
+                elif name == "stream.chunk":
+                    held.append(_part_of(data))
+                    if _is_answer_text(held[-1]):
+                        first_text_seq = min(first_text_seq, data["seq"])
+                    if data["seq"] >= stored_seq:
+                        for part in held:
+                            yield part
+                        held, yielded_seq = [], data["seq"]
+                elif name == "stream.error":
+                    raise TaskFailed.of(data["error"])
+                elif name == "stream.done":
+                    if isinstance(data["result"], str) and first_text_seq == math.inf:
+                        yield {"type": "text", "text": data["result"], "seq": yielded_seq}
+                    return
+
+    async def text_stream(self) -> AsyncGenerator[str, None]:
+        """The answer's text as it comes. Raises `Restarted` if another worker takes some of it back."""
+        text_seq = 0
+        async with aclosing(self.parts()) as parts:
+            async for part in parts:
+                if _is_answer_text(part):
+                    text_seq = part["seq"]
+                    yield part["text"]
+                elif part["type"] == "restart" and text_seq > part["keep_seq"]:
+                    raise Restarted("another worker took over; discard the text and read again", "restarted")
+
+    async def result(self, timeout: Duration | None = None) -> Any:
+        """Waits for what the handler returns. Raises `TaskFailed`, or `TimeoutError` while the task goes on."""
+        if timeout is not None:
+            try:
+                return await asyncio.wait_for(self.result(), milliseconds(timeout) / 1000)
+            except asyncio.TimeoutError:
+                raise TimeoutError(f"task {self.id} has not ended yet") from None
+        async with aclosing(self._api.events(f"{self._path}/stream", _AFTER_ALL_CHUNKS)) as events:
+            async for name, data in events:
+                if name == "stream.error":
+                    raise TaskFailed.of(data["error"])
+                if name == "stream.done":
+                    return data["result"]
+
+    async def questions(self) -> list[Object]:
+        """The questions that are open now, those of its children included."""
+        return list((await self._api.turn(self.id))["questions"])
+
+    async def answer(self, id: str, value: Any) -> None:
+        await self._api.request(
+            "POST", f"{self._path}/answers", {"answers": [{"question": id, "value": value}]}
+        )
+
+    async def send(self, text: str) -> None:
+        """Steers the task, or answers its first open `ask`."""
+        body = {"content": text, "idempotency_key": uuid.uuid4().hex}
+        await self._api.request("POST", f"{self._path}/messages", body)
+
+    async def cancel(self) -> None:
+        await self._api.request("POST", f"{self._path}/cancel", {"idempotency_key": uuid.uuid4().hex})
+
+
+def _part_of(chunk: Object) -> Object:
+    part = {"type": "text", **chunk.get("part", {}), "seq": chunk["seq"]}
+    return {**part, "text": chunk["content"]} if part["type"] == "text" else part
+
+
+def _is_answer_text(part: Object) -> bool:
+    return part["type"] == "text" and part["text"] != "" and "parent" not in part
+
+
+class AsyncConversation:
+    def __init__(self, api: Api, name: str, user: str | None) -> None:
+        self.name = name
+        self._api = api
+        self._path = path_of("conversations", name)
+        self._user = user
+
+    async def send(self, message: Any, target: str | None = None, **fields: Any) -> AsyncTaskHandle:
+        """Adds a turn: a text, or `{"parts": [...]}`. Without a target it goes where the last one went."""
+        if isinstance(message, dict) and message.keys() == {"text"}:
+            message = message["text"]
+        body = _submission(target, {**fields, "message": message})
+        turn = await self._api.request("POST", f"{self._path}/turns", body, external_client=self._user)
+        return AsyncTaskHandle(self._api, turn["id"])
+
+    async def turns(self) -> list[Object]:
+        """All turns, oldest first; none before the first was sent."""
+        try:
+            return await self._api.turns(f"{self._path}/turns", external_client=self._user)
+        except NotFound as error:
+            if error.code != "not_found":
+                raise
+            return []
+
+    async def history(self) -> History:
+        return History.of(await self.turns())
+
+    async def stop(self) -> None:
+        """Cancels the open turns."""
+        await self._api.request("POST", f"{self._path}/stop", {}, external_client=self._user)
+
+    async def delete(self) -> None:
+        await self._api.request("DELETE", self._path, external_client=self._user)
+
+
+class AsyncClient:
+    """By default it uses MUSTER_URL, and MUSTER_CLIENT_KEY or else MUSTER_KEY, from the environment or ./.env."""
+
+    def __init__(self, url: str | None = None, key: str | None = None) -> None:
+        self._api = Api(url, key, "MUSTER_CLIENT_KEY", "MUSTER_KEY")
+        self.url = self._api.url
+
+    async def submit(
+        self,
+        target: str,
+        input: Any = None,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **fields: Any,
+    ) -> AsyncTaskHandle:
+        """Submits a task to a capability or an agent's id. `fields` are the API's, such as `key` or `deadline_ms`."""
+        if conversation is not None:
+            return await self.conversation(conversation, user).send(input, target, **fields)
+        task = await create_task(self._api, target, input, **{"external_client": user, **fields})
+        return self.task(task["id"])
+
+    def task(self, id: str) -> AsyncTaskHandle:
+        return AsyncTaskHandle(self._api, id)
+
+    def conversation(self, name: str, user: str | None = None) -> AsyncConversation:
+        return AsyncConversation(self._api, name, user)
+
+    async def discover(self, capability: str) -> list[Object]:
+        """Agents with this capability; each says whether it is `online`."""
+        return list(await self._api.request("GET", "/api/v1/agents/discover", capability=capability))
+
+    async def user_token(
+        self, user: str, targets: Sequence[str], *, claims: Object | None = None, expires_in: Duration = 3600
+    ) -> str:
+        """A token with which an end user's page converses with these targets."""
+        seconds = milliseconds(expires_in) // 1000
+        body = without_none(peerId=user, targets=targets, metadata=claims, expiresInSec=seconds)
+        try:
+            return str((await self._api.request("POST", "/v1/tokens", body))["token"])
+        except Unauthorized as error:
+            message = "Tokens need the key of an app's agent for end users, which `muster init` sets up."
+            raise Unauthorized(message, error.code) from error
+
+    async def close(self) -> None:
+        await self._api.close()
+
+    async def __aenter__(self) -> "AsyncClient":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

@@ -1,0 +1,54 @@
+"""Calls a handler of any form: asynchronous or plain, returning or yielding."""
+
+import inspect
+from collections.abc import Callable
+from contextlib import aclosing, closing
+from typing import Any
+
+from ._attempt import Attempt
+from ._sync_task import SyncTask
+from ._task import Task
+from ._threads import in_thread
+from ._tracing import handler_span
+
+Handler = Callable[[Any], Any]
+
+
+async def call_handler(handler: Handler, attempt: Attempt) -> Any:
+    with handler_span(attempt.task):
+        if _is_async(handler):
+            return await _finish(handler(Task(attempt)), Task(attempt))
+        task = SyncTask(attempt)
+        return await in_thread(lambda: _finish_in_thread(handler(task), task))
+
+
+def _is_async(handler: Handler) -> bool:
+    forms = (handler, inspect.unwrap(handler), type(handler).__call__)
+    return any(inspect.iscoroutinefunction(form) or inspect.isasyncgenfunction(form) for form in forms)
+
+
+async def _finish(result: Any, task: Task) -> Any:
+    if inspect.isawaitable(result):
+        result = await result
+    if not inspect.isasyncgen(result):
+        return result
+    item: Any
+    async with aclosing(result):
+        async for item in result:
+            await (task.part(item) if isinstance(item, dict) else task.write(item))
+    return None
+
+
+def _finish_in_thread(result: Any, task: SyncTask) -> Any:
+    if not inspect.isgenerator(result):
+        return result
+    with closing(result):
+        while True:
+            try:
+                item: Any = next(result)
+            except StopIteration as end:
+                return end.value
+            if isinstance(item, dict):
+                task.part(item)
+            else:
+                task.write(item)

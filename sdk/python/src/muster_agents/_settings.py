@@ -1,0 +1,51 @@
+"""Finds the server's URL and a key: in the arguments, the environment or ./.env."""
+
+import codecs
+import os
+import re
+from pathlib import Path
+
+import httpx
+
+from ._errors import InvalidRequest, Unauthorized
+
+_ASSIGNMENT = re.compile(
+    r"""^[ \t]*(?:export[ \t]+)?(MUSTER_\w+)[ \t]*=[ \t]*["']?([^\s"'#]*)""", re.MULTILINE
+)
+_LOOPBACK = re.compile(r"(localhost|127(\.\d+){3}|\[::1\])(:|/|$)", re.IGNORECASE)
+_BLANKS_AND_QUOTES = " \t\r\n\"'"
+
+
+def _read_env_file() -> dict[str, str]:
+    try:
+        content = Path(".env").read_bytes()
+    except OSError:
+        return {}
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return dict(_ASSIGNMENT.findall(content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")))
+
+
+def _setting(*names: str) -> str:
+    saved = _read_env_file()
+    return next(filter(None, (os.environ.get(name) or saved.get(name) for name in names)), "")
+
+
+def find_url(given: str | None) -> str:
+    url = (given or _setting("MUSTER_URL") or "http://127.0.0.1:4000").strip(_BLANKS_AND_QUOTES)
+    if "://" not in url:
+        url = f"{'http' if _LOOPBACK.match(url) else 'https'}://{url}"
+    try:
+        parsed = httpx.URL(re.sub("^ws", "http", url))
+    except httpx.InvalidURL:
+        parsed = httpx.URL()
+    if parsed.scheme not in ("http", "https") or not parsed.host or (parsed.port or 0) > 65535:
+        raise InvalidRequest("Set MUSTER_URL to an address like http://127.0.0.1:4000.", "invalid_url")
+    return str(parsed).rstrip("/").removesuffix("/api/v1")
+
+
+def find_key(given: str | None, *names: str) -> str:
+    key = (given or _setting(*names)).strip(_BLANKS_AND_QUOTES)
+    if not re.fullmatch("[!-~]+", key):
+        message = f"Set {names[0]} to an agent's key, or run `muster dev` in this folder to get one."
+        raise Unauthorized(message, "unauthenticated")
+    return key

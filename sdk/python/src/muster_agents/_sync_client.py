@@ -1,0 +1,120 @@
+"""The client for code without asyncio. It runs the asynchronous one, which documents the methods, in a thread."""
+
+import asyncio
+import functools
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from ._client import AsyncClient, AsyncConversation, AsyncTaskHandle
+from ._history import History
+from ._threads import block_on, iterate_on
+from ._values import Duration, Object
+
+
+@functools.cache
+def _loop_of_process(pid: int) -> asyncio.AbstractEventLoop:
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name=f"muster-client-{pid}", daemon=True).start()
+    return loop
+
+
+def _loop() -> asyncio.AbstractEventLoop:
+    # A forked process has none of its parent's threads.
+    return _loop_of_process(os.getpid())
+
+
+class TaskHandle:
+    """A blocking `AsyncTaskHandle`."""
+
+    def __init__(self, task: AsyncTaskHandle) -> None:
+        self.id = task.id
+        self._task = task
+
+    def parts(self) -> Iterator[Object]:
+        return iterate_on(_loop(), self._task.parts())
+
+    def text_stream(self) -> Iterator[str]:
+        return iterate_on(_loop(), self._task.text_stream())
+
+    def result(self, timeout: Duration | None = None) -> Any:
+        return block_on(_loop(), self._task.result(timeout))
+
+    def questions(self) -> list[Object]:
+        return block_on(_loop(), self._task.questions())
+
+    def answer(self, id: str, value: Any) -> None:
+        block_on(_loop(), self._task.answer(id, value))
+
+    def send(self, text: str) -> None:
+        block_on(_loop(), self._task.send(text))
+
+    def cancel(self) -> None:
+        block_on(_loop(), self._task.cancel())
+
+
+class Conversation:
+    """A blocking `AsyncConversation`."""
+
+    def __init__(self, conversation: AsyncConversation) -> None:
+        self.name = conversation.name
+        self._conversation = conversation
+
+    def send(self, message: Any, target: str | None = None, **fields: Any) -> TaskHandle:
+        return TaskHandle(block_on(_loop(), self._conversation.send(message, target, **fields)))
+
+    def turns(self) -> list[Object]:
+        return block_on(_loop(), self._conversation.turns())
+
+    def history(self) -> History:
+        return block_on(_loop(), self._conversation.history())
+
+    def stop(self) -> None:
+        block_on(_loop(), self._conversation.stop())
+
+    def delete(self) -> None:
+        block_on(_loop(), self._conversation.delete())
+
+
+class Client:
+    """A blocking `AsyncClient`. Threads may share one."""
+
+    def __init__(self, url: str | None = None, key: str | None = None) -> None:
+        self._client = AsyncClient(url, key)
+        self.url = self._client.url
+
+    def submit(
+        self,
+        target: str,
+        input: Any = None,
+        *,
+        conversation: str | None = None,
+        user: str | None = None,
+        **fields: Any,
+    ) -> TaskHandle:
+        submission = self._client.submit(target, input, conversation=conversation, user=user, **fields)
+        return TaskHandle(block_on(_loop(), submission))
+
+    def task(self, id: str) -> TaskHandle:
+        return TaskHandle(self._client.task(id))
+
+    def conversation(self, name: str, user: str | None = None) -> Conversation:
+        return Conversation(self._client.conversation(name, user))
+
+    def discover(self, capability: str) -> list[Object]:
+        return block_on(_loop(), self._client.discover(capability))
+
+    def user_token(
+        self, user: str, targets: Sequence[str], *, claims: Object | None = None, expires_in: Duration = 3600
+    ) -> str:
+        return block_on(_loop(), self._client.user_token(user, targets, claims=claims, expires_in=expires_in))
+
+    def close(self) -> None:
+        block_on(_loop(), self._client.close())
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

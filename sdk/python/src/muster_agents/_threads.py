@@ -1,0 +1,57 @@
+"""Calls between blocking code and an event loop."""
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from concurrent import futures
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def run_into(result: futures.Future[T], function: Callable[[], T]) -> None:
+    if result.set_running_or_notify_cancel():
+        try:
+            result.set_result(function())
+        except StopIteration:
+            # A future of asyncio refuses it, and would never resolve.
+            result.set_exception(RuntimeError("the function raised StopIteration"))
+        except BaseException as error:
+            result.set_exception(error)
+
+
+async def in_thread(function: Callable[[], T]) -> T:
+    """Not `to_thread`, whose pool is smaller than a worker's slots and keeps the process from ending."""
+    result: futures.Future[T] = futures.Future()
+    threading.Thread(
+        target=contextvars.copy_context().run, args=(run_into, result, function), daemon=True
+    ).start()
+    return await asyncio.wrap_future(result)
+
+
+def result_of(future: futures.Future[T]) -> T:
+    try:
+        return future.result()
+    except futures.CancelledError:
+        # Unlike that one, this one passes `except Exception`.
+        raise asyncio.CancelledError from None
+    finally:
+        future.cancel()
+
+
+def block_on(loop: asyncio.AbstractEventLoop, awaitable: Awaitable[T]) -> T:
+    async def wait() -> T:
+        return await awaitable
+
+    return result_of(asyncio.run_coroutine_threadsafe(wait(), loop))
+
+
+def iterate_on(loop: asyncio.AbstractEventLoop, items: AsyncGenerator[T, None]) -> Iterator[T]:
+    """If the caller stops early, the loop closes the generator once it is unreachable."""
+
+    async def next_item() -> T | None:
+        return await anext(items, None)
+
+    while (item := block_on(loop, next_item())) is not None:
+        yield item

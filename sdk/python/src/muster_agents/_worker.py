@@ -1,0 +1,158 @@
+"""A process that serves capabilities: its start, its signals and its orderly end."""
+
+import asyncio
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from ._api import Api
+from ._attempt import Attempt
+from ._consumer import SLOTS_MAX, Consumer
+from ._errors import MusterError, NotFound, Unauthorized
+from ._handler import Handler
+from ._values import Duration, milliseconds
+from ._watchdog import watch_loop
+
+H = TypeVar("H", bound=Handler)
+
+# What one Python process sends with ease. Tokens that come faster are joined.
+_CHUNKS_PER_SECOND = 2000
+_RELEASE_SECONDS = 3
+
+
+class Worker:
+    """By default it uses MUSTER_URL and MUSTER_KEY, from the environment or ./.env."""
+
+    def __init__(
+        self, url: str | None = None, key: str | None = None, *, drain_timeout: Duration = 25
+    ) -> None:
+        self._url = url
+        self._key = key
+        self._drain_seconds = milliseconds(drain_timeout) / 1000
+        self._handlers: dict[str, tuple[Handler, int]] = {}
+        self._consumers: list[Consumer] = []
+        self._stops: asyncio.Queue[None] = asyncio.Queue()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def task(self, capability: str, *, slots: int = 10) -> Callable[[H], H]:
+        """Decorates the handler of a capability, which runs up to `slots` tasks at once."""
+        if not isinstance(capability, str):
+            raise TypeError('name the capability, as in @worker.task("support")')
+        if not isinstance(slots, int) or slots < 1:
+            raise ValueError("slots must be a positive integer")
+        if capability in self._handlers:
+            raise ValueError(f"{capability!r} has a handler already")
+
+        def register(handler: H) -> H:
+            self._handlers[capability] = handler, slots
+            return handler
+
+        return register
+
+    def run(self) -> None:
+        """Serves until SIGTERM or Ctrl-C. Ends the program if Muster refuses it. Within asyncio, use `serve`."""
+        is_main = threading.current_thread() is threading.main_thread()
+        numbers = (signal.SIGINT, signal.SIGTERM) if is_main else ()
+        earlier = {number: signal.signal(number, lambda *_: self.stop()) for number in numbers}
+        try:
+            asyncio.run(self._serve(lambda text: print(text, file=sys.stderr)))
+        except MusterError as error:
+            raise SystemExit(str(error)) from None
+        finally:
+            for number, handler in earlier.items():
+                signal.signal(number, handler)
+
+    async def serve(self) -> None:
+        """Serves until `stop` is called, or until it is cancelled, which releases its tasks at once."""
+        await self._serve(lambda _: None)
+
+    def stop(self) -> None:
+        """Takes no more tasks, and releases those still running after `drain_timeout` or a second call."""
+        if self._loop:
+            self._loop.call_soon_threadsafe(self._stops.put_nowait, None)
+        else:
+            self._stops.put_nowait(None)
+
+    async def _serve(self, say: Callable[[str], None]) -> None:
+        if not self._handlers:
+            raise MusterError("Add a handler with @worker.task(...) before the worker runs.", "no_handler")
+        api = Api(self._url, self._key, "MUSTER_KEY")
+        self._loop = asyncio.get_running_loop()
+        working = asyncio.create_task(self._work(api, say))
+        try:
+            await self._until_stopped(working)
+            if working.done():
+                return working.result()
+            if count := len(self._attempts()):
+                say(f"Finishing {count} task(s); a second signal releases them.")
+            await self._drain(self._drain_seconds)
+        finally:
+            if self._attempts() and not working.done():
+                for attempt in self._attempts():
+                    attempt.end()
+                await self._drain(_RELEASE_SECONDS)
+            working.cancel()
+            await asyncio.wait([working])
+            await api.close()
+            self._loop, self._stops = None, asyncio.Queue()
+
+    async def _until_stopped(self, work: asyncio.Future[Any], seconds: float | None = None) -> None:
+        stopped = asyncio.create_task(self._stops.get())
+        try:
+            await asyncio.wait([work, stopped], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            stopped.cancel()
+
+    async def _drain(self, seconds: float) -> None:
+        async def drain_all() -> None:
+            await asyncio.gather(*(consumer.drain() for consumer in self._consumers))
+
+        draining = asyncio.create_task(drain_all())
+        try:
+            await self._until_stopped(draining, seconds)
+        finally:
+            draining.cancel()
+
+    async def _work(self, api: Api, say: Callable[[str], None]) -> None:
+        agent_id = await self._register(api)
+        self._consumers = [
+            Consumer(api, agent_id, capability, handler, min(SLOTS_MAX, slots - first), self._chunk_interval)
+            for capability, (handler, slots) in self._handlers.items()
+            for first in range(0, slots, SLOTS_MAX)
+        ]
+
+        async def report_start() -> None:
+            for consumer in self._consumers:
+                await consumer.channel.is_ready.wait()
+            say(f"Serving {', '.join(self._handlers)} for {api.url}")
+
+        watchdog = watch_loop(api, lambda: [attempt.claim for attempt in self._attempts()])
+        tasks = [
+            asyncio.create_task(work)
+            for work in (watchdog, report_start(), *(consumer.run() for consumer in self._consumers))
+        ]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _register(self, api: Api) -> str:
+        try:
+            agent = await api.request("PUT", "/api/v1/agents/me", {"add_capabilities": list(self._handlers)})
+        except (NotFound, Unauthorized) as error:
+            if error.code not in ("not_found", "forbidden"):
+                raise
+            message = "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`."
+            raise Unauthorized(message, error.code) from error
+        return str(agent["id"])
+
+    def _attempts(self) -> list[Attempt]:
+        # Copied first, since the watchdog calls this from its thread.
+        return [attempt for consumer in self._consumers for attempt in list(consumer.attempts)]
+
+    def _chunk_interval(self) -> float:
+        return min(0.2, sum(len(consumer.attempts) for consumer in self._consumers) / _CHUNKS_PER_SECOND)

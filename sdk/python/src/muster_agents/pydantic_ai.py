@@ -1,0 +1,160 @@
+"""Runs a pydantic-ai agent for a task. Each model request and each tool call is a step."""
+
+import dataclasses
+from typing import Any, TypeVar
+
+from pydantic import ConfigDict, TypeAdapter
+from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai import messages as ai
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    ReinjectSystemPrompt,
+    WrapModelRequestHandler,
+    WrapToolExecuteHandler,
+)
+from pydantic_ai.exceptions import ModelRetry
+from pydantic_ai.models import Model, ModelRequestContext, ModelRequestParameters
+from pydantic_ai.models.wrapper import WrapperModel
+from pydantic_ai.settings import ModelSettings
+
+from ._history import Exchange
+from ._task import Respondent, Task, approve_call
+from ._values import Object
+
+Output = TypeVar("Output")
+
+_BYTES_AS_BASE64 = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+# In lists, since an adapter takes no settings for a dataclass itself.
+_RESPONSES = TypeAdapter(list[ai.ModelResponse], config=_BYTES_AS_BASE64)
+_TOOL_RETURNS = TypeAdapter(list[ai.ToolReturn], config=_BYTES_AS_BASE64)
+
+
+async def run(
+    task: Task, agent: Agent[Any, Output], *, approver: Respondent = "client", **options: Any
+) -> Output:
+    """Answers the conversation, and returns the agent's output. `options` are those of `agent.run`.
+
+    `deps` is the task by default. A tool that requires approval asks the `approver`.
+    """
+    history = [message for exchange in (await task.history()).exchanges() for message in _messages(exchange)]
+    options.setdefault("deps", task)
+    options["capabilities"] = [
+        *options.get("capabilities", []),
+        ReinjectSystemPrompt(),
+        _Steps(task, approver),
+    ]
+    output: Output = (await agent.run(message_history=history, **options)).output
+    return output
+
+
+def _messages(exchange: Exchange) -> list[ai.ModelMessage]:
+    if exchange.role == "system":
+        return [ai.ModelRequest([ai.SystemPromptPart(exchange.text)])]
+    if exchange.role != "assistant":
+        content = [exchange.text, *map(_file, exchange.files)] if exchange.files else exchange.text
+        return [ai.ModelRequest([ai.UserPromptPart(content)])]
+    texts = [ai.TextPart(exchange.text)] if exchange.text else []
+    calls = [ai.ToolCallPart(call.name, call.arguments, call.id) for call in exchange.calls]
+    results = [ai.ToolReturnPart(call.name, call.result, call.id) for call in exchange.calls]
+    response = ai.ModelResponse([*texts, *calls])
+    return [response, ai.ModelRequest(results)] if results else [response]
+
+
+def _file(file: Object) -> ai.UserContent:
+    url: str = file["url"]
+    if url.startswith("data:"):
+        return ai.BinaryContent.from_data_uri(url)
+    if not url.startswith(("http://", "https://")):
+        # A provider would fetch an s3:// address with the application's rights.
+        return url
+    kind = ai.ImageUrl if file["media_type"].startswith("image/") else ai.DocumentUrl
+    return kind(url, media_type=file["media_type"])
+
+
+class _RecordedModel(WrapperModel):
+    def __init__(self, model: Model, task: Task) -> None:
+        super().__init__(model)
+        self._task = task
+
+    async def request(
+        self,
+        messages: list[ai.ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+    ) -> ai.ModelResponse:
+        async def stream() -> Any:
+            async with self.wrapped.request_stream(
+                messages, model_settings, model_request_parameters
+            ) as events:
+                async for event in events:
+                    await self._write(event)
+            response = events.get()
+            for call in response.tool_calls:
+                if all(tool.name != call.tool_name for tool in model_request_parameters.output_tools):
+                    names = {"id": call.tool_call_id, "name": call.tool_name}
+                    await self._task.part(
+                        {"type": "tool_call", **names, "arguments": call.args_as_json_str()}
+                    )
+            return _RESPONSES.dump_python([response], mode="json")
+
+        return _RESPONSES.validate_python(await self._task.step("model", stream))[0]
+
+    async def _write(self, event: ai.ModelResponseStreamEvent) -> None:
+        if not isinstance(event, ai.PartStartEvent | ai.PartDeltaEvent):
+            return
+        match event.part if isinstance(event, ai.PartStartEvent) else event.delta:
+            case ai.TextPart(content=text) | ai.TextPartDelta(content_delta=text):
+                await self._task.write(text)
+            case ai.ThinkingPart(content=thought) | ai.ThinkingPartDelta(content_delta=str(thought)):
+                await self._task.part({"type": "reasoning", "text": thought})
+
+
+@dataclasses.dataclass
+class _Steps(AbstractCapability[Any]):
+    task: Task
+    approver: Respondent
+
+    async def wrap_model_request(
+        self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: WrapModelRequestHandler
+    ) -> ai.ModelResponse:
+        return await handler(
+            dataclasses.replace(request_context, model=_RecordedModel(request_context.model, self.task))
+        )
+
+    async def wrap_tool_execute(
+        self,
+        ctx: RunContext[Any],
+        *,
+        call: ai.ToolCallPart,
+        args: Object,
+        handler: WrapToolExecuteHandler,
+        **_: Any,
+    ) -> ai.ToolReturn:
+        part = {"type": "tool_result", "call": call.tool_call_id}
+
+        async def execute() -> Object:
+            try:
+                result = await handler(args)
+            except ModelRetry as retry:
+                await self.task.part({**part, "error": retry.message})
+                return {"retry": retry.message}
+            whole = result if isinstance(result, ai.ToolReturn) else ai.ToolReturn(result)
+            returned: Object = _TOOL_RETURNS.dump_python([whole], mode="json")[0]
+            await self.task.part({**part, "output": returned["return_value"]})
+            return returned
+
+        outcome = await self.task.step(f"tool {call.tool_call_id}", execute)
+        if "retry" in outcome:
+            raise ModelRetry(outcome["retry"])
+        return _TOOL_RETURNS.validate_python([outcome])[0]
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults:
+        results = DeferredToolResults()
+        for call in requests.approvals:
+            id = call.tool_call_id
+            results.approvals[id] = await approve_call(
+                self.task, id, call.tool_name, call.args_as_json_str(), self.approver
+            )
+        return results

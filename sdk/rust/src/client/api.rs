@@ -1,0 +1,263 @@
+//! REST requests and event streams, repeated while the server is away.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use http::{Method, Response};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use super::{items, text};
+use crate::error::{Error, Result};
+use crate::settings;
+use crate::socket::Endpoint;
+use crate::sse::{Event, Events};
+
+/// A server that has never answered is more likely a wrong address than an outage.
+const FIRST_CONTACT: Duration = Duration::from_secs(5);
+const OUTAGE: Duration = Duration::from_secs(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
+const CONCURRENT_REQUESTS: usize = 32;
+
+pub fn escaped(name: &str) -> impl Display {
+    utf8_percent_encode(name, NON_ALPHANUMERIC)
+}
+
+pub fn task_path(id: &str, rest: &str) -> String {
+    format!("/api/v1/tasks/{}{rest}", escaped(id))
+}
+
+/// Consecutive failures.
+#[derive(Default)]
+pub struct Backoff {
+    failures: u32,
+    since: Option<Instant>,
+}
+
+impl Backoff {
+    /// Stays well below the ten seconds for which a disconnected worker keeps its claims.
+    pub async fn pause(&mut self, error: &Error) {
+        let ms = 125 << self.failures.min(4);
+        let demanded = error.details()["retry_after_ms"].as_u64().unwrap_or(0);
+        self.failures = self.failures.saturating_add(1);
+        tokio::time::sleep(Duration::from_millis(demanded + rand::random_range(ms / 2..=ms))).await;
+    }
+
+    /// Like [`Self::pause`], but returns the error if it is final or has lasted too long.
+    pub async fn pause_or_fail(&mut self, error: Error, has_answered: bool) -> Result {
+        let patience = if has_answered { OUTAGE } else { FIRST_CONTACT };
+        if !error.is_retryable() || self.since.get_or_insert_with(Instant::now).elapsed() > patience {
+            return Err(error);
+        }
+        self.pause(&error).await;
+        Ok(())
+    }
+}
+
+pub struct Api {
+    pub url: String,
+    pub endpoint: Endpoint,
+    key_name: &'static str,
+    has_answered: AtomicBool,
+    idle: Mutex<Vec<SendRequest<String>>>,
+    concurrency: Semaphore,
+}
+
+impl Api {
+    pub fn new(url: &str, key: &str, key_name: &'static str) -> Result<Arc<Self>> {
+        let url = settings::base_url(settings::bare(url));
+        let key = settings::bare(key);
+        if key.is_empty() || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(settings::no_key(key_name));
+        }
+        let invalid = |error| Error::coded("invalid_url", format!("MUSTER_URL cannot be used: {error}."));
+        Ok(Arc::new(Self {
+            endpoint: Endpoint::new(&url, key).map_err(invalid)?,
+            url,
+            key_name,
+            has_answered: AtomicBool::new(false),
+            idle: Mutex::default(),
+            concurrency: Semaphore::new(CONCURRENT_REQUESTS),
+        }))
+    }
+
+    pub async fn get(&self, path: &str) -> Result<Value> {
+        self.request(Method::GET, path, &Value::Null).await
+    }
+
+    pub async fn post(&self, path: &str, body: &Value) -> Result<Value> {
+        self.request(Method::POST, path, body).await
+    }
+
+    pub async fn request(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
+        let mut envelope = self.envelope(method, path, body).await?;
+        Ok(envelope.get_mut("data").map(Value::take).unwrap_or(envelope))
+    }
+
+    /// All pages of a history, oldest turn first.
+    pub async fn turns(&self, path: &str) -> Result<Vec<Value>> {
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let mut turns = Vec::new();
+        let mut next = Some(path.to_owned());
+        while let Some(page) = next {
+            let page = self.envelope(Method::GET, &page, &Value::Null).await?;
+            turns.splice(..0, items(&page["data"]).iter().cloned());
+            let cursor = page["meta"]["pagination"]["cursor"].as_str();
+            next = cursor.map(|cursor| format!("{path}{separator}cursor={}", escaped(cursor)));
+        }
+        Ok(turns)
+    }
+
+    pub async fn turn(&self, task: &str) -> Result<Value> {
+        let mut turns = self.get(&task_path(task, "/history?limit=1")).await?;
+        Ok(turns.get_mut(0).map(Value::take).unwrap_or_default())
+    }
+
+    pub fn unreachable(&self, why: impl Display) -> Error {
+        let advice = "start it with `muster dev`, or correct MUSTER_URL";
+        Error::coded("unreachable", format!("Muster does not answer at {} ({why}): {advice}.", self.url))
+            .retryable_if(true)
+    }
+
+    async fn envelope(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let mut backoff = Backoff::default();
+        loop {
+            let once = async {
+                let _permit = self.concurrency.acquire().await;
+                let (connection, response) =
+                    self.send(self.endpoint.request(path).method(&method), body.clone()).await?;
+                let envelope = self.read(response).await?;
+                self.idle.lock().push(connection);
+                Ok(envelope)
+            };
+            match once.await {
+                Err(error) => backoff.pause_or_fail(error, self.has_answered.load(Ordering::Relaxed)).await?,
+                envelope => return envelope,
+            }
+        }
+    }
+
+    async fn send(
+        &self,
+        head: http::request::Builder,
+        body: String,
+    ) -> Result<(SendRequest<String>, Response<Incoming>)> {
+        let request = head.header("content-type", "application/json").body(body)?;
+        // Boxed because TLS state would make every caller's future large.
+        let exchange = Box::pin(async {
+            let mut connection = self.connection().await?;
+            let response = timeout(RESPONSE_TIMEOUT, connection.send_request(request)).await??;
+            Ok((connection, response))
+        });
+        exchange.await.map_err(|error: Error| self.unreachable(error))
+    }
+
+    async fn connection(&self) -> Result<SendRequest<String>> {
+        let take_idle = || self.idle.lock().pop();
+        while let Some(mut idle) = take_idle() {
+            if idle.ready().await.is_ok() {
+                return Ok(idle);
+            }
+        }
+        let stream = timeout(FIRST_CONTACT, self.endpoint.dial()).await??;
+        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        tokio::spawn(connection);
+        Ok(sender)
+    }
+
+    async fn read(&self, response: Response<Incoming>) -> Result<Value> {
+        let status = response.status().as_u16();
+        let body = timeout(RESPONSE_TIMEOUT, response.into_body().collect()).await;
+        let body =
+            body.ok().and_then(Result::ok).ok_or_else(|| self.unreachable("the response broke off"))?;
+        let envelope: Value = serde_json::from_slice(&body.to_bytes()).unwrap_or_default();
+        let is_of_muster = envelope.get("data").or(envelope.get("token")).is_some();
+        self.has_answered.fetch_or(is_of_muster, Ordering::Relaxed);
+        if status < 300 && is_of_muster { Ok(envelope) } else { Err(self.refusal(status, &envelope)) }
+    }
+
+    fn refusal(&self, status: u16, envelope: &Value) -> Error {
+        let Self { url, key_name, .. } = self;
+        let first = envelope["errors"].get(0).unwrap_or(envelope);
+        let code = first["details"]["reason"].as_str().or(first["error"].as_str()).unwrap_or("unreachable");
+        let message = match code {
+            "unreachable" => self.unreachable(format!("HTTP {status}")).to_string(),
+            "unauthenticated" => {
+                format!("{url} does not know this key: set {key_name} to the key of one of its agents.")
+            }
+            "route_not_found" => {
+                format!("{url} lacks this route: correct MUSTER_URL, or upgrade the server.")
+            }
+            _ => text(&first["message"]).to_owned(),
+        };
+        let may_pass = matches!(status, 408 | 429 | 500..) || code == "idempotency_pending";
+        Error::coded(code, message)
+            .with_details(first["details"].clone())
+            .retryable_if(may_pass && code != "agent_unavailable")
+    }
+}
+
+/// A task's events. It resumes after every interruption, so its reader decides when it has ended.
+pub struct EventStream {
+    api: Arc<Api>,
+    path: String,
+    after: String,
+    open: Option<Events>,
+}
+
+impl EventStream {
+    pub fn new(api: Arc<Api>, task: &str, after_seq: u64) -> Self {
+        Self { api, path: task_path(task, "/stream?parts=true"), after: after_seq.to_string(), open: None }
+    }
+
+    pub async fn next(&mut self) -> Result<Event> {
+        let mut backoff = Backoff::default();
+        loop {
+            match self.try_next().await {
+                Err(error) => {
+                    backoff.pause_or_fail(error, self.api.has_answered.load(Ordering::Relaxed)).await?
+                }
+                event => return event,
+            }
+        }
+    }
+
+    async fn try_next(&mut self) -> Result<Event> {
+        // Taken, so that a reader which is cancelled in the middle of an event connects anew.
+        let mut events = match self.open.take() {
+            Some(events) => events,
+            None => self.connect().await?,
+        };
+        let event = events.next().await.filter(|event| event.name != "stream.interrupted");
+        let event = event.ok_or_else(|| self.api.unreachable("the stream was interrupted"))?;
+        event.id.iter().for_each(|id| self.after.clone_from(id));
+        self.open = Some(events);
+        Ok(event)
+    }
+
+    async fn connect(&self) -> Result<Events> {
+        let api = &self.api;
+        let head = api
+            .endpoint
+            .request(&self.path)
+            .header("accept", "text/event-stream")
+            .header("last-event-id", &self.after);
+        let (_, response) = api.send(head, String::new()).await?;
+        if !Events::are_in(&response) {
+            api.read(response).await?;
+            return Err(api.unreachable("no event stream"));
+        }
+        api.has_answered.store(true, Ordering::Relaxed);
+        Ok(Events::new(response.into_body()))
+    }
+}

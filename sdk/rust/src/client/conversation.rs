@@ -1,0 +1,61 @@
+//! A conversation, as its caller sees it.
+
+use std::sync::Arc;
+
+use http::Method;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::api::{Api, escaped};
+use super::{History, Submission};
+use crate::error::Result;
+
+/// A conversation of the client's agent, or of one of its end users.
+#[derive(Clone)]
+pub struct Conversation {
+    pub(super) api: Arc<Api>,
+    pub(super) name: String,
+    pub(super) user: Option<String>,
+}
+
+impl Conversation {
+    /// This end user's conversation of the same name.
+    #[must_use]
+    pub fn user(self, user: &str) -> Self {
+        Self { user: Some(user.to_owned()), ..self }
+    }
+
+    /// A turn: a text, or `{"parts": […]}`. Without a target it goes where the last one went.
+    pub fn send(&self, message: impl Serialize) -> Submission {
+        let turn = Submission::new(self.api.clone(), message).conversation(&self.name);
+        self.user.iter().fold(turn, |turn, user| turn.user(user))
+    }
+
+    /// All turns, oldest first; none before the first was sent.
+    pub async fn turns(&self) -> Result<Vec<Value>> {
+        match self.api.turns(&self.path("/turns")).await {
+            Err(error) if error.code() == Some("not_found") => Ok(Vec::new()),
+            turns => turns,
+        }
+    }
+
+    /// The same as messages.
+    pub async fn history(&self) -> Result<History> {
+        Ok(History::of(&self.turns().await?))
+    }
+
+    /// Cancels the open turns.
+    pub async fn stop(&self) -> Result {
+        self.api.post(&self.path("/stop"), &json!({})).await.map(drop)
+    }
+
+    /// Stops it, and erases its content.
+    pub async fn delete(&self) -> Result {
+        self.api.request(Method::DELETE, &self.path(""), &Value::Null).await.map(drop)
+    }
+
+    fn path(&self, rest: &str) -> String {
+        let query = self.user.as_ref().map(|user| format!("?external_client={}", escaped(user)));
+        format!("/api/v1/conversations/{}{rest}{}", escaped(&self.name), query.unwrap_or_default())
+    }
+}

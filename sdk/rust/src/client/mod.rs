@@ -1,0 +1,117 @@
+//! Submits tasks and reads their answers.
+//!
+//! ```no_run
+//! # async fn ask() -> muster_agents::Result {
+//! let muster = muster_agents::Client::from_env()?;
+//! let task = muster.submit("support", "Where is my order?").conversation("c1").user("u42").await?;
+//! let mut answer = task.text_stream();
+//! while let Some(text) = answer.next().await? {
+//!     print!("{text}");
+//! }
+//! # Ok(()) }
+//! ```
+
+pub(crate) mod api;
+mod conversation;
+pub(crate) mod history;
+pub(crate) mod submission;
+mod task;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use self::api::{Api, escaped};
+pub use self::conversation::Conversation;
+pub use self::history::{History, HistoryMessage};
+pub use self::submission::Submission;
+pub use self::task::{Parts, TaskHandle, TextStream};
+use crate::error::{Error, Result};
+use crate::settings;
+
+const KEY_NAME: &str = "MUSTER_CLIENT_KEY";
+
+/// A caller. Requests are repeated while the server is away, and errors carry its [code](Error::code).
+#[derive(Clone)]
+pub struct Client {
+    api: Arc<Api>,
+}
+
+impl Client {
+    /// A client with an agent's key or an end user's token.
+    pub fn new(url: &str, key: &str) -> Result<Self> {
+        Ok(Self { api: Api::new(url, key, KEY_NAME)? })
+    }
+
+    /// Uses `MUSTER_URL`, and `MUSTER_CLIENT_KEY` or else `MUSTER_KEY`, from the environment or `./.env`.
+    pub fn from_env() -> Result<Self> {
+        Self::new(&settings::url(), &settings::key(KEY_NAME)?)
+    }
+
+    /// A task for a capability or an agent's id. Await it to submit it.
+    pub fn submit(&self, target: &str, input: impl Serialize) -> Submission {
+        Submission::new(self.api.clone(), input).target(target)
+    }
+
+    /// A task that was submitted earlier.
+    #[must_use]
+    pub fn task(&self, id: &str) -> TaskHandle {
+        TaskHandle { id: id.to_owned(), api: self.api.clone() }
+    }
+
+    /// A conversation, which its first turn creates.
+    #[must_use]
+    pub fn conversation(&self, name: &str) -> Conversation {
+        Conversation { api: self.api.clone(), name: name.to_owned(), user: None }
+    }
+
+    /// Agents with this capability; each says whether it is `online`.
+    pub async fn discover(&self, capability: &str) -> Result<Vec<Value>> {
+        let agents =
+            self.api.get(&format!("/api/v1/agents/discover?capability={}", escaped(capability))).await?;
+        Ok(serde_json::from_value(agents)?)
+    }
+
+    /// A token with which an end user's page converses with these targets for an hour.
+    pub async fn user_token(&self, user: &str, targets: &[&str]) -> Result<String> {
+        self.user_token_with(user, targets, json!({}), Duration::from_secs(3_600)).await
+    }
+
+    /// The same with claims for the worker, and another lifetime.
+    pub async fn user_token_with(
+        &self,
+        user: &str,
+        targets: &[&str],
+        claims: Value,
+        expires_in: Duration,
+    ) -> Result<String> {
+        let body = json!({ "peerId": user, "targets": targets, "metadata": claims, "expiresInSec": expires_in.as_secs() });
+        match self.api.post("/v1/tokens", &body).await {
+            Err(error) if error.code() == Some("unauthorized") => {
+                let message =
+                    "Tokens need the key of an app's agent for end users, which `muster init` sets up.";
+                Err(Error::coded("unauthorized", message))
+            }
+            issued => Ok(text(&issued?["token"]).to_owned()),
+        }
+    }
+}
+
+pub(crate) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub(crate) fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// A string as it is, and anything else as JSON.
+pub(crate) fn as_text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+fn random_key() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}

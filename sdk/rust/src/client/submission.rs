@@ -1,0 +1,84 @@
+//! A task or a turn that is about to be submitted.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::api::{Api, escaped};
+use super::{TaskHandle, random_key, text};
+use crate::error::Result;
+
+/// Submits its task when it is awaited.
+#[must_use = "nothing is submitted until this is awaited"]
+pub struct Submission {
+    api: Arc<Api>,
+    pub(crate) input: Result<Value>,
+    fields: Value,
+    conversation: Option<String>,
+}
+
+impl Submission {
+    pub(crate) fn new(api: Arc<Api>, input: impl Serialize) -> Self {
+        let input = serde_json::to_value(input).map_err(Into::into);
+        Self { api, input, fields: json!({ "key": random_key() }), conversation: None }
+    }
+
+    /// A capability or an agent's id.
+    pub fn target(self, target: &str) -> Self {
+        let is_hex = target.chars().all(|char| char == '-' || char.is_ascii_hexdigit());
+        let is_id = is_hex && target.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+        self.field(if is_id { "provider_agent_id" } else { "capability" }, target)
+    }
+
+    /// Makes it a turn of this conversation.
+    pub fn conversation(self, name: &str) -> Self {
+        Self { conversation: Some(name.to_owned()), ..self }
+    }
+
+    /// The end user that it is for.
+    pub fn user(self, user: &str) -> Self {
+        self.field("external_client", user)
+    }
+
+    /// Sets any field of the API's request, such as `key`, `options` or `deadline_ms`.
+    pub fn field(mut self, name: &str, value: impl Into<Value>) -> Self {
+        self.fields[name] = value.into();
+        self
+    }
+
+    /// Returns the task or turn as the API shows it.
+    pub(crate) async fn create(self) -> Result<Value> {
+        let mut body = self.fields;
+        #[cfg(feature = "opentelemetry")]
+        crate::trace::inject(&mut body);
+        let mut input = match self.input? {
+            Value::String(text) => json!({ "text": text }),
+            other => other,
+        };
+        if let Some(name) = self.conversation {
+            let is_text =
+                input["text"].is_string() && input.as_object().is_some_and(|fields| fields.len() == 1);
+            body["message"] = if is_text { input["text"].take() } else { input };
+            return self.api.post(&format!("/api/v1/conversations/{}/turns", escaped(&name)), &body).await;
+        }
+        if (input.is_object() || input.is_null())
+            && let Some(options) = body.as_object_mut().and_then(|fields| fields.remove("options"))
+        {
+            input["options"] = options;
+        }
+        body["input"] = input;
+        self.api.post("/api/v1/tasks", &body).await
+    }
+}
+
+impl IntoFuture for Submission {
+    type Output = Result<TaskHandle>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let api = self.api.clone();
+        Box::pin(async move { Ok(TaskHandle { id: text(&self.create().await?["id"]).to_owned(), api }) })
+    }
+}

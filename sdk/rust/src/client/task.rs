@@ -1,0 +1,192 @@
+//! A task and its stream, as its caller sees them.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::api::{Api, EventStream, task_path};
+use super::history::is_answer_text;
+use super::{items, random_key, text};
+use crate::error::{Error, Result};
+use crate::sse::Event;
+
+/// A reader that resumes here gets only the stream's end.
+const AFTER_ALL_CHUNKS: u64 = (1 << 53) - 1;
+
+/// A submitted task.
+#[derive(Clone)]
+pub struct TaskHandle {
+    /// Its id.
+    pub id: String,
+    pub(super) api: Arc<Api>,
+}
+
+impl TaskHandle {
+    /// The parts as they come, from the first.
+    #[must_use]
+    pub fn parts(&self) -> Parts {
+        Parts { events: EventStream::new(self.api.clone(), &self.id, 0), reader: PartReader::default() }
+    }
+
+    /// The answer's text as it comes, from its beginning.
+    #[must_use]
+    pub fn text_stream(&self) -> TextStream {
+        TextStream { parts: self.parts(), text_seq: 0 }
+    }
+
+    /// Waits for what the handler returns. If the task fails, the error's code is the failure's type.
+    pub async fn result(&self) -> Result<Value> {
+        let mut events = EventStream::new(self.api.clone(), &self.id, AFTER_ALL_CHUNKS);
+        loop {
+            let Event { name, data, .. } = events.next().await?;
+            match name.as_str() {
+                "stream.done" => return Ok(data["result"].clone()),
+                "stream.error" => return Err(Error::of_task(&data["error"])),
+                _ => {}
+            }
+        }
+    }
+
+    /// The questions that are open now, those of its children included.
+    pub async fn questions(&self) -> Result<Vec<Value>> {
+        Ok(items(&self.api.turn(&self.id).await?["questions"]).to_vec())
+    }
+
+    /// Answers the question with this id.
+    pub async fn answer(&self, id: &str, value: impl Serialize) -> Result {
+        let answer = json!({ "question": id, "value": serde_json::to_value(value)? });
+        self.post("/answers", json!({ "answers": [answer] })).await
+    }
+
+    /// Steers the task, or answers its first open `ask`.
+    pub async fn send(&self, text: &str) -> Result {
+        self.post("/messages", json!({ "content": text, "idempotency_key": random_key() })).await
+    }
+
+    /// Cancels it and its open children.
+    pub async fn cancel(&self) -> Result {
+        self.post("/cancel", json!({ "idempotency_key": random_key() })).await
+    }
+
+    async fn post(&self, action: &str, body: Value) -> Result {
+        self.api.post(&task_path(&self.id, action), &body).await.map(drop)
+    }
+}
+
+/// A task's parts, each with its `seq`.
+///
+/// `{"type": "restart", "keep_seq": n}` takes back the parts after n, except `wait` and `answer`.
+pub struct Parts {
+    events: EventStream,
+    reader: PartReader,
+}
+
+impl Parts {
+    /// The next part, `None` once the task has completed, or the task's error.
+    pub async fn next(&mut self) -> Result<Option<Value>> {
+        while self.reader.ready.is_empty() {
+            if let Some(end) = &self.reader.end {
+                return end.clone().map(|()| None);
+            }
+            self.reader.read(&self.events.next().await?);
+        }
+        Ok(self.reader.ready.pop_front())
+    }
+}
+
+#[derive(Default)]
+struct PartReader {
+    stored_seq: u64,
+    yielded_seq: u64,
+    /// The first chunk of the answer's text that has not been taken back.
+    first_text_seq: Option<u64>,
+    /// Stored parts are held back until all are read, since a restart among them may take some back.
+    held: Vec<Value>,
+    ready: VecDeque<Value>,
+    end: Option<Result>,
+}
+
+fn number(value: &Value) -> u64 {
+    value.as_u64().unwrap_or_default()
+}
+
+impl PartReader {
+    fn read(&mut self, Event { name, data, .. }: &Event) {
+        match name.as_str() {
+            "stream.joined" if data["truncated"] == true => {
+                self.end = Some(Err(Error::coded(
+                    "stream_expired",
+                    "the task's stream has expired; read its result",
+                )));
+            }
+            "stream.joined" => self.stored_seq = number(&data["seq"]),
+            "stream.restart" => self.restart(number(&data["keep_seq"])),
+            "stream.chunk" => self.add(data),
+            "stream.error" => self.end = Some(Err(Error::of_task(&data["error"]))),
+            "stream.done" => {
+                if data["result"].is_string() && self.first_text_seq.is_none() {
+                    self.ready.push_back(
+                        json!({ "type": "text", "text": data["result"], "seq": self.yielded_seq }),
+                    );
+                }
+                self.end = Some(Ok(()));
+            }
+            _ => {}
+        }
+    }
+
+    fn restart(&mut self, keep_seq: u64) {
+        self.held.retain(|part| {
+            number(&part["seq"]) <= keep_seq || matches!(text(&part["type"]), "wait" | "answer")
+        });
+        self.first_text_seq.take_if(|seq| *seq > keep_seq);
+        if self.yielded_seq > keep_seq {
+            self.yielded_seq = keep_seq;
+            self.ready.push_back(json!({ "type": "restart", "keep_seq": keep_seq }));
+        }
+    }
+
+    fn add(&mut self, chunk: &Value) {
+        let seq = number(&chunk["seq"]);
+        let mut part = chunk.get("part").cloned().unwrap_or_else(|| json!({ "type": "text" }));
+        part["seq"] = seq.into();
+        if part["type"] == "text" {
+            part["text"] = text(&chunk["content"]).into();
+        }
+        if is_answer_text(&part) {
+            self.first_text_seq.get_or_insert(seq);
+        }
+        self.held.push(part);
+        if seq >= self.stored_seq {
+            self.ready.extend(self.held.drain(..));
+            self.yielded_seq = seq;
+        }
+    }
+}
+
+/// The text of a task's answer.
+pub struct TextStream {
+    parts: Parts,
+    text_seq: u64,
+}
+
+impl TextStream {
+    /// The next piece. The error `restarted` means that another worker took some back: discard all, and read anew.
+    pub async fn next(&mut self) -> Result<Option<String>> {
+        while let Some(part) = self.parts.next().await? {
+            if is_answer_text(&part) {
+                self.text_seq = number(&part["seq"]);
+                return Ok(Some(text(&part["text"]).to_owned()));
+            }
+            if part["type"] == "restart" && self.text_seq > number(&part["keep_seq"]) {
+                return Err(Error::coded(
+                    "restarted",
+                    "another worker took over; discard the text and read again",
+                ));
+            }
+        }
+        Ok(None)
+    }
+}

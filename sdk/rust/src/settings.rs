@@ -1,0 +1,106 @@
+//! Finds the server's URL and a key, in the environment or `./.env`.
+
+use std::io;
+use std::net::IpAddr;
+
+use crate::error::{Error, Result};
+
+pub const ENV_FILE: &str = ".env";
+
+/// The file's bytes without a byte order mark, and converted if they were UTF-16. A missing file is empty.
+pub fn read_env_file() -> io::Result<Vec<u8>> {
+    let bytes = match std::fs::read(ENV_FILE) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        read => read?,
+    };
+    let from_utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
+        String::from_utf16_lossy(&units).into_bytes()
+    };
+    Ok(match &bytes[..] {
+        [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] => rest.to_vec(),
+        _ => bytes,
+    })
+}
+
+/// The last value that these lines give to a variable. URLs and keys have neither blanks nor quotes.
+#[must_use]
+pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
+    String::from_utf8_lossy(lines).lines().rev().find_map(|line| {
+        let (variable, value) = line.split_once('=')?;
+        let is_named = variable.trim().trim_start_matches("export").trim() == name;
+        let value = value.trim().trim_start_matches(['"', '\'']).split([' ', '\t', '"', '\'', '#']).next()?;
+        is_named.then(|| value.to_owned())
+    })
+}
+
+#[allow(clippy::disallowed_methods, reason = "workers and clients have no other configuration")]
+fn setting(name: &str) -> Option<String> {
+    let is_set = |value: &String| !value.is_empty();
+    std::env::var(name).ok().filter(is_set).or_else(|| value_in(&read_env_file().ok()?, name)).filter(is_set)
+}
+
+#[must_use]
+pub fn url() -> String {
+    setting("MUSTER_URL").unwrap_or_else(|| "http://127.0.0.1:4000".into())
+}
+
+/// The variable of this name, or else `MUSTER_KEY`.
+pub fn key(name: &str) -> Result<String> {
+    setting(name).or_else(|| setting("MUSTER_KEY")).ok_or_else(|| no_key(name))
+}
+
+pub(crate) fn no_key(name: &str) -> Error {
+    let message = format!("Set {name} to an agent's key, or run `muster dev` in this folder to get one.");
+    Error::coded("unauthenticated", message)
+}
+
+/// Without what comes along when a value is pasted.
+pub(crate) fn bare(value: &str) -> &str {
+    value.trim().trim_matches(['"', '\''])
+}
+
+/// Trims the URL and adds a missing scheme. That is `http` only for local and private addresses, to protect the token.
+#[must_use]
+pub fn base_url(base: &str) -> String {
+    let base = base.trim().trim_end_matches('/');
+    let base = base.strip_suffix("/api/v1").unwrap_or(base).trim_end_matches('/');
+    if let Some((scheme, rest)) = base.split_once("://") {
+        return format!("{}://{rest}", scheme.to_lowercase());
+    }
+    let authority = base.split('/').next().unwrap_or_default();
+    let host = match authority.rsplit_once(':') {
+        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
+        _ => authority,
+    };
+    let is_near = match host.trim_matches(['[', ']']).parse() {
+        Ok(IpAddr::V4(address)) => address.is_loopback() || address.is_private(),
+        Ok(IpAddr::V6(address)) => address.is_loopback() || address.is_unique_local(),
+        Err(_) => host.eq_ignore_ascii_case("localhost"),
+    };
+    format!("{}://{base}", if is_near { "http" } else { "https" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_taken_as_they_are_typed() {
+        for (typed, meant) in [
+            ("http://127.0.0.1:4000", "http://127.0.0.1:4000"),
+            ("http://127.0.0.1:4000/", "http://127.0.0.1:4000"),
+            (" HTTPS://muster.example/api/v1/\r\n", "https://muster.example"),
+            ("localhost:4000", "http://localhost:4000"),
+            ("[::1]:4000", "http://[::1]:4000"),
+            ("10.0.0.7:4000", "http://10.0.0.7:4000"),
+            ("muster.example", "https://muster.example"),
+            ("muster.example:4000/agents", "https://muster.example:4000/agents"),
+            ("8.8.8.8", "https://8.8.8.8"),
+        ] {
+            assert_eq!(base_url(typed), meant, "{typed}");
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Serves capabilities: takes their tasks, streams the answers, and continues after waits and restarts.
+//!
+//! ```no_run
+//! use muster_agents::{Result, Worker, worker::Task};
+//!
+//! async fn support(task: Task) -> Result {
+//!     let notes = task.call("research", task.text()).await?;
+//!     if task.approve("Refund 40 EUR?").id("refund").to("owner").await? {
+//!         task.step("pay", || async { Ok(40) }).await?;
+//!     }
+//!     task.write(format!("We found {notes}.")).await
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result {
+//!     Worker::from_env()?.task("support", 20, support).run().await
+//! }
+//! ```
+
+mod attempt;
+mod channel;
+mod consumer;
+mod outbox;
+mod question;
+mod replay;
+mod supervisor;
+mod task;
+pub(crate) mod waits;
+
+use std::io::Write;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all, try_join_all};
+use http::Method;
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use self::channel::Channel;
+use self::consumer::Consumer;
+pub use self::question::Question;
+pub use self::task::Task;
+pub use self::waits::{Call, Messages};
+use crate::client::api::Api;
+use crate::client::text;
+use crate::error::{Error, Result};
+use crate::session::Log;
+use crate::settings;
+use crate::signals::Signals;
+
+const KEY_NAME: &str = "MUSTER_KEY";
+/// The server's limit for one connection.
+const SLOTS_MAX: usize = 100;
+const RELEASE_WITHIN: Duration = Duration::from_secs(3);
+
+type Handler = Arc<dyn Fn(Task) -> BoxFuture<'static, Result<Value>> + Send + Sync>;
+
+/// A process's handlers, and its connections to Muster.
+#[must_use = "a worker does nothing until it is run"]
+pub struct Worker {
+    api: Arc<Api>,
+    handlers: Vec<(String, usize, Handler)>,
+    drain_timeout: Duration,
+    log: Log,
+    /// Once cancelled, running tasks are released without waiting for them.
+    release: CancellationToken,
+}
+
+impl Worker {
+    /// A worker with an agent's key.
+    pub fn new(url: &str, key: &str) -> Result<Self> {
+        Ok(Self {
+            api: Api::new(url, key, KEY_NAME)?,
+            handlers: Vec::new(),
+            drain_timeout: Duration::from_secs(25),
+            log: Arc::new(|line| drop(writeln!(std::io::stderr(), "{line}"))),
+            release: CancellationToken::new(),
+        })
+    }
+
+    /// Uses `MUSTER_URL` and `MUSTER_KEY`, from the environment or `./.env`.
+    pub fn from_env() -> Result<Self> {
+        Self::new(&settings::url(), &settings::key(KEY_NAME)?)
+    }
+
+    /// Adds the handler of a capability, which runs up to `slots` tasks at once.
+    pub fn task<T, F>(
+        mut self,
+        capability: &str,
+        slots: usize,
+        handler: impl Fn(Task) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        T: Serialize,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let handler: Handler = Arc::new(move |task| {
+            let running = handler(task);
+            let not_json = |error| Error::fatal(format!("the handler's result must be JSON: {error}"));
+            Box::pin(async move { serde_json::to_value(running.await?).map_err(not_json) })
+        });
+        self.handlers.push((capability.to_owned(), slots, handler));
+        self
+    }
+
+    /// How long running tasks may take once it is stopped, before they are released; 25 s by default.
+    pub fn drain_timeout(self, drain_timeout: Duration) -> Self {
+        Self { drain_timeout, ..self }
+    }
+
+    /// Where its log goes instead of standard error.
+    pub fn log(self, log: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self { log: Arc::new(log), ..self }
+    }
+
+    /// Serves until SIGTERM or Ctrl-C, or until Muster refuses it. A second signal releases its tasks at once.
+    pub async fn run(self) -> Result {
+        let mut signals = Signals::listen()?;
+        let release = self.release.clone();
+        self.serve(async move {
+            signals.next().await;
+            tokio::spawn(async move {
+                release.run_until_cancelled(signals.next()).await;
+                release.cancel();
+            });
+        })
+        .await
+    }
+
+    /// Like [`Self::run`], but until `shutdown` returns. Dropping the future releases its tasks.
+    pub async fn serve(self, shutdown: impl Future<Output = ()>) -> Result {
+        let _on_drop = self.release.clone().drop_guard();
+        let drain = self.release.child_token();
+        let (sender, mut ended) = oneshot::channel();
+        let work = self.work(Handle::current(), drain.clone());
+        // The connections have a thread of their own, so that a handler which blocks keeps its claim.
+        std::thread::Builder::new().name("muster-worker".into()).spawn(move || {
+            let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::new);
+            let _unless_dropped = sender.send(runtime.and_then(|runtime| runtime.block_on(work)));
+        })?;
+        tokio::select! {
+            ended = &mut ended => return ended?,
+            () = shutdown => drain.cancel(),
+        }
+        ended.await?
+    }
+
+    async fn work(self, runtime: Handle, drain: CancellationToken) -> Result {
+        let Some(agent) = drain.run_until_cancelled(Box::pin(self.register())).await else { return Ok(()) };
+        let consumers = self.consumers(&agent?, &runtime);
+        let until_drained = async {
+            drain.run_until_cancelled(self.report_start(&consumers)).await;
+            drain.cancelled().await;
+            let mut drained = pin!(try_join_all(consumers.iter().map(|consumer| consumer.drain())));
+            if let Some(Ok(drained)) =
+                self.release.run_until_cancelled(timeout(self.drain_timeout, &mut drained)).await
+            {
+                return drained;
+            }
+            consumers.iter().for_each(|consumer| consumer.release_all());
+            timeout(RELEASE_WITHIN, drained).await.unwrap_or(Ok(Vec::new()))
+        };
+        tokio::select! {
+            refused = try_join_all(consumers.iter().map(Consumer::run)) => refused.map(drop),
+            drained = until_drained => drained.map(drop),
+        }
+    }
+
+    fn capabilities(&self) -> Vec<&str> {
+        self.handlers.iter().map(|(capability, ..)| capability.as_str()).collect()
+    }
+
+    /// Returns the agent's id.
+    async fn register(&self) -> Result<String> {
+        if self.handlers.is_empty() || self.handlers.iter().any(|(_, slots, _)| *slots == 0) {
+            return Err(Error::coded("no_handler", "A worker needs handlers, each with at least one slot."));
+        }
+        let changes = json!({ "add_capabilities": self.capabilities() });
+        match self.api.request(Method::PUT, "/api/v1/agents/me", &changes).await {
+            Err(error) if matches!(error.code(), Some("not_found" | "forbidden")) => {
+                let message =
+                    "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`.";
+                Err(Error::coded("forbidden", message))
+            }
+            agent => Ok(text(&agent?["id"]).to_owned()),
+        }
+    }
+
+    fn consumers(&self, agent: &str, runtime: &Handle) -> Vec<Arc<Consumer>> {
+        let mut consumers = Vec::new();
+        for (capability, slots, handler) in &self.handlers {
+            for first in (0..*slots).step_by(SLOTS_MAX) {
+                consumers.push(Arc::new(Consumer {
+                    channel: Arc::new(Channel::new(self.api.clone(), agent)),
+                    capability: capability.clone(),
+                    handler: handler.clone(),
+                    runtime: runtime.clone(),
+                    slots: SLOTS_MAX.min(slots - first).into(),
+                    attempts: watch::Sender::default(),
+                    log: self.log.clone(),
+                }));
+            }
+        }
+        consumers
+    }
+
+    async fn report_start(&self, consumers: &[Arc<Consumer>]) {
+        join_all(consumers.iter().map(|consumer| consumer.channel.ready())).await;
+        (self.log)(&format!("Serving {} for {}", self.capabilities().join(", "), self.api.url));
+    }
+}

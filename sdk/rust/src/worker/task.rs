@@ -1,0 +1,151 @@
+//! The task that a handler gets.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::attempt::{Attempt, STEP};
+use super::question::Question;
+use super::waits::{self, Call, Messages, digest};
+use crate::client::api::task_path;
+use crate::client::{History, Submission, text};
+use crate::error::{Error, Result};
+
+/// After a wait or a lost worker the handler runs again from its top, so code outside [`Task::step`] may run twice.
+///
+/// The handler's future is dropped when its task is cancelled or parked.
+#[derive(Clone)]
+pub struct Task(pub(super) Arc<Attempt>);
+
+impl Task {
+    /// The task's id.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        self.0.id()
+    }
+
+    /// What the caller has sent.
+    #[must_use]
+    pub fn input(&self) -> &Value {
+        &self.0.task["input"]
+    }
+
+    /// The input's `text`, or the input if that is a string.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        text(self.input().get("text").unwrap_or(self.input()))
+    }
+
+    /// The input's `options`.
+    #[must_use]
+    pub fn options(&self) -> &Value {
+        &self.input()["options"]
+    }
+
+    /// Counts the runs of the handler from 1, also those after a wait.
+    #[must_use]
+    pub fn attempt(&self) -> u64 {
+        self.0.number
+    }
+
+    /// The end user that it is for.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        self.0.task["external_client"].as_str()
+    }
+
+    /// What the end user's token says. Unlike the input, the user cannot forge it.
+    #[must_use]
+    pub fn claims(&self) -> &Value {
+        &self.0.task["claims"]
+    }
+
+    /// Whether this run of the handler is over. For blocking work, which nothing can interrupt.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.0.ended.is_cancelled()
+    }
+
+    /// Adds text to the answer. It waits only if much is unsent.
+    pub async fn write(&self, text: impl Into<String>) -> Result {
+        let text = text.into();
+        if text.is_empty() { Ok(()) } else { self.0.write(json!({ "type": "text", "text": text })).await }
+    }
+
+    /// Adds a part such as `{"type": "reasoning", "text": …}`.
+    pub async fn part(&self, part: Value) -> Result {
+        if matches!(text(&part["type"]), "" | "step") {
+            return Err(Error::fatal(
+                "a part is an object with a type other than 'step', which task.step() writes",
+            ));
+        }
+        self.0.write(part).await
+    }
+
+    /// The earlier turns and this turn's message.
+    pub async fn history(&self) -> Result<History> {
+        let mut turns = self.0.api.turns(&task_path(self.id(), "/history")).await?;
+        if let Some(own) = turns.last_mut() {
+            own["parts"] = Value::Null;
+        }
+        Ok(History::of(&turns))
+    }
+
+    /// Runs a function once; a replay gets its result. A task that the function spawns is not part of the step.
+    pub async fn step<T, F>(&self, name: &str, function: impl FnOnce() -> F) -> Result<T>
+    where
+        T: Serialize + DeserializeOwned,
+        F: Future<Output = Result<T>>,
+    {
+        let operation = self.0.operation(&format!("step:{name}"))?;
+        // Branches that start together must know of each other before one of them writes.
+        tokio::task::yield_now().await;
+        let not_json = |error| Error::fatal(format!("the result of step '{name}' must be JSON: {error}"));
+        let failed = |error: Error| {
+            self.0.state.lock().replay.note_failure(&operation.key, &error);
+            error
+        };
+        let mut entry = operation.entry();
+        if let Some(error) = entry.get("error") {
+            return Err(failed(Error::deserialize(error)?));
+        }
+        if entry.is_null() {
+            let value = STEP.scope(operation.key.clone(), function()).await.map_err(failed)?;
+            entry["value"] = serde_json::to_value(value).map_err(not_json)?;
+            self.0.state.lock().replay.check_output(&operation.key)?;
+            operation.commit(&entry, None).await?;
+        }
+        T::deserialize(&entry["value"]).map_err(not_json)
+    }
+
+    /// Asks for consent.
+    pub fn approve(&self, prompt: &str) -> Question<bool> {
+        Question::new(self.0.clone(), "approval", prompt)
+    }
+
+    /// Asks for any JSON.
+    pub fn ask<T: DeserializeOwned>(&self, prompt: &str) -> Question<T> {
+        Question::new(self.0.clone(), "input", prompt)
+    }
+
+    /// Runs a child task.
+    pub fn call(&self, target: &str, input: impl Serialize) -> Call {
+        let submission = Submission::new(self.0.api.clone(), input).target(target);
+        let name = format!("{target}:{}", digest(submission.input.clone().unwrap_or_default()));
+        Call { attempt: self.0.clone(), name, submission }
+    }
+
+    /// Waits. A long sleep holds no worker.
+    pub async fn sleep(&self, duration: Duration) -> Result {
+        waits::sleep(&self.0, duration).await
+    }
+
+    /// Steering messages as they come.
+    #[must_use]
+    pub fn messages(&self) -> Messages {
+        Messages::new(self.0.clone())
+    }
+}

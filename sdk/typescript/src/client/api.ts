@@ -1,0 +1,199 @@
+// REST requests and event streams, repeated while the server is away.
+
+import { Conflict, InvalidRequest, type MusterError, NotFound, Unauthorized, Unavailable } from "./errors.js";
+import { findKey, findUrl } from "./settings.js";
+import type { Fields, Turn } from "./values.js";
+
+/** A server that has never answered is more likely a wrong address than an outage. */
+const FIRST_CONTACT_MS = 5_000;
+const OUTAGE_MS = 300_000;
+/** An idle event stream gets a comment every 15 seconds. */
+const SILENCE_MAX_MS = 40_000;
+const CONCURRENT_REQUESTS = 32;
+const ERROR_CLASSES: Record<number, typeof MusterError> = { 401: Unauthorized, 403: Unauthorized, 404: NotFound, 409: Conflict };
+
+export interface ConnectionOptions {
+  /** Default: `MUSTER_URL`, from the environment or ./.env. */
+  url?: string | undefined;
+  /** An agent's key or, for a client, an end user's token. */
+  key?: string | undefined;
+}
+
+interface Envelope {
+  data?: unknown;
+  meta?: { pagination?: { cursor: string | null } };
+  errors?: { message: string; details?: Fields }[];
+  token?: string;
+  error?: string;
+  message?: string;
+}
+
+/** Stays well below the ten seconds for which a disconnected worker keeps its claims. */
+export function backOff(failures: number, error?: MusterError): Promise<void> {
+  const ms = Number(error?.details.retry_after_ms ?? 0) + 125 * 2 ** Math.min(failures, 4) * (1 - Math.random() / 2);
+  return new Promise((resolve) => setTimeout(resolve, ms));
+}
+
+export function pathOf(collection: string, name: string): string {
+  if (/^\.*$/.test(name)) throw new InvalidRequest(`"${name}" is no name or id in ${collection}`, "invalid_payload");
+  return `/api/v1/${collection}/${encodeURIComponent(name)}`;
+}
+
+export class Api {
+  readonly url: string;
+  readonly headers: Record<string, string>;
+  readonly #keyName: string;
+  readonly #queued: (() => void)[] = [];
+  #requests = 0;
+  #patienceMs = FIRST_CONTACT_MS;
+
+  constructor({ url, key }: ConnectionOptions, keyName: string) {
+    this.url = findUrl(url);
+    this.headers = { authorization: `Bearer ${findKey(key, [keyName, "MUSTER_KEY"])}`, "content-type": "application/json" };
+    this.#keyName = keyName;
+  }
+
+  async request<T>(method: string, path: string, body?: object): Promise<T> {
+    const envelope = await this.#envelope(method, path, body);
+    return (envelope.data ?? envelope) as T;
+  }
+
+  /** All pages of a history, oldest turn first. */
+  async turns(path: string): Promise<Turn[]> {
+    const turns: Turn[] = [];
+    for (let page = path; ; ) {
+      const { data, meta } = await this.#envelope("GET", page);
+      turns.unshift(...(data as Turn[]));
+      if (!meta?.pagination?.cursor) return turns;
+      page = `${path}${path.includes("?") ? "&" : "?"}cursor=${encodeURIComponent(meta.pagination.cursor)}`;
+    }
+  }
+
+  async turn(task: string): Promise<Turn> {
+    return (await this.request<[Turn]>("GET", `${pathOf("tasks", task)}/history?limit=1`))[0];
+  }
+
+  /** Resumes after every interruption, so the caller decides when the stream has ended. */
+  async *events<T>(path: string, after: string, signal?: AbortSignal): AsyncGenerator<T, never> {
+    const failures: number[] = [];
+    for (;;) {
+      const connection = new AbortController();
+      const disconnect = (): void => connection.abort();
+      signal?.throwIfAborted();
+      signal?.addEventListener("abort", disconnect);
+      try {
+        const headers = { ...this.headers, accept: "text/event-stream", "last-event-id": after };
+        const response = await this.#receive(fetch(this.url + path, { headers, signal: connection.signal }), connection);
+        if (!response.body || !response.headers.get("content-type")?.includes("text/event-stream")) {
+          throw this.#refusal(response.status, parse(await this.#receive(response.text(), connection)));
+        }
+        this.#patienceMs = OUTAGE_MS;
+        const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+        for await (const { id, event, data } of readEvents(async () => (await this.#receive(reader.read(), connection)).value)) {
+          if (event === "stream.interrupted") break;
+          failures.length = 0;
+          after = id ?? after;
+          yield { event, ...JSON.parse(data ?? "{}") } as T;
+        }
+        throw this.unreachable("the stream was interrupted");
+      } catch (error) {
+        signal?.throwIfAborted();
+        await this.#pauseOrThrow(error, failures);
+      } finally {
+        signal?.removeEventListener("abort", disconnect);
+        disconnect();
+      }
+    }
+  }
+
+  unreachable(why: string): Unavailable {
+    return new Unavailable(`Muster does not answer at ${this.url} (${why}): start it with \`muster dev\`, or correct MUSTER_URL.`, "unreachable");
+  }
+
+  async #envelope(method: string, path: string, body?: object): Promise<Envelope> {
+    const init = { method, headers: this.headers, body: body ? JSON.stringify(body) : null };
+    const failures: number[] = [];
+    for (;;) {
+      try {
+        return await this.#sendOnce(path, init);
+      } catch (error) {
+        await this.#pauseOrThrow(error, failures);
+      }
+    }
+  }
+
+  async #sendOnce(path: string, init: RequestInit): Promise<Envelope> {
+    this.#requests += 1;
+    if (this.#requests > CONCURRENT_REQUESTS) await new Promise<void>((resolve) => this.#queued.push(resolve));
+    try {
+      const connection = new AbortController();
+      const response = await this.#receive(fetch(this.url + path, { ...init, signal: connection.signal }), connection);
+      const envelope = parse(await this.#receive(response.text(), connection));
+      const isOfMuster = "data" in envelope || "token" in envelope;
+      if (isOfMuster) this.#patienceMs = OUTAGE_MS;
+      if (!response.ok || !isOfMuster) throw this.#refusal(response.status, envelope);
+      return envelope;
+    } finally {
+      this.#requests -= 1;
+      this.#queued.shift()?.();
+    }
+  }
+
+  async #receive<T>(receiving: Promise<T>, connection: AbortController): Promise<T> {
+    const timer = setTimeout(() => connection.abort(), SILENCE_MAX_MS);
+    try {
+      return await receiving;
+    } catch (error) {
+      const { cause, message } = error as Error & { cause?: { code?: string } };
+      throw this.unreachable(cause?.code ?? message);
+    } finally {
+      clearTimeout(timer);
+    }
+  }
+
+  async #pauseOrThrow(error: unknown, failures: number[]): Promise<void> {
+    const [since = performance.now()] = failures;
+    if (!(error instanceof Unavailable) || performance.now() - since > this.#patienceMs) throw error;
+    await backOff(failures.push(performance.now()), error);
+  }
+
+  #refusal(status: number, envelope: Envelope): MusterError {
+    const { message, details = {} } = envelope.errors?.[0] ?? { message: envelope.message, details: { reason: envelope.error } };
+    const code = message && typeof details.reason === "string" ? details.reason : "unreachable";
+    const advice: Record<string, string> = {
+      unreachable: this.unreachable(`HTTP ${status}`).message,
+      unauthenticated: `${this.url} does not know this key: set ${this.#keyName} to the key of one of its agents.`,
+      route_not_found: `${this.url} lacks this route: correct MUSTER_URL, or upgrade the server.`,
+    };
+    const mayPass = (status === 408 || status === 429 || status >= 500 || code === "idempotency_pending") && code !== "agent_unavailable";
+    const Class = mayPass ? Unavailable : (ERROR_CLASSES[status] ?? InvalidRequest);
+    return new Class(advice[code] ?? message ?? code, code, details);
+  }
+}
+
+function parse(body: string): Envelope {
+  try {
+    return { ...(JSON.parse(body) as Envelope) };
+  } catch {
+    return {};
+  }
+}
+
+async function* readEvents(read: () => Promise<string | undefined>): AsyncGenerator<Record<string, string>> {
+  let unfinished = "";
+  let fields: Record<string, string> = {};
+  for (let text = await read(); text !== undefined; text = await read()) {
+    const lines = text.split("\n");
+    lines[0] = unfinished + lines[0];
+    unfinished = lines.pop() ?? "";
+    for (const line of lines) {
+      const colon = line.indexOf(":");
+      if (colon >= 0) {
+        fields[line.slice(0, colon)] = line.slice(colon + 1).trim();
+      } else if (fields.event) {
+        yield fields;
+        fields = {};
+      }
+    }
+  }
+}

@@ -1,0 +1,115 @@
+// A task and its stream, as its caller sees them.
+
+import { type Api, pathOf } from "./api.js";
+import { NotFound, Restarted, TaskFailed } from "./errors.js";
+import { isAnswerText, type Json, type Part, type Question, randomKey } from "./values.js";
+
+export interface ReadOptions {
+  /** Ends the reading, not the task. */
+  signal?: AbortSignal;
+}
+
+type StreamEvent =
+  | { event: "stream.joined"; seq: number; truncated: boolean }
+  | { event: "stream.restart"; keep_seq: number }
+  | { event: "stream.chunk"; seq: number; content: string; part?: Part }
+  | { event: "stream.error"; error: unknown }
+  | { event: "stream.done"; result: unknown };
+
+export class TaskHandle {
+  readonly id: string;
+  readonly #api: Api;
+  readonly #path: string;
+
+  /** @internal */
+  constructor(api: Api, id: string) {
+    this.id = id;
+    this.#api = api;
+    this.#path = pathOf("tasks", id);
+  }
+
+  /**
+   * The parts as they come, each with its `seq`. Throws `TaskFailed` if the task does not complete.
+   * `{type: "restart", keep_seq}` takes back the parts after that seq, except `wait` and `answer`.
+   */
+  async *parts({ signal }: ReadOptions = {}): AsyncGenerator<Part, void> {
+    let storedSeq = 0;
+    let yieldedSeq = 0;
+    let firstTextSeq = Infinity;
+    // Stored parts are held back until all are read, since a restart among them may take some back.
+    let held: (Part & { seq: number })[] = [];
+    for await (const data of this.#events(0, signal)) {
+      switch (data.event) {
+        case "stream.joined":
+          if (data.truncated) throw new NotFound("the task's stream has expired; read its result", "stream_expired");
+          storedSeq = data.seq;
+          break;
+        case "stream.restart":
+          held = held.filter(({ seq, type }) => seq <= data.keep_seq || type === "wait" || type === "answer");
+          if (firstTextSeq > data.keep_seq) firstTextSeq = Infinity;
+          if (yieldedSeq <= data.keep_seq) break;
+          yieldedSeq = data.keep_seq;
+          yield { type: "restart", keep_seq: data.keep_seq };
+          break;
+        case "stream.chunk": {
+          const part = { type: "text", ...data.part, seq: data.seq };
+          if (part.type === "text") part.text = data.content;
+          if (isAnswerText(part)) firstTextSeq = Math.min(firstTextSeq, data.seq);
+          held.push(part);
+          if (data.seq < storedSeq) break;
+          yieldedSeq = data.seq;
+          yield* held.splice(0);
+          break;
+        }
+        case "stream.error":
+          throw new TaskFailed(data.error);
+        case "stream.done":
+          if (typeof data.result === "string" && firstTextSeq === Infinity) yield { type: "text", text: data.result, seq: yieldedSeq };
+          return;
+      }
+    }
+  }
+
+  /** The answer's text as it comes. Throws `Restarted` if another worker takes some of it back. */
+  async *textStream(options: ReadOptions = {}): AsyncGenerator<string, void> {
+    let textSeq = 0;
+    for await (const part of this.parts(options)) {
+      if (isAnswerText(part)) {
+        textSeq = Number(part.seq);
+        yield part.text ?? "";
+      } else if (part.type === "restart" && textSeq > Number(part.keep_seq)) {
+        throw new Restarted("another worker took over; discard the text and read again", "restarted");
+      }
+    }
+  }
+
+  /** Waits for what the handler returns. Throws `TaskFailed`. */
+  async result({ signal }: ReadOptions = {}): Promise<Json> {
+    for await (const data of this.#events(Number.MAX_SAFE_INTEGER, signal)) {
+      if (data.event === "stream.error") throw new TaskFailed(data.error);
+      if (data.event === "stream.done") return data.result;
+    }
+  }
+
+  /** The questions that are open now, those of its children included. */
+  async questions(): Promise<Question[]> {
+    return (await this.#api.turn(this.id)).questions;
+  }
+
+  async answer(id: string, value: unknown): Promise<void> {
+    await this.#api.request("POST", `${this.#path}/answers`, { answers: [{ question: id, value }] });
+  }
+
+  /** Steers the task, or answers its first open `ask`. */
+  async send(text: string): Promise<void> {
+    await this.#api.request("POST", `${this.#path}/messages`, { content: text, idempotency_key: randomKey() });
+  }
+
+  async cancel(): Promise<void> {
+    await this.#api.request("POST", `${this.#path}/cancel`, { idempotency_key: randomKey() });
+  }
+
+  #events(afterSeq: number, signal: AbortSignal | undefined): AsyncGenerator<StreamEvent> {
+    return this.#api.events(`${this.#path}/stream?parts=true`, String(afterSeq), signal);
+  }
+}

@@ -1,0 +1,54 @@
+// The API's documents.
+
+/** JSON whose form only the application knows. */
+// eslint-disable-next-line @typescript-eslint/no-explicit-any
+export type Json = any;
+export type Fields = Record<string, unknown>;
+
+export interface Question extends Fields {
+  id: string;
+  kind: "approval" | "input" | "tool";
+  prompt?: string;
+}
+
+/** A piece of a task's output. Which fields it has depends on its type. */
+export interface Part extends Fields {
+  type: string;
+  id?: string;
+  text?: string;
+  name?: string;
+  questions?: Question[];
+}
+
+export interface Turn extends Fields {
+  id: string;
+  status: string;
+  message: { parts: Part[] } | null;
+  context: { role: string; parts: Part[] }[] | null;
+  parts: Part[];
+  questions: Question[];
+}
+
+export interface TaskView {
+  id: string;
+  capability: string;
+  status: string;
+  input: unknown;
+  output?: unknown;
+  error?: unknown;
+  metadata?: unknown;
+  claims?: Fields;
+  external_client?: string | null;
+  parent_task_id?: string;
+}
+
+export const isFields = (value: unknown): value is Fields => typeof value === "object" && value !== null && !Array.isArray(value);
+
+export const asText = (value: unknown): string => (typeof value === "string" ? value : JSON.stringify(value ?? null));
+
+export const isAnswerText = (part: Part): boolean => part.type === "text" && Boolean(part.text) && part.parent === undefined;
+
+export const textOf = (parts: Part[]): string => parts.map((part) => (isAnswerText(part) ? part.text : "")).join("");
+
+/** Not `randomUUID`, which pages without HTTPS lack. */
+export const randomKey = (): string => crypto.getRandomValues(new Uint32Array(4)).join("-");

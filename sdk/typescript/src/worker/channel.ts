@@ -1,0 +1,139 @@
+// The agent's channel on one WebSocket, which reconnects and repeats what was not answered.
+
+import WebSocket from "ws";
+import { type Api, backOff } from "../client/api.js";
+import { MusterError, Unauthorized, Unavailable } from "../client/errors.js";
+import type { Fields } from "../client/values.js";
+import { Deferred } from "../deferred.js";
+import { Notifier } from "./notifier.js";
+
+const RETRYABLE = [
+  "channel_crash", "draining", "internal_error", "join crashed", "overloaded", "owner_unreachable", "rate_limited", "starting",
+  "store_unavailable", "unmatched topic", "upgrade_pending",
+];
+const FIRST_CONNECTS_MAX = 6;
+const PING_MS = 3_000;
+/** A dead node must be noticed within the 20 seconds for which its claims are kept. */
+const UNANSWERED_PINGS_MAX = 4;
+
+interface Reply {
+  status: string;
+  response: Fields & { reason: string; message?: string };
+}
+
+export interface Listener {
+  onJoin(): Promise<void>;
+  onEvent(event: string, payload: object): void;
+}
+
+export class Channel {
+  readonly #api: Api;
+  readonly #topic: string;
+  readonly #listener: Listener;
+  readonly #replies = new Map<string, Deferred<Reply>>();
+  readonly #changed = new Notifier();
+  isReady = false;
+  #socket: WebSocket | undefined;
+  #pushes = 0;
+  #isClosed = false;
+
+  constructor(api: Api, agent: string, listener: Listener) {
+    this.#api = api;
+    this.#topic = `agent:${agent}`;
+    this.#listener = listener;
+  }
+
+  /** Stays connected until it is closed or refused. */
+  async run(): Promise<void> {
+    let hasJoined = false;
+    for (let failures = 0; !this.#isClosed; failures += 1) {
+      const error = await this.#connect();
+      if (this.#isClosed) return;
+      if (this.isReady) {
+        console.warn("the connection to Muster was lost; reconnecting");
+        [failures, hasJoined] = [0, true];
+      }
+      this.#disconnect();
+      if (!(error instanceof Unavailable) || (!hasJoined && failures >= FIRST_CONNECTS_MAX)) throw error;
+      await backOff(failures);
+    }
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.#disconnect();
+  }
+
+  ready(): Promise<void> {
+    return this.#changed.until(() => this.isReady);
+  }
+
+  async push(event: string, payload: string): Promise<Fields> {
+    for (let failures = 0; ; failures += 1) {
+      if (!this.isReady) await this.ready();
+      try {
+        return await this.pushOnce(event, payload);
+      } catch (error) {
+        if (!(error instanceof Unavailable)) throw error;
+        await backOff(failures, error);
+      }
+    }
+  }
+
+  async pushOnce(event: string, payload: string): Promise<Fields> {
+    if (this.#socket?.readyState !== WebSocket.OPEN) throw this.#api.unreachable("disconnected");
+    const ref = String((this.#pushes += 1));
+    const reply = new Deferred<Reply>();
+    this.#replies.set(ref, reply);
+    this.#socket.send(`${JSON.stringify(["1", ref, this.#topic, event]).slice(0, -1)},${payload}]`);
+    const { status, response } = await reply.promise.finally(() => this.#replies.delete(ref));
+    if (status === "ok") return response;
+    const { reason, message = reason } = response;
+    throw new (RETRYABLE.includes(reason) ? Unavailable : MusterError)(message, reason, response);
+  }
+
+  /** Serves one connection, and returns why it has ended. */
+  #connect(): Promise<Error> {
+    const api = this.#api;
+    const { promise, resolve: end } = new Deferred<Error>();
+    const url = `${api.url.replace("http", "ws")}/socket/agent/websocket?vsn=2.0.0`;
+    const socket = (this.#socket = new WebSocket(url, { headers: api.headers, handshakeTimeout: 5_000, perMessageDeflate: false }));
+    let unansweredPings = 0;
+    const pinging = setInterval(() => {
+      unansweredPings += 1;
+      if (unansweredPings > UNANSWERED_PINGS_MAX) socket.terminate();
+      else if (socket.readyState === WebSocket.OPEN) socket.ping();
+    }, PING_MS);
+    socket.on("pong", () => (unansweredPings = 0));
+    socket.on("open", () => void this.#join().catch(end));
+    socket.on("message", (frame: Buffer) => this.#receive(frame.toString()));
+    socket.on("error", ({ message }) => end(api.unreachable(message)));
+    socket.on("close", () => end(api.unreachable("disconnected")));
+    socket.on("unexpected-response", (_, { statusCode }) => {
+      if (statusCode !== 401 && statusCode !== 403) return end(api.unreachable(`no WebSocket: HTTP ${statusCode}`));
+      end(new Unauthorized("Muster refuses this key: set MUSTER_KEY to a valid one with all scopes.", "unauthorized"));
+    });
+    return promise.finally(() => clearInterval(pinging));
+  }
+
+  async #join(): Promise<void> {
+    await this.pushOnce("phx_join", "{}");
+    await this.#listener.onJoin();
+    this.isReady = this.#socket !== undefined;
+    this.#changed.notify();
+  }
+
+  #receive(frame: string): void {
+    const [, ref, , event, payload] = JSON.parse(frame) as [unknown, string, unknown, string, object];
+    if (event === "phx_reply") this.#replies.get(ref)?.resolve(payload as Reply);
+    else if (event === "phx_error" || event === "phx_close") this.#socket?.terminate();
+    else this.#listener.onEvent(event, payload);
+  }
+
+  #disconnect(): void {
+    this.isReady = false;
+    this.#socket?.removeAllListeners("message").terminate();
+    this.#socket = undefined;
+    for (const reply of this.#replies.values()) reply.reject(this.#api.unreachable("disconnected"));
+  }
+}

@@ -1,0 +1,26 @@
+// Wakes those who wait for a change.
+
+export class Notifier {
+  readonly #waiters = new Set<(wasNotified: boolean) => void>();
+
+  notify(): void {
+    for (const wake of this.#waiters) wake(true);
+  }
+
+  /** Resolves to false if the time runs out first. */
+  wait(ms?: number): Promise<boolean> {
+    return new Promise((resolve) => {
+      const wake = (wasNotified: boolean): void => {
+        this.#waiters.delete(wake);
+        clearTimeout(timer);
+        resolve(wasNotified);
+      };
+      const timer = ms === undefined ? undefined : setTimeout(wake, ms, false);
+      this.#waiters.add(wake);
+    });
+  }
+
+  async until(condition: () => unknown): Promise<void> {
+    while (!condition()) await this.wait();
+  }
+}

@@ -1,0 +1,124 @@
+// The task that a handler gets.
+
+import { pathOf } from "../client/api.js";
+import { type History, historyOf } from "../client/history.js";
+import { asText, type Fields, isFields, type Json, type Part } from "../client/values.js";
+import type { Attempt } from "./attempt.js";
+import { checkedJson, Fatal } from "./errors.js";
+import { runStep } from "./steps.js";
+import { ask, call, messages, sleep } from "./waits.js";
+
+export interface QuestionOptions<Answer> {
+  /** The id under which it is answered. Without one it is known by its content. */
+  id?: string;
+  /** `owner` excludes the end user. */
+  to?: "client" | "owner";
+  /** The answer after `timeoutMs`, which is 7 days by default. Without one the task fails then. */
+  default?: Answer;
+  timeoutMs?: number;
+}
+
+/** After a wait or a lost worker the handler runs again from its top, so code outside `step` may run twice. */
+export interface WorkerTask<Input = Json> {
+  id: string;
+  input: Input;
+  /** `input.text`, or the input if that is a string. */
+  text: string;
+  options: Json;
+  /** Counts the runs of the handler from 1, also those after a wait. */
+  attempt: number;
+  user: string | null;
+  /** What the end user's token says. Unlike `input`, the user cannot forge it. */
+  claims: Fields;
+  /** Aborted when the task is cancelled, parked or taken over. */
+  signal: AbortSignal;
+  /** Adds text to the answer. It waits only if much is unsent. */
+  write: (text: string | null | undefined) => Promise<void>;
+  /** Adds a part such as `{type: "reasoning", text}`. */
+  part: (part: Part) => Promise<void>;
+  /** The earlier turns and this turn's message. */
+  history: () => Promise<History>;
+  /** Runs a function once; a replay gets its result, which must be JSON. */
+  step: <Result, Args extends unknown[]>(name: string, work: (...args: Args) => Result, ...args: Args) => Promise<Awaited<Result>>;
+  /** Asks for consent: to the tool call whose id is `call`, or else to one that this writes. */
+  approve: (prompt: string, options?: QuestionOptions<boolean> & { call?: string }) => Promise<boolean>;
+  ask: <Answer = Json>(prompt: string, options?: QuestionOptions<Answer> & { schema?: object }) => Promise<Answer>;
+  /** Runs a child task. Returns its output, or else the text that it wrote. Throws `TaskFailed`. */
+  call: <Output = Json>(target: string, input?: unknown, fields?: Fields & { id?: string }) => Promise<Output>;
+  /** A long sleep holds no worker. */
+  sleep: (ms: number) => Promise<void>;
+  /** Steering messages as they come, or with `wait: false` only those that have come. */
+  messages: (options?: { wait?: boolean }) => AsyncGenerator<string, void>;
+}
+
+/** An operation may fail while the handler awaits another, which Node would take for an unhandled rejection. */
+function awaitedLater<T>(operation: Promise<unknown>): Promise<T> {
+  operation.catch(() => {});
+  return operation as Promise<T>;
+}
+
+function checkedText(text: unknown): string {
+  if (typeof text !== "string") throw new Fatal(`a text must be a string, not ${typeof text}`);
+  return text;
+}
+
+function checkedPart(given: unknown): Part {
+  const part = checkedJson("a part", given);
+  if (!isFields(part) || typeof part.type !== "string" || part.type === "step") {
+    throw new Fatal("a part is an object with a type other than 'step', which task.step() writes");
+  }
+  if (part.type === "text" || part.type === "reasoning") part.text = checkedText(part.text ?? "");
+  part.arguments &&= asText(part.arguments);
+  return part as Part;
+}
+
+/** @internal */
+export function taskOf(attempt: Attempt): WorkerTask<unknown> {
+  const { id, input, external_client, claims } = attempt.task;
+  const fields = isFields(input) ? input : { text: input };
+  return {
+    id,
+    input,
+    text: typeof fields.text === "string" ? fields.text : "",
+    options: fields.options ?? {},
+    attempt: attempt.claim.attempt ?? 1,
+    user: external_client ?? null,
+    claims: claims ?? {},
+    signal: attempt.signal,
+    write: (text) => ((text ?? "") === "" ? Promise.resolve() : attempt.write({ part: { type: "text", text: checkedText(text) } })),
+    part: (part) => attempt.write({ part: checkedPart(part) }),
+    history: async () => {
+      const turns = await attempt.api.turns(`${pathOf("tasks", id)}/history`);
+      return historyOf(turns.map((turn) => (turn.id === id ? { ...turn, parts: [] } : turn)));
+    },
+    step: (name, work, ...args) => {
+      if (typeof work !== "function") throw new Fatal(`step "${name}" needs a function, not the result of calling it`);
+      return awaitedLater(runStep(attempt, name, () => work(...args)));
+    },
+    approve: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "approval", prompt })),
+    ask: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "input", prompt })),
+    call: (target, given, more = {}) => awaitedLater(call(attempt, target, checkedJson("a call's input", given), more)),
+    sleep: (ms) => awaitedLater(sleep(attempt, ms)),
+    messages: ({ wait = true } = {}) => messages(attempt, wait),
+  };
+}
+
+/**
+ * A handler's output. If it yields, each item is written. Not `for await`, which drops what a generator returns.
+ * @internal
+ */
+export async function outputOf(result: unknown, signal: AbortSignal, write: (item: unknown) => Promise<void>): Promise<unknown> {
+  const isGenerator = Object.prototype.toString.call(result) === "[object Generator]";
+  const iterator = isGenerator ? (result as Iterator<unknown>) : (result as Partial<AsyncIterable<unknown>> | null)?.[Symbol.asyncIterator]?.();
+  if (!iterator) return result;
+  try {
+    for (;;) {
+      signal.throwIfAborted();
+      const next = await iterator.next();
+      if (next.done) return next.value;
+      await write(next.value);
+    }
+  } finally {
+    await iterator.return?.();
+  }
+}

@@ -1,0 +1,127 @@
+// A process that serves capabilities: its start, its signals and its orderly end.
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { Api, type ConnectionOptions } from "../client/api.js";
+import { MusterError, Unauthorized } from "../client/errors.js";
+import type { Json } from "../client/values.js";
+import { Consumer, type Handler, type Registration } from "./consumer.js";
+import { Interrupted } from "./errors.js";
+import { Notifier } from "./notifier.js";
+import { Watchdog } from "./watchdog.js";
+
+/** The server's limit for one connection. */
+const SLOTS_MAX = 100;
+const RELEASE_MS = 3_000;
+const SIGNALS = ["SIGINT", "SIGTERM"] as const;
+
+export interface WorkerOptions extends ConnectionOptions {
+  /** How long running tasks may take once it is stopped, before they are released. Default: 25 s. */
+  drainTimeoutMs?: number;
+}
+
+/** A branch that nobody awaits any more is interrupted too. That must not end the process, as all else does. */
+function onUnhandledRejection(reason: unknown): void {
+  const isInterruption = reason instanceof Interrupted || (reason instanceof Error && reason.cause instanceof Interrupted);
+  if (!isInterruption && process.listenerCount("unhandledRejection") === 1) throw reason;
+}
+
+export class Worker {
+  readonly #options: WorkerOptions;
+  readonly #registrations = new Map<string, Registration>();
+  readonly #stopped = new Notifier();
+  #stops = 0;
+
+  /** The default key is `MUSTER_KEY`, from the environment or ./.env. */
+  constructor(options: WorkerOptions = {}) {
+    this.#options = options;
+  }
+
+  /** Adds the handler of a capability, which runs up to `slots` tasks at once: 10 by default. */
+  task<Input = Json>(capability: string, handler: Handler<Input>): this;
+  task<Input = Json>(capability: string, options: { slots?: number }, handler: Handler<Input>): this;
+  task(capability: string, ...rest: [Handler] | [{ slots?: number }, Handler]): this {
+    const [{ slots = 10 }, handler] = rest.length === 1 ? [{}, ...rest] : rest;
+    if (typeof handler !== "function") throw new TypeError('give a capability and its handler, as in worker.task("support", handler)');
+    if (!Number.isInteger(slots) || slots < 1) throw new RangeError("slots must be a positive integer");
+    if (this.#registrations.has(capability)) throw new TypeError(`"${capability}" has a handler already`);
+    this.#registrations.set(capability, { capability, slots, handler });
+    return this;
+  }
+
+  /** Serves until SIGTERM or Ctrl-C. Ends the program if Muster refuses it. Within a larger program, use `serve`. */
+  async run(): Promise<void> {
+    let wasSignalled = false;
+    const onSignal = (): void => {
+      wasSignalled = true;
+      this.stop();
+    };
+    for (const signal of SIGNALS) process.on(signal, onSignal);
+    try {
+      await this.#serve((text) => console.error(text));
+    } catch (error) {
+      if (!(error instanceof MusterError)) throw error;
+      console.error(error.message);
+      process.exit(1);
+    } finally {
+      for (const signal of SIGNALS) process.off(signal, onSignal);
+    }
+    // A handler that ignores its signal would keep the process alive.
+    if (wasSignalled) setTimeout(() => process.exit(), RELEASE_MS).unref();
+  }
+
+  /** Serves until `stop` is called. It handles no signals, and throws if Muster refuses it. */
+  serve(): Promise<void> {
+    return this.#serve(() => {});
+  }
+
+  /** Takes no more tasks, and releases those still running after `drainTimeoutMs` or a second call. */
+  stop(): void {
+    this.#stops += 1;
+    this.#stopped.notify();
+  }
+
+  async #serve(say: (text: string) => void): Promise<void> {
+    const api = new Api(this.#options, "MUSTER_KEY");
+    const agent = await Promise.race([this.#register(api), this.#untilStop(1)]);
+    if (!agent) return;
+    process.off("unhandledRejection", onUnhandledRejection).on("unhandledRejection", onUnhandledRejection);
+    const watchdog = new Watchdog(api);
+    const consumers: Consumer[] = [];
+    for (const registration of this.#registrations.values()) {
+      for (let left = registration.slots; left > 0; left -= SLOTS_MAX) {
+        consumers.push(new Consumer(api, agent, { ...registration, slots: Math.min(left, SLOTS_MAX) }, watchdog));
+      }
+    }
+    const ready = Promise.all(consumers.map(({ channel }) => channel.ready()));
+    void ready.then(() => say(`Serving ${[...this.#registrations.keys()].join(", ")} for ${api.url}`));
+    try {
+      await Promise.race([...consumers.map((consumer) => consumer.run()), this.#drainWhenStopped(consumers)]);
+    } finally {
+      for (const { channel } of consumers) channel.close();
+      await watchdog.close();
+    }
+  }
+
+  /** Returns the agent's id. */
+  async #register(api: Api): Promise<string> {
+    if (this.#registrations.size === 0) throw new MusterError("Add a handler with worker.task(…) before the worker runs.", "no_handler");
+    try {
+      return (await api.request<{ id: string }>("PUT", "/api/v1/agents/me", { add_capabilities: [...this.#registrations.keys()] })).id;
+    } catch (error) {
+      if (!(error instanceof MusterError && ["not_found", "forbidden"].includes(error.code))) throw error;
+      throw new Unauthorized("Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`.", error.code);
+    }
+  }
+
+  #untilStop(number: number): Promise<void> {
+    return this.#stopped.until(() => this.#stops >= number);
+  }
+
+  async #drainWhenStopped(consumers: Consumer[]): Promise<void> {
+    await this.#untilStop(1);
+    const drained = Promise.all(consumers.map((consumer) => consumer.drain()));
+    await Promise.race([drained, this.#untilStop(2), sleep(this.#options.drainTimeoutMs ?? 25_000, undefined, { ref: false })]);
+    for (const consumer of consumers) consumer.releaseAll();
+    await Promise.race([drained, sleep(RELEASE_MS, undefined, { ref: false })]);
+  }
+}

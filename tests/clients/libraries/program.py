@@ -1,0 +1,147 @@
+"""The Python library under the table of cases. script.mjs says what the instructions mean."""
+
+import asyncio
+import json
+import sys
+import time
+
+from opentelemetry import trace
+
+from muster_agents import Client, Fatal, MusterError, Retry, Worker
+
+
+class Error(Exception):
+    pass
+
+
+def note(task, what):
+    print(json.dumps({"task": task.id, "note": what}))
+
+
+async def run(task, script=()):
+    results = [await execute(task, instruction) for instruction in script]
+    given = [result for result in results if result is not None]
+    return given if len(given) > 1 else next(iter(given), None)
+
+
+async def execute(task, instruction):
+    match instruction:
+        case "write", text:
+            await task.write(text)
+        case "part", part:
+            await task.part(part)
+        case "step", name, script:
+            return await task.step(name, run, task, script)
+        case "approve", prompt, id:
+            return await task.approve(prompt, id=id, to="owner")
+        case "ask", prompt:
+            return await task.ask(prompt)
+        case "ask", prompt, default, ms:
+            return await task.ask(prompt, default=default, timeout=ms / 1000)
+        case "call", target, script:
+            return await task.call(target, {"options": script})
+        case "sleep", ms:
+            await task.sleep(ms / 1000)
+        case ["message"]:
+            return await anext(task.messages())
+        case ["pending"]:
+            return [message async for message in task.messages(wait=False)]
+        case ["history"]:
+            history = await task.history()
+            lists = {"openai": history.openai(), "anthropic": history.anthropic(), "aiSdk": history.ai_sdk()}
+            return {"texts": [message["text"] for message in history], **lists}
+        case ["fields"]:
+            return [task.text, task.attempt, task.user, task.claims.get("plan")]
+        case "all", *branches:
+            return await asyncio.gather(*(run(task, branch) for branch in branches))
+        case "first", first, *later:
+            return await (run(task, first) if task.attempt == 1 else run(task, *later))
+        case "try", script:
+            try:
+                return await run(task, script)
+            except (Error, MusterError) as error:
+                return str(error)
+        case "finally", script:
+            try:
+                return await run(task, script)
+            finally:
+                note(task, "unwound")
+        case "repeat", times, script:
+            for _ in range(times):
+                await run(task, script)
+        case "throw", message:
+            raise Error(message)
+        case "fatal", message:
+            raise Fatal(message)
+        case "retry", ms:
+            raise Retry(ms / 1000)
+        case "value", value:
+            return value
+        case "large", size:
+            return "x" * size
+        case "note", what:
+            note(task, what)
+        case "pause", ms:
+            await asyncio.sleep(ms / 1000)
+        case "block", ms:
+            time.sleep(ms / 1000)  # noqa: ASYNC251
+        case ["trace"]:
+            return trace.format_trace_id(trace.get_current_span().get_span_context().trace_id)
+        case _:
+            raise Fatal(instruction)
+
+
+class Caller:
+    def __init__(self):
+        self.muster = Client()
+        self.task = None
+
+    def read(self, items):
+        for item in items:
+            note(self.task, "read")
+            yield item
+
+    def request(self, instruction):
+        match instruction:
+            case "submit", target, input, fields:
+                self.task = self.muster.submit(target, input, **fields)
+                return self.task.id
+            case "task", id:
+                self.task = self.muster.task(id)
+            case ["text"]:
+                return "".join(self.read(self.task.text_stream()))
+            case ["parts"]:
+                return [part["type"] for part in self.read(self.task.parts())]
+            case ["question"]:
+                while not (questions := self.task.questions()):
+                    time.sleep(0.05)
+                return questions[0]["prompt"]
+            case "history", name, user:
+                return [message["text"] for message in self.muster.conversation(name, user).history()]
+            case ("stop" | "delete") as method, name, user:
+                getattr(self.muster.conversation(name, user), method)()
+            case "discover", capability:
+                return [agent["online"] for agent in self.muster.discover(capability)]
+            case "token", user, target, claims:
+                return self.muster.user_token(user, targets=[target], claims=claims)
+            case method, *values:
+                return getattr(self.task, method)(*values)
+
+
+settings = json.loads(sys.argv[1])
+if isinstance(settings, list):
+    caller = Caller()
+    for instruction in settings:
+        try:
+            result = caller.request(instruction)
+        except MusterError as error:
+            result = {"error": error.code}
+        print(json.dumps({"result": result}))
+else:
+    worker = Worker(drain_timeout=settings["drainMs"] / 1000)
+
+    @worker.task(settings["capability"], slots=settings["slots"])
+    async def handler(task):
+        return await run(task, task.options)
+
+    worker.run()

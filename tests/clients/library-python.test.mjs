@@ -1,0 +1,3 @@
+import { runTable } from "./libraries/table.mjs";
+
+runTable("python");
