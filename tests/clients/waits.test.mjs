@@ -29,6 +29,19 @@ describe("waiting", () => {
     return { fleet, worker, task, answer, claim: await worker.next() };
   }
 
+  test("a worker that keeps its claim hears of answers, and may keep them from ending a step", async () => {
+    for (const [ends_step, kept] of [[undefined, ["wait", "text", "answer", "step"]], [false, ["wait", "answer", "step"]]]) {
+      const { fleet, worker, task, claim, answer } = await claimed();
+      await act(worker, "renew", claim, { questions: [approval("q", { ends_step })] });
+      await write(worker, claim, "unfinished");
+      await answer(answers("q", true));
+      assert.deepEqual(await worker.next("task.answered"), { task_id: task.id, question: "q" });
+      await act(worker, "fail", claim, { error: "x", retry_in_ms: 0 });
+      await write(worker, await worker.next(), { type: "step" });
+      assert.deepEqual(typesOf((await fleet.ok(fleet.client, `GET /${task.id}/history`))[0].parts), kept);
+    }
+  });
+
   test("a waiting task is announced, and shown with what it waits for", async (t) => {
     const { fleet, worker, task, claim } = await claimed();
     let delivery;

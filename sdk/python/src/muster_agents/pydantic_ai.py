@@ -12,7 +12,7 @@ from pydantic_ai.capabilities import (
     WrapModelRequestHandler,
     WrapToolExecuteHandler,
 )
-from pydantic_ai.exceptions import ModelRetry
+from pydantic_ai.exceptions import ToolFailedError, ToolRetryError
 from pydantic_ai.models import Model, ModelRequestContext, ModelRequestParameters
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.settings import ModelSettings
@@ -26,6 +26,7 @@ Output = TypeVar("Output")
 _BYTES_AS_BASE64 = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 # In lists, since an adapter takes no settings for a dataclass itself.
 _RESPONSES = TypeAdapter(list[ai.ModelResponse], config=_BYTES_AS_BASE64)
+_FAILURES = TypeAdapter(list[ai.ToolReturnPart], config=_BYTES_AS_BASE64)
 _TOOL_RETURNS = TypeAdapter(list[ai.ToolReturn], config=_BYTES_AS_BASE64)
 
 
@@ -135,17 +136,19 @@ class _Steps(AbstractCapability[Any]):
         async def execute() -> Object:
             try:
                 result = await handler(args)
-            except ModelRetry as retry:
-                await self.task.part({**part, "error": retry.message})
-                return {"retry": retry.message}
+            except (ToolRetryError, ToolFailedError) as error:
+                await self.task.part({**part, "error": str(error)})
+                failure: Any = error.tool_retry if isinstance(error, ToolRetryError) else error.tool_failed
+                return {"failure": _FAILURES.dump_python([failure], mode="json")}
             whole = result if isinstance(result, ai.ToolReturn) else ai.ToolReturn(result)
             returned: Object = _TOOL_RETURNS.dump_python([whole], mode="json")[0]
             await self.task.part({**part, "output": returned["return_value"]})
             return returned
 
         outcome = await self.task.step(f"tool {call.tool_call_id}", execute)
-        if "retry" in outcome:
-            raise ModelRetry(outcome["retry"])
+        if "failure" in outcome:
+            [failure] = _FAILURES.validate_python(outcome["failure"])
+            raise ToolRetryError(failure) if failure.outcome == "retried" else ToolFailedError(failure)
         return _TOOL_RETURNS.validate_python([outcome])[0]
 
     async def handle_deferred_tool_calls(
