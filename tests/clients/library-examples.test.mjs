@@ -17,7 +17,7 @@ async function toolsOf(task) {
   return (await partsOf(task, "tool_call")).map(({ id, name }) => [name, ...outcomes(id)]);
 }
 
-describe("the examples", { timeout: Number(process.env.TO ?? 600_000), concurrency: 2 }, () => {
+describe("the examples", { timeout: 600_000, concurrency: 2 }, () => {
   const open = onNode();
 
   test("the chat is short, and has no plumbing", async () => {

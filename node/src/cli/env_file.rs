@@ -48,3 +48,20 @@ fn replace(content: &[u8]) -> io::Result<()> {
     file.persist(path)?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_variable_is_read_back_and_no_other_changes(content in r#"(export |[AB]|=|"|#| |\r?\n|.){0,40}"#) {
+            let changed = with_variable(content.as_bytes(), "A", "new");
+            prop_assert_eq!(value_in(&changed, "A"), Some("new".into()));
+            prop_assert_eq!(value_in(&changed, "B"), value_in(content.as_bytes(), "B"));
+            prop_assert_eq!(with_variable(&changed, "A", "new"), changed);
+        }
+    }
+}

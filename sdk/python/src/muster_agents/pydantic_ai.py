@@ -12,7 +12,7 @@ from pydantic_ai.capabilities import (
     WrapModelRequestHandler,
     WrapToolExecuteHandler,
 )
-from pydantic_ai.exceptions import ToolFailedError, ToolRetryError
+from pydantic_ai.exceptions import ModelRetry, ToolFailed, ToolFailedError, ToolRetryError
 from pydantic_ai.models import Model, ModelRequestContext, ModelRequestParameters
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.settings import ModelSettings
@@ -26,7 +26,6 @@ Output = TypeVar("Output")
 _BYTES_AS_BASE64 = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 # In lists, since an adapter takes no settings for a dataclass itself.
 _RESPONSES = TypeAdapter(list[ai.ModelResponse], config=_BYTES_AS_BASE64)
-_FAILURES = TypeAdapter(list[ai.ToolReturnPart], config=_BYTES_AS_BASE64)
 _TOOL_RETURNS = TypeAdapter(list[ai.ToolReturn], config=_BYTES_AS_BASE64)
 
 
@@ -132,23 +131,27 @@ class _Steps(AbstractCapability[Any]):
         **_: Any,
     ) -> ai.ToolReturn:
         part = {"type": "tool_result", "call": call.tool_call_id}
+        failure: Exception | None = None
 
         async def execute() -> Object:
+            nonlocal failure
             try:
                 result = await handler(args)
             except (ToolRetryError, ToolFailedError) as error:
                 await self.task.part({**part, "error": str(error)})
-                failure: Any = error.tool_retry if isinstance(error, ToolRetryError) else error.tool_failed
-                return {"failure": _FAILURES.dump_python([failure], mode="json")}
+                failure = error
+                return {"retry" if isinstance(error, ToolRetryError) else "failed": str(error)}
             whole = result if isinstance(result, ai.ToolReturn) else ai.ToolReturn(result)
             returned: Object = _TOOL_RETURNS.dump_python([whole], mode="json")[0]
             await self.task.part({**part, "output": returned["return_value"]})
             return returned
 
         outcome = await self.task.step(f"tool {call.tool_call_id}", execute)
-        if "failure" in outcome:
-            [failure] = _FAILURES.validate_python(outcome["failure"])
-            raise ToolRetryError(failure) if failure.outcome == "retried" else ToolFailedError(failure)
+        # A replay raises what the tool did, so that the agent counts its retries again.
+        if "retry" in outcome:
+            raise failure or ModelRetry(outcome["retry"])
+        if "failed" in outcome:
+            raise failure or ToolFailed(outcome["failed"])
         return _TOOL_RETURNS.validate_python([outcome])[0]
 
     async def handle_deferred_tool_calls(
