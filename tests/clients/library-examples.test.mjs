@@ -83,8 +83,7 @@ worker.run()`);
     await project.parked(task);
     await answer(task, false);
     assert.deepEqual([await task.result(), worker.out], [[0], "Be kind.\nBe kind.\n"]);
-    // The fake model gives both calls of a tool one id.
-    assert.deepEqual((await toolsOf(task)).slice(0, 2), [["flaky", "again", "fine"], ["pay", "denied"]]);
+    assert.deepEqual(await toolsOf(task), [["flaky", "again"], ["pay", "denied"], ["flaky", "fine"]]);
   });
 
   test("LangGraph's interrupts become questions", async (t) => {

@@ -60,6 +60,37 @@ worker.run()`);
     await worker.says(/stopped/);
   });
 
+  test("Python: a replay meets the same timeout and the same exception, and a result may have models", async (t) => {
+    const project = await open(t);
+    await project.startFile("worker.py", `
+import asyncio, pydantic
+from muster_agents import Worker
+
+class Seen(pydantic.BaseModel):
+    errno: int
+    filename: str
+
+worker = Worker()
+
+@worker.task("script", slots=1)
+async def handler(task):
+    try:
+        way = await asyncio.wait_for(task.step("slow", asyncio.sleep, 60 if task.attempt == 1 else 0, "primary"), 0.3)
+    except asyncio.TimeoutError:
+        way = "fallback"
+    try:
+        await task.step("read", open, "missing")
+    except FileNotFoundError as error:
+        seen = Seen(errno=error.errno, filename=error.filename)
+    return [way, seen, await task.approve("Go?")]
+
+worker.run()`);
+    const task = await project.submit();
+    await project.parked(task);
+    await answer(task, true);
+    assert.deepEqual(await task.result(), ["fallback", { errno: 2, filename: "missing" }, true]);
+  });
+
   test("Python: a worker and an AsyncClient share a program and a trace, and cancelling the worker uses no try", async (t) => {
     const project = await open(t);
     const program = await project.startFile("both.py", `
@@ -102,6 +133,7 @@ asyncio.run(main())`);
     const worker = await project.startFile("worker.mjs", `import { Worker } from "muster-agents";
       await new Worker().task("script", { slots: 1 }, async function* (task) {
         (async () => { for await (const message of task.messages()) console.log(message); })();
+        task.signal.onabort = () => setTimeout(() => task.write("late"));
         yield { type: "reasoning", text: "Hm" };
         yield await task.ask("Word?");
         return 1;
@@ -116,14 +148,14 @@ asyncio.run(main())`);
   test("TypeScript: the client runs in a browser, with an end user's token", async (t) => {
     const project = await open(t, "rust");
     const stdin = { contents: 'export * from "muster-agents/client"', resolveDir: import.meta.dirname };
-    const { outputFiles } = await build({ stdin, bundle: true, write: false, globalName: "library", tsconfigRaw: {} });
+    const { outputFiles } = await build({ stdin, bundle: true, write: false, globalName: "bundle", tsconfigRaw: {} });
     const [browser] = await Promise.all([launchBrowser(), project.worker()]);
     t.after(() => browser.close());
     const page = await browser.newPage();
     await page.goto(`file://${project.home.folder}`);
     await page.addScriptTag({ content: outputFiles[0].text });
     const text = await page.evaluate(async (options) => {
-      const task = await new globalThis.library.Client(options).submit("script", "Hi", { conversation: "c", options: [["ask", "Word?"]] });
+      const task = await new globalThis.bundle.Client(options).submit("script", "Hi", { conversation: "c", options: [["ask", "Word?"]] });
       for await (const part of task.parts()) {
         if (part.type === "wait") await task.answer(part.questions[0].id, "wört");
         if (part.type === "text") return part.text;

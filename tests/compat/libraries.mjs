@@ -38,7 +38,9 @@ const MEMBERS = {
 
 /** The exports of the crate, with their methods, fields and variants. Rustdoc's JSON would need a nightly compiler. */
 export async function rustExports() {
-  const sources = await Promise.all((await readdir(RUST)).map((file) => readFile(path.join(RUST, file), "utf8")));
+  // Not the folders: `worker::Task` is another type than the root's `Task`.
+  const files = (await readdir(RUST)).filter((file) => file.endsWith(".rs"));
+  const sources = await Promise.all(files.map((file) => readFile(path.join(RUST, file), "utf8")));
   const uses = (await readFile(path.join(RUST, "lib.rs"), "utf8")).matchAll(/^pub use (?:\w+::)*\{?([^};]+)/gm);
   const names = [...uses].flatMap(([, list]) => list.match(/\w+/g));
   const items = sources.join("\n").matchAll(/^(?:pub )?(impl|struct|enum|trait)(?:<.*?>)? (\w+)[^;\n]*\{\n([^]*?)^\}/gm);

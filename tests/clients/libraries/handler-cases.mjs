@@ -105,6 +105,35 @@ export const HANDLER_CASES = {
     assert.deepEqual(await (await project.submit([["all", [flaky], [["step", "slow", [["pause", 200]]]]]])).result(), ["ok", null]);
   },
 
+  async "operations that clean up after an error cost the next try none of its output"(project) {
+    await project.worker();
+    const fails = ["first", [["retry", 0]]];
+    for (const [script, cleanUp] of [
+      [[["step", "s", [["write", "b"], fails]]], PAY],
+      [[["step", "s", [fails]], ["write", "b"]], ["call", "script", []]],
+      [[["step", "s", []], fails, ["write", "b"]], PAY],
+    ]) {
+      assert.equal(await textOf(await project.submit([["write", "a"], ["rethrow", script, [cleanUp]], ["write", "c"]])), "abc");
+    }
+    assert.equal(await textOf(await project.submit([["rethrow", [fails, ["write", "a"]], [PAY]]])), "a");
+  },
+
+  async "a step that fails repeats neither its output nor the running step of another branch"(project) {
+    await project.worker();
+    const flaky = ["step", "flaky", [["write", "Hello "], ["pause", 400], ["first", [["retry", 0]]], ["write", "world"]]];
+    const task = await project.submit([["all", [flaky], [["pause", 50], ["step", "pay", [["note", "paid"], ["pause", 700]]]]]]);
+    assert.deepEqual([await textOf(task), project.notes(task)], ["Hello world", ["paid"]]);
+  },
+
+  async "parallel branches with steps of one name get their own results again"(project) {
+    await project.worker({ slots: 1 });
+    const branch = (name, ms) => [["step", "fetch", [["pause", ms]]], ["step", "sum", [["value", name]]]];
+    const task = await project.submit([["all", branch("a", 400), branch("b", 1), branch("c", 200)], APPROVE]);
+    await project.parked(task);
+    await answer(task, true);
+    assert.deepEqual(await task.result(), [["a", "b", "c"], true]);
+  },
+
   async "Fatal is not retried, Retry names its delay, and a child's error is raised in its parent"(project) {
     await project.worker();
     const child = ["call", "script", [["fatal", "no such order"]]];

@@ -62,6 +62,7 @@ export const PROCESS_CASES = {
     const wrong = [
       { MUSTER_URL: `http://127.0.0.1:${await freePort()}` },
       { MUSTER_URL: `${project.server.url}/elsewhere` },
+      { MUSTER_URL: `${project.server.url}/console` },
       { MUSTER_URL: "http://not a host:x" },
       { MUSTER_KEY: `ap_${"x".repeat(43)}` },
       { MUSTER_KEY: "ap_…" },

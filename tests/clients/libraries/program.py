@@ -53,7 +53,13 @@ async def execute(task, instruction):
         case ["fields"]:
             return [task.text, task.attempt, task.user, task.claims.get("plan")]
         case "all", *branches:
-            return await asyncio.gather(*(run(task, branch) for branch in branches))
+            running = [asyncio.create_task(run(task, branch)) for branch in branches]
+            try:
+                return await asyncio.gather(*running)
+            finally:
+                # As a task group does.
+                for branch in running:
+                    branch.cancel()
         case "first", first, *later:
             return await (run(task, first) if task.attempt == 1 else run(task, *later))
         case "try", script:
@@ -66,6 +72,12 @@ async def execute(task, instruction):
                 return await run(task, script)
             finally:
                 note(task, "unwound")
+        case "rethrow", script, clean_up:
+            try:
+                return await run(task, script)
+            except Exception:
+                await run(task, clean_up)
+                raise
         case "repeat", times, script:
             for _ in range(times):
                 await run(task, script)

@@ -31,6 +31,8 @@ const INSTRUCTIONS = {
   first: (task, first, later) => run(task, task.attempt === 1 ? first : later),
   try: (task, script) => run(task, script).catch(({ message }) => message),
   finally: (task, script) => run(task, script).finally(() => note(task, "unwound")),
+  /** The second script runs if the first fails, whose error is then thrown on. */
+  rethrow: (task, script, cleanUp) => run(task, script).catch((error) => run(task, cleanUp).then(() => Promise.reject(error))),
   async repeat(task, times, script) {
     for (let n = 0; n < times; n += 1) await run(task, script);
   },

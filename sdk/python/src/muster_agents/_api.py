@@ -143,7 +143,7 @@ class Api:
             message = (
                 f"{self.url} does not know this key: set {self._key_name} to the key of one of its agents."
             )
-        elif code == "route_not_found":
+        elif code in ("route_not_found", "method_not_allowed"):
             message = f"{self.url} lacks this route: correct MUSTER_URL, or upgrade the server."
         return error_class(status, code)(message, code, details)
 

@@ -2,9 +2,10 @@
 
 import asyncio
 import logging
+import math
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Protocol
 
@@ -17,6 +18,7 @@ from ._values import Object, copy_json
 log = logging.getLogger("muster_agents")
 
 _CLAIM_ENDED = ("claim_lost", "task_not_active")
+_OTHER_BRANCHES_SECONDS = 10
 
 _current_scope: ContextVar[Scope | None] = ContextVar("muster_scope", default=None)
 
@@ -78,17 +80,37 @@ class Attempt:
             scope = scope.parent
         return scope or self.replay.root
 
-    @contextmanager
-    def operation(self, name: str) -> Iterator[Scope]:
+    @asynccontextmanager
+    async def operation(self, name: str) -> AsyncIterator[Scope]:
         scope = self.replay.enter(self.scope(), name)
         token = _current_scope.set(scope)
         self.changed.notify()
+        has_outcome = False
         try:
-            yield scope
+            # Branches that start together must know of each other before one of them writes or ends.
+            await asyncio.sleep(0)
+            try:
+                yield scope
+            except Exception:
+                await self._await_other_branches(scope)
+                await self.until(lambda: self.replay.may_leave(scope))
+                has_outcome = True
+                raise
+            await self.until(lambda: self.replay.may_leave(scope))
+            has_outcome = True
         finally:
             _current_scope.reset(token)
-            self.replay.leave(scope)
+            self.replay.leave(scope, has_outcome)
             self.changed.notify()
+
+    async def _await_other_branches(self, failing: Scope) -> None:
+        """A task group cancels them at the first error, and the next try would repeat their running steps."""
+        failing.is_failing = True
+        self.changed.notify()
+        if failing.order == math.inf:
+            with suppress(asyncio.TimeoutError):
+                are_done = self.until(lambda: all(scope.is_failing for scope in self.replay.working()))
+                await asyncio.wait_for(are_done, _OTHER_BRANCHES_SECONDS)
 
     async def until(self, condition: Callable[[], object]) -> None:
         await self.changed.until(lambda: self.has_ended or condition())
@@ -112,9 +134,7 @@ class Attempt:
         await asyncio.sleep(0)
 
     def take_message(self, key: str, message: Object) -> None:
-        """It ends no step, since a listener takes messages in the middle of other output."""
-        self.replay.entries[key] = {"message": message["id"], "value": message["content"]}
-        self.replay.outbox.add({"type": "message", "id": message["id"], "text": message["content"]})
+        self.replay.take_message(key, message)
         self._written.notify()
 
     async def commit(self, scope: Scope, entry: Object, part: Object | None = None) -> None:
@@ -143,14 +163,14 @@ class Attempt:
         while True:
             await self._written.until(lambda: outbox.backlog)
             was_full = outbox.is_full
-            chunk = outbox.take()
+            action, fields = outbox.take()
             try:
-                await self.send("stream_chunk", **chunk)
+                await self.send(action, **fields)
             except MusterError as error:
                 self._refusal = error
                 return self.end()
             outbox.acknowledge()
-            if was_full or self.has_ended or "checkpoint" in chunk:
+            if was_full or self.has_ended or "checkpoint" in fields:
                 self.changed.notify()
             elif outbox.backlog <= 1 and outbox.stored_steps == outbox.added_steps:
                 await self.changed.wait(self.transport.chunk_interval())

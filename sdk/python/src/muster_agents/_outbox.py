@@ -57,12 +57,23 @@ class Outbox:
 
     def add_step(self, checkpoint: Object) -> None:
         # It replaces an unsent step, so that parallel branches share one write of the checkpoint.
-        self._parts = deque(part for part in self._parts if part["type"] != "step")
+        self._parts = deque(part for part in self._parts if part["type"] not in ("step", None))
         self.added_steps += 1
         self._parts.append({"type": "step", "checkpoint": checkpoint, "number": self.added_steps})
 
-    def take(self) -> Object:
+    def add_checkpoint(self, checkpoint: Object) -> None:
+        """Like a step, but it makes no output final."""
+        self.added_steps += 1
+        self._parts.append({"type": None, "checkpoint": checkpoint, "number": self.added_steps})
+
+    def take(self) -> tuple[str, Object]:
+        """The next action on the claim, and its fields."""
         part = self._in_flight = self._parts.popleft()
+        if part["type"] is None:
+            return "renew", {"checkpoint": part["checkpoint"]}
+        return "stream_chunk", self._chunk_of(part)
+
+    def _chunk_of(self, part: Object) -> Object:
         self.sent_chunks += 1
         chunk: Object = {"idempotency_key": str(self.sent_chunks)}
         if part["type"] == "step":
@@ -73,6 +84,6 @@ class Outbox:
         return chunk if part == {"type": "text"} else {**chunk, "part": part}
 
     def acknowledge(self) -> None:
-        if self._in_flight and self._in_flight["type"] == "step":
+        if self._in_flight and self._in_flight["type"] in ("step", None):
             self.stored_steps = self._in_flight["number"]
         self._in_flight = None

@@ -3,31 +3,41 @@
 import asyncio
 import contextlib
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ._attempt import Attempt, checked_json
-from ._values import Object, copy_json
+from ._values import Object, copy_json, without_none
+
+_TIMEOUT_MARGIN_SECONDS = 5
 
 
 async def run_step(attempt: Attempt, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
     replay = attempt.replay
-    with attempt.operation(f"step:{name}") as scope:
-        # Branches that start together must know of each other before one of them writes.
-        await asyncio.sleep(0)
-        entry = replay.entries.get(scope.key)
+    async with attempt.operation(f"step:{name}") as scope:
+        entry = replay.entries.get(scope.key, {})
+        if "error" in entry:
+            restored = _restore(entry["error"])
+            replay.note_failure(scope, entry, restored)
+            raise restored
+        if "value" in entry:
+            return copy_json(entry["value"])
+        began = time.monotonic()
         try:
-            if entry and "error" in entry:
-                raise _restore(entry["error"])
-            if entry:
-                return copy_json(entry.get("value"))
+            if "cancelled_after" in entry:
+                # The timeout that cancelled it will do so again.
+                await asyncio.sleep(entry["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
             value = checked_json(f"the result of step {name!r}", await function())
             replay.check_output(scope)
-        except Exception as error:
+        except (Exception, asyncio.CancelledError) as error:
             attempt.raise_if_ended()
-            # If the handler catches it and goes on, a replay has to take the same way.
-            replay.entries[scope.key] = entry or {"error": _describe(error)}
-            replay.note_failure(scope, error)
+            entry = (
+                {"error": _describe(error)}
+                if isinstance(error, Exception)
+                else {"cancelled_after": time.monotonic() - began}
+            )
+            replay.note_failure(scope, entry, error)
             raise
         await attempt.commit(scope, {"value": value})
         return copy_json(value)
@@ -35,7 +45,10 @@ async def run_step(attempt: Attempt, name: str, function: Callable[[], Awaitable
 
 def _describe(error: Exception) -> Object:
     attributes: Object = {"args": [str(error)]}
-    for name, value in {**vars(error), "args": error.args}.items():
+    built_in = without_none(
+        **{name: getattr(error, name, None) for name in ("args", "errno", "strerror", "filename")}
+    )
+    for name, value in {**vars(error), **built_in}.items():
         with contextlib.suppress(TypeError, ValueError):
             attributes[name] = copy_json(value)
     classes = [[base.__module__, base.__name__] for base in type(error).__mro__]
@@ -49,8 +62,8 @@ def _restore(described: Object) -> Exception:
         if isinstance(found, type) and issubclass(found, Exception):
             with contextlib.suppress(Exception):
                 error: Exception = found.__new__(found)
-                vars(error).update(described["attributes"])
-                error.args = vars(error).pop("args")
+                for attribute, value in described["attributes"].items():
+                    setattr(error, attribute, value)
                 if str(error) != described["message"]:
                     error.args = (described["message"],)
                 return error

@@ -1,6 +1,7 @@
 """Accompanies a handler, and completes, fails, parks or releases its task."""
 
 import asyncio
+import dataclasses
 import time
 import traceback
 from collections.abc import Awaitable, Callable
@@ -52,7 +53,7 @@ async def supervise(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> 
 
 async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
     try:
-        output = await handler()
+        output = _without_models(await handler())
     except Exception:
         if not attempt.has_ended:
             raise
@@ -69,7 +70,7 @@ async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
 async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[Wait]:
     """Returns when the handler is done or has to stop, with the waits to park it for, if any."""
     # Steps of other branches may commit first, or the next try would repeat them.
-    while not attempt.has_ended and (not running.done() or attempt.replay.is_working()):
+    while not attempt.has_ended and (not running.done() or any(attempt.replay.working())):
         waits = attempt.replay.waits()
         timed_out = not await attempt.changed.wait(_hold_seconds(attempt, waits))
         if timed_out and not running.done() and waits == attempt.replay.waits():
@@ -109,11 +110,25 @@ async def _complete(attempt: Attempt, output: Any) -> None:
     await attempt.send("complete", output=checked_json("the handler's result", output))
 
 
+def _without_models(value: Any) -> Any:
+    """Agents often return pydantic models or dataclasses, of which a caller wants the fields."""
+    if isinstance(value, dict):
+        return {name: _without_models(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_without_models(item) for item in value]
+    if dataclasses.is_dataclass(value):
+        return {
+            field.name: _without_models(getattr(value, field.name)) for field in dataclasses.fields(value)
+        }
+    return value.model_dump(mode="json") if hasattr(value, "model_dump") else value
+
+
 async def _fail(attempt: Attempt, error: BaseException, may_retry: bool = True) -> None:
     log.error("task %s failed in attempt %d", attempt.task["id"], attempt.number, exc_info=error)
     retry = may_retry and not isinstance(error, Fatal)
-    if retry and attempt.replay.forget_failures(error):
-        await attempt.send("renew", checkpoint=attempt.replay.checkpoint())
+    if retry and attempt.replay.entries:
+        attempt.replay.prepare_retry(error)
+        await attempt.send("renew", checkpoint=attempt.replay.checkpoint(with_step=False))
     described = {
         "type": error.code if isinstance(error, MusterError) else type(error).__name__,
         "message": str(error)[:_ERROR_CHARS_MAX] or type(error).__name__,

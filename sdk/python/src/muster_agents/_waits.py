@@ -21,7 +21,7 @@ _QUESTION_ID_CHARS = 120
 async def ask(attempt: Attempt, id: str | None, question: Object, timeout: Duration | None) -> Any:
     asked = digest(question)
     name = str(id or asked)
-    with attempt.operation(f"question:{name}") as scope:
+    async with attempt.operation(f"question:{name}") as scope:
         entry = attempt.replay.entries.get(scope.key)
         if entry and entry["digest"] != asked:
             raise Fatal(
@@ -77,7 +77,7 @@ async def _answers(attempt: Attempt) -> dict[str, Object]:
 
 async def call(attempt: Attempt, target: str, input: Any, id: str | None, fields: Object) -> Any:
     api = attempt.api
-    with attempt.operation(f"call:{id or f'{target}:{digest(input)}'}") as scope:
+    async with attempt.operation(f"call:{id or f'{target}:{digest(input)}'}") as scope:
         entry = attempt.replay.entries.get(scope.key)
         if entry:
             child = await api.request("GET", path_of("tasks", entry["child"]))
@@ -112,7 +112,7 @@ def _task_part(child: Object) -> Object:
 
 async def sleep(attempt: Attempt, duration: Duration) -> None:
     # Not known by its duration, which is often computed from the clock.
-    with attempt.operation("sleep") as scope:
+    async with attempt.operation("sleep") as scope:
         entry = attempt.replay.entries.get(scope.key)
         if not entry:
             entry = {"until": milliseconds(time.time()) + milliseconds(duration)}

@@ -71,19 +71,25 @@ async def _ask(task: Task, value: Any, to: Respondent) -> Any:
 async def _stream(task: Task, graph: Graph, input: Any, config: RunnableConfig, options: Object) -> None:
     # A call's arguments are whole only in the state, which at first has the earlier messages.
     seen: set[str] | None = None
+    # By node. Of nodes that run in parallel the first streams, and the others follow it.
+    texts: dict[str, str] = {}
     modes: Any = ["messages", "values"]
     events: Any = graph.astream(
         input, config, stream_mode=modes, interrupt_after="*", subgraphs=True, **options
     )
     async for namespace, mode, data in events:
         if mode == "messages" and isinstance(data[0], AIMessage):
-            await task.write(str(data[0].text))
+            node = data[1]["langgraph_checkpoint_ns"].partition("|")[0]
+            texts[node] = texts.get(node, "") + data[0].text
+            if node == next(iter(texts)):
+                await task.write(str(data[0].text))
         elif mode == "values" and not namespace:
             parts = {as_text(part): part for part in _tool_parts(data)}
             for key, part in parts.items():
                 if seen is not None and key not in seen:
                     await task.part(part)
             seen = set(parts)
+    await task.write("".join(list(texts.values())[1:]))
 
 
 def _tool_parts(state: Any) -> Iterator[Object]:

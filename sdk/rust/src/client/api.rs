@@ -195,7 +195,7 @@ impl Api {
             "unauthenticated" => {
                 format!("{url} does not know this key: set {key_name} to the key of one of its agents.")
             }
-            "route_not_found" => {
+            "route_not_found" | "method_not_allowed" => {
                 format!("{url} lacks this route: correct MUSTER_URL, or upgrade the server.")
             }
             _ => text(&first["message"]).to_owned(),

@@ -2,9 +2,10 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -13,6 +14,9 @@ use super::replay::{ROOT, Replay, Wait};
 use crate::client::api::Api;
 use crate::client::text;
 use crate::error::{Error, Result};
+
+/// Bounded, since a branch may not be polled until another has ended.
+const OTHER_BRANCHES_WITHIN: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
     /// The key of the step that is being polled.
@@ -89,17 +93,23 @@ impl Attempt {
         self.unless_ended(self.until(|state| state.news.take(news))).await.map(drop)
     }
 
+    pub fn check_running(&self) -> Result {
+        if self.ended.is_cancelled() { Err(ended()) } else { Ok(()) }
+    }
+
     /// The key of the scope that the caller is in.
     pub fn scope(&self) -> Result<String> {
-        if self.ended.is_cancelled() {
-            return Err(ended());
-        }
+        self.check_running()?;
         Ok(STEP.try_with(String::clone).unwrap_or_else(|_| ROOT.into()))
     }
 
-    pub fn operation(&self, name: &str) -> Result<Operation<'_>> {
+    pub async fn operation(&self, name: &str) -> Result<Operation<'_>> {
         let parent = self.scope()?;
-        Ok(Operation { attempt: self, key: self.change(|state| state.replay.enter(&parent, name)) })
+        let operation =
+            Operation { attempt: self, key: self.change(|state| state.replay.enter(&parent, name)) };
+        // Branches that start together must know of each other before one of them writes or ends.
+        tokio::task::yield_now().await;
+        Ok(operation)
     }
 
     pub async fn write(&self, part: Value) -> Result {
@@ -124,10 +134,6 @@ impl Attempt {
             }
             sent => sent,
         }
-    }
-
-    pub fn checkpoint(&self) -> Value {
-        json!({ "checkpoint": self.state.lock().replay.checkpoint })
     }
 }
 
@@ -160,6 +166,15 @@ impl Operation<'_> {
         attempt
             .unless_ended(attempt.until(|state| (state.replay.outbox.stored_steps >= step).then_some(())))
             .await
+    }
+
+    /// Returns when the handler may have its outcome.
+    pub async fn finish(self, is_failing: bool) {
+        let Self { attempt, key } = &self;
+        attempt.change(|state| state.replay.scope_mut(key).is_failing = is_failing);
+        let turn = attempt.until(|state| state.replay.may_leave(key).then_some(()));
+        let _late = tokio::time::timeout(OTHER_BRANCHES_WITHIN, turn).await;
+        attempt.state.lock().replay.note_outcome(key);
     }
 
     /// Meanwhile the task may be parked.

@@ -65,6 +65,7 @@ impl Part {
 enum Unsent {
     Part(Part),
     Step { checkpoint: Value, number: u64 },
+    Checkpoint { checkpoint: Value, number: u64 },
 }
 
 #[derive(Default)]
@@ -113,8 +114,22 @@ impl Outbox {
         self.added_steps
     }
 
-    pub fn take(&mut self) -> Option<Value> {
-        let mut chunk = match self.unsent.pop_front()? {
+    /// Like a step, but it makes no output final.
+    pub fn add_checkpoint(&mut self, checkpoint: Value) -> u64 {
+        self.added_steps += 1;
+        self.unsent.push_back(Unsent::Checkpoint { checkpoint, number: self.added_steps });
+        self.added_steps
+    }
+
+    /// The next action on the claim, and its fields.
+    pub fn take(&mut self) -> Option<(&'static str, Value)> {
+        let next = self.unsent.pop_front()?;
+        self.is_sending = true;
+        let mut chunk = match next {
+            Unsent::Checkpoint { checkpoint, number } => {
+                self.sent_steps = number;
+                return Some(("renew", json!({ "checkpoint": checkpoint })));
+            }
             Unsent::Part(part) => {
                 self.bytes -= part.bytes();
                 part.into_chunk()
@@ -124,10 +139,9 @@ impl Outbox {
                 json!({ "part": { "type": "step" }, "checkpoint": checkpoint })
             }
         };
-        self.is_sending = true;
         self.sent_chunks += 1;
         chunk["idempotency_key"] = self.sent_chunks.to_string().into();
-        Some(chunk)
+        Some(("stream_chunk", chunk))
     }
 
     pub fn acknowledge(&mut self) {

@@ -71,7 +71,7 @@ impl<T: DeserializeOwned> Question<T> {
     async fn run(mut self) -> Result<T> {
         let asked = digest(self.fields.clone());
         let name = self.id.take().unwrap_or_else(|| asked.clone());
-        let operation = self.attempt.operation(&format!("question:{name}"))?;
+        let operation = self.attempt.operation(&format!("question:{name}")).await?;
         let mut entry = operation.entry();
         let fatal = |what: &str| Error::fatal(format!("the question '{name}' {what}"));
         if !entry.is_null() && entry["digest"] != asked {
@@ -97,6 +97,7 @@ impl<T: DeserializeOwned> Question<T> {
             };
             operation.commit(&entry, writes_call.then_some(part)).await?;
         }
+        operation.finish(false).await;
         if let Some(error) = entry["answer"].get("error") {
             return Err(fatal(&format!("was answered with an error: {}", as_text(error))));
         }

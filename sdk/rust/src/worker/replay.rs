@@ -1,6 +1,6 @@
 //! Decides which output is sent, held or dropped, and what the checkpoint holds. It does no I/O.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -30,9 +30,12 @@ pub struct Scope {
     occurrences: HashMap<String, u32>,
     pub held: Vec<Part>,
     pub wait: Option<Wait>,
+    pub is_failing: bool,
+    /// Its place among the operations that ended in earlier attempts.
+    order: Option<u64>,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Checkpoint {
     /// By an operation's key.
@@ -50,9 +53,23 @@ pub struct Replay {
     operations: BTreeMap<String, Scope>,
     /// The scope whose output follows the stream's last step.
     writer: String,
-    failures: Vec<(String, Error)>,
-    /// How many of the failures were followed by another operation.
-    passed_failures: usize,
+    failures: Vec<Failure>,
+    /// Whether a step has failed since the stream's last step, and which messages were taken since then.
+    has_failed: bool,
+    unfinished_messages: Vec<String>,
+    /// The operations' keys in the order of their beginning, and how many had begun at the handler's last write.
+    begun: Vec<String>,
+    last_write: Option<usize>,
+    open_orders: BTreeSet<u64>,
+    last_order: u64,
+}
+
+struct Failure {
+    key: String,
+    parent: String,
+    error: Error,
+    /// Whether another operation has begun after its end.
+    is_passed: bool,
 }
 
 impl Replay {
@@ -62,6 +79,12 @@ impl Replay {
         Self {
             root: Scope { path: vec![ROOT.into()], is_replaying, ..Scope::default() },
             restored: checkpoint.entries.keys().cloned().collect(),
+            last_order: checkpoint
+                .entries
+                .values()
+                .filter_map(|entry| entry["order"].as_u64())
+                .max()
+                .unwrap_or(0),
             checkpoint,
             ..Self::default()
         }
@@ -90,24 +113,57 @@ impl Replay {
         parent.open_operations += 1;
         let path = parent.path.iter().chain([&key]).cloned().collect();
         let is_replaying = self.checkpoint.marks.contains_key(&key);
-        self.operations.insert(key.clone(), Scope { path, is_replaying, ..Scope::default() });
-        self.passed_failures = self.failures.len();
+        let order = self.checkpoint.entries.get(&key).and_then(|entry| entry["order"].as_u64());
+        self.open_orders.extend(order);
+        self.begun.push(key.clone());
+        self.operations.insert(key.clone(), Scope { path, is_replaying, order, ..Scope::default() });
+        for failure in &mut self.failures {
+            failure.is_passed = !self.operations.contains_key(&failure.key);
+        }
         key
     }
 
-    pub fn leave(&mut self, key: &str) {
-        let Some(parent) = self.operations.remove(key).and_then(|scope| scope.path.into_iter().nth_back(1))
-        else {
-            return;
-        };
-        let open = &mut self.scope_mut(&parent).open_operations;
-        *open = open.saturating_sub(1);
-        if self.writer == key {
-            self.writer = parent;
+    /// Operations end in the same order in every attempt, so that those after them begin in the same order.
+    ///
+    /// One that fails also waits for the running steps of other branches: `try_join!` would drop them, and the next
+    /// try would repeat them.
+    pub fn may_leave(&self, key: &str) -> bool {
+        let Scope { order, is_failing, .. } = self.scope(key);
+        let is_at_work =
+            |scope: &Scope| scope.wait.is_none() && scope.open_operations == 0 && !scope.is_failing;
+        let waits_for_others = *is_failing && order.is_none() && self.operations.values().any(is_at_work);
+        order.as_ref() == self.open_orders.first() && !waits_for_others
+    }
+
+    pub fn note_outcome(&mut self, key: &str) {
+        if let Some(entry) = self.checkpoint.entries.get_mut(key).filter(|entry| entry["order"].is_null()) {
+            self.last_order += 1;
+            entry["order"] = self.last_order.into();
         }
     }
 
+    pub fn leave(&mut self, key: &str) {
+        let parent = self.stop_writing(key);
+        let open = &mut self.scope_mut(&parent).open_operations;
+        *open = open.saturating_sub(1);
+        if let Some(order) = self.operations.remove(key).and_then(|scope| scope.order) {
+            self.open_orders.remove(&order);
+        }
+    }
+
+    /// Returns the parent's key.
+    fn stop_writing(&mut self, key: &str) -> String {
+        let parent = self.scope(key).path.iter().nth_back(1).cloned().unwrap_or_default();
+        if self.writer == key {
+            self.writer.clone_from(&parent);
+        }
+        parent
+    }
+
     pub fn write(&mut self, key: &str, part: Part) -> Result {
+        if key == ROOT {
+            self.last_write = Some(self.begun.len());
+        }
         let scope = self.scope(key);
         let mut path = scope.path.iter().map(|outer| self.scope(outer));
         if scope.is_replaying {
@@ -126,10 +182,33 @@ impl Replay {
         Ok(())
     }
 
+    /// It ends no step, since a listener takes messages in the middle of other output.
+    pub fn take_message(&mut self, key: &str, id: &Value, text: &Value) {
+        self.checkpoint.entries.insert(key.to_owned(), json!({ "message": id, "value": text }));
+        self.unfinished_messages.push(key.to_owned());
+        self.outbox.add(json!({ "type": "message", "id": id, "text": text }).into());
+    }
+
+    fn checkpoint_without_step(&self) -> Value {
+        let mut checkpoint = self.checkpoint.clone();
+        checkpoint.entries.retain(|key, _| !self.unfinished_messages.contains(key));
+        json!(checkpoint)
+    }
+
     /// Returns the step's number, or `None` while it would also keep the unfinished output of another branch.
     pub fn try_commit(&mut self, key: &str, entry: &Value) -> Option<u64> {
         let path = Some(&self.scope(key).path).filter(|path| path.contains(&self.writer))?.clone();
         self.checkpoint.entries.insert(key.to_owned(), entry.clone());
+        if self.has_failed
+            && entry.get("value").is_some()
+            && self.scope(key).held.is_empty()
+            && self.writer != key
+        {
+            // The try may be about to fail, and the next must be able to take the failed step's output back.
+            return Some(self.outbox.add_checkpoint(self.checkpoint_without_step()));
+        }
+        self.has_failed = false;
+        self.unfinished_messages.clear();
         for outer in &path {
             std::mem::take(&mut self.scope_mut(outer).held)
                 .into_iter()
@@ -152,18 +231,42 @@ impl Replay {
 
     /// If the handler deals with the error and goes on, a replay has to take the same way.
     pub fn note_failure(&mut self, key: &str, error: &Error) {
-        self.checkpoint.entries.insert(key.to_owned(), json!({ "error": error }));
-        self.failures.push((key.to_owned(), error.clone()));
+        self.checkpoint.entries.entry(key.to_owned()).or_insert_with(|| json!({ "error": error }));
+        let parent = self.stop_writing(key);
+        self.failures.push(Failure { key: key.to_owned(), parent, error: error.clone(), is_passed: false });
+        self.has_failed = true;
     }
 
-    /// Lets the next try repeat the failed steps that the handler has not dealt with. Returns whether there were any.
-    pub fn forget_failures(&mut self, cause: &Error) -> bool {
-        let before = self.checkpoint.entries.len();
-        let of_cause = self.failures.iter().rfind(|(_, error)| error == cause);
-        for (key, _) in self.failures[self.passed_failures..].iter().chain(of_cause) {
-            self.checkpoint.entries.remove(key);
+    /// Lets the next try repeat the failed steps that were not dealt with, and take another way after them. Returns the
+    /// checkpoint for it, if there is one.
+    pub fn prepare_retry(&mut self, cause: &Error) -> Option<Value> {
+        if self.checkpoint.entries.is_empty() {
+            return None;
         }
-        self.checkpoint.entries.len() < before
+        let failures = std::mem::take(&mut self.failures);
+        // Equal errors may be those of earlier steps that were dealt with. Only the last counts, with the steps inside it.
+        let last = failures.iter().rfind(|failure| failure.error == *cause);
+        for Failure { key, parent, error, is_passed } in &failures {
+            if !is_passed || error == cause && last.is_some_and(|last| key.starts_with(&last.key)) {
+                self.checkpoint.entries.remove(key);
+                self.move_mark_back(parent, self.begun.iter().take_while(|begun| *begun != key).count());
+            }
+        }
+        // The operations after the last write may be those that clean up after the error.
+        if let Some(place) = self.last_write {
+            self.move_mark_back(ROOT, place);
+        } else if !self.root.is_replaying {
+            self.checkpoint.marks.remove(ROOT);
+        }
+        Some(self.checkpoint_without_step())
+    }
+
+    fn move_mark_back(&mut self, scope: &str, place: usize) {
+        if let Some(mark) =
+            self.checkpoint.marks.get_mut(scope).filter(|mark| self.begun[place..].contains(mark))
+        {
+            mark.clone_from(&self.begun[place]);
+        }
     }
 
     /// A scope that ends before its mark has dropped output which the stream does not have.

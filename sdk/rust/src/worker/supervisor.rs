@@ -89,7 +89,7 @@ impl Supervisor<'_> {
         let attempt = self.attempt;
         loop {
             match timeout(RENEW_AFTER, attempt.until(|state| state.replay.outbox.take())).await {
-                Ok(chunk) => attempt.send("stream_chunk", chunk).await?,
+                Ok((action, fields)) => attempt.send(action, fields).await?,
                 Err(_silent) => attempt.send("renew", json!({})).await?,
             }
             attempt.change(|state| state.replay.outbox.acknowledge());
@@ -110,7 +110,7 @@ impl Supervisor<'_> {
     }
 
     async fn park(&self, waits: &[Wait]) -> Result {
-        let mut release = self.attempt.checkpoint();
+        let mut release = json!({ "checkpoint": self.attempt.state.lock().replay.checkpoint });
         let mut children = Vec::new();
         for wait in waits {
             match wait {
@@ -147,8 +147,9 @@ impl Supervisor<'_> {
     async fn fail(&self, error: &Error) -> Result {
         let attempt = self.attempt;
         (self.consumer.log)(&format!("task {} failed in attempt {}: {error}", attempt.id(), attempt.number));
-        if !error.is_fatal() && attempt.state.lock().replay.forget_failures(error) {
-            attempt.send("renew", attempt.checkpoint()).await?;
+        let checkpoint = attempt.state.lock().replay.prepare_retry(error);
+        if checkpoint.is_some() && !error.is_fatal() {
+            attempt.send("renew", json!({ "checkpoint": checkpoint })).await?;
         }
         let delay_ms = error.retry_after_ms().map(|ms| ms.min(DELAY_MS_MAX));
         let failure =

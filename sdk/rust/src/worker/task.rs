@@ -100,25 +100,28 @@ impl Task {
         T: Serialize + DeserializeOwned,
         F: Future<Output = Result<T>>,
     {
-        let operation = self.0.operation(&format!("step:{name}"))?;
-        // Branches that start together must know of each other before one of them writes.
-        tokio::task::yield_now().await;
+        let operation = self.0.operation(&format!("step:{name}")).await?;
         let not_json = |error| Error::fatal(format!("the result of step '{name}' must be JSON: {error}"));
-        let failed = |error: Error| {
-            self.0.state.lock().replay.note_failure(&operation.key, &error);
-            error
-        };
         let mut entry = operation.entry();
-        if let Some(error) = entry.get("error") {
-            return Err(failed(Error::deserialize(error)?));
+        let outcome = async {
+            if let Some(error) = entry.get("error") {
+                return Err(Error::deserialize(error)?);
+            }
+            if entry.is_null() {
+                let value = STEP.scope(operation.key.clone(), function()).await?;
+                entry["value"] = serde_json::to_value(value).map_err(not_json)?;
+                self.0.state.lock().replay.check_output(&operation.key)?;
+                operation.commit(&entry, None).await?;
+            }
+            Ok(entry["value"].take())
         }
-        if entry.is_null() {
-            let value = STEP.scope(operation.key.clone(), function()).await.map_err(failed)?;
-            entry["value"] = serde_json::to_value(value).map_err(not_json)?;
-            self.0.state.lock().replay.check_output(&operation.key)?;
-            operation.commit(&entry, None).await?;
+        .await;
+        self.0.check_running()?;
+        if let Err(error) = &outcome {
+            self.0.state.lock().replay.note_failure(&operation.key, error);
         }
-        T::deserialize(&entry["value"]).map_err(not_json)
+        operation.finish(outcome.is_err()).await;
+        serde_json::from_value(outcome?).map_err(not_json)
     }
 
     /// Asks for consent.

@@ -48,7 +48,7 @@ impl Call {
 
     async fn run(self) -> Result<Value> {
         let Self { attempt, name, submission } = self;
-        let operation = attempt.operation(&format!("call:{name}"))?;
+        let operation = attempt.operation(&format!("call:{name}")).await?;
         let mut entry = operation.entry();
         let mut child;
         if entry.is_null() {
@@ -71,6 +71,7 @@ impl Call {
             entry["text"] = text_of(&turn["parts"]).into();
             operation.commit(&entry, Some(task_part(&child))).await?;
         }
+        operation.finish(child["status"] != "completed").await;
         if child["status"] != "completed" {
             // Another try would find the same child.
             return Err(Error::of_task(&child["error"]).into_fatal());
@@ -95,14 +96,16 @@ fn task_part(child: &Value) -> Value {
 
 pub(super) async fn sleep(attempt: &Attempt, duration: Duration) -> Result {
     // Not known by its duration, which is often computed from the clock.
-    let operation = attempt.operation("sleep")?;
+    let operation = attempt.operation("sleep").await?;
     let recorded = operation.entry()["until"].as_u64();
     let until = recorded.unwrap_or_else(|| now_ms().saturating_add(milliseconds(duration)));
     if recorded.is_none() {
         operation.commit(&json!({ "until": until }), None).await?;
     }
     let timer = tokio::time::sleep(Duration::from_millis(until.saturating_sub(now_ms())));
-    operation.wait(Wait::Sleep(until), attempt.unless_ended(timer)).await
+    operation.wait(Wait::Sleep(until), attempt.unless_ended(timer)).await?;
+    operation.finish(false).await;
+    Ok(())
 }
 
 /// A task's steering messages. A replay gets the taken ones again.
@@ -147,18 +150,15 @@ impl Messages {
         Ok(message)
     }
 
-    /// It ends no step, since a listener takes messages in the middle of other output.
     async fn record_next(&self, key: &str) -> Result {
         let attempt = &self.attempt;
         let path = task_path(attempt.id(), "/messages?steering=true");
         let steering = attempt.unless_ended(attempt.api.get(&path)).await??;
         attempt.change(|state| {
-            let entries = &mut state.replay.checkpoint.entries;
+            let entries = &state.replay.checkpoint.entries;
             let is_new = |message: &&Value| entries.values().all(|entry| entry["message"] != message["id"]);
             if let Some(message) = items(&steering).iter().find(is_new) {
-                let (id, content) = (&message["id"], &message["content"]);
-                entries.insert(key.to_owned(), json!({ "message": id, "value": content }));
-                state.replay.outbox.add(json!({ "type": "message", "id": id, "text": content }).into());
+                state.replay.take_message(key, &message["id"], &message["content"]);
             }
         });
         Ok(())

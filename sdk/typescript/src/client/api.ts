@@ -163,6 +163,7 @@ export class Api {
     const advice: Record<string, string> = {
       unreachable: this.unreachable(`HTTP ${status}`).message,
       unauthenticated: `${this.url} does not know this key: set ${this.#keyName} to the key of one of its agents.`,
+      method_not_allowed: `${this.url} lacks this route: correct MUSTER_URL.`,
       route_not_found: `${this.url} lacks this route: correct MUSTER_URL, or upgrade the server.`,
     };
     const mayPass = (status === 408 || status === 429 || status >= 500 || code === "idempotency_pending") && code !== "agent_unavailable";

@@ -5,7 +5,7 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Api, pathOf } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
 import type { Fields, Part, TaskView } from "../client/values.js";
-import { Interrupted } from "./errors.js";
+import { awaitedLater, Interrupted } from "./errors.js";
 import { Notifier } from "./notifier.js";
 import type { Output } from "./outbox.js";
 import { type Checkpoint, type Entry, Replay, type Scope, type Wait } from "./replay.js";
@@ -116,9 +116,12 @@ export class Attempt {
     const scope = this.replay.enter(this.scope(), name);
     this.changed.notify();
     try {
+      // Branches that start together must know of each other before one of them writes or ends.
+      await Promise.resolve();
       return await currentScope.run(scope, work, scope, this.replay.entries[scope.key]);
     } finally {
-      this.replay.leave(scope);
+      await this.changed.until(() => this.hasEnded || this.replay.mayLeave(scope));
+      this.replay.leave(scope, !this.hasEnded);
       this.changed.notify();
     }
   }
@@ -137,8 +140,9 @@ export class Attempt {
     this.changed.notify();
   }
 
-  /** Throws at once, since a write is often not awaited. */
+  /** A write is often not awaited. So a mistake throws at once, but the task's end does not: a callback would crash of it. */
   write(output: Output): Promise<void> {
+    if (this.hasEnded) return awaitedLater(Promise.reject(new Interrupted()));
     this.replay.write(this.scope(), output);
     void this.#sendChunks();
     if (this.replay.outbox.isFull) return this.changed.until(() => this.hasEnded || !this.replay.outbox.isFull);
@@ -148,11 +152,9 @@ export class Attempt {
     return nextTurn();
   }
 
-  /** It ends no step, since a listener takes messages in the middle of other output. */
   takeMessage(key: string, id: string, text: string): void {
     this.throwIfEnded();
-    this.replay.entries[key] = { message: id, value: text };
-    this.replay.outbox.add({ part: { type: "message", id, text } });
+    this.replay.takeMessage(key, id, text);
     void this.#sendChunks();
   }
 
@@ -185,8 +187,8 @@ export class Attempt {
   async #sendChunks(): Promise<void> {
     const { outbox } = this.replay;
     try {
-      for (let chunk = outbox.take(); chunk; chunk = outbox.take()) {
-        await this.send("stream_chunk", chunk);
+      for (let next = outbox.take(); next; next = outbox.take()) {
+        await this.send(...next);
         outbox.acknowledge();
         this.changed.notify();
       }

@@ -38,6 +38,12 @@ export const isFatal = (error: unknown): boolean => error instanceof Fatal || er
 /** The library's ids are well-formed, so the server refuses one only once its question is answered. */
 export const isAlreadyAnswered = (error: unknown): boolean => error instanceof MusterError && error.details.field === "questions[0].id";
 
+/** An operation may fail while the handler awaits another, which Node would take for an unhandled rejection. */
+export function awaitedLater<T>(operation: Promise<unknown>): Promise<T> {
+  operation.catch(() => {});
+  return operation as Promise<T>;
+}
+
 export function describe(thrown: unknown): object {
   const error = thrown instanceof Error ? thrown : new Error(inspect(thrown));
   const name = error.name === "Error" ? error.constructor.name : error.name;
@@ -50,10 +56,10 @@ export function describe(thrown: unknown): object {
 
 /** The value as it would come back from the server. */
 export function checkedJson(what: string, value: unknown): unknown {
-  const refuseLosses = (_: string, item: unknown): unknown => {
+  function refuseLosses(_: string, item: unknown): unknown {
     if ([Map, Set, Promise, Response].some((Class) => item instanceof Class)) throw new TypeError(`${String(item)} would become {}`);
     return item;
-  };
+  }
   try {
     return value === undefined ? undefined : JSON.parse(JSON.stringify(value, refuseLosses));
   } catch (error) {

@@ -69,14 +69,22 @@ export class Outbox {
     return this.#addedSteps;
   }
 
-  /** The next chunk, unless one is in flight. */
-  take(): Fields | undefined {
+  /** Like a step, but it makes no output final. */
+  addCheckpoint(checkpoint: object): number {
+    this.#addedSteps += 1;
+    this.#unsent.push({ chunk: { checkpoint }, step: this.#addedSteps });
+    return this.#addedSteps;
+  }
+
+  /** The next action on the claim, unless one is in flight. */
+  take(): ["stream_chunk" | "renew", Fields] | undefined {
     const output = this.#inFlight ? undefined : this.#unsent.shift();
     if (!output) return undefined;
     this.#inFlight = output;
+    if ("step" in output && !output.chunk.part) return ["renew", output.chunk];
     this.#size -= sizeOf(output);
     this.sentChunks += 1;
-    return { ...("chunk" in output ? output.chunk : chunkOf(output.part)), idempotency_key: String(this.sentChunks) };
+    return ["stream_chunk", { ...("chunk" in output ? output.chunk : chunkOf(output.part)), idempotency_key: String(this.sentChunks) }];
   }
 
   acknowledge(): void {

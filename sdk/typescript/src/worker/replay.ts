@@ -21,6 +21,8 @@ export interface Entry {
   text?: string;
   until?: number;
   message?: string;
+  /** Its place among the operations that have ended. */
+  order?: number;
 }
 
 export interface Checkpoint {
@@ -62,8 +64,17 @@ export class Replay {
   readonly #marks: Checkpoint["marks"];
   readonly #restored: Set<string>;
   readonly #operations = new Set<Scope>();
-  readonly #failures = new Map<string, unknown>();
-  readonly #latestFailures = new Set<string>();
+  readonly #failures = new Map<Scope, unknown>();
+  readonly #latestFailures = new Set<Scope>();
+  /** The messages that were taken since the stream's last step, and whether a step has failed since then. */
+  readonly #unfinishedMessages = new Set<string>();
+  #hasFailed = false;
+  /** The operations' keys in the order of their beginning, and how many had begun at the handler's last write. */
+  readonly #begun: string[] = [];
+  #lastWrite: number | undefined;
+  /** Those of the open operations that ended in an earlier attempt, sorted. */
+  #openOrders: number[] = [];
+  #lastOrder: number;
   /** The scope whose output follows the stream's last step. */
   #writer: Scope;
 
@@ -71,11 +82,18 @@ export class Replay {
     this.entries = { ...saved?.entries };
     this.#marks = { ...saved?.marks };
     this.#restored = new Set(Object.keys(this.entries));
+    this.#lastOrder = Object.values(this.entries).reduce((last, { order = 0 }) => Math.max(last, order), 0);
     this.root = this.#writer = new Scope("", undefined, "" in this.#marks);
   }
 
   get checkpoint(): Checkpoint {
     return { entries: { ...this.entries }, marks: { ...this.#marks } };
+  }
+
+  get checkpointWithoutStep(): Checkpoint {
+    const { checkpoint } = this;
+    for (const key of this.#unfinishedMessages) delete checkpoint.entries[key];
+    return checkpoint;
   }
 
   get isWorking(): boolean {
@@ -97,18 +115,31 @@ export class Replay {
     parent.isReplaying &&= this.#marks[parent.key] !== key;
     parent.openOperations += 1;
     const scope = new Scope(key, parent, key in this.#marks);
+    const order = this.entries[key]?.order;
+    if (order) this.#openOrders = [...this.#openOrders, order].sort((a, b) => a - b);
+    this.#begun.push(key);
     this.#operations.add(scope);
     this.#latestFailures.clear();
     return scope;
   }
 
-  leave(scope: Scope): void {
+  /** Operations end in the same order in every attempt, so that those after them begin in the same order. */
+  mayLeave({ key }: Scope): boolean {
+    return this.entries[key]?.order === this.#openOrders[0];
+  }
+
+  leave(scope: Scope, hasOutcome: boolean): void {
+    const entry = this.entries[scope.key];
+    this.#openOrders = this.#openOrders.filter((order) => order !== entry?.order);
+    if (hasOutcome && entry && !entry.order) this.entries[scope.key] = { ...entry, order: (this.#lastOrder += 1) };
+    if (this.#failures.has(scope)) this.#latestFailures.add(scope);
     (scope.parent ?? this.root).openOperations -= 1;
     this.#operations.delete(scope);
     this.#writer = this.nearestOpen(this.#writer);
   }
 
   write(scope: Scope, output: Output): void {
+    if (scope === this.root) this.#lastWrite = this.#begun.length;
     if (scope.isReplaying) {
       scope.hasDropped = true;
     } else if (scope.openOperations > 0) {
@@ -121,10 +152,23 @@ export class Replay {
     }
   }
 
+  /** It ends no step, since a listener takes messages in the middle of other output. */
+  takeMessage(key: string, id: string, text: string): void {
+    this.entries[key] = { message: id, value: text };
+    this.#unfinishedMessages.add(key);
+    this.outbox.add({ part: { type: "message", id, text } });
+  }
+
   /** Returns the step's number, or nothing while it would also keep the unfinished output of another branch. */
   tryCommit(scope: Scope, entry: Entry): number | undefined {
     if (!scope.path.includes(this.#writer)) return undefined;
-    this.entries[scope.key] = entry;
+    this.entries[scope.key] = { ...this.entries[scope.key], ...entry };
+    if (this.#hasFailed && "value" in entry && scope.held.length === 0 && this.#writer !== scope) {
+      // The try may be about to fail, and the next must be able to take the failed step's output back.
+      return this.outbox.addCheckpoint(this.checkpointWithoutStep);
+    }
+    this.#hasFailed = false;
+    this.#unfinishedMessages.clear();
     for (const { held, parent, key } of scope.path) {
       for (const output of held.splice(0)) this.outbox.add(output);
       if (parent && !parent.isReplaying) this.#marks[parent.key] = key;
@@ -133,17 +177,29 @@ export class Replay {
     return this.outbox.addStep(this.checkpoint);
   }
 
-  noteFailure(scope: Scope, error: unknown): void {
-    this.#failures.set(scope.key, error);
-    this.#latestFailures.add(scope.key);
+  /** If the handler deals with it and goes on, a replay has to take the same way. */
+  noteFailure(scope: Scope, entry: Entry, error: unknown): void {
+    this.entries[scope.key] = entry;
+    this.#failures.set(scope, error);
+    this.#hasFailed = true;
   }
 
-  /** Lets the next try repeat the failed steps that the handler has not dealt with. Returns whether there were any. */
-  forgetFailures(cause: unknown): boolean {
+  /** Lets the next try repeat the failed steps that were not dealt with, and take another way after them. */
+  prepareRetry(cause: unknown): void {
     const causes = [cause, cause instanceof Error && cause.cause];
-    const forgotten = [...this.#failures].filter(([key, error]) => causes.includes(error) || this.#latestFailures.has(key));
-    for (const [key] of forgotten) delete this.entries[key];
-    return forgotten.length > 0;
+    for (const [scope, error] of this.#failures) {
+      if (!causes.includes(error) && !this.#latestFailures.has(scope)) continue;
+      delete this.entries[scope.key];
+      this.#moveMarkBack(scope.parent ?? this.root, this.#begun.indexOf(scope.key));
+    }
+    // The operations after the last write may be those of `catch` or `finally`.
+    if (this.#lastWrite !== undefined) this.#moveMarkBack(this.root, this.#lastWrite);
+    else if (!this.root.isReplaying) delete this.#marks[this.root.key];
+  }
+
+  #moveMarkBack({ key }: Scope, place: number): void {
+    const [mark, earlier] = [this.#marks[key], this.#begun[place]];
+    if (mark && earlier && this.#begun.includes(mark, place)) this.#marks[key] = earlier;
   }
 
   /** A scope that ends before its mark has dropped output which the stream does not have. */

@@ -13,8 +13,6 @@ const errorPrototypes = new Map<unknown, object>(
 export function runStep(attempt: Attempt, name: string, work: () => unknown): Promise<unknown> {
   const { replay } = attempt;
   return attempt.operation(`step:${name}`, async (scope, entry) => {
-    // Branches that start together must know of each other before one of them writes.
-    await Promise.resolve();
     let value: unknown;
     try {
       if (entry?.error) throw restore(entry.error);
@@ -23,9 +21,7 @@ export function runStep(attempt: Attempt, name: string, work: () => unknown): Pr
       replay.checkOutput(scope);
     } catch (error) {
       attempt.throwIfEnded();
-      // If the handler catches it and goes on, a replay has to take the same way.
-      replay.entries[scope.key] = entry ?? { error: record(error) };
-      replay.noteFailure(scope, error);
+      replay.noteFailure(scope, entry ?? { error: record(error) }, error);
       throw error;
     }
     await attempt.commit(scope, { value });

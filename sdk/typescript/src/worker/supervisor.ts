@@ -92,6 +92,9 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
 
 async function fail(attempt: Attempt, error: unknown, retry: boolean): Promise<void> {
   await attempt.transport.reportFailure(attempt, error);
-  if (retry && attempt.replay.forgetFailures(error)) await attempt.send("renew", { checkpoint: attempt.replay.checkpoint });
+  if (retry && Object.keys(attempt.replay.entries).length > 0) {
+    attempt.replay.prepareRetry(error);
+    await attempt.send("renew", { checkpoint: attempt.replay.checkpointWithoutStep });
+  }
   await attempt.send("fail", { error: describe(error), retry, retry_in_ms: error instanceof Retry ? asDelay(error.afterMs) : undefined });
 }

@@ -4,7 +4,7 @@ import { pathOf } from "../client/api.js";
 import { type History, historyOf } from "../client/history.js";
 import { asText, type Fields, isFields, type Json, type Part } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { checkedJson, Fatal } from "./errors.js";
+import { awaitedLater, checkedJson, Fatal } from "./errors.js";
 import { runStep } from "./steps.js";
 import { ask, call, messages, sleep } from "./waits.js";
 
@@ -17,6 +17,9 @@ export interface QuestionOptions<Answer> {
   default?: Answer;
   timeoutMs?: number;
 }
+
+/** A value as it comes back from JSON: a `Date`, for one, is a string. */
+export type Stored<T> = 0 extends 1 & T ? T : T extends { toJSON(): infer Form } ? Form : T extends object ? { [Name in keyof T]: Stored<T[Name]> } : T;
 
 /** After a wait or a lost worker the handler runs again from its top, so code outside `step` may run twice. */
 export interface WorkerTask<Input = Json> {
@@ -39,7 +42,7 @@ export interface WorkerTask<Input = Json> {
   /** The earlier turns and this turn's message. */
   history: () => Promise<History>;
   /** Runs a function once; a replay gets its result, which must be JSON. */
-  step: <Result, Args extends unknown[]>(name: string, work: (...args: Args) => Result, ...args: Args) => Promise<Awaited<Result>>;
+  step: <Result, Args extends unknown[]>(name: string, work: (...args: Args) => Result, ...args: Args) => Promise<Stored<Awaited<Result>>>;
   /** Asks for consent: to the tool call whose id is `call`, or else to one that this writes. */
   approve: (prompt: string, options?: QuestionOptions<boolean> & { call?: string }) => Promise<boolean>;
   ask: <Answer = Json>(prompt: string, options?: QuestionOptions<Answer> & { schema?: object }) => Promise<Answer>;
@@ -49,12 +52,6 @@ export interface WorkerTask<Input = Json> {
   sleep: (ms: number) => Promise<void>;
   /** Steering messages as they come, or with `wait: false` only those that have come. */
   messages: (options?: { wait?: boolean }) => AsyncGenerator<string, void>;
-}
-
-/** An operation may fail while the handler awaits another, which Node would take for an unhandled rejection. */
-function awaitedLater<T>(operation: Promise<unknown>): Promise<T> {
-  operation.catch(() => {});
-  return operation as Promise<T>;
 }
 
 function checkedText(text: unknown): string {

@@ -1,5 +1,11 @@
 //! The Rust library under the table of cases. `../script.mjs` says what the instructions mean.
-#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test's program")]
+#![allow(
+    clippy::unit_arg,
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::print_stdout,
+    reason = "a test's program"
+)]
 
 use std::time::Duration;
 
@@ -78,6 +84,10 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
             let _unwinds = Unwinds(task);
             run(task, a).await?
         }
+        "rethrow" => match run(task, a).await {
+            Err(error) => return run(task, b).await.and(Err(error)),
+            result => result?,
+        },
         "repeat" => {
             for _ in 0..a.as_u64().unwrap() {
                 run(task, b).await?;
