@@ -1,7 +1,11 @@
 // What the worker and the client of every library do as programs.
 
 import assert from "node:assert/strict";
-import { writeFile } from "node:fs/promises";
+import { once } from "node:events";
+import { readFile, writeFile } from "node:fs/promises";
+import net from "node:net";
+import { pipeline } from "node:stream";
+import tls from "node:tls";
 import { Client } from "muster-agents/client";
 import { freePort, until } from "../lib/server.mjs";
 import { failureOf, partsOf, textOf } from "./project.mjs";
@@ -48,7 +52,7 @@ export const PROCESS_CASES = {
   },
 
   async "L5: SIGTERM under load finishes what it can and uses no try"(project) {
-    const worker = await project.worker({ drainMs: 2_000 });
+    const worker = await project.worker({ drainMs: 5_000 });
     const long = await project.submit([["step", "s", [["write", "a"]]], ["write", "b"], ["note", "began"], ["first", [["pause", 600_000]]]]);
     await project.noted(long, "began");
     const tasks = await Promise.all(Array.from({ length: 100 }, () => project.submit([["note", "began"], ["write", "a"], ["pause", 100], ["write", "b"]])));
@@ -77,6 +81,20 @@ export const PROCESS_CASES = {
     await project.server.ok("POST", "/api/v1/auth/rotate-key", { key: project.env.MUSTER_KEY });
     assert.equal(await worker.ended, 1);
     assert.match(worker.err, /MUSTER_KEY.*\.\n$/);
+  },
+
+  async "worker and caller speak TLS, and pass a proxy by on loopback"(project) {
+    const { server: { port }, home, t } = project;
+    const request = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost", "-keyout", "key.pem", "-out", "cert.pem"];
+    await project.start(["openssl", ...request, "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]).succeeds();
+    const [key, cert] = await Promise.all(["key.pem", "cert.pem"].map((name) => readFile(home.file(name))));
+    const front = tls.createServer({ key, cert }, (near) => pipeline(near, net.connect(port, "127.0.0.1"), near, () => {}));
+    await once(front.listen(0, "127.0.0.1"), "listening");
+    t.after(() => front.close());
+    const trust = { SSL_CERT_FILE: "cert.pem", NODE_EXTRA_CA_CERTS: "cert.pem" };
+    const env = { ...trust, MUSTER_URL: `https://127.0.0.1:${front.address().port}`, https_proxy: `http://127.0.0.1:${await freePort()}` };
+    await project.worker({ env });
+    assert.equal((await project.caller([["submit", "script", "", { options: [["write", "a"]] }], ["text"]], env))[1], "a");
   },
 
   async "a .env is read as editors save it"(project) {

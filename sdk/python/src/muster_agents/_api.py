@@ -13,7 +13,7 @@ from urllib.parse import quote
 import httpx
 
 from ._errors import InvalidRequest, MusterError, Unavailable, error_class
-from ._settings import find_key, find_url
+from ._settings import find_key, find_url, is_loopback
 from ._values import Object, encode, without_none
 
 # A server that has never answered is more likely a wrong address than an outage.
@@ -40,6 +40,8 @@ def path_of(collection: str, name: str) -> str:
 class Api:
     def __init__(self, url: str | None, key: str | None, *key_names: str) -> None:
         self.url = find_url(url)
+        # A proxy that the environment names cannot reach `muster dev`.
+        self.uses_proxy = not is_loopback(self.url)
         self.headers = {"authorization": f"Bearer {find_key(key, *key_names)}"}
         self._key_name = key_names[0]
         self._patience = FIRST_CONTACT_SECONDS
@@ -55,6 +57,7 @@ class Api:
                 headers={**self.headers, "content-type": "application/json"},
                 timeout=_TIMEOUT,
                 verify=tls_context(),
+                trust_env=self.uses_proxy,
                 limits=httpx.Limits(max_connections=None),
             )
             self._pools[loop] = http, asyncio.Semaphore(_CONCURRENT_REQUESTS)

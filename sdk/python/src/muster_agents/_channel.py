@@ -69,6 +69,7 @@ class Channel:
             f"ws{self._api.url.removeprefix('http')}/socket/agent/websocket?vsn=2.0.0",
             additional_headers=self._api.headers,
             ssl=tls_context() if self._api.url.startswith("https") else None,
+            proxy=self._api.uses_proxy or None,
             compression=None,
             max_size=None,
             open_timeout=5,

@@ -43,6 +43,10 @@ def find_url(given: str | None) -> str:
     return str(parsed).rstrip("/").removesuffix("/api/v1")
 
 
+def is_loopback(url: str) -> bool:
+    return bool(_LOOPBACK.match(url.partition("://")[2]))
+
+
 def find_key(given: str | None, *names: str) -> str:
     key = (given or _setting(*names)).strip(_BLANKS_AND_QUOTES)
     if not re.fullmatch("[!-~]+", key):

@@ -19,7 +19,9 @@ async def watch_loop(api: Api, claims: Callable[[], list[Object]]) -> None:
     is_over = threading.Event()
 
     def watch() -> None:
-        with httpx.Client(base_url=api.url, headers=api.headers, verify=tls_context()) as http:
+        with httpx.Client(
+            base_url=api.url, headers=api.headers, verify=tls_context(), trust_env=api.uses_proxy
+        ) as http:
             while not is_over.wait(_CHECK_SECONDS):
                 for claim in [] if has_run.is_set() else claims():
                     with contextlib.suppress(httpx.HTTPError):
