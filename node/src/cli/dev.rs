@@ -5,11 +5,11 @@ use std::path::Path;
 use muster_platform::system_clock;
 use muster_protocol::agents::account::Secret;
 
-use super::{RunError, Serve, asked_to_stop, init, operator_token, print, roots, serve};
+use super::{RunError, Serve, init, operator_token, print, roots, serve};
 use crate::client::rest::Client;
 use crate::config::{self, Config, LogFormat};
 use crate::logging;
-use crate::run::{self, Node};
+use crate::run::Node;
 
 const FOLDER: &str = ".muster";
 const URL_FILE: &str = "url";
@@ -33,12 +33,7 @@ pub(super) async fn run(mut arguments: Serve) -> Result<(), RunError> {
     let token = config::operator_token().or_else(|| operator_token::kept(&config.store.data_dir));
     let token = token.as_deref().and_then(Secret::presented);
     let token = token.unwrap_or_else(|| Secret::generate_operator(system_clock::environment().random()));
-    let mut stop = Box::pin(asked_to_stop());
-    let node = tokio::select! {
-        biased;
-        () = &mut stop => return Err("stopped while starting".into()),
-        node = Box::pin(run::start(config.clone(), Some(token.reveal().to_owned()))) => node?,
-    };
+    let (node, stop) = Box::pin(serve::start(config.clone(), Some(token.reveal().to_owned()))).await?;
     if let Err(error) = Box::pin(set_up(&node, &config, token)).await {
         node.drain().await;
         return Err(error);

@@ -30,13 +30,7 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
     }
     let connections_max = config.limits.connections_max;
     let low_limit = raise_descriptors().filter(|limit| *limit < connections_max as u64);
-    // Listens from before the node is ready, so that no signal to a ready node ends it without a drain.
-    let mut stop = Box::pin(asked_to_stop());
-    let node = tokio::select! {
-        biased;
-        () = &mut stop => return Err("stopped while starting".into()),
-        node = Box::pin(run::start(config, config::operator_token())) => node?,
-    };
+    let (node, stop) = Box::pin(start(config, config::operator_token())).await?;
     let new_token = node.new_operator_token.as_ref().map(|token| operator_token::hand_over(token, &data_dir));
     let token = operator_token::location(&data_dir);
     if !banner_only {
@@ -55,6 +49,21 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
         new_token.unwrap_or_default()
     });
     until_stopped(node, stop).await
+}
+
+/// Starts a node. Returns it with the future of the stop signal.
+pub(super) async fn start(
+    config: Config,
+    token: Option<String>,
+) -> Result<(Node, impl Future<Output = ()>), RunError> {
+    // Listens from before the node is ready, so that no signal to a ready node ends it without a drain.
+    let mut stop = Box::pin(asked_to_stop());
+    let node = tokio::select! {
+        biased;
+        () = &mut stop => return Err("stopped while starting".into()),
+        node = Box::pin(run::start(config, token)) => node?,
+    };
+    Ok((node, stop))
 }
 
 pub(super) async fn until_stopped(node: Node, stop: impl Future<Output = ()>) -> Result<(), RunError> {

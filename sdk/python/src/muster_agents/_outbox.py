@@ -1,6 +1,7 @@
 """The unsent chunks of one attempt. Only one is in flight, so that sending it again cannot reorder them."""
 
 from collections import deque
+from dataclasses import dataclass
 
 from ._values import Object, encode
 
@@ -27,11 +28,25 @@ def _join(last: Object, part: Object) -> bool:
     return True
 
 
+def _chunk_of(part: Object) -> Object:
+    if part["type"] != "text":
+        return {"part": part}
+    content = part.pop("text")
+    return {"content": content} if len(part) == 1 else {"content": content, "part": part}
+
+
+@dataclass
+class _Commit:
+    checkpoint: Object
+    number: int
+    is_step: bool
+
+
 class Outbox:
     def __init__(self) -> None:
-        self._parts: deque[Object] = deque()
+        self._unsent: deque[Object | _Commit] = deque()
         self._size = 0
-        self._in_flight: Object | None = None
+        self._in_flight: Object | _Commit | None = None
         self.sent_chunks = 0
         self.added_steps = 0
         self.stored_steps = 0
@@ -39,7 +54,7 @@ class Outbox:
     @property
     def backlog(self) -> int:
         """The chunks that the server has not acknowledged."""
-        return len(self._parts) + (self._in_flight is not None)
+        return len(self._unsent) + (self._in_flight is not None)
 
     @property
     def is_full(self) -> bool:
@@ -50,40 +65,36 @@ class Outbox:
         if part["type"] == "text" and len(text := part["text"]) > _CHUNK_CHARS:
             *pieces, rest = (text[at : at + _CHUNK_CHARS] for at in range(0, len(text), _CHUNK_CHARS))
             for piece in pieces:
-                self._parts.append({**part, "text": piece, "done": None})
-            self._parts.append({**part, "text": rest})
-        elif not (self._parts and _join(self._parts[-1], part)):
-            self._parts.append(part)
+                self._unsent.append({**part, "text": piece, "done": None})
+            self._unsent.append({**part, "text": rest})
+        elif not (self._unsent and isinstance(last := self._unsent[-1], dict) and _join(last, part)):
+            self._unsent.append(part)
 
     def add_step(self, checkpoint: Object) -> None:
         # It replaces an unsent step, so that parallel branches share one write of the checkpoint.
-        self._parts = deque(part for part in self._parts if part["type"] not in ("step", None))
+        self._unsent = deque(item for item in self._unsent if not isinstance(item, _Commit))
         self.added_steps += 1
-        self._parts.append({"type": "step", "checkpoint": checkpoint, "number": self.added_steps})
+        self._unsent.append(_Commit(checkpoint, self.added_steps, is_step=True))
 
     def add_checkpoint(self, checkpoint: Object) -> None:
         """Like a step, but it makes no output final."""
         self.added_steps += 1
-        self._parts.append({"type": None, "checkpoint": checkpoint, "number": self.added_steps})
+        self._unsent.append(_Commit(checkpoint, self.added_steps, is_step=False))
 
     def take(self) -> tuple[str, Object]:
         """The next action on the claim, and its fields."""
-        part = self._in_flight = self._parts.popleft()
-        if part["type"] is None:
-            return "renew", {"checkpoint": part["checkpoint"]}
-        return "stream_chunk", self._chunk_of(part)
-
-    def _chunk_of(self, part: Object) -> Object:
+        item = self._in_flight = self._unsent.popleft()
+        if not isinstance(item, _Commit):
+            self._size -= _size(item)
+            chunk = _chunk_of(item)
+        elif item.is_step:
+            chunk = {"part": {"type": "step"}, "checkpoint": item.checkpoint}
+        else:
+            return "renew", {"checkpoint": item.checkpoint}
         self.sent_chunks += 1
-        chunk: Object = {"idempotency_key": str(self.sent_chunks)}
-        if part["type"] == "step":
-            return {**chunk, "part": {"type": "step"}, "checkpoint": part["checkpoint"]}
-        self._size -= _size(part)
-        if part["type"] == "text":
-            chunk["content"] = part.pop("text")
-        return chunk if part == {"type": "text"} else {**chunk, "part": part}
+        return "stream_chunk", {**chunk, "idempotency_key": str(self.sent_chunks)}
 
     def acknowledge(self) -> None:
-        if self._in_flight and self._in_flight["type"] in ("step", None):
-            self.stored_steps = self._in_flight["number"]
+        if isinstance(self._in_flight, _Commit):
+            self.stored_steps = self._in_flight.number
         self._in_flight = None
