@@ -13,6 +13,7 @@
 //! * [`streams`]: a task's output log, where a chunk gets its seq
 //! * [`money`]: ledger, negotiations, payment channels
 //! * [`tasks`]: tasks, hirings, task channels, work queues, questions, conversations
+//! * [`doors`]: the AI SDK, AG-UI, A2A, OpenAI and MCP, mapped to and from turns and parts
 //! * [`messages`]: messages between agents, their retries, handoffs
 //! * [`teams`]: teams and their votes
 //! * [`reports`]: analytics and alerts
@@ -27,6 +28,7 @@ pub mod admin;
 pub mod agents;
 pub mod base;
 pub mod cluster;
+pub mod doors;
 pub mod hosted;
 pub mod join_rules;
 pub mod limits;

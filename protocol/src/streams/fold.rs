@@ -3,13 +3,14 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::collections::{HashMap, HashSet};
 
 use serde::Deserialize;
 
 use super::chunk::{Chunk, Header};
-use super::part::{Part, PartKind};
-use super::summary::{ends_step, is_kept};
+use super::part::{Part, PartKind, Savepoint};
+use super::summary::{ends_step, is_kept, output_bytes};
 use crate::base::json::Json;
 
 /// What a later chunk must repeat to extend a part: its type, its id and, for data, its name.
@@ -17,14 +18,30 @@ type Identity = (PartKind, String, Option<String>);
 
 #[derive(Debug, Default)]
 pub struct Fold {
-    /// What a restart keeps.
     parts: Vec<Part>,
     /// The place in `parts` of the newest part of each identity.
     places: HashMap<Identity, usize>,
-    /// What a restart discards. It is folded in only later, since it may extend kept parts.
-    unfinished: Vec<Part>,
+    /// How many of the parts a restart keeps.
+    kept: usize,
+    /// How to undo what the unfinished step has added to kept parts, by their places.
+    extended: BTreeMap<usize, Savepoint>,
+    /// If texts are split: the place after the last step, wait or answer.
+    split_at: Option<usize>,
     pub keep_seq: u64,
     pub last_seq: u64,
+    /// About the bytes of all chunks that were added.
+    pub bytes: usize,
+}
+
+/// What a chunk has become.
+pub enum Added {
+    /// The part at this place is new, or has grown.
+    At(usize),
+    Transient(Part),
+}
+
+fn identity(part: &Part) -> Option<Identity> {
+    Some((part.kind, part.string("id")?, part.string("name").filter(|_| part.kind == PartKind::Data)))
 }
 
 #[derive(Deserialize)]
@@ -43,80 +60,115 @@ fn part_of(chunk: &Chunk) -> Option<Part> {
         part.text = Some(content);
     }
     part.seq = Some(chunk.seq);
-    Some(part).filter(|part| !(part.kind == PartKind::Data && part.is("transient")))
+    Some(part)
 }
 
 impl Fold {
+    /// Begins a new part for text that goes on after a step, wait or answer. Chat clients take back only whole parts.
+    #[must_use]
+    pub fn splitting() -> Self {
+        Self { split_at: Some(0), ..Self::default() }
+    }
+
     /// Adds the next chunk.
     pub fn add(&mut self, chunk: &Chunk) {
-        let header = Header::of(&chunk.body);
-        if header.restart.is_some() {
-            // Questions stay open, whatever becomes of the attempt.
-            self.unfinished.retain(|part| part.kind.is_of_server());
+        if Header::of(&chunk.body).restart.is_some() {
+            self.restart();
         }
-        match (part_of(chunk), self.unfinished.last_mut()) {
-            (Some(part), Some(last)) if part.is_plain_text() && last.is_plain_text() => last.extend(part),
-            (part, _) => self.unfinished.extend(part),
+        self.append(chunk);
+    }
+
+    /// Discards the unfinished step. Returns the parts that are gone or have changed.
+    pub fn restart(&mut self) -> Vec<Part> {
+        // Questions stay open, whatever becomes of the attempt.
+        let mut discarded: Vec<Part> =
+            self.parts.extract_if(self.kept.., |part| !part.kind.is_of_server()).collect();
+        for (place, savepoint) in std::mem::take(&mut self.extended) {
+            discarded.push(self.parts[place].clone());
+            self.parts[place].roll_back(savepoint);
         }
+        self.places = self
+            .parts
+            .iter()
+            .enumerate()
+            .filter_map(|(place, part)| Some((identity(part)?, place)))
+            .collect();
+        self.split_at = self.split_at.and(Some(self.parts.len()));
+        discarded
+    }
+
+    /// Like [`Self::add`], for a caller that has dealt with the chunk's restart.
+    pub fn append(&mut self, chunk: &Chunk) -> Option<Added> {
         self.last_seq = chunk.seq;
-        if is_kept(chunk, header.kind, self.keep_seq) {
+        self.bytes += output_bytes(chunk);
+        let part = part_of(chunk)?;
+        let kind = part.kind;
+        if kind == PartKind::Data && part.is("transient") {
+            return Some(Added::Transient(part));
+        }
+        let place = self.insert(part);
+        if kind.ends_text() {
+            self.split_at = self.split_at.and(Some(self.parts.len()));
+        }
+        if is_kept(chunk, kind, self.keep_seq) {
             self.keep_seq = chunk.seq;
-            self.finish_step();
+            self.kept = self.parts.len();
+            self.extended.clear();
         }
+        Some(Added::At(place))
     }
 
-    fn finish_step(&mut self) {
-        for part in std::mem::take(&mut self.unfinished) {
-            self.insert(part);
-        }
-    }
-
-    fn insert(&mut self, part: Part) {
-        let name = part.string("name").filter(|_| part.kind == PartKind::Data);
-        let identity = part.string("id").map(|id| (part.kind, id, name));
+    fn insert(&mut self, part: Part) -> usize {
+        let identity = identity(&part);
+        let is_text = matches!(part.kind, PartKind::Text | PartKind::Reasoning);
+        let is_same_sort =
+            |last: &Part| is_text && last.kind == part.kind && last.get("parent") == part.get("parent");
         let earlier = match &identity {
-            Some(identity) => self.places.get(identity).and_then(|place| self.parts.get_mut(*place)),
-            None if matches!(part.kind, PartKind::Text | PartKind::Reasoning) => self
-                .parts
-                .last_mut()
-                .filter(|last| last.kind == part.kind && last.get("parent") == part.get("parent")),
-            None => None,
+            Some(identity) => self.places.get(identity).copied(),
+            None => self.parts.len().checked_sub(1).filter(|last| is_same_sort(&self.parts[*last])),
         };
-        if let Some(earlier) = earlier.filter(|earlier| !earlier.is("done")) {
-            return earlier.extend(part);
+        let first_open = self.split_at.filter(|_| is_text || part.kind == PartKind::Step).unwrap_or(0);
+        let Some(place) = earlier.filter(|place| *place >= first_open && !self.parts[*place].is("done"))
+        else {
+            self.places.extend(identity.map(|identity| (identity, self.parts.len())));
+            self.parts.push(part);
+            return self.parts.len() - 1;
+        };
+        if place < self.kept {
+            self.extended.entry(place).or_insert_with(|| self.parts[place].savepoint());
         }
-        self.places.extend(identity.map(|identity| (identity, self.parts.len())));
-        self.parts.push(part);
+        self.parts[place].extend(part);
+        place
     }
 
     /// The parts up to `keep_seq`, from which a new attempt continues.
     #[must_use]
-    pub fn into_kept(self) -> Vec<Part> {
+    pub fn into_kept(mut self) -> Vec<Part> {
+        self.restart();
+        self.parts.truncate(self.kept);
         self.parts
     }
 
     /// The parts up to `last_seq`.
     #[must_use]
-    pub fn into_parts(mut self) -> Vec<Part> {
-        self.finish_step();
+    pub fn parts(&self) -> &[Part] {
+        &self.parts
+    }
+
+    #[must_use]
+    pub fn into_parts(self) -> Vec<Part> {
         self.parts
     }
 
     /// The parts of a task that has ended, with its output if it completed.
     #[must_use]
     pub fn into_ended(self, output: Option<&Json>) -> Vec<Part> {
-        let seq = Some(self.last_seq);
-        let mut parts = self.into_parts();
+        let Self { mut parts, last_seq, .. } = self;
         let mut added = missing_results(&parts);
-        let is_text = |part: &Part| {
-            part.kind == PartKind::Text
-                && part.get("parent").is_none()
-                && part.text.as_ref().is_some_and(|text| !text.is_empty())
-        };
-        if !parts.iter().any(is_text) {
+        if !parts.iter().any(Part::is_answer_text) {
             added.extend(output.and_then(|output| Part::of_document("output", output)));
         }
-        added.iter_mut().for_each(|part| part.seq = seq);
+        added.iter_mut().for_each(|part| part.seq = Some(last_seq));
         parts.extend(added);
         parts
     }

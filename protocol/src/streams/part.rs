@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::ser::SerializeMap;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
@@ -57,7 +57,12 @@ impl PartKind {
         Self::parse(std::str::from_utf8(&rest[..memchr::memchr(b'"', rest)?]).ok()?)
     }
 
-    pub(super) const fn is_of_server(self) -> bool {
+    /// Whether doors end the open texts at it.
+    pub(crate) const fn ends_text(self) -> bool {
+        matches!(self, Self::Step | Self::Wait | Self::Answer)
+    }
+
+    pub(crate) const fn is_of_server(self) -> bool {
         matches!(self, Self::Wait | Self::Answer)
     }
 
@@ -107,6 +112,13 @@ pub struct Part {
     fields: Fields,
 }
 
+/// A part as it was before it grew.
+#[derive(Debug)]
+pub(super) struct Savepoint {
+    text_bytes: Option<usize>,
+    fields: Fields,
+}
+
 impl Part {
     #[must_use]
     pub const fn new(kind: PartKind) -> Self {
@@ -131,6 +143,17 @@ impl Part {
     pub fn with(mut self, field: &str, value: &(impl Serialize + ?Sized)) -> Self {
         self.fields.insert(field.to_owned(), Json::of(value));
         self
+    }
+
+    /// Like [`Self::with`], if there is a value.
+    #[must_use]
+    pub fn with_some(self, field: &str, value: Option<impl Serialize>) -> Self {
+        value.iter().fold(self, |part, value| part.with(field, value))
+    }
+
+    #[must_use]
+    pub fn with_text(self, text: impl Into<String>) -> Self {
+        Self { text: Some(text.into()), ..self }
     }
 
     /// Reads a part of one of these types. Errors name the field below `path`.
@@ -186,12 +209,52 @@ impl Part {
         self.get(field).is_some_and(|value| value.as_bytes() == b"true")
     }
 
-    pub(super) fn is_plain_text(&self) -> bool {
-        self.kind == PartKind::Text && self.fields.is_empty()
+    /// The field `text`, or a call's `arguments`; empty without one.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        self.text.as_deref().unwrap_or_default()
+    }
+
+    /// Whether it is the task's own, and not a sub-agent's.
+    #[must_use]
+    pub fn is_own(&self) -> bool {
+        self.get("parent").is_none()
+    }
+
+    #[must_use]
+    pub fn is_answer_text(&self) -> bool {
+        self.kind == PartKind::Text && self.is_own() && !self.text().is_empty()
+    }
+
+    /// An answer to a descendant does not, since it may come in the middle of anything.
+    #[must_use]
+    pub fn ends_step(&self) -> bool {
+        let is_plain_answer =
+            self.get("task_id").is_none() && (self.get("ends_step").is_none() || self.is("ends_step"));
+        self.kind == PartKind::Step || self.kind == PartKind::Answer && is_plain_answer
+    }
+
+    /// Whether one chunk could carry both this delta and the next.
+    #[must_use]
+    pub fn is_continued_by(&self, next: &Self) -> bool {
+        let has_deltas = matches!(self.kind, PartKind::Text | PartKind::Reasoning | PartKind::ToolCall);
+        has_deltas && self.kind == next.kind && self.fields == next.fields && !self.is("done")
+    }
+
+    pub(super) fn savepoint(&self) -> Savepoint {
+        Savepoint { text_bytes: self.text.as_ref().map(String::len), fields: self.fields.clone() }
+    }
+
+    pub(super) fn roll_back(&mut self, Savepoint { text_bytes, fields }: Savepoint) {
+        self.fields = fields;
+        match self.text.as_mut().zip(text_bytes) {
+            Some((text, bytes)) => text.truncate(bytes),
+            None => self.text = None,
+        }
     }
 
     /// Appends the text of a later chunk, merges its `extra` by protocol, and takes its other fields.
-    pub(super) fn extend(&mut self, later: Self) {
+    pub(crate) fn extend(&mut self, later: Self) {
         if let Some(text) = later.text {
             self.text.get_or_insert_default().push_str(&text);
         }
@@ -214,6 +277,18 @@ fn merge_field(fields: &mut Fields, name: String, value: Json, levels: u8) {
         merge_field(&mut merged, inner, value, levels - 1);
     }
     fields.insert(name, Json::of(&merged));
+}
+
+/// Reads a folded part.
+impl<'de> Deserialize<'de> for Part {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut fields = Fields::deserialize(deserializer)?;
+        let kind: Option<PartKind> = fields.remove("type").and_then(|kind| kind.parse().ok());
+        let kind = kind.ok_or_else(|| serde::de::Error::missing_field("type"))?;
+        let text = kind.text_field().and_then(|name| fields.remove(name)?.parse().ok());
+        let seq = fields.remove("seq").and_then(|seq| seq.parse().ok());
+        Ok(Self { kind, text, seq, fields })
+    }
 }
 
 /// The type comes first, for [`PartKind::of_encoded`].

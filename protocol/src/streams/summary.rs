@@ -1,10 +1,9 @@
 //! What a stream's writer must know of all its chunks, even those that have left memory.
 
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use super::chunk::{Chunk, Header, ServerPart};
-use super::part::PartKind;
+use super::part::{Part, PartKind};
 
 /// About the bytes of a body that are neither content nor part.
 const ENVELOPE_BYTES: usize = 96;
@@ -35,8 +34,12 @@ impl Summary {
         self.last_seq = chunk.seq;
         self.attempt = header.attempt;
         self.server_parts += u32::from(ServerPart::wrote(chunk));
-        self.output_bytes += chunk.body.as_bytes().len().saturating_sub(ENVELOPE_BYTES).max(1);
+        self.output_bytes += output_bytes(chunk);
     }
+}
+
+pub(super) fn output_bytes(chunk: &Chunk) -> usize {
+    chunk.body.as_bytes().len().saturating_sub(ENVELOPE_BYTES).max(1)
 }
 
 /// Whether a restart keeps all up to this chunk. The server's parts that directly follow a step belong to no unfinished one.
@@ -44,21 +47,11 @@ pub(super) fn is_kept(chunk: &Chunk, kind: PartKind, keep_seq: u64) -> bool {
     kind.is_of_server() && keep_seq + 1 == chunk.seq || ends_step(chunk, kind)
 }
 
-/// An answer to a descendant does not, since it may come in the middle of anything.
 pub(super) fn ends_step(chunk: &Chunk, kind: PartKind) -> bool {
     #[derive(Deserialize)]
     struct Body {
-        part: Answer,
-    }
-    #[derive(Deserialize)]
-    struct Answer {
-        task_id: Option<IgnoredAny>,
-        ends_step: Option<bool>,
+        part: Part,
     }
     kind == PartKind::Step
-        || kind == PartKind::Answer
-            && chunk
-                .body
-                .parse()
-                .is_ok_and(|Body { part }| part.task_id.is_none() && part.ends_step != Some(false))
+        || kind == PartKind::Answer && chunk.body.parse().is_ok_and(|Body { part }| part.ends_step())
 }

@@ -201,6 +201,12 @@ impl Task {
         self.queue.as_ref()?.links.turn_of()
     }
 
+    /// Whether its input is that of a turn.
+    #[must_use]
+    pub fn has_message(&self) -> bool {
+        self.queue.as_ref().is_some_and(|record| record.links.has_message || record.links.turn_of().is_some())
+    }
+
     /// Those that are open.
     pub fn questions(&self) -> impl Iterator<Item = &Question> {
         self.queue.iter().flat_map(|record| record.waits.questions())

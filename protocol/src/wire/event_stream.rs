@@ -62,6 +62,14 @@ pub fn write_event(out: &mut Vec<u8>, place: Option<Place>, name: &str, data: &[
     out.extend_from_slice(b"\n\n");
 }
 
+/// Writes an event that has neither name nor id.
+pub fn write_data(out: &mut Vec<u8>, data: &[u8]) {
+    out.reserve(data.len() + 8);
+    out.extend_from_slice(b"data: ");
+    out.extend_from_slice(&one_line(data));
+    out.extend_from_slice(b"\n\n");
+}
+
 /// Writes the client's reconnection delay.
 pub fn write_retry(out: &mut Vec<u8>, wait_ms: u64) {
     out.extend_from_slice(format!("retry: {wait_ms}\n").as_bytes());

@@ -104,6 +104,21 @@ pub struct TurnEntry {
     pub version: u64,
 }
 
+/// What a client knows a turn by.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TurnName {
+    Task(TaskId),
+    Key(String),
+    /// The id of its message. Of several such turns, the newest is meant.
+    Message(String),
+}
+
+/// What the store keeps of a turn's key.
+#[must_use]
+pub fn stored_key(conversation: ConversationId, key: &str) -> [u8; 16] {
+    id_of(&[conversation.as_bytes(), key.as_bytes()])
+}
+
 /// A turn that has no place yet.
 #[derive(Clone, Debug)]
 pub struct NewTurn {

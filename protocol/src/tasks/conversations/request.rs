@@ -168,7 +168,7 @@ impl Message<Part> {
         let role = self.role.filter(|role| role == "user" || role == "assistant")?;
         let texts = self.parts.into_iter().filter(|part| part.kind == PartKind::Text);
         let parts: Vec<Part> = texts.filter_map(|part| part.text.map(Part::of_text)).collect();
-        (!parts.is_empty()).then(|| Self { role: Some(role), ..Self::of(parts) })
+        (!parts.is_empty()).then(|| Self { id: self.id, role: Some(role), ..Self::of(parts) })
     }
 }
 
@@ -194,6 +194,11 @@ fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusa
 }
 
 impl TurnRequest {
+    #[must_use]
+    pub fn of_message(message: Json, options: Option<Json>, context: Option<Json>) -> Self {
+        Self { message: Some(message), options, context, ..Self::default() }
+    }
+
     /// Checks the turn's own fields. Returns its input and its message's id. An end user's context is not trusted.
     pub fn read(&self, is_trusted: bool, limits: &Limits) -> Result<(TurnInput, Option<String>), Refusal> {
         if self.input.is_some() {
@@ -242,7 +247,7 @@ impl TurnInput {
             text: String,
             options: Option<Json>,
         }
-        if task.turn_of().is_some() {
+        if task.has_message() {
             return task.input.parse().unwrap_or_default();
         }
         match read_object(task.input.as_str()) {

@@ -29,6 +29,9 @@ pub struct Links {
     pub ancestors: Vec<TaskId>,
     #[serde(skip_serializing_if = "is_default")]
     pub has_children: bool,
+    /// Whether it has the input of a turn without being one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_message: bool,
     /// Whether its content went with its conversation.
     #[serde(skip_serializing_if = "is_default")]
     pub is_erased: bool,

@@ -228,6 +228,7 @@ impl QueueRecord {
         record.terms.rules.deadline_at =
             self.terms.rules.deadline_at.map(|at| now.plus_ms(at.ms_since(created_at)));
         record.retry_of = Some(task);
+        record.links.has_message = self.links.has_message;
         record
     }
 }

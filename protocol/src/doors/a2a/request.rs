@@ -1,0 +1,227 @@
+//! A client's JSON-RPC call.
+
+use super::content::{in_camel_case, read_part};
+use super::error::{
+    CONTENT_TYPE_NOT_SUPPORTED, Error, INVALID_REQUEST, METHOD_NOT_FOUND, NO_PUSH, UNSUPPORTED,
+    VERSION_NOT_SUPPORTED,
+};
+use super::view::State;
+use super::{A2A, VERSION};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::TaskId;
+use crate::base::json::{Json, read_object};
+use crate::base::time::Timestamp;
+use crate::doors::history::{Message, text_or_data};
+use crate::doors::object::{Object, invalid, object};
+use crate::doors::questions::{answer, first_for, text_answer};
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::conversations::request::TurnRequest;
+use crate::tasks::questions::{Answer, AnswersRequest, Question, Respondent};
+use crate::tasks::task::Task;
+
+const PAGE_SIZE: usize = 50;
+const PAGE_SIZE_MAX: usize = 100;
+
+pub enum Call {
+    Send(Box<SendCall>),
+    Subscribe(String),
+    Get { task: String, history_length: Option<usize> },
+    List(ListCall),
+    Cancel(String),
+}
+
+/// When the reply to a message is complete.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Reply {
+    AtOnce,
+    AtEndOrWait,
+    Streamed,
+}
+
+pub struct SendCall {
+    pub task: Option<String>,
+    pub context: Option<String>,
+    pub reply: Reply,
+    pub history_length: Option<usize>,
+    pub options: Object,
+    message: Message,
+    sent: Object,
+}
+
+pub struct ListCall {
+    pub context: Option<String>,
+    pub state: Option<State>,
+    pub changed_after: Option<Timestamp>,
+    pub page_size: usize,
+    pub after: Option<TaskId>,
+    pub history_length: Option<usize>,
+    pub with_artifacts: bool,
+}
+
+/// Returns the call's id too, as it was written.
+pub fn read(body: &[u8], content_type: &str, version: &str, depth_max: usize) -> (Json, Result<Call, Error>) {
+    let envelope = Object::read(body, depth_max);
+    let id = envelope
+        .as_ref()
+        .map(|envelope| envelope.json("id"))
+        .ok()
+        .filter(|id| !b"{[tf".contains(&id.as_bytes()[0]));
+    let call = match envelope {
+        _ if !content_type.is_empty() && !content_type.ends_with("json") => {
+            Err(CONTENT_TYPE_NOT_SUPPORTED.saying("send application/json"))
+        }
+        Err(refusal) if refusal.code == ErrorCode::MalformedRequest => Err(refusal.into()),
+        _ if !version.is_empty() && !version.split('.').take(2).eq(VERSION.split('.')) => {
+            Err(VERSION_NOT_SUPPORTED.saying("this server speaks A2A 1.0"))
+        }
+        Ok(envelope)
+            if id.is_some() && envelope.text("jsonrpc") == "2.0" && envelope.string("method").is_some() =>
+        {
+            read_call(&envelope)
+        }
+        _ => Err(INVALID_REQUEST.saying("send one JSON-RPC 2.0 request")),
+    };
+    (id.unwrap_or_else(Json::null), call)
+}
+
+fn read_call(envelope: &Object) -> Result<Call, Error> {
+    let params = in_camel_case(&envelope.optional("params")?.unwrap_or_default());
+    Ok(match &*envelope.text("method") {
+        "SendMessage" => Call::Send(Box::new(SendCall::read(&params, false)?)),
+        "SendStreamingMessage" => Call::Send(Box::new(SendCall::read(&params, true)?)),
+        "SubscribeToTask" => Call::Subscribe(params.required("id")?),
+        "GetTask" => {
+            Call::Get { task: params.required("id")?, history_length: params.optional("historyLength")? }
+        }
+        "ListTasks" => Call::List(ListCall::read(&params)?),
+        "CancelTask" => Call::Cancel(params.required("id")?),
+        "GetExtendedAgentCard" => return Err(UNSUPPORTED.saying("there is no extended card")),
+        method if method.contains("TaskPushNotificationConfig") => return Err(no_push()),
+        _ => return Err(METHOD_NOT_FOUND.saying("Method not found: this server speaks A2A 1.0")),
+    })
+}
+
+fn no_push() -> Error {
+    NO_PUSH.saying("push notifications are not supported: subscribe to the task, or use Muster's webhooks")
+}
+
+/// Protobuf has an empty string for an absent one.
+fn given(fields: &Object, name: &str) -> Result<Option<String>, Refusal> {
+    Ok(fields.optional::<String>(name)?.filter(|text| !text.is_empty()))
+}
+
+impl SendCall {
+    fn read(params: &Object, is_streamed: bool) -> Result<Self, Error> {
+        let sent = in_camel_case(&params.required("message")?);
+        let configuration = in_camel_case(&params.optional("configuration")?.unwrap_or_default());
+        if configuration.has("taskPushNotificationConfig") {
+            return Err(no_push());
+        }
+        let parts: Vec<Part> = sent
+            .list("parts")?
+            .iter()
+            .map(|part| read_part(part, Object::default()))
+            .collect::<Result<_, _>>()?;
+        if parts.is_empty() {
+            return Err(invalid("message.parts", "must not be empty").into());
+        }
+        let id = given(&sent, "messageId")?.ok_or_else(|| invalid("message.messageId", "is missing"))?;
+        let extra = A2A.wrap(sent.without(&["messageId", "contextId", "taskId", "role", "parts"]));
+        let reply = match configuration.optional("returnImmediately")? {
+            _ if is_streamed => Reply::Streamed,
+            Some(true) => Reply::AtOnce,
+            _ => Reply::AtEndOrWait,
+        };
+        let for_worker = configuration.only(&["acceptedOutputModes"]).unless_empty();
+        Ok(Self {
+            task: given(&sent, "taskId")?,
+            context: given(&sent, "contextId")?,
+            reply,
+            history_length: configuration.optional("historyLength")?,
+            options: params
+                .without(&["message", "configuration", "tenant"])
+                .with("configuration", &for_worker),
+            message: Message { id: Some(id), parts, extra, ..Message::default() },
+            sent,
+        })
+    }
+
+    #[must_use]
+    pub fn turn(&self) -> TurnRequest {
+        let mut request = self.message.turn(A2A.wrap(self.options.clone()), &[]);
+        request.key.clone_from(&self.message.id);
+        request
+    }
+
+    /// For steering.
+    #[must_use]
+    pub fn text(&self) -> String {
+        self.message.parts.iter().filter_map(text_or_data).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Whether the same message has answered before. Its retry must not answer the next question too.
+    #[must_use]
+    pub fn is_repeated(&self, parts: &[Part]) -> bool {
+        let mut answers = parts.iter().filter(|part| part.kind == PartKind::Answer);
+        answers.any(|answer| A2A.extra(answer) == self.answer_extra())
+    }
+
+    fn answer_extra(&self) -> Object {
+        self.sent.only(&["messageId", "parts", "metadata", "extensions"])
+    }
+
+    /// None if the message steers.
+    pub fn answers(&self, open: &[Question], respondent: Respondent) -> Result<Vec<Answer>, Refusal> {
+        let data = || self.message.parts.iter().filter_map(|part| part.get("data"));
+        if let Some(listed) = data().find(|data| Object::of(Some(data)).has("answers")) {
+            return Ok(read_object::<AnswersRequest>(listed.as_str())?.answers);
+        }
+        let Some(question) = first_for(open, respondent) else { return Ok(Vec::new()) };
+        let text: String = self.message.parts.iter().map(Part::text).collect();
+        let given = match data().next().filter(|data| text.is_empty() && question.takes(data)) {
+            Some(data) => answer(question, data),
+            None => text_answer(question, &text),
+        };
+        Ok(vec![Answer { extra: A2A.wrap(self.answer_extra()), ..given }])
+    }
+}
+
+impl ListCall {
+    fn read(params: &Object) -> Result<Self, Refusal> {
+        let page_size = params.optional("pageSize")?.unwrap_or(PAGE_SIZE);
+        if !(1..=PAGE_SIZE_MAX).contains(&page_size) {
+            return Err(invalid("pageSize", "must be from 1 to 100"));
+        }
+        // The last is what the JavaScript client sends if it is given no state.
+        let state = params.get("status").filter(|state| {
+            !["0", "\"TASK_STATE_UNSPECIFIED\"", "\"UNRECOGNIZED\""].contains(&state.as_str())
+        });
+        let changed_after =
+            given(params, "statusTimestampAfter")?.map(|text| Timestamp::parse(&text)).transpose();
+        let after = given(params, "pageToken")?.map(|token| token.parse()).transpose();
+        Ok(Self {
+            context: given(params, "contextId")?,
+            state: state
+                .map(|state| State::read(state).ok_or_else(|| invalid("status", "must be a task's state")))
+                .transpose()?,
+            changed_after: changed_after
+                .map_err(|_| invalid("statusTimestampAfter", "must be a time in ISO 8601"))?,
+            page_size,
+            after: after.map_err(|_| invalid("pageToken", "must be a nextPageToken"))?,
+            history_length: params.optional("historyLength")?,
+            with_artifacts: params.optional("includeArtifacts")?.unwrap_or(false),
+        })
+    }
+
+    #[must_use]
+    pub fn matches(&self, task: &Task) -> bool {
+        self.state.is_none_or(|state| state == State::of(task))
+            && self.changed_after.is_none_or(|after| task.updated_at >= after)
+    }
+
+    #[must_use]
+    pub fn page(&self, tasks: &[Object], total: u64, next: Option<TaskId>) -> Object {
+        let token = next.map(|next| next.to_string()).unwrap_or_default();
+        object! { "tasks": tasks, "nextPageToken": token, "pageSize": self.page_size, "totalSize": total }
+    }
+}

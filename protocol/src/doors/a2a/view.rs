@@ -1,0 +1,183 @@
+//! A task as A2A shows it.
+
+use super::A2A;
+use super::artifacts::{STATUS, artifacts};
+use super::content::{write_answer, write_message, write_part};
+use crate::base::ids::TaskId;
+use crate::base::json::Json;
+use crate::base::text_forms::text_forms;
+use crate::base::time::Timestamp;
+use crate::doors::follower::{Output, failure};
+use crate::doors::history::{Turn, seq_of};
+use crate::doors::object::{Object, object};
+use crate::doors::questions::prompts;
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::questions::Question;
+use crate::tasks::task::{Ending, Note, Task, TaskStatus};
+
+/// The type of the error of a task that a relayed server has rejected.
+pub(super) const REJECTED: &str = "rejected";
+
+text_forms! {
+    /// In the order of their numbers, from 1.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum State {
+        Submitted = "TASK_STATE_SUBMITTED",
+        Working = "TASK_STATE_WORKING",
+        Completed = "TASK_STATE_COMPLETED",
+        Failed = "TASK_STATE_FAILED",
+        Canceled = "TASK_STATE_CANCELED",
+        InputRequired = "TASK_STATE_INPUT_REQUIRED",
+        Rejected = "TASK_STATE_REJECTED",
+        AuthRequired = "TASK_STATE_AUTH_REQUIRED",
+    }
+}
+
+impl State {
+    pub(super) fn read(json: &Json) -> Option<Self> {
+        match json.parse::<usize>() {
+            Ok(number) => Self::ALL.get(number.checked_sub(1)?).copied(),
+            Err(_) => Self::parse(&json.parse::<String>().ok()?),
+        }
+    }
+
+    pub(super) fn of(task: &Task) -> Self {
+        let waiting = task.questions().next().map(Self::of_question);
+        Ending::of(task).as_ref().map(Self::of_ending).or(waiting).unwrap_or_else(|| Self::of_running(task))
+    }
+
+    fn of_running(task: &Task) -> Self {
+        let was_claimed = task.status != TaskStatus::Pending
+            || task.queue.as_ref().is_some_and(|record| record.attempt > 0);
+        if was_claimed { Self::Working } else { Self::Submitted }
+    }
+
+    fn of_question(question: &Question) -> Self {
+        let needs_credential =
+            A2A.fields_in(question.extra.as_ref()).text("state") == Self::AuthRequired.as_str();
+        if needs_credential { Self::AuthRequired } else { Self::InputRequired }
+    }
+
+    fn of_ending(ending: &Ending) -> Self {
+        match ending.status {
+            TaskStatus::Completed => Self::Completed,
+            TaskStatus::Cancelled => Self::Canceled,
+            _ if failure(ending).0 == REJECTED => Self::Rejected,
+            _ => Self::Failed,
+        }
+    }
+
+    /// The status of all tasks in this state, if they have the same.
+    #[must_use]
+    pub const fn status(self) -> Option<TaskStatus> {
+        match self {
+            Self::Submitted => Some(TaskStatus::Pending),
+            Self::Completed => Some(TaskStatus::Completed),
+            Self::Failed | Self::Rejected => Some(TaskStatus::Failed),
+            Self::Canceled => Some(TaskStatus::Cancelled),
+            Self::Working | Self::InputRequired | Self::AuthRequired => None,
+        }
+    }
+}
+
+/// All that it takes to show a task, besides its output.
+pub struct TaskView {
+    pub(super) id: TaskId,
+    pub context: String,
+    /// Its state while it neither waits nor has ended.
+    pub(super) running: State,
+    pub updated_at: Timestamp,
+    pub(super) message: Option<Object>,
+    pub(super) steering: Vec<Object>,
+    history_length: usize,
+}
+
+impl TaskView {
+    /// Of a task that nobody has claimed yet.
+    #[must_use]
+    pub fn of_new(turn: Turn, context: String, now: Timestamp, history_length: Option<usize>) -> Self {
+        let id = turn.id;
+        let message = Turn { context: None, ..turn }.into_messages().next().as_ref().map(write_message);
+        let history_length = history_length.unwrap_or(usize::MAX);
+        Self {
+            id,
+            context,
+            running: State::Submitted,
+            updated_at: now,
+            message,
+            steering: Vec::new(),
+            history_length,
+        }
+    }
+
+    #[must_use]
+    pub fn of(task: &Task, context: String, steering: &[Note], history_length: Option<usize>) -> Self {
+        let message = |note: &Note| object! { "messageId": note.id, "role": "ROLE_USER", "parts": [object! { "text": note.content }] };
+        Self {
+            running: State::of_running(task),
+            steering: steering.iter().map(message).collect(),
+            ..Self::of_new(Turn::of(task), context, task.updated_at, history_length)
+        }
+    }
+
+    pub(super) fn ids(&self) -> Object {
+        object! { "taskId": self.id, "contextId": self.context }
+    }
+
+    /// A message of the agent. `relayed` has the fields of a server's.
+    pub(super) fn said(&self, seq: u64, parts: &[Object], relayed: &Object) -> Option<Object> {
+        let own = object! { "messageId": format!("{}-{seq}", self.id), "role": "ROLE_AGENT", "parts": parts };
+        (!parts.is_empty())
+            .then(|| relayed.only(&["messageId", "metadata", "extensions"]).or(own).or(self.ids()))
+    }
+
+    pub(super) fn waiting(&self, parts: &[Part], open: &[Question]) -> Object {
+        let Some(first) = open.first() else { return object! { "state": self.running.as_str() } };
+        let relayed = A2A.fields_in(first.extra.as_ref()).object("message");
+        let mut said = relayed.objects("parts");
+        said.extend(said.is_empty().then(|| object! { "text": prompts(open) }));
+        let questions: Vec<Question> =
+            open.iter().map(|question| Question { extra: None, ..question.clone() }).collect();
+        said.push(object! { "data": object! { "questions": questions } });
+        object! { "state": State::of_question(first).as_str(), "message": self.said(parts.last().map_or(0, seq_of), &said, &relayed) }
+    }
+
+    pub(super) fn ended(&self, parts: &[Part], ending: &Ending) -> Object {
+        let last_words: Vec<&Part> =
+            parts.iter().filter(|part| A2A.extra(part).text(STATUS) == State::Completed.as_str()).collect();
+        let said = match ending.status {
+            TaskStatus::Failed => vec![object! { "text": failure(ending).1 }],
+            _ => last_words.iter().copied().filter_map(write_part).collect(),
+        };
+        let relayed = last_words.first().map(|part| A2A.extra(part)).unwrap_or_default();
+        object! { "state": State::of_ending(ending).as_str(), "message": self.said(parts.last().map_or(0, seq_of) + 1, &said, &relayed) }
+    }
+
+    pub(super) fn with_status(&self, parts: &[Part], status: Object) -> Object {
+        let artifacts: Vec<Object> = artifacts(parts)
+            .iter()
+            .map(|artifact| artifact.head.clone().with("parts", &artifact.written_parts()))
+            .collect();
+        let answers = parts.iter().filter(|part| part.kind == PartKind::Answer).map(write_answer);
+        let history = self.message.iter().cloned().chain(answers).chain(self.steering.iter().cloned());
+        let history: Vec<Object> = history.map(|message| self.ids().or(message)).collect();
+        let history = &history[history.len().saturating_sub(self.history_length)..];
+        object! {
+            "id": self.id,
+            "contextId": self.context,
+            "status": status.with("timestamp", &self.updated_at),
+            "artifacts": Some(&artifacts).filter(|artifacts| !artifacts.is_empty()),
+            "history": Some(history).filter(|history| !history.is_empty()),
+            "metadata": parts.iter().rev().find_map(|part| A2A.event(part)?.get("metadata").cloned()),
+        }
+    }
+
+    #[must_use]
+    pub fn show(&self, output: &Output) -> Object {
+        let parts = output.parts();
+        let status = output
+            .ending()
+            .map_or_else(|| self.waiting(parts, &output.questions()), |ending| self.ended(parts, ending));
+        self.with_status(parts, status)
+    }
+}

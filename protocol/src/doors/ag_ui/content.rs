@@ -1,0 +1,75 @@
+//! The `content` of a user's message: a string, or a list of texts and media.
+
+use super::AG_UI;
+use crate::base::error_code::Refusal;
+use crate::base::json::Json;
+use crate::doors::history::{base64_in, file_part, text_or_data};
+use crate::doors::object::{Object, object};
+use crate::streams::part::{Part, PartKind};
+
+const MEDIA: &[&str] = &["image", "audio", "video", "document", "binary"];
+
+pub(super) fn read(message: &Object) -> Result<Vec<Part>, Refusal> {
+    match message.string("content") {
+        Some(text) => Ok(vec![Part::of_text(text)]),
+        None => message.list("content")?.iter().map(read_item).collect(),
+    }
+}
+
+fn read_item(item: &Object) -> Result<Part, Refusal> {
+    let kind: String = item.required("type")?;
+    if kind == "text" {
+        return Ok(AG_UI.with_extra(Part::of_text(item.required("text")?), item.without(&["text"])));
+    }
+    let source = match kind.as_str() {
+        // The form before 1.0.
+        "binary" if item.has("data") => item.clone().with("type", "data").with("value", &item.get("data")),
+        "binary" => item.clone().with("type", "url").with("value", &item.get("url")),
+        _ => item.object("source"),
+    };
+    let url = match (&*source.kind(), source.string("value")) {
+        ("url", Some(url)) => url,
+        ("data", Some(data)) => format!("data:{};base64,{data}", source.text("mimeType")),
+        _ => return Ok(AG_UI.raw(item)),
+    };
+    let media_type = source
+        .string("mimeType")
+        .unwrap_or_else(|| format!("{}/*", if MEDIA[..3].contains(&&*kind) { &kind } else { "*" }));
+    let extra = if kind == "binary" { Object::default() } else { item.without(&["source"]) };
+    Ok(AG_UI.with_extra(file_part(&url, Some(media_type), item.string("filename")), extra))
+}
+
+pub(super) fn write(parts: &[Part]) -> Json {
+    if parts
+        .iter()
+        .all(|part| matches!(part.kind, PartKind::Text | PartKind::Data) && AG_UI.extra(part).is_empty())
+    {
+        return Json::of(&text(parts));
+    }
+    Json::of(&parts.iter().filter_map(write_item).collect::<Vec<_>>())
+}
+
+pub(super) fn text(parts: &[Part]) -> String {
+    parts.iter().filter_map(text_or_data).collect::<Vec<_>>().join("\n")
+}
+
+/// Only text and media, since a user may have written any `raw` part and any `extra`.
+fn write_item(part: &Part) -> Option<Object> {
+    let item = match part.kind {
+        PartKind::Raw => AG_UI.event(part)?,
+        PartKind::File => {
+            let url = part.string("url")?;
+            let media_type = part.string("media_type")?;
+            let source = match base64_in(&url) {
+                Some((_, data)) => object! { "type": "data", "value": data, "mimeType": media_type },
+                None => {
+                    object! { "type": "url", "value": url, "mimeType": (!media_type.ends_with('*')).then_some(&media_type) }
+                }
+            };
+            let kind = MEDIA[..3].iter().find(|kind| media_type.starts_with(**kind)).unwrap_or(&"document");
+            AG_UI.extra(part).with("source", &source).or(object! { "type": kind })
+        }
+        _ => return Some(object! { "type": "text", "text": text_or_data(part)? }.or(AG_UI.extra(part))),
+    };
+    Some(item).filter(|item| MEDIA.contains(&&*item.kind()))
+}

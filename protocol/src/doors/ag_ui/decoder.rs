@@ -1,0 +1,343 @@
+//! Posts a turn as a run, and reads the run's events as parts.
+
+use std::collections::{HashMap, HashSet};
+
+use super::messages::Messages;
+use super::request::{approves, read_message, result_extra};
+use super::{AG_UI, REQUEST_FIELDS, state};
+use crate::base::error_code::Refusal;
+use crate::doors::history::{data_part, whole_arguments};
+use crate::doors::object::{Object, invalid, object};
+use crate::doors::questions::{asked_in, open_calls};
+use crate::doors::relay::{Claimed, Decoder, Exchange, Failure, Outcome, tool_question};
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::questions::{Question, QuestionKind};
+use crate::tasks::queues::id_of;
+
+/// They would keep deltas from being joined, and some servers put a whole model response into each `rawEvent`.
+const OF_TRANSPORT: &[&str] = &["timestamp", "rawEvent"];
+/// What the parts of texts and calls have in fields of their own.
+const OF_PARTS: &[&str] = &["type", "delta", "role", "toolCallId", "toolCallName", "subagentRunId"];
+
+#[must_use]
+pub fn exchange(claimed: &Claimed) -> Exchange {
+    let mut history = claimed.messages();
+    for call in history
+        .iter_mut()
+        .flat_map(|message| &mut message.parts)
+        .filter(|part| part.kind == PartKind::ToolCall)
+    {
+        call.text = Some(whole_arguments(call.text()).into());
+    }
+    let mut messages = Messages::of(&history).list();
+    messages.retain(|message| message.text("role") != "activity");
+    let options = claimed.options(AG_UI, REQUEST_FIELDS);
+    let run_id = uuid::Builder::from_random_bytes(id_of(&[
+        claimed.turn.id.as_bytes(),
+        &claimed.attempt.to_be_bytes(),
+    ]));
+    let body = object! {
+        "threadId": claimed.thread,
+        "runId": run_id.into_uuid().to_string(),
+        "messages": messages,
+        "state": state::apply(&state::events_of(claimed.earlier.iter().chain([&claimed.turn]))),
+        "resume": Some(resume(&claimed.turn.parts)).filter(|entries| !entries.is_empty()),
+    };
+    let usual = object! { "tools": [(); 0], "context": [(); 0], "forwardedProps": Object::default(), "protocolVersion": "1.0" };
+    let open_calls = open_calls(&claimed.turn.parts);
+    let decoder = RunDecoder {
+        client_tools: options.objects("tools").iter().filter_map(|tool| tool.string("name")).collect(),
+        known_messages: messages.iter().filter_map(|message| message.string("id")).collect(),
+        earlier_calls: open_calls.clone(),
+        open_calls,
+        ..RunDecoder::default()
+    };
+    (body.or(options).or(usual), Box::new(decoder))
+}
+
+/// The answers to the last interrupts, unless a run has finished a step with them.
+fn resume(parts: &[Part]) -> Vec<Object> {
+    let questions: Vec<Question> =
+        parts.iter().flat_map(asked_in).filter(|question| question.kind != QuestionKind::Tool).collect();
+    let since = parts.iter().rposition(|part| part.kind != PartKind::Answer).map_or(0, |place| place + 1);
+    let entry = |answer: &Part| {
+        let question =
+            questions.iter().find(|question| answer.string("question").as_ref() == Some(&question.id))?;
+        let id = AG_UI.fields_in(question.extra.as_ref()).string("id").unwrap_or_else(|| question.id.clone());
+        let sent = AG_UI.extra(answer).only(&["status", "payload", "metadata"]);
+        let is_approval = question.kind == QuestionKind::Approval;
+        let entry = match answer.get("value") {
+            _ if sent.has("status") && (!is_approval || approves(&sent) == answer.is("value")) => sent,
+            None => object! { "status": "cancelled" },
+            Some(value) if is_approval && Object::of(question.schema.as_ref()).kind() != "boolean" => {
+                object! { "status": "resolved", "payload": object! { "approved": value, "reason": answer.get("reason") } }
+            }
+            Some(value) => object! { "status": "resolved", "payload": value },
+        };
+        Some(entry.with("interruptId", &id))
+    };
+    parts[since..].iter().filter_map(entry).collect()
+}
+
+/// A text, reasoning or call that has started and not ended.
+struct Open {
+    id: String,
+    /// The part that extends it, without a delta.
+    part: Part,
+    /// Whether `…_CHUNK` events write it, which have no end of their own.
+    is_chunked: bool,
+    has_text: bool,
+}
+
+#[derive(Default)]
+struct RunDecoder {
+    open: Vec<Open>,
+    /// Those without a result.
+    open_calls: Vec<String>,
+    /// Those that were open before this run. Some servers repeat them.
+    earlier_calls: Vec<String>,
+    /// The tool of each call in this run.
+    tools: HashMap<String, String>,
+    client_tools: HashSet<String>,
+    known_messages: HashSet<String>,
+    has_results: bool,
+    has_text: bool,
+}
+
+impl RunDecoder {
+    /// A new message begins a step once all calls have their results.
+    fn before_message(&mut self, parts: &mut Vec<Part>) {
+        if self.open_calls.is_empty() && self.open.is_empty() && std::mem::take(&mut self.has_results) {
+            parts.push(Part::new(PartKind::Step));
+        }
+    }
+
+    fn start(
+        &mut self,
+        kind: PartKind,
+        id: String,
+        event: &Object,
+        parts: &mut Vec<Part>,
+    ) -> Result<usize, Refusal> {
+        self.before_message(parts);
+        let part = Part::new(kind).with("id", &id).with_some("parent", event.string("subagentRunId"));
+        let mut extra = event.without(OF_PARTS);
+        let mut first = part.clone();
+        if kind == PartKind::ToolCall {
+            let name: String = event.required("toolCallName")?;
+            first = first.with("name", &name);
+            // Without one the client makes a message with the call's id.
+            extra = extra.or(object! { "parentMessageId": id });
+            self.tools.insert(id.clone(), name);
+            self.open_calls.push(id.clone());
+        }
+        self.known_messages.insert(id.clone());
+        parts.push(AG_UI.with_extra(first, extra));
+        self.open.push(Open { id, part, is_chunked: event.kind().ends_with("_CHUNK"), has_text: false });
+        Ok(self.open.len() - 1)
+    }
+
+    fn streamed(
+        &mut self,
+        kind: PartKind,
+        stage: &str,
+        event: &Object,
+        parts: &mut Vec<Part>,
+    ) -> Result<(), Refusal> {
+        let field = if kind == PartKind::ToolCall { "toolCallId" } else { "messageId" };
+        let id: Option<String> = event.optional(field)?;
+        if kind == PartKind::ToolCall && id.as_ref().is_some_and(|id| self.earlier_calls.contains(id)) {
+            return Ok(());
+        }
+        let is_meant =
+            |open: &Open| open.part.kind == kind && id.as_ref().map_or(open.is_chunked, |id| *id == open.id);
+        let place = match (self.open.iter().rposition(is_meant), stage) {
+            (Some(place), _) => place,
+            (None, "START" | "CHUNK") => {
+                self.end_chunked(event, kind == PartKind::ToolCall, parts);
+                self.start(kind, event.required(field)?, event, parts)?
+            }
+            (None, _) => return Err(invalid(field, "must name something that has started")),
+        };
+        let delta: Option<String> = if matches!(stage, "CONTENT" | "ARGS") {
+            Some(event.required("delta")?)
+        } else {
+            event.optional("delta")?
+        };
+        let metadata = event.only(&["metadata"]);
+        if stage == "END" {
+            parts.push(AG_UI.with_extra(self.open.remove(place).part.with("done", &true), metadata));
+        } else if let Some(delta) = delta.filter(|delta| !delta.is_empty()) {
+            let open = &mut self.open[place];
+            // After a snapshot, a text goes on in a new part.
+            let id = (kind != PartKind::ToolCall && !std::mem::replace(&mut open.has_text, true))
+                .then_some(&open.id);
+            self.has_text |= kind == PartKind::Text;
+            parts.push(AG_UI.with_extra(open.part.clone().with_text(delta), metadata.with("messageId", &id)));
+        }
+        Ok(())
+    }
+
+    /// Ends what the chunks of this event's agent have written. The chunks of parallel calls may alternate.
+    fn end_chunked(&mut self, event: &Object, keeps_calls: bool, parts: &mut Vec<Part>) {
+        let has_ended = |open: &mut Open| {
+            open.is_chunked
+                && open.part.get("parent") == event.get("subagentRunId")
+                && !(keeps_calls && open.part.kind == PartKind::ToolCall)
+        };
+        parts.extend(self.open.extract_if(.., has_ended).map(|open| open.part.with("done", &true)));
+    }
+
+    fn result(&mut self, message: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
+        let call: String = message.required("toolCallId")?;
+        self.end_chunked(message, false, parts);
+        self.open_calls.retain(|open| *open != call);
+        self.earlier_calls.retain(|earlier| *earlier != call);
+        self.has_results = true;
+        self.has_text = false;
+        let result =
+            Part::new(PartKind::ToolResult).with("call", &call).with("output", &message.json("content"));
+        parts.push(
+            AG_UI.with_extra(
+                result.with_some("parent", message.string("subagentRunId")),
+                result_extra(message),
+            ),
+        );
+        Ok(())
+    }
+
+    /// Some servers put results, or all they say, only into a snapshot. Other doors need it as parts.
+    fn snapshot(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
+        for open in self.open.iter_mut().filter(|open| open.part.kind != PartKind::ToolCall) {
+            parts.extend(std::mem::take(&mut open.has_text).then(|| open.part.clone().with("done", &true)));
+        }
+        let messages = event.list("messages")?;
+        let since =
+            messages.iter().rposition(|message| message.text("role") == "user").map_or(0, |place| place + 1);
+        // A streamed text may have another id here.
+        let has_streamed = self.has_text;
+        for message in &messages[since..] {
+            let is_new = self.known_messages.insert(message.text("id").into());
+            let has_known_call =
+                message.objects("toolCalls").iter().any(|call| self.tools.contains_key(&*call.text("id")));
+            match &*message.text("role") {
+                "tool" if self.open_calls.iter().any(|call| *call == message.text("toolCallId")) => {
+                    self.result(message, parts)?
+                }
+                "assistant" if is_new && !has_streamed && !has_known_call => {
+                    let said = read_message(message)?.parts;
+                    self.before_message(parts);
+                    self.open_calls.extend(open_calls(&said));
+                    parts.extend(said);
+                }
+                _ => {}
+            }
+        }
+        parts.push(AG_UI.raw(event));
+        Ok(())
+    }
+
+    fn finish(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Outcome, Refusal> {
+        parts.extend(self.open.drain(..).map(|open| open.part.with("done", &true)));
+        let rest = event.without(&["type", "threadId", "runId", "outcome", "result"]).unless_empty();
+        parts.extend(rest.map(|rest| AG_UI.raw(&rest.with("type", "RUN_FINISHED"))));
+        let outcome = event.object("outcome");
+        if outcome.kind() == "cancelled" {
+            return Ok(Outcome::Failed(Failure::lasting("server_error", "the server cancelled its run")));
+        }
+        let interrupts = outcome.list("interrupts")?;
+        let named: Vec<String> = outcome.json("pendingToolCallIds").parse().unwrap_or_default();
+        let is_for_client = |call: &&String| match (named.is_empty(), interrupts.is_empty()) {
+            (false, _) => named.contains(call),
+            (true, true) => !self.earlier_calls.contains(call),
+            // The other calls wait for the interrupts.
+            (true, false) => {
+                self.tools.get(*call).is_some_and(|tool| self.client_tools.contains(tool))
+                    && interrupts.iter().all(|interrupt| interrupt.text("toolCallId") != **call)
+            }
+        };
+        let mut questions: Vec<Question> = interrupts.iter().map(question).collect::<Result<_, _>>()?;
+        questions.extend(self.open_calls.iter().filter(is_for_client).map(|call| tool_question(call)));
+        Ok(if questions.is_empty() {
+            Outcome::Completed(event.get("result").cloned())
+        } else {
+            Outcome::Asking(questions)
+        })
+    }
+}
+
+fn question(interrupt: &Object) -> Result<Question, Refusal> {
+    Ok(Question {
+        kind: if interrupt.text("reason") == "tool_call" {
+            QuestionKind::Approval
+        } else {
+            QuestionKind::Input
+        },
+        call: interrupt.optional("toolCallId")?,
+        schema: interrupt.get("responseSchema").cloned(),
+        extra: AG_UI.wrap(interrupt.without(&["message", "responseSchema"])),
+        ..Question::input(interrupt.required("id")?, interrupt.optional("message")?)
+    })
+}
+
+fn sub_agent(stage: &str, event: &Object) -> Result<Part, Refusal> {
+    let status = match stage {
+        "STARTED" => "in_progress",
+        "ERROR" => "failed",
+        _ if event.object("outcome").kind() == "suspended" => "pending",
+        _ => "completed",
+    };
+    let part = Part::new(PartKind::Task)
+        .with("id", &event.required::<String>("subagentRunId")?)
+        .with("status", status)
+        .with_some("name", event.string("name"))
+        .with_some("parent", event.string("parentSubagentRunId"))
+        .with_some("done", (stage != "STARTED").then_some(true));
+    Ok(AG_UI.with_extra(part, event.without(&["type", "subagentRunId", "name", "parentSubagentRunId"])))
+}
+
+impl Decoder for RunDecoder {
+    fn event(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal> {
+        let kind: String = event.required("type")?;
+        let event =
+            &event.filter(|name| !OF_TRANSPORT.contains(&name) && (event.has(name) || name == "snapshot"));
+        match kind.rsplit_once('_').unwrap_or((&kind, "")) {
+            ("RUN", "STARTED") => {}
+            ("RUN", "FINISHED") => return self.finish(event, parts).map(Some),
+            ("RUN", "ERROR") => {
+                let code = event.string("code").unwrap_or_else(|| "server_error".into());
+                return Ok(Some(Outcome::Failed(Failure::lasting(&code, event.text("message")))));
+            }
+            ("TOOL_CALL", "RESULT") => {
+                self.result(&event.clone().with("id", &event.get("messageId")), parts)?
+            }
+            ("TOOL_CALL", stage) => self.streamed(PartKind::ToolCall, stage, event, parts)?,
+            ("TEXT_MESSAGE", stage) => self.streamed(PartKind::Text, stage, event, parts)?,
+            ("REASONING_MESSAGE", stage) => self.streamed(PartKind::Reasoning, stage, event, parts)?,
+            // The reasoning of servers from before 1.0, which has no ids.
+            ("THINKING", _) => self.before_message(parts),
+            ("THINKING_TEXT_MESSAGE", _) => parts
+                .extend(event.string("delta").map(|delta| Part::new(PartKind::Reasoning).with_text(delta))),
+            ("SUBAGENT", stage) => {
+                self.end_chunked(event, false, parts);
+                parts.push(sub_agent(stage, event)?);
+            }
+            ("MESSAGES", "SNAPSHOT") => self.snapshot(event, parts)?,
+            ("CUSTOM", "") => {
+                let data = data_part(&event.required::<String>("name")?, &event.json("value"));
+                let extra = event.without(&["type", "name", "value", "subagentRunId"]);
+                parts.push(AG_UI.with_extra(data.with_some("parent", event.string("subagentRunId")), extra));
+            }
+            ("REASONING", "START") => {
+                self.before_message(parts);
+                parts.push(AG_UI.raw(event));
+            }
+            _ => parts.push(AG_UI.raw(event)),
+        }
+        Ok(None)
+    }
+
+    fn end(&mut self, _: bool, _: &mut Vec<Part>) -> Option<Outcome> {
+        None
+    }
+}

@@ -1,0 +1,226 @@
+//! One run: its start, a snapshot if the client needs one, the task's events, and its end.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use super::messages::Messages;
+use super::request::Run;
+use super::spans::Spans;
+use super::writer::Writer;
+use super::{AG_UI, state};
+use crate::base::ids::TaskId;
+use crate::base::json::Json;
+use crate::doors::follower::{Encoder, Flow, INTERRUPTED, failure};
+use crate::doors::history::{Message, Turn};
+use crate::doors::object::{Object, object};
+use crate::doors::questions::{asked_in, open_questions, own_call};
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::questions::{Question, QuestionKind, Respondent};
+use crate::tasks::task::{Ending, TaskStatus};
+
+/// Whether a client that answers has all output so far.
+#[must_use]
+pub fn is_up_to_date(run: &Run, task: TaskId, parts: &[Part]) -> bool {
+    let open = open_questions(parts);
+    let since_wait =
+        parts.iter().skip_while(|part| open.first().is_none_or(|first| !asked_in(part).contains(first)));
+    let has_more = since_wait.into_iter().any(|part| !matches!(part.kind, PartKind::Wait | PartKind::Step));
+    let mut messages = Messages::default();
+    messages.apply_all(&Writer::new(&task.to_string()).all(parts));
+    let last = messages.list().into_iter().rfind(|message| message.text("role") == "assistant");
+    let has_last =
+        last.is_none_or(|last| run.answer_messages().any(|message| message.get("id") == last.get("id")));
+    has_last && !has_more
+}
+
+pub struct RunEncoder {
+    /// `threadId` and `runId`.
+    ids: Object,
+    /// Whether the client may have any of the output. Events would double its text, so it gets a snapshot.
+    joins: bool,
+    respondent: Respondent,
+    task: String,
+    options: Option<Json>,
+    /// All that precedes the task's output.
+    history: Vec<Message>,
+    earlier_state: Vec<Object>,
+    /// The ids of the results that the client has given.
+    given: HashSet<String>,
+    /// The reasoning that the client may have although it was discarded.
+    reasoning: BTreeSet<String>,
+    writer: Writer,
+    spans: Spans,
+}
+
+impl RunEncoder {
+    #[must_use]
+    pub fn new(run: &Run, task: TaskId, joins: bool, respondent: Respondent) -> Self {
+        let ids_of = |role: &'static str| {
+            run.answer_messages()
+                .filter(move |message| message.text("role") == role)
+                .filter_map(|message| message.string("id"))
+        };
+        Self {
+            ids: object! { "threadId": run.thread, "runId": run.id },
+            joins,
+            respondent,
+            task: task.to_string(),
+            options: None,
+            history: Vec::new(),
+            earlier_state: Vec::new(),
+            given: ids_of("tool").collect(),
+            reasoning: ids_of("reasoning").collect(),
+            writer: Writer::default(),
+            spans: Spans::default(),
+        }
+    }
+
+    /// Takes the output so far as the client's. Returns its events, and the starts of what is still open.
+    fn take_over(&mut self, parts: &[Part]) -> (Vec<Object>, Vec<Object>) {
+        self.writer = Writer::new(&self.task);
+        let mut spans = Spans::default();
+        let past: Vec<Object> =
+            self.writer.all(parts).into_iter().filter_map(|event| spans.admit(event)).collect();
+        let arguments = past.iter().filter(|event| event.kind() == "TOOL_CALL_ARGS");
+        let arguments: HashMap<_, _> = arguments.map(|event| (event.string("toolCallId"), event)).collect();
+        let mut starts = Vec::new();
+        for start in spans.into_starts() {
+            // The first arguments after a start replace those that the client has.
+            let whole = arguments.get(&start.string("toolCallId")).copied().cloned();
+            starts.extend(self.spans.admit(start).into_iter().chain(whole));
+        }
+        (past, starts)
+    }
+
+    fn snapshot(&mut self, parts: &[Part], drops_activity: bool, events: &mut Vec<Object>) {
+        let (past, starts) = self.take_over(parts);
+        // It is read again for the next snapshot, so an open stream need not hold it.
+        let mut messages = Messages::of(&std::mem::take(&mut self.history));
+        messages.apply_all(&past);
+        let mut list = messages.list();
+        // A snapshot without any reasoning leaves the client's in place.
+        if list.iter().all(|message| message.text("role") != "reasoning") {
+            list.extend(
+                self.reasoning.iter().map(|id| object! { "id": id, "role": "reasoning", "content": "" }),
+            );
+        }
+        let owns_activity =
+            object! { "@ag-ui/client": Object::default().with_nullable("authoritativeActivityTypes", None) };
+        events.push(object! { "type": "MESSAGES_SNAPSHOT", "messages": list, "metadata": drops_activity.then_some(owns_activity) });
+        let mut changes = std::mem::take(&mut self.earlier_state);
+        changes.extend(state::events(self.options.take().as_ref(), parts));
+        events.extend(state::from_last_snapshot(changes).into_iter().chain(messages.patches()).chain(starts));
+        self.given.clear();
+    }
+
+    fn interrupt(&self, question: &Question, expires_at: Option<&Json>) -> Object {
+        let interrupt = object! {
+            "reason": if question.kind == QuestionKind::Approval { "tool_call" } else { "input_required" },
+            "message": question.prompt,
+            "toolCallId": own_call(question).filter(|call| self.writer.has_call(call)),
+            "responseSchema": question.schema.as_ref().filter(|schema| schema.as_bytes().starts_with(b"{")),
+            "expiresAt": expires_at,
+        };
+        AG_UI.fields_in(question.extra.as_ref()).without(&[]).or(interrupt).with("id", &question.id)
+    }
+
+    /// With what a relayed server has said at its own end, such as `usage`.
+    fn finished(&self, parts: &[Part]) -> Object {
+        let of_run = parts.iter().rev().take_while(|part| part.kind != PartKind::Answer);
+        let relayed =
+            of_run.filter_map(|part| AG_UI.event(part)).find(|event| event.kind() == "RUN_FINISHED");
+        self.ids
+            .clone()
+            .with("type", "RUN_FINISHED")
+            .or(relayed.unwrap_or_default().without(&["outcome", "result"]))
+    }
+}
+
+/// A run on a thread without turns.
+#[must_use]
+pub fn empty_run(run: &Run) -> [Object; 2] {
+    ["RUN_STARTED", "RUN_FINISHED"]
+        .map(|kind| object! { "type": kind, "threadId": run.thread, "runId": run.id })
+}
+
+impl Encoder for RunEncoder {
+    const NEEDS_HISTORY: bool = true;
+
+    fn set_history(&mut self, earlier: Vec<Turn>, own: Turn) {
+        self.earlier_state = state::events_of(earlier.iter());
+        self.options.clone_from(&own.options);
+        self.history = earlier.into_iter().chain([own]).flat_map(Turn::into_messages).collect();
+    }
+
+    fn begin(&mut self, parts: &[Part], _: bool, events: &mut Vec<Object>) {
+        events.push(self.ids.clone().with("type", "RUN_STARTED"));
+        if self.joins { self.snapshot(parts, false, events) } else { events.extend(self.take_over(parts).1) }
+    }
+
+    fn part(&mut self, part: &Part, events: &mut Vec<Object>) {
+        let mut written = Vec::new();
+        self.writer.part(part, &mut written);
+        if part.kind == PartKind::Answer {
+            written.retain(|event| !self.given.contains(&*event.text("messageId")));
+            // Only a message has this field.
+            written.iter_mut().for_each(|event| *event = event.without(&["error"]));
+        }
+        events.extend(written.into_iter().filter_map(|event| self.spans.admit(event)));
+    }
+
+    fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
+        let reasoning = discarded.iter().filter(|part| part.kind == PartKind::Reasoning);
+        self.reasoning.extend(reasoning.map(|part| self.writer.message_id(part)));
+        let drops_activity = discarded
+            .iter()
+            .filter_map(|part| AG_UI.event(part))
+            .any(|event| event.kind() == "ACTIVITY_SNAPSHOT");
+        events.extend(self.spans.close_for_restart());
+        self.snapshot(kept, drops_activity, events);
+        Flow::Continue
+    }
+
+    fn wait(&mut self, parts: &[Part], open: &[Question], events: &mut Vec<Object>) -> Flow {
+        let expiries = parts.iter().flat_map(|part| {
+            asked_in(part).into_iter().map(|question| (question.id, part.get("expires_at")))
+        });
+        let expiries: HashMap<_, _> = expiries.collect();
+        let mut interrupts = Vec::new();
+        let mut pending = Vec::new();
+        for question in open.iter().filter(|question| question.admits(self.respondent)) {
+            match own_call(question)
+                .filter(|call| question.kind == QuestionKind::Tool && self.writer.has_call(call))
+            {
+                Some(call) => pending.push(call),
+                None => {
+                    interrupts.push(self.interrupt(question, expiries.get(&question.id).copied().flatten()))
+                }
+            }
+        }
+        if interrupts.len() + pending.len() < open.len() {
+            events.push(object! { "type": "CUSTOM", "name": "waiting", "value": object! { "for": "owner" } });
+        }
+        let outcome = match interrupts.is_empty() {
+            true => object! { "type": "success", "pendingToolCallIds": pending },
+            false => object! { "type": "interrupt", "interrupts": interrupts },
+        };
+        events.extend(self.spans.close_all(true));
+        events.push(self.finished(parts).with("outcome", &outcome));
+        Flow::End
+    }
+
+    fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>) {
+        events.extend(self.spans.close_all(false));
+        events.push(match ending.status {
+            TaskStatus::Completed => self.finished(parts).with("result", &ending.document),
+            TaskStatus::Cancelled => self.finished(parts).with("outcome", &object! { "type": "cancelled" }),
+            _ => {
+                let (code, message) = failure(ending);
+                object! { "type": "RUN_ERROR", "message": message, "code": code }
+            }
+        });
+    }
+
+    fn interrupted(&self) -> Object {
+        object! { "type": "RUN_ERROR", "message": INTERRUPTED, "code": INTERRUPTED }
+    }
+}

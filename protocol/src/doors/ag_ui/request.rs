@@ -1,0 +1,162 @@
+//! A run's input: a new message, answers, or neither.
+
+use super::{AG_UI, REQUEST_FIELDS, content};
+use crate::base::error_code::Refusal;
+use crate::base::ids::TaskId;
+use crate::doors::history::{LastMessage, Message, call_part, in_message, task_in, turn_name};
+use crate::doors::object::{Object, as_text, object};
+use crate::doors::questions::{answer, error_answer, own_call};
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::conversations::conversation::TurnName;
+use crate::tasks::questions::{Answer, Question, QuestionKind};
+
+pub struct Run {
+    pub thread: String,
+    pub id: String,
+    pub options: Object,
+    messages: Vec<Object>,
+    resume: Vec<Object>,
+}
+
+/// Whether an entry of `resume` approves.
+pub(super) fn approves(entry: &Object) -> bool {
+    entry.text("status") == "resolved" && (entry.is("payload") || entry.object("payload").is("approved"))
+}
+
+impl Run {
+    pub fn read(body: &Object) -> Result<Self, Refusal> {
+        let run = Self {
+            thread: body.required("threadId")?,
+            id: body.required("runId")?,
+            options: body.filter(|name| !REQUEST_FIELDS.contains(&name)),
+            messages: body.list("messages")?,
+            resume: body.list("resume")?,
+        };
+        for (place, message) in run.messages.iter().enumerate() {
+            message.required::<String>("role").map_err(|refusal| in_message(refusal, place))?;
+        }
+        for (place, entry) in run.resume.iter().enumerate() {
+            for field in ["interruptId", "status"] {
+                entry
+                    .required::<String>(field)
+                    .map_err(|refusal| refusal.named(format!("resume[{place}].{field}")))?;
+            }
+        }
+        Ok(run)
+    }
+
+    /// What the client has of the last answer.
+    pub(super) fn answer_messages(&self) -> impl Iterator<Item = &Object> {
+        self.messages.iter().rev().take_while(|message| !is_of_user(message))
+    }
+
+    /// Whether it may answer questions.
+    #[must_use]
+    pub fn has_answers(&self) -> bool {
+        self.resumes() || self.answer_messages().any(|message| message.text("role") == "tool")
+    }
+
+    #[must_use]
+    pub fn resumes(&self) -> bool {
+        !self.resume.is_empty()
+    }
+
+    /// The client takes no new message unless all interrupts are covered, so a page cancels those that a person ignores.
+    #[must_use]
+    pub fn cancels_all(&self) -> bool {
+        self.resume.iter().all(|entry| entry.text("status") == "cancelled")
+    }
+
+    /// The turn of the user's last message, if that is the last of all.
+    #[must_use]
+    pub fn last_turn(&self) -> Option<TurnName> {
+        self.messages.last().filter(|last| is_of_user(last)).and_then(turn_name)
+    }
+
+    pub fn new_message(&self) -> Result<Option<LastMessage>, Refusal> {
+        if !self.messages.last().is_some_and(is_of_user) {
+            return Ok(None);
+        }
+        let mut new = LastMessage::of(self.messages.clone(), AG_UI.wrap(self.options.clone()), read_message)?;
+        new.request.key = Some(self.id.clone());
+        Ok(Some(new))
+    }
+
+    #[must_use]
+    pub fn answer(&self, question: &Question) -> Option<Answer> {
+        let Some(entry) = self.resume.iter().find(|entry| entry.text("interruptId") == question.id) else {
+            return self.tool_answer(question);
+        };
+        let given = match question.kind {
+            QuestionKind::Approval => Answer {
+                reason: entry.object("payload").string("reason"),
+                ..answer(question, &approves(entry))
+            },
+            _ if entry.text("status") == "resolved" => answer(question, &entry.json("payload")),
+            _ => error_answer(question, "cancelled"),
+        };
+        Some(Answer { extra: AG_UI.wrap(entry.clone()), ..given })
+    }
+
+    fn tool_answer(&self, question: &Question) -> Option<Answer> {
+        let call = own_call(question).filter(|_| question.kind == QuestionKind::Tool)?;
+        let message = self
+            .answer_messages()
+            .find(|message| message.text("role") == "tool" && message.text("toolCallId") == call)?;
+        let given = match message.string("error").filter(|error| !error.is_empty()) {
+            Some(error) => error_answer(question, &error),
+            None => answer(question, &message.json("content")),
+        };
+        Some(Answer { extra: AG_UI.wrap(result_extra(message)), ..given })
+    }
+}
+
+/// Not a steering message, which is part of an answer.
+fn is_of_user(message: &Object) -> bool {
+    let is_steering = |(_, rest): (TaskId, &str)| {
+        rest.strip_prefix('-').and_then(|seq| seq.parse::<u64>().ok()).is_some_and(|seq| seq > 0)
+    };
+    message.text("role") == "user" && !task_in(&message.text("id")).is_some_and(is_steering)
+}
+
+/// What a result's part lacks of a `tool` message.
+pub(super) fn result_extra(message: &Object) -> Object {
+    let is_lost = message.has("error") || message.string("content").is_none();
+    let content = message.get("content").filter(|_| is_lost);
+    object! { "messageId": message.get("id"), "content": content }.or(message.only(&["error", "metadata"]))
+}
+
+pub(super) fn read_message(sent: &Object) -> Result<Message, Refusal> {
+    let mut role: String = sent.required("role")?;
+    let id: Option<String> = sent.optional("id")?;
+    let text = |kind| {
+        let part = Part::new(kind).with_text(sent.get("content").map(as_text).unwrap_or_default());
+        AG_UI.with_extra(part.with("done", &true), sent.only(&["name", "metadata"]).with("messageId", &id))
+    };
+    let parts = match role.as_str() {
+        "assistant" => {
+            let calls = sent
+                .list("toolCalls")?
+                .into_iter()
+                .map(|call| AG_UI.with_extra(call_part(&call), object! { "parentMessageId": id }));
+            sent.has("content").then(|| text(PartKind::Text)).into_iter().chain(calls).collect()
+        }
+        "reasoning" => {
+            role = "assistant".into();
+            let signed =
+                object! { "type": "REASONING_ENCRYPTED_VALUE", "subtype": "message", "entityId": id };
+            let signature =
+                sent.get("encryptedValue").map(|value| AG_UI.raw(&signed.with("encryptedValue", value)));
+            [text(PartKind::Reasoning)].into_iter().chain(signature).collect()
+        }
+        "tool" => {
+            let result =
+                Part::new(PartKind::ToolResult).with("call", &sent.required::<String>("toolCallId")?);
+            vec![AG_UI.with_extra(result.with("output", &sent.json("content")), result_extra(sent))]
+        }
+        "activity" => Vec::new(),
+        _ => content::read(sent)?,
+    };
+    let extra = AG_UI.wrap(sent.without(&["id", "role", "content"])).filter(|_| role != "assistant");
+    Ok(Message { id, role, parts, extra, task: None })
+}

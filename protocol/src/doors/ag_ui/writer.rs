@@ -1,0 +1,199 @@
+//! Writes the parts of one answer as events.
+
+use std::collections::{BTreeMap, HashMap};
+
+use super::AG_UI;
+use crate::base::json::Json;
+use crate::doors::follower::unsent;
+use crate::doors::history::seq_of;
+use crate::doors::object::{Object, object};
+use crate::doors::questions::{ClientCalls, result_text};
+use crate::streams::part::{Part, PartKind};
+
+/// How the types of those events begin that no `raw` part may have, since the client throws if one is out of place.
+const STRUCTURAL: &[&str] =
+    &["RUN_", "TEXT_MESSAGE_", "TOOL_CALL_", "REASONING_MESSAGE_", "SUBAGENT_", "THINKING_"];
+
+/// A text, reasoning or call that has started and not ended.
+struct Open {
+    /// Its event for more content, without the `delta`.
+    content: Object,
+    end: Object,
+    sent: usize,
+}
+
+struct Call {
+    seq: u64,
+    /// Its `toolCallId` and `subagentRunId`.
+    ids: Object,
+    /// A later result replaces the message of the first.
+    result_id: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Writer {
+    /// What the ids of its messages begin with.
+    prefix: String,
+    texts: BTreeMap<u64, Open>,
+    inputs: BTreeMap<u64, Open>,
+    /// A text without an id, which the next part ends.
+    unnamed_text: Option<u64>,
+    last_seq: u64,
+    calls: HashMap<String, Call>,
+    of_clients: ClientCalls,
+    /// The assistant's message that the next call belongs to, and whose it is.
+    caller: Option<(String, Option<Json>)>,
+}
+
+impl Writer {
+    pub fn new(prefix: &str) -> Self {
+        Self { prefix: prefix.into(), ..Self::default() }
+    }
+
+    pub fn all(&mut self, parts: &[Part]) -> Vec<Object> {
+        let mut events = Vec::new();
+        parts.iter().for_each(|part| self.part(part, &mut events));
+        events
+    }
+
+    pub fn has_call(&self, id: &str) -> bool {
+        self.calls.contains_key(id)
+    }
+
+    pub fn message_id(&self, part: &Part) -> String {
+        AG_UI.extra(part).string("messageId").unwrap_or_else(|| format!("{}-{}", self.prefix, seq_of(part)))
+    }
+
+    pub fn part(&mut self, part: &Part, events: &mut Vec<Object>) {
+        let is_new = seq_of(part) > self.last_seq && !(part.kind == PartKind::Data && part.is("transient"));
+        if is_new {
+            self.last_seq = seq_of(part);
+            events.extend(self.unnamed_text.take().and_then(|seq| Some(self.texts.remove(&seq)?.end)));
+        }
+        if part.kind.ends_text() {
+            events.extend(std::mem::take(&mut self.texts).into_values().map(|open| open.end));
+            self.caller = None;
+        }
+        let custom = |name| {
+            object! { "type": "CUSTOM", "name": name, "subagentRunId": part.get("parent") }
+                .or(AG_UI.extra(part))
+        };
+        match part.kind {
+            PartKind::Text | PartKind::Reasoning => self.text(part, events),
+            PartKind::Message if is_new => self.text(&part.clone().with("done", &true), events),
+            PartKind::ToolCall => self.call(part, events),
+            PartKind::ToolResult => self.result(part, events),
+            PartKind::Wait | PartKind::Answer => {
+                events.extend(std::mem::take(&mut self.inputs).into_values().map(|open| open.end));
+                self.of_clients.result_in(part).into_iter().for_each(|result| self.result(&result, events));
+            }
+            PartKind::File => {
+                let file = object! { "url": part.get("url"), "media_type": part.get("media_type"), "name": part.get("name") };
+                events.push(custom(Some("file".into())).with("value", &file));
+            }
+            PartKind::Data => {
+                events.push(custom(part.string("name")).with_nullable("value", part.get("data")))
+            }
+            PartKind::Task => sub_agent(part, events),
+            PartKind::Raw => events.extend(AG_UI.event(part).filter(|event| {
+                !event.kind().is_empty() && !STRUCTURAL.iter().any(|start| event.kind().starts_with(start))
+            })),
+            PartKind::Step | PartKind::Message => {}
+        }
+    }
+
+    fn text(&mut self, part: &Part, events: &mut Vec<Object>) {
+        let seq = seq_of(part);
+        if !self.texts.contains_key(&seq) {
+            let extra = AG_UI.extra(part);
+            let (sort, role) = match part.kind {
+                PartKind::Reasoning => ("REASONING", "reasoning"),
+                PartKind::Message => ("TEXT", "user"),
+                _ => ("TEXT", "assistant"),
+            };
+            let id = self.message_id(part);
+            let event = |stage| object! { "type": format!("{sort}_MESSAGE_{stage}"), "messageId": id, "subagentRunId": part.get("parent") };
+            events.push(event("START").with("role", role).or(extra));
+            self.texts.insert(seq, Open { content: event("CONTENT"), end: event("END"), sent: 0 });
+            self.unnamed_text = part.get("id").is_none().then_some(seq);
+            self.caller = (part.kind == PartKind::Text).then(|| (id, part.get("parent").cloned()));
+        }
+        grow(&mut self.texts, part, events);
+    }
+
+    /// A call that grows after its end starts again, and the client replaces its arguments.
+    fn call(&mut self, part: &Part, events: &mut Vec<Object>) {
+        let seq = seq_of(part);
+        if !self.inputs.contains_key(&seq) {
+            let id = part.string("id").unwrap_or_default();
+            let parent_message = if self.has_call(&id) { None } else { self.parent_message(part) };
+            let ids = object! { "toolCallId": id, "subagentRunId": part.get("parent") };
+            let call = self.calls.entry(id).or_insert(Call { seq, ids, result_id: None });
+            call.seq = seq;
+            let event = |stage| call.ids.clone().with("type", &format!("TOOL_CALL_{stage}"));
+            let name = part.string("name").unwrap_or_else(|| "tool".into());
+            events.push(
+                event("START")
+                    .with("toolCallName", &name)
+                    .with("parentMessageId", &parent_message)
+                    .or(AG_UI.extra(part)),
+            );
+            self.inputs.insert(seq, Open { content: event("ARGS"), end: event("END"), sent: 0 });
+        }
+        grow(&mut self.inputs, part, events);
+    }
+
+    fn parent_message(&mut self, call: &Part) -> Option<String> {
+        let extra = AG_UI.extra(call);
+        if !extra.is_empty() {
+            return extra.string("parentMessageId");
+        }
+        let caller = self.caller.take().filter(|(_, parent)| parent.as_ref() == call.get("parent"));
+        let caller = caller.unwrap_or_else(|| (self.message_id(call), call.get("parent").cloned()));
+        Some(self.caller.insert(caller).0.clone())
+    }
+
+    fn result(&mut self, result: &Part, events: &mut Vec<Object>) {
+        let own_id = self.message_id(result);
+        let Some(call) = result.string("call").and_then(|id| self.calls.get_mut(&id)) else { return };
+        self.caller = None;
+        events.extend(self.inputs.remove(&call.seq).map(|open| open.end));
+        let extra = AG_UI.extra(result).only(&["content", "error", "metadata"]);
+        let event = object! { "type": "TOOL_CALL_RESULT", "role": "tool", "messageId": call.result_id.get_or_insert(own_id) };
+        events.push(event.or(call.ids.clone()).or(extra).or(object! { "content": result_text(result) }));
+    }
+}
+
+fn grow(all: &mut BTreeMap<u64, Open>, part: &Part, events: &mut Vec<Object>) {
+    let Some(open) = all.get_mut(&seq_of(part)) else { return };
+    let delta = unsent(part.text(), &mut open.sent);
+    if !delta.is_empty() {
+        events.push(open.content.clone().with("delta", delta));
+    }
+    if part.is("done") {
+        events
+            .extend(all.remove(&seq_of(part)).map(|open| open.end.or(AG_UI.extra(part).only(&["metadata"]))));
+    }
+}
+
+/// Always with its start, which the spans drop if it is a repeat.
+fn sub_agent(part: &Part, events: &mut Vec<Object>) {
+    let extra = AG_UI.extra(part);
+    let event = |kind| object! { "type": kind, "subagentRunId": part.get("id") };
+    let started = event("SUBAGENT_STARTED").with("name", &part.get("name").or(part.get("id")));
+    let of_start = extra.without(&["result", "outcome", "message", "code"]);
+    events.push(started.with("parentSubagentRunId", &part.get("parent")).or(of_start));
+    match part.string("status").unwrap_or_default().as_str() {
+        status @ ("failed" | "cancelled") => {
+            events.push(
+                event("SUBAGENT_ERROR")
+                    .or(extra.only(&["message", "code"]))
+                    .or(object! { "message": status }),
+            );
+        }
+        status if status == "completed" || part.is("done") => {
+            events.push(event("SUBAGENT_FINISHED").or(extra.only(&["result", "outcome"])))
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,124 @@
+//! The events of tool calls and their results. A question that is about no call is shown as one.
+
+use super::AI_SDK;
+use crate::base::json::Json;
+use crate::doors::follower::unsent;
+use crate::doors::history::seq_of;
+use crate::doors::object::{Object, object};
+use crate::doors::questions::error_text;
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::questions::{Question, QuestionKind};
+
+/// It has the task's id, since `addToolOutput` takes the first call of that id in the whole chat.
+pub(super) fn question_call_id(task: impl std::fmt::Display, question: &Question) -> String {
+    format!("{task}:{}", question.id)
+}
+
+/// The call that stands for a question of the wait at `seq`.
+pub(super) fn question_call(task: &str, question: &Question, seq: u64) -> Part {
+    let name = if question.kind == QuestionKind::Approval { "approval" } else { "question" };
+    let input = Json::of(&object! { "prompt": question.prompt, "schema": question.schema });
+    let call = Part::new(PartKind::ToolCall).with("id", &question_call_id(task, question)).with("name", name);
+    let mut call = call.with_text(input.as_str());
+    call.seq = Some(seq);
+    call
+}
+
+pub(super) struct Call {
+    pub seq: u64,
+    /// The fields of its `tool-input-start` and `tool-input-available`.
+    fields: Object,
+    /// All that the client has of them.
+    arguments: String,
+    /// The input as the server's schema has completed it.
+    validated: Option<Json>,
+    /// Whether the client has left the state `input-streaming`.
+    pub is_complete: bool,
+    pub has_result: bool,
+}
+
+impl Call {
+    pub fn start(part: &Part, events: &mut Vec<Object>) -> Self {
+        let (fields, arguments) = Default::default();
+        let mut call = Self {
+            seq: seq_of(part),
+            fields,
+            arguments,
+            validated: None,
+            is_complete: false,
+            has_result: false,
+        };
+        call.take_fields(part);
+        events.push(call.fields.clone().with("type", "tool-input-start"));
+        call
+    }
+
+    fn take_fields(&mut self, part: &Part) {
+        let extra = AI_SDK.extra(part);
+        let name = part.string("name").unwrap_or_else(|| "tool".into());
+        self.validated = extra.get("input").cloned();
+        self.fields =
+            object! { "toolCallId": part.get("id"), "toolName": name }.or(extra.without(&["input"]));
+    }
+
+    pub fn grow(&mut self, part: &Part, events: &mut Vec<Object>) {
+        self.take_fields(part);
+        match self.validated.clone() {
+            Some(input) if self.arguments.is_empty() => self.send(input.as_str(), events),
+            Some(_) => {}
+            None => self.send(unsent(part.text(), &mut self.arguments.len()), events),
+        }
+    }
+
+    fn send(&mut self, delta: &str, events: &mut Vec<Object>) {
+        if !delta.is_empty() && !self.is_complete {
+            self.arguments.push_str(delta);
+            events.push(object! { "type": "tool-input-delta", "toolCallId": self.fields.get("toolCallId"), "inputTextDelta": delta });
+        }
+    }
+
+    pub fn is_run_by_provider(&self) -> bool {
+        self.fields.is("providerExecuted")
+    }
+
+    fn input(&self) -> Option<Json> {
+        let arguments = if self.arguments.trim().is_empty() { "{}" } else { &self.arguments };
+        self.validated.clone().or_else(|| serde_json::from_str(arguments).ok())
+    }
+
+    pub fn has_valid_input(&self) -> bool {
+        self.input().is_some()
+    }
+
+    /// Ends the input with the event that runs the page's `onToolCall`.
+    pub fn make_available(&mut self, events: &mut Vec<Object>) {
+        if !std::mem::replace(&mut self.is_complete, true) {
+            let input = self.input().unwrap_or_else(Json::empty_object);
+            events.push(
+                self.fields.clone().with("type", "tool-input-available").with_nullable("input", Some(&input)),
+            );
+        }
+    }
+
+    /// Ends the input without that event.
+    pub fn complete(&mut self, events: &mut Vec<Object>) {
+        if self.arguments.is_empty() {
+            self.send("{}", events);
+        }
+        self.is_complete = true;
+    }
+}
+
+pub(super) fn result_event(result: &Part) -> Object {
+    let event = object! { "toolCallId": result.get("call") }.or(AI_SDK.extra(result));
+    match error_text(result) {
+        _ if result.is("denied") => event.with("type", "tool-output-denied"),
+        Some(error) => event.with("type", "tool-output-error").with("errorText", &error),
+        None => event.with("type", "tool-output-available").with_nullable("output", result.get("output")),
+    }
+}
+
+pub(super) fn approval_request(question: &Question, call: &str) -> Object {
+    let event = object! { "type": "tool-approval-request", "approvalId": question.id, "toolCallId": call, "reason": question.prompt };
+    event.or(AI_SDK.fields_in(question.extra.as_ref()))
+}

@@ -1,0 +1,50 @@
+//! The events of texts, files and data.
+
+use super::AI_SDK;
+use crate::base::json::Json;
+use crate::doors::object::{Object, object};
+use crate::streams::part::{Part, PartKind};
+
+pub(super) struct OpenText {
+    pub kind: &'static str,
+    pub id: String,
+    pub sent: usize,
+    pub is_started: bool,
+    pub extra: Option<Json>,
+}
+
+impl OpenText {
+    fn event(&self, suffix: &str) -> Object {
+        object! { "type": format!("{}-{suffix}", self.kind), "id": self.id }
+            .or(AI_SDK.fields_in(self.extra.as_ref()).without(&[]))
+    }
+
+    pub fn start(&mut self, events: &mut Vec<Object>) {
+        if !std::mem::replace(&mut self.is_started, true) {
+            events.push(self.event("start"));
+        }
+    }
+
+    pub fn end(self) -> Option<Object> {
+        self.is_started.then(|| self.event("end"))
+    }
+}
+
+/// A file, data, a sub-agent or a steering message. It has the same form in a stream and in a message.
+pub(super) fn whole_part(part: &Part) -> Object {
+    let data = |name: &str| object! { "type": format!("data-{name}"), "id": part.get("id") };
+    let event = match part.kind {
+        PartKind::File => {
+            object! { "type": "file", "url": part.get("url"), "mediaType": part.get("media_type"), "filename": part.get("name") }
+        }
+        PartKind::Task => data("task")
+            .with("data", &Object::of(Some(&Json::of(part))).only(&["id", "name", "status", "task_id"])),
+        PartKind::Message => {
+            data("steering").with("data", &object! { "id": part.get("id"), "text": part.text() })
+        }
+        _ => data(&part.string("name").unwrap_or_default())
+            .with_nullable("data", part.get("data"))
+            .with("transient", &part.get("transient")),
+    };
+    event.or(AI_SDK.extra(part))
+}

@@ -1,0 +1,305 @@
+//! Posts a turn as `useChat` would, and reads the UI message stream as parts.
+
+use std::collections::HashMap;
+
+use super::messages::ui_messages;
+use super::request::read_part;
+use super::{AI_SDK, REGENERATE, REQUEST_FIELDS, SUBMIT};
+use crate::base::error_code::Refusal;
+use crate::base::json::Json;
+use crate::doors::history::{Message, text_or_data};
+use crate::doors::object::{Object, invalid, object};
+use crate::doors::questions::open_calls;
+use crate::doors::relay::{Claimed, Decoder, Exchange, Failure, Outcome, tool_question};
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::questions::{Question, QuestionKind, Respondent, fingerprint};
+
+#[must_use]
+pub fn exchange(claimed: &Claimed) -> Exchange {
+    let mut messages = claimed.messages();
+    messages
+        .iter_mut()
+        .filter(|message| message.role == "user")
+        .for_each(|message| prepare(message, claimed.is_of_end_user));
+    let messages = ui_messages(&messages, Respondent::Owner, &[claimed.turn.id]);
+    let continued =
+        messages.last().filter(|last| last.text("role") == "assistant").and_then(|last| last.get("id"));
+    let regenerates = continued.is_none() && claimed.options(AI_SDK, &[]).text("trigger") == REGENERATE;
+    let body = object! {
+        "id": claimed.thread,
+        "trigger": if regenerates { REGENERATE } else { SUBMIT },
+        "messages": messages,
+        "message": messages.last(),
+        "messageId": continued,
+    };
+    let decoder = StreamDecoder { open_calls: open_calls(&claimed.turn.parts), ..StreamDecoder::default() };
+    (body.or(claimed.options(AI_SDK, REQUEST_FIELDS)), Box::new(decoder))
+}
+
+fn prepare(message: &mut Message, is_of_end_user: bool) {
+    let has_text = message.parts.iter().any(Part::is_answer_text);
+    for part in &mut message.parts {
+        // Servers give a model no data parts, and these are what a caller at another door has said.
+        let is_said =
+            |name: String| name == "arguments" || !has_text && ["input", "data"].contains(&name.as_str());
+        if part.kind == PartKind::Data && part.string("name").is_some_and(is_said) {
+            *part = Part::of_text(text_or_data(part).unwrap_or_default());
+        }
+        // Some providers copy `providerMetadata` into the model's message, even a role.
+        if is_of_end_user && part.get("extra").is_some() {
+            *part = part.clone().with("extra", &AI_SDK.wrap(AI_SDK.extra(part).only(&["providerReference"])));
+        }
+    }
+}
+
+#[derive(Default)]
+struct StreamDecoder {
+    /// The texts that have begun and not ended, as the parts that extend them.
+    texts: Vec<Part>,
+    /// The arguments so far of the calls whose input is streaming.
+    inputs: HashMap<String, String>,
+    open_calls: Vec<String>,
+    /// Held back, since the server may answer them itself.
+    approvals: Vec<Object>,
+    /// Whether the current step has results that the model has not seen.
+    has_results: bool,
+    is_in_step: bool,
+    /// What was written last, if it is the step that keeps results.
+    early_step: EarlyStep,
+    has_unfinished_output: bool,
+    finish: Option<Object>,
+}
+
+/// A step is written as soon as the tools have run. The next `start-step` comes only with the model's first token, and a
+/// relay that died before that would have them run again.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum EarlyStep {
+    #[default]
+    None,
+    Written,
+    /// It stands for the `start-step` that has come since.
+    Started,
+}
+
+impl StreamDecoder {
+    fn write(&mut self, part: Part, parts: &mut Vec<Part>) {
+        let begins_step = matches!(part.kind, PartKind::Text | PartKind::Reasoning | PartKind::ToolCall);
+        if std::mem::take(&mut self.early_step) == EarlyStep::Started && !begins_step {
+            parts.push(Part::new(PartKind::Step));
+        }
+        self.has_unfinished_output = part.kind != PartKind::Step;
+        parts.push(part);
+    }
+
+    fn start_step(&mut self, parts: &mut Vec<Part>) {
+        self.is_in_step = true;
+        self.has_results = false;
+        match self.early_step {
+            EarlyStep::None => self.write(Part::new(PartKind::Step), parts),
+            _ => self.early_step = EarlyStep::Started,
+        }
+    }
+
+    fn keep_results(&mut self, parts: &mut Vec<Part>) {
+        if self.has_results
+            && self.has_unfinished_output
+            && self.open_calls.is_empty()
+            && self.texts.is_empty()
+        {
+            self.write(
+                AI_SDK.with_extra(Part::new(PartKind::Step), object! { "type": "finish-step" }),
+                parts,
+            );
+            self.early_step = EarlyStep::Written;
+        }
+    }
+
+    fn text(
+        &mut self,
+        kind: PartKind,
+        stage: &str,
+        event: &Object,
+        parts: &mut Vec<Part>,
+    ) -> Result<(), Refusal> {
+        let part = Part::new(kind).with("id", &event.required::<String>("id")?);
+        let open = self.texts.iter().position(|open| *open == part);
+        let written = match (stage, open) {
+            ("start", None) => {
+                self.texts.push(part.clone());
+                part
+            }
+            ("start", Some(_)) => {
+                self.write(part.clone().with("done", &true), parts);
+                part
+            }
+            ("delta", Some(_)) => part.with_text(event.required::<String>("delta")?),
+            (_, Some(place)) => self.texts.remove(place).with("done", &true),
+            (_, None) => return Err(invalid("id", "must be that of a text which has started")),
+        };
+        self.write(AI_SDK.with_extra(written, event.without(&["type", "id", "delta"])), parts);
+        Ok(())
+    }
+
+    fn input(&mut self, stage: &str, event: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
+        let id: String = event.required("toolCallId")?;
+        let mut call = Part::new(PartKind::ToolCall).with("id", &id);
+        if stage == "input-delta" {
+            let delta: String = event.required("inputTextDelta")?;
+            self.inputs
+                .get_mut(&id)
+                .ok_or_else(|| invalid("toolCallId", "must be that of a call which has started"))?
+                .push_str(&delta);
+            self.write(call.with_text(delta), parts);
+            return Ok(());
+        }
+        let mut extra = event.without(&["type", "toolCallId", "toolName", "input", "errorText"]);
+        let streamed = self.inputs.remove(&id);
+        if stage == "input-start" {
+            self.inputs.insert(id, String::new());
+        } else if streamed.is_none() && self.open_calls.contains(&id) {
+            // Some servers repeat a call after its approval.
+            return Ok(());
+        } else {
+            let input = event.json("input");
+            match streamed.filter(|text| !text.is_empty()) {
+                Some(text) if is_same_json(&text, &input) => {}
+                Some(_) => extra.set("input", &input),
+                None => call = call.with_text(input.as_str()),
+            }
+            // Without `done`, a page does not run a call whose input is invalid.
+            call = call.with_some("done", (stage == "input-available").then_some(true));
+            self.open_calls.extend(Some(id).filter(|_| !event.is("providerExecuted")));
+        }
+        self.write(
+            AI_SDK.with_extra(call.with("name", &event.required::<String>("toolName")?), extra),
+            parts,
+        );
+        Ok(())
+    }
+
+    fn output(&mut self, stage: &str, event: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
+        let id: String = event.required("toolCallId")?;
+        let result = Part::new(PartKind::ToolResult).with("call", &id);
+        let result = match stage {
+            "output-available" => result.with("output", &event.json("output")),
+            "output-denied" => result.with("denied", &true),
+            _ => result.with("error", &event.text("errorText")),
+        };
+        let extra = event.without(&["type", "toolCallId", "toolName", "input", "output", "errorText"]);
+        self.write(AI_SDK.with_extra(result, extra), parts);
+        if !event.is("preliminary") {
+            self.open_calls.retain(|open| *open != id);
+            self.has_results |= !event.is("providerExecuted");
+        }
+        // An approved call runs before the first step.
+        if !self.is_in_step {
+            self.keep_results(parts);
+        }
+        Ok(())
+    }
+
+    fn tool(&mut self, stage: &str, event: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
+        match stage {
+            "input-start" | "input-delta" | "input-available" => self.input(stage, event, parts)?,
+            "input-error" => {
+                self.input(stage, event, parts).and_then(|()| self.output(stage, event, parts))?
+            }
+            "output-available" | "output-error" | "output-denied" => self.output(stage, event, parts)?,
+            "approval-request" => {
+                event.required::<String>("approvalId").and(event.required::<String>("toolCallId"))?;
+                self.approvals.push(event.clone());
+            }
+            _ => {
+                let decided: Vec<Object> = self
+                    .approvals
+                    .extract_if(.., |request| request.get("approvalId") == event.get("approvalId"))
+                    .collect();
+                decided.iter().chain([event]).for_each(|event| self.write(AI_SDK.raw(event), parts));
+            }
+        }
+        Ok(())
+    }
+
+    fn questions(&self) -> Vec<Question> {
+        let approvals = self.approvals.iter().map(|request| Question {
+            kind: QuestionKind::Approval,
+            call: request.string("toolCallId"),
+            extra: AI_SDK.wrap(request.without(&["type", "approvalId", "toolCallId", "reason"])),
+            ..Question::input(request.text("approvalId").into(), request.string("reason"))
+        });
+        let needs_approval =
+            |call: &&String| self.approvals.iter().any(|request| request.text("toolCallId") == **call);
+        approvals
+            .chain(
+                self.open_calls.iter().filter(|call| !needs_approval(call)).map(|call| tool_question(call)),
+            )
+            .collect()
+    }
+}
+
+/// Ignores spaces, but not the order of fields.
+fn is_same_json(streamed: &str, input: &Json) -> bool {
+    let is_same_value = serde_json::from_str::<Json>(streamed)
+        .is_ok_and(|streamed| fingerprint(&streamed) == fingerprint(input));
+    is_same_value
+        && streamed.replace(char::is_whitespace, "") == input.as_str().replace(char::is_whitespace, "")
+}
+
+impl Decoder for StreamDecoder {
+    fn event(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal> {
+        let kind: String = event.required("type")?;
+        let failed = |failure| Ok(Some(Outcome::Failed(failure)));
+        match kind.split_once('-').unwrap_or((&kind, "")) {
+            ("start" | "finish", "") => {
+                if event.has("messageMetadata") {
+                    self.write(
+                        AI_SDK.raw(&event.only(&["messageMetadata"]).with("type", "message-metadata")),
+                        parts,
+                    );
+                }
+                // Merged streams have several, and data may follow the last.
+                self.finish = (kind == "finish").then(|| event.without(&["messageMetadata"]));
+            }
+            ("start", "step") => self.start_step(parts),
+            ("finish", "step") => {
+                self.is_in_step = false;
+                self.keep_results(parts);
+            }
+            // Only a new attempt takes output back.
+            ("reset", "step") if self.has_unfinished_output => {
+                return failed(Failure {
+                    retry_in_ms: Some(0),
+                    ..Failure::transient("the server took back a step")
+                });
+            }
+            ("reset", "step") => {}
+            ("error", "") => return failed(Failure::reported(&event.json("errorText"))),
+            ("abort", "") => {
+                return failed(Failure::lasting("server_error", "the server aborted its answer"));
+            }
+            ("text", stage @ ("start" | "delta" | "end")) => {
+                self.text(PartKind::Text, stage, event, parts)?
+            }
+            ("reasoning", stage @ ("start" | "delta" | "end")) => {
+                self.text(PartKind::Reasoning, stage, event, parts)?
+            }
+            ("tool", stage) => self.tool(stage, event, parts)?,
+            _ => self.write(read_part(event)?, parts),
+        }
+        Ok(None)
+    }
+
+    fn end(&mut self, is_done: bool, parts: &mut Vec<Part>) -> Option<Outcome> {
+        let finish = self.finish.take().or_else(|| is_done.then(Object::default))?;
+        parts.extend(self.texts.drain(..).map(|text| text.with("done", &true)));
+        let questions = self.questions();
+        if !questions.is_empty() {
+            return Some(Outcome::Asking(questions));
+        }
+        if !matches!(&*finish.text("finishReason"), "" | "stop" | "tool-calls") {
+            parts.push(AI_SDK.raw(&finish));
+        }
+        self.keep_results(parts);
+        Some(if self.has_results { Outcome::AfterTools } else { Outcome::Completed(None) })
+    }
+}

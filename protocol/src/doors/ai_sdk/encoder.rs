@@ -1,0 +1,462 @@
+//! Writes parts as the events of one assistant's message.
+//!
+//! The client looks for calls, and takes output back, only within its last step. A step therefore begins only when it has
+//! something to show, and only once the calls before it have their results.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use super::AI_SDK;
+use super::calls::{Call, approval_request, question_call, question_call_id, result_event};
+use super::content::{OpenText, whole_part};
+use super::known::Known;
+use super::request::Continuation;
+use crate::doors::follower::{Encoder, Flow, INTERRUPTED, failure, unsent};
+use crate::doors::history::seq_of;
+use crate::doors::object::{Object, object};
+use crate::doors::questions::{ClientCalls, as_result, asked_in, own_call};
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::questions::{Question, QuestionKind, Respondent};
+use crate::tasks::task::{Ending, TaskStatus};
+
+/// How the types of those events begin that only the door writes, since the client throws if one is out of place.
+const STRUCTURAL: &[&str] = &[
+    "start",
+    "finish",
+    "reset-step",
+    "abort",
+    "error",
+    "text-",
+    "tool-",
+    "reasoning-start",
+    "reasoning-delta",
+    "reasoning-end",
+];
+
+/// What begins the next step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextStep {
+    Nothing,
+    /// Text, reasoning or a call, as at the start of a server's response.
+    ModelOutput,
+    AnyPart,
+}
+
+pub struct MessageEncoder {
+    message_id: String,
+    respondent: Respondent,
+    /// Whether the events are for [`super::messages`], which neither runs tools nor is of version 6.
+    is_history: bool,
+    continued: Option<Continuation>,
+    known: Known,
+    texts: BTreeMap<u64, OpenText>,
+    /// A text without an id, which the next part ends.
+    unnamed_text: Option<u64>,
+    last_seq: u64,
+    calls: HashMap<String, Call>,
+    /// Those without a result or an answer.
+    open_calls: BTreeSet<String>,
+    /// Each question, with the call that shows it.
+    questions: HashMap<String, (Question, String)>,
+    raw_approvals: HashSet<String>,
+    is_replaying: bool,
+    next_step: NextStep,
+    /// The first part in the client's last step; `None` while that is empty.
+    step_seq: Option<u64>,
+    has_step: bool,
+    /// Whether this response has sent a `start-step` without its `finish-step`.
+    is_in_step: bool,
+    has_added_part: bool,
+    is_idle: bool,
+    finish: Object,
+}
+
+impl MessageEncoder {
+    #[must_use]
+    pub fn new(message_id: String, respondent: Respondent, continued: Option<Continuation>) -> Self {
+        Self {
+            message_id,
+            respondent,
+            continued,
+            is_history: false,
+            known: Known::default(),
+            texts: BTreeMap::new(),
+            unnamed_text: None,
+            last_seq: 0,
+            calls: HashMap::new(),
+            open_calls: BTreeSet::new(),
+            questions: HashMap::new(),
+            raw_approvals: HashSet::new(),
+            is_replaying: false,
+            next_step: NextStep::ModelOutput,
+            step_seq: None,
+            has_step: false,
+            is_in_step: false,
+            has_added_part: false,
+            is_idle: false,
+            finish: Object::default(),
+        }
+    }
+
+    pub(super) fn history(
+        message_id: &str,
+        respondent: Respondent,
+        parts: &[Part],
+        is_ended: bool,
+    ) -> Vec<Object> {
+        let mut encoder = Self { is_history: true, ..Self::new(message_id.into(), respondent, None) };
+        let mut events = Vec::new();
+        parts.iter().for_each(|part| encoder.part(part, &mut events));
+        encoder.end_texts(&mut events);
+        if is_ended {
+            encoder.fail_open_calls(&mut events);
+        }
+        events
+    }
+
+    /// Sends parts again. The page's tools run only for the calls that are still open.
+    fn replay(&mut self, parts: &[Part], begins_steps: bool, events: &mut Vec<Object>) {
+        self.is_replaying = true;
+        for part in parts {
+            if !begins_steps {
+                self.next_step = NextStep::Nothing;
+            }
+            self.part(part, events);
+        }
+        self.is_replaying = false;
+        for part in parts.iter().filter(|part| part.kind == PartKind::ToolCall && part.is("done")) {
+            let id = part.string("id").filter(|id| self.open_calls.contains(id));
+            if let Some(call) = id
+                .and_then(|id| self.calls.get_mut(&id))
+                .filter(|call| call.seq == seq_of(part) && call.has_valid_input())
+            {
+                call.make_available(events);
+            }
+        }
+    }
+
+    /// Comes before each event that adds a part to the message.
+    fn before_new_part(&mut self, seq: u64, is_model_output: bool, events: &mut Vec<Object>) {
+        if self.next_step == NextStep::AnyPart || self.next_step == NextStep::ModelOutput && is_model_output {
+            self.next_step = NextStep::Nothing;
+            if self.open_calls.is_empty() && (self.step_seq.is_some() || !self.has_step) {
+                self.start_step(seq, events);
+            }
+        }
+        self.step_seq.get_or_insert(seq);
+    }
+
+    fn start_step(&mut self, seq: u64, events: &mut Vec<Object>) {
+        self.has_step = true;
+        self.step_seq = None;
+        if self.known.take_text("step-start", seq, 0).is_none() {
+            self.finish_step(events);
+            self.is_in_step = true;
+            events.push(object! { "type": "start-step" });
+        }
+    }
+
+    fn finish_step(&mut self, events: &mut Vec<Object>) {
+        if std::mem::take(&mut self.is_in_step) {
+            events.push(object! { "type": "finish-step" });
+        }
+    }
+
+    fn text(&mut self, part: &Part, events: &mut Vec<Object>) {
+        let seq = seq_of(part);
+        if !self.texts.contains_key(&seq) {
+            self.open_text(part, events);
+        }
+        let Some(open) = self.texts.get_mut(&seq) else { return };
+        open.extra = part.get("extra").cloned();
+        let delta = unsent(part.text(), &mut open.sent);
+        if !delta.is_empty() {
+            open.start(events);
+            let kind = if part.kind == PartKind::Text { "text-delta" } else { "reasoning-delta" };
+            events.push(object! { "type": kind, "id": open.id, "delta": delta });
+        }
+        if part.is("done") {
+            self.end_text(Some(seq), events);
+        }
+    }
+
+    fn open_text(&mut self, part: &Part, events: &mut Vec<Object>) {
+        let seq = seq_of(part);
+        let kind = part.kind.as_str();
+        self.before_new_part(seq, true, events);
+        self.unnamed_text = part.get("id").is_none().then_some(seq);
+        let id = part.string("id").unwrap_or_else(|| format!("part-{seq}"));
+        let had = self.known.take_text(kind, seq, part.text().len());
+        let mut open = OpenText {
+            kind,
+            id,
+            sent: had.unwrap_or(0),
+            is_started: false,
+            extra: part.get("extra").cloned(),
+        };
+        if had.is_none_or(|had| had < part.text().len()) {
+            self.has_added_part = true;
+            open.start(events);
+        }
+        self.texts.insert(seq, open);
+    }
+
+    fn end_text(&mut self, seq: Option<u64>, events: &mut Vec<Object>) {
+        events.extend(seq.and_then(|seq| self.texts.remove(&seq)?.end()));
+    }
+
+    fn end_texts(&mut self, events: &mut Vec<Object>) {
+        events.extend(std::mem::take(&mut self.texts).into_values().filter_map(OpenText::end));
+    }
+
+    fn call(&mut self, part: &Part, events: &mut Vec<Object>) {
+        let id = part.string("id").unwrap_or_default();
+        if self.calls.get(&id).is_none_or(|call| call.seq != seq_of(part)) {
+            self.open_call(&id, part, events);
+        }
+        let Some(call) = self.calls.get_mut(&id) else { return };
+        call.grow(part, events);
+        if self.is_history || part.is("done") && !self.is_replaying && call.has_valid_input() {
+            call.make_available(events);
+        }
+    }
+
+    fn open_call(&mut self, id: &str, part: &Part, events: &mut Vec<Object>) {
+        self.before_new_part(seq_of(part), true, events);
+        let is_known = self.known.take_call(id, seq_of(part));
+        let is_streaming =
+            self.known.calls.get(id).is_some_and(|call| call.text("state") == "input-streaming");
+        let is_complete = is_known && !is_streaming;
+        let mut unsent = Vec::new();
+        let mut call = Call::start(part, if is_complete { &mut unsent } else { events });
+        call.is_complete = is_complete;
+        self.has_added_part |= !is_known;
+        if !call.is_run_by_provider() {
+            self.open_calls.insert(id.to_owned());
+        }
+        self.calls.insert(id.to_owned(), call);
+    }
+
+    fn result(&mut self, result: &Part, events: &mut Vec<Object>) {
+        let id = result.string("call").unwrap_or_default();
+        let Some(call) = self.calls.get_mut(&id) else { return };
+        call.complete(events);
+        call.has_result = true;
+        self.open_calls.remove(&id);
+        let event = result_event(result);
+        if !self.known.take_result(&event, seq_of(result)) {
+            events.push(event);
+        }
+    }
+
+    fn ask(&mut self, wait: &Part, events: &mut Vec<Object>) {
+        for question in asked_in(wait) {
+            if !question.admits(self.respondent) {
+                continue;
+            }
+            let own =
+                own_call(&question).filter(|call| self.calls.get(*call).is_some_and(|call| !call.has_result));
+            let call = own.map(str::to_owned).unwrap_or_else(|| {
+                self.call(&question_call(&self.message_id, &question, seq_of(wait)), events);
+                question_call_id(&self.message_id, &question)
+            });
+            if self.is_history && question.kind == QuestionKind::Approval {
+                events.push(approval_request(&question, &call));
+            }
+            self.open_calls.insert(call.clone());
+            self.questions.insert(question.id.clone(), (question, call));
+        }
+    }
+
+    fn answer(&mut self, answer: &Part, events: &mut Vec<Object>) {
+        let Some((question, call)) =
+            answer.string("question").and_then(|id| self.questions.get(&id)).cloned()
+        else {
+            return;
+        };
+        // An end user may have written its `extra`.
+        let result = as_result(answer, &call).with("extra", &Object::default());
+        if question.kind != QuestionKind::Approval {
+            return self.result(&result, events);
+        }
+        if self.is_history {
+            let response = object! { "approvalId": question.id, "approved": answer.is("value"), "reason": answer.get("reason") };
+            events.push(response.with("type", "tool-approval-response"));
+        }
+        self.open_calls.remove(&call);
+        if question.call.as_ref() != Some(&call) {
+            self.result(&result.with("denied", &!answer.is("value")), events);
+        }
+    }
+
+    fn raw(&mut self, event: Object, seq: u64, events: &mut Vec<Object>) {
+        let approval = || event.text("approvalId").into_owned();
+        let is_valid = match &*event.kind() {
+            "finish" => return self.finish = event.without(&[]),
+            "message-metadata" => true,
+            // Those that the server has decided by itself.
+            "tool-approval-request" => {
+                self.calls.contains_key(&*event.text("toolCallId")) && self.raw_approvals.insert(approval())
+            }
+            "tool-approval-response" => self.raw_approvals.remove(&approval()),
+            kind if kind.is_empty() || STRUCTURAL.iter().any(|start| kind.starts_with(start)) => false,
+            _ => return self.whole(event.without(&[]), seq, true, events),
+        };
+        if is_valid && seq > self.known.wait_seq {
+            events.push(event);
+        }
+    }
+
+    /// Sends a part that takes one event.
+    fn whole(&mut self, event: Object, seq: u64, is_new: bool, events: &mut Vec<Object>) {
+        if is_new {
+            self.before_new_part(seq, false, events);
+        }
+        if !self.known.take(&event, seq) {
+            self.has_added_part |= !event.has("id");
+            events.push(event);
+        }
+    }
+
+    /// Sends again what discarded parts had replaced before the part at `first`.
+    fn restore(&mut self, kept: &[Part], discarded: &[Part], first: u64, events: &mut Vec<Object>) {
+        let mut replaced: HashSet<String> = discarded.iter().filter_map(|part| part.string("call")).collect();
+        replaced.retain(|id| {
+            self.calls
+                .get_mut(id)
+                .is_some_and(|call| call.seq < first && std::mem::take(&mut call.has_result))
+        });
+        let changed: HashSet<u64> = discarded.iter().map(seq_of).filter(|seq| *seq < first).collect();
+        let mut of_clients = ClientCalls::default();
+        for part in kept.iter().filter(|part| part.is_own()) {
+            let answered = of_clients.result_in(part);
+            let part = answered.as_ref().unwrap_or(part);
+            match part.kind {
+                PartKind::ToolResult if part.string("call").is_some_and(|call| replaced.contains(&call)) => {
+                    self.result(part, events)
+                }
+                PartKind::Data | PartKind::Task if changed.contains(&seq_of(part)) => {
+                    events.push(whole_part(part))
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// The fold has closed the worker's calls, but not those that stand for questions.
+    fn fail_open_calls(&mut self, events: &mut Vec<Object>) {
+        for call in std::mem::take(&mut self.open_calls) {
+            let mut result = Part::new(PartKind::ToolResult)
+                .with("call", &call)
+                .with("error", "the task ended without an answer");
+            result.seq = Some(u64::MAX);
+            self.result(&result, events);
+        }
+    }
+
+    fn close(&mut self, last: Object, events: &mut Vec<Object>) {
+        self.end_texts(events);
+        self.finish_step(events);
+        events.push(last);
+    }
+}
+
+impl Encoder for MessageEncoder {
+    const ENDS_WITH_DONE: bool = true;
+
+    fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>) {
+        let continued = self.continued.take();
+        self.known = continued.as_ref().map(|sent| Known::of(sent, parts)).unwrap_or_default();
+        events.push(object! { "type": "start", "messageId": self.message_id });
+        events.extend(self.known.is_stale.then(|| object! { "type": "reset-step" }));
+        self.replay(parts, true, events);
+        self.is_idle = continued.is_some() && is_all && !self.has_added_part && !self.known.is_waiting;
+        if self.is_idle {
+            // A client posts again for as long as its last step ends on results. It stores a new step only at `start`.
+            events.insert(0, object! { "type": "start-step" });
+        }
+        self.known.forget_parts();
+    }
+
+    fn part(&mut self, part: &Part, events: &mut Vec<Object>) {
+        let seq = seq_of(part);
+        let is_new = seq > self.last_seq && !(part.kind == PartKind::Data && part.is("transient"));
+        if is_new {
+            self.last_seq = seq;
+            self.end_text(self.unnamed_text, events);
+        }
+        if part.kind.ends_text() {
+            self.end_texts(events);
+        }
+        if part.ends_step() {
+            let is_start = part.kind == PartKind::Step && AI_SDK.extra(part).kind() != "finish-step";
+            self.next_step = if is_start { NextStep::AnyPart } else { NextStep::ModelOutput };
+        }
+        match part.kind {
+            _ if !part.is_own() => {}
+            PartKind::Step => {}
+            PartKind::Text | PartKind::Reasoning => self.text(part, events),
+            PartKind::ToolCall => self.call(part, events),
+            PartKind::ToolResult => self.result(part, events),
+            PartKind::Wait => self.ask(part, events),
+            PartKind::Answer => self.answer(part, events),
+            PartKind::Raw => AI_SDK.event(part).into_iter().for_each(|event| self.raw(event, seq, events)),
+            PartKind::File if !is_new => {}
+            PartKind::File | PartKind::Data | PartKind::Task | PartKind::Message => {
+                self.whole(whole_part(part), seq, is_new, events)
+            }
+        }
+    }
+
+    fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
+        self.known = Known::default();
+        let first = self.step_seq.unwrap_or(u64::MAX);
+        let is_shown =
+            |part: &&Part| part.is_own() && (part.kind != PartKind::Raw || AI_SDK.event(part).is_some());
+        if discarded.iter().filter(is_shown).any(|part| seq_of(part) >= first) {
+            events.push(object! { "type": "reset-step" });
+            self.texts.clear();
+            self.raw_approvals.clear();
+            self.calls.retain(|_, call| call.seq < first);
+            self.open_calls.clear();
+            self.step_seq = None;
+            self.last_seq = 0;
+            // The client's step may have begun before the last of the worker's.
+            self.replay(&kept[kept.partition_point(|part| seq_of(part) < first)..], false, events);
+            self.last_seq = kept.last().map_or(0, seq_of);
+            if !self.has_step {
+                self.next_step = NextStep::ModelOutput;
+            }
+        }
+        self.restore(kept, discarded, first, events);
+        Flow::Continue
+    }
+
+    fn wait(&mut self, _: &[Part], open: &[Question], events: &mut Vec<Object>) -> Flow {
+        for (question, call) in open.iter().filter_map(|question| self.questions.get(&question.id)) {
+            self.calls.get_mut(call).into_iter().for_each(|call| call.make_available(events));
+            events
+                .extend((question.kind == QuestionKind::Approval).then(|| approval_request(question, call)));
+        }
+        if open.iter().any(|question| !question.admits(self.respondent)) {
+            events.push(
+                object! { "type": "data-waiting", "data": object! { "for": "owner" }, "transient": true },
+            );
+        }
+        self.close(object! { "type": "finish", "finishReason": "tool-calls" }, events);
+        Flow::End
+    }
+
+    fn end(&mut self, _: &[Part], ending: &Ending, events: &mut Vec<Object>) {
+        self.fail_open_calls(events);
+        let last = match ending.status {
+            TaskStatus::Failed => object! { "type": "error", "errorText": failure(ending).1 },
+            TaskStatus::Cancelled if !self.is_idle => object! { "type": "abort" },
+            _ => std::mem::take(&mut self.finish).or(object! { "type": "finish", "finishReason": "stop" }),
+        };
+        self.close(last, events);
+    }
+
+    fn interrupted(&self) -> Object {
+        object! { "type": "error", "errorText": INTERRUPTED }
+    }
+}

@@ -1,0 +1,238 @@
+//! Folds a task's chunks for one client, and tells a protocol's encoder what has changed.
+
+use super::history::{Turn, numbered};
+use super::object::Object;
+use super::questions::{answered_ids, open_questions};
+use crate::streams::chunk::{Chunk, Header};
+use crate::streams::fold::{Added, Fold};
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::questions::Question;
+use crate::tasks::task::{Ending, error_reason};
+use crate::wire::event_stream::write_data;
+
+/// The text of the error that ends a stream before its task ends.
+pub const INTERRUPTED: &str = "stream_interrupted";
+
+/// About the memory that a part takes in a fold and an encoder, besides its content.
+const PART_BYTES: usize = 1024;
+
+/// Whether a response goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flow {
+    Continue,
+    End,
+}
+
+/// Writes a task's output as one protocol's events. Parts are folded, and known by their seqs.
+pub trait Encoder {
+    /// Whether a stream ends with `data: [DONE]`.
+    const ENDS_WITH_DONE: bool = false;
+    /// Whether [`Self::set_history`] has to precede each restart.
+    const NEEDS_HISTORY: bool = false;
+
+    /// The turns before the task, and the task without its parts.
+    fn set_history(&mut self, _earlier: Vec<Turn>, _own: Turn) {}
+    /// The output so far. `is_all`: nothing follows but [`Self::wait`] or [`Self::end`].
+    fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>);
+    /// A part is new, or has grown.
+    fn part(&mut self, part: &Part, events: &mut Vec<Object>);
+    fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow;
+    /// The task waits for answers.
+    fn wait(&mut self, parts: &[Part], open: &[Question], events: &mut Vec<Object>) -> Flow;
+    fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>);
+    /// The last event of a stream that is cut short.
+    fn interrupted(&self) -> Object;
+}
+
+/// A task's output so far.
+#[derive(Debug)]
+pub enum Output {
+    Open(Fold),
+    Ended(Vec<Part>, Ending),
+}
+
+impl Default for Output {
+    fn default() -> Self {
+        Self::Open(Fold::splitting())
+    }
+}
+
+impl Output {
+    #[must_use]
+    pub fn ended(fold: Fold, ending: Ending) -> Self {
+        Self::Ended(numbered(fold.into_ended(ending.documents().0)), ending)
+    }
+
+    #[must_use]
+    pub fn parts(&self) -> &[Part] {
+        match self {
+            Self::Open(fold) => fold.parts(),
+            Self::Ended(parts, _) => parts,
+        }
+    }
+
+    #[must_use]
+    pub const fn ending(&self) -> Option<&Ending> {
+        if let Self::Ended(_, ending) = self { Some(ending) } else { None }
+    }
+
+    #[must_use]
+    pub fn questions(&self) -> Vec<Question> {
+        if let Self::Open(fold) = self { open_questions(fold.parts()) } else { Vec::new() }
+    }
+}
+
+/// The `type` and the message of a task's error.
+pub(super) fn failure(ending: &Ending) -> (String, String) {
+    let kind = Object::of(Some(&ending.document)).string("type").unwrap_or_else(|| "failed".into());
+    let message = error_reason(&ending.document).unwrap_or_else(|| kind.clone());
+    (kind, message)
+}
+
+pub struct Follower<E> {
+    pub encoder: E,
+    pub output: Output,
+    /// Questions that this client has just answered. The task does not count as waiting before their answers arrive.
+    answered: Vec<String>,
+    /// The place of a part that the encoder has not seen grow yet, so that tokens which arrive together share an event.
+    grown: Option<usize>,
+    may_wait: bool,
+    /// Whether the response has ended at a wait.
+    pub is_waiting: bool,
+    events: Vec<Object>,
+    flow: Flow,
+}
+
+impl<E: Encoder> Follower<E> {
+    pub fn new(mut encoder: E, output: Output, answered: Vec<String>) -> Self {
+        let mut events = Vec::new();
+        let is_all = output.ending().is_some() || answered.is_empty() && !output.questions().is_empty();
+        encoder.begin(output.parts(), is_all, &mut events);
+        let mut flow = Flow::Continue;
+        if let Output::Ended(parts, ending) = &output {
+            encoder.end(parts, ending, &mut events);
+            flow = Flow::End;
+        }
+        Self { encoder, output, answered, grown: None, may_wait: true, is_waiting: false, events, flow }
+    }
+
+    /// The seq after which it needs chunks; `None` once the response is complete.
+    #[must_use]
+    pub fn after(&self) -> Option<u64> {
+        match &self.output {
+            Output::Open(fold) if self.flow == Flow::Continue => Some(fold.last_seq),
+            _ => None,
+        }
+    }
+
+    /// About the memory that it holds while the task is open.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        if let Output::Open(fold) = &self.output { fold.bytes + fold.parts().len() * PART_BYTES } else { 0 }
+    }
+
+    pub fn chunk(&mut self, chunk: &Chunk) {
+        if Header::of(&chunk.body).restart.is_some() {
+            self.restart();
+        }
+        let (Output::Open(fold), Flow::Continue) = (&mut self.output, self.flow) else { return };
+        match fold.append(chunk) {
+            Some(Added::At(place)) => {
+                let kind = fold.parts()[place].kind;
+                self.may_wait |= kind.is_of_server();
+                if self.grown != Some(place) {
+                    self.show_grown();
+                }
+                self.grown = Some(place);
+                // Each update of these is an event that a page may act on.
+                if matches!(kind, PartKind::Data | PartKind::Task) {
+                    self.show_grown();
+                }
+            }
+            Some(Added::Transient(part)) => {
+                self.show_grown();
+                self.encoder.part(&part, &mut self.events);
+            }
+            None => {}
+        }
+    }
+
+    fn restart(&mut self) {
+        self.show_grown();
+        if let (Output::Open(fold), Flow::Continue) = (&mut self.output, self.flow) {
+            let discarded = fold.restart();
+            self.flow = self.encoder.restart(fold.parts(), &discarded, &mut self.events);
+        }
+    }
+
+    fn show_grown(&mut self) {
+        if let Some(place) = self.grown.take() {
+            self.encoder.part(&self.output.parts()[place], &mut self.events);
+        }
+    }
+
+    pub fn end(&mut self, ending: &Ending) {
+        self.show_grown();
+        let (Output::Open(fold), Flow::Continue) = (&mut self.output, self.flow) else { return };
+        let shown = fold.parts().len();
+        self.output = Output::ended(std::mem::take(fold), ending.clone());
+        let parts = self.output.parts();
+        parts[shown..].iter().for_each(|part| self.encoder.part(part, &mut self.events));
+        self.encoder.end(parts, ending, &mut self.events);
+        self.flow = Flow::End;
+    }
+
+    /// The events for all that was added since the last call.
+    pub fn take(&mut self) -> Vec<Object> {
+        self.show_grown();
+        if std::mem::take(&mut self.may_wait) && self.flow == Flow::Continue {
+            let arrived = answered_ids(self.output.parts());
+            self.answered.retain(|question| !arrived.contains(question));
+            let open = self.output.questions();
+            if self.answered.is_empty() && !open.is_empty() {
+                self.flow = self.encoder.wait(self.output.parts(), &open, &mut self.events);
+                self.is_waiting = self.flow == Flow::End;
+            }
+        }
+        std::mem::take(&mut self.events)
+    }
+}
+
+/// Events as server-sent events.
+#[must_use]
+pub fn encode<E: Encoder>(events: &[Object], is_last: bool) -> Vec<u8> {
+    let mut out = Vec::new();
+    events.iter().for_each(|event| write_data(&mut out, &event.encode()));
+    if is_last && E::ENDS_WITH_DONE {
+        write_data(&mut out, b"[DONE]");
+    }
+    out
+}
+
+/// Writes nothing: for a client that waits for the whole output.
+pub struct Silent;
+
+impl Encoder for Silent {
+    fn begin(&mut self, _: &[Part], _: bool, _: &mut Vec<Object>) {}
+
+    fn part(&mut self, _: &Part, _: &mut Vec<Object>) {}
+
+    fn restart(&mut self, _: &[Part], _: &[Part], _: &mut Vec<Object>) -> Flow {
+        Flow::Continue
+    }
+
+    fn wait(&mut self, _: &[Part], _: &[Question], _: &mut Vec<Object>) -> Flow {
+        Flow::End
+    }
+
+    fn end(&mut self, _: &[Part], _: &Ending, _: &mut Vec<Object>) {}
+
+    fn interrupted(&self) -> Object {
+        Object::default()
+    }
+}
+
+/// The text of a part that a client does not have yet. Advances `sent`.
+pub(super) fn unsent<'a>(text: &'a str, sent: &mut usize) -> &'a str {
+    &text[text.floor_char_boundary(std::mem::replace(sent, text.len()))..]
+}

@@ -1,0 +1,231 @@
+//! Writes parts as the chunks of a completion, or as a whole one. The worker's own calls are left out, or the client would
+//! run them.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use serde::Serialize;
+
+use super::messages::write_call;
+use super::request::{Request, call_id};
+use super::{OPENAI, error};
+use crate::base::ids::TaskId;
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::doors::follower::{Encoder, Flow, Follower, INTERRUPTED, Output, failure, unsent};
+use crate::doors::history::{seq_of, text_or_data};
+use crate::doors::object::{Object, object};
+use crate::doors::questions::{asked_in, own_call, prompts};
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::questions::{Question, QuestionKind};
+use crate::tasks::task::{Ending, TaskStatus};
+
+pub struct CompletionEncoder {
+    task: TaskId,
+    /// The fields that every chunk has.
+    head: Object,
+    wants_usage: bool,
+    /// The parts up to this one were in earlier replies.
+    after_seq: u64,
+    sent: HashMap<u64, usize>,
+    has_content: bool,
+    /// What a relayed server has said at its end: `finish_reason` and `usage`.
+    summary: Object,
+}
+
+/// A chunk's choice with a token. It is sent far more often than any other.
+#[derive(Serialize)]
+struct Token<'a> {
+    index: u8,
+    delta: BTreeMap<&'a str, &'a str>,
+    finish_reason: (),
+}
+
+impl CompletionEncoder {
+    #[must_use]
+    pub fn new(request: &Request, task: TaskId, after_seq: u64, now: Timestamp) -> Self {
+        let id =
+            if after_seq == 0 { format!("chatcmpl-{task}") } else { format!("chatcmpl-{task}-{after_seq}") };
+        let head = object! { "id": id, "object": "chat.completion.chunk", "created": now.unix_ms() / 1_000, "model": request.model };
+        let wants_usage = request.wants_usage || !request.is_streamed;
+        Self {
+            task,
+            head,
+            wants_usage,
+            after_seq,
+            sent: HashMap::new(),
+            has_content: false,
+            summary: Object::default(),
+        }
+    }
+
+    fn chunk(&self, choice: Object) -> Object {
+        let usual = object! { "index": 0, "delta": Object::default() }.with_nullable("finish_reason", None);
+        self.head.clone().with("choices", &[choice.or(usual)])
+    }
+
+    fn token(&mut self, field: &str, text: &str, events: &mut Vec<Object>) {
+        if !text.is_empty() {
+            self.has_content |= field == "content";
+            events.push(
+                self.head
+                    .clone()
+                    .with("choices", &[Token { index: 0, delta: [(field, text)].into(), finish_reason: () }]),
+            );
+        }
+    }
+
+    fn finish(&self, reason: &str, events: &mut Vec<Object>) {
+        events.push(self.chunk(object! { "finish_reason": reason }));
+        if self.wants_usage && self.summary.has("usage") {
+            events.push(self.head.clone().with("choices", &[(); 0]).or(self.summary.only(&["usage"])));
+        }
+    }
+
+    /// The reply to a client that does not stream, or the error's body.
+    pub fn whole(self, output: Output) -> Result<Object, Object> {
+        let mut completion = self.head.clone().with("object", "chat.completion");
+        let mut message = Joined::default();
+        let mut logprobs = Joined::default();
+        let mut choice = object! { "index": 0 };
+        for chunk in Follower::new(self, output, Vec::new()).take() {
+            if chunk.has("error") {
+                return Err(chunk);
+            }
+            completion.update(chunk.only(&["usage"]));
+            for part in chunk.objects("choices") {
+                message.add(&part.object("delta"));
+                logprobs.add(&part.object("logprobs"));
+                choice.update(part.only(&["finish_reason"]));
+            }
+        }
+        let mut message = message.into_object();
+        let calls: Vec<Object> =
+            message.objects("tool_calls").iter().map(|call| call.without(&["index"])).collect();
+        if !calls.is_empty() {
+            let content = message.get("content").filter(|_| !message.text("content").is_empty()).cloned();
+            message = message.with("tool_calls", &calls).with_nullable("content", content.as_ref());
+        }
+        Ok(completion.with(
+            "choices",
+            &[choice.with("message", &message).with("logprobs", &logprobs.into_object().unless_empty())],
+        ))
+    }
+}
+
+/// The fields of many deltas: strings and lists are appended, and other values replaced.
+#[derive(Default)]
+struct Joined {
+    strings: BTreeMap<String, String>,
+    lists: BTreeMap<String, Vec<Json>>,
+    others: Object,
+}
+
+impl Joined {
+    fn add(&mut self, delta: &Object) {
+        for (name, value) in delta.fields() {
+            match value.as_bytes().first() {
+                Some(b'"') => self.strings.entry(name.into()).or_default().push_str(&delta.text(name)),
+                Some(b'[') => self
+                    .lists
+                    .entry(name.into())
+                    .or_default()
+                    .extend(value.parse::<Vec<Json>>().unwrap_or_default()),
+                _ => self.others.set(name, value),
+            }
+        }
+    }
+
+    fn into_object(mut self) -> Object {
+        self.strings.iter().for_each(|(name, text)| self.others.set(name, text));
+        self.lists.iter().for_each(|(name, list)| self.others.set(name, list));
+        self.others
+    }
+}
+
+impl Encoder for CompletionEncoder {
+    const ENDS_WITH_DONE: bool = true;
+
+    fn begin(&mut self, parts: &[Part], _: bool, events: &mut Vec<Object>) {
+        events.push(self.chunk(object! { "delta": object! { "role": "assistant", "content": "" } }));
+        parts.iter().for_each(|part| self.part(part, events));
+    }
+
+    fn part(&mut self, part: &Part, events: &mut Vec<Object>) {
+        let mut delta = || unsent(part.text(), self.sent.entry(seq_of(part)).or_default());
+        match part.kind {
+            _ if seq_of(part) <= self.after_seq || !part.is_own() => {}
+            PartKind::Text => {
+                let delta = delta();
+                self.token("content", delta, events);
+            }
+            PartKind::Reasoning => {
+                let delta = delta();
+                let is_renamed = OPENAI.extra(part).text("field") == "reasoning";
+                self.token(if is_renamed { "reasoning" } else { "reasoning_content" }, delta, events);
+            }
+            PartKind::Data if !self.has_content && part.string("name").as_deref() == Some("output") => {
+                self.token("content", &text_or_data(part).unwrap_or_default(), events);
+            }
+            PartKind::Raw => {
+                let event = OPENAI.event(part).unwrap_or_default();
+                self.summary.update(event.only(&["finish_reason", "usage"]));
+                let delta = event.object("delta").without(&["role", "content", "tool_calls"]).unless_empty();
+                events.extend(
+                    event
+                        .only(&["logprobs"])
+                        .with("delta", &delta)
+                        .unless_empty()
+                        .map(|choice| self.chunk(choice)),
+                );
+            }
+            _ => {}
+        }
+    }
+
+    fn restart(&mut self, _: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
+        if !discarded.iter().any(|part| part.is_answer_text() && self.sent.contains_key(&seq_of(part))) {
+            return Flow::Continue;
+        }
+        let message = "the worker was lost in mid-answer, and this protocol cannot take text back: send the request again";
+        events.push(error("server_error", "stream_restarted", message, None));
+        Flow::End
+    }
+
+    fn wait(&mut self, parts: &[Part], open: &[Question], events: &mut Vec<Object>) -> Flow {
+        let all = parts.iter().filter(|part| part.kind == PartKind::ToolCall);
+        let by_id: HashMap<_, _> = all.filter_map(|call| Some((call.string("id")?, call))).collect();
+        let open_ids: HashSet<&str> = open.iter().map(|question| &*question.id).collect();
+        let mut calls = Vec::new();
+        for (index, question) in parts.iter().flat_map(asked_in).enumerate() {
+            let call = own_call(&question)
+                .filter(|_| question.kind == QuestionKind::Tool && open_ids.contains(&*question.id));
+            if let Some(call) = call.and_then(|id| by_id.get(id)) {
+                calls.push(write_call(call, &call_id(self.task, index)).with("index", &calls.len()));
+            }
+        }
+        events.extend(
+            calls.iter().map(|call| self.chunk(object! { "delta": object! { "tool_calls": [call] } })),
+        );
+        if calls.is_empty() {
+            self.token(
+                "content",
+                &format!("{}{}", if self.has_content { "\n\n" } else { "" }, prompts(open)),
+                events,
+            );
+        }
+        self.finish(if calls.is_empty() { "stop" } else { "tool_calls" }, events);
+        Flow::End
+    }
+
+    fn end(&mut self, _: &[Part], ending: &Ending, events: &mut Vec<Object>) {
+        if ending.status == TaskStatus::Completed {
+            return self.finish(self.summary.string("finish_reason").as_deref().unwrap_or("stop"), events);
+        }
+        let (code, message) = failure(ending);
+        events.push(error("server_error", &code, &message, None));
+    }
+
+    fn interrupted(&self) -> Object {
+        error("server_error", INTERRUPTED, INTERRUPTED, None)
+    }
+}

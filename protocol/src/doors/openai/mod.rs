@@ -1,0 +1,51 @@
+//! OpenAI's chat completions.
+//!
+//! # Layout
+//! * [`request`]: what a client posts; `messages`: a message in both directions
+//! * [`encoder`]: parts as chunks, or as one completion
+//! * [`decoder`]: the relay's request, and a model server's chunks as parts
+
+pub mod decoder;
+pub mod encoder;
+mod messages;
+pub mod request;
+
+use super::extra::Protocol;
+use super::object::{Object, object};
+use crate::base::error_code::Refusal;
+use crate::base::json::Json;
+
+pub const OPENAI: Protocol = Protocol("openai");
+
+/// The fields of a request that are no options.
+const REQUEST_FIELDS: &[&str] = &["model", "messages", "stream", "stream_options", "n"];
+/// Marks a task's message as a copy of the last in its context, which was not the user's.
+const IN_CONTEXT: &str = "in_context";
+
+fn error(kind: &str, code: &str, message: &str, field: Option<&str>) -> Object {
+    object! { "error": object! { "message": message, "type": kind, "code": code }.with_nullable("param", field.map(Json::of).as_ref()) }
+}
+
+/// The status and the body of a refusal.
+#[must_use]
+pub fn refused(refusal: &Refusal) -> (u16, Object) {
+    let (status, kind) = match refusal.code.http_status() {
+        401 => (401, "authentication_error"),
+        403 => (403, "permission_error"),
+        422 => (400, "invalid_request_error"),
+        429 => (429, "rate_limit_error"),
+        status @ 500.. => (status, "server_error"),
+        status => (status, "invalid_request_error"),
+    };
+    (status, error(kind, refusal.code.reason(), refusal.sentence(), refusal.field.as_deref()))
+}
+
+#[must_use]
+pub fn model(target: &str) -> Object {
+    object! { "id": target, "object": "model", "created": 0, "owned_by": "muster" }
+}
+
+#[must_use]
+pub fn models(targets: &[String]) -> Object {
+    object! { "object": "list", "data": targets.iter().map(|target| model(target)).collect::<Vec<_>>() }
+}

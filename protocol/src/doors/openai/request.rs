@@ -1,0 +1,98 @@
+//! A request for a completion: a new task, or the results that continue one.
+
+use std::collections::HashMap;
+
+use super::{IN_CONTEXT, OPENAI, REQUEST_FIELDS, messages};
+use crate::base::error_code::Refusal;
+use crate::base::ids::TaskId;
+use crate::doors::history::{Message, read_all, seq_of, task_in};
+use crate::doors::object::{Object, invalid, object};
+use crate::doors::questions::{answer, asked_in, result_text};
+use crate::streams::part::{Part, PartKind};
+use crate::tasks::conversations::request::TurnRequest;
+use crate::tasks::questions::{Answer, QuestionKind};
+
+pub struct Request {
+    pub model: String,
+    pub is_streamed: bool,
+    pub(super) wants_usage: bool,
+    pub options: Object,
+    messages: Vec<Message>,
+}
+
+/// `index` counts the task's questions.
+pub(super) fn call_id(task: TaskId, index: usize) -> String {
+    format!("call_{task}_{index}")
+}
+
+fn read_call_id(result: &Part) -> Option<(TaskId, usize)> {
+    let id = result.string("call")?;
+    let (task, rest) = task_in(id.strip_prefix("call_")?)?;
+    Some((task, rest.strip_prefix('_')?.parse().ok()?))
+}
+
+impl Request {
+    pub fn read(body: &Object) -> Result<Self, Refusal> {
+        let model = body.required("model")?;
+        let messages = read_all(&body.list("messages")?, messages::read)?;
+        if messages.is_empty() {
+            return Err(invalid("messages", "must have at least one message"));
+        }
+        if body.optional::<usize>("n")?.is_some_and(|count| count != 1) {
+            return Err(invalid("n", "must be 1: a task has one answer"));
+        }
+        Ok(Self {
+            model,
+            is_streamed: body.optional("stream")?.unwrap_or(false),
+            wants_usage: body.object("stream_options").is("include_usage"),
+            options: body.filter(|name| !REQUEST_FIELDS.contains(&name)),
+            messages,
+        })
+    }
+
+    fn last_results(&self) -> impl Iterator<Item = &Part> {
+        let parts = self.messages.iter().flat_map(|message| &message.parts);
+        parts.rev().take_while(|part| part.kind == PartKind::ToolResult)
+    }
+
+    /// The task whose calls the last messages answer.
+    #[must_use]
+    pub fn continued(&self) -> Option<TaskId> {
+        Some(read_call_id(self.last_results().next()?)?.0)
+    }
+
+    /// Also returns the seq of their last wait, after which the reply goes on.
+    #[must_use]
+    pub fn answers(&self, task: TaskId, parts: &[Part]) -> (Vec<Answer>, u64) {
+        let results: HashMap<_, _> =
+            self.last_results().filter_map(|result| Some((read_call_id(result)?, result))).collect();
+        let asked =
+            parts.iter().flat_map(|part| asked_in(part).into_iter().map(|question| (question, seq_of(part))));
+        let given = asked.enumerate().filter_map(|(index, (question, seq))| {
+            let result = results.get(&(task, index)).filter(|_| question.kind == QuestionKind::Tool)?;
+            Some((answer(&question, &result_text(result)), seq))
+        });
+        let (answers, seqs): (Vec<_>, Vec<_>) = given.unzip();
+        (answers, seqs.last().copied().unwrap_or(0))
+    }
+
+    /// An end user's context is not trusted, so theirs has to end with their own message.
+    pub fn task(&self, is_trusted: bool) -> Result<TurnRequest, Refusal> {
+        let options = OPENAI.wrap(self.options.clone());
+        match self.messages.split_last() {
+            Some((last, earlier)) if last.role == "user" => Ok(last.turn(options, earlier)),
+            Some((last, _)) if is_trusted => {
+                let text =
+                    last.parts.last().map(|part| part.text.clone().unwrap_or_else(|| result_text(part)));
+                let parts =
+                    vec![Part::of_text(text.filter(|text| !text.is_empty()).unwrap_or_else(|| " ".into()))];
+                let extra = OPENAI.wrap(object! {}.with(IN_CONTEXT, &true));
+                Ok(Message { parts, extra, ..Message::default() }.turn(options, &self.messages))
+            }
+            _ => Err(invalid(
+                "messages",
+                "must end with a message of the user, or with the results that a task waits for",
+            )),
+        }
+    }
+}
