@@ -65,6 +65,8 @@ pub struct Admission {
     pub large_bytes: Pool,
     /// Apart from `large_bytes`, or answers would wait for requests that wait for them.
     answer_bytes: Shares<Tenant>,
+    /// Bytes of the output that doors hold for their open streams.
+    pub followed_bytes: Shares<Tenant>,
     reads: Shares<Tenant>,
     writes: Shares<Tenant>,
     large_writes: Shares<Tenant>,
@@ -107,6 +109,7 @@ impl Admission {
             large_bodies: Pool::new(limit!(limits, http_large_bodies_max)),
             large_bytes: Pool::new(limit!(limits, large_bytes_max)),
             answer_bytes: Shares::new(limits.large_bytes_max),
+            followed_bytes: Shares::new(limits.large_bytes_max),
             reads: Shares::fixed(READS_PER_TENANT, usize::MAX),
             writes: Shares::fixed(WRITES_PER_TENANT, usize::MAX),
             large_writes: Shares::fixed(1, usize::MAX),

@@ -8,7 +8,7 @@
 //! * [`event_loops`]: what runs the WebSocket connections
 //! * [`app`]: state shared by handlers
 //! * [`http`], [`jobs`]: transports and periodic work
-//! * [`rest`], [`hosted`], [`mcp`]: endpoints
+//! * [`rest`], [`doors`], [`hosted`], [`mcp`]: endpoints
 //! * [`console`]: pages for people
 //! * [`server`]: listener and router
 //! * [`run`], [`cli`]: startup, shutdown and commands
@@ -24,6 +24,7 @@ pub mod config;
 pub mod console;
 pub mod contained;
 pub mod documents;
+pub mod doors;
 pub mod event_loops;
 pub mod hosted;
 pub mod http;

@@ -33,7 +33,7 @@ use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::discovery::Query;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, CredentialId, HiringId, TaskId, UserId};
+use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, HiringId, TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
 use muster_protocol::limits::Limit;
@@ -41,6 +41,7 @@ use muster_protocol::signing::PublicKey;
 use muster_protocol::streams::chunk::{Chunk, NewCheckpoint};
 use muster_protocol::tasks::escrow::RequestHash;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
+use muster_protocol::tasks::queues::terms::QueueAudience;
 use muster_protocol::tasks::task::{Ending, Note, Task, TaskStatus, TimelineEntry};
 use smol_str::SmolStr;
 
@@ -164,6 +165,18 @@ pub struct TaskFilter {
     pub external_client: Option<String>,
     pub hiring: Option<HiringId>,
     pub parent: Option<TaskId>,
+    /// Matches its turns.
+    pub conversation: Option<ConversationId>,
+}
+
+/// Looks for the capabilities of the active agents that could take a client's queued tasks.
+#[derive(Clone, Debug)]
+pub struct CapabilitySearch {
+    pub client: AgentId,
+    pub audience: QueueAudience,
+    /// In its folded form.
+    pub only: Option<String>,
+    pub limit: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -353,6 +366,7 @@ pub trait AccountStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<Agent>>;
     /// Capabilities of active public agents, with agent counts, most common first.
     async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>>;
+    async fn served_capabilities(&self, search: CapabilitySearch) -> StoreResult<Vec<String>>;
 
     /// Blocks `other`, permanently if `until` is `None`.
     async fn block(

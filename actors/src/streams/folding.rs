@@ -52,11 +52,10 @@ impl Registry {
 
 impl Streams {
     /// Folds all that the store has of a task's stream. Also returns whether no chunk was dropped before it was read.
-    pub(crate) async fn fold(&self, task: &Task) -> Result<(Fold, bool), Refusal> {
+    pub(crate) async fn fold(&self, task: &Task, mut fold: Fold) -> Result<(Fold, bool), Refusal> {
         self.catch_up(task).await?;
         let limit = limit!(self.registry.context.limits, turn_output_bytes_max);
         let last_seq = self.registry.context.store.stream_head(task.id, 0, 0).await?.last_seq;
-        let mut fold = Fold::default();
         let mut summary = Summary::default();
         // Only the output of turns is bounded when it is written.
         let is_too_large = |summary: &Summary| task.turn_of().is_none() && summary.output_bytes > limit.value;

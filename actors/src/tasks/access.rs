@@ -5,10 +5,10 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules::Who;
-use muster_protocol::tasks::conversations::end_user::{EndUser, general_error};
+use muster_protocol::tasks::conversations::end_user::{EndUser, general_ending, general_error};
 use muster_protocol::tasks::questions::Respondent;
 use muster_protocol::tasks::queues::NOBODY;
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::task::{Ending, Task};
 
 use super::Tasks;
 
@@ -27,11 +27,17 @@ impl Requester<'_> {
         }
     }
 
-    pub(super) const fn respondent(self) -> Respondent {
+    #[must_use]
+    pub const fn respondent(self) -> Respondent {
         match self {
             Self::Account(_) => Respondent::Owner,
             Self::EndUser(_) => Respondent::Client,
         }
+    }
+
+    #[must_use]
+    pub fn shown_ending(self, ending: Ending) -> Ending {
+        if matches!(self, Self::EndUser(_)) { general_ending(ending) } else { ending }
     }
 
     /// A task's error as this caller may see it.

@@ -31,8 +31,9 @@ impl Tasks {
             ));
         }
         if let Some(options) = &request.options {
-            task.turn_of()
-                .ok_or_else(|| Refusal::field(ErrorCode::InvalidPayload, "options", "are only for a turn"))?;
+            if !task.has_message() {
+                return Err(Refusal::field(ErrorCode::InvalidPayload, "options", "are only for a turn"));
+            }
             let input =
                 TurnInput { options: Some(options.clone()), ..TurnInput::of_task(&self.get(id).await?) };
             check_document(

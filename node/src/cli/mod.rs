@@ -7,6 +7,7 @@ pub mod agreement;
 mod apps;
 pub mod backup;
 mod bench;
+mod connect;
 pub mod demo;
 mod dev;
 mod doctor;
@@ -55,6 +56,8 @@ enum Command {
     Init(Server),
     /// Submit a task, print its answer as it comes, and ask its questions.
     Run(run::RunArguments),
+    /// Make an agent's own server, or a model server, a worker.
+    Connect(connect::ConnectArguments),
     /// Run a node.
     Serve(Serve),
     /// Run a node in a fresh folder with a small fleet that streams, and print how to try it.
@@ -280,6 +283,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
         Command::Dev(arguments) => Box::pin(dev::run(arguments)).await,
         Command::Init(server) => Box::pin(init::set_up(&server.client()?)).await.map(|()| print(init::DONE)),
         Command::Run(arguments) => Box::pin(run::run(arguments)).await,
+        Command::Connect(arguments) => Box::pin(connect::run(arguments)).await,
         Command::Demo(arguments) => Box::pin(demo::run(arguments)).await,
         Command::Top(arguments) => Box::pin(top::run(arguments)).await,
         Command::List(command) => Box::pin(lists::run(command)).await,

@@ -1,36 +1,27 @@
 //! A small HTTP client for the command line and the demo: one connection per request.
 
-use std::io::ErrorKind;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
-use http::{Method, Request, Response, StatusCode, Uri};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use muster_agents::settings::base_url;
 use muster_agents::sse::Events;
-use muster_platform::tls::client_config;
 use muster_protocol::agents::account::Secret;
 use rustls::RootCertStore;
-use rustls::pki_types::ServerName;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
+
+use super::connector::{Connector, is_http};
 
 /// Time for a response's head, and again for its body. A node answers sooner even while its store is down.
 const TIMEOUT: Duration = Duration::from_secs(60);
 pub const NOT_MUSTER: &str = "not a response of Muster's API";
 /// Bytes of an answer.
 const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Connection attempts, and the pause between them, while waiting for a server that is starting.
-const TRIES: u32 = 20;
-const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
@@ -64,8 +55,7 @@ impl ClientError {
 pub struct Client {
     base: String,
     token: Option<Secret>,
-    roots: Arc<RootCertStore>,
-    tries: u32,
+    connector: Connector,
 }
 
 impl Client {
@@ -73,7 +63,7 @@ impl Client {
     #[must_use]
     pub fn new(base: &str, token: Option<String>, roots: RootCertStore) -> Self {
         let token = token.as_deref().and_then(Secret::presented);
-        Self { base: base_url(base), token, roots: Arc::new(roots), tries: 0 }
+        Self { base: base_url(base), token, connector: Connector::new(roots) }
     }
 
     #[must_use]
@@ -84,7 +74,7 @@ impl Client {
     /// The same server, which may not listen yet.
     #[must_use]
     pub fn waiting(self) -> Self {
-        Self { tries: TRIES, ..self }
+        Self { connector: self.connector.waiting(), ..self }
     }
 
     /// The same server, as somebody else.
@@ -179,16 +169,7 @@ impl Client {
         body: Option<&Value>,
     ) -> Result<Response<Incoming>, ClientError> {
         let address = format!("{}{path}", self.base);
-        let uri: Uri = address.parse().map_err(|_| ClientError::Address(address.clone()))?;
-        let authority = uri.authority().cloned().ok_or_else(|| ClientError::Address(address.clone()))?;
-        let tls = match uri.scheme_str() {
-            Some("http") => false,
-            Some("https") => true,
-            _ => return Err(ClientError::Address(address)),
-        };
-        let path_and_query = uri.path_and_query().map_or("/", |path| path.as_str());
-        let mut request =
-            Request::builder().method(method).uri(path_and_query).header(HOST, authority.as_str());
+        let mut request = Request::builder().method(method).uri(&address);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
@@ -202,45 +183,11 @@ impl Client {
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(|_| ClientError::Address(address.clone()))?;
-        let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
-        let host = authority.host().trim_matches(['[', ']']);
-        let tcp = self.connect(host, port).await.map_err(|error| self.unreachable(error))?;
-        tcp.set_nodelay(true).map_err(|error| self.unreachable(error))?;
-        let response = if tls {
-            let name = ServerName::try_from(host.to_owned()).map_err(|error| self.unreachable(error))?;
-            let stream =
-                self.connector()?.connect(name, tcp).await.map_err(|error| self.unreachable(error))?;
-            exchange(stream, request).await
-        } else {
-            exchange(tcp, request).await
-        };
-        response.map_err(|error| self.unreachable(error))
-    }
-
-    async fn connect(&self, host: &str, port: u16) -> std::io::Result<TcpStream> {
-        for _ in 0..self.tries {
-            match TcpStream::connect((host, port)).await {
-                Err(error) if error.kind() == ErrorKind::ConnectionRefused => tokio::time::sleep(PAUSE).await,
-                done => return done,
-            }
+        if !is_http(request.uri()) {
+            return Err(ClientError::Address(address));
         }
-        TcpStream::connect((host, port)).await
+        self.connector.send(request).await.map_err(|error| self.unreachable(error))
     }
-
-    fn connector(&self) -> Result<TlsConnector, ClientError> {
-        let config = client_config(self.roots.clone()).map_err(|error| self.unreachable(error))?;
-        Ok(TlsConnector::from(Arc::new(config)))
-    }
-}
-
-async fn exchange<S>(stream: S, request: Request<Full<Bytes>>) -> hyper::Result<Response<Incoming>>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // Ends once the response has been read or dropped.
-    tokio::spawn(connection.with_upgrades());
-    sender.send_request(request).await
 }
 
 fn read_answer(status: u16, bytes: &[u8]) -> Result<Value, ClientError> {

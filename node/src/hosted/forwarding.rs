@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use http::header::{COOKIE, HOST, HeaderMap};
+use http::header::{COOKIE, HeaderMap};
 use http::request::Parts;
 use muster_protocol::agents::account::Secret;
 use muster_protocol::hosted::event::Headers;
@@ -12,6 +12,7 @@ use percent_encoding::percent_decode_str;
 use super::cookies::{as_set, is_own_cookie};
 use crate::app::App;
 use crate::http::credentials::presented_secret;
+use crate::http::forwarded;
 
 fn pairs(head: &Parts) -> impl Iterator<Item = &str> {
     head.uri.query().into_iter().flat_map(|query| query.split('&'))
@@ -52,17 +53,8 @@ fn reveals(app: &App, text: &str) -> bool {
 
 /// The absolute URL that the client requested.
 pub fn url(app: &App, head: &Parts) -> String {
-    let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
-    // Of several proxies, the first is the one that the client spoke to.
-    let first = |name| {
-        header(name).and_then(|list| list.split(',').next()).unwrap_or_default().trim().to_ascii_lowercase()
-    };
-    let is_secure = app.config.http.tls_certificate.is_some()
-        || matches!(first("x-forwarded-proto").as_str(), "https" | "wss")
-        || first("forwarded").replace('"', "").split(';').any(|part| part.trim() == "proto=https");
-    let host =
-        header(HOST.as_str()).and_then(|host| host.parse().ok()).or_else(|| head.uri.authority().cloned());
-    let host = host.as_ref().map_or("localhost", |host| host.as_str());
+    let is_secure = app.config.http.tls_certificate.is_some() || forwarded::is_secure(&head.headers);
+    let host = forwarded::host(&head.headers, &head.uri);
     let query = pairs(head).filter(|pair| !reveals(app, pair)).collect::<Vec<_>>().join("&");
     let (scheme, mark) = (if is_secure { "https" } else { "http" }, if query.is_empty() { "" } else { "?" });
     format!("{scheme}://{host}{}{mark}{query}", head.uri.path())

@@ -24,8 +24,17 @@ use tokio_util::sync::CancellationToken;
 use super::write_timeout::ConnectionAbort;
 use crate::app::App;
 
-/// A comment this often keeps proxies from closing a quiet stream.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// What a quiet response sends, and how often, so that proxies and clients keep it open.
+#[derive(Clone, Copy)]
+pub struct KeepAlive {
+    pub every: Duration,
+    pub text: &'static str,
+}
+
+impl KeepAlive {
+    pub const COMMENT: Self = Self { every: Duration::from_secs(15), text: ": keep-alive\n\n" };
+}
+
 /// How long a cancelled stream waits for its peer to read pending output.
 const LINGER_MS: u64 = 2_000;
 
@@ -36,6 +45,7 @@ pub fn respond(
     principal: &Principal,
     description: Description,
     cut: Option<Arc<ConnectionAbort>>,
+    keep_alive: KeepAlive,
     events: BoxStream<'static, Bytes>,
 ) -> Response<Body> {
     let control = Arc::new(Control {
@@ -49,6 +59,7 @@ pub fn respond(
         _registered: app.core.connections.register(principal, Arc::<Control>::downgrade(&control)),
         environment: app.core.environment.clone(),
         events,
+        keep_alive,
         unsent: Bytes::new(),
         control,
     };
@@ -64,6 +75,7 @@ pub fn respond(
 struct Sender {
     environment: Environment,
     events: BoxStream<'static, Bytes>,
+    keep_alive: KeepAlive,
     /// Encoded, but not yet passed to the connection.
     unsent: Bytes,
     control: Arc<Control>,
@@ -75,9 +87,9 @@ impl Sender {
     async fn portion(&mut self) -> Option<Bytes> {
         self.control.handed_at_ms.store(0, Ordering::Relaxed);
         if self.unsent.is_empty() {
-            let next = tokio::time::timeout(KEEP_ALIVE, self.events.next());
+            let next = tokio::time::timeout(self.keep_alive.every, self.events.next());
             let next = self.control.ended.run_until_cancelled(next).await?;
-            self.unsent = next.unwrap_or(Some(Bytes::from_static(b": keep-alive\n\n")))?;
+            self.unsent = next.unwrap_or(Some(Bytes::from_static(self.keep_alive.text.as_bytes())))?;
         }
         self.control.handed_at_ms.store(self.environment.monotonic_ms().max(1), Ordering::Relaxed);
         Some(self.unsent.split_to(whole_events(&self.unsent, PORTION_BYTES)))

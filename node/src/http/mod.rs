@@ -12,6 +12,7 @@ pub mod body;
 pub mod cors;
 pub mod credentials;
 pub mod event_stream;
+pub mod forwarded;
 pub(crate) mod handshake;
 pub mod incoming;
 pub mod list_filters;

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use axum::body::Body;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{Extensions, HeaderMap, Method, Request, Uri};
+use http::{Extensions, HeaderMap, Method, Request, Response, Uri};
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 
 use super::answer::Answer;
@@ -21,6 +23,8 @@ pub struct Needs {
     /// Whether the front end answers CORS preflights. If not, the handler gets them.
     pub cors: bool,
     pub form: Form,
+    /// Writes refusals in another protocol's form, in place of the envelope.
+    pub refused: Option<fn(&Refusal) -> Response<Body>>,
     pub output: Option<Output>,
     /// Whether it is served even when the node has no room for connections.
     pub is_probe: bool,
@@ -107,6 +111,7 @@ impl Needs {
         duration: Duration::ShortWithoutTurn,
         cors: true,
         form: Form::Envelope,
+        refused: None,
         output: None,
         is_probe: false,
         shortcut: None,

@@ -5,12 +5,14 @@ use std::borrow::Cow;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Request, Response, StatusCode};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::{Json, deeper_than, without_lone_surrogates};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
+
+use crate::doors::with_advice;
 
 /// JSON-RPC 2.0 error codes; -32000 to -32099 are server-defined.
 const PARSE_ERROR: i32 = -32_700;
@@ -27,6 +29,8 @@ pub enum Era {
     Sessions,
     /// From 2026-07-28 on: every request stands alone.
     Stateless,
+    /// The same, with the Tasks extension.
+    Tasks,
 }
 
 #[derive(Deserialize)]
@@ -78,9 +82,12 @@ pub(super) struct Arguments(pub Json);
 const SERVED: &[(&str, &[Era])] = &[
     ("initialize", &[Era::Sessions]),
     ("ping", &[Era::Sessions]),
-    ("server/discover", &[Era::Sessions, Era::Stateless]),
-    ("tools/list", &[Era::Sessions, Era::Stateless]),
-    ("tools/call", &[Era::Sessions, Era::Stateless]),
+    ("server/discover", &[Era::Sessions, Era::Stateless, Era::Tasks]),
+    ("tools/list", &[Era::Sessions, Era::Stateless, Era::Tasks]),
+    ("tools/call", &[Era::Sessions, Era::Stateless, Era::Tasks]),
+    ("tasks/get", &[Era::Tasks]),
+    ("tasks/update", &[Era::Tasks]),
+    ("tasks/cancel", &[Era::Tasks]),
 ];
 /// The standard JSON-RPC message.
 pub(super) const NO_SUCH_METHOD: &str = "Method not found";
@@ -250,15 +257,7 @@ pub(super) fn refused(refusal: &Refusal) -> Response<Body> {
     let message =
         refusal.message.as_ref().map_or_else(|| reason.to_owned(), |said| format!("{reason}: {said}"));
     let data = refusal.response();
-    let mut response = answer(status, &Answer::new(None, REFUSED, &message, Some(&data)));
-    let headers = response.headers_mut();
-    if status == StatusCode::UNAUTHORIZED {
-        headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"muster\""));
-    }
-    if let Some(wait_ms) = refusal.retry_after_ms {
-        headers.insert(RETRY_AFTER, HeaderValue::from(wait_ms.div_ceil(1_000).max(1)));
-    }
-    response
+    with_advice(answer(status, &Answer::new(None, REFUSED, &message, Some(&data))), refusal)
 }
 
 /// A JSON-RPC error response.

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt, stream};
-use http::header::HeaderMap;
 use http::{Method, Request, Response, StatusCode};
 use muster_actors::connections::Description;
 use muster_actors::presence::online::OnlineGuard;
@@ -38,6 +37,8 @@ use super::tools::AgentTools;
 use crate::app::App;
 use crate::auth::Caller;
 use crate::http::event_stream;
+use crate::http::event_stream::KeepAlive;
+use crate::http::forwarded::prefix;
 use crate::http::upgrade::text;
 
 const VERSION: &str = "2024-11-05";
@@ -108,7 +109,14 @@ impl LegacySessions {
         let stream = Stream { sessions: self.clone(), id, outbound, service, _appearance: appearance };
         let messages = stream::unfold(stream, |mut stream| async { Some((stream.next().await?, stream)) });
         let events = stream::iter([Bytes::from(endpoint)]).chain(messages).boxed();
-        event_stream::respond(&self.app, &caller.principal, Description::of("mcp"), None, events)
+        event_stream::respond(
+            &self.app,
+            &caller.principal,
+            Description::of("mcp"),
+            None,
+            KeepAlive::COMMENT,
+            events,
+        )
     }
 
     /// Handles a message posted to a session.
@@ -172,14 +180,6 @@ fn is_resumed(message: &ClientJsonRpcMessage) -> bool {
         }
         _ => true,
     }
-}
-
-/// The path prefix from `X-Forwarded-Prefix`: `/agents` for `/agents/mcp/sse`.
-fn prefix(headers: &HeaderMap) -> String {
-    let told = headers.get("x-forwarded-prefix").and_then(|prefix| prefix.to_str().ok()).unwrap_or_default();
-    let prefix = told.trim().trim_end_matches('/');
-    let is_path = prefix.starts_with('/') && !prefix.starts_with("//") && !prefix.contains(['?', '#', '\\']);
-    if is_path { prefix.to_owned() } else { String::new() }
 }
 
 /// Maps the result of queueing a message to the POST's response.

@@ -1,5 +1,5 @@
 //! MCP for agents: Streamable HTTP at `/mcp` (with sessions up to protocol version 2025-11-25, without in 2026-07-28),
-//! and the older HTTP+SSE transport at `/mcp/sse`.
+//! and the older HTTP+SSE transport at `/mcp/sse`. `/mcp/tools/<targets>` is a door with one tool for each target.
 //!
 //! The `rmcp` crate implements the protocol. This module adds authentication, origin and host checks, JSON-RPC errors,
 //! and session ownership and expiry.
@@ -15,6 +15,8 @@ mod replay;
 mod resuming;
 mod sessionless_presence;
 mod sessions;
+mod target_tools;
+mod targets;
 mod tools;
 
 use std::borrow::Cow;
@@ -24,7 +26,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::routing::any;
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{Stream, StreamExt};
 use http::header::{HeaderMap, HeaderValue, ORIGIN};
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
@@ -50,6 +52,7 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::http::credentials::presented_secret;
 use crate::http::event_stream;
+use crate::http::event_stream::KeepAlive;
 use crate::http::needs::{self, Needs, Output};
 use crate::http::peer::Origin;
 use crate::http::routes::Routes;
@@ -90,7 +93,7 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
         })
     };
     // Tool calls take their own turns.
-    routes
+    targets::routes(routes, &mcp)
         .area("mcp", Needs { form: needs::Form::Own, output: Some(Output::OfAnyClaim), ..Needs::PLAIN })
         .route("/mcp", serve(Endpoint::Streamable))
         .route("/mcp/sse", serve(Endpoint::LegacyStream))
@@ -105,17 +108,11 @@ impl Mcp {
         // rmcp does not count an open event stream as activity, so `Sessions` expires idle sessions instead.
         manager.session_config.keep_alive = None;
         let manager = Arc::new(manager);
-        let config = StreamableHttpServerConfig::default()
-            // Checked here, for both transports.
-            .disable_allowed_hosts()
-            .with_sse_keep_alive(None)
-            .with_cancellation_token(app.closing.child_token())
-            .with_max_request_body_bytes(app.config.limits.http_body_bytes_max);
         let tools_app = app.clone();
         let service = StreamableHttpService::new(
             move || Ok(AgentTools::new(tools_app.clone(), false)),
             manager.clone(),
-            config,
+            service_config(&app),
         );
         let sessions = Sessions::new(app.clone(), manager);
         let hosts = Hosts::new(&app.config.mcp.allowed_hosts, &app.config.http.listen);
@@ -236,6 +233,16 @@ impl Mcp {
         self.ends_with_credential(response, caller, session.filter(|_| follows).as_ref())
     }
 
+    fn check_host_and_origin(&self, head: &Parts) -> Result<(), Refusal> {
+        self.hosts.check(head, self.app.core.environment.monotonic_ms())?;
+        let origin = head.headers.get(ORIGIN).map(|value| value.to_str().unwrap_or("null"));
+        if self.app.origins.allows(origin) {
+            return Ok(());
+        }
+        let message = "http.origins does not have the page's Origin; the node's operator can add it";
+        Err(Refusal::saying(ErrorCode::Forbidden, message))
+    }
+
     /// Admits only agents with an authorized credential and an allowed origin.
     async fn admit(
         &self,
@@ -244,14 +251,7 @@ impl Mcp {
     ) -> Result<(Request<Bytes>, Caller), Box<Response<Body>>> {
         let refuse = |refusal: &Refusal| Box::new(refused(refusal));
         let (head, body) = request.into_parts();
-        let now_ms = self.app.core.environment.monotonic_ms();
-        self.hosts.check(&head, now_ms).map_err(|refusal| refuse(&refusal))?;
-        let origin = head.headers.get(ORIGIN).map(|value| value.to_str().unwrap_or("null"));
-        if !self.app.origins.allows(origin) {
-            let message = "http.origins does not have the page's Origin; the node's operator can add it";
-            let refusal = Refusal::saying(ErrorCode::Forbidden, message);
-            return Err(refuse(&refusal));
-        }
+        self.check_host_and_origin(&head).map_err(|refusal| refuse(&refusal))?;
         let mut request = Request::from_parts(head, body);
         let from = request
             .extensions()
@@ -297,17 +297,38 @@ impl Mcp {
         }
         let (mut head, body) = response.into_parts();
         let open = session.map(Session::open_stream);
-        let events = body.into_data_stream().scan(open, |_open, events| ready(events.ok()));
-        // rmcp emits only complete events.
-        let events = events.map(|events| match one_line(&events) {
-            Cow::Borrowed(_) => events,
-            Cow::Owned(escaped) => escaped.into(),
-        });
-        let stream =
-            event_stream::respond(&self.app, &caller.principal, Description::of("mcp"), None, events.boxed());
+        let events = events_in(body, open);
+        let stream = event_stream::respond(
+            &self.app,
+            &caller.principal,
+            Description::of("mcp"),
+            None,
+            KeepAlive::COMMENT,
+            events.boxed(),
+        );
         event_stream::set_headers(&mut head.headers);
         Response::from_parts(head, stream.into_body())
     }
+}
+
+/// The events of rmcp's response. `held` is dropped with them.
+fn events_in<T>(body: Body, held: T) -> impl Stream<Item = Bytes> {
+    // rmcp emits only complete events.
+    body.into_data_stream().scan(held, |_held, events| ready(events.ok())).map(|events| {
+        match one_line(&events) {
+            Cow::Borrowed(_) => events,
+            Cow::Owned(escaped) => escaped.into(),
+        }
+    })
+}
+
+fn service_config(app: &App) -> StreamableHttpServerConfig {
+    StreamableHttpServerConfig::default()
+        // Checked here, for all transports.
+        .disable_allowed_hosts()
+        .with_sse_keep_alive(None)
+        .with_cancellation_token(app.closing.child_token())
+        .with_max_request_body_bytes(app.config.limits.http_body_bytes_max)
 }
 
 fn may_wait(body: &[u8]) -> bool {

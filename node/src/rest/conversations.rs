@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http::header::HeaderMap;
 use muster_actors::ports::store::PageRequest;
-use muster_actors::tasks::conversations::{HistoryParams, Sender};
+use muster_actors::tasks::conversations::HistoryParams;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -22,6 +22,7 @@ use super::stream_events;
 use super::views::{Envelope, Refusals, Removed};
 use crate::app::App;
 use crate::http::answer::{Answer, Handled, Refused};
+use crate::http::event_stream::KeepAlive;
 use crate::http::peer::Origin;
 
 /// Whose conversation.
@@ -134,11 +135,7 @@ pub async fn send(
     request.external_client =
         party.owner(&app, of.external_client.or(request.external_client))?.external_client;
     request.key = request.key.or(key_text(&app, &headers)?);
-    let sender = match &party {
-        Party::Account(caller) => Sender::Agent(caller.acting()?),
-        Party::EndUser(caller) => Sender::EndUser(&caller.user),
-    };
-    let (turn, is_new) = app.core.conversations.send(sender, &name, request).await?;
+    let (turn, is_new) = app.core.conversations.send(party.sender()?, &name, request).await?;
     if is_new { Answer::created(&turn) } else { Answer::ok(&turn) }
 }
 
@@ -197,7 +194,7 @@ pub async fn history(
 #[derive(Serialize, ToSchema)]
 pub struct StoppedTurns {
     /// The turns that were open, oldest first.
-    cancelled: Vec<TaskId>,
+    pub cancelled: Vec<TaskId>,
 }
 
 /// Cancels all open turns, and their open children.
@@ -260,5 +257,13 @@ pub async fn events(
         out
     });
     let encoded = stream::iter([opening]).chain(encoded).map(Bytes::from);
-    Ok(stream_events::respond(&app, &party, &origin, &headers, format!("conversation:{id}"), encoded))
+    Ok(stream_events::respond(
+        &app,
+        &party,
+        &origin,
+        &headers,
+        format!("conversation:{id}"),
+        KeepAlive::COMMENT,
+        encoded,
+    ))
 }

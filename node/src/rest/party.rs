@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::extract::FromRequestParts;
 use http::request::Parts;
 use muster_actors::tasks::access::Requester;
+use muster_actors::tasks::conversations::Sender;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::tasks::conversations::conversation::ConversationOwner;
@@ -71,6 +72,13 @@ impl Party {
     #[must_use]
     pub fn requester(&self) -> Requester<'_> {
         self.end_user().map_or(Requester::Account(self.principal()), Requester::EndUser)
+    }
+
+    pub fn sender(&self) -> Result<Sender<'_>, Refusal> {
+        Ok(match self {
+            Self::Account(caller) => Sender::Agent(caller.acting()?),
+            Self::EndUser(caller) => Sender::EndUser(&caller.user),
+        })
     }
 
     /// Whose conversations it means. An end user has only their own.

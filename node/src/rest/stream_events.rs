@@ -23,6 +23,7 @@ use serde_json::json;
 
 use super::party::Party;
 use crate::app::App;
+use crate::http::event_stream::KeepAlive;
 use crate::http::peer::Origin;
 use crate::http::{event_stream, incoming};
 
@@ -48,11 +49,11 @@ pub async fn open(
     let is_end_user = party.end_user().is_some();
     let node = app.clone();
     let encoded = events.map(move |events| encode(&node, events, is_end_user));
-    Ok(respond(app, party, origin, headers, task_stream_topic(task), encoded))
+    Ok(respond(app, party, origin, headers, task_stream_topic(task), KeepAlive::COMMENT, encoded))
 }
 
 /// Whether a credential may open another event stream here.
-pub(super) fn admit(app: &App, principal: &Principal) -> Result<(), Refusal> {
+pub fn admit(app: &App, principal: &Principal) -> Result<(), Refusal> {
     principal.require(Scope::Connect)?;
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
@@ -61,12 +62,13 @@ pub(super) fn admit(app: &App, principal: &Principal) -> Result<(), Refusal> {
 }
 
 /// Sends encoded events until they end, or the caller's credential does.
-pub(super) fn respond(
+pub fn respond(
     app: &Arc<App>,
     party: &Party,
     origin: &Origin,
     headers: &HeaderMap,
     topic: String,
+    keep_alive: KeepAlive,
     events: impl Stream<Item = Bytes> + Send + 'static,
 ) -> Response<Body> {
     app.metrics.event_streams.inc();
@@ -78,6 +80,7 @@ pub(super) fn respond(
         party.principal(),
         description,
         Some(origin.cut.clone()),
+        keep_alive,
         events.take_until(ended).boxed(),
     );
     if may_keep_connection(headers) { response } else { incoming::closing(response) }

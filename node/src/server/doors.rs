@@ -8,10 +8,10 @@ use crate::app::App;
 use crate::http::needs::{Duration, Needs};
 use crate::http::routes::Routes;
 use crate::http::{longpoll, upgrade};
-use crate::{console, hosted, mcp, rest};
+use crate::{console, doors, hosted, mcp, rest};
 
 pub(super) fn routes(app: &Arc<App>) -> Routes {
-    let doors = [phoenix, rest::routes, hosted::routes, console::routes];
+    let doors = [phoenix, rest::routes, doors::routes, hosted::routes, console::routes];
     doors.into_iter().fold(mcp::routes(Routes::default(), app), |routes, door| door(routes))
 }
 

@@ -218,6 +218,12 @@ async fn answer(
     if let Some((output, refusal)) = output.zip(response.extensions().get::<Refusal>()) {
         Box::pin(output.note_refusal(app, refusal)).await;
     }
+    if let Some((refused, refusal)) = needs.refused.zip(response.extensions().get()) {
+        let (head, body) = refused(refusal).into_parts();
+        *response.status_mut() = head.status;
+        response.headers_mut().extend(head.headers);
+        *response.body_mut() = body;
+    }
     if opens_stream {
         stream_events::refusal_as_event(app, &mut response, is_resuming);
     }
@@ -301,7 +307,8 @@ async fn prepare(
     };
     // After the body, so that slow senders hold none.
     let admitted = Admitted { tenant, request: app.admission.requests.take(tenant, 1).await?, body: share };
-    let origin = Origin { address, allowance: Arc::default(), cut: peer.cut.clone() };
+    let is_proxied = app.trusted_proxies.contains(peer.address.to_canonical());
+    let origin = Origin { address, is_proxied, allowance: Arc::default(), cut: peer.cut.clone() };
     Ok((Request::from_parts(head, body), origin, admitted))
 }
 

@@ -4,7 +4,9 @@ use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::conversations::conversation::{Conversation, ConversationOwner, TurnEntry};
+use muster_protocol::tasks::conversations::conversation::{
+    Conversation, ConversationOwner, TurnEntry, TurnName,
+};
 use muster_protocol::tasks::conversations::request::ConversationPatch;
 use muster_protocol::tasks::conversations::view::Folded;
 use muster_protocol::tasks::task::Task;
@@ -56,6 +58,8 @@ pub trait ConversationStore: Send + Sync + 'static {
     ) -> StoreResult<Result<Conversation, Refusal>>;
     /// Newest first. `NotFound`: the task is no turn of the conversation, or the cursor is not on its path.
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>>;
+    /// The turn with the first of these names that any has.
+    async fn find_turn(&self, id: ConversationId, names: Vec<TurnName>) -> StoreResult<Option<TurnEntry>>;
     /// In the order of their last changes.
     async fn turns_changed(
         &self,

@@ -3,15 +3,21 @@
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
+use muster_protocol::doors::follower::Output;
+use muster_protocol::doors::history::{Turn, numbered};
 use muster_protocol::limits::Limits;
+use muster_protocol::streams::fold::Fold;
 use muster_protocol::tasks::conversations::conversation::no_such_turn;
 use muster_protocol::tasks::conversations::view::{Folded, TurnView};
-use muster_protocol::tasks::task::Task;
+use muster_protocol::tasks::task::{Ending, Task};
 use serde::{Deserialize, Serialize};
 
 use super::Conversations;
 use crate::ports::store::{HistoryRequest, Page, PageRequest, StoreError, StoreResult, StoredTurn};
 use crate::tasks::access::Requester;
+
+/// The turns that a door sends to replace all that its client has.
+const SNAPSHOT_TURNS_MAX: usize = 1_000;
 
 /// A page of history as sockets and MCP ask for it.
 #[derive(Deserialize)]
@@ -47,6 +53,13 @@ impl From<Page<TurnView>> for HistoryPage {
     }
 }
 
+fn shown_to(requester: Requester<'_>, mut page: Page<TurnView>) -> Page<TurnView> {
+    page.items
+        .iter_mut()
+        .for_each(|view| view.error = view.error.take().map(|error| requester.shown_error(error)));
+    page
+}
+
 impl Conversations {
     /// The newest turns on the path to `task`, or else to the head; oldest first.
     pub async fn history(
@@ -59,7 +72,7 @@ impl Conversations {
         let head = self.get(id).await?.head.map(|head| head.task);
         // A cursor stays valid when the head moves to another branch.
         let task = task.or(page.after.map(TaskId::from_bytes)).or(head).ok_or(ErrorCode::NotFound)?;
-        self.views(requester, self.path(id, task, page).await?, None).await
+        Ok(shown_to(requester, self.views(self.path(id, task, page).await?, None).await?))
     }
 
     /// The history of any task, for its parties. While it is open, its own parts are those that a new attempt keeps.
@@ -77,7 +90,7 @@ impl Conversations {
                 Page { items: vec![alone], total: 1, next: None }
             }
         };
-        self.views(requester, stored, Some(id)).await
+        Ok(shown_to(requester, self.views(stored, Some(id)).await?))
     }
 
     /// All parts of a task so far, unless they are too many to fold.
@@ -90,6 +103,29 @@ impl Conversations {
             Err(refusal) if refusal.code == ErrorCode::StreamTooLarge => Ok(None),
             view => Ok(view?.parts),
         }
+    }
+
+    /// A task's output as a door shows it. It is read from the chunks while there are any, so that a client that comes
+    /// late gets the same parts as one that was always there.
+    pub async fn output(&self, requester: Requester<'_>, task: &Task) -> Result<Output, Refusal> {
+        let (fold, is_whole) = self.tasks.streams.fold(task, Fold::splitting()).await?;
+        let Some(ending) = Ending::of(task).map(|ending| requester.shown_ending(ending)) else {
+            return Ok(Output::Open(fold));
+        };
+        if is_whole {
+            return Ok(Output::ended(fold, ending));
+        }
+        let stored = Box::pin(self.parts_of(task)).await?.and_then(|parts| parts.parse().ok());
+        Ok(Output::Ended(numbered(stored.unwrap_or_default()), ending))
+    }
+
+    /// The turns before a task, oldest first, as far as they fit the bytes of one page.
+    pub async fn turns_before(&self, task: &Task) -> Result<Vec<Turn>, Refusal> {
+        let previous = task.queue.as_ref().and_then(|record| record.links.previous);
+        let Some((conversation, previous)) = task.turn_of().zip(previous) else { return Ok(Vec::new()) };
+        let page = PageRequest { limit: SNAPSHOT_TURNS_MAX, after: None };
+        let views = self.views(self.path(conversation, previous, page).await?, None).await?;
+        Ok(views.items.into_iter().map(Turn::from).collect())
     }
 
     async fn path(
@@ -128,24 +164,18 @@ impl Conversations {
         self.store().history(request).await?.items.pop().ok_or(StoreError::NotFound)
     }
 
-    async fn views(
-        &self,
-        requester: Requester<'_>,
-        stored: Page<StoredTurn>,
-        own: Option<TaskId>,
-    ) -> Result<Page<TurnView>, Refusal> {
+    async fn views(&self, stored: Page<StoredTurn>, own: Option<TaskId>) -> Result<Page<TurnView>, Refusal> {
         let mut page = Page { items: Vec::new(), total: stored.total, next: stored.next };
         let mut bytes = 0;
         for turn in stored.items {
             let is_own = Some(turn.task.id) == own;
-            let mut view = self.view(turn, is_own).await?;
+            let view = self.view(turn, is_own).await?;
             // The store did not know the size of what was not folded yet.
             bytes += view.bytes();
             if bytes > self.tasks.context.limits.history_page_bytes_max && !page.items.is_empty() {
                 page.next = Some(*view.id.as_bytes());
                 break;
             }
-            view.error = view.error.map(|error| requester.shown_error(error));
             page.items.push(view);
         }
         page.items.reverse();
@@ -161,7 +191,7 @@ impl Conversations {
     }
 
     async fn fold(&self, task: &Task, kept_only: bool) -> Result<Folded, Refusal> {
-        let (fold, is_whole) = self.tasks.streams.fold(task).await?;
+        let (fold, is_whole) = self.tasks.streams.fold(task, Fold::default()).await?;
         match (task.status.is_final(), task.turn_of()) {
             (false, _) if kept_only => {
                 Ok(Folded { last_seq: fold.keep_seq, parts: Json::of(&fold.into_kept()) })

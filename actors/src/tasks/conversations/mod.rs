@@ -2,11 +2,14 @@
 //!
 //! # Layout
 //! * `sending`: adds a turn; `history`: reads turns with their folded output
+//! * `targets`, `placing`: whom a door addresses, and where its message goes
 //! * [`events`]: follows a conversation's changes
 
 pub mod events;
 mod history;
+mod placing;
 mod sending;
+mod targets;
 
 use std::sync::Arc;
 

@@ -8,17 +8,16 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limit;
 use muster_protocol::tasks::conversations::conversation::{
-    Conversation, ConversationOwner, NewTurn, Placed, no_such_turn,
+    Conversation, ConversationOwner, NewTurn, Placed, no_such_turn, stored_key,
 };
 use muster_protocol::tasks::conversations::end_user::{EndUser, general_error};
-use muster_protocol::tasks::conversations::request::TurnRequest;
+use muster_protocol::tasks::conversations::request::{TurnInput, TurnRequest};
 use muster_protocol::tasks::conversations::view::{Folded, TurnView};
 use muster_protocol::tasks::lifecycle::event::Event;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::lifecycle::waits::Links;
 use muster_protocol::tasks::questions::fingerprint;
-use muster_protocol::tasks::queues::id_of;
-use muster_protocol::tasks::task::{TaskRequest, check_document};
+use muster_protocol::tasks::task::{Task, TaskRequest, check_document};
 
 use super::Conversations;
 use crate::ports::store::StoreError;
@@ -29,6 +28,23 @@ pub enum Sender<'a> {
     /// For itself, or for the request's `external_client`.
     Agent(&'a Agent),
     EndUser(&'a EndUser),
+}
+
+impl<'a> Sender<'a> {
+    pub(super) fn agent(self) -> &'a Agent {
+        match self {
+            Self::Agent(agent) => agent,
+            Self::EndUser(user) => &user.agent,
+        }
+    }
+
+    const fn end_user(self) -> Option<&'a EndUser> {
+        if let Self::EndUser(user) = self { Some(user) } else { None }
+    }
+
+    fn task(self, request: &TurnRequest) -> Result<TaskRequest, Refusal> {
+        self.end_user().map_or_else(|| Ok(request.task()), |user| user.task(request))
+    }
 }
 
 impl Conversations {
@@ -78,45 +94,57 @@ impl Conversations {
         }
     }
 
+    /// Makes a task with the input of a turn, but in no conversation.
+    pub async fn send_alone(&self, sender: Sender<'_>, request: &TurnRequest) -> Result<Task, Refusal> {
+        self.tasks.context.require_upgraded().await?;
+        let (input, _) = request.read(sender.end_user().is_none(), &self.tasks.context.limits)?;
+        let links = Links { has_message: true, ..Links::default() };
+        self.tasks.submit(self.build(sender, sender.task(request)?, &input, links).await?).await
+    }
+
+    async fn build(
+        &self,
+        sender: Sender<'_>,
+        mut task: TaskRequest,
+        input: &TurnInput,
+        links: Links,
+    ) -> Result<Task, Refusal> {
+        let limit = limit!(self.tasks.context.limits, task_document_bytes_max);
+        check_document(task.input.insert(Json::of(input)), "message", limit)?;
+        if let Sender::EndUser(user) = sender {
+            user.check_target(&task)?;
+            self.take_rate(user)?;
+        }
+        if let Some(provider) = task.provider_agent_id.filter(|_| task.capability.is_empty()) {
+            let first = self.tasks.provider(sender.agent(), provider).await?.capabilities.into_iter().next();
+            task.capability = first.unwrap_or_else(|| "chat".into());
+        }
+        let claims = sender.end_user().and_then(|user| user.claims.clone());
+        Ok(Task { claims, ..self.tasks.build(sender.agent(), task, None, Some(links)).await? })
+    }
+
     async fn new_turn(
         &self,
         sender: Sender<'_>,
         name: &str,
         request: TurnRequest,
     ) -> Result<NewTurn, Refusal> {
-        let limits = &self.tasks.context.limits;
-        let (client, user, mut task) = match sender {
-            Sender::Agent(agent) => (agent, None, request.task()),
-            Sender::EndUser(user) => (&*user.agent, Some(user), user.task(&request)?),
-        };
-        let id = ConversationOwner { client: client.id, external_client: task.external_client.clone() }
-            .conversation(name)?;
-        let (input, message_id) = request.read(user.is_none(), limits)?;
-        check_document(
-            task.input.insert(Json::of(&input)),
-            "message",
-            limit!(limits, task_document_bytes_max),
-        )?;
+        let mut task = sender.task(&request)?;
+        let id =
+            ConversationOwner { client: sender.agent().id, external_client: task.external_client.clone() }
+                .conversation(name)?;
+        let (input, message_id) = request.read(sender.end_user().is_none(), &self.tasks.context.limits)?;
         if task.capability.is_empty() && task.provider_agent_id.is_none() {
-            self.inherit_target(id, request.previous_task_id.flatten(), user, &mut task).await?;
+            self.inherit_target(id, request.previous_task_id.flatten(), sender.end_user(), &mut task).await?;
         }
-        if let Some(user) = user {
-            user.check_target(&task)?;
-            self.take_rate(user)?;
-        }
-        if let Some(provider) = task.provider_agent_id.filter(|_| task.capability.is_empty()) {
-            let first = self.tasks.provider(client, provider).await?.capabilities.into_iter().next();
-            task.capability = first.unwrap_or_else(|| "chat".into());
-        }
-        let mut task = self.tasks.build(client, task, None, Some(Links::default())).await?;
-        task.claims = user.and_then(|user| user.claims.clone());
+        let task = self.build(sender, task, &input, Links::default()).await?;
         Ok(NewTurn {
             conversation: Conversation::new(id, name, &task, &input.text),
             previous: request.previous_task_id,
             if_busy: request.if_busy.unwrap_or_default(),
             has_context: input.context.is_some(),
             message_fingerprint: request.key.as_ref().and(input.message.as_ref()).map_or(0, fingerprint),
-            key: request.key.map(|key| id_of(&[id.as_bytes(), key.as_bytes()])),
+            key: request.key.map(|key| stored_key(id, &key)),
             message_id,
             job: Job::new_task(Arc::new(task)),
         })

@@ -90,6 +90,7 @@ const STORE: &[Step] = &[
     step!("37_work_indexes", postgres),
     step!("38_node_formats", postgres),
     step!("39_conversations"),
+    step!("40_turn_messages"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    AccountStore, BlockedPairs, Page, PageRequest, StoreError, StoreResult, Suspension,
+    AccountStore, BlockedPairs, CapabilitySearch, Page, PageRequest, StoreError, StoreResult, Suspension,
 };
 use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Scopes, SecretHash, User};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
@@ -447,6 +447,10 @@ impl AccountStore for SqlStore {
     ) -> StoreResult<Vec<Agent>> {
         let (query, viewer, except) = (query.clone(), *viewer, except.clone());
         self.read(async move |sql| agents::find_agents(sql, &query, &viewer, &except, limit).await).await
+    }
+
+    async fn served_capabilities(&self, search: CapabilitySearch) -> StoreResult<Vec<String>> {
+        self.read(async move |sql| agents::served_capabilities(sql, &search).await).await
     }
 
     async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>> {

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
 
-use muster_actors::ports::store::{BlockedPairs, Page, PageRequest, StoreError};
+use muster_actors::ports::store::{BlockedPairs, CapabilitySearch, Page, PageRequest, StoreError};
 use muster_protocol::agents::account::{Credential, SecretHash};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
 use muster_protocol::agents::audience::{Audience, Viewer};
@@ -14,6 +14,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::signing::PublicKey;
 use muster_protocol::tasks::queues::NOBODY;
+use muster_protocol::tasks::queues::terms::QueueAudience;
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::accounts::{insert_credential, lock_issuer, lock_user};
@@ -303,6 +304,33 @@ pub async fn find_agents(
         query.capability.as_deref().map(folded),
     ];
     sql.many(&discovery_query(query.capability.is_some(), query.sort_by), &values, read_agent).await
+}
+
+pub async fn served_capabilities(sql: &Sql<'_>, search: &CapabilitySearch) -> Result<Vec<String>, Failure> {
+    let (in_audience, whose) = match search.audience {
+        QueueAudience::Owner(user) => ("owner = ?3", Value::from(user)),
+        QueueAudience::Team(team) => {
+            ("agents.id IN (SELECT agent FROM team_members WHERE team = ?3)", Value::from(team))
+        }
+        QueueAudience::Provider(agent) => ("agents.id = ?3", Value::from(agent)),
+        QueueAudience::Anybody => (
+            "(visible_to = 'everybody' OR owner = (SELECT owner FROM agents WHERE id = ?3))",
+            Value::from(search.client),
+        ),
+    };
+    let served = format!(
+        "FROM agents JOIN agent_capabilities ON agents.id = agent WHERE status = 'active' AND agents.id <> ?1 AND {in_audience}"
+    );
+    let query = match search.only {
+        Some(_) => format!("SELECT capability {served} AND folded = ?4 LIMIT ?2"),
+        None => format!("SELECT max(capability) {served} GROUP BY folded ORDER BY folded LIMIT ?2"),
+    };
+    let values = values![search.client, search.limit]
+        .into_iter()
+        .chain([whose])
+        .chain(search.only.as_deref().map(Value::from));
+    let values: Vec<_> = values.collect();
+    sql.many(&query, &values, |row| row.take()).await
 }
 
 /// Capabilities of active, public agents with their counts. Variant spellings are merged into one.

@@ -16,7 +16,7 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::conversations::conversation::{
-    Conversation, ConversationOwner, Position, TurnEntry,
+    Conversation, ConversationOwner, Position, TurnEntry, TurnName,
 };
 use muster_protocol::tasks::conversations::request::ConversationPatch;
 use muster_protocol::tasks::conversations::view::Folded;
@@ -157,6 +157,10 @@ impl ConversationStore for SqlStore {
 
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>> {
         self.read(async move |sql| history::path(sql, &request).await).await
+    }
+
+    async fn find_turn(&self, id: ConversationId, names: Vec<TurnName>) -> StoreResult<Option<TurnEntry>> {
+        self.read(async move |sql| history::find(sql, id, &names).await).await
     }
 
     async fn turns_changed(

@@ -218,6 +218,10 @@ pub fn tasks(dialect: Dialect, filter: &TaskFilter) -> List {
     list.is("external_client", filter.external_client.clone().map(Value::from));
     list.is("hiring", filter.hiring.map(Value::from));
     list.is("parent", filter.parent.map(Value::from));
+    if let Some(conversation) = filter.conversation {
+        let conversation = list.value(Value::from(conversation));
+        list.and(&format!("id IN (SELECT task FROM turns WHERE conversation = {conversation})"));
+    }
     list.role("provider", filter.provider);
     list.role("client", filter.client);
     // The party filter is redundant if the agent is already the client or provider filter.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::{Method, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -12,11 +13,13 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use super::{items, text};
+use super::text;
 use crate::error::{Error, Result};
 use crate::settings;
 use crate::socket::Endpoint;
@@ -99,19 +102,24 @@ impl Api {
     }
 
     pub async fn request(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
-        let mut envelope = self.envelope(method, path, body).await?;
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let (mut envelope, _) = self.exchange(method, path, body).await?;
         Ok(envelope.get_mut("data").map(Value::take).unwrap_or(envelope))
     }
 
     /// All pages of a history, oldest turn first.
-    pub async fn turns(&self, path: &str) -> Result<Vec<Value>> {
+    pub async fn turns<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
+        #[derive(Deserialize)]
+        struct Page<T> {
+            data: Vec<T>,
+        }
         let separator = if path.contains('?') { '&' } else { '?' };
         let mut turns = Vec::new();
         let mut next = Some(path.to_owned());
         while let Some(page) = next {
-            let page = self.envelope(Method::GET, &page, &Value::Null).await?;
-            turns.splice(..0, items(&page["data"]).iter().cloned());
-            let cursor = page["meta"]["pagination"]["cursor"].as_str();
+            let (envelope, sent) = self.exchange(Method::GET, &page, String::new()).await?;
+            turns.splice(..0, serde_json::from_slice::<Page<T>>(&sent)?.data);
+            let cursor = envelope["meta"]["pagination"]["cursor"].as_str();
             next = cursor.map(|cursor| format!("{path}{separator}cursor={}", escaped(cursor)));
         }
         Ok(turns)
@@ -128,8 +136,8 @@ impl Api {
             .retryable_if(true)
     }
 
-    async fn envelope(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
-        let body = if body.is_null() { String::new() } else { body.to_string() };
+    /// Returns the response's envelope, parsed and as it was sent.
+    pub async fn exchange(&self, method: Method, path: &str, body: String) -> Result<(Value, Bytes)> {
         let mut backoff = Backoff::default();
         loop {
             let once = async {
@@ -175,15 +183,18 @@ impl Api {
         Ok(sender)
     }
 
-    async fn read(&self, response: Response<Incoming>) -> Result<Value> {
+    async fn read(&self, response: Response<Incoming>) -> Result<(Value, Bytes)> {
         let status = response.status().as_u16();
         let body = timeout(RESPONSE_TIMEOUT, response.into_body().collect()).await;
-        let body =
-            body.ok().and_then(Result::ok).ok_or_else(|| self.unreachable("the response broke off"))?;
-        let envelope: Value = serde_json::from_slice(&body.to_bytes()).unwrap_or_default();
+        let body = body
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(|| self.unreachable("the response broke off"))?
+            .to_bytes();
+        let envelope: Value = serde_json::from_slice(&body).unwrap_or_default();
         let is_of_muster = envelope.get("data").or(envelope.get("token")).is_some();
         self.has_answered.fetch_or(is_of_muster, Ordering::Relaxed);
-        if status < 300 && is_of_muster { Ok(envelope) } else { Err(self.refusal(status, &envelope)) }
+        if status < 300 && is_of_muster { Ok((envelope, body)) } else { Err(self.refusal(status, &envelope)) }
     }
 
     fn refusal(&self, status: u16, envelope: &Value) -> Error {

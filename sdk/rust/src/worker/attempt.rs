@@ -127,7 +127,11 @@ impl Attempt {
     }
 
     pub async fn send(&self, action: &str, fields: Value) -> Result {
-        match self.channel.act(action, &self.with_claim(fields)).await {
+        self.send_encoded(action, self.with_claim(fields).to_string()).await
+    }
+
+    pub async fn send_encoded(&self, action: &str, payload: String) -> Result {
+        match self.channel.act(self.id(), action, payload).await {
             Err(error) if matches!(error.code(), Some("claim_lost" | "task_not_active")) => {
                 self.lost.cancel();
                 Ok(())

@@ -136,15 +136,13 @@ impl Channel {
     }
 
     /// Sends an action on a claim, such as `renew`.
-    pub async fn act(&self, action: &str, payload: &Value) -> Result {
-        let encoded = payload.to_string();
-        if encoded.len() <= FRAME_BYTES_MAX {
-            return self.push(&format!("task.{action}"), &encoded).await;
+    pub async fn act(&self, task: &str, action: &str, payload: String) -> Result {
+        if payload.len() <= FRAME_BYTES_MAX {
+            return self.push(&format!("task.{action}"), &payload).await;
         }
         let method = if matches!(action, "complete" | "fail") { Method::PUT } else { Method::POST };
-        let path =
-            task_path(text(&payload["task_id"]), &format!("/{}", action.trim_start_matches("stream_")));
-        Box::pin(self.api.request(method, &path, payload)).await.map(drop)
+        let path = task_path(task, &format!("/{}", action.trim_start_matches("stream_")));
+        Box::pin(self.api.exchange(method, &path, payload)).await.map(drop)
     }
 
     pub async fn push(&self, event: &str, payload: &str) -> Result {

@@ -22,6 +22,7 @@ mod channel;
 mod consumer;
 mod outbox;
 mod question;
+mod raw;
 mod replay;
 mod supervisor;
 mod task;
@@ -44,6 +45,8 @@ use tokio_util::sync::CancellationToken;
 use self::channel::Channel;
 use self::consumer::Consumer;
 pub use self::question::Question;
+#[doc(hidden)]
+pub use self::raw::RawClaim;
 pub use self::task::Task;
 pub use self::waits::{Call, Messages};
 use crate::client::api::Api;
@@ -175,20 +178,20 @@ impl Worker {
         self.handlers.iter().map(|(capability, ..)| capability.as_str()).collect()
     }
 
+    /// The record of the key's agent.
+    pub async fn agent(&self) -> Result<Value> {
+        self.api.get("/api/v1/agents/me").await.map_err(with_advice)
+    }
+
     /// Returns the agent's id.
     async fn register(&self) -> Result<String> {
         if self.handlers.is_empty() || self.handlers.iter().any(|(_, slots, _)| *slots == 0) {
             return Err(Error::coded("no_handler", "A worker needs handlers, each with at least one slot."));
         }
         let changes = json!({ "add_capabilities": self.capabilities() });
-        match self.api.request(Method::PUT, "/api/v1/agents/me", &changes).await {
-            Err(error) if matches!(error.code(), Some("not_found" | "forbidden")) => {
-                let message =
-                    "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`.";
-                Err(Error::coded("forbidden", message))
-            }
-            agent => Ok(text(&agent?["id"]).to_owned()),
-        }
+        let agent =
+            self.api.request(Method::PUT, "/api/v1/agents/me", &changes).await.map_err(with_advice)?;
+        Ok(text(&agent["id"]).to_owned())
     }
 
     fn consumers(&self, agent: &str, runtime: &Handle) -> Vec<Arc<Consumer>> {
@@ -212,5 +215,14 @@ impl Worker {
     async fn report_start(&self, consumers: &[Arc<Consumer>]) {
         join_all(consumers.iter().map(|consumer| consumer.channel.ready())).await;
         (self.log)(&format!("Serving {} for {}", self.capabilities().join(", "), self.api.url));
+    }
+}
+
+fn with_advice(error: Error) -> Error {
+    let advice = "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`.";
+    if matches!(error.code(), Some("not_found" | "forbidden")) {
+        Error::coded("forbidden", advice)
+    } else {
+        error
     }
 }

@@ -87,7 +87,7 @@ impl Task {
 
     /// The earlier turns and this turn's message.
     pub async fn history(&self) -> Result<History> {
-        let mut turns = self.0.api.turns(&task_path(self.id(), "/history")).await?;
+        let mut turns: Vec<Value> = self.0.api.turns(&task_path(self.id(), "/history")).await?;
         if let Some(own) = turns.last_mut() {
             own["parts"] = Value::Null;
         }

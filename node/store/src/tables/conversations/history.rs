@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use muster_actors::ports::store::{HistoryRequest, Page, StoreError, StoredTurn};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
-use muster_protocol::tasks::conversations::conversation::{Position, TurnEntry};
+use muster_protocol::tasks::conversations::conversation::{Position, TurnEntry, TurnName, stored_key};
 use muster_protocol::tasks::conversations::view::Folded;
 
 use crate::sql::pages::marks;
@@ -49,6 +49,28 @@ pub(super) async fn entries(
         })
     };
     sql.many(&format!("SELECT {COLUMNS} FROM turns WHERE {condition}"), values, read).await
+}
+
+pub(super) async fn find(
+    sql: &Sql<'_>,
+    id: ConversationId,
+    names: &[TurnName],
+) -> Result<Option<TurnEntry>, Failure> {
+    for name in names {
+        let found = match name {
+            TurnName::Task(task) => entries(sql, "task = ?1", &values![*task]).await?,
+            TurnName::Key(key) => entries(sql, "key = ?1", &values![stored_key(id, key)]).await?,
+            TurnName::Message(message) => {
+                entries(sql, "conversation = ?1 AND message_id = ?2", &values![id, message]).await?
+            }
+        };
+        if let Some(newest) =
+            found.into_iter().filter(|entry| entry.conversation == id).max_by_key(|entry| entry.position.task)
+        {
+            return Ok(Some(newest));
+        }
+    }
+    Ok(None)
 }
 
 /// The turn `?1` and at most `?2` before it, with their distance from it. A subquery is one lookup by key whatever the

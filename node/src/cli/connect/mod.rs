@@ -1,0 +1,122 @@
+//! `muster connect`, the relay: a worker that passes its tasks to an agent's server. It runs beside that server, so nodes
+//! never call an address that a user has chosen.
+//!
+//! # Layout
+//! * `attempt`: one claim; `server`: the requests to the agent's server
+
+mod attempt;
+mod server;
+
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clap::{Args, ValueEnum};
+use http::Uri;
+use http::header::{HeaderName, HeaderValue};
+use muster_agents::{Worker, settings};
+use muster_protocol::agents::capability::has;
+
+use self::server::Server;
+use super::{RunError, roots};
+use crate::client::connector::{Connector, is_http};
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Protocol {
+    /// A route that `useChat` posts to.
+    AiSdk,
+    /// An AG-UI endpoint.
+    AgUi,
+    /// An A2A 1.0 server.
+    A2a,
+    /// OpenAI's chat completions, as llama.cpp, vLLM and Ollama serve them.
+    Openai,
+}
+
+#[derive(Args)]
+pub(super) struct ConnectArguments {
+    /// The server's URL, such as http://localhost:3000/api/chat.
+    #[arg(value_parser = server_url)]
+    server: Uri,
+    /// What the server speaks.
+    #[arg(long, ignore_case = true)]
+    protocol: Protocol,
+    /// The capability to serve; may be repeated. By default all that the agent of MUSTER_KEY has.
+    #[arg(long)]
+    capability: Vec<String>,
+    /// Give the agent these capabilities if it lacks them.
+    #[arg(long, requires = "capability")]
+    add: bool,
+    /// Tasks at once, for each capability.
+    #[arg(long, default_value = "10")]
+    slots: NonZero<u16>,
+    /// A header for the server; may be repeated. Put a secret into the variable: other users can see arguments.
+    #[arg(
+        long,
+        short = 'H',
+        value_name = "NAME: VALUE",
+        env = "MUSTER_CONNECT_HEADER",
+        hide_env_values = true
+    )]
+    header: Vec<String>,
+    /// With `openai`: the model to ask for. By default the capability.
+    #[arg(long)]
+    model: Option<String>,
+    /// With `ai-sdk`: post again after the results of tools, up to so many requests in all.
+    #[arg(long, default_value = "1")]
+    steps: NonZero<u16>,
+    /// Address of Muster. By default MUSTER_URL, from the environment or ./.env.
+    #[arg(long)]
+    url: Option<String>,
+    /// PEM file with the certificates to trust for the server; the system's when absent.
+    #[arg(long)]
+    ca: Option<PathBuf>,
+}
+
+fn server_url(text: &str) -> Result<Uri, &'static str> {
+    let text = text.trim();
+    let url = if text.contains("://") { text.parse() } else { format!("http://{text}").parse() };
+    let url: Uri = url.ok().filter(is_http).ok_or("give an http:// or https:// address")?;
+    let has_password = url.authority().is_some_and(|authority| authority.as_str().contains('@'));
+    if has_password { Err("give the credential with --header") } else { Ok(url) }
+}
+
+/// The error does not repeat the header, which may hold a secret.
+fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
+    let read = |(name, value): (&str, &str)| Some((name.trim().parse().ok()?, value.trim().parse().ok()?));
+    text.split_once([':', '=']).and_then(read).ok_or("write --header as 'Name: value'")
+}
+
+struct Relay {
+    server: Server,
+    protocol: Protocol,
+    model: Option<String>,
+    steps: u16,
+}
+
+pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
+    let ConnectArguments { server, protocol, capability, add, slots, header: headers, model, steps, url, ca } =
+        arguments;
+    let headers =
+        headers.iter().filter(|text| !text.is_empty()).map(|text| header(text)).collect::<Result<_, _>>()?;
+    let server = Server::new(server, headers, Connector::new(roots(ca.as_deref())?).waiting());
+    let relay = Arc::new(Relay { server, protocol, model, steps: steps.get() });
+    let mut worker = Worker::new(&url.unwrap_or_else(settings::url), &settings::key("MUSTER_KEY")?)?;
+    let own: Vec<String> = serde_json::from_value(worker.agent().await?["capabilities"].take())?;
+    if let Some(lacking) = capability.iter().find(|wanted| !add && !has(&own, wanted)) {
+        return Err(format!("the agent of MUSTER_KEY lacks the capability \"{lacking}\": check the name, or give it that with --add").into());
+    }
+    let served = if capability.is_empty() { own } else { capability };
+    if served.is_empty() {
+        return Err(
+            "the agent of MUSTER_KEY has no capability: give it one with --capability NAME --add".into()
+        );
+    }
+    for capability in served {
+        let relay = relay.clone();
+        worker = worker.task(&capability, slots.get().into(), move |task| {
+            Box::pin(attempt::run(relay.clone(), task.into()))
+        });
+    }
+    Ok(worker.run().await?)
+}

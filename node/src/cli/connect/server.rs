@@ -1,0 +1,137 @@
+//! The agent's server, as the relay calls it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER, USER_AGENT};
+use http::{Method, Request, Response, Uri};
+use http_body_util::{BodyExt, Full, Limited};
+use muster_protocol::doors::a2a::CARD_PATH;
+use muster_protocol::doors::a2a::card::Interface;
+use muster_protocol::doors::object::Object;
+use muster_protocol::doors::relay::Failure;
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+
+use crate::client::connector::{Connector, ResponseBody};
+
+/// For a card or an error, which are short. An answer may take any time.
+const DOCUMENT_WITHIN: Duration = Duration::from_secs(10);
+const DOCUMENT_BYTES_MAX: usize = 1024 * 1024;
+const EXPLANATION_CHARS_MAX: usize = 500;
+const RETRY_AFTER_SECONDS_MAX: u64 = 3_600;
+const COMPLETIONS: &str = "/chat/completions";
+
+pub(super) struct Server {
+    pub url: Uri,
+    headers: HeaderMap,
+    connector: Connector,
+    a2a: OnceCell<(Uri, Interface)>,
+}
+
+impl Server {
+    pub fn new(url: Uri, headers: HeaderMap, connector: Connector) -> Self {
+        Self { url, headers, connector, a2a: OnceCell::new() }
+    }
+
+    /// Another path of the same server. Its headers go nowhere else, whatever a card or a redirect says.
+    fn at(&self, path: &str) -> Uri {
+        let mut parts = self.url.clone().into_parts();
+        parts.path_and_query =
+            self.url.query().map_or_else(|| path.parse(), |query| format!("{path}?{query}").parse()).ok();
+        Uri::from_parts(parts).unwrap_or_else(|_| self.url.clone())
+    }
+
+    /// People give a model server as its host, as a client's base URL, or with the whole path.
+    pub fn completions_url(&self) -> Uri {
+        match self.url.path().trim_end_matches('/') {
+            "" => self.at(&format!("/v1{COMPLETIONS}")),
+            path => self.at(&format!("{}{COMPLETIONS}", path.trim_end_matches(COMPLETIONS))),
+        }
+    }
+
+    /// Where and how to call an A2A server, by its card.
+    pub async fn a2a(&self) -> Result<&(Uri, Interface), Failure> {
+        let base = self.url.path().trim_end_matches(CARD_PATH);
+        let read = async {
+            if let Some(interface) = self.card(&format!("{}{CARD_PATH}", base.trim_end_matches('/'))).await? {
+                let named = interface.url.as_ref().and_then(|url| url.parse::<Uri>().ok());
+                return Ok((self.at(named.as_ref().map_or(base, Uri::path)), interface));
+            }
+            Ok((self.url.clone(), self.card(CARD_PATH).await?.unwrap_or(Interface::WITHOUT_CARD)))
+        };
+        self.a2a.get_or_try_init(|| read).await
+    }
+
+    async fn card(&self, path: &str) -> Result<Option<Interface>, Failure> {
+        let fetched =
+            timeout(DOCUMENT_WITHIN, self.send(Method::GET, self.at(path), &HeaderMap::new(), Bytes::new()))
+                .await;
+        match fetched.map_err(|_| Failure::transient("the server's agent card did not come"))? {
+            Ok(body) => Ok(serde_json::from_slice(&document(body).await).ok().as_ref().map(Interface::of)),
+            Err(failure) if failure.retry => Err(failure),
+            Err(_) => Ok(None),
+        }
+    }
+
+    pub async fn post(&self, url: Uri, headers: &HeaderMap, body: &Object) -> Result<ResponseBody, Failure> {
+        self.send(Method::POST, url, headers, body.encode().into()).await
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        url: Uri,
+        headers: &HeaderMap,
+        body: Bytes,
+    ) -> Result<ResponseBody, Failure> {
+        let mut response = self.send_once(method.clone(), url, headers, body.clone()).await?;
+        // Frameworks add or remove a trailing slash in this way.
+        if matches!(response.status().as_u16(), 307 | 308)
+            && let Some(Ok(moved)) =
+                response.headers().get(LOCATION).map(|location| Uri::try_from(location.as_bytes()))
+            && moved.authority().is_none_or(|authority| Some(authority) == self.url.authority())
+        {
+            response = self.send_once(method, self.at(moved.path()), headers, body).await?;
+        }
+        let (head, body) = response.into_parts();
+        if head.status.is_success() {
+            return Ok(body);
+        }
+        let seconds =
+            head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+        let explanation: String =
+            String::from_utf8_lossy(&document(body).await).chars().take(EXPLANATION_CHARS_MAX).collect();
+        let retry_in_ms = seconds.map(|seconds| seconds.min(RETRY_AFTER_SECONDS_MAX) * 1_000);
+        Err(Failure { retry_in_ms, ..Failure::of_status(head.status.as_u16(), &explanation) })
+    }
+
+    async fn send_once(
+        &self,
+        method: Method,
+        url: Uri,
+        headers: &HeaderMap,
+        body: Bytes,
+    ) -> Result<Response<ResponseBody>, Failure> {
+        let mut request = Request::new(Full::new(body));
+        *request.method_mut() = method;
+        *request.uri_mut() = url;
+        let usual = [
+            (CONTENT_TYPE, "application/json"),
+            (ACCEPT, "application/json"),
+            (USER_AGENT, "muster-connect"),
+        ];
+        request.headers_mut().extend(usual.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        request.headers_mut().extend(headers.clone());
+        request.headers_mut().extend(self.headers.clone());
+        Box::pin(self.connector.send(request))
+            .await
+            .map_err(|error| Failure::transient(format!("the server cannot be reached: {error}")))
+    }
+}
+
+/// Empty if it cannot be read.
+async fn document(body: ResponseBody) -> Bytes {
+    let collected = timeout(DOCUMENT_WITHIN, Limited::new(body, DOCUMENT_BYTES_MAX).collect()).await;
+    collected.ok().and_then(Result::ok).map(http_body_util::Collected::to_bytes).unwrap_or_default()
+}

@@ -1,0 +1,239 @@
+//! The door for A2A. A context is a conversation, and a task one of its turns.
+
+use std::sync::Arc;
+
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http::header::{CONTENT_TYPE, HeaderValue};
+use muster_actors::ports::store::{PageRequest, TaskFilter};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::doors::a2a::A2A;
+use muster_protocol::doors::a2a::encoder::TaskEncoder;
+use muster_protocol::doors::a2a::error::{
+    self, Error, INVALID_PARAMS, NOT_CANCELABLE, TASK_NOT_FOUND, UNSUPPORTED, response,
+};
+use muster_protocol::doors::a2a::request::{self, Call, ListCall, Reply, SendCall};
+use muster_protocol::doors::a2a::view::{State, TaskView};
+use muster_protocol::doors::follower::{Flow, Output, Silent};
+use muster_protocol::doors::object::Object;
+use muster_protocol::doors::target::Target;
+use muster_protocol::tasks::task::{Ending, Task};
+use muster_protocol::wire::topic::task_stream_topic;
+
+use super::client::{Client, Start, is_too_late};
+use super::following::{self, Following, KEEP_ALIVE};
+use super::{json_response, with_advice};
+use crate::http::body::essence;
+use crate::http::event_stream::KeepAlive;
+use crate::rest::extract::Id;
+
+pub fn refused(refusal: &Refusal) -> Response {
+    let (status, body) = error::refused(refusal);
+    with_advice(json_response(status, body.encode()), refusal)
+}
+
+pub async fn call(client: Client, Id(target): Id<String>, body: Bytes) -> Response {
+    let header = |name| client.headers.get(name).and_then(|value| value.to_str().ok());
+    let version = header("a2a-version").unwrap_or_default();
+    let (id, call) = request::read(
+        &body,
+        &essence(header("content-type")),
+        version,
+        client.app.config.limits.json_depth_max,
+    );
+    let answered = async { Box::pin(dispatch(client, &target, id.clone(), call?)).await };
+    answered.await.unwrap_or_else(|error| {
+        let response = json_response(error.status(), error.response(&id).encode());
+        error.refusal.iter().fold(response, |response, refusal| with_advice(response, refusal))
+    })
+}
+
+async fn dispatch(client: Client, target: &str, id: Json, call: Call) -> Result<Response, Error> {
+    let target = client.target(target)?;
+    let result = match call {
+        Call::Send(call) => return Box::pin(send(client, &target, id, *call)).await,
+        Call::Subscribe(task) => {
+            client.admit_stream()?;
+            let task = open_task(&client, &task).await?;
+            let encoder = TaskEncoder::new(id, view(&client, &task, None).await?, Flow::Continue);
+            let start = client.start(&task).await?;
+            return Ok(Following::new(client, start, encoder).respond());
+        }
+        Call::Get { task, history_length } => {
+            show(&client, &find(&client, &task).await?, history_length).await?
+        }
+        Call::List(call) => list(&client, &call).await?,
+        Call::Cancel(task) => match client.cancel(find(&client, &task).await?.id).await {
+            Err(refusal) if is_too_late(&refusal) => return Err(NOT_CANCELABLE.saying("the task has ended")),
+            cancelled => show(&client, &cancelled?, None).await?,
+        },
+    };
+    Ok(json_response(200, response(&id, &result).encode()))
+}
+
+async fn find(client: &Client, id: &str) -> Result<Task, Error> {
+    match client.task_named(id).await {
+        Err(refusal) if refusal.code == ErrorCode::NotFound => Err(TASK_NOT_FOUND.saying("Task not found")),
+        found => Ok(found?),
+    }
+}
+
+async fn open_task(client: &Client, id: &str) -> Result<Task, Error> {
+    let task = find(client, id).await?;
+    if task.status.is_final() {
+        Err(UNSUPPORTED.saying("the task has ended; a message without taskId begins the next"))
+    } else {
+        Ok(task)
+    }
+}
+
+/// A task without a conversation is its own context.
+async fn context_of(client: &Client, task: &Task) -> Result<String, Refusal> {
+    let Some(conversation) = task.turn_of() else { return Ok(task.id.to_string()) };
+    match client.app.core.conversations.get(conversation).await {
+        Err(refusal) if refusal.code == ErrorCode::NotFound => Ok(task.id.to_string()),
+        found => Ok(found?.name),
+    }
+}
+
+async fn view(client: &Client, task: &Task, history_length: Option<usize>) -> Result<TaskView, Refusal> {
+    let tasks = &client.app.core.tasks;
+    let context = context_of(client, task).await?;
+    if history_length == Some(0) {
+        return Ok(TaskView::of(task, context, &[], history_length));
+    }
+    Ok(TaskView::of(
+        &*tasks.with_input(task).await?,
+        context,
+        &tasks.steering_notes(task.id).await?,
+        history_length,
+    ))
+}
+
+async fn show(client: &Client, task: &Task, history_length: Option<usize>) -> Result<Object, Refusal> {
+    Ok(view(client, task, history_length).await?.show(&client.start(task).await?.output))
+}
+
+async fn send(client: Client, target: &Target, id: Json, call: SendCall) -> Result<Response, Error> {
+    if call.reply != Reply::AtOnce {
+        client.admit_stream()?;
+    }
+    let (start, view) = match &call.task {
+        Some(task) => Box::pin(send_to_task(&client, task, &call)).await?,
+        None => Box::pin(send_turn(&client, target, &call)).await?,
+    };
+    Ok(match call.reply {
+        Reply::Streamed => Following::new(client, start, TaskEncoder::new(id, view, Flow::End)).respond(),
+        Reply::AtEndOrWait => blocking(Arc::new(client), id, start, view),
+        Reply::AtOnce if start.answered.is_empty() => {
+            json_response(200, sent(&id, &view.show(&start.output)))
+        }
+        Reply::AtOnce => json_response(
+            200,
+            sent(&id, &show(&client, &client.task(start.task).await?, call.history_length).await?),
+        ),
+    })
+}
+
+fn sent(id: &Json, task: &Object) -> Vec<u8> {
+    response(id, &Object::default().with("task", task)).encode()
+}
+
+async fn send_turn(client: &Client, target: &Target, call: &SendCall) -> Result<(Start, TaskView), Refusal> {
+    let environment = &client.app.core.environment;
+    let context = call
+        .context
+        .clone()
+        .unwrap_or_else(|| ConversationId::new(environment.now(), environment.id_entropy()).to_string());
+    client.conversation(&context, "contextId")?;
+    let (start, turn) = client.send(target, &context, call.turn()).await?;
+    let view = match turn {
+        Some(turn) => TaskView::of_new(turn.into(), context, environment.now(), call.history_length),
+        None => view(client, &client.task(start.task).await?, call.history_length).await?,
+    };
+    Ok((start, view))
+}
+
+/// Answers a waiting task, or steers a running one.
+async fn send_to_task(client: &Client, id: &str, call: &SendCall) -> Result<(Start, TaskView), Error> {
+    let core = &client.app.core;
+    let task = open_task(client, id).await?;
+    if let Some(context) = &call.context
+        && *context != context_of(client, &task).await?
+    {
+        return Err(INVALID_PARAMS.saying("contextId is not that of the task"));
+    }
+    let mut start = client.start(&task).await?;
+    match call.answers(&start.output.questions(), client.respondent())? {
+        _ if call.is_repeated(start.output.parts()) => {}
+        answers if answers.is_empty() => {
+            client.party.end_user().into_iter().try_for_each(|user| core.conversations.take_rate(user))?;
+            Box::pin(core.tasks.send_message(client.party.requester(), task.id, call.text())).await?;
+        }
+        answers => start.answered = client.answer(task.id, answers, Some((A2A, &call.options))).await?,
+    }
+    Ok((start, view(client, &task, call.history_length).await?))
+}
+
+/// Sends spaces until the task has ended or waits, and then the JSON.
+fn blocking(client: Arc<Client>, id: Json, start: Start, mut view: TaskView) -> Response {
+    let topic = task_stream_topic(start.task);
+    let cut_short = Error::interrupted().response(&id).encode();
+    let environment = client.app.core.environment.clone();
+    let following = Following::new(client.clone(), start, Silent);
+    let reply = stream::once(async move {
+        let output = following.output(std::future::pending()).await.ok()?;
+        view.updated_at = environment.now();
+        Some((sent(&id, &view.show(&output)).into(), true))
+    });
+    let mut response = following::respond(
+        &client,
+        topic,
+        KeepAlive { text: " ", ..KEEP_ALIVE },
+        reply.flat_map(stream::iter),
+        cut_short,
+    );
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+/// The store cannot filter by every state, so a page may have fewer tasks than its size.
+async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
+    let conversation =
+        call.context.as_ref().map(|name| client.conversation(name, "contextId")).transpose()?;
+    let filter = TaskFilter {
+        // A conversation's id follows from its client, and alone it finds the turns sooner.
+        client: conversation.is_none().then_some(client.owner.client),
+        external_client: client.owner.external_client.clone(),
+        status: call.state.and_then(State::status),
+        conversation,
+        ..TaskFilter::default()
+    };
+    let request = PageRequest { limit: call.page_size, after: call.after.map(|task| *task.as_bytes()) };
+    let page = client.app.core.tasks.list(filter, request).await?;
+    let (listed, others): (Vec<&Task>, Vec<&Task>) =
+        page.items.iter().partition(|task| task.parent().is_none() && call.matches(task));
+    let mut next = page.next.map(TaskId::from_bytes);
+    let mut shown = Vec::new();
+    let mut bytes = 0;
+    for task in listed {
+        let whole = match Ending::of(task).filter(|_| !call.with_artifacts && task.server_parts() == 0) {
+            Some(ending) => view(client, task, call.history_length)
+                .await?
+                .show(&Output::Ended(Vec::new(), client.party.requester().shown_ending(ending))),
+            None => show(client, task, call.history_length).await?,
+        };
+        bytes += whole.bytes();
+        shown.push((task.updated_at, whole.filter(|name| call.with_artifacts || name != "artifacts")));
+        if bytes > client.app.config.limits.history_page_bytes_max {
+            next = Some(task.id);
+            break;
+        }
+    }
+    shown.sort_by_key(|(updated_at, _)| std::cmp::Reverse(*updated_at));
+    let shown: Vec<Object> = shown.into_iter().map(|(_, task)| task).collect();
+    Ok(call.page(&shown, page.total.saturating_sub(others.len() as u64), next))
+}

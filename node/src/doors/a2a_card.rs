@@ -1,0 +1,74 @@
+//! A target's agent card, which needs no credential.
+
+use axum::response::Response;
+use http::Uri;
+use http::header::{CACHE_CONTROL, ETAG, HeaderMap, HeaderValue, IF_NONE_MATCH, LAST_MODIFIED};
+use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::agents::audience::Viewer;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::json::Json;
+use muster_protocol::doors::a2a::CARD_PATH;
+use muster_protocol::doors::a2a::card::card;
+use muster_protocol::doors::target::Target;
+use muster_protocol::tasks::questions::fingerprint;
+
+use super::json_response;
+use crate::app::App;
+use crate::http::answer::Refused;
+use crate::http::forwarded;
+use crate::http::peer::Origin;
+use crate::rest::extract::{Id, State};
+
+pub async fn show(
+    app: State,
+    origin: Origin,
+    uri: Uri,
+    headers: HeaderMap,
+    Id(target): Id<String>,
+) -> Result<Response, Refused> {
+    let agent = match Target::of(&target) {
+        Target::Agent(id) => public_agent(&app, id).await?,
+        Target::Capability(_) => None,
+    };
+    let trusted = if origin.is_proxied { &headers } else { &HeaderMap::new() };
+    let scheme = if app.config.http.tls_certificate.is_some() || forwarded::is_secure(trusted) {
+        "https"
+    } else {
+        "http"
+    };
+    let host = forwarded::original_host(trusted).unwrap_or_else(|| forwarded::host(&headers, &uri));
+    let url =
+        format!("{scheme}://{host}{}{}/", forwarded::prefix(trusted), uri.path().trim_end_matches(CARD_PATH));
+    let card = Json::of(&card(&target, &url, agent.as_ref()));
+    let tag = format!("\"{:x}\"", fingerprint(&card));
+    let is_known = headers
+        .get(IF_NONE_MATCH)
+        .and_then(|tags| tags.to_str().ok())
+        .is_some_and(|tags| tags.contains(&tag));
+    let mut response = if is_known { json_response(304, ()) } else { json_response(200, card.bytes()) };
+    let modified = agent.map(|agent| agent.updated_at).unwrap_or_default().http_date();
+    // Private, since a shared cache could give one client the address that another has forged.
+    let caching = [(CACHE_CONTROL, "private, max-age=300".into()), (ETAG, tag), (LAST_MODIFIED, modified)];
+    response.headers_mut().extend(
+        caching.into_iter().filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?))),
+    );
+    Ok(response)
+}
+
+async fn public_agent(app: &App, id: AgentId) -> StoreResult<Option<Agent>> {
+    let is_public = |agent: &Agent| {
+        agent.status.is_discoverable() && agent.is_visible_to(&Viewer { agent: None, owner: None })
+    };
+    match app.core.agents.get(id).await {
+        Err(StoreError::NotFound) => Ok(None),
+        found => Ok(Some(found?).filter(is_public)),
+    }
+}
+
+/// The JavaScript client resolves the card's path against its URL, which drops the last segment.
+pub async fn without_target() -> Refused {
+    Refusal::saying(ErrorCode::NotFound, "give the client the URL with its trailing slash: /a2a/<target>/")
+        .into()
+}

@@ -1,0 +1,98 @@
+//! The door for `useChat`.
+
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::{HeaderValue, StatusCode};
+use muster_actors::ports::store::PageRequest;
+use muster_actors::tasks::conversations::HistoryParams;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::doors::ai_sdk::AI_SDK;
+use muster_protocol::doors::ai_sdk::encoder::MessageEncoder;
+use muster_protocol::doors::ai_sdk::messages::ui_messages;
+use muster_protocol::doors::ai_sdk::request::{Action, Continuation, Request, unknown_answer};
+use muster_protocol::doors::history::Turn;
+use muster_protocol::tasks::conversations::conversation::TurnName;
+
+use super::client::{Client, Start};
+use super::following::Following;
+use super::json_response;
+use crate::http::answer::{Answer, Handled, Refused};
+use crate::rest::conversations::StoppedTurns;
+use crate::rest::extract::{Id, Pair};
+
+pub async fn send(client: Client, Id(target): Id<String>, body: Bytes) -> Result<Response, Refused> {
+    let target = client.target(&target)?;
+    let Request { conversation: name, action } = Request::read(&client.read(&body)?)?;
+    let id = client.conversation(&name, "id")?;
+    client.admit_stream()?;
+    let (start, continued) = match action {
+        Action::Send(new) => (client.send_last(&target, &name, *new).await?.0, None),
+        Action::Continue(sent) => {
+            client
+                .app
+                .core
+                .conversations
+                .find_turn(id, [TurnName::Task(sent.task)])
+                .await?
+                .ok_or_else(unknown_answer)?;
+            (
+                client
+                    .answer_open(sent.task, Some((AI_SDK, &sent.options)), |question| sent.answer(question))
+                    .await?,
+                Some(sent),
+            )
+        }
+    };
+    Ok(stream(client, start, continued))
+}
+
+/// An ended turn is sent again too: a client that lost its connection would otherwise keep half an answer.
+pub async fn resume(client: Client, path: Pair<String, String>) -> Result<Response, Refused> {
+    let id = conversation(&client, &path)?;
+    client.admit_stream()?;
+    let Some(task) = client.app.core.conversations.current_turn(id).await? else {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    };
+    let start = client.start(&client.task(task).await?).await?;
+    Ok(stream(client, start, None))
+}
+
+pub async fn messages(client: Client, path: Pair<String, String>) -> Result<Response, Refused> {
+    let page = PageRequest { limit: HistoryParams::TURNS, after: None };
+    let turns = match client
+        .app
+        .core
+        .conversations
+        .history(client.party.requester(), conversation(&client, &path)?, None, page)
+        .await
+    {
+        Err(refusal) if refusal.code == ErrorCode::NotFound => Vec::new(),
+        page => page?.items,
+    };
+    let open: Vec<TaskId> = turns.iter().filter(|turn| !turn.status.is_final()).map(|turn| turn.id).collect();
+    let messages: Vec<_> = turns.into_iter().map(Turn::from).flat_map(Turn::into_messages).collect();
+    Ok(json_response(200, Json::of(&ui_messages(&messages, client.respondent(), &open)).bytes()))
+}
+
+pub async fn stop(client: Client, path: Pair<String, String>) -> Handled {
+    Answer::ok(&StoppedTurns {
+        cancelled: client.app.core.conversations.stop(conversation(&client, &path)?).await?,
+    })
+}
+
+fn conversation(
+    client: &Client,
+    Pair(target, name): &Pair<String, String>,
+) -> Result<ConversationId, Refusal> {
+    client.target(target)?;
+    client.conversation(name, "id")
+}
+
+fn stream(client: Client, start: Start, continued: Option<Continuation>) -> Response {
+    let encoder = MessageEncoder::new(start.task.to_string(), client.respondent(), continued);
+    let mut response = Following::new(client, start, encoder).respond();
+    response.headers_mut().insert("x-vercel-ai-ui-message-stream", HeaderValue::from_static("v1"));
+    response
+}

@@ -1,0 +1,218 @@
+//! The client of a door, and what it does with tasks at all of them.
+
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use http::HeaderMap;
+use http::request::Parts;
+use muster_actors::tasks::access::Role;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::doors::extra::Protocol;
+use muster_protocol::doors::follower::Output;
+use muster_protocol::doors::history::LastMessage;
+use muster_protocol::doors::object::Object;
+use muster_protocol::doors::target::Target;
+use muster_protocol::tasks::conversations::conversation::ConversationOwner;
+use muster_protocol::tasks::conversations::request::{IfBusy, TurnInput, TurnRequest};
+use muster_protocol::tasks::conversations::view::TurnView;
+use muster_protocol::tasks::questions::{Answer, AnswersRequest, Question, Respondent};
+use muster_protocol::tasks::task::Task;
+use serde::Deserialize;
+
+use crate::app::App;
+use crate::http::answer::Refused;
+use crate::http::peer::Origin;
+use crate::rest::extract::Params;
+use crate::rest::party::Party;
+use crate::rest::stream_events;
+
+/// How often answers are sent again after another device was quicker with one of them.
+const RACES_MAX: usize = 3;
+
+#[derive(Deserialize)]
+struct DoorParams {
+    external_client: Option<String>,
+    if_busy: Option<IfBusy>,
+}
+
+pub struct Client {
+    pub app: Arc<App>,
+    pub party: Party,
+    pub owner: ConversationOwner,
+    pub origin: Origin,
+    pub headers: HeaderMap,
+    if_busy: Option<IfBusy>,
+}
+
+/// Where a response begins in a task's output.
+pub struct Start {
+    pub task: TaskId,
+    pub output: Output,
+    /// The questions that the request has answered, after `output` was read.
+    pub answered: Vec<String>,
+}
+
+impl Start {
+    fn of_new(task: TaskId) -> Self {
+        Self { task, output: Output::default(), answered: Vec::new() }
+    }
+}
+
+/// A request's own fields, which replace those of its protocol in the task's options.
+pub type NewOptions<'a> = Option<(Protocol, &'a Object)>;
+
+#[must_use]
+pub const fn is_too_late(refusal: &Refusal) -> bool {
+    matches!(refusal.code, ErrorCode::AlreadyAnswered | ErrorCode::TaskNotActive)
+}
+
+impl FromRequestParts<Arc<App>> for Client {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
+        let party = Party::from_request_parts(parts, app).await?;
+        let Params(DoorParams { external_client, if_busy }) = Params::from_request_parts(parts, app).await?;
+        let owner = party.owner(app, external_client)?;
+        let origin = Origin::from_request_parts(parts, app).await?;
+        Ok(Self { app: app.clone(), party, owner, origin, headers: parts.headers.clone(), if_busy })
+    }
+}
+
+impl Client {
+    #[must_use]
+    pub fn respondent(&self) -> Respondent {
+        self.party.requester().respondent()
+    }
+
+    pub fn read(&self, body: &[u8]) -> Result<Object, Refusal> {
+        Object::read(body, self.app.config.limits.json_depth_max)
+    }
+
+    /// `forbidden` if it is not among an end user's.
+    pub fn target(&self, text: &str) -> Result<Target, Refusal> {
+        let target = Target::of(text);
+        self.party.sender()?.task_for(&target).map(|_| target)
+    }
+
+    /// `field` is what the protocol calls the name.
+    pub fn conversation(&self, name: &str, field: &'static str) -> Result<ConversationId, Refusal> {
+        self.owner.conversation(name).map_err(|refusal| refusal.named(field))
+    }
+
+    /// Comes before a task is made, so that none is made for a response that is then refused.
+    pub fn admit_stream(&self) -> Result<(), Refusal> {
+        stream_events::admit(&self.app, self.party.principal())
+    }
+
+    /// For a handler that waits afterwards, and so cannot have a turn at the store throughout.
+    pub async fn store_turn(&self, written_bytes: Option<usize>) -> Result<crate::admission::Turn, Refusal> {
+        let now_ms = self.app.core.environment.monotonic_ms();
+        self.app.admission.turn(self.party.principal().tenant, written_bytes, now_ms).await
+    }
+
+    async fn address(&self, target: &Target, request: TurnRequest) -> Result<TurnRequest, Refusal> {
+        self.app.core.conversations.require_target(self.party.sender()?, target).await?;
+        let mut request = target.address(request);
+        request.external_client.clone_from(&self.owner.external_client);
+        request.if_busy = self.if_busy.or(request.if_busy);
+        Ok(request)
+    }
+
+    /// Returns the turn too, if it is new.
+    pub async fn send(
+        &self,
+        target: &Target,
+        name: &str,
+        request: TurnRequest,
+    ) -> Result<(Start, Option<TurnView>), Refusal> {
+        let request = self.address(target, request).await?;
+        match Box::pin(self.app.core.conversations.send(self.party.sender()?, name, request)).await? {
+            (turn, true) => Ok((Start::of_new(turn.id), Some(turn))),
+            (turn, false) => Ok((self.start(&self.task(turn.id).await?).await?, None)),
+        }
+    }
+
+    /// Sends the last message of a client that posts its whole history. Returns whether the turn is new.
+    pub async fn send_last(
+        &self,
+        target: &Target,
+        name: &str,
+        new: LastMessage,
+    ) -> Result<(Start, bool), Refusal> {
+        let mut request = self.app.core.conversations.place(self.owner.conversation(name)?, new).await?;
+        // People press stop, which only closes the connection, and type again.
+        request.if_busy.get_or_insert(IfBusy::Interrupt);
+        let (start, turn) = Box::pin(self.send(target, name, request)).await?;
+        Ok((start, turn.is_some()))
+    }
+
+    /// Makes a task without a conversation.
+    pub async fn send_alone(&self, target: &Target, request: TurnRequest) -> Result<Start, Refusal> {
+        let request = self.address(target, request).await?;
+        Ok(Start::of_new(
+            Box::pin(self.app.core.conversations.send_alone(self.party.sender()?, &request)).await?.id,
+        ))
+    }
+
+    /// Without its input. `not_found` unless this is its client.
+    pub async fn task(&self, id: TaskId) -> Result<Task, Refusal> {
+        let (task, roles) = self.app.core.tasks.as_party(self.party.requester(), id).await?;
+        // A backend that names a user must get no other user's task.
+        let is_of_user =
+            self.owner.external_client.is_none() || self.owner.external_client == task.external_client;
+        if is_of_user && roles.contains(&Role::Client) { Ok(task) } else { Err(ErrorCode::NotFound.into()) }
+    }
+
+    pub async fn task_named(&self, id: &str) -> Result<Task, Refusal> {
+        self.task(id.parse().map_err(|_| ErrorCode::NotFound)?).await
+    }
+
+    pub async fn start(&self, task: &Task) -> Result<Start, Refusal> {
+        let output = Box::pin(self.app.core.conversations.output(self.party.requester(), task)).await?;
+        Ok(Start { task: task.id, output, answered: Vec::new() })
+    }
+
+    /// Returns the ids of the questions.
+    pub async fn answer(
+        &self,
+        task: TaskId,
+        answers: Vec<Answer>,
+        options: NewOptions<'_>,
+    ) -> Result<Vec<String>, Refusal> {
+        let tasks = &self.app.core.tasks;
+        let answered: Vec<String> = answers.iter().map(|answer| answer.question.clone()).collect();
+        if answers.is_empty() {
+            return Ok(answered);
+        }
+        let mut request = AnswersRequest { answers, options: None };
+        if let Some((protocol, fields)) = options
+            && let Some(task) = Some(tasks.get(task).await?).filter(Task::has_message)
+        {
+            request.options = protocol.replace_in(TurnInput::of_task(&task).options.as_ref(), fields);
+        }
+        Box::pin(tasks.answer(self.party.requester(), task, request)).await.map(|_| answered)
+    }
+
+    /// Gives the answers that the client has for the open questions. One that comes second is ignored.
+    pub async fn answer_open(
+        &self,
+        task: TaskId,
+        options: NewOptions<'_>,
+        answer: impl Fn(&Question) -> Option<Answer>,
+    ) -> Result<Start, Refusal> {
+        let mut races = 0;
+        loop {
+            let start = self.start(&self.task(task).await?).await?;
+            let answers = start.output.questions().iter().filter_map(&answer).collect();
+            match self.answer(task, answers, options).await {
+                Err(refusal) if is_too_late(&refusal) && races < RACES_MAX => races += 1,
+                answered => return Ok(Start { answered: answered?, ..start }),
+            }
+        }
+    }
+
+    pub async fn cancel(&self, task: TaskId) -> Result<Task, Refusal> {
+        Box::pin(self.app.core.tasks.cancel(self.party.requester(), task, None)).await
+    }
+}

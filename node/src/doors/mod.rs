@@ -1,0 +1,71 @@
+//! The doors for the clients of other protocols. Their mappings are in [`muster_protocol::doors`].
+//!
+//! # Layout
+//! * `ai_sdk`, `ag_ui`, `a2a`, `openai`: the handlers; MCP's is in [`crate::mcp`]
+//! * [`client`]: who calls, and what they do with tasks
+//! * [`following`]: reads a task's stream for one response
+
+mod a2a;
+mod a2a_card;
+mod ag_ui;
+mod ai_sdk;
+pub mod client;
+pub mod following;
+mod openai;
+
+use axum::body::Body;
+use axum::response::Response;
+use axum::routing::{get, post};
+use http::StatusCode;
+use http::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use muster_protocol::base::error_code::Refusal;
+
+use crate::http::needs::{Credential, Duration, Needs};
+use crate::http::routes::Routes;
+use crate::rest::realtime::answer::OwnForm;
+
+pub const DOOR: Needs =
+    Needs { credential: Credential::AccountOrEndUser, duration: Duration::Short, ..Needs::PLAIN };
+
+pub fn routes(routes: Routes) -> Routes {
+    let of_openai = Needs { refused: Some(openai::refused), ..DOOR };
+    routes
+        .area("ai-sdk", DOOR)
+        .route("/ai-sdk/{target}", post(ai_sdk::send))
+        .route("/ai-sdk/{target}/{name}/stream", get(ai_sdk::resume))
+        .route("/ai-sdk/{target}/{name}/messages", get(ai_sdk::messages))
+        .route("/ai-sdk/{target}/{name}/stop", post(ai_sdk::stop))
+        .area("ag-ui", DOOR)
+        .route("/ag-ui/{target}", post(ag_ui::run))
+        .area("a2a", DOOR)
+        .route("/a2a/{target}/.well-known/agent-card.json", get(a2a_card::show))
+        .route("/a2a/.well-known/agent-card.json", get(a2a_card::without_target))
+        .area("a2a", Needs { refused: Some(a2a::refused), ..DOOR })
+        .route("/a2a/{target}", post(a2a::call))
+        .area("openai", Needs { duration: Duration::Long, ..of_openai })
+        .route("/openai/v1/chat/completions", post(openai::complete))
+        .area("openai", of_openai)
+        .route("/openai/v1/models", get(openai::models))
+        .route("/openai/v1/models/{*target}", get(openai::model))
+        .unknown_below("/openai")
+}
+
+fn json_response(status: u16, body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.extensions_mut().insert(OwnForm);
+    response
+}
+
+/// Adds the headers that tell a client what to do about a refusal.
+pub fn with_advice(mut response: Response, refusal: &Refusal) -> Response {
+    let headers = response.headers_mut();
+    if refusal.code.http_status() == StatusCode::UNAUTHORIZED {
+        headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"muster\""));
+    }
+    if let Some(wait_ms) = refusal.retry_after_ms {
+        headers.insert(RETRY_AFTER, HeaderValue::from(wait_ms.div_ceil(1_000).max(1)));
+    }
+    response
+}

@@ -1,0 +1,87 @@
+//! The door for OpenAI's chat completions. Its clients can neither resume nor stop, so closing cancels.
+
+use axum::Extension;
+use axum::response::Response;
+use bytes::Bytes;
+use http::HeaderValue;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::doors::follower::Silent;
+use muster_protocol::doors::openai::encoder::CompletionEncoder;
+use muster_protocol::doors::openai::request::Request;
+use muster_protocol::doors::openai::{self, OPENAI};
+use muster_protocol::doors::target::Target;
+use muster_protocol::tasks::task::TaskStatus;
+
+use super::client::{Client, Start, is_too_late};
+use super::following::Following;
+use super::{json_response, with_advice};
+use crate::http::answer::Refused;
+use crate::http::peer::HungUp;
+use crate::rest::extract::Id;
+
+pub fn refused(refusal: &Refusal) -> Response {
+    let (status, body) = openai::refused(refusal);
+    with_advice(json_response(status, body.encode()), refusal)
+}
+
+pub async fn models(client: Client) -> Result<Response, Refused> {
+    let targets = client.app.core.conversations.targets(client.party.sender()?).await?;
+    Ok(json_response(200, openai::models(&targets).encode()))
+}
+
+pub async fn model(client: Client, Id(target): Id<String>) -> Result<Response, Refused> {
+    client.app.core.conversations.require_target(client.party.sender()?, &Target::of(&target)).await?;
+    Ok(json_response(200, openai::model(&target).encode()))
+}
+
+pub async fn complete(
+    client: Client,
+    Extension(HungUp(hung_up)): Extension<HungUp>,
+    body: Bytes,
+) -> Result<Response, Refused> {
+    let turn = client.store_turn(Some(body.len())).await?;
+    let request = Request::read(&client.read(&body)?)?;
+    let (start, after_seq) = Box::pin(enter(&client, &request)).await?;
+    let encoder = CompletionEncoder::new(&request, start.task, after_seq, client.app.core.environment.now());
+    if request.is_streamed {
+        return Ok(Following::new(client, start, encoder).cancelling().respond());
+    }
+    drop((turn, body, request));
+    let output = Following::new(client, start, Silent).cancelling().wait(hung_up.cancelled()).await;
+    let mut failed = match output.map(|output| encoder.whole(output)) {
+        Ok(Ok(completion)) => return Ok(json_response(200, completion.encode())),
+        Ok(Err(error)) => json_response(500, error.encode()),
+        Err(refusal) => refused(&refusal),
+    };
+    // A client or a balancer that repeated the request would make another task.
+    failed.headers_mut().insert("x-should-retry", HeaderValue::from_static("false"));
+    failed.extensions_mut().insert(crate::hosted::MayHaveRun);
+    Ok(failed)
+}
+
+/// Also returns the seq up to which earlier replies have the output.
+async fn enter(client: &Client, request: &Request) -> Result<(Start, u64), Refusal> {
+    let target = client.target(&request.model)?;
+    let is_trusted = client.party.end_user().is_none();
+    client.admit_stream()?;
+    if let Some(task) = request.continued() {
+        match answer(client, request, task).await {
+            // The request has the whole history, so a new task can go on from there.
+            Err(refusal) if is_trusted && is_too_late(&refusal) => {}
+            answered => return answered,
+        }
+    }
+    Ok((client.send_alone(&target, request.task(is_trusted)?).await?, 0))
+}
+
+async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start, u64), Refusal> {
+    let task = client.task(id).await?;
+    let start = client.start(&task).await?;
+    let (answers, after_seq) = request.answers(id, start.output.parts());
+    if answers.is_empty() || matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled) {
+        return Err(Refusal::saying(ErrorCode::TaskNotActive, "the task does not wait for these results"));
+    }
+    let answered = client.answer(id, answers, Some((OPENAI, &request.options))).await?;
+    Ok((Start { answered, ..start }, after_seq))
+}

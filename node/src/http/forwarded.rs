@@ -1,0 +1,44 @@
+//! What a request's headers say of the address that its client has used.
+
+use http::header::{HOST, HeaderMap};
+use http::uri::{Authority, Uri};
+
+/// Of several proxies, the first is the one that the client spoke to.
+fn first(headers: &HeaderMap, name: &str) -> String {
+    let list = headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    list.split(',').next().unwrap_or_default().trim().to_ascii_lowercase()
+}
+
+/// What `X-Forwarded-<name>` and the parameter `name` of `Forwarded` say.
+fn told(headers: &HeaderMap, name: &str) -> [String; 2] {
+    let standard = first(headers, "forwarded").replace('"', "");
+    let value = standard.split(';').find_map(|part| part.trim().strip_prefix(name)?.strip_prefix('='));
+    [first(headers, &format!("x-forwarded-{name}")), value.unwrap_or_default().to_owned()]
+}
+
+#[must_use]
+pub fn is_secure(headers: &HeaderMap) -> bool {
+    told(headers, "proto").iter().any(|scheme| scheme == "https" || scheme == "wss")
+}
+
+/// From `Host`, or in HTTP/2 from the URI.
+#[must_use]
+pub fn host(headers: &HeaderMap, uri: &Uri) -> Authority {
+    let in_header = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    in_header.or_else(|| uri.authority().cloned()).unwrap_or(Authority::from_static("localhost"))
+}
+
+/// The host that a proxy has replaced.
+#[must_use]
+pub fn original_host(headers: &HeaderMap) -> Option<Authority> {
+    told(headers, "host").iter().find_map(|host| host.parse().ok())
+}
+
+/// The path prefix from `X-Forwarded-Prefix`: `/agents` for `/agents/mcp/sse`.
+#[must_use]
+pub fn prefix(headers: &HeaderMap) -> String {
+    let told = headers.get("x-forwarded-prefix").and_then(|prefix| prefix.to_str().ok()).unwrap_or_default();
+    let prefix = told.trim().trim_end_matches('/');
+    let is_path = prefix.starts_with('/') && !prefix.starts_with("//") && !prefix.contains(['?', '#', '\\']);
+    if is_path { prefix.to_owned() } else { String::new() }
+}

@@ -1,0 +1,241 @@
+//! One tool for each target, and the methods of the Tasks extension.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_actors::runtime::span::Span;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::json::Json;
+use muster_protocol::doors::follower::{Output, Silent};
+use muster_protocol::doors::mcp::{self, Arguments};
+use muster_protocol::doors::object::Object;
+use muster_protocol::doors::questions::{first_for, text_answer};
+use muster_protocol::doors::target::Target;
+use muster_protocol::tasks::questions::Question;
+use muster_protocol::tasks::task::{Task, TaskStatus};
+use rmcp::model::{
+    CacheScope, CallToolRequestParams, CallToolResponse, CancelTaskParams, CreateTaskResult,
+    ElicitationSchema, GetTaskParams, GetTaskResult, Implementation, ListToolsResult, PaginatedRequestParams,
+    ServerCapabilities, ServerConfig, UpdateTaskParams,
+};
+use rmcp::service::RequestContext;
+use rmcp::{ErrorData, RoleServer, ServerHandler};
+use serde::de::DeserializeOwned;
+
+use super::envelope;
+use crate::contained::contained;
+use crate::doors::client::{Client, Start, is_too_late};
+use crate::doors::following::Following;
+
+/// A quick answer spares a client with the extension its polling.
+const TASK_AFTER: Duration = Duration::from_millis(500);
+/// Clients give up on a call after a minute.
+const WAIT_MAX: Duration = Duration::from_secs(50);
+const TOOLS_TTL_MS: u64 = 60_000;
+
+#[derive(Clone)]
+pub(super) struct Caller {
+    pub client: Arc<Client>,
+    pub targets: Vec<String>,
+}
+
+impl Caller {
+    pub async fn require_targets(&self) -> Result<(), Refusal> {
+        let _turn = self.client.store_turn(None).await?;
+        for target in &self.targets {
+            let found = self
+                .client
+                .app
+                .core
+                .conversations
+                .require_target(self.client.party.sender()?, &Target::of(target))
+                .await;
+            found.map_err(|refusal| refusal.named(mcp::tool_name(target)))?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct TargetTools;
+
+/// What the transport adds to a request.
+type Sent = (Caller, Option<envelope::Arguments>, Span);
+
+fn sent(context: &RequestContext<RoleServer>) -> Result<&Sent, ErrorData> {
+    let head = context.extensions.get::<http::request::Parts>();
+    head.and_then(|head| head.extensions.get()).ok_or_else(|| error(ErrorCode::Internal.into()))
+}
+
+fn error(refusal: Refusal) -> ErrorData {
+    let message = refusal.sentence().to_owned();
+    let details = refusal.response().parse().ok();
+    if refusal.code.retryable() {
+        ErrorData::internal_error(message, details)
+    } else {
+        ErrorData::invalid_params(message, details)
+    }
+}
+
+/// The mapping's JSON as rmcp's type for it.
+fn typed<T: DeserializeOwned>(object: &Object) -> Result<T, Refusal> {
+    serde_json::from_slice(&object.encode())
+        .map_err(|why| Refusal::saying(ErrorCode::Internal, format!("no valid result of MCP: {why}")))
+}
+
+fn is_form(schema: &Json) -> bool {
+    schema.parse::<ElicitationSchema>().is_ok_and(|schema| !schema.properties.is_empty())
+}
+
+/// Runs a method in its request's span. rmcp sends no response when a handler panics.
+async fn run<T>(span: Span, method: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+    span.instrument(contained(Box::pin(method))).await?
+}
+
+async fn enter(client: &Client, target: &str, sent: &Object) -> Result<Start, Refusal> {
+    let _turn = client.store_turn(Some(sent.bytes())).await?;
+    let arguments = Arguments::read(sent)?;
+    if let Some(task) = &arguments.task {
+        let task = client.task_named(task).await?;
+        let open: Vec<Question> = task.questions().cloned().collect();
+        let first = first_for(&open, client.respondent());
+        let answer = |question: &Question| {
+            Some(text_answer(question, arguments.text.as_ref().filter(|_| first == Some(question))?))
+        };
+        return client.answer_open(task.id, None, answer).await;
+    }
+    let Some(name) = &arguments.conversation else {
+        return client.send_alone(&Target::of(target), arguments.turn()).await;
+    };
+    client.conversation(name, "conversation")?;
+    Ok(client.send(&Target::of(target), name, arguments.turn()).await?.0)
+}
+
+async fn call(
+    client: &Arc<Client>,
+    target: &str,
+    sent: &Object,
+    context: &RequestContext<RoleServer>,
+) -> Result<CallToolResponse, Refusal> {
+    let has_tasks = context.client_capabilities().is_some_and(|capabilities| capabilities.supports_tasks());
+    let start = Box::pin(enter(client, target, sent)).await?;
+    let id = start.task;
+    let patience = async {
+        _ = tokio::time::timeout(if has_tasks { TASK_AFTER } else { WAIT_MAX }, context.ct.cancelled()).await
+    };
+    let output = match Following::new(client.clone(), start, Silent).wait(patience).await {
+        // The task goes on, and the client can wait for it on another node.
+        Err(refusal) if refusal.code.retryable() => {
+            return Ok(match has_tasks {
+                true => created(&client.task(id).await?)?,
+                false => CallToolResponse::Complete(typed(&mcp::interrupted_call(id))?),
+            });
+        }
+        output => output?,
+    };
+    if has_tasks && output.ending().is_none_or(|ending| ending.status != TaskStatus::Completed) {
+        let task = client.task(id).await?;
+        // Only `tasks/get` can tell that tries or time ran out.
+        if output.ending().is_none() || task.queue.as_ref().is_some_and(|record| record.is_dead_letter) {
+            return created(&task);
+        }
+    }
+    Ok(CallToolResponse::Complete(typed(&mcp::result(id, &output))?))
+}
+
+fn created(task: &Task) -> Result<CallToolResponse, Refusal> {
+    Ok(CallToolResponse::Task(CreateTaskResult::new(typed(&mcp::task_head(task))?)))
+}
+
+impl ServerHandler for TargetTools {
+    fn get_info(&self) -> ServerConfig {
+        let mut info = ServerConfig::new(ServerCapabilities::builder().enable_tools().enable_tasks().build());
+        info.server_info = Implementation::new("muster", env!("CARGO_PKG_VERSION"));
+        info
+    }
+
+    async fn list_tools(
+        &self,
+        _: Option<PaginatedRequestParams>,
+        context: RequestContext<RoleServer>,
+    ) -> Result<ListToolsResult, ErrorData> {
+        let (caller, ..) = sent(&context)?;
+        let tools = caller
+            .targets
+            .iter()
+            .map(|target| typed(&mcp::tool(target)))
+            .collect::<Result<_, _>>()
+            .map_err(error)?;
+        Ok(ListToolsResult::with_all_items(tools)
+            .with_ttl_ms(TOOLS_TTL_MS)
+            .with_cache_scope(CacheScope::Private))
+    }
+
+    async fn call_tool(
+        &self,
+        request: CallToolRequestParams,
+        context: RequestContext<RoleServer>,
+    ) -> Result<CallToolResponse, ErrorData> {
+        let (Caller { client, targets }, arguments, span) = sent(&context)?;
+        let target = targets.iter().find(|target| mcp::tool_name(target) == request.name);
+        let target = target
+            .ok_or_else(|| ErrorData::invalid_params(format!("unknown tool {}", request.name), None))?;
+        let arguments = Object::of(arguments.as_ref().map(|arguments| &arguments.0));
+        let called = run(*span, call(client, target, &arguments, &context)).await;
+        called.or_else(|refusal| {
+            typed(&mcp::refused_call(&refusal)).map(CallToolResponse::Complete).map_err(error)
+        })
+    }
+
+    async fn get_task(
+        &self,
+        request: GetTaskParams,
+        context: RequestContext<RoleServer>,
+    ) -> Result<GetTaskResult, ErrorData> {
+        let (Caller { client, .. }, _, span) = sent(&context)?;
+        let get = async {
+            let _turn = client.store_turn(None).await?;
+            let task = client.task_named(&request.task_id).await?;
+            let output =
+                if task.status.is_final() { client.start(&task).await?.output } else { Output::default() };
+            typed(&mcp::task(&task, &output, client.respondent(), is_form)).map(GetTaskResult::new)
+        };
+        run(*span, get).await.map_err(error)
+    }
+
+    async fn update_task(
+        &self,
+        request: UpdateTaskParams,
+        context: RequestContext<RoleServer>,
+    ) -> Result<(), ErrorData> {
+        let (Caller { client, .. }, _, span) = sent(&context)?;
+        let responses = Object::of(Some(&Json::of(&request.input_responses)));
+        let update = async {
+            let _turn = client.store_turn(Some(responses.bytes())).await?;
+            let task = client.task_named(&request.task_id).await?;
+            let answer = |question: &Question| {
+                responses
+                    .has(&question.id)
+                    .then(|| mcp::elicited(question, &responses.object(&question.id), is_form))
+            };
+            task.questions().filter_map(answer).try_for_each(|answer| answer.map(drop))?;
+            client.answer_open(task.id, None, |question| answer(question)?.ok()).await.map(drop)
+        };
+        run(*span, Box::pin(update)).await.map_err(error)
+    }
+
+    async fn cancel_task(
+        &self,
+        request: CancelTaskParams,
+        context: RequestContext<RoleServer>,
+    ) -> Result<(), ErrorData> {
+        let (Caller { client, .. }, _, span) = sent(&context)?;
+        let cancel = async {
+            let _turn = client.store_turn(Some(0)).await?;
+            match client.cancel(client.task_named(&request.task_id).await?.id).await {
+                Err(refusal) if !is_too_late(&refusal) => Err(refusal),
+                _ => Ok(()),
+            }
+        };
+        run(*span, cancel).await.map_err(error)
+    }
+}

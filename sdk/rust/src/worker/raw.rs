@@ -1,0 +1,64 @@
+//! A claim without replay, for `muster connect`, which continues from the task's history and passes JSON on unparsed.
+
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::Task;
+use super::attempt::Attempt;
+use crate::Result;
+use crate::client::api::task_path;
+
+/// A handler that uses it uses nothing else of its task.
+#[derive(Clone)]
+pub struct RawClaim(Arc<Attempt>);
+
+impl From<Task> for RawClaim {
+    fn from(Task(attempt): Task) -> Self {
+        Self(attempt)
+    }
+}
+
+impl RawClaim {
+    /// The task as it was assigned.
+    #[must_use]
+    pub fn task(&self) -> &Value {
+        &self.0.task
+    }
+
+    /// The number of the claim.
+    #[must_use]
+    pub fn attempt(&self) -> u64 {
+        self.0.number
+    }
+
+    /// The task as it is now.
+    pub async fn read_task(&self) -> Result<Value> {
+        self.0.api.get(&task_path(self.0.id(), "")).await
+    }
+
+    /// The last is the task's own, with the parts that earlier attempts have finished.
+    pub async fn turns<T: DeserializeOwned>(&self) -> Result<Vec<T>> {
+        self.0.api.turns(&task_path(self.0.id(), "/history")).await
+    }
+
+    /// The idempotency key for the next chunk.
+    #[must_use]
+    pub fn next_key(&self) -> String {
+        let outbox = &mut self.0.state.lock().replay.outbox;
+        outbox.sent_chunks += 1;
+        outbox.sent_chunks.to_string()
+    }
+
+    /// Sends `task.<action>` until the server has answered. The payload names task and attempt.
+    pub async fn send(&self, action: &str, payload: String) -> Result {
+        self.0.send_encoded(action, payload).await
+    }
+
+    /// Tells the worker that the handler has released or failed the task itself.
+    pub async fn forget(&self) -> ! {
+        self.0.lost.cancel();
+        std::future::pending().await
+    }
+}
