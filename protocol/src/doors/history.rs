@@ -58,7 +58,7 @@ pub(super) fn join_results(messages: Vec<Message>) -> Vec<Message> {
     for message in messages {
         match joined.last_mut() {
             Some(last) if message.role == "tool" && last.role == "assistant" => {
-                last.parts.extend(message.parts)
+                last.parts.extend(message.parts.into_iter().filter(|part| part.kind == PartKind::ToolResult))
             }
             _ => joined.push(message),
         }

@@ -116,7 +116,7 @@ impl RunEncoder {
         let interrupt = object! {
             "reason": if question.kind == QuestionKind::Approval { "tool_call" } else { "input_required" },
             "message": question.prompt,
-            "toolCallId": own_call(question).filter(|call| self.writer.has_call(call)),
+            "toolCallId": own_call(question).filter(|call| self.writer.has_open_call(call)),
             "responseSchema": question.schema.as_ref().filter(|schema| schema.as_bytes().starts_with(b"{")),
             "expiresAt": expires_at,
         };
@@ -188,7 +188,7 @@ impl Encoder for RunEncoder {
         let mut pending = Vec::new();
         for question in open.iter().filter(|question| question.admits(self.respondent)) {
             match own_call(question)
-                .filter(|call| question.kind == QuestionKind::Tool && self.writer.has_call(call))
+                .filter(|call| question.kind == QuestionKind::Tool && self.writer.has_open_call(call))
             {
                 Some(call) => pending.push(call),
                 None => {

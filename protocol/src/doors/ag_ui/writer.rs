@@ -56,8 +56,8 @@ impl Writer {
         events
     }
 
-    pub fn has_call(&self, id: &str) -> bool {
-        self.calls.contains_key(id)
+    pub fn has_open_call(&self, id: &str) -> bool {
+        self.calls.get(id).is_some_and(|call| call.result_id.is_none())
     }
 
     pub fn message_id(&self, part: &Part) -> String {
@@ -126,7 +126,7 @@ impl Writer {
         let seq = seq_of(part);
         if !self.inputs.contains_key(&seq) {
             let id = part.string("id").unwrap_or_default();
-            let parent_message = if self.has_call(&id) { None } else { self.parent_message(part) };
+            let parent_message = if self.calls.contains_key(&id) { None } else { self.parent_message(part) };
             let ids = object! { "toolCallId": id, "subagentRunId": part.get("parent") };
             let call = self.calls.entry(id).or_insert(Call { seq, ids, result_id: None });
             call.seq = seq;

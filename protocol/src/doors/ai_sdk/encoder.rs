@@ -55,6 +55,8 @@ pub struct MessageEncoder {
     calls: HashMap<String, Call>,
     /// Those without a result or an answer.
     open_calls: BTreeSet<String>,
+    /// Those in the client's last step.
+    step_calls: Vec<String>,
     /// Each question, with the call that shows it.
     questions: HashMap<String, (Question, String)>,
     raw_approvals: HashSet<String>,
@@ -84,6 +86,7 @@ impl MessageEncoder {
             last_seq: 0,
             calls: HashMap::new(),
             open_calls: BTreeSet::new(),
+            step_calls: Vec::new(),
             questions: HashMap::new(),
             raw_approvals: HashSet::new(),
             is_replaying: false,
@@ -148,6 +151,10 @@ impl MessageEncoder {
     fn start_step(&mut self, seq: u64, events: &mut Vec<Object>) {
         self.has_step = true;
         self.step_seq = None;
+        // More input would reach the client as a second call in the new step.
+        for id in std::mem::take(&mut self.step_calls) {
+            self.calls.get_mut(&id).into_iter().for_each(|call| call.complete(events));
+        }
         if self.known.take_text("step-start", seq, 0).is_none() {
             self.finish_step(events);
             self.is_in_step = true;
@@ -223,9 +230,7 @@ impl MessageEncoder {
     fn open_call(&mut self, id: &str, part: &Part, events: &mut Vec<Object>) {
         self.before_new_part(seq_of(part), true, events);
         let is_known = self.known.take_call(id, seq_of(part));
-        let is_streaming =
-            self.known.calls.get(id).is_some_and(|call| call.text("state") == "input-streaming");
-        let is_complete = is_known && !is_streaming;
+        let is_complete = is_known && !self.known.streaming.contains(id);
         let mut unsent = Vec::new();
         let mut call = Call::start(part, if is_complete { &mut unsent } else { events });
         call.is_complete = is_complete;
@@ -233,6 +238,7 @@ impl MessageEncoder {
         if !call.is_run_by_provider() {
             self.open_calls.insert(id.to_owned());
         }
+        self.step_calls.push(id.to_owned());
         self.calls.insert(id.to_owned(), call);
     }
 

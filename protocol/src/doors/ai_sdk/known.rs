@@ -1,7 +1,7 @@
 //! What a client already has of the message that it continues. A worker may write on while it waits, so the place of the
 //! wait alone does not tell.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 
 use super::is_tool;
 use super::request::Continuation;
@@ -18,7 +18,9 @@ pub(super) struct Known {
     pub wait_seq: u64,
     /// The lengths of its texts by their type, and a 0 for each of its other parts.
     lengths: HashMap<String, VecDeque<usize>>,
-    pub calls: HashMap<String, Object>,
+    calls: HashMap<String, Object>,
+    /// The calls in its last step whose input may still grow.
+    pub streaming: HashSet<String>,
     /// Whether a restart has discarded what it shows in its last step.
     pub is_stale: bool,
     /// Whether a call in its last step waits for the person, so that it does not post again by itself.
@@ -53,6 +55,8 @@ impl Known {
             is_waiting: sent.parts[last_step..].iter().any(waits),
             ..Self::default()
         };
+        let streaming = sent.parts[last_step..].iter().filter(|part| part.text("state") == "input-streaming");
+        known.streaming = streaming.filter_map(|part| part.string("toolCallId")).collect();
         for part in &sent.parts[..if is_stale { last_step } else { sent.parts.len() }] {
             let key = if is_tool(part) { call_key(&part.text("toolCallId")) } else { key_of(part) };
             known.lengths.entry(key).or_default().push_back(part.text("text").len());

@@ -98,13 +98,13 @@ impl CompletionEncoder {
                 choice.update(part.only(&["finish_reason"]));
             }
         }
-        let mut message = message.into_object();
+        let message = message.into_object();
         let calls: Vec<Object> =
             message.objects("tool_calls").iter().map(|call| call.without(&["index"])).collect();
-        if !calls.is_empty() {
-            let content = message.get("content").filter(|_| !message.text("content").is_empty()).cloned();
-            message = message.with("tool_calls", &calls).with_nullable("content", content.as_ref());
-        }
+        let without_text =
+            Object::default().with_nullable("content", calls.is_empty().then(|| Json::of("")).as_ref());
+        let message =
+            message.with("tool_calls", &Some(calls).filter(|calls| !calls.is_empty())).or(without_text);
         Ok(completion.with(
             "choices",
             &[choice.with("message", &message).with("logprobs", &logprobs.into_object().unless_empty())],
@@ -146,7 +146,7 @@ impl Encoder for CompletionEncoder {
     const ENDS_WITH_DONE: bool = true;
 
     fn begin(&mut self, parts: &[Part], _: bool, events: &mut Vec<Object>) {
-        events.push(self.chunk(object! { "delta": object! { "role": "assistant", "content": "" } }));
+        events.push(self.chunk(object! { "delta": object! { "role": "assistant" } }));
         parts.iter().for_each(|part| self.part(part, events));
     }
 
