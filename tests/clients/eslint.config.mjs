@@ -28,6 +28,7 @@ export default [
     languageOptions: { parserOptions: { projectService: true, tsconfigRootDir: fileURLToPath(new URL("../../sdk/typescript", import.meta.url)) } },
     rules: { "@typescript-eslint/no-unused-vars": ["error", { argsIgnorePattern: "^_" }] },
   }),
+  ...typescript.config({ files: ["examples/use-chat/*.{ts,tsx}"], extends: [typescript.configs.recommended] }),
   { files: ["node/src/console/assets/*.js"], languageOptions: { globals: globals.browser } },
   {
     // Agents have decorators, which ESLint's own parser does not know.

@@ -12,6 +12,7 @@ const CONNECT = "tests/clients/manual-connect.test.mjs";
 const EXAMPLES = "tests/clients/manual-examples.test.mjs";
 const HOSTED = "tests/clients/hosted-package.test.mjs";
 const REALTIME = "tests/clients/realtime-docs.test.mjs";
+const DOORS = "tests/doors/example.test.mjs";
 const VECTORS = ["negotiation.offer", "negotiation.accept", "negotiation.agreement", "payment.propose", "payment.ack", "payment.close", "message", "agent.public_key"];
 
 /** By page, in its order: [second-level heading, the blocks' languages, the test file or { cannotRun }]. */
@@ -39,6 +40,9 @@ const CLAIMS = {
     ["Frames", "text", CONNECT],
   ],
   "docs/conversations.md": [["Try it", "sh", REST]],
+  "docs/doors/ai-sdk.md": [["", "jsx", DOORS]],
+  ...Object.fromEntries(["ag-ui", "a2a", "openai", "mcp"].map((door) => [`docs/doors/${door}.md`, [["", "js", DOORS]]])),
+  "docs/relay.md": [["", "sh", DOORS]],
   "docs/end-users.md": [["Try it", "sh", REST]],
   "docs/waiting.md": [["Try it", "sh", REST]],
   "docs/libraries.md": [

@@ -9,6 +9,7 @@
 //! * [`longpoll`]: what clients that poll post; [`realtime`]: frames at `/v1`; [`hosted`]: at `/agents`, and of hosts
 //! * [`values`]: JSON, and what is written as text; [`payloads`]: what channels take; [`lines`]: many chunks
 //! * [`cluster_frames`], [`cluster_presence`]: what nodes tell each other
+//! * [`doors`]: the requests of other protocols' clients, and the responses of their servers
 //! * `node`: REST, MCP, configuration
 //! * [`echo`]: that refusals do not repeat what was sent
 #![allow(
@@ -22,6 +23,7 @@ pub mod cluster_frames;
 pub mod cluster_presence;
 pub mod connection;
 mod conversations;
+pub mod doors;
 pub mod echo;
 pub mod frames;
 pub mod hosted;
@@ -37,6 +39,7 @@ pub mod values;
 pub use cluster_frames::cluster_frames;
 pub use cluster_presence::presence_messages;
 pub use connection::connection;
+pub use doors::{door_requests, relay_responses};
 pub use frames::websocket_frames;
 pub use hosted::hosted;
 pub use lines::chunk_lines;
@@ -61,6 +64,8 @@ pub const TARGETS: &[Target] = &[
     ("chunk_lines", chunk_lines),
     ("realtime", realtime),
     ("hosted", hosted),
+    ("door_requests", door_requests),
+    ("relay_responses", relay_responses),
     ("cluster_frames", cluster_frames),
     ("json_values", json_values),
     ("names", names),

@@ -1,0 +1,81 @@
+// examples/use-chat in a real browser, and the programs of the doors' manual with the README's worker.
+
+import assert from "node:assert/strict";
+import { symlink, writeFile } from "node:fs/promises";
+import { createRequire } from "node:module";
+import path from "node:path";
+import { after, before, test } from "node:test";
+import { launchBrowser } from "../clients/lib/browser.mjs";
+import { codeBlocks, inRepository } from "../clients/lib/manual.mjs";
+import { binary, Server, until } from "../clients/lib/server.mjs";
+import { Project, PYTHON, SHORT_GRACE } from "../clients/libraries/project.mjs";
+import { listen } from "./lib/http.mjs";
+
+const EXAMPLE = inRepository("examples/use-chat");
+const COUNTED = Array.from({ length: 60 }, (_, index) => `${index + 1} `).join("");
+const open = [];
+let [server, browser] = [];
+
+before(async () => ([server, browser] = await Promise.all([Server.start(SHORT_GRACE), launchBrowser()])));
+after(() => Promise.all([server.end(), browser.close(), ...open.map((close) => close())]));
+
+async function send(page, text) {
+  await page.fill("input", text);
+  await page.press("input", "Enter");
+}
+
+test("the example survives a reload, a second tab, a killed relay and a killed node, and is approved in the other tab", async (t) => {
+  const project = await Project.open(t, server);
+  const site = await project.start([process.execPath, "--env-file=.env", path.join(EXAMPLE, "server.ts")], { PORT: "0" }).says(/Open http.*\n/);
+  const [url] = /http\S+/.exec(site.out);
+  const [{ code }] = await codeBlocks("docs/relay.md");
+  const connect = () => project.start([binary(), ...code.trim().replace("http://localhost:3000", url).split(" ").slice(1)]).says(/Serving/);
+  const [relay, context, shown] = [await connect(), await browser.newContext(), new Set()];
+  // Every state that a person could have seen, not only the last.
+  await context.exposeFunction("note", (text) => void shown.add(text));
+  await context.addInitScript(`new MutationObserver(() => document.querySelectorAll(".assistant").forEach((answer) => note(answer.textContent)))
+    .observe(document, { subtree: true, childList: true, characterData: true })`);
+  const tabs = [await context.newPage(), await context.newPage()];
+  const answersOf = (tab) => tab.locator(".assistant p").allTextContents();
+  const allShow = (...answers) => until("both tabs have the answers", async () => (await Promise.all(tabs.map(answersOf))).every((own) => `${own}` === `${answers}`), 90_000);
+  const faults = [() => Promise.all([tabs[0].reload(), tabs[1].goto(url)]), () => relay.kill().then(connect), () => server.kill().then(() => server.startAgain())];
+  await tabs[0].goto(url);
+  for (const [turn, fault] of faults.entries()) {
+    await send(tabs[0], "count");
+    await until("the answer has begun", async () => (await answersOf(tabs[0]))[turn]?.includes("3 "));
+    await fault();
+    await allShow(...Array(turn + 1).fill(COUNTED));
+  }
+  assert.ok(shown.size > 10);
+  for (const text of shown) assert.ok(`assistant${COUNTED}`.startsWith(text), text);
+
+  await send(tabs[0], "a refund, please");
+  await tabs[0].getByRole("button", { name: "Approve" }).waitFor();
+  await tabs[1].getByRole("button", { name: "Approve" }).click();
+  await allShow(COUNTED, COUNTED, COUNTED, "The money is on its way. ");
+  assert.equal(site.out.match(/Refunded/g).length, 1);
+  await context.close();
+});
+
+test("the README's worker answers each door's program", async (t) => {
+  const project = await Project.open(t, server);
+  await symlink(path.join(import.meta.dirname, "node_modules"), project.home.file("node_modules"));
+  await project.start([PYTHON, "-c", (await codeBlocks("README.md", "Quick start"))[0].code]).says(/Serving/);
+  for (const page of ["docs/doors/ag-ui.md", "docs/doors/a2a.md", "docs/doors/openai.md", "docs/doors/mcp.md"]) {
+    await writeFile(project.home.file("client.mjs"), (await codeBlocks(page))[0].code);
+    assert.equal((await project.start([process.execPath, "--env-file=.env", "client.mjs"]).succeeds()).out.trim(), "HELLO THERE", page);
+  }
+
+  const [{ code }] = await codeBlocks("docs/doors/ai-sdk.md");
+  const session = JSON.stringify({ id: "c", token: await project.client.userToken("ada", { targets: ["shout"] }) });
+  const mount = `import { createRoot } from "react-dom/client"; createRoot(document.querySelector("main")).render(<Chat options={await chatOptions(${session})} />);`;
+  const stdin = { contents: code.replace("http://localhost:4000", server.url) + mount, loader: "jsx", resolveDir: EXAMPLE };
+  const [script] = createRequire(`${EXAMPLE}/`)("esbuild").buildSync({ stdin, bundle: true, format: "esm", jsx: "automatic", minify: true, write: false }).outputFiles;
+  const html = `<!doctype html><main></main><script type="module">${script.text}</script>`;
+  const page = await browser.newPage();
+  await page.goto(await listen(open, (_, response) => response.setHeader("content-type", "text/html").end(html)));
+  await send(page, "hello there");
+  await page.getByText(/HELLO THERE/).waitFor();
+  await page.reload();
+  await page.getByText(/HELLO THERE/).waitFor();
+});

@@ -1,0 +1,176 @@
+//! The requests that doors take, and the responses that the relay reads.
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::{Json, read_object};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::doors::a2a::card::Interface;
+use muster_protocol::doors::follower::{Encoder, Flow, Follower, Output};
+use muster_protocol::doors::history::{LastMessage, Turn};
+use muster_protocol::doors::object::Object;
+use muster_protocol::doors::questions::open_questions;
+use muster_protocol::doors::relay::response::ResponseReader;
+use muster_protocol::doors::relay::{Claimed, Decoder, Exchange, Outcome, chunks};
+use muster_protocol::doors::{a2a, ag_ui, ai_sdk, mcp, openai};
+use muster_protocol::limits::Limits;
+use muster_protocol::streams::chunk::{Chunk, ChunkClaim};
+use muster_protocol::streams::log::StreamLog;
+use muster_protocol::streams::part::Part;
+use muster_protocol::tasks::conversations::request::TurnRequest;
+use muster_protocol::tasks::questions::Respondent;
+use muster_protocol::tasks::task::{ChunkRequest, Ending};
+
+const TASK: TaskId = TaskId::from_bytes([0; 16]);
+const DEPTH_MAX: usize = 64;
+const WAITING: &str = r#"[{"type":"text","text":"été","seq":1},{"type":"tool_call","id":"c","name":"pay","seq":2},
+    {"type":"wait","questions":[{"id":"q","kind":"approval","call":"c"},{"id":"r","kind":"tool","call":"c"}],"seq":3}]"#;
+
+fn turn(parts: Vec<Part>) -> Turn {
+    Turn { id: TASK, message: None, context: None, options: None, parts }
+}
+
+fn exchanges(turn: Turn, is_of_end_user: bool) -> [Exchange; 4] {
+    let claimed = Claimed { earlier: Vec::new(), turn, thread: "thread".into(), attempt: 1, is_of_end_user };
+    [
+        ai_sdk::decoder::exchange(&claimed),
+        ag_ui::decoder::exchange(&claimed),
+        a2a::decoder::exchange(&claimed, &Interface::WITHOUT_CARD, true),
+        openai::decoder::exchange(&claimed, "model"),
+    ]
+}
+
+/// Whatever a door accepts can be relayed in every protocol, and an end user's request has no instruction or result.
+pub fn door_requests(bytes: &[u8]) {
+    let parts: Vec<Part> = serde_json::from_str(WAITING).unwrap();
+    let open = open_questions(&parts);
+    if let (_, Ok(a2a::request::Call::Send(call))) = a2a::request::read(bytes, "", "", DEPTH_MAX) {
+        let _any = call.answers(&open, Respondent::Client);
+        relay(&call.turn());
+    }
+    let Ok(body) = Object::read(bytes, DEPTH_MAX) else { return };
+    assert_eq!(Object::read(&body.encode(), DEPTH_MAX).as_ref(), Ok(&body));
+    match ai_sdk::request::Request::read(&body).map(|request| request.action) {
+        Ok(ai_sdk::request::Action::Send(last)) => relay_last(*last),
+        Ok(ai_sdk::request::Action::Continue(sent)) => {
+            ai_sdk::encoder::MessageEncoder::new(TASK.to_string(), Respondent::Client, Some(sent)).begin(
+                &parts,
+                true,
+                &mut Vec::new(),
+            );
+        }
+        Err(_) => {}
+    }
+    if let Ok(run) = ag_ui::request::Run::read(&body) {
+        assert!(run.answer(&open[0]).is_none_or(|answer| open[0].takes(&answer.value.unwrap())));
+        run.new_message().into_iter().flatten().for_each(relay_last);
+    }
+    if let Ok(request) = openai::request::Request::read(&body) {
+        assert!(
+            request.answers(TASK, &parts).0.iter().all(|answer| answer.question == "r"),
+            "a result approves nothing"
+        );
+        request.task(true).iter().for_each(relay);
+    }
+    let _any = mcp::elicited(&open[1], &body, |_| false);
+    mcp::Arguments::read(&body).iter().for_each(|arguments| relay(&arguments.turn()));
+}
+
+fn relay_last(mut last: LastMessage) {
+    last.request.context = last.context().ok().flatten();
+    relay(&last.request);
+}
+
+fn relay(request: &TurnRequest) {
+    for is_trusted in [true, false] {
+        let Ok((input, _)) = request.read(is_trusted, &Limits::default()) else { continue };
+        let turn = Json::of(&Object::of(Some(&Json::of(&input))).with("id", &TASK))
+            .parse()
+            .expect("a turn can be read back");
+        for message in exchanges(turn, !is_trusted)
+            .iter()
+            .flat_map(|(body, _)| body.objects("messages"))
+            .filter(|_| !is_trusted)
+        {
+            assert!(matches!(&*message.text("role"), "user" | "assistant"));
+            assert!(message.only(&["toolCalls", "tool_calls"]).is_empty());
+            assert!(
+                message
+                    .objects("parts")
+                    .iter()
+                    .all(|part| !part.kind().starts_with("tool-") && part.kind() != "dynamic-tool")
+            );
+        }
+    }
+}
+
+fn read(decoder: Box<dyn Decoder>, bytes: &[u8], step: usize) -> (Vec<Part>, Outcome) {
+    let mut reader = ResponseReader::new(decoder);
+    let mut parts = Vec::new();
+    let outcome = bytes.chunks(step).find_map(|piece| reader.push(piece, &mut parts));
+    let outcome = outcome.unwrap_or_else(|| reader.end(&mut parts));
+    (parts, outcome)
+}
+
+/// A response means the same however it is cut, a node takes its parts, and every door and relay can write them.
+pub fn relay_responses(bytes: &[u8]) {
+    let decoders = || exchanges(turn(Vec::new()), false).map(|(_, decoder)| decoder);
+    for (whole, cut) in decoders().into_iter().zip(decoders()) {
+        let decoded = read(whole, bytes, usize::MAX);
+        assert_eq!(decoded, read(cut, bytes, 3));
+        let sent = chunks(decoded.0);
+        let mut log = StreamLog::default();
+        let mut stream = Vec::new();
+        // Twice, for a restart between them.
+        for (attempt, fields) in
+            [1, 2].into_iter().flat_map(|attempt| sent.iter().map(move |fields| (attempt, fields)))
+        {
+            let request: ChunkRequest = read_object(Json::of(fields).as_str()).unwrap();
+            let new = request.into_chunk(None, &Limits::default()).expect("a decoder writes valid parts");
+            stream.push(log.append(
+                new.under(ChunkClaim { attempt, resume: false, is_last: false }),
+                Timestamp::default(),
+            ));
+        }
+        exchanges(turn(follow_at_all_doors(&stream).parts().to_vec()), false);
+    }
+}
+
+fn follow_at_all_doors(stream: &[Chunk]) -> Output {
+    let body =
+        Object::read(br#"{"threadId":"t","runId":"r","model":"m","messages":[{"role":"user"}]}"#, DEPTH_MAX)
+            .unwrap();
+    let now = Timestamp::default();
+    let view = a2a::view::TaskView::of_new(turn(Vec::new()), "context".into(), now, None);
+    follow(a2a::encoder::TaskEncoder::new(Json::null(), view, Flow::End), stream);
+    follow(
+        openai::encoder::CompletionEncoder::new(
+            &openai::request::Request::read(&body).unwrap(),
+            TASK,
+            0,
+            now,
+        ),
+        stream,
+    );
+    follow(
+        ag_ui::encoder::RunEncoder::new(
+            &ag_ui::request::Run::read(&body).unwrap(),
+            TASK,
+            false,
+            Respondent::Client,
+        ),
+        stream,
+    );
+    follow(ai_sdk::encoder::MessageEncoder::new(TASK.to_string(), Respondent::Client, None), stream)
+}
+
+fn follow(encoder: impl Encoder, stream: &[Chunk]) -> Output {
+    let mut follower = Follower::new(encoder, Output::default(), Vec::new());
+    stream.iter().for_each(|chunk| follower.chunk(chunk));
+    follower.end(&Ending::completed(Json::null()));
+    for event in follower.take().iter().map(Object::encode) {
+        assert!(
+            !event.contains(&b'\n') && serde_json::from_slice::<Json>(&event).is_ok(),
+            "an event is one line of JSON"
+        );
+    }
+    follower.output
+}
