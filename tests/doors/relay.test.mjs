@@ -134,6 +134,44 @@ describe("through door and relay as directly", () => {
   });
 });
 
+describe("tools behind the relay", () => {
+  const results = ({ requests }) => requests.at(-1).body.messages.filter(({ role }) => role === "tool").map(({ content }) => content);
+
+  test("after a handoff, the results go to the new agent's instructions", async () => {
+    const { doors, server, fleet } = await behind("openai", await openAiServer(world.open));
+    const complete = (content, ...more) => doors.openai().chat.completions.create({ model: fleet.capability, messages: [{ role: "system", content }, { role: "user", content: "locate" }, ...more] });
+    for (const next of ["I am A", "I am B"]) {
+      const { message } = (await complete("I am A")).choices[0];
+      await complete(next, message, ...message.tool_calls.map(({ id }) => ({ role: "tool", tool_call_id: id, content: "Oslo" })));
+      const [first, second] = server.requests.slice(-2);
+      assert.deepEqual([second.body.messages[0].content, results(server)], [next, ["Oslo", "Oslo"]]);
+      assert.equal(first.headers["muster-task"] === second.headers["muster-task"], next === "I am A");
+    }
+  });
+
+  test("results that come with a new message reach the model", async () => {
+    const { doors, server } = await behind("openai", await openAiServer(world.open));
+    const resultsBefore = (text) => results({ requests: server.requests.filter(({ body }) => body.messages.at(-1).content === text) });
+    const chat = doors.chat({ sendAutomaticallyWhen: undefined });
+    await chat.sendMessage({ text: "locate" });
+    for (const { toolCallId } of uiTools(chat.lastMessage)) await chat.addToolOutput({ toolCallId, output: "Oslo" });
+    await chat.sendMessage({ text: "thanks" });
+    assert.deepEqual(resultsBefore("thanks"), ["Oslo", "Oslo"]);
+
+    const agent = doors.agent();
+    await say(agent, "locate");
+    for (const { id } of agent.messages.flatMap(({ toolCalls }) => toolCalls ?? [])) agent.addMessage({ id: `of-${id}`, role: "tool", toolCallId: id, content: "Rome" });
+    await say(agent, "good");
+    assert.deepEqual(resultsBefore("good"), ["Rome", "Rome"]);
+  });
+
+  test("an approval names its call at a door that leaves calls out", async () => {
+    const { doors } = await behind("ai-sdk", await aiSdkServer(world.open));
+    const { choices } = await doors.openai().chat.completions.create({ model: doors.target, messages: [{ role: "user", content: "pay" }] });
+    assert.match(choices[0].message.content, /Do you approve\? pay\(\{"z":/);
+  });
+});
+
 describe("interruptions", () => {
   async function inMidAnswer(protocol, server, text, pause = NEVER) {
     const site = await behind(protocol, server);

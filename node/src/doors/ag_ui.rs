@@ -62,6 +62,13 @@ async fn enter(client: &Client, target: &Target, run: &Run) -> Result<Option<Ent
         }
         return Ok(Some(answered));
     }
+    // The page's tools have run, so their results belong in the history before the new message stops the turn.
+    if says_more
+        && run.tool_results().next().is_some()
+        && let Some(task) = conversations.current_turn(id).await?
+    {
+        client.answer_open(task, None, |question| run.tool_answer(question)).await?;
+    }
     let joined = match new {
         None => conversations.current_turn(id).await?,
         Some(new) => match client.send_last(target, &run.thread, new).await? {

@@ -24,9 +24,14 @@ use crate::rest::extract::{Id, Pair};
 
 pub async fn send(client: Client, Id(target): Id<String>, body: Bytes) -> Result<Response, Refused> {
     let target = client.target(&target)?;
-    let Request { conversation: name, action } = Request::read(&client.read(&body)?)?;
+    let Request { conversation: name, action, previous } = Request::read(&client.read(&body)?)?;
     let id = client.conversation(&name, "id")?;
     client.admit_stream()?;
+    if let Some(sent) = previous
+        && client.app.core.conversations.current_turn(id).await? == Some(sent.task)
+    {
+        Box::pin(client.answer_open(sent.task, None, |question| sent.tool_answer(question))).await?;
+    }
     let (start, continued) = match action {
         Action::Send(new) => (client.send_last(&target, &name, *new).await?.0, None),
         Action::Continue(sent) => {

@@ -82,6 +82,12 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
     if answers.is_empty() || matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled) {
         return Err(Refusal::saying(ErrorCode::TaskNotActive, "the task does not wait for these results"));
     }
+    if client.party.end_user().is_none() && request.hands_off(&client.app.core.tasks.get(id).await?) {
+        if !task.status.is_final() {
+            client.cancel(id).await?;
+        }
+        return Err(Refusal::saying(ErrorCode::TaskNotActive, "the results are for another task"));
+    }
     let answered = client.answer(id, answers, Some((OPENAI, &request.options))).await?;
     Ok((Start { answered, ..start }, after_seq))
 }

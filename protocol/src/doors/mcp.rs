@@ -130,7 +130,7 @@ pub fn result(task: TaskId, output: &Output) -> Object {
         (None, Some(first)) => {
             let which = if open.len() > 1 { " to the first question" } else { "" };
             let hint = if first.kind == QuestionKind::Approval { " Only \"yes\" approves." } else { "" };
-            format!("{}\n\n{again} and the answer{which} as text.{hint}", prompts(&open))
+            format!("{}\n\n{again} and the answer{which} as text.{hint}", prompts(&open, output.parts()))
         }
     };
     text_result(&text, false, [])

@@ -43,8 +43,16 @@ pub(super) fn prompt_of(question: &Question) -> &str {
     })
 }
 
-pub(super) fn prompts(questions: &[Question]) -> String {
-    questions.iter().map(prompt_of).collect::<Vec<_>>().join("\n")
+/// For doors that leave tool calls out: a question without a prompt names its call, so that nobody approves blindly.
+pub(super) fn prompts(questions: &[Question], parts: &[Part]) -> String {
+    let calls = parts.iter().filter(|part| part.kind == PartKind::ToolCall);
+    let calls: HashMap<_, _> = calls.filter_map(|call| Some((call.string("id")?, call))).collect();
+    let described = questions.iter().map(|question| {
+        let call = own_call(question).filter(|_| question.prompt.is_none()).and_then(|id| calls.get(id));
+        let about = call.map(|call| format!(" {}({})", call.string("name").unwrap_or_default(), call.text()));
+        format!("{}{}", prompt_of(question), about.unwrap_or_default())
+    });
+    described.collect::<Vec<_>>().join("\n")
 }
 
 pub(super) fn answer(question: &Question, value: &(impl Serialize + ?Sized)) -> Answer {

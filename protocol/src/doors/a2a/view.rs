@@ -135,7 +135,7 @@ impl TaskView {
         let Some(first) = open.first() else { return object! { "state": self.running.as_str() } };
         let relayed = A2A.fields_in(first.extra.as_ref()).object("message");
         let mut said = relayed.objects("parts");
-        said.extend(said.is_empty().then(|| object! { "text": prompts(open) }));
+        said.extend(said.is_empty().then(|| object! { "text": prompts(open, parts) }));
         let questions: Vec<Question> =
             open.iter().map(|question| Question { extra: None, ..question.clone() }).collect();
         said.push(object! { "data": object! { "questions": questions } });

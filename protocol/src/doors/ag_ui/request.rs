@@ -50,6 +50,12 @@ impl Run {
         self.messages.iter().rev().take_while(|message| !is_of_user(message))
     }
 
+    /// The `tool` messages of the last answer, even if a new message follows them.
+    pub fn tool_results(&self) -> impl Iterator<Item = &Object> {
+        let before_new = self.messages.iter().rev().skip_while(|message| is_of_user(message));
+        before_new.take_while(|message| !is_of_user(message)).filter(|message| message.text("role") == "tool")
+    }
+
     /// Whether it may answer questions.
     #[must_use]
     pub fn has_answers(&self) -> bool {
@@ -98,11 +104,10 @@ impl Run {
         Some(Answer { extra: AG_UI.wrap(entry.clone()), ..given })
     }
 
-    fn tool_answer(&self, question: &Question) -> Option<Answer> {
+    #[must_use]
+    pub fn tool_answer(&self, question: &Question) -> Option<Answer> {
         let call = own_call(question).filter(|_| question.kind == QuestionKind::Tool)?;
-        let message = self
-            .answer_messages()
-            .find(|message| message.text("role") == "tool" && message.text("toolCallId") == call)?;
+        let message = self.tool_results().find(|message| message.text("toolCallId") == call)?;
         let given = match message.string("error").filter(|error| !error.is_empty()) {
             Some(error) => error_answer(question, &error),
             None => answer(question, &message.json("content")),

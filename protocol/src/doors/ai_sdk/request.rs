@@ -16,6 +16,8 @@ use crate::tasks::questions::{Answer, Question, QuestionKind};
 pub struct Request {
     pub conversation: String,
     pub action: Action,
+    /// The answer before a new message, if it has tool calls: the page may not have posted their results yet.
+    pub previous: Option<Continuation>,
 }
 
 pub enum Action {
@@ -57,6 +59,9 @@ impl Request {
                 && message.text("role") == "assistant"
         };
         let last = messages.iter().rfind(is_continued).or(messages.last()).ok_or_else(unknown_answer)?;
+        let previous = messages.iter().nth_back(1).filter(|_| last.text("role") == "user");
+        let previous = previous.and_then(|message| Continuation::read(message, Object::default()).ok());
+        let previous = previous.filter(|sent| !sent.calls.is_empty());
         let action = match &*last.text("role") {
             "assistant" => Action::Continue(Continuation::read(last, options)?),
             "user" => {
@@ -68,7 +73,7 @@ impl Request {
             }
             _ => return Err(unknown_answer()),
         };
-        Ok(Self { conversation, action })
+        Ok(Self { conversation, action, previous })
     }
 }
 
@@ -81,6 +86,11 @@ impl Continuation {
         let approvals = tools().map(|part| part.object("approval"));
         let approvals = approvals.filter_map(|approval| Some((approval.string("id")?, approval))).collect();
         Ok(Self { task, options, parts, calls, approvals })
+    }
+
+    #[must_use]
+    pub fn tool_answer(&self, question: &Question) -> Option<Answer> {
+        self.answer(question).filter(|_| question.kind == QuestionKind::Tool)
     }
 
     #[must_use]

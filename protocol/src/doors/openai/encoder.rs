@@ -209,7 +209,7 @@ impl Encoder for CompletionEncoder {
         if calls.is_empty() {
             self.token(
                 "content",
-                &format!("{}{}", if self.has_content { "\n\n" } else { "" }, prompts(open)),
+                &format!("{}{}", if self.has_content { "\n\n" } else { "" }, prompts(open, parts)),
                 events,
             );
         }

@@ -5,12 +5,15 @@ use std::collections::HashMap;
 use super::{IN_CONTEXT, OPENAI, REQUEST_FIELDS, messages};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
+use crate::base::json::Json;
 use crate::doors::history::{Message, read_all, seq_of, task_in};
 use crate::doors::object::{Object, invalid, object};
 use crate::doors::questions::{answer, asked_in, result_text};
+use crate::doors::target::Target;
 use crate::streams::part::{Part, PartKind};
-use crate::tasks::conversations::request::TurnRequest;
+use crate::tasks::conversations::request::{TurnInput, TurnRequest};
 use crate::tasks::questions::{Answer, QuestionKind};
+use crate::tasks::task::Task;
 
 pub struct Request {
     pub model: String,
@@ -29,6 +32,11 @@ fn read_call_id(result: &Part) -> Option<(TaskId, usize)> {
     let id = result.string("call")?;
     let (task, rest) = task_in(id.strip_prefix("call_")?)?;
     Some((task, rest.strip_prefix('_')?.parse().ok()?))
+}
+
+fn instructions(messages: &[Message]) -> impl Iterator<Item = &str> {
+    let instructing = messages.iter().filter(|message| matches!(&*message.role, "system" | "developer"));
+    instructing.flat_map(|message| &message.parts).map(Part::text)
 }
 
 impl Request {
@@ -59,6 +67,18 @@ impl Request {
     #[must_use]
     pub fn continued(&self) -> Option<TaskId> {
         Some(read_call_id(self.last_results().next()?)?.0)
+    }
+
+    /// Whether it names another model than the task has, or other instructions, as after a handoff between agents.
+    #[must_use]
+    pub fn hands_off(&self, task: &Task) -> bool {
+        let is_same_target = match Target::of(&self.model) {
+            Target::Capability(capability) => capability == task.capability,
+            Target::Agent(agent) => agent == task.provider,
+        };
+        let context = Json::of(&TurnInput::of_task(task).context);
+        let earlier: Vec<Message> = context.parse().unwrap_or_default();
+        !is_same_target || instructions(&earlier).ne(instructions(&self.messages))
     }
 
     /// Also returns the seq of their last wait, after which the reply goes on.

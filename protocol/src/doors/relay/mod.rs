@@ -21,6 +21,7 @@ const INSTRUCTIONS: &[&str] = &[
     "instructions",
     "prompt",
     "chatTemplate",
+    "chatTemplateKwargs",
     "messages",
     "history",
 ];
