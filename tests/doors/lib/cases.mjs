@@ -18,7 +18,10 @@ const AI_SDK = {
   },
   async "closing cancels nothing; stopping and a new message do"({ doors, worker }) {
     const chat = doors.chat();
-    const hold = () => void chat.sendMessage({ text: "hold" }) ?? until("the first word", () => uiText(chat.lastMessage) === "first ");
+    const hold = () => {
+      chat.sendMessage({ text: "hold" });
+      return until("the first word", () => uiText(chat.lastMessage) === "first ");
+    };
     await hold().then(chat.stop);
     const other = await doors.reload(chat.id);
     await Promise.all([other.resumeStream(), worker.goOn()]);

@@ -34,7 +34,9 @@ async def model(messages, _info):
         yield "done."
 
 
-agent = Agent(FunctionModel(stream_function=model), deps_type=StateDeps[State], output_type=[str, DeferredToolRequests])
+agent = Agent(
+    FunctionModel(stream_function=model), deps_type=StateDeps[State], output_type=[str, DeferredToolRequests]
+)
 
 
 def logged(context, name):
@@ -56,4 +58,6 @@ async def run(request):
     return await AGUIAdapter.dispatch_request(request, agent=agent, deps=StateDeps(State()))
 
 
-uvicorn.run(Starlette(routes=[Route("/agent/", run, methods=["POST"])]), port=int(sys.argv[1]), access_log=False)
+uvicorn.run(
+    Starlette(routes=[Route("/agent/", run, methods=["POST"])]), port=int(sys.argv[1]), access_log=False
+)
