@@ -159,10 +159,29 @@ describe("tools behind the relay", () => {
     assert.deepEqual(resultsBefore("thanks"), ["Oslo", "Oslo"]);
 
     const agent = doors.agent();
-    await say(agent, "locate");
+    const tool = { name: "locate", description: "Finds.", parameters: { type: "object" } };
+    await say(agent, "locate", { tools: [tool] });
+    assert.deepEqual(server.requests.at(-1).body.tools, [{ type: "function", function: tool }]);
     for (const { id } of agent.messages.flatMap(({ toolCalls }) => toolCalls ?? [])) agent.addMessage({ id: `of-${id}`, role: "tool", toolCallId: id, content: "Rome" });
     await say(agent, "good");
     assert.deepEqual(resultsBefore("good"), ["Rome", "Rome"]);
+  });
+
+  test("LangGraph's form of an interrupt is answered as directly, or at another door", async () => {
+    const respond = (response, { body: { threadId, runId, forwardedProps: { command } } }) => {
+      const event = command ? { type: "TEXT_MESSAGE_CHUNK", messageId: runId, delta: `Got ${command.resume}.` } : { type: "CUSTOM", name: "on_interrupt", value: "Pay?" };
+      response.end(sse({ type: "RUN_STARTED", threadId, runId }, event, { type: "RUN_FINISHED", threadId, runId }));
+    };
+    const { doors } = await behind("ag-ui", await recording(world.open, respond));
+    const agent = doors.agent();
+    await say(agent, "pay");
+    await agent.runAgent({ forwardedProps: { command: { resume: "yes" } } });
+    assert.deepEqual(contents(agent), ["pay", "Got yes."]);
+
+    const chat = doors.chat();
+    await chat.sendMessage({ text: "pay" });
+    await chat.addToolOutput({ toolCallId: uiTools(chat.lastMessage)[0].toolCallId, output: "no" });
+    await endsWith(chat, "Got no.");
   });
 
   test("an approval names its call at a door that leaves calls out", async () => {

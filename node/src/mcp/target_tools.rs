@@ -159,6 +159,8 @@ impl ServerHandler for TargetTools {
         context: RequestContext<RoleServer>,
     ) -> Result<ListToolsResult, ErrorData> {
         let (caller, ..) = sent(&context)?;
+        // A stateless client sends no `initialize`.
+        caller.require_targets().await.map_err(error)?;
         let tools = caller
             .targets
             .iter()

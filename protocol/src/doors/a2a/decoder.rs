@@ -173,7 +173,9 @@ impl TaskDecoder {
         for (place, mut part) in new.into_iter().enumerate() {
             written.add(&part);
             let fields = A2A.extra(&part).object("part");
-            let open = written.open.take().filter(|(_, open)| place == 0 && *open == fields);
+            // A task that is followed again may list each chunk so far as a part of its own.
+            let may_join = place == 0 || !self.has_sent;
+            let open = written.open.take().filter(|(_, open)| may_join && *open == fields);
             if part.kind == PartKind::Text {
                 self.count += usize::from(open.is_none());
                 part = part.with(

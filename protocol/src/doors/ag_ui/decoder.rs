@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::messages::Messages;
 use super::request::{approves, read_message, result_extra};
-use super::{AG_UI, REQUEST_FIELDS, state};
+use super::{AG_UI, REQUEST_FIELDS, langgraph, state};
 use crate::base::error_code::Refusal;
 use crate::doors::history::{data_part, whole_arguments};
 use crate::doors::object::{Object, invalid, object};
@@ -31,7 +31,7 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
     }
     let mut messages = Messages::of(&history).list();
     messages.retain(|message| message.text("role") != "activity");
-    let options = claimed.options(AG_UI, REQUEST_FIELDS);
+    let options = langgraph::with_answer(claimed.options(AG_UI, REQUEST_FIELDS), &claimed.turn.parts);
     let run_id = uuid::Builder::from_random_bytes(id_of(&[
         claimed.turn.id.as_bytes(),
         &claimed.attempt.to_be_bytes(),
@@ -57,8 +57,11 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
 
 /// The answers to the last interrupts, unless a run has finished a step with them.
 fn resume(parts: &[Part]) -> Vec<Object> {
-    let questions: Vec<Question> =
-        parts.iter().flat_map(asked_in).filter(|question| question.kind != QuestionKind::Tool).collect();
+    let questions: Vec<Question> = parts
+        .iter()
+        .flat_map(asked_in)
+        .filter(|question| question.kind != QuestionKind::Tool && langgraph::event(question).is_none())
+        .collect();
     let since = parts.iter().rposition(|part| part.kind != PartKind::Answer).map_or(0, |place| place + 1);
     let entry = |answer: &Part| {
         let question =
@@ -100,6 +103,7 @@ struct RunDecoder {
     tools: HashMap<String, String>,
     client_tools: HashSet<String>,
     known_messages: HashSet<String>,
+    langgraph_question: Option<Question>,
     has_results: bool,
     has_text: bool,
 }
@@ -246,6 +250,9 @@ impl RunDecoder {
             return Ok(Outcome::Failed(Failure::lasting("server_error", "the server cancelled its run")));
         }
         let interrupts = outcome.list("interrupts")?;
+        if let Some(question) = self.langgraph_question.take().filter(|_| interrupts.is_empty()) {
+            return Ok(Outcome::Asking(vec![question]));
+        }
         let named: Vec<String> = outcome.json("pendingToolCallIds").parse().unwrap_or_default();
         let is_for_client = |call: &&String| match (named.is_empty(), interrupts.is_empty()) {
             (false, _) => named.contains(call),
@@ -324,6 +331,8 @@ impl Decoder for RunDecoder {
             }
             ("MESSAGES", "SNAPSHOT") => self.snapshot(event, parts)?,
             ("CUSTOM", "") => {
+                self.langgraph_question =
+                    self.langgraph_question.take().or_else(|| langgraph::question(event));
                 let data = data_part(&event.required::<String>("name")?, &event.json("value"));
                 let extra = event.without(&["type", "name", "value", "subagentRunId"]);
                 parts.push(AG_UI.with_extra(data.with_some("parent", event.string("subagentRunId")), extra));

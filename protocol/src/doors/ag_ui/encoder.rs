@@ -6,7 +6,7 @@ use super::messages::Messages;
 use super::request::Run;
 use super::spans::Spans;
 use super::writer::Writer;
-use super::{AG_UI, state};
+use super::{AG_UI, langgraph, state};
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::doors::follower::{Encoder, Flow, INTERRUPTED, failure};
@@ -187,6 +187,11 @@ impl Encoder for RunEncoder {
         let mut interrupts = Vec::new();
         let mut pending = Vec::new();
         for question in open.iter().filter(|question| question.admits(self.respondent)) {
+            if let Some(event) = langgraph::event(question) {
+                // A snapshot has no custom events.
+                events.extend(self.joins.then_some(event));
+                continue;
+            }
             match own_call(question)
                 .filter(|call| question.kind == QuestionKind::Tool && self.writer.has_open_call(call))
             {
@@ -196,7 +201,7 @@ impl Encoder for RunEncoder {
                 }
             }
         }
-        if interrupts.len() + pending.len() < open.len() {
+        if open.iter().any(|question| !question.admits(self.respondent)) {
             events.push(object! { "type": "CUSTOM", "name": "waiting", "value": object! { "for": "owner" } });
         }
         let outcome = match interrupts.is_empty() {

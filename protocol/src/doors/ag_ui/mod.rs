@@ -5,10 +5,12 @@
 //! * `writer`: parts as events; `spans`: what these have opened; [`encoder`]: a run around them
 //! * `messages`: history, built from those events as the client would; `state`: the shared state
 //! * [`decoder`]: the relay's request, and a server's events as parts
+//! * `langgraph`: the interrupts of LangGraph's adapter
 
 mod content;
 pub mod decoder;
 pub mod encoder;
+mod langgraph;
 mod messages;
 pub mod request;
 mod spans;

@@ -1,6 +1,6 @@
 //! A run's input: a new message, answers, or neither.
 
-use super::{AG_UI, REQUEST_FIELDS, content};
+use super::{AG_UI, REQUEST_FIELDS, content, langgraph};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
 use crate::doors::history::{LastMessage, Message, call_part, in_message, task_in, turn_name};
@@ -64,7 +64,7 @@ impl Run {
 
     #[must_use]
     pub fn resumes(&self) -> bool {
-        !self.resume.is_empty()
+        !self.resume.is_empty() || langgraph::answer_in(&self.options).is_some()
     }
 
     /// The client takes no new message unless all interrupts are covered, so a page cancels those that a person ignores.
@@ -90,6 +90,9 @@ impl Run {
 
     #[must_use]
     pub fn answer(&self, question: &Question) -> Option<Answer> {
+        if let Some(value) = langgraph::event(question).and_then(|_| langgraph::answer_in(&self.options)) {
+            return Some(answer(question, &value));
+        }
         let Some(entry) = self.resume.iter().find(|entry| entry.text("interruptId") == question.id) else {
             return self.tool_answer(question);
         };

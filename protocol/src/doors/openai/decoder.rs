@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use super::{OPENAI, REQUEST_FIELDS, messages};
 use crate::base::error_code::Refusal;
+use crate::doors::ag_ui::AG_UI;
 use crate::doors::object::{Object, as_text, invalid, object};
 use crate::doors::relay::{Claimed, Decoder, Exchange, Failure, Outcome, tool_question};
 use crate::streams::part::{Part, PartKind};
@@ -22,7 +23,14 @@ pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
         used_ids: calls.filter_map(|call| call.string("id")).collect(),
         ..ChunkDecoder::default()
     };
-    (body.or(claimed.options(OPENAI, REQUEST_FIELDS)), Box::new(decoder))
+    (body.or(claimed.options(OPENAI, REQUEST_FIELDS)).or(page_tools(claimed)), Box::new(decoder))
+}
+
+/// Those of an AG-UI client, as a request's `tools`.
+fn page_tools(claimed: &Claimed) -> Object {
+    let as_function = |tool: &Object| object! { "type": "function", "function": tool.only(&["name", "description", "parameters"]) };
+    let tools: Vec<Object> = claimed.options(AG_UI, &[]).objects("tools").iter().map(as_function).collect();
+    object! { "tools": Some(tools).filter(|tools| !tools.is_empty()) }
 }
 
 struct Call {

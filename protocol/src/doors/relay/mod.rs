@@ -104,7 +104,7 @@ impl Failure {
     pub fn malformed(why: &str) -> Self {
         Self::lasting(
             "malformed_response",
-            format!("the server's response does not follow the protocol: {why}"),
+            format!("the server's response does not follow the protocol that --protocol names: {why}"),
         )
     }
 
