@@ -9,7 +9,7 @@ import { sleep } from "../clients/lib/server.mjs";
 import { DAY_MS } from "../clients/lib/time.mjs";
 import { PYTHON } from "../clients/libraries/project.mjs";
 import { testDoors } from "./lib/cases.mjs";
-import { a2aMessage, approve, contents, Doors, endsWith, eventsIn, readA2a, resume, say, uiText, uuid } from "./lib/doors.mjs";
+import { a2aMessage, approve, contents, Doors, endsWith, eventsIn, readA2a, resume, say, uiText, uiTools, uuid } from "./lib/doors.mjs";
 import { roundRobin } from "./lib/http.mjs";
 import { scriptedWorker } from "./lib/worker.mjs";
 import { doorsOf, start, withWorker } from "./lib/world.mjs";
@@ -47,6 +47,36 @@ describe("clients", () => {
     for (const ask of askers) await Promise.all(answerers.map((answer) => cross(ask, answer)));
     const { id } = await doors.openai().chat.completions.create(doors.completion("approve"));
     assert.equal((await mcp.call({ task_id: id.replace("chatcmpl-", ""), text: "yes" })).content[0].text, "got true");
+  });
+
+  test("useChat posts the answer to a question that a running tool asks, also after a reload", async () => {
+    const { doors } = await setUp("ada");
+    for (const reloads of [false, true]) {
+      let chat = doors.chat();
+      await chat.sendMessage({ text: "inside" });
+      if (reloads) chat = await doors.reload(chat.id);
+      await chat.addToolOutput({ tool: "question", toolCallId: uiTools(chat.lastMessage)[1].toolCallId, output: "Oslo" });
+      await endsWith(chat, "got Oslo");
+      assert.deepEqual(uiTools(chat.lastMessage).map(({ output }) => output), ["paid", "Oslo"]);
+    }
+  });
+
+  test("MCP names the call of an approval without a prompt, and embeds a document", async () => {
+    const { doors } = await setUp();
+    const chat = doors.chat();
+    await chat.sendMessage({ text: "terse" });
+    const { inputRequests } = await (await doors.mcp({ tasks: true })).tasks.get(chat.lastMessage.id);
+    assert.equal(inputRequests.ok.params.message, 'Do you approve? pay({"eur":10})');
+    assert.equal((await (await doors.mcp()).call({ text: "pdf" })).content[1].resource.blob, "AA==");
+  });
+
+  test("a tool's result that comes with other instructions starts a new task", async () => {
+    const { doors, worker } = await setUp();
+    const [{ completions }, asked] = [doors.openai().chat, doors.completion("tool")];
+    const { message } = (await completions.create(asked)).choices[0];
+    const result = { role: "tool", tool_call_id: message.tool_calls[0].id, content: "handed over" };
+    await completions.create({ ...asked, messages: [{ role: "system", content: "You sell." }, ...asked.messages, message, result] });
+    assert.equal(new Set(worker.claims.map(({ task }) => task.id)).size, 2);
   });
 
   test("a silent worker does not time out Python's A2A client, and streams have comments", async () => {
@@ -124,6 +154,7 @@ describe("refusals", () => {
       const responses = await Promise.all(Object.entries(requestsTo(target)).map((request) => doors.fetch(...request)));
       assert.deepEqual(responses.map((response) => [response.status, formOf(response)]), FORMS.map((form) => [status, form]));
     }
+    await assert.rejects(agent.openai().responses.create({ model: agent.target, input: "hi" }), /use chat completions/);
     assert.equal(worker.claims.length, 0);
     for (const request of Object.entries(requestsTo(worker.agent.id))) assert.match((await agent.fetch(...request)).text, /1: hi|serverInfo/);
   });

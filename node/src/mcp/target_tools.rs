@@ -198,7 +198,7 @@ impl ServerHandler for TargetTools {
             let _turn = client.store_turn(None).await?;
             let task = client.task_named(&request.task_id).await?;
             let output =
-                if task.status.is_final() { client.start(&task).await?.output } else { Output::default() };
+                if mcp::needs_output(&task) { client.start(&task).await?.output } else { Output::default() };
             typed(&mcp::task(&task, &output, client.respondent(), is_form)).map(GetTaskResult::new)
         };
         run(*span, get).await.map_err(error)

@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::follower::{INTERRUPTED, Output, failure};
 use super::history::{Message, base64_in, data_part, text_or_data};
 use super::object::{Object, as_text, object};
-use super::questions::{answer, error_answer, prompt_of, prompts, text_answer};
+use super::questions::{answer, error_answer, prompts, text_answer};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
@@ -102,6 +102,10 @@ fn file(part: &Part) -> Option<Object> {
         (Some((_, data)), kind @ ("image" | "audio")) => {
             object! { "type": kind, "data": data, "mimeType": media_type }
         }
+        (Some((_, data)), _) => {
+            let uri = format!("muster:file/{}", part.seq.unwrap_or_default());
+            object! { "type": "resource", "resource": object! { "uri": uri, "blob": data, "mimeType": media_type } }
+        }
         _ => object! { "type": "resource_link", "uri": url, "name": name, "mimeType": media_type },
     })
 }
@@ -164,7 +168,7 @@ impl Form {
     }
 }
 
-fn elicitation(question: &Question, is_form: IsForm) -> Object {
+fn elicitation(question: &Question, parts: &[Part], is_form: IsForm) -> Object {
     let schema = match Form::of(question, is_form) {
         Form::Consent => Json::of(&object! { "type": "object", "properties": Object::default() }),
         Form::Fields(schema) | Form::Value(schema) => schema,
@@ -174,7 +178,8 @@ fn elicitation(question: &Question, is_form: IsForm) -> Object {
             with_answer(&object! { "type": "string", "description": description })
         }
     };
-    let params = object! { "mode": "form", "message": prompt_of(question), "requestedSchema": schema };
+    let message = prompts(std::slice::from_ref(question), parts);
+    let params = object! { "mode": "form", "message": message, "requestedSchema": schema };
     object! { "method": "elicitation/create", "params": params }
 }
 
@@ -199,7 +204,13 @@ pub fn task_head(task: &Task) -> Object {
     head.with_nullable("ttlMs", None).with("pollIntervalMs", &POLL_INTERVAL_MS)
 }
 
-/// The result of `tasks/get`. `output` matters only once the task has ended.
+/// Whether [`task`] needs the output: for the result, or to name the call that a question is about.
+#[must_use]
+pub fn needs_output(task: &Task) -> bool {
+    task.status.is_final() || task.questions().any(|question| question.prompt.is_none() && question.call.is_some())
+}
+
+/// The result of `tasks/get`.
 #[must_use]
 pub fn task(task: &Task, output: &Output, respondent: Respondent, is_form: IsForm) -> Object {
     let state = match output.ending() {
@@ -215,7 +226,7 @@ pub fn task(task: &Task, output: &Output, respondent: Respondent, is_form: IsFor
             let own = task.questions().filter(|question| question.admits(respondent));
             match own
                 .fold(Object::default(), |all, question| {
-                    all.with(&question.id, &elicitation(question, is_form))
+                    all.with(&question.id, &elicitation(question, output.parts(), is_form))
                 })
                 .unless_empty()
             {

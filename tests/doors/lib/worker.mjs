@@ -25,6 +25,13 @@ const SCRIPTS = {
     return end("release", { questions: [{ id: "run", kind: "tool", call: call.id }] });
   },
   ask: ({ write, end, answer }) => (answer ? write(`got ${answer.value}`) : end("release", { questions: [{ id: "city", kind: "input", prompt: "Which city?" }] })),
+  async inside({ write, end, answer, call }) {
+    if (answer) return write({ type: "tool_result", call: call.id, output: "paid" }, STEP, `got ${answer.value}`);
+    await write(call);
+    return end("release", { questions: [{ id: "city", kind: "input" }] });
+  },
+  terse: ({ write, end, call }) => write(call).then(() => end("release", { questions: [{ id: "ok", kind: "approval", call: call.id }] })),
+  pdf: ({ write }) => write({ type: "file", url: "data:application/pdf;base64,AA==", media_type: "application/pdf" }),
   staff: ({ write, end, answer }) => (answer ? write("granted") : end("release", { questions: [{ id: "ok", kind: "approval", to: "owner" }] })),
   result: ({ write, call }) => write(call, { type: "tool_result", call: call.id, output: "paid" }),
   quiet: ({ write }) => sleep(6_000).then(() => write("late")),

@@ -55,10 +55,13 @@ pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Jso
     };
     if let Some(failure) = failure {
         let claim = &attempt.claim;
+        let url = &attempt.relay.server.url;
         output::note(&format!(
-            "task {} failed in attempt {}: {}",
+            "task {} failed in attempt {} at {}{}: {}",
             output::text(&claim.task()["id"]),
             claim.attempt(),
+            url.host().unwrap_or_default(),
+            url.path(),
             output::printable(&failure.message)
         ));
         attempt.send("fail", failure.fields()).await.map_err(|_| Error::fatal(&failure.message))?;

@@ -100,6 +100,13 @@ impl Call {
         }
     }
 
+    /// Tells the client not to wait for a result. It posts an answer only once the other calls of its step have theirs.
+    pub fn leave_to_worker(&mut self, events: &mut Vec<Object>) {
+        self.fields = std::mem::take(&mut self.fields).with("providerExecuted", &true);
+        self.is_complete = false;
+        self.make_available(events);
+    }
+
     /// Ends the input without that event.
     pub fn complete(&mut self, events: &mut Vec<Object>) {
         if self.arguments.is_empty() {

@@ -271,6 +271,16 @@ impl MessageEncoder {
             self.open_calls.insert(call.clone());
             self.questions.insert(question.id.clone(), (question, call));
         }
+        if seq_of(wait) <= self.known.wait_seq {
+            return;
+        }
+        // A tool may ask while it runs.
+        let asked: HashSet<&String> = self.questions.values().map(|(_, call)| call).collect();
+        if self.open_calls.iter().any(|id| asked.contains(id)) {
+            for id in self.open_calls.iter().filter(|id| !asked.contains(id)) {
+                self.calls.get_mut(id).into_iter().for_each(|call| call.leave_to_worker(events));
+            }
+        }
     }
 
     fn answer(&mut self, answer: &Part, events: &mut Vec<Object>) {

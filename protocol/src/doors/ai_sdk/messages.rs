@@ -103,7 +103,10 @@ impl Builder {
         let call = event.text("toolCallId");
         let approval_id = event.text("approvalId");
         if stage == "input-available" {
-            self.add("call", &call, tool_part(event));
+            match self.place("call", &call).filter(|at| self.parts[*at].text("state") == stage) {
+                Some(open) => self.parts[open] = tool_part(event),
+                None => self.add("call", &call, tool_part(event)),
+            }
         }
         let place = if stage == "approval-response" {
             self.place("approval", &approval_id)

@@ -12,8 +12,11 @@ pub mod request;
 
 use super::extra::Protocol;
 use super::object::{Object, object};
-use crate::base::error_code::Refusal;
+use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
+
+const NO_SUCH_ROUTE: &str = "only /openai/v1/chat/completions and /openai/v1/models are served; \
+    tell a client that uses the Responses API to use chat completions";
 
 pub const OPENAI: Protocol = Protocol("openai");
 
@@ -37,7 +40,11 @@ pub fn refused(refusal: &Refusal) -> (u16, Object) {
         status @ 500.. => (status, "server_error"),
         status => (status, "invalid_request_error"),
     };
-    (status, error(kind, refusal.code.reason(), refusal.sentence(), refusal.field.as_deref()))
+    let message = match refusal.code {
+        ErrorCode::RouteNotFound => NO_SUCH_ROUTE,
+        _ => refusal.sentence(),
+    };
+    (status, error(kind, refusal.code.reason(), message, refusal.field.as_deref()))
 }
 
 #[must_use]

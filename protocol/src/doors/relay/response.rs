@@ -94,7 +94,7 @@ impl ResponseReader {
             Outcome::Failed(if self.has_other_lines && !self.has_events {
                 Failure::malformed("it is no stream of events; check the URL and --protocol")
             } else {
-                Failure::transient("the server's response ended before its last event")
+                Failure::transient("the server's response ended before its last event; if every one does, check the URL and --protocol")
             })
         })
     }
