@@ -21,7 +21,7 @@ const ON_POSTGRES = "postgres:";
 // In Node 20 the timeout is that of a whole file.
 // Force: a socket that a failed test left open must not keep its file from ending.
 const NODE_TEST = ["--test", "--test-force-exit", "--test-timeout=600000", "--test-reporter=spec"];
-/** For the doors' clients; scripts/test installs it. */
+/** For the doors' clients and Cloudflare's packages; scripts/test installs it. */
 const NODE_22 = path.join(path.dirname(binary()), "../node-22/bin/node");
 /** Node cannot read the CPU time of a child, and a shell can. */
 const TIMED = '"$@" 2>&1; status=$?; times >&2; exit $status';
@@ -36,7 +36,7 @@ function expectedTimes() {
 }
 
 function commandOf(name) {
-  if (!name.startsWith(ON_POSTGRES)) return [name.startsWith("tests/doors/") ? NODE_22 : process.execPath, ...NODE_TEST, name];
+  if (!name.startsWith(ON_POSTGRES)) return [/^tests\/(doors|projects)\//.test(name) ? NODE_22 : process.execPath, ...NODE_TEST, name];
   return [path.join(path.dirname(binary()), "muster-test-postgres"), process.execPath, ...NODE_TEST, name.slice(ON_POSTGRES.length)];
 }
 

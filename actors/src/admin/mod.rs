@@ -2,6 +2,7 @@
 //!
 //! Wherever a `user` is optional, none means the operator, who sees everything.
 
+mod instances;
 mod node_state;
 mod survey;
 

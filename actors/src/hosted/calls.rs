@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use muster_protocol::base::json::Json;
-use muster_protocol::hosted::BODY_BYTES_MAX;
 use muster_protocol::hosted::event::{Body, Event};
 use muster_protocol::hosted::frame::{Call, Head};
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::Part;
+use muster_protocol::hosted::sizes::Sizes;
 use muster_protocol::hosted::storage::{Answer, Problem};
 use serde_json::json;
 use smol_str::format_smolstr;
@@ -54,6 +54,7 @@ fn response(head: &Head, body: &[u8]) -> Json {
 pub(super) struct Calls {
     pub classes: Arc<Classes>,
     pub requests: Arc<Requests>,
+    pub sizes: Sizes,
 }
 
 impl Calls {
@@ -78,13 +79,14 @@ impl Calls {
             }
         }
         let mut answering = self.requests.send_in_turn(&call.key, call.inquiry, Some(turn)).await;
+        let most = self.sizes.body_bytes_max();
         let mut head = None;
         let mut value = None;
         let mut body = Vec::new();
         loop {
             match answering.next().await {
-                part @ (Part::Body(_) | Part::Value(_)) if body.len() + part.bytes() > BODY_BYTES_MAX => {
-                    return Err(format!("an answer to an agent has {BODY_BYTES_MAX} bytes at most").into());
+                part @ (Part::Body(_) | Part::Value(_)) if body.len() + part.bytes() > most => {
+                    return Err(format!("an answer to an agent has {most} bytes at most").into());
                 }
                 Part::Head(given) => head = Some(given),
                 Part::Value(given) | Part::Chunk(given) => value = Some(given),

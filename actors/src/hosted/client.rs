@@ -6,16 +6,17 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use muster_protocol::agents::account::{CredentialKind, Principal, Scopes};
 use muster_protocol::base::ids::CredentialId;
-use muster_protocol::hosted::MESSAGE_BYTES_MAX;
 use muster_protocol::hosted::edge::Profile;
 use muster_protocol::hosted::event::{Body, Closed, Event, Headers};
 use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::sizes::Sizes;
 use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::wire::websocket::CloseCode;
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
+use parking_lot::Mutex;
 
 use super::Hosted;
-use super::seats::{Seat, Seats};
+use super::seats::{Peer, Seat, Seats};
 use crate::connections::handler::SocketHandler;
 use crate::connections::{Connection, Description, Place, Registered};
 use crate::egress::liveness::PeerLiveness;
@@ -32,6 +33,9 @@ pub struct Client {
     /// Close code and reason, from whichever side closed first.
     closed: OnceLock<Closed>,
     registered: OnceLock<Registered>,
+    message_bytes_max: usize,
+    /// The newest state, while the client is still reading earlier frames.
+    unsent_state: Mutex<Option<Bytes>>,
 }
 
 pub struct Newcomer {
@@ -40,6 +44,7 @@ pub struct Newcomer {
     pub profile: Profile,
     pub headers: Headers,
     pub address: IpAddr,
+    pub sizes: Sizes,
     /// Set if the class requires a credential. The connection closes when the credential ends.
     pub credential: Option<(Principal, Place)>,
 }
@@ -47,13 +52,15 @@ pub struct Newcomer {
 impl Client {
     #[must_use]
     pub fn start(hosted: &Hosted, newcomer: Newcomer, sink: Arc<Sink>) -> Arc<Self> {
-        let Newcomer { key, profile, headers, address, credential } = newcomer;
+        let Newcomer { key, profile, headers, address, sizes, credential } = newcomer;
         let client = Arc::new_cyclic(|myself| Self {
-            seat: Seat::new(hosted.relay.number(), key, profile, myself.clone()),
+            seat: Seat::new(hosted.relay.number(), key, profile, Peer::Socket(myself.clone())),
             sink,
             life: PeerLiveness::new(hosted.core.environment.monotonic_ms()),
             closed: OnceLock::new(),
             registered: OnceLock::new(),
+            message_bytes_max: sizes.message_bytes_max,
+            unsent_state: Mutex::default(),
             seats: hosted.seats.clone(),
         });
         hosted.core.metrics.sockets.inc();
@@ -88,6 +95,30 @@ impl Client {
     }
 
     pub(super) fn write(&self, frame: &Bytes) {
+        self.flush_state();
+        self.write_now(frame);
+    }
+
+    /// Like [`Self::write`], but the next state replaces this one if it has to wait.
+    pub(super) fn write_state(self: &Arc<Self>, frame: &Bytes) {
+        let superseded = self.unsent_state.lock().replace(frame.clone());
+        if superseded.is_none() {
+            let client = Arc::downgrade(self);
+            self.sink.when_drained(Box::new(move || {
+                client.upgrade().iter().for_each(|client| client.flush_state())
+            }));
+        }
+    }
+
+    fn flush_state(&self) {
+        // Locked until it is written, so that no frame overtakes it.
+        let mut unsent = self.unsent_state.lock();
+        if let Some(state) = unsent.take() {
+            self.write_now(&state);
+        }
+    }
+
+    fn write_now(&self, frame: &Bytes) {
         if self.sink.write(Class::Broadcast, std::slice::from_ref(frame)) == Outcome::Full {
             self.end(CloseCode::Overloaded, "what is sent is not read");
         }
@@ -100,6 +131,7 @@ impl Client {
     /// Closes the connection with the instance's code and reason.
     pub(super) fn close_as(&self, code: u16, reason: &str) {
         self.record_close(code, reason, false);
+        self.flush_state();
         self.sink.close_as(code, reason);
     }
 }
@@ -152,7 +184,7 @@ impl SocketHandler for Client {
 
     fn decoder_limits(&self) -> DecoderLimits {
         let fragments_max = self.limits().message_fragments_max;
-        DecoderLimits { message_bytes_max: MESSAGE_BYTES_MAX, fragments_max }
+        DecoderLimits { message_bytes_max: self.message_bytes_max, fragments_max }
     }
 
     /// Backpressure: `false` while the instance or the client is not keeping up.

@@ -1,19 +1,17 @@
 //! The session of a host, a process that runs the code of some classes. It survives a brief disconnection.
 
+mod incoming;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::hosted::FRAME_BYTES_MAX;
-use muster_protocol::hosted::frame::{
-    Access, Asked, Class, FromHost, Hello, InstanceFrame, StopReason, ToHost,
-};
-use muster_protocol::hosted::instance::Input;
+use muster_protocol::hosted::frame::{Access, Class, Hello, StopReason, ToHost};
 use muster_protocol::hosted::link::Link;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{HostNews, HostOrder, Offer, Relayed};
-use muster_protocol::hosted::storage::Problem;
+use muster_protocol::hosted::sizes::Sizes;
 use muster_protocol::wire::websocket::CloseCode;
 use parking_lot::{Mutex, MutexGuard};
 use smol_str::{SmolStr, format_smolstr};
@@ -21,6 +19,7 @@ use smol_str::{SmolStr, format_smolstr};
 use super::calls::CallOrder;
 use super::host_connection::{Identity, Line};
 use super::hosts::Hosts;
+use super::tunnels::Tunnels;
 use crate::connections::handler::SocketHandler;
 use crate::runtime::span;
 
@@ -35,9 +34,9 @@ const SILENT_MS: u64 = 8_000;
 const STALLED_MS: u64 = 30_000;
 /// Reading from a host pauses while its instances have this many bytes unprocessed.
 const PENDING_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// A host with this backlog gets no new instances: each may bring a database of 10 MiB.
+/// A host with this backlog gets no new instances: each may bring a database.
 const CROWDED_BYTES: usize = 64 * 1024 * 1024;
-/// A backlog beyond this ends the session. Events pause much earlier, so the host is asking without reading.
+/// A backlog beyond this and one database ends the session. Events pause much earlier, so the host is asking without reading.
 const WAITING_BYTES_MAX: usize = 2 * CROWDED_BYTES;
 /// Each instance may always use 1/n of the host's event limit, since the others may be waiting for it.
 const RESERVE_PART: usize = 100;
@@ -47,6 +46,9 @@ pub(super) struct Host {
     pub identity: Identity,
     classes: Vec<Class>,
     slots: usize,
+    pub sizes: Sizes,
+    /// `None` while the cluster has older nodes.
+    tunnels: Option<Arc<Tunnels>>,
     hosts: Arc<Hosts>,
     /// Held while sending to owners, which preserves order across reconnects.
     state: Mutex<State>,
@@ -80,7 +82,9 @@ struct Start {
     key: Key,
     owner: NodeKey,
     is_begun: bool,
+    /// Those in progress whose answer has not begun.
     events: usize,
+    streaming: BTreeSet<u64>,
     pending_bytes: usize,
 }
 
@@ -114,11 +118,20 @@ impl State {
 }
 
 impl Host {
-    pub fn new(hosts: &Arc<Hosts>, identity: Identity, hello: Hello) -> Arc<Self> {
+    pub fn new(hosts: &Arc<Hosts>, identity: Identity, hello: Hello, sizes: Option<Sizes>) -> Arc<Self> {
         let session =
             format_smolstr!("{:016x}", u64::from_be_bytes(hosts.relay.context.environment.random()));
         let Hello { classes, slots, .. } = hello;
-        Arc::new(Self { session, identity, classes, slots, hosts: hosts.clone(), state: Mutex::default() })
+        Arc::new_cyclic(|host| Self {
+            tunnels: sizes.map(|_| Tunnels::new(hosts.seats.clone(), host.clone())),
+            sizes: sizes.unwrap_or(Sizes::OF_OLDER_NODES),
+            session,
+            identity,
+            classes,
+            slots,
+            hosts: hosts.clone(),
+            state: Mutex::default(),
+        })
     }
 
     pub fn offer(&self) -> Offer {
@@ -154,6 +167,7 @@ impl Host {
                 owner: owner.clone(),
                 is_begun: false,
                 events: 0,
+                streaming: BTreeSet::new(),
                 pending_bytes: 0,
             };
             state.starts.insert(number, start);
@@ -193,6 +207,19 @@ impl Host {
         self.advance(guard);
     }
 
+    pub fn send(self: &Arc<Self>, frame: &ToHost<'_>) {
+        let frame = frame.text();
+        let mut state = self.state.lock();
+        state.link.send(frame);
+        self.advance(state);
+    }
+
+    /// Whether more output would risk the whole session.
+    pub fn is_overloaded(&self) -> bool {
+        self.state.lock().link.unacked_bytes()
+            > CROWDED_BYTES.saturating_add(self.sizes.database_bytes_max.saturating_mul(2))
+    }
+
     /// Stops the instances owned by a lost node.
     pub fn stop_those_of(self: &Arc<Self>, node: &NodeKey) {
         let mut state = self.state.lock();
@@ -229,7 +256,8 @@ impl Host {
     /// Runs after each state change: resumes paused instances, writes pending frames and completes a drain.
     fn advance(self: &Arc<Self>, mut guard: MutexGuard<'_, State>) {
         let state = &mut *guard;
-        if state.link.unacked_bytes() > WAITING_BYTES_MAX && !state.is_lost {
+        let most = WAITING_BYTES_MAX.saturating_add(self.sizes.database_bytes_max.saturating_mul(2));
+        if state.link.unacked_bytes() > most && !state.is_lost {
             state.line.iter().for_each(|line| line.sink.kill());
             return self.lose_locked(guard);
         }
@@ -276,7 +304,10 @@ impl Host {
             session: &self.session,
             resumed: resumes.is_some(),
             got: state.link.acknowledge(),
-            frame_bytes_max: FRAME_BYTES_MAX,
+            frame_bytes_max: self.sizes.frame_bytes_max(),
+            message_bytes_max: self.sizes.message_bytes_max,
+            database_bytes_max: self.sizes.database_bytes_max,
+            tunnels: self.tunnels.is_some(),
         });
         state.lines += 1;
         state.progress.1 = self.hosts.relay.context.environment.monotonic_ms();
@@ -288,92 +319,6 @@ impl Host {
         self.advance(state);
         self.hosts.announce();
         true
-    }
-
-    /// Handles a frame from the host. Frames on a replaced connection are not counted, so the host resends them.
-    pub fn handle_frame(
-        self: &Arc<Self>,
-        line: &Line,
-        frame: FromHost,
-        text: &str,
-    ) -> Result<(), &'static str> {
-        let mut state = self.state.lock();
-        if !state.is_on(line) {
-            return Ok(());
-        }
-        if !matches!(frame, FromHost::Ack(_)) && state.link.receive(text.len()) {
-            state.acknowledge();
-        }
-        match frame {
-            FromHost::Hello(_) => return Err("a host says hello once"),
-            FromHost::Ack(got) if state.link.acknowledged(got) => {}
-            FromHost::Ack(_) => return Err("so many frames were not sent"),
-            FromHost::Of(number, frame) => self.forward(&mut state, line, number, frame, text),
-            FromHost::Ask(question, asked) => self.answer(&mut state, question, asked),
-            FromHost::Drain => {
-                drop(state);
-                self.drain(1000);
-                return Ok(());
-            }
-        }
-        self.advance(state);
-        Ok(())
-    }
-
-    fn forward(
-        self: &Arc<Self>,
-        state: &mut State,
-        line: &Line,
-        number: u64,
-        frame: InstanceFrame,
-        text: &str,
-    ) {
-        let Some(start) = state.starts.get_mut(&number) else { return };
-        if matches!(frame, InstanceFrame::Done { event: 1.., .. }) && start.events > 0 {
-            start.events -= 1;
-            state.events -= 1;
-        }
-        start.pending_bytes += text.len();
-        state.pending_bytes += text.len();
-        if start.owner == *self.hosts.relay.context.cluster.me() {
-            return self.hosts.instances.notify(&start.key, Input::InstanceFrame(number, frame, text.len()));
-        }
-        let owner = start.owner.clone();
-        if !self.notify_owner(state, number, HostNews::Said(text.to_owned())) {
-            // The frame may just have been too large for the link, but nothing after a gap may be applied.
-            self.notify_owner(state, number, HostNews::Lost);
-        } else if self.hosts.relay.is_congested(&owner) {
-            state.is_congested = true;
-            let host = self.clone();
-            let cleared = move || host.state.lock().is_congested = false;
-            self.hosts.relay.wake_when_clear(owner, &line.sink, cleared);
-        }
-    }
-
-    /// Handles a request from code outside any instance.
-    fn answer(self: &Arc<Self>, state: &mut State, question: u64, asked: Asked) {
-        let most = self.hosts.relay.context.limits.hosted_calls_max;
-        let problem = match asked {
-            Asked::Agent(call) if state.calls < most => {
-                state.calls += 1;
-                let turn = state.call_order.turn();
-                let host = self.clone();
-                span::spawn(async move {
-                    let answer = host.hosts.calls.call(&host.identity.owners(), *call, turn).await;
-                    let mut state = host.state.lock();
-                    state.calls -= 1;
-                    state.link.send(ToHost::answer(question, &answer).text());
-                    host.advance(state);
-                });
-                return;
-            }
-            Asked::Agent(_) => {
-                Problem { why: format!("a host waits for {most} agents at most"), retry: true }
-            }
-            Asked::Store(_) => "only the code of an agent can ask this".to_owned().into(),
-            Asked::Wrongly(why) => why.into(),
-        };
-        state.link.send(ToHost::answer(question, &Err(problem)).text());
     }
 
     /// Moves each instance to another host when it is idle, then closes the connection with `code`.
@@ -423,6 +368,7 @@ impl Host {
         state.line = None;
         drop(state);
         self.hosts.remove(self);
+        self.tunnels.iter().for_each(Tunnels::host_lost);
         self.notify_owners(&HostNews::Lost);
     }
 

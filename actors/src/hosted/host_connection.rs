@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{AgentId, UserId};
-use muster_protocol::hosted::FRAME_BYTES_MAX;
 use muster_protocol::hosted::frame::{self, FromHost, Hello, ToHost};
+use muster_protocol::hosted::sizes::Sizes;
 use muster_protocol::limits::{Limits, Tenant};
 use muster_protocol::wire::websocket::decoder::DecoderLimits;
 use muster_protocol::wire::websocket::{CloseCode, encoder};
@@ -130,7 +130,10 @@ impl Line {
                 }
             }
         }
-        let host = Host::new(&hosted.hosts, self.identity.clone(), hello);
+        let Ok(sizes) = hosted.sizes().await else {
+            return self.close(CloseCode::Overloaded, "the store is away; come back");
+        };
+        let host = Host::new(&hosted.hosts, self.identity.clone(), hello, sizes);
         hosted.hosts.add(&host);
         host.attach(self, None);
     }
@@ -185,7 +188,7 @@ impl SocketHandler for Line {
 
     /// Leaves room for acknowledgements behind a frame of maximum size.
     fn sink_limits(limits: &Limits) -> SinkLimits {
-        SinkLimits::from(limits).with_reserve(2 * FRAME_BYTES_MAX)
+        SinkLimits::from(limits).with_reserve(Sizes::of(limits).frame_bytes_max().saturating_mul(2))
     }
 
     fn sink(&self) -> &Arc<Sink> {
@@ -197,7 +200,10 @@ impl SocketHandler for Line {
     }
 
     fn decoder_limits(&self) -> DecoderLimits {
-        DecoderLimits { message_bytes_max: FRAME_BYTES_MAX, fragments_max: 1_024 }
+        DecoderLimits {
+            message_bytes_max: Sizes::of(&self.hosted.core.limits).frame_bytes_max(),
+            fragments_max: 1_024,
+        }
     }
 
     /// Backpressure: `false` while the host's instances or their owners are not keeping up.
@@ -210,7 +216,8 @@ impl SocketHandler for Line {
     }
 
     fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
-        let done = frame::read(text).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
+        let sizes = self.host.get().map_or(Sizes::OF_OLDER_NODES, |host| host.sizes);
+        let done = frame::read(text, sizes).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
         if let Err(problem) = done {
             self.close(CloseCode::ProtocolError, &problem);
         }

@@ -14,11 +14,13 @@ use super::gauge_value;
 use super::host::Host;
 use super::instances::Instances;
 use super::relay::Relay;
+use super::seats::Seats;
 
 pub(super) struct Hosts {
     pub relay: Arc<Relay>,
     pub instances: Arc<Instances>,
     pub calls: Arc<Calls>,
+    pub seats: Arc<Seats>,
     here: RwLock<HashMap<SmolStr, Arc<Host>>>,
     /// The last announcement to other nodes. Held while sending, which preserves order.
     announced: Mutex<Announced>,
@@ -32,8 +34,8 @@ struct Announced {
 }
 
 impl Hosts {
-    pub fn new(relay: Arc<Relay>, instances: Arc<Instances>, calls: Arc<Calls>) -> Self {
-        Self { relay, instances, calls, here: RwLock::default(), announced: Mutex::default() }
+    pub fn new(relay: Arc<Relay>, instances: Arc<Instances>, calls: Arc<Calls>, seats: Arc<Seats>) -> Self {
+        Self { relay, instances, calls, seats, here: RwLock::default(), announced: Mutex::default() }
     }
 
     pub fn find(&self, session: &str) -> Option<Arc<Host>> {

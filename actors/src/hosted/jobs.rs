@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::json::Json;
-use muster_protocol::hosted::MESSAGE_BYTES_MAX;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::storage::{Answer, Command, Job, Outcome, Problem};
 use muster_protocol::hosted::timer::{Timer, TimerRequest};
@@ -24,6 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const LOADS_MAX: usize = 64;
 /// Page size when listing timers.
 const TIMERS_PER_ANSWER: usize = 200;
+const PAYLOAD_BYTES_PER_ANSWER: usize = 1024 * 1024;
 
 pub(super) fn store_unavailable(error: StoreError) -> Problem {
     tracing::warn!(%error, "store request of a hosted agent failed");
@@ -137,7 +137,7 @@ impl Jobs {
         let mut bytes = 0;
         let fits = |timer: &&Timer| {
             bytes += timer.payload.as_bytes().len();
-            bytes <= MESSAGE_BYTES_MAX
+            bytes <= PAYLOAD_BYTES_PER_ANSWER
         };
         let count = timers.iter().take(TIMERS_PER_ANSWER).take_while(fits).count();
         Ok(Json::of(&Page { list: &timers[..count], more: count < timers.len() }))

@@ -15,7 +15,7 @@
 //! # Layout
 //! * edge: [`client`] (a socket), `seats` (its route to the owner), `requests` (requests without a socket)
 //! * owner: `instances` (each with its actor), `jobs` (store operations), `calls` (to other agents), `handover`
-//! * host's node: [`host_connection`] (a connection), `host` (a session), `hosts` (all sessions)
+//! * host's node: [`host_connection`] (a connection), `host` (a session), `hosts` (all sessions), `tunnels` (a host as a client)
 //! * every node: `relay` (messages between the roles), `offers` (the cluster's hosts), `classes` (ownership)
 //! * sources of events: `timers`, `marketplace`, `task_runner` (assigned tasks), `claiming` (queued tasks)
 
@@ -36,13 +36,17 @@ mod requests;
 mod seats;
 mod task_runner;
 mod timers;
+mod tunnels;
 
 use std::sync::{Arc, Weak};
 
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::hosted::event::Event;
 use muster_protocol::hosted::instance::Input;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::relay::{Handover, Relayed, Visit};
+use muster_protocol::hosted::sizes::Sizes;
 use tokio::sync::Notify;
 
 use self::calls::Calls;
@@ -94,7 +98,11 @@ impl Hosted {
             let handovers = Arc::new(Handovers::new(relay.clone()));
             let classes =
                 Arc::new(Classes::new(context.clone(), seats.clone(), requests.clone(), offers.clone()));
-            let calls = Arc::new(Calls { classes: classes.clone(), requests: requests.clone() });
+            let calls = Arc::new(Calls {
+                classes: classes.clone(),
+                requests: requests.clone(),
+                sizes: Sizes::of(&context.limits),
+            });
             let timers =
                 Arc::new(Timers::new(context.clone(), offers.clone(), classes.clone(), requests.clone()));
             let jobs = Jobs::new(relay.clone(), handovers.clone(), timers.clone());
@@ -104,7 +112,7 @@ impl Hosted {
             let marketplace =
                 Marketplace::new(core.clone(), offers.clone(), handovers.clone(), requests.clone());
             Self {
-                hosts: Arc::new(Hosts::new(relay.clone(), instances.clone(), calls)),
+                hosts: Arc::new(Hosts::new(relay.clone(), instances.clone(), calls, seats.clone())),
                 marketplace: Arc::new(marketplace),
                 core: core.clone(),
                 changed: Notify::new(),
@@ -143,6 +151,23 @@ impl Hosted {
     pub async fn is_new(&self, key: &Key) -> bool {
         let is_here = self.seats.has_any(key) || self.instances.contains(key);
         !is_here && self.core.store.has_instance(key.clone()).await == Ok(false)
+    }
+
+    /// `None` while the cluster has a node that knows neither the settings for sizes nor tunnels.
+    pub async fn sizes(&self) -> Result<Option<Sizes>, Refusal> {
+        match self.core.context.require_upgraded().await {
+            Err(refusal) if refusal.code == ErrorCode::UpgradePending => Ok(None),
+            checked => checked.map(|()| Some(Sizes::of(&self.core.limits))),
+        }
+    }
+
+    /// Deletes an instance with all its data, stops its code and closes its clients. It needs no host.
+    pub async fn delete_instance(&self, key: &Key) -> Result<(), Refusal> {
+        self.core.context.require_upgraded().await?;
+        self.core.store.remove_instance(key.clone()).await?;
+        // An owner that cannot be reached is fenced off at its next write.
+        let _unreached = self.requests.send(key, Event::Deleted.into()).await.ended().await;
+        Ok(())
     }
 
     /// Handles a change in cluster membership.

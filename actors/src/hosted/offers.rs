@@ -50,6 +50,11 @@ impl Offers {
         }
     }
 
+    /// Whether no host of the class leaves the SDK's protocol to the server.
+    pub fn is_raw(&self, name: &str) -> bool {
+        self.all().iter().flat_map(|offer| &offer.classes).all(|class| class.class != name || class.raw)
+    }
+
     /// How many hosts serve a class, on all nodes.
     #[must_use]
     pub fn count_hosts(&self, class: &str) -> usize {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::hosted::client::is_large_state;
 use muster_protocol::hosted::edge::{Edge, Profile, ToSocket};
 use muster_protocol::hosted::event::{Body, Event};
 use muster_protocol::hosted::names::Key;
@@ -19,6 +20,7 @@ use smol_str::SmolStr;
 
 use super::client::Client;
 use super::relay::Relay;
+use super::tunnels::Tunnel;
 
 /// Delay before trying the next owner. Nodes learn of a change at slightly different times, and would bounce a client
 /// between them meanwhile.
@@ -54,10 +56,16 @@ impl Table {
     }
 }
 
+/// What a seat's output is written to.
+pub(super) enum Peer {
+    Socket(Weak<Client>),
+    Tunnel(Weak<Tunnel>),
+}
+
 pub(super) struct Seat {
     number: u64,
     pub key: Key,
-    client: Weak<Client>,
+    peer: Peer,
     /// Held while sending to the owner, which preserves order.
     route: Mutex<Route>,
 }
@@ -74,21 +82,56 @@ fn frame(body: &Body) -> Bytes {
 }
 
 impl Seat {
-    pub fn new(number: u64, key: Key, profile: Profile, client: Weak<Client>) -> Arc<Self> {
+    pub fn new(number: u64, key: Key, profile: Profile, peer: Peer) -> Arc<Self> {
         let route = Mutex::new(Route { edge: Edge::new(number, profile), owner: None, is_congested: false });
-        Arc::new(Self { number, key, client, route })
+        Arc::new(Self { number, key, peer, route })
+    }
+
+    pub fn owner(&self) -> Option<NodeKey> {
+        self.route.lock().owner.clone()
+    }
+
+    pub fn unfinished_bytes(&self) -> usize {
+        self.route.lock().edge.unfinished_bytes()
+    }
+
+    fn socket(&self) -> Option<Arc<Client>> {
+        match &self.peer {
+            Peer::Socket(client) => client.upgrade(),
+            Peer::Tunnel(_) => None,
+        }
+    }
+
+    /// `encoded` keeps the WebSocket frame for the next recipient.
+    fn write(&self, body: &Body, encoded: &mut Option<Bytes>) {
+        if let Peer::Tunnel(tunnel) = &self.peer {
+            return tunnel.upgrade().iter().for_each(|tunnel| tunnel.write(body));
+        }
+        let Some(client) = self.socket() else { return };
+        let frame = encoded.get_or_insert_with(|| frame(body));
+        if body.as_text().is_some_and(is_large_state) {
+            client.write_state(frame)
+        } else {
+            client.write(frame)
+        }
+    }
+
+    fn close(&self, code: u16, reason: &str) {
+        match &self.peer {
+            Peer::Socket(client) => client.upgrade().iter().for_each(|client| client.close_as(code, reason)),
+            Peer::Tunnel(tunnel) => tunnel.upgrade().iter().for_each(|tunnel| tunnel.close(code, reason)),
+        }
     }
 
     fn apply(&self, what: ToSocket) {
-        let Some(client) = self.client.upgrade() else { return };
         match what {
-            ToSocket::Write(body) => client.write(&frame(&body)),
-            ToSocket::Close(code, reason) => client.close_as(code, &reason),
+            ToSocket::Write(body) => self.write(&body, &mut None),
+            ToSocket::Close(code, reason) => self.close(code, &reason),
         }
     }
 
     fn wake(&self) {
-        if let Some(client) = self.client.upgrade() {
+        if let Some(client) = self.socket() {
             client.sink.wake();
         }
     }
@@ -117,9 +160,8 @@ impl Seats {
 
     /// Closes the clients of a class. They reconnect, and so are checked again.
     pub fn close_class(&self, class: &str) {
-        let seats = self.all().into_iter().filter(|seat| seat.key.class == class);
-        for client in seats.filter_map(|seat| seat.client.upgrade()) {
-            client.close_as(CloseCode::Restart.number(), "the class has a new owner or access rule");
+        for seat in self.all().into_iter().filter(|seat| seat.key.class == class) {
+            seat.close(CloseCode::Restart.number(), "the class has a new owner or access rule");
         }
     }
 
@@ -132,7 +174,7 @@ impl Seats {
         let mut waited = Duration::ZERO;
         while !self.table.read().by_number.is_empty() && waited < CLOSES_HANDLED_WITHIN {
             tokio::time::sleep(REROUTE_PAUSE).await;
-            if self.all().iter().all(|seat| seat.client.strong_count() == 0) {
+            if self.all().iter().all(|seat| seat.socket().is_none()) {
                 waited += REROUTE_PAUSE;
             }
         }
@@ -154,11 +196,11 @@ impl Seats {
 
     /// Writes an owner's message to clients. Messages from a former owner are dropped.
     pub fn write(&self, from: &NodeKey, to: &[u64], body: &Body) {
-        let frame = frame(body);
+        let mut encoded = None;
         for seat in to.iter().filter_map(|number| self.get(*number)) {
             let is_owner = seat.route.lock().owner.as_ref() == Some(from);
-            if let Some(client) = seat.client.upgrade().filter(|_| is_owner) {
-                client.write(&frame);
+            if is_owner {
+                seat.write(body, &mut encoded);
             }
         }
     }
@@ -180,7 +222,7 @@ impl Seats {
         // A failed send is followed by a node-lost notification.
         self.relay.send(owner, Relayed::Visit(seat.key.clone(), visit));
         if self.relay.is_congested(owner)
-            && let Some(client) = seat.client.upgrade()
+            && let Some(client) = seat.socket()
         {
             route.is_congested = true;
             let seat = seat.clone();

@@ -1,6 +1,6 @@
-//! `muster message`, `muster connection` and `muster class`: changes to one message, connection or hosted class.
+//! `muster message`, `connection`, `class` and `instance`: changes to one of these.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
@@ -18,6 +18,9 @@ pub(super) enum ActionCommand {
     /// Show, assign or remove a class of hosted agents, as the operator.
     #[command(subcommand)]
     Class(ClassCommand),
+    /// Show or remove an instance of a hosted agent.
+    #[command(subcommand)]
+    Instance(InstanceCommand),
 }
 
 #[derive(Subcommand)]
@@ -72,6 +75,30 @@ pub(super) enum ClassCommand {
     },
 }
 
+#[derive(Subcommand)]
+pub(super) enum InstanceCommand {
+    /// Show an instance's state and timers, and the size of its database.
+    Show(Instance),
+    /// Delete an instance with its state, database and timers.
+    #[command(alias = "delete")]
+    Remove(Instance),
+}
+
+#[derive(Args)]
+pub(super) struct Instance {
+    /// Name of the class.
+    class: String,
+    /// Name of the instance.
+    name: String,
+    #[command(flatten)]
+    server: Server,
+}
+
+fn instance_path(class: &str, name: &str) -> String {
+    let [class, name] = [class.trim(), name].map(|part| utf8_percent_encode(part, NON_ALPHANUMERIC));
+    format!("/api/v1/admin/instances/{class}/{name}")
+}
+
 fn class_path(class: &str) -> String {
     format!("/api/v1/admin/agent-classes/{}", utf8_percent_encode(class.trim(), NON_ALPHANUMERIC))
 }
@@ -83,6 +110,12 @@ pub(super) async fn run(command: ActionCommand) -> Result<(), RunError> {
         }
         ActionCommand::Connection(ConnectionCommand::Disconnect { id, server }) => {
             (server, Method::DELETE, format!("/api/v1/admin/connections/{}", id.trim()), None)
+        }
+        ActionCommand::Instance(InstanceCommand::Show(Instance { class, name, server })) => {
+            (server, Method::GET, instance_path(&class, &name), None)
+        }
+        ActionCommand::Instance(InstanceCommand::Remove(Instance { class, name, server })) => {
+            (server, Method::DELETE, instance_path(&class, &name), None)
         }
         ActionCommand::Class(ClassCommand::Show { class, server }) => {
             (server, Method::GET, class_path(&class), None)

@@ -1,4 +1,4 @@
-//! `muster agents`, `tasks`, `connections`, `messages` and `keys`: the admin lists as tables or JSON arrays.
+//! `muster agents`, `tasks`, `connections`, `instances`, `messages` and `keys`: the admin lists as tables or JSON arrays.
 
 use clap::{Args, Subcommand};
 use muster_platform::system_clock;
@@ -46,6 +46,13 @@ pub(super) enum ListCommand {
         search: Option<String>,
         #[command(flatten)]
         options: AgentOptions,
+    },
+    /// List the instances of hosted agents.
+    Instances {
+        /// Search by a part of class/name.
+        search: Option<String>,
+        #[command(flatten)]
+        options: Options,
     },
     /// List messages and dead letters.
     Messages {
@@ -119,6 +126,14 @@ const CONNECTIONS: &[Column] = &[
     ("TOPICS", "/topics", Text),
 ];
 
+const INSTANCES: &[Column] = &[
+    ("CLASS", "/class", Text),
+    ("NAME", "/name", Text),
+    ("STATE BYTES", "/state_bytes", Text),
+    ("DATABASE BYTES", "/database_bytes", Text),
+    ("TIMERS", "/timer_count", Text),
+    ("LAST WOKEN", "/started_at", Age),
+];
 const MESSAGES: &[Column] = &[
     ("ID", "/id", Text),
     ("FROM", "/from", With(agent_name)),
@@ -214,6 +229,9 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
             ("connections", CONNECTIONS, [search, None, None], options)
         }
         ListCommand::Messages { status, options } => ("messages", MESSAGES, [None, status, None], options),
+        ListCommand::Instances { search, options } => {
+            ("instances", INSTANCES, [search, None, None], AgentOptions { agent: None, options })
+        }
         ListCommand::Keys(options) => ("keys", KEYS, [None, None, None], options),
     };
     let filters = [
@@ -233,7 +251,8 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         print(&output::table(columns, &rows, now));
     }
     if has_more {
-        output::note(&format!("These are the newest {limit}; --limit N or --all shows more."));
+        let which = if name == "instances" { "first" } else { "newest" };
+        output::note(&format!("These are the {which} {limit}; --limit N or --all shows more."));
     }
     Ok(())
 }

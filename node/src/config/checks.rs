@@ -86,6 +86,8 @@ impl Config {
             ("limits.longpoll_body_bytes_max", self.limits.longpoll_body_bytes_max, 1_024),
             ("limits.longpoll_answer_bytes_max", self.limits.longpoll_answer_bytes_max, 1_024),
             ("limits.message_bytes_max", self.limits.message_bytes_max, 1_024),
+            ("limits.hosted_message_bytes_max", self.limits.hosted_message_bytes_max, 1_024 * 1_024),
+            ("limits.hosted_database_bytes_max", self.limits.hosted_database_bytes_max, 1_024 * 1_024),
             ("limits.outbound_queue_bytes_max", self.limits.outbound_queue_bytes_max, 4_096),
             ("limits.reader_lag_bytes_max", self.limits.reader_lag_bytes_max, 1_024),
             ("limits.requests_in_flight_per_socket_max", self.limits.requests_in_flight_per_socket_max, 1),

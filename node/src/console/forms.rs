@@ -105,6 +105,11 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
         ["connections", id, "disconnect"] => {
             actions::disconnect(app, who, Id(path_id(id)?)).await?;
         }
+        ["instances", "remove"] => {
+            let [class, name] =
+                ["class", "name"].map(|field| form.0.text(field).unwrap_or_default().to_owned());
+            admin::instances::remove_instance(app, who, Pair(class, name)).await?;
+        }
         ["apps"] => {
             apps::create(app, caller, body(&json!({ "name": form.field("name") }))?).await?;
         }

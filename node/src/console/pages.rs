@@ -2,6 +2,7 @@
 
 use http::Uri;
 use muster_actors::ports::store::{COUNTED_MAX, Page};
+use muster_protocol::admin::stored::InstanceView;
 use muster_protocol::admin::{self, Listing};
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, AppId, MessageId, TaskId};
@@ -14,7 +15,9 @@ use crate::config::OPEN_REGISTRATION;
 use crate::http::answer::{Refused, write_cursor};
 use crate::rest::admin::administrator::Administrator;
 use crate::rest::admin::cluster_status;
+use crate::rest::admin::instances::key_of;
 use crate::rest::admin::lists::{ListQuery, find};
+use crate::rest::extract::Pair;
 use crate::rest::extract::{PageParams, read_query};
 use crate::rest::operator::path_id;
 use crate::rest::tasks;
@@ -39,6 +42,7 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         ["tasks", id] => pages.task(path_id(id)?).await?,
         ["messages", id] => pages.message(path_id(id)?).await?,
         ["apps", id] => pages.app(path_id(id)?).await?,
+        ["instances", "show"] => pages.instance(query.q.as_deref().unwrap_or_default()).await?,
         [name] => {
             let listing = admin::LISTINGS
                 .into_iter()
@@ -179,6 +183,18 @@ impl Pages<'_> {
         Ok(
             json!({ "view": "message", "title": "Message", "sections": [delivery], "documents": [["Payload", payload]] }),
         )
+    }
+
+    /// Its `class/name` comes in the query, because browsers rewrite a path with a name such as `..`.
+    async fn instance(&self, key: &str) -> Loaded {
+        let (class, name) = key.split_once('/').ok_or(ErrorCode::NotFound)?;
+        let key = key_of(&Pair(class.into(), name.into()))?;
+        let InstanceView { row, state, timers } = self.app.admin.instance(&key, self.who.user()).await?;
+        let timers = (!timers.is_empty()).then(|| document(&Json::of(&timers)));
+        Ok(json!({
+            "view": "instance", "title": "Instance", "instance": row, "sections": [],
+            "documents": [["State", state.as_ref().map(document)], ["Next timers", timers]],
+        }))
     }
 
     async fn app(&self, id: AppId) -> Loaded {

@@ -26,6 +26,7 @@ use muster_protocol::hosted::edge::Profile;
 use muster_protocol::hosted::event::Caller;
 use muster_protocol::hosted::frame::Access;
 use muster_protocol::hosted::names::{self, Key};
+use muster_protocol::hosted::sizes::Sizes;
 use muster_protocol::wire::websocket::CloseCode;
 use percent_encoding::percent_decode_str;
 
@@ -136,15 +137,23 @@ fn owns(caller: &auth::Caller, class: &AgentClass) -> bool {
     ids.contains(&Some(class.owner))
 }
 
+async fn sizes(app: &App) -> Sizes {
+    app.hosted.sizes().await.ok().flatten().unwrap_or(Sizes::OF_OLDER_NODES)
+}
+
 fn caller(principal: &Principal) -> Box<Caller> {
     Box::new(Caller { agent_id: principal.agent, user_id: principal.user, scopes: principal.scopes.list() })
 }
 
 async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<Newcomer, Denial> {
-    if parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb") {
+    // A raw class speaks the SDK's protocol itself, if at all.
+    let is_raw = || app.hosted.offers.is_raw(&key.class);
+    if parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb") && !is_raw() {
         return Err(Denial::Unsupported("this transport is not served: leave the option out"));
     }
-    if let ["sub", _, _, ..] = head.uri.path().split('/').skip(4).collect::<Vec<_>>()[..] {
+    if let ["sub", _, _, ..] = head.uri.path().split('/').skip(4).collect::<Vec<_>>()[..]
+        && !is_raw()
+    {
         return Err(Denial::Unsupported("sub-agents are not served: connect to an agent of its own"));
     }
     let mut credential = None;
@@ -163,7 +172,14 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
         protocol: true,
         ..Profile::default()
     };
-    Ok(Newcomer { key, profile, headers: forwarding::headers(app, &head.headers), address: from, credential })
+    Ok(Newcomer {
+        key,
+        profile,
+        headers: forwarding::headers(app, &head.headers),
+        address: from,
+        sizes: sizes(app).await,
+        credential,
+    })
 }
 
 async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Key) -> Response<Body> {

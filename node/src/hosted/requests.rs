@@ -13,7 +13,6 @@ use muster_actors::connections::Lifetime;
 use muster_actors::hosted::Answering;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::hosted::BODY_BYTES_MAX;
 use muster_protocol::hosted::client::NEEDS_CREDENTIAL;
 use muster_protocol::hosted::event::{self, Event};
 use muster_protocol::hosted::frame::Head;
@@ -96,19 +95,20 @@ async fn ask(
     key: &Key,
     (principal, from): (Option<Principal>, IpAddr),
 ) -> Result<Response<Body>, Refusal> {
+    let most = super::sizes(app).await.body_bytes_max();
     let too_large = || {
         Refusal::saying(
             ErrorCode::PayloadTooLarge,
-            format!("a hosted agent takes a body of {BODY_BYTES_MAX} bytes at most"),
+            format!("a hosted agent takes a body of {most} bytes at most"),
         )
     };
-    if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
+    if body.size_hint().lower() > most as u64 {
         incoming::abandon(body);
         return Err(too_large());
     }
     let tenant = principal.as_ref().map_or(Tenant::Anonymous(limit_key(from)), |principal| principal.tenant);
     let (body, _share) = incoming::read_as_sent(app, body, &peer.small_bodies, tenant).await?;
-    if body.len() > BODY_BYTES_MAX {
+    if body.len() > most {
         return Err(too_large());
     }
     let asked = event::Request {

@@ -2,9 +2,9 @@
 
 use axum::body::Body;
 use http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
-    ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS, HeaderMap,
-    HeaderValue, VARY,
+    ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE,
+    ACCESS_CONTROL_REQUEST_HEADERS, HeaderMap, HeaderValue, VARY,
 };
 use http::{Method, Request, Response, StatusCode};
 use muster_protocol::wire::phoenix::handshake::OriginPolicy;
@@ -47,4 +47,12 @@ pub fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers
         }
     }
     headers.append(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED));
+}
+
+/// Lets a page send its cookies, if the operator has listed its origin.
+pub fn allow_credentials(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
+    let Some(Ok(origin)) = origin.map(HeaderValue::to_str) else { return };
+    if matches!(policy, OriginPolicy::Only(_)) && policy.allows(Some(origin)) {
+        headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
+    }
 }

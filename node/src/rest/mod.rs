@@ -82,6 +82,8 @@ fn accounts(routes: Routes) -> Routes {
         .endpoint(routes!(admin::actions::reassign_task))
         .endpoint(routes!(admin::actions::redeliver_message))
         .endpoint(routes!(admin::actions::disconnect))
+        .endpoint(routes!(admin::instances::show_instance, admin::instances::remove_instance))
+        .endpoint(routes!(admin::instances::instance_database))
         .endpoint(routes!(admin::create_user, admin::list_users))
         .endpoint(routes!(admin::set_user_status))
         .endpoint(routes!(admin::create_token, admin::list_tokens))

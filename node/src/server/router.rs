@@ -28,7 +28,7 @@ use crate::app::App;
 use crate::contained::contained;
 use crate::http::answer::Answer;
 use crate::http::body::claims_packing;
-use crate::http::cors::{allow_origin, is_preflight, preflight};
+use crate::http::cors::{allow_credentials, allow_origin, is_preflight, preflight};
 use crate::http::handshake::CredentialRejected;
 use crate::http::incoming;
 use crate::http::list_filters::{RecordFields, record_fields};
@@ -124,7 +124,11 @@ async fn dispatch(
         full(app, request_id)
     } else if needs.cors && is_preflight(&request) {
         let methods = HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE, OPTIONS");
-        preflight(request.headers(), StatusCode::NO_CONTENT, methods)
+        let mut response = preflight(request.headers(), StatusCode::NO_CONTENT, methods);
+        if hosted::serves(request.uri().path()) {
+            allow_credentials(&app.origins, request_origin.as_ref(), response.headers_mut());
+        }
+        response
     } else if let Some(handler) = raw {
         handler(app.clone(), request, peer).await
     } else {

@@ -34,6 +34,7 @@ pub enum StoredList {
     Keys,
     Apps,
     AppKeys,
+    Instances,
 }
 
 /// A list that is collected from the memory of all nodes.
@@ -131,6 +132,9 @@ pub const APPS: Listing =
     Listing::new(List::Stored(StoredList::Apps), "apps", "Apps", "App or user id").without_agents();
 pub const APP_KEYS: Listing =
     Listing::new(List::Stored(StoredList::AppKeys), "app-keys", "App keys", "Key or app id").without_agents();
+pub const INSTANCES: Listing =
+    Listing::new(List::Stored(StoredList::Instances), "instances", "Instances", "Part of class/name")
+        .without_agents();
 pub const CONNECTIONS: Listing = Listing::new(
     List::Live(LiveList::Connections),
     "connections",
@@ -143,11 +147,12 @@ pub const ALERTS: Listing = Listing::new(List::Live(LiveList::Alerts), "alerts",
 pub const NODES: Listing =
     Listing::new(List::Live(LiveList::Nodes), "nodes", "Nodes", "Name").without_agents();
 
-pub const LISTINGS: [&Listing; 16] = [
+pub const LISTINGS: [&Listing; 17] = [
     &AGENTS,
     &TASKS,
     &QUEUES,
     &CONNECTIONS,
+    &INSTANCES,
     &MESSAGES,
     &NEGOTIATIONS,
     &BALANCES,

@@ -11,6 +11,7 @@ use crate::base::ids::{
     AgentId, AgreementId, AppId, CredentialId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId,
     TaskId, UserId, WebhookId,
 };
+use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::messages::message::MessageStatus;
 use crate::money::negotiation::Status;
@@ -33,6 +34,7 @@ pub enum StoredRow {
     Key(KeyRow),
     App(AppRow),
     AppKey(AppKeyRow),
+    Instance(InstanceRow),
 }
 
 impl StoredRow {
@@ -241,4 +243,27 @@ pub struct AppKeyRow {
     pub actions: Vec<Action>,
     pub created_at: Timestamp,
     pub revoked_at: Option<Timestamp>,
+}
+
+/// An instance of a hosted agent that is awake or has stored something.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct InstanceRow {
+    pub class: String,
+    pub name: String,
+    pub state_bytes: u64,
+    pub database_bytes: u64,
+    pub timer_count: u64,
+    /// When it last woke.
+    pub started_at: Timestamp,
+}
+
+/// An instance with what it holds beside its database.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct InstanceView {
+    #[serde(flatten)]
+    pub row: InstanceRow,
+    /// Null for a Durable Object, which keeps its state in its database.
+    pub state: Option<Json>,
+    /// The next hundred that will run.
+    pub timers: Vec<Json>,
 }

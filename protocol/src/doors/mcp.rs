@@ -207,7 +207,8 @@ pub fn task_head(task: &Task) -> Object {
 /// Whether [`task`] needs the output: for the result, or to name the call that a question is about.
 #[must_use]
 pub fn needs_output(task: &Task) -> bool {
-    task.status.is_final() || task.questions().any(|question| question.prompt.is_none() && question.call.is_some())
+    task.status.is_final()
+        || task.questions().any(|question| question.prompt.is_none() && question.call.is_some())
 }
 
 /// The result of `tasks/get`.

@@ -22,6 +22,9 @@ pub const MESSAGE_LOST: &str = "the agent was restarted; a message may have been
 /// The error when a class requires a credential and none was presented.
 pub const NEEDS_CREDENTIAL: &str = "this agent needs a key, token or session";
 
+/// A state beyond this size is skipped if it still waits when the next one comes.
+pub const LARGE_STATE_BYTES: usize = 16 * 1024;
+
 /// An SDK frame from a client.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Said {
@@ -98,6 +101,14 @@ pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
 #[must_use]
 pub fn state(value: &Json) -> Json {
     join(&[br#"{"type":"cf_agent_state","state":"#, value.as_bytes(), b"}"])
+}
+
+/// Whether a frame is a state beyond [`LARGE_STATE_BYTES`]. The SDK's own server writes the type last.
+#[must_use]
+pub fn is_large_state(text: &str) -> bool {
+    text.len() > LARGE_STATE_BYTES
+        && (text.trim_start_matches(PREFIX).starts_with(r#"{"type":"cf_agent_state","#)
+            || text.ends_with(r#","type":"cf_agent_state"}"#))
 }
 
 /// The state frame for the oldest clients. Not valid JSON.

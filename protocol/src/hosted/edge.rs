@@ -36,6 +36,9 @@ pub struct Profile {
     pub again: bool,
     /// See [`super::frame::Class::raw`].
     pub raw: bool,
+    /// See [`super::frame::Class::reset`].
+    #[serde(default)]
+    pub reset: bool,
     /// Whether the agent's code has decided on the connection. It receives frames from then on.
     pub is_greeted: bool,
     /// Whether its `connect` event has finished.
@@ -93,7 +96,17 @@ impl Edge {
     pub fn may_read(&self, limits: &Limits) -> bool {
         !self.is_paused
             && self.unfinished.len() < limits.hosted_queue_events_max
-            && self.unfinished_bytes < limits.hosted_queue_bytes_max
+            // While the handler of one large message runs, the message that cancels it must get through.
+            && self.unfinished_bytes < limits.hosted_queue_bytes_max.saturating_add(self.first_bytes())
+    }
+
+    fn first_bytes(&self) -> usize {
+        self.unfinished.front().map_or(0, |numbered| numbered.event.weight())
+    }
+
+    #[must_use]
+    pub const fn unfinished_bytes(&self) -> usize {
+        self.unfinished_bytes
     }
 
     /// Handles a message from the owner.
@@ -126,7 +139,7 @@ impl Edge {
 
     /// The owner is lost. Nobody knows which of the unfinished events have run, so all count as interrupted.
     pub fn owner_lost(&mut self) -> Vec<ToSocket> {
-        let (mut out, mut has_lost_message) = (Vec::new(), false);
+        let (mut out, mut has_lost_message) = (Vec::new(), self.profile.reset);
         let Profile { raw, again, .. } = self.profile;
         self.is_paused = false;
         self.keep(|numbered| {

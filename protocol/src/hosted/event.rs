@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use super::sizes::Sizes;
 use super::timer::Timer;
 use crate::agents::account::Scope;
 use crate::base::ids::{AgentId, UserId};
@@ -38,7 +39,7 @@ impl Body {
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
-            Ok(text) if text.len() <= super::FRAME_BYTES_MAX / 8 => Self::Text(text.into()),
+            Ok(text) if text.len() <= Sizes::OF_OLDER_NODES.frame_bytes_max() / 8 => Self::Text(text.into()),
             _ => Self::Binary(bytes.to_vec()),
         }
     }
@@ -154,6 +155,9 @@ pub enum Event {
         method: SmolStr,
         #[serde(with = "as_bytes")]
         args: Json,
+        /// The arguments in the calling library's own form, which keeps what JSON cannot.
+        #[serde(default)]
+        clone: Option<String>,
     },
     /// A scheduled method is due.
     Timer(Box<Firing>),
@@ -163,6 +167,8 @@ pub enum Event {
     Request(Box<Request>),
     /// A caller waits for the instance to start. Never sent to the host.
     Wake,
+    /// An administrator has deleted the instance from the store. Never sent to the host.
+    Deleted,
     /// A task for the marketplace agent that the instance represents.
     Task(#[serde(with = "as_bytes")] Json),
     /// An event name and payload for that marketplace agent.
@@ -184,15 +190,16 @@ impl Event {
             Self::Connect(headers) => weight_of(headers),
             Self::Message(body) => body.as_bytes().len(),
             Self::Write(json) | Self::Task(json) | Self::Notice(_, json) => json.as_bytes().len(),
-            Self::Call { method, args, .. } | Self::AgentCall { method, args, .. } => {
-                method.len() + args.as_bytes().len()
+            Self::Call { method, args, .. } => method.len() + args.as_bytes().len(),
+            Self::AgentCall { method, args, clone, .. } => {
+                method.len() + args.as_bytes().len() + clone.as_ref().map_or(0, String::len)
             }
             Self::Timer(firing) => firing.timer.payload.as_bytes().len(),
             Self::Closed(closed) => closed.reason.len(),
             Self::Request(request) => {
                 request.url.len() + weight_of(&request.headers) + request.body.as_bytes().len()
             }
-            Self::Wake => 0,
+            Self::Wake | Self::Deleted => 0,
         };
         held + OWN_BYTES
     }

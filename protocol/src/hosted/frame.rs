@@ -19,6 +19,7 @@ pub use self::event_frame::event;
 pub use self::reading::read;
 pub use self::start::{connections, pages};
 use super::event::{Body, Headers};
+use super::names::Key;
 use super::storage::{Answer, Pages};
 use crate::base::json::Json;
 
@@ -35,6 +36,9 @@ pub struct Class {
     /// Whether all client text frames are application messages, never SDK frames.
     #[serde(default)]
     pub raw: bool,
+    /// Whether all clients are closed when a start is lost, for code that recovers by their reconnecting.
+    #[serde(default)]
+    pub reset: bool,
     /// Whether clients are told the instance's name.
     #[serde(default = "yes")]
     pub identity: bool,
@@ -152,6 +156,14 @@ pub enum InstanceFrame {
     Ask(u64, Asked),
 }
 
+/// A host's frame about a tunnel: a connection through its link, by which it is the client of an instance.
+#[derive(Clone, Debug, PartialEq)]
+pub enum TunnelFrame {
+    Open { key: Key, id: SmolStr },
+    Send(Body),
+    Close { code: u16, reason: String },
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub enum FromHost {
     /// The first frame.
@@ -162,6 +174,8 @@ pub enum FromHost {
     Drain,
     /// About an instance, by its number on this link.
     Of(u64, InstanceFrame),
+    /// About a tunnel, by the number that the host gave it.
+    Tunnel(u64, TunnelFrame),
     /// A request from code outside any instance, and its number.
     Ask(u64, Asked),
 }
@@ -190,7 +204,20 @@ pub enum ToHost<'a> {
         /// Frames received by the server.
         got: u64,
         frame_bytes_max: usize,
+        message_bytes_max: usize,
+        database_bytes_max: usize,
+        /// Whether the host may open tunnels.
+        tunnels: bool,
     },
+    TunnelSend {
+        s: u64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        text: Option<&'a str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        b64: Option<String>,
+    },
+    /// The host confirms it with a close of its own.
+    TunnelClose { s: u64, code: u16, reason: &'a str },
     /// The number of frames received by the server.
     Ack { got: u64 },
     Start {

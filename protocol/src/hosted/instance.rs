@@ -26,6 +26,7 @@ use self::storing::Held;
 use super::frame::{self, Call, Class, FromHost, InstanceFrame, ToHost};
 use super::names::Key;
 use super::relay::{HostNews, HostOrder, Relayed, Visit};
+use super::sizes::Sizes;
 use super::storage::{Answer, Job, Outcome};
 use crate::base::idempotency::Hash;
 use crate::base::json::Json;
@@ -109,6 +110,8 @@ struct Run {
     state: Option<Json>,
     /// Events in flight on the host, by number.
     sent: BTreeMap<u64, Waiting>,
+    /// Those of them whose answer has begun. It may go on for hours, so they leave their slots to others.
+    streaming: BTreeSet<u64>,
     numbers: u64,
     held: Held,
     /// Bytes received from the host and not yet acknowledged to its node.
@@ -250,7 +253,7 @@ impl Instance {
     fn hear_of_host(&mut self, news: HostNews) {
         match news {
             HostNews::Said(text) => {
-                if let Ok(FromHost::Of(_, spoken)) = frame::read(&text) {
+                if let Ok(FromHost::Of(_, spoken)) = frame::read(&text, Sizes::UNCHECKED) {
                     self.hear(spoken, text.len());
                 }
             }

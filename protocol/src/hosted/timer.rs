@@ -1,14 +1,13 @@
 //! Timers: one-off and recurring calls of an instance's methods.
 
-use chrono::{DateTime, Utc};
-use croner::Cron;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use super::cron::next_by;
 use crate::base::backoff::Backoff;
 use crate::base::idempotency;
 use crate::base::idempotency::Hash;
-use crate::base::json::Json;
+use crate::base::json::{Json, given};
 use crate::base::time::Timestamp;
 
 const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
@@ -32,6 +31,7 @@ const PAUSE_LIMIT_MS: u64 = 3_600_000;
 pub struct TimerRequest {
     pub call: SmolStr,
     /// The method's argument.
+    #[serde(deserialize_with = "given")]
     pub payload: Option<Json>,
     /// Runs once at this time, in Unix milliseconds.
     pub at: Option<f64>,
@@ -65,6 +65,9 @@ pub struct Timer {
     pub call: SmolStr,
     /// The method's argument.
     pub payload: Json,
+    /// Whether none was given. `payload` is then `null`, for the libraries that require it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_payload: bool,
     /// When it runs next, in milliseconds since 1970.
     pub at: i64,
     /// See [`TimerRequest::after_s`].
@@ -87,16 +90,6 @@ pub struct Timer {
     pub queue: bool,
 }
 
-/// A cron expression's next occurrence after `after`.
-fn next_by(cron: &str, after: Timestamp) -> Result<Timestamp, String> {
-    let known =
-        |error: &dyn std::fmt::Display| format!("{cron:?} is no cron expression with a next run: {error}");
-    let parsed: Cron = cron.trim().parse().map_err(|error| known(&error))?;
-    let after = DateTime::<Utc>::from_timestamp(after.unix_ms() / 1_000, 0).ok_or("there is no such time")?;
-    let next = parsed.find_next_occurrence(&after, false).map_err(|error| known(&error))?;
-    Ok(Timestamp::from_unix_ms(next.timestamp_millis()))
-}
-
 #[allow(clippy::cast_possible_truncation, reason = "a time beyond all times is the last there is")]
 fn whole_ms(ms: f64) -> i64 {
     ms.round() as i64
@@ -107,6 +100,7 @@ impl Timer {
     pub fn new(wish: TimerRequest, now: Timestamp, id: SmolStr) -> Result<Self, String> {
         let TimerRequest { call, payload, at, after_s, every_s, cron, id: named, attempts, queue, .. } = wish;
         let id = named.unwrap_or(id);
+        let no_payload = payload.is_none();
         let payload = payload.unwrap_or_else(Json::null);
         if [&*id, &*call].iter().any(|name| name.is_empty() || name.len() > NAME_BYTES_MAX) {
             return Err(format!("the names of a timer and its method have 1 to {NAME_BYTES_MAX} bytes"));
@@ -133,7 +127,20 @@ impl Timer {
         let attempts = attempts.unwrap_or(ATTEMPTS).clamp(1, ATTEMPTS_MAX);
         let pause_ms = wish.pause_ms.unwrap_or(PAUSE_MS).min(PAUSE_LIMIT_MS);
         let pause_max_ms = wish.pause_max_ms.unwrap_or(PAUSE_MAX_MS).clamp(pause_ms, PAUSE_LIMIT_MS);
-        Ok(Self { id, call, payload, at, after_s, every_s, cron, attempts, pause_ms, pause_max_ms, queue })
+        Ok(Self {
+            id,
+            call,
+            payload,
+            no_payload,
+            at,
+            after_s,
+            every_s,
+            cron,
+            attempts,
+            pause_ms,
+            pause_max_ms,
+            queue,
+        })
     }
 
     /// The backoff after this attempt fails.

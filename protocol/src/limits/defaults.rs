@@ -165,22 +165,25 @@ impl Default for Limits {
             hosted_instances_per_class_max: 1_000_000,
             hosted_names_per_ip: Rate::per_second(1, 60),
             hosted_connections_max: 32_768,
+            hosted_message_bytes_max: 16 * MIB,
+            hosted_database_bytes_max: 128 * MIB,
+            hosted_tunnels_per_host_max: 65_536,
             hosted_timers_max: 10_000,
             hosted_events_per_instance_max: 100,
             hosted_events_per_host_max: 1_000,
             hosted_queue_events_max: 1_000,
             hosted_queue_bytes_max: 4 * MIB,
-            hosted_unstored_bytes_max: 64 * MIB,
+            hosted_unstored_bytes_max: 192 * MIB,
             hosted_calls_max: 1_000,
             hosted_call_wait_ms: 25_000,
             hosted_request_wait_ms: 10_000,
 
             cluster_peers_max: 256,
             cluster_handshakes_max: 64,
-            cluster_outbox_bytes_max: 64 * MIB,
+            cluster_outbox_bytes_max: 132 * MIB,
             cluster_window_bytes_max: 512 * KIB,
-            cluster_message_bytes_max: 12 * MIB,
-            cluster_redis_queue_bytes_max: 64 * MIB,
+            cluster_message_bytes_max: 33 * MIB,
+            cluster_redis_queue_bytes_max: 132 * MIB,
         }
     }
 }
@@ -234,6 +237,7 @@ impl Limits {
             .fold(usual.task_document_bytes_max, usize::max)
             .saturating_add(ENVELOPE_BYTES);
         let event = request.saturating_add(REPEATED_INPUT_BYTES_MAX + ENVELOPE_BYTES);
+        let hosted_frame = self.hosted_message_bytes_max.saturating_mul(2).saturating_add(ENVELOPE_BYTES);
         // A queue that was made smaller must still hold one message.
         let queues = [
             (self.cluster_outbox_bytes_max, usual.cluster_outbox_bytes_max),
@@ -242,11 +246,12 @@ impl Limits {
         let changed = queues.into_iter().filter(|(set, usual)| set != usual);
         let room = changed.map(|(set, _)| set.saturating_sub(self.cluster_window_bytes_max).max(MIB)).min();
         follow! {
+            hosted_unstored_bytes_max = self.hosted_database_bytes_max.saturating_add(self.hosted_message_bytes_max.saturating_mul(4).max(64 * MIB));
             http_body_bytes_max = request;
             message_bytes_max = request;
             message_fragments_max = usual.message_fragments_max.max(self.message_bytes_max / (4 * KIB));
             longpoll_body_bytes_max = usual.longpoll_body_bytes_max.max(self.message_bytes_max.saturating_add(MIB));
-            cluster_message_bytes_max = event.min(room.unwrap_or(usize::MAX));
+            cluster_message_bytes_max = event.max(hosted_frame).min(room.unwrap_or(usize::MAX));
             cluster_outbox_bytes_max = usual.cluster_outbox_bytes_max.max(self.cluster_message_bytes_max.saturating_mul(4));
             cluster_redis_queue_bytes_max = usual.cluster_redis_queue_bytes_max.max(self.cluster_message_bytes_max.saturating_mul(4));
         }

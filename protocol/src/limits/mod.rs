@@ -325,9 +325,15 @@ pub struct Limits {
     pub hosted_names_per_ip: Rate,
     /// Connections of one instance; a further one is closed with 1013.
     pub hosted_connections_max: usize,
+    /// A message, state, result or request body of a hosted agent, in bytes.
+    pub hosted_message_bytes_max: usize,
+    /// The database of one instance, in bytes. Its host holds it in memory.
+    pub hosted_database_bytes_max: usize,
+    /// Open stubs and proxied sockets of one host; a further one is closed with 1013.
+    pub hosted_tunnels_per_host_max: usize,
     /// Timers and queued items of one instance.
     pub hosted_timers_max: usize,
-    /// Events of one instance in progress at its host; further ones wait. Tasks take at most half.
+    /// Events of one instance in progress at its host, until they begin to stream; further ones wait. Tasks take at most half.
     pub hosted_events_per_instance_max: usize,
     /// Events in progress at one host; beyond it, only instances using under 1% of this get more.
     pub hosted_events_per_host_max: usize,

@@ -71,6 +71,8 @@ pub struct Incoming {
     pub resumed: bool,
     pub got: u64,
     pub frame_bytes_max: Option<usize>,
+    pub message_bytes_max: Option<usize>,
+    pub database_bytes_max: Option<usize>,
 
     pub class: String,
     pub name: String,

@@ -1,14 +1,12 @@
 //! Size limits. They are checked here first, because Muster ends the whole session over a frame that breaks one.
 
 use crate::error::{Error, Result};
+use crate::frame::Incoming;
 
 const MIB: usize = 1024 * 1024;
 
-/// A frame to Muster, until its `welcome` says otherwise.
-pub const FRAME_BYTES_MAX: usize = 4 * MIB;
-pub const INCOMING_BYTES_MAX: usize = 32 * MIB;
-pub const MESSAGE_BYTES_MAX: usize = MIB;
-pub const STATE_BYTES_MAX: usize = MIB;
+/// Above any frame that Muster's settings allow in practice.
+pub const INCOMING_BYTES_MAX: usize = 1024 * MIB;
 pub const CONNECTION_STATE_BYTES_MAX: usize = 16 * 1024;
 pub const ERROR_BYTES_MAX: usize = 16 * 1024;
 pub const CLOSE_REASON_BYTES_MAX: usize = 123;
@@ -24,6 +22,33 @@ pub const BACKLOG_BYTES_MAX: usize = 64 * MIB;
 pub const BODY_AHEAD_BYTES: u64 = 2 * MIB as u64;
 /// Of a body in one frame.
 pub const PART_BYTES: usize = 256 * 1024;
+
+/// The limits that are settings of Muster.
+#[derive(Clone, Copy)]
+pub struct Sizes {
+    pub frame_bytes_max: usize,
+    /// Also of a state.
+    pub message_bytes_max: usize,
+    pub database_bytes_max: usize,
+}
+
+impl Sizes {
+    /// An older node names only some, and has the defaults.
+    pub fn of(welcome: &Incoming) -> Self {
+        let usual = Self::default();
+        Self {
+            frame_bytes_max: welcome.frame_bytes_max.unwrap_or(usual.frame_bytes_max),
+            message_bytes_max: welcome.message_bytes_max.unwrap_or(usual.message_bytes_max),
+            database_bytes_max: welcome.database_bytes_max.unwrap_or(usual.database_bytes_max),
+        }
+    }
+}
+
+impl Default for Sizes {
+    fn default() -> Self {
+        Self { frame_bytes_max: 4 * MIB, message_bytes_max: MIB, database_bytes_max: 10 * MIB }
+    }
+}
 
 pub fn check(what: &str, bytes: usize, max: usize) -> Result {
     if bytes > max {

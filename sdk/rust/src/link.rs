@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
 use crate::frame::{Json, Outgoing};
-use crate::limits::{self, BACKLOG_BYTES_MAX, FRAME_BYTES_MAX, WINDOW_BYTES};
+use crate::limits::{self, BACKLOG_BYTES_MAX, Sizes, WINDOW_BYTES};
 
 const ACK_AFTER_FRAMES: u64 = 64;
 const ACK_AFTER_BYTES: usize = 1024 * 1024;
@@ -30,7 +30,7 @@ struct Queue {
     frames_since_ack: u64,
     bytes_since_ack: usize,
     ack_due: bool,
-    frame_bytes_max: Option<usize>,
+    sizes: Sizes,
 }
 
 #[derive(Default)]
@@ -48,7 +48,7 @@ pub struct Link {
 impl Link {
     pub fn encode(&self, frame: Outgoing) -> Result<Bytes> {
         let text = frame.finish()?;
-        limits::check("the frame", text.len(), self.queue.lock().frame_bytes_max.unwrap_or(FRAME_BYTES_MAX))?;
+        limits::check("the frame", text.len(), self.sizes().frame_bytes_max)?;
         Ok(text.into())
     }
 
@@ -140,11 +140,15 @@ impl Link {
         Ok(())
     }
 
+    pub fn sizes(&self) -> Sizes {
+        self.queue.lock().sizes
+    }
+
     /// A new socket goes on behind what Muster has.
-    pub fn rewind(&self, got: u64, frame_bytes_max: Option<usize>) -> Result {
+    pub fn rewind(&self, got: u64, sizes: Sizes) -> Result {
         self.acknowledge(got)?;
         let mut queue = self.queue.lock();
-        (queue.written, queue.written_bytes, queue.frame_bytes_max) = (0, 0, frame_bytes_max);
+        (queue.written, queue.written_bytes, queue.sizes) = (0, 0, sizes);
         Ok(())
     }
 
@@ -192,7 +196,7 @@ mod tests {
         assert_eq!(link.next_batch(), ["a", "b", "c"]);
         assert!(link.next_batch().is_empty());
         assert!(link.acknowledge(4).is_err());
-        link.rewind(1, None).unwrap();
+        link.rewind(1, Sizes::default()).unwrap();
         assert_eq!(link.next_batch(), ["b", "c"]);
     }
 

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::frame::{Incoming, Json, Outgoing};
-use crate::limits::{self, ERROR_BYTES_MAX, MESSAGE_BYTES_MAX};
+use crate::limits::{self, ERROR_BYTES_MAX};
 use crate::link::Link;
 use crate::message::Message;
 use crate::session::Log;
@@ -86,7 +86,7 @@ impl Outlet {
     }
 
     pub fn send_message(&self, frame: Outgoing, message: &Message) -> Result {
-        limits::check("the message", message.as_bytes().len(), MESSAGE_BYTES_MAX)?;
+        limits::check("the message", message.as_bytes().len(), self.link.sizes().message_bytes_max)?;
         self.send(match message {
             Message::Text(text) => frame.with("text", text),
             Message::Binary(data) => frame.bytes(data),

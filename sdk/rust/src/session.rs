@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::class::Class;
 use crate::error::{Error, Result};
 use crate::frame::{Incoming, Outgoing};
+use crate::limits::Sizes;
 use crate::link::Link;
 use crate::outlet::{Input, Outlet};
 use crate::remote::Agents;
@@ -170,7 +171,7 @@ struct Session<'a> {
 impl Session<'_> {
     async fn run(&self, mut socket: Socket) -> Result<Socket, Ended> {
         loop {
-            self.link.rewind(socket.welcome.got, socket.welcome.frame_bytes_max).map_err(Ended::Lost)?;
+            self.link.rewind(socket.welcome.got, Sizes::of(&socket.welcome)).map_err(Ended::Lost)?;
             let (pings, pongs) = mpsc::channel(4);
             let Err(ended) = tokio::select! {
                 ended = self.read(socket.reader, pings) => ended,

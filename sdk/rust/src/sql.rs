@@ -16,11 +16,10 @@ use crate::limits;
 use crate::outlet::Outlet;
 
 const PAGE_BYTES: usize = 4_096;
-const PAGES_MAX: usize = 2_560;
 const PAGES_PER_FRAME: usize = 512;
 
 impl<A: Agent> Context<A> {
-    /// Runs one transaction in the instance's database of up to 10 MiB. It is committed if the closure gives `Ok`, and rolled back
+    /// Runs one transaction in the instance's database. It is committed if the closure gives `Ok`, and rolled back
     /// if it fails or panics. Whatever the instance sends inside or after it waits until the change is stored.
     ///
     /// ```
@@ -61,7 +60,7 @@ impl Database {
         Ok(Self { image, connection: None })
     }
 
-    fn open(&self) -> Result<Connection> {
+    fn open(&self, bytes_max: usize) -> Result<Connection> {
         let mut connection = Connection::open_in_memory()?;
         let empty;
         // A new database is deserialized too, because only then SQLite shows its file without copying it.
@@ -74,13 +73,14 @@ impl Database {
             &self.image
         };
         connection.deserialize_read_exact(MAIN_DB, image.as_slice(), image.len(), false)?;
-        connection.pragma_update(None, "max_page_count", PAGES_MAX)?;
+        connection.pragma_update(None, "max_page_count", bytes_max / PAGE_BYTES)?;
         Ok(connection)
     }
 
     fn transact<T>(&mut self, outlet: &Outlet, work: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
         outlet.link.check_room()?;
-        let mut connection = self.connection.take().map_or_else(|| self.open(), Ok)?;
+        let mut connection =
+            self.connection.take().map_or_else(|| self.open(outlet.link.sizes().database_bytes_max), Ok)?;
         outlet.hold();
         let mut only_read = false;
         let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -108,7 +108,7 @@ impl Database {
             return Err(Error::new("the transaction could not be ended"));
         }
         let file = connection.serialize(MAIN_DB)?;
-        limits::check("the database", file.len(), PAGES_MAX * PAGE_BYTES)?;
+        limits::check("the database", file.len(), outlet.link.sizes().database_bytes_max)?;
         if file.len() % PAGE_BYTES != 0 {
             return Err(Error::new("the page size cannot be changed"));
         }

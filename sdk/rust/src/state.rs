@@ -9,7 +9,7 @@ use crate::connection::Connection;
 use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::frame::{Json, Outgoing};
-use crate::limits::{self, STATE_BYTES_MAX};
+use crate::limits;
 use crate::outlet::{Outlet, stopped};
 
 pub const READONLY: &str = "Connection is readonly";
@@ -42,7 +42,7 @@ impl<A: Agent> Context<A> {
     /// instance sends afterwards waits for that.
     ///
     /// # Errors
-    /// [`Agent::validate`] refused it, it is over 1 MiB or no JSON, this event's connection is readonly, or the instance has
+    /// [`Agent::validate`] refused it, it is too large or no JSON, this event's connection is readonly, or the instance has
     /// stopped. The state is then unchanged.
     pub fn update<T>(&self, change: impl FnOnce(&mut A::State) -> T) -> Result<T> {
         self.change_state(None, |current| {
@@ -73,7 +73,7 @@ impl<A: Agent> Context<A> {
         let (next, given) = change(&self.state())?;
         let (writer, written) = write.unzip();
         agent.validate(&next, writer.map_or(Source::Server, Source::Client))?;
-        let json = encode::<A>(&next)?;
+        let json = encode::<A>(&next, self.outlet())?;
         let frame = || Outgoing::new("state").json("value", &json);
         self.outlet().send(frame().maybe("from", writer.map(Connection::number)))?;
         // A writer is not sent its own write, but the type may have dropped or added fields.
@@ -100,13 +100,13 @@ pub fn load<A: Agent>(agent: &A, outlet: &Outlet, stored: &Json) -> Result<A::St
             .map_err(|error| Error::new(format_args!("the stored state does not fit its type: {error}")));
     }
     let Some(initial) = agent.initial_state() else { return Ok(A::State::default()) };
-    outlet.send_control(Outgoing::new("state").json("value", &encode::<A>(&initial)?))?;
+    outlet.send_control(Outgoing::new("state").json("value", &encode::<A>(&initial, outlet)?))?;
     Ok(initial)
 }
 
-fn encode<A: Agent>(state: &A::State) -> Result<Json> {
+fn encode<A: Agent>(state: &A::State, outlet: &Outlet) -> Result<Json> {
     let json = Json::of(state)?;
-    limits::check("the state", json.text().len(), STATE_BYTES_MAX)?;
+    limits::check("the state", json.text().len(), outlet.link.sizes().message_bytes_max)?;
     // NaN, for one, is written as `null`. Once stored, it would keep the instance from ever starting again.
     json.read::<A::State>()
         .map_err(|error| Error::new(format_args!("the state cannot be read back: {error}")))?;

@@ -2,18 +2,7 @@
 
 import type { Instance } from "./instance.js";
 import { AgentId } from "./names.js";
-import type { SqlBinding, SqlCursor, SqlRow } from "./sql/cursor.js";
-
-export interface Storage {
-  sql: {
-    /** Of several statements, the first with parameters gets the bindings, and the first with columns gives the rows. */
-    exec<Row = SqlRow>(query: string, ...bindings: SqlBinding[]): SqlCursor<Row>;
-    /** In bytes. */
-    readonly databaseSize: number;
-  };
-  /** Commits all queries of `work`, or none if it throws. */
-  transactionSync<T>(work: () => T): T;
-}
+import { Storage } from "./storage.js";
 
 export class AgentContext {
   readonly id: AgentId;
@@ -32,16 +21,7 @@ export class AgentContext {
   }
 
   get storage(): Storage {
-    const instance = this.#instance;
-    return (this.#storage ??= {
-      sql: {
-        exec: (query, ...bindings) => instance.database.exec(query, bindings),
-        get databaseSize() {
-          return instance.database.file.bytes;
-        },
-      },
-      transactionSync: (work) => instance.database.transaction(work),
-    });
+    return (this.#storage ??= new Storage(() => this.#instance.database));
   }
 
   /** Keeps the instance awake until `work` has settled. A rejection is logged. */

@@ -3,6 +3,7 @@
 import { AgentContext } from "./agent-context.js";
 import { callableMethods, type CallableOptions } from "./callable.js";
 import type { Connection, ConnectionContext } from "./connection.js";
+import { scopes } from "./context.js";
 import type { WSMessage } from "./encoding.js";
 import type { Instance } from "./instance.js";
 import type { Task } from "./marketplace.js";
@@ -78,6 +79,15 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   }
 
   // Hooks
+
+  /** Gets every request and handshake. Override it to check them, and call `super.fetch` to go on. */
+  async fetch(request: Request): Promise<Response> {
+    const accept = scopes.getStore()?.accept;
+    if (!accept) return this.onRequest(request);
+    await accept(request);
+    // The constructor refuses this status.
+    return Object.defineProperty(new Response(), "status", { value: 101 });
+  }
 
   /** Runs each time the instance comes into memory. Everything else waits for it. */
   onStart(_props?: Props): void | Promise<void> {}

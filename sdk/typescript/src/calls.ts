@@ -1,5 +1,6 @@
 // Runs a method for a client or for another agent.
 
+import { fromClone, wrapResult } from "./call-values.js";
 import { callableOptions, requireMethod } from "./callable.js";
 import type { Scope } from "./context.js";
 import { Deferred } from "./deferred.js";
@@ -41,14 +42,19 @@ export class StreamingResponse<Chunk = unknown> {
   }
 }
 
-export async function handleCall({ c, method: name, args }: Frame<"call">, reply: Reply, scope: Scope): Promise<void> {
+export async function handleCall({ c, method: name, args: sent, clone }: Frame<"call">, reply: Reply, scope: Scope): Promise<void> {
   const { agent } = scope.instance;
   const method = requireMethod(agent, name);
   const options = callableOptions(method);
   scope.forClient = c !== undefined;
   if (scope.forClient && !(options && scope.connection)) throw new Error(`Method ${name} is not callable`);
   try {
-    if (!options?.streaming) return reply.doneValue(await method.apply(agent, args));
+    const args = clone ? (fromClone(clone) as unknown[]) : sent;
+    if (!options?.streaming) {
+      const result = await method.apply(agent, args);
+      // Only a caller that sends the field reads clones.
+      return reply.doneValue(clone === undefined ? result : await wrapResult(result));
+    }
     const ended = new Deferred();
     await method.call(agent, new StreamingResponse(reply, ended.resolve), ...args);
     if (!reply.isOpen) return;

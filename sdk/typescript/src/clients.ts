@@ -4,7 +4,7 @@ import { Connection } from "./connection.js";
 import { type Scope, scopes } from "./context.js";
 import { decodeBytes, messageField, type WSMessage } from "./encoding.js";
 import type { Frame, ListedConnection } from "./frames.js";
-import { guard, toHeaders } from "./http.js";
+import { fetchOf, guard, refusalCode, toHeaders } from "./http.js";
 import type { Instance } from "./instance.js";
 
 export class Clients {
@@ -30,32 +30,40 @@ export class Clients {
   broadcast(message: WSMessage, without: readonly (string | Connection)[]): void {
     const excluded = new Set(without);
     const except = excluded.size === 0 ? [] : this.open().filter((connection) => excluded.has(connection) || excluded.has(connection.id));
-    this.#instance.sendFields("send", `"to":"*","except":[${except.map(({ number }) => number).join()}],${messageField(message)}`);
+    this.#instance.sendFields("send", `"to":"*","except":[${except.map(({ number }) => number).join()}],${messageField(message, this.#instance.sizes.messageBytesMax)}`);
   }
 
   async connect(event: Frame<"connect">, scope: Scope): Promise<void> {
     const instance = this.#instance;
-    const { agent } = instance;
     const connection = (scope.connection ??= new Connection(instance, event, false));
     try {
       const request = await guard(instance, "onBeforeConnect", new Request(event.url, { headers: toHeaders(event.headers) }));
-      // The socket is open already, and only a code from 4000 keeps a client from coming back.
-      if (request instanceof Response) return connection.close(request.status >= 400 && request.status < 500 ? 4000 + request.status : 1011, "Refused");
-      scope.request = request;
-      const ctx = { request, caller: connection.caller };
-      connection.setTags(await agent.getConnectionTags(connection, ctx));
-      if (await agent.shouldConnectionBeReadonly(connection, ctx)) connection.setReadonly(true);
-      const protocol = await agent.shouldSendProtocolMessages(connection, ctx);
-      if (connection.readyState !== connection.OPEN) return;
-      instance.state.initialize();
-      this.#connections.set(event.c, connection);
-      connection.admit(protocol);
-      await agent.onConnect(connection, ctx);
+      let isAccepted = false;
+      scope.accept = (accepted) => {
+        isAccepted = true;
+        scope.accept = undefined;
+        return this.#accept(connection, (scope.request = accepted));
+      };
+      const { status } = request instanceof Response ? request : await fetchOf(instance.agent)((scope.request = request));
+      if (!isAccepted || status !== 101) connection.close(refusalCode(status), "Refused");
     } catch (error) {
       await instance.report(error, connection);
       connection.markClosed();
       throw error;
     }
+  }
+
+  async #accept(connection: Connection, request: Request): Promise<void> {
+    const { agent, state } = this.#instance;
+    const ctx = { request, caller: connection.caller };
+    connection.setTags(await agent.getConnectionTags(connection, ctx));
+    if (await agent.shouldConnectionBeReadonly(connection, ctx)) connection.setReadonly(true);
+    const protocol = await agent.shouldSendProtocolMessages(connection, ctx);
+    if (connection.readyState !== connection.OPEN) return;
+    state.initialize();
+    this.#connections.set(connection.number, connection);
+    connection.admit(protocol);
+    await agent.onConnect(connection, ctx);
   }
 
   /** The hot path: a synchronous `onMessage` costs no promise, an asynchronous one a single `then`. */

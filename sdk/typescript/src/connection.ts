@@ -5,11 +5,11 @@ import type { Caller, ListedConnection } from "./frames.js";
 import type { Instance } from "./instance.js";
 
 const STATE_BYTES_MAX = 16 * 1024;
-const REASON_BYTES_MAX = 123;
-const TAGS_MAX = 10;
-const TAG_LENGTH_MAX = 256;
+export const REASON_BYTES_MAX = 123;
+export const TAGS_MAX = 10;
+export const TAG_LENGTH_MAX = 256;
 
-const isCloseCode = (code: number) =>
+export const isCloseCode = (code: number) =>
   Number.isInteger(code) && ((code >= 1000 && code <= 1003) || (code >= 1007 && code <= 1013) || (code >= 3000 && code <= 4999));
 
 export interface ConnectionContext {
@@ -85,7 +85,7 @@ export class Connection<State = unknown> {
 
   /** A message to a client that has gone is dropped. */
   send(message: WSMessage): void {
-    if (this.#open) this.#instance.sendFields("send", `"to":${this.number},${messageField(message)}`);
+    if (this.#open) this.#instance.sendFields("send", `"to":${this.number},${messageField(message, this.#instance.sizes.messageBytesMax)}`);
   }
 
   close(code = 1000, reason = ""): void {

@@ -10,6 +10,8 @@ export interface Scope {
   instance: Instance;
   connection?: Connection | undefined;
   request?: Request;
+  /** Lets the client in, while its handshake passes through the agent's `fetch`. */
+  accept?: ((request: Request) => Promise<void>) | undefined;
   caller?: Caller | undefined;
   /** The code acts on a call or message of `connection`, and so with its rights. */
   forClient?: boolean;

@@ -5,8 +5,6 @@ import type { Content } from "./frames.js";
 
 export type WSMessage = string | ArrayBuffer | ArrayBufferView;
 
-export const MESSAGE_BYTES_MAX = 1024 * 1024;
-export const FRAME_BYTES_MAX = 4 * 1024 * 1024;
 const ERROR_LENGTH_MAX = 8_192;
 
 const tooLarge = (what: string, bytesMax: number) => new RangeError(`${what} is larger than ${bytesMax} bytes`);
@@ -18,7 +16,7 @@ export function checkSize(what: string, text: string, bytesMax: number): string 
 }
 
 /** A value of the agent's code. Muster takes any JSON here, lone surrogates too. */
-export function opaqueJson(what: string, value: unknown, bytesMax = MESSAGE_BYTES_MAX): string {
+export function opaqueJson(what: string, value: unknown, bytesMax: number): string {
   const text = JSON.stringify(value) as string | undefined;
   if (text === undefined) throw new TypeError(`${what} is not a JSON value`);
   return checkSize(what, text, bytesMax);
@@ -36,10 +34,10 @@ export function toBuffer(data: ArrayBuffer | ArrayBufferView): Buffer {
 }
 
 /** The `text` or `b64` field of a `send` frame. */
-export function messageField(message: WSMessage): string {
-  if (typeof message === "string") return `"text":${json(checkSize("The message", message, MESSAGE_BYTES_MAX))}`;
+export function messageField(message: WSMessage, bytesMax: number): string {
+  if (typeof message === "string") return `"text":${json(checkSize("The message", message, bytesMax))}`;
   const bytes = toBuffer(message);
-  if (bytes.length > MESSAGE_BYTES_MAX) throw tooLarge("The message", MESSAGE_BYTES_MAX);
+  if (bytes.length > bytesMax) throw tooLarge("The message", bytesMax);
   return `"b64":"${bytes.toString("base64")}"`;
 }
 

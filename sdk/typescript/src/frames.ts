@@ -30,6 +30,7 @@ export interface TimerEntry {
   id: string;
   call: string;
   payload: unknown;
+  no_payload?: boolean;
   at: number;
   attempts: number;
   pause_ms: number;
@@ -61,7 +62,7 @@ export type InstanceEvent = { i: number; n: number; again?: boolean } & (
   | { t: "connect"; c: number; id: string; url: string; headers: HeaderList; caller?: Caller | null }
   | ({ t: "message"; c: number } & Content)
   | { t: "write"; c: number; value: unknown }
-  | { t: "call"; c?: number; level?: number; method: string; args: unknown[] }
+  | { t: "call"; c?: number; level?: number; method: string; args: unknown[]; clone?: string }
   | ({ t: "request"; method: string; url: string; headers: HeaderList; caller?: Caller | null; level?: number } & Content)
   | { t: "closed"; c: number; code: number; reason: string; clean: boolean; error?: string }
   | { t: "timer"; entry: TimerEntry; attempt: number; last?: boolean; next_at?: number }
@@ -77,11 +78,25 @@ export type InstanceFrame =
   | { t: "taken"; i: number; n: number; bytes: number }
   | { t: "stop"; i: number; why: string; ms: number };
 
+export type TunnelFrame = ({ t: "tunnel_send"; s: number } & Content) | { t: "tunnel_close"; s: number; code: number; reason: string };
+
 export type CountedFrame =
+  | TunnelFrame
   | InstanceFrame
   | { t: "start"; i: number; class: string; name: string; state?: unknown; props?: unknown; connections?: number; pages?: number; timers?: boolean }
   | { t: "answer"; q: number; value?: unknown; error?: string; retry?: boolean };
 
-export type Incoming = CountedFrame | { t: "welcome"; session: string; resumed: boolean; got: number } | { t: "ack"; got: number };
+interface Welcome {
+  t: "welcome";
+  session: string;
+  resumed: boolean;
+  got: number;
+  frame_bytes_max: number;
+  message_bytes_max?: number;
+  database_bytes_max?: number;
+  tunnels?: boolean;
+}
+
+export type Incoming = CountedFrame | Welcome | { t: "ack"; got: number };
 
 export type Frame<T extends Incoming["t"]> = Extract<Incoming, { t: T }>;

@@ -1,17 +1,19 @@
 // Connects to Muster, and runs the instances that it starts here.
 
 import { createRequire } from "node:module";
-import { type AgentClass, announce, type HostedClass, hostedClasses } from "./classes.js";
+import { type AgentClass, announce, hostedClasses } from "./classes.js";
 import { Api } from "./client/api.js";
 import { setting } from "./client/settings.js";
 import { json } from "./encoding.js";
 import type { CountedFrame, Frame } from "./frames.js";
-import { Instance, type Services } from "./instance.js";
+import { Instance } from "./instance.js";
 import { Link } from "./link.js";
 import { Questions } from "./questions.js";
 import { Namespace, setDefaultQuestions } from "./remote.js";
+import type { Run, Services } from "./run.js";
 import { loadEngine } from "./sql/engine.js";
 import { containStrays } from "./strays.js";
+import { Tunnels } from "./tunnels.js";
 
 export const { version } = createRequire(import.meta.url)("../package.json") as { version: string };
 const IDLE_CHECK_MS = 500;
@@ -38,28 +40,43 @@ export interface HostOptions {
 
 type Classes = Record<string, AgentClass>;
 
+/** A class of any kind. */
+export interface Declared {
+  /** Its entry in the host's `hello`. */
+  announcement: object;
+  start: (services: Services, start: Frame<"start">) => Run;
+}
+
 export class Host<C extends Classes = Classes> {
   /** What agents have as `this.env`: the process's environment, and a namespace for each class. */
   readonly env: { [Name in keyof C]: Namespace<InstanceType<C[Name]>> } & Record<string, unknown>;
-  readonly #classes: Map<string, HostedClass>;
-  readonly #instances = new Map<number, Instance>();
+  /** @internal */
+  readonly tunnels: Tunnels;
+  readonly #classes: Map<string, Declared>;
+  readonly #instances = new Map<number, Run>();
   readonly #services: Services;
 
-  constructor(classes: C, options: HostOptions = {}) {
+  /** @param objects The classes of a project's Durable Objects, by their names in URLs. */
+  constructor(classes: C, options: HostOptions = {}, objects = new Map<string, Declared>()) {
     const { url = setting(["MUSTER_URL"]), slots } = options;
     // A pasted key brings blanks and quotes along.
     const key = (options.key ?? setting(["MUSTER_KEY"]))?.replaceAll(/^\W+|\W+$/g, "");
     if (!url?.trim()) throw new TypeError("Set MUSTER_URL to Muster's address");
     if (!key) throw new TypeError("Set MUSTER_KEY to the key of an agent");
     if (slots !== undefined && !(Number.isInteger(slots) && slots > 0)) throw new RangeError("slots must be a positive integer");
-    this.#classes = hostedClasses(classes);
+    this.#classes = new Map(objects);
+    for (const [name, hosted] of hostedClasses(classes)) {
+      this.#classes.set(name, { announcement: announce(hosted), start: (services, start) => new Instance(services, hosted, start) });
+    }
     const link = new Link({
       url: linkUrl(url.trim()),
       key,
-      hello: { library: `ts/${version}`, classes: [...this.#classes.values()].map(announce), slots },
+      hello: { library: `ts/${version}`, classes: [...this.#classes.values()].map(({ announcement }) => announcement), slots },
+      needsTunnels: objects.size > 0,
       onFrame: (frame) => this.#receive(frame),
       onLost: () => this.#lose(),
     });
+    this.tunnels = new Tunnels(link);
     const questions = new Questions(link);
     const namespaces = Object.fromEntries(Object.keys(classes).map((name) => [name, new Namespace(questions, name)]));
     this.env = { ...process.env, ...options.env, ...namespaces } as typeof this.env;
@@ -106,13 +123,14 @@ export class Host<C extends Classes = Classes> {
   #receive(frame: CountedFrame): void {
     if (frame.t === "start") this.#start(frame);
     else if (frame.t === "answer") this.#services.questions.answer(frame);
+    else if ("s" in frame) this.tunnels.receive(frame);
     else this.#instances.get(frame.i)?.receive(frame);
   }
 
   #start(start: Frame<"start">): void {
     const hosted = this.#classes.get(start.class);
     if (!hosted) return this.#services.link.send(json({ t: "done", i: start.i, n: 0, error: `This host has no class ${start.class}` }));
-    const instance = new Instance(this.#services, hosted, start);
+    const instance = hosted.start(this.#services, start);
     this.#instances.set(start.i, instance);
     instance.loaded(0);
   }
@@ -120,6 +138,7 @@ export class Host<C extends Classes = Classes> {
   #lose(): void {
     for (const instance of this.#instances.values()) instance.end("the link to Muster was lost");
     this.#services.questions.abandon(undefined, "There is no link to Muster");
+    this.tunnels.closeAll();
   }
 }
 

@@ -1,5 +1,7 @@
 // HTTP requests to an instance, as Fetch's Request and Response.
 
+import { Agent } from "./agent.js";
+import { callableOptions, findMethod } from "./callable.js";
 import type { Scope } from "./context.js";
 import { checkSize, decodeBytes, json, toBuffer } from "./encoding.js";
 import type { Frame, HeaderList } from "./frames.js";
@@ -19,15 +21,27 @@ export async function guard(instance: Instance, hook: "onBeforeConnect" | "onBef
   return result instanceof Response || result instanceof Request ? result : request;
 }
 
+/** The socket is open already, and only a code from 4000 keeps a client from coming back. */
+export const refusalCode = (status: number): number => (status >= 400 && status < 500 ? 4000 + status : 1011);
+
+/** A `fetch` that clients call as a method has nothing to do with HTTP. */
+export function fetchOf(agent: Agent): (request: Request) => Promise<Response> {
+  return (callableOptions(findMethod(agent, "fetch")) ? Agent.prototype : agent).fetch.bind(agent);
+}
+
+export function requestOf(event: Frame<"request">, { signal }: Reply): Request {
+  const body = event.method === "GET" || event.method === "HEAD" ? null : decodeBytes(event);
+  return new Request(event.url, { method: event.method, headers: toHeaders(event.headers), body, signal });
+}
+
 export async function handleRequest(event: Frame<"request">, reply: Reply, scope: Scope): Promise<void> {
   const { instance } = scope;
   try {
-    const body = event.method === "GET" || event.method === "HEAD" ? null : decodeBytes(event);
     scope.caller = event.caller ?? undefined;
-    scope.request = new Request(event.url, { method: event.method, headers: toHeaders(event.headers), body, signal: reply.signal });
+    scope.request = requestOf(event, reply);
     // Only the owner's own code sends a level, and the guard is for strangers.
     const guarded = event.level ? scope.request : await guard(instance, "onBeforeRequest", scope.request);
-    const response = guarded instanceof Response ? guarded : await instance.agent.onRequest((scope.request = guarded));
+    const response = guarded instanceof Response ? guarded : await fetchOf(instance.agent)((scope.request = guarded));
     if (!(response instanceof Response) || response.type === "error") throw new TypeError("onRequest must return a Response");
     await respond(response, reply);
   } catch (error) {
@@ -36,7 +50,7 @@ export async function handleRequest(event: Frame<"request">, reply: Reply, scope
   }
 }
 
-function headOf({ status, headers: given, type }: Response): object {
+export function headOf({ status, headers: given, type }: Response): { status: number; headers: HeaderList } {
   // `fetch` has decoded the body of a response that is passed on, but has left these as they were.
   const stale = type !== "default" && given.has("content-encoding") ? ["content-encoding", "content-length"] : [];
   const headers = [...given].filter(([name]) => !stale.includes(name));
@@ -44,9 +58,9 @@ function headOf({ status, headers: given, type }: Response): object {
   return { status, headers };
 }
 
-async function respond(response: Response, reply: Reply): Promise<void> {
+export async function respond(response: Response, reply: Reply): Promise<void> {
   // Held back for one turn of the event loop, so that a response that is complete goes out as a single frame.
-  let held: { b64?: string } | undefined = headOf(response);
+  let held: { status: number; b64?: string } | undefined = headOf(response);
   if (!response.body) return reply.done(held);
   const release = () => {
     if (held) reply.part(held);

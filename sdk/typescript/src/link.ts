@@ -6,9 +6,10 @@ import { json as readJson } from "node:stream/consumers";
 import WebSocket from "ws";
 import { encodeBatch } from "./batch.js";
 import { Deferred } from "./deferred.js";
-import { checkSize, FRAME_BYTES_MAX, json } from "./encoding.js";
+import { checkSize, json } from "./encoding.js";
 import type { CountedFrame, Frame, Incoming } from "./frames.js";
 import { Outbox } from "./outbox.js";
+import { sizesOf } from "./sizes.js";
 
 /** Both shorter than Muster's, so that an instance has ended here before it starts elsewhere. */
 const RESUME_WITHIN_MS = 1_500;
@@ -19,13 +20,15 @@ const RECONNECT_MS = { resuming: 25, first: 200, max: 2_000 };
 const OFFLINE_MAX_MS = 25_000;
 /** Muster gives busy instances 30 s, and their handlers 15 s more. */
 const DRAIN_MAX_MS = 50_000;
-const INCOMING_BYTES_MAX = 32 * 1024 * 1024;
+/** Above any frame that Muster's settings allow in practice. */
+const INCOMING_BYTES_MAX = 1024 * 1024 * 1024;
 const CLOSE = { normal: 1000, protocolError: 1002, foreignClass: 4403 };
 
 export interface LinkOptions {
   url: string;
   key: string;
   hello: object;
+  needsTunnels: boolean;
   onFrame: (frame: CountedFrame) => void;
   /** The session is over: its instances start elsewhere, and its questions get no answer. */
   onLost: () => void;
@@ -37,6 +40,7 @@ export class Refused extends Error {
 }
 
 export class Link {
+  sizes = sizesOf({});
   readonly #options: LinkOptions;
   readonly #ready = new Deferred();
   readonly #closed = new Deferred();
@@ -81,8 +85,12 @@ export class Link {
     this.#timers.heartbeat = setInterval(() => this.#heartbeat(), ACK_EVERY.ms);
   }
 
+  checked(frame: string): string {
+    return checkSize("The data, written as JSON,", frame, this.sizes.frameBytesMax);
+  }
+
   send(frame: string): void {
-    this.#outbox.push(checkSize("The data, written as JSON,", frame, FRAME_BYTES_MAX));
+    this.#outbox.push(this.checked(frame));
     this.#flushSoon();
   }
 
@@ -123,8 +131,9 @@ export class Link {
     if (!this.#welcomed || this.#socket?.readyState !== WebSocket.OPEN) return;
     const frames = this.#owesAck() ? [this.#takeAck()] : [];
     for (let frame; (frame = this.#outbox.take()) !== undefined; ) frames.push(frame);
+    if (!this.#tcp) return frames.forEach((frame) => this.#socket?.send(frame));
     // Without compression `ws` writes its own frames at once and whole, so the two do not interleave.
-    if (frames.length > 0) this.#tcp?.write(encodeBatch(frames));
+    if (frames.length > 0) this.#tcp.write(encodeBatch(frames));
   };
 
   #connect(): void {
@@ -133,13 +142,15 @@ export class Link {
     this.#socket = socket;
     this.#heardAt = performance.now();
     let failure: string | undefined;
-    socket.on("upgrade", (response) => (this.#tcp = response.socket));
+    // Bun has a `ws` of its own, which does not show its TCP socket.
+    if (!process.versions.bun) socket.on("upgrade", (response) => (this.#tcp = response.socket));
     socket.on("open", () => {
       // Any bytes are a sign of life: on a slow line one frame may take long.
       this.#tcp?.on("data", () => (this.#heardAt = performance.now()));
       socket.send(json({ t: "hello", ...hello, ...(this.#session !== undefined && { resume: this.#session, got: this.#got }) }));
     });
     socket.on("message", (data: Buffer) => {
+      if (!this.#tcp) this.#heardAt = performance.now();
       if (socket === this.#socket) this.#receive(data);
     });
     socket.on("unexpected-response", (_request, response) => {
@@ -169,7 +180,10 @@ export class Link {
     this.#options.onFrame(frame);
   }
 
-  #welcome({ session, resumed, got }: Frame<"welcome">): void {
+  #welcome(welcome: Frame<"welcome">): void {
+    const { session, resumed, got } = welcome;
+    if (this.#options.needsTunnels && !welcome.tunnels) return this.#refused("Durable Objects need all of its nodes to be upgraded");
+    this.sizes = sizesOf(welcome);
     if (!resumed && this.#session !== undefined) this.#loseSession();
     if (this.#ended) return;
     this.#stopGivingUp();

@@ -32,7 +32,7 @@ export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt"
 function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
   if (typeof content !== "string") throw new TypeError("The content of a chunk is a string");
   // Copied, since it may be sent later.
-  const chunk = JSON.parse(opaqueJson("The chunk", { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata })) as Fields;
+  const chunk = JSON.parse(opaqueJson("The chunk", { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata }, Infinity)) as Fields;
   return attempt.hasEnded ? Promise.resolve() : attempt.write({ chunk });
 }
 
@@ -52,7 +52,7 @@ async function callHandler(instance: Instance, task: Task): Promise<unknown> {
     return "type" in item && !("content" in item) ? task.part(item) : task.send(item.content as string, item as ChunkOptions);
   };
   const output = await outputOf(await instance.agent.onTask?.(task), task.signal, (item) => write(item as Part));
-  if (output !== undefined) opaqueJson("The output", output);
+  if (output !== undefined) opaqueJson("The output", output, instance.sizes.messageBytesMax);
   return output;
 }
 

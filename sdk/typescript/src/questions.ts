@@ -29,10 +29,10 @@ export class Questions {
     this.#link = link;
   }
 
-  async ask(question: Question, i?: number): Promise<unknown> {
+  async ask(question: Question, i?: number, send = (frame: string) => this.#link.send(frame)): Promise<unknown> {
     if (this.#link.ended) throw new AskError("The host is closed", false);
     const q = (this.#count += 1);
-    this.#link.send(json({ t: "ask", q, i, ...question }));
+    send(json({ t: "ask", q, i, ...question }));
     const answer = new Deferred<unknown>();
     this.#open.set(q, { answer, i });
     return answer.promise;

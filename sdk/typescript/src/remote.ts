@@ -1,6 +1,7 @@
 // Calls agents by name, wherever they run.
 
 import { randomUUID } from "node:crypto";
+import { asJson, cloneOf, unwrapResult } from "./call-values.js";
 import type { StreamingResponse } from "./calls.js";
 import { scopes } from "./context.js";
 import { decodeBytes } from "./encoding.js";
@@ -20,7 +21,7 @@ type Remote<Method> = Method extends (...args: infer Args) => infer Result
     : (...args: Args) => Promise<Awaited<Result>>
   : never;
 
-/** The methods of an agent, each asynchronous. Arguments and results travel as JSON. */
+/** The methods of an agent, each asynchronous. Arguments and results are copied by structured clone. */
 export type Stub<T = Untyped> = { [Name in keyof T as T[Name] extends (...args: never[]) => unknown ? Name : never]: Remote<T[Name]> } & {
   readonly name: string;
   readonly id: AgentId;
@@ -69,7 +70,7 @@ export class Namespace<T = Untyped> {
         // `await` and `JSON.stringify` probe for the last two.
         if (typeof method !== "string" || method in target || method === "then" || method === "toJSON") return Reflect.get(target, method);
         // In JSON a trailing `undefined` would be `null`, and override a parameter's default.
-        return (...args: unknown[]) => ask({ what: "call", method, args: args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1) });
+        return (...args: unknown[]) => call(method, args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1), ask);
       },
     }) as Stub<T>;
   }
@@ -80,6 +81,12 @@ export class Namespace<T = Untyped> {
     const asker = scope?.instance.services.questions === this.#questions ? scope.instance : this.#questions;
     return asker.ask({ ...question, class: this.#class, level: (scope?.level ?? 0) + 1 });
   }
+}
+
+async function call(method: string, args: unknown[], ask: (question: Question) => Promise<unknown>): Promise<unknown> {
+  const cloning = cloneOf(args);
+  const clone = typeof cloning === "string" ? cloning : await cloning;
+  return unwrapResult(await ask({ what: "call", method, args: clone ? asJson(args) : args, clone }));
 }
 
 async function forward(request: Request, ask: (question: Question) => Promise<unknown>): Promise<Response> {

@@ -2,15 +2,15 @@
 
 import { Deferred } from "./deferred.js";
 import { errorText, opaqueJson } from "./encoding.js";
-import type { Instance } from "./instance.js";
+import type { Run } from "./run.js";
 
 /** Bytes that a response may be ahead of its reader. */
 const AHEAD_MAX = 2 * 1024 * 1024;
 
-const valueField = (value: unknown) => (value === undefined ? "" : `,"value":${opaqueJson("The result", value)}`);
+const valueField = (value: unknown, { sizes }: Run) => (value === undefined ? "" : `,"value":${opaqueJson("The result", value, sizes.messageBytesMax)}`);
 
 export class Reply {
-  readonly #instance: Instance;
+  readonly #instance: Run;
   readonly #n: number;
   /** Made on demand: most events never ask, and one costs more than the rest of a call. */
   #controller: AbortController | undefined;
@@ -23,7 +23,7 @@ export class Reply {
 
   /** @param client The connection whose event this is. */
   constructor(
-    instance: Instance,
+    instance: Run,
     n: number,
     readonly client: number | undefined,
   ) {
@@ -48,7 +48,7 @@ export class Reply {
   }
 
   partValue(value: unknown): void {
-    if (this.isOpen) this.#instance.sendFields("part", `"n":${this.#n}${valueField(value)}`);
+    if (this.isOpen) this.#instance.sendFields("part", `"n":${this.#n}${valueField(value, this.#instance)}`);
   }
 
   done(fields: object = {}): void {
@@ -57,7 +57,7 @@ export class Reply {
   }
 
   doneValue(value: unknown): void {
-    if (!this.#done) this.#instance.sendFields("done", `"n":${this.#n}${valueField(value)}`);
+    if (!this.#done) this.#instance.sendFields("done", `"n":${this.#n}${valueField(value, this.#instance)}`);
     this.#done = true;
   }
 

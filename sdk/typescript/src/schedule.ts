@@ -38,8 +38,11 @@ export interface ScheduleCriteria {
 
 const seconds = (ms: number) => Math.floor(ms / 1_000);
 
-function toItem<T>({ id, call, payload, attempts, pause_ms, pause_max_ms }: TimerEntry): Item<T> {
-  return { id, callback: call, payload: payload as T, retry: { maxAttempts: attempts, baseDelayMs: pause_ms, maxDelayMs: pause_max_ms } };
+export const payloadOf = (entry: TimerEntry): unknown => (entry.no_payload ? undefined : entry.payload);
+
+function toItem<T>(entry: TimerEntry): Item<T> {
+  const { id, call, attempts, pause_ms, pause_max_ms } = entry;
+  return { id, callback: call, payload: payloadOf(entry) as T, retry: { maxAttempts: attempts, baseDelayMs: pause_ms, maxDelayMs: pause_max_ms } };
 }
 
 export const toQueueItem = <T>(entry: TimerEntry): QueueItem<T> => ({ ...toItem<T>(entry), createdAt: seconds(entry.at) });

@@ -57,7 +57,7 @@ export class SharedState {
   }
 
   #store(value: unknown, source: Connection | "server"): void {
-    const fields = `"value":${opaqueJson("The state", value)}${source === "server" ? "" : `,"from":${source.number}`}`;
+    const fields = `"value":${opaqueJson("The state", value, this.#instance.sizes.messageBytesMax)}${source === "server" ? "" : `,"from":${source.number}`}`;
     this.#instance.sendFields("state", fields);
     this.#value = value;
   }

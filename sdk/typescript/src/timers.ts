@@ -5,7 +5,7 @@ import type { Frame, TimerEntry } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Question } from "./questions.js";
 import { withDefaults } from "./retry.js";
-import { type ScheduleOptions, toQueueItem, toSchedule } from "./schedule.js";
+import { payloadOf, type ScheduleOptions, toQueueItem, toSchedule } from "./schedule.js";
 
 const runOf = ({ id, at }: TimerEntry) => `${at} ${id}`;
 
@@ -88,7 +88,7 @@ export class Timers {
     const { entry } = event;
     const { agent } = this.#instance;
     try {
-      await requireMethod(agent, entry.call).call(agent, entry.payload, entry.queue ? toQueueItem(entry) : toSchedule(entry));
+      await requireMethod(agent, entry.call).call(agent, payloadOf(entry), entry.queue ? toQueueItem(entry) : toSchedule(entry));
       this.#finish(event);
     } catch (error) {
       if (event.last) {

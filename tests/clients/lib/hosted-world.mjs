@@ -45,7 +45,14 @@ export class World {
 
   /** Starts a host; the latest is `hosting`. */
   async host(file, options) {
-    const hosting = await Hosting.start(this.server, this.agent, { file, ...options });
+    return this.#keep(await Hosting.start(this.server, this.agent, { file, ...options }));
+  }
+
+  async hostProject(folder, options) {
+    return this.#keep(await Hosting.startProject(this.server, this.agent, folder, options));
+  }
+
+  #keep(hosting) {
     this.atEnd(() => hosting.kill());
     this.hosting = hosting;
     return hosting;

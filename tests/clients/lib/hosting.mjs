@@ -8,7 +8,7 @@ import WebSocket from "ws";
 import { until } from "./server.mjs";
 
 const here = path.dirname(fileURLToPath(import.meta.url));
-const library = path.join(here, "../../../sdk/typescript/dist/cli.js");
+export const library = path.join(here, "../../../sdk/typescript/dist/cli.js");
 
 /** A process with the agents of a file in tests/clients/hosted, or any `command` that prints "hosting …" when it is ready. */
 export class Hosting {
@@ -34,6 +34,15 @@ export class Hosting {
       throw error;
     });
     return hosting;
+  }
+
+  /** The project in a folder, with its own port at `url`. */
+  static startProject(server, agent, cwd, { port = 0, runtime = process.execPath, ...options } = {}) {
+    return Hosting.start(server, agent, { command: [runtime, library, "--listen", String(port)], cwd, ...options });
+  }
+
+  get url() {
+    return /^serving (\S+)/m.exec(this.logs)[1];
   }
 
   signal(name) {

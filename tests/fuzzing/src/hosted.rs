@@ -5,6 +5,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::client::{self, Said};
 use muster_protocol::hosted::frame::{self, Asked, FromHost, InstanceFrame};
 use muster_protocol::hosted::names;
+use muster_protocol::hosted::sizes::Sizes;
 use muster_protocol::hosted::storage::Command;
 use muster_protocol::hosted::timer::Timer;
 use serde::de::IgnoredAny;
@@ -28,7 +29,7 @@ pub fn hosted(data: &[u8]) {
         }
         Some(Said::Resume { .. }) | None => {}
     }
-    match frame::read(text) {
+    match frame::read(text, Sizes::OF_OLDER_NODES) {
         Ok(FromHost::Of(_, InstanceFrame::State { value, .. })) => is_read_again(value),
         Ok(FromHost::Of(_, InstanceFrame::Ask(_, Asked::Store(Command::Schedule(wish))))) => {
             let Ok(timer) = Timer::new(*wish, Timestamp::from_unix_ms(1_764_000_000_123), "t".into()) else {

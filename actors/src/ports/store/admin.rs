@@ -1,10 +1,11 @@
 //! The store's part of the console's lists and figures.
 
 use async_trait::async_trait;
-use muster_protocol::admin::stored::StoredRow;
+use muster_protocol::admin::stored::{InstanceRow, StoredRow};
 use muster_protocol::admin::{AgentRef, Backlog, Filter, StoredList};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::hosted::names::Key;
 
 use super::{Page, PageRequest, StoreResult};
 
@@ -32,4 +33,6 @@ pub trait AdminStore: Send + Sync + 'static {
     async fn agent_names(&self, agents: Vec<AgentId>, user: Option<UserId>) -> StoreResult<Vec<AgentRef>>;
     /// The ids of a user's agents and apps.
     async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>>;
+    /// `None` if there is no such instance, or its class is not this user's.
+    async fn instance_row(&self, key: Key, user: Option<UserId>) -> StoreResult<Option<InstanceRow>>;
 }

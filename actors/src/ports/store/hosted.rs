@@ -51,6 +51,10 @@ pub trait HostedStore: Send + Sync + 'static {
     async fn tidy_instance(&self, key: Key, epoch: u64) -> StoreResult<()>;
     /// Deletes an instance with its state, pages and timers.
     async fn delete_instance(&self, key: Key, epoch: u64) -> StoreResult<()>;
+    /// Like `delete_instance`, whoever has claimed it.
+    async fn remove_instance(&self, key: Key) -> StoreResult<()>;
+    /// An instance's SQLite file.
+    async fn instance_database(&self, key: Key) -> StoreResult<Vec<u8>>;
     /// Stores a timer, replacing any with the same id. Returns it, or the existing timer that it duplicates.
     async fn set_timer(&self, key: Key, epoch: u64, set: NewTimer) -> StoreResult<Timer>;
     /// A page of an instance's timers in firing order, or only the one with `id`.

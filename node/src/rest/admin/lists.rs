@@ -3,8 +3,8 @@
 use muster_actors::ports::store::{Page, PageRequest};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
 use muster_protocol::admin::stored::{
-    AgentRow, AppKeyRow, AppRow, BalanceRow, KeyRow, MessageRow, NegotiationRow, PaymentChannelRow, QueueRow,
-    TaskRow, TransactionRow, WebhookRow,
+    AgentRow, AppKeyRow, AppRow, BalanceRow, InstanceRow, KeyRow, MessageRow, NegotiationRow,
+    PaymentChannelRow, QueueRow, TaskRow, TransactionRow, WebhookRow,
 };
 use muster_protocol::admin::{self, Filter, Listing, Overview, Typed};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -110,6 +110,8 @@ endpoints! {
     queues: "/api/v1/admin/queues", QUEUES, QueueRow;
     /// Lists the connections of all nodes, newest first. A user's token lists those of their tokens, agents and apps.
     connections: "/api/v1/admin/connections", CONNECTIONS, ConnectionRow;
+    /// Lists the instances of hosted agents, by class and name. A user's token lists those of their classes.
+    instances: "/api/v1/admin/instances", INSTANCES, InstanceRow;
     /// Lists messages, newest first. A user's token lists those of their agents.
     messages: "/api/v1/admin/messages", MESSAGES, MessageRow;
     /// Lists negotiations, newest first. A user's token lists those of their agents.

@@ -3,6 +3,7 @@
 
 pub mod actions;
 pub mod administrator;
+pub mod instances;
 pub mod lists;
 
 use muster_cluster::links::status::Status;

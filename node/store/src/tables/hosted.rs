@@ -77,6 +77,14 @@ impl HostedStore for SqlStore {
         self.write(async move |sql| instances::delete(sql, &key, epoch).await).await
     }
 
+    async fn remove_instance(&self, key: Key) -> StoreResult<()> {
+        self.write(async move |sql| instances::remove(sql, &key).await).await
+    }
+
+    async fn instance_database(&self, key: Key) -> StoreResult<Vec<u8>> {
+        self.read(async move |sql| instances::database(sql, &key).await).await
+    }
+
     async fn set_timer(&self, key: Key, epoch: u64, set: NewTimer) -> StoreResult<Timer> {
         self.write(async move |sql| timers::set(sql, &key, epoch, &set).await).await
     }

@@ -5,17 +5,22 @@ use smol_str::SmolStr;
 
 use super::reading::body;
 use crate::base::json::Json;
+use crate::hosted::LEVELS_MAX;
 use crate::hosted::event::{Event, Headers, Request};
 use crate::hosted::names::{self, Key};
 use crate::hosted::relay::Inquiry;
+use crate::hosted::sizes::Sizes;
 use crate::hosted::storage::Command;
-use crate::hosted::{BODY_BYTES_MAX, LEVELS_MAX, MESSAGE_BYTES_MAX};
+
+const PROPS_BYTES_MAX: usize = 1024 * 1024;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Asked {
     Agent(Box<Call>),
     /// An operation on the instance's storage.
     Store(Command),
+    /// Answered once all earlier changes are stored.
+    Sync,
     /// An invalid request, with the reason. The agent's code is at fault, so the link stays open.
     Wrongly(String),
 }
@@ -37,6 +42,7 @@ struct Flat {
     props: Option<Json>,
     method: SmolStr,
     args: Option<Json>,
+    clone: Option<String>,
     level: u8,
     url: String,
     headers: Headers,
@@ -46,11 +52,11 @@ struct Flat {
     skip: u32,
 }
 
-pub(super) fn read(text: &str) -> Asked {
-    try_read(text).unwrap_or_else(Asked::Wrongly)
+pub(super) fn read(text: &str, sizes: Sizes) -> Asked {
+    try_read(text, sizes).unwrap_or_else(Asked::Wrongly)
 }
 
-fn try_read(text: &str) -> Result<Asked, String> {
+fn try_read(text: &str, sizes: Sizes) -> Result<Asked, String> {
     let flat: Flat = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let Flat { method, url, headers, props, .. } = flat;
     let level = flat.level.max(1);
@@ -61,7 +67,7 @@ fn try_read(text: &str) -> Result<Asked, String> {
         "wake" => Event::Wake,
         "call" => {
             let args = flat.args.filter(|args| args.as_bytes().starts_with(b"[")).ok_or("args is a list")?;
-            Event::AgentCall { from: SmolStr::default(), level, method, args }
+            Event::AgentCall { from: SmolStr::default(), level, method, args, clone: flat.clone }
         }
         "request" => {
             let body = body(flat.text, flat.b64)?.unwrap_or_default();
@@ -73,16 +79,16 @@ fn try_read(text: &str) -> Result<Asked, String> {
         }
         "schedules" => return Ok(Asked::Store(Command::Schedules(flat.id, flat.skip))),
         "cancel" => return Ok(Asked::Store(Command::Cancel(flat.id.ok_or("id is missing")?))),
+        "sync" => return Ok(Asked::Sync),
         "delete" => return Ok(Asked::Store(Command::Delete)),
         other => return Err(format!("the server cannot be asked for {other:.100}")),
     };
     if level > LEVELS_MAX {
         return Err(format!("agents call each other {LEVELS_MAX} levels deep at most"));
     }
-    if event.weight() > BODY_BYTES_MAX
-        || props.as_ref().is_some_and(|props| props.as_bytes().len() > MESSAGE_BYTES_MAX)
-    {
-        return Err("another agent is given 2 MiB at most, and props of 1 MiB".into());
+    let most = sizes.body_bytes_max();
+    if event.weight() > most || props.as_ref().is_some_and(|props| props.as_bytes().len() > PROPS_BYTES_MAX) {
+        return Err(format!("another agent is given {most} bytes at most, and props of 1 MiB"));
     }
     let class = names::class(&flat.class).ok_or(names::CLASS_RULE)?;
     let name = names::instance(&flat.name).ok_or(names::INSTANCE_RULE)?;

@@ -34,6 +34,8 @@ struct EventFrame<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     from: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    clone: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     level: Option<u8>,
     #[serde(skip_serializing_if = "Option::is_none")]
     event: Option<&'a str>,
@@ -90,7 +92,8 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
             frame.method = Some(method);
             frame.args = Some(args);
         }
-        Event::AgentCall { from, level, method, args } => {
+        Event::AgentCall { from, level, method, args, clone } => {
+            frame.clone = clone.as_deref();
             frame.t = "call";
             (frame.from, frame.level) = (Some(from.as_str()), Some(*level));
             (frame.method, frame.args) = (Some(method.as_str()), Some(args));
@@ -104,7 +107,7 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
         Event::Notice(event, payload) => {
             (frame.t, frame.event, frame.payload) = ("notice", Some(event.as_str()), Some(payload))
         }
-        Event::Wake => frame.t = "wake",
+        Event::Wake | Event::Deleted => frame.t = "wake",
         Event::Closed(closed) => {
             frame.t = "closed";
             frame.code = Some(closed.code);

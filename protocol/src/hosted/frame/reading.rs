@@ -8,13 +8,12 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
-use super::{Class, Decision, FromHost, Given, Head, Hello, InstanceFrame, To, asked};
+use super::{Class, Decision, FromHost, Given, Head, Hello, InstanceFrame, To, TunnelFrame, asked};
 use crate::base::json::{Json, given, without_lone_surrogates};
 use crate::hosted::event::{Body, Headers};
+use crate::hosted::sizes::Sizes;
 use crate::hosted::storage::Pages;
-use crate::hosted::{
-    CONNECTION_STATE_BYTES_MAX, MESSAGE_BYTES_MAX, PAGE_BYTES, PAGES_MAX, TAG_CHARS_MAX, TAGS_MAX, names,
-};
+use crate::hosted::{CONNECTION_STATE_BYTES_MAX, PAGE_BYTES, TAG_CHARS_MAX, TAGS_MAX, names};
 use crate::wire::websocket::close_code::may_be_received;
 
 #[derive(Default, Deserialize)]
@@ -25,6 +24,7 @@ struct Flat<'a> {
     n: Option<u64>,
     c: Option<u64>,
     q: Option<u64>,
+    s: Option<u64>,
     got: u64,
     classes: Vec<Class>,
     slots: Option<usize>,
@@ -52,10 +52,19 @@ struct Flat<'a> {
     more: bool,
 }
 
+/// Not part of `Flat`: an `ask` has the same fields, and a wrong one there must not end the link.
+#[derive(Deserialize)]
+struct Opening {
+    class: SmolStr,
+    name: SmolStr,
+    id: SmolStr,
+}
+
 /// Maximum instances per host.
 const SLOTS_MAX: usize = 10_000;
 /// Maximum classes per host.
 const CLASSES_MAX: usize = 100;
+const REASON_BYTES_MAX: usize = 1_024;
 
 /// A message or body, which is text or Base64.
 pub(super) fn body(text: Option<SmolStr>, coded: Option<String>) -> Result<Option<Body>, &'static str> {
@@ -117,10 +126,35 @@ impl Flat<'_> {
         Ok(Decision { tags: self.tags.take(), readonly: self.readonly, protocol: self.protocol, state })
     }
 
-    fn pages(&self) -> Result<Pages, String> {
+    fn message(&mut self, sizes: Sizes) -> Result<Body, String> {
+        let body = self.body()?.ok_or("text or b64 is missing")?;
+        within("a message", body.as_bytes().len(), sizes.message_bytes_max)?;
+        Ok(body)
+    }
+
+    fn tunnel(mut self, text: &str, sizes: Sizes) -> Result<FromHost, String> {
+        let frame = match self.t {
+            "tunnel_open" => {
+                let Opening { class, name, id } =
+                    serde_json::from_str(text).map_err(|error| error.to_string())?;
+                let class = names::class(&class).ok_or(names::CLASS_RULE)?;
+                let name = names::instance(&name).ok_or(names::INSTANCE_RULE)?;
+                within("an id", id.len(), TAG_CHARS_MAX)?;
+                TunnelFrame::Open { key: names::Key { class, name }, id }
+            }
+            "tunnel_send" => TunnelFrame::Send(self.message(sizes)?),
+            _ => {
+                within("a reason", self.reason.len(), REASON_BYTES_MAX)?;
+                TunnelFrame::Close { code: self.code.unwrap_or(1000), reason: self.reason }
+            }
+        };
+        Ok(FromHost::Tunnel(self.s.ok_or("s is missing")?, frame))
+    }
+
+    fn pages(&self, most: usize) -> Result<Pages, String> {
         let size = self.size.ok_or("size is missing")?;
-        if size > PAGES_MAX {
-            return Err(format!("a database has {PAGES_MAX} pages at most"));
+        if size as usize > most {
+            return Err(format!("a database has {most} pages at most"));
         }
         let page = |(number, coded): (&u32, &String)| {
             let page = BASE64.decode(coded).ok().filter(|page| page.len() == PAGE_BYTES && *number < size);
@@ -131,34 +165,35 @@ impl Flat<'_> {
 }
 
 /// Parses a frame, or says why it is invalid.
-pub fn read(text: &str) -> Result<FromHost, String> {
+pub fn read(text: &str, sizes: Sizes) -> Result<FromHost, String> {
     // JavaScript emits lone surrogates, which Rust strings cannot hold.
-    read_exactly(text).or_else(|_| read_exactly(&without_lone_surrogates(text)))
+    read_exactly(text, sizes).or_else(|_| read_exactly(&without_lone_surrogates(text), sizes))
 }
 
-fn read_exactly(text: &str) -> Result<FromHost, String> {
+fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
     let mut flat: Flat<'_> = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let spoken = match flat.t {
         "hello" => return flat.hello().map(FromHost::Hello),
         "ack" => return Ok(FromHost::Ack(flat.got)),
         "drain" => return Ok(FromHost::Drain),
+        "tunnel_open" | "tunnel_send" | "tunnel_close" => return flat.tunnel(text, sizes),
         "ask" => {
             let (question, asked) =
-                (flat.q.ok_or("q is missing")?, asked::read(&without_lone_surrogates(text)));
+                (flat.q.ok_or("q is missing")?, asked::read(&without_lone_surrogates(text), sizes));
             if flat.i.is_none() {
                 return Ok(FromHost::Ask(question, asked));
             }
             InstanceFrame::Ask(question, asked)
         }
-        _ => spoken(&mut flat)?,
+        _ => spoken(&mut flat, sizes)?,
     };
     Ok(FromHost::Of(flat.i.ok_or("i is missing")?, spoken))
 }
 
-fn spoken(flat: &mut Flat<'_>) -> Result<InstanceFrame, String> {
+fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
     Ok(match flat.t {
         "connection" => InstanceFrame::Connection(flat.c.ok_or("c is missing")?, flat.decision()?),
-        "pages" => InstanceFrame::Pages { pages: flat.pages()?, more: flat.more },
+        "pages" => InstanceFrame::Pages { pages: flat.pages(sizes.pages_max())?, more: flat.more },
         "send" => {
             let to = flat.to.ok_or("to is missing")?.get();
             let to = match to.parse() {
@@ -166,13 +201,11 @@ fn spoken(flat: &mut Flat<'_>) -> Result<InstanceFrame, String> {
                 Err(_) if to == "\"*\"" => To::All { except: std::mem::take(&mut flat.except) },
                 Err(_) => return Err("to is the number of a connection, or \"*\"".into()),
             };
-            let body = flat.body()?.ok_or("text or b64 is missing")?;
-            within("a message", body.as_bytes().len(), MESSAGE_BYTES_MAX)?;
-            InstanceFrame::Send { to, body }
+            InstanceFrame::Send { to, body: flat.message(sizes)? }
         }
         "state" => {
             let value = flat.value.ok_or("value is missing")?;
-            within("a state", value.get().len(), MESSAGE_BYTES_MAX)?;
+            within("a state", value.get().len(), sizes.message_bytes_max)?;
             InstanceFrame::State { value: Json::from_raw(value), from: flat.from }
         }
         "close" => InstanceFrame::Close {

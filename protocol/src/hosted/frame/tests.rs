@@ -4,6 +4,11 @@ use serde_json::json;
 
 use super::*;
 use crate::hosted::edge::Profile;
+use crate::hosted::sizes::Sizes;
+
+fn read(text: &str) -> Result<FromHost, String> {
+    super::read(text, Sizes::OF_OLDER_NODES)
+}
 
 #[test]
 fn half_a_character_and_a_code_that_cannot_be_sent_end_no_link() {

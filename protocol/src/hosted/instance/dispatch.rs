@@ -6,11 +6,11 @@ use super::queue::{Source, Waiting};
 use super::{Doubt, Effect, Instance, Phase};
 use crate::base::json::Json;
 use crate::base::node_key::NodeKey;
-use crate::hosted::FRAME_BYTES_MAX;
 use crate::hosted::client::{self, Said};
 use crate::hosted::event::{Body, Event};
 use crate::hosted::frame::{self, Access, ToHost};
 use crate::hosted::relay::{Failure, HostOrder, Part, Relayed, ToEdge, Visit};
+use crate::hosted::sizes::Sizes;
 use crate::hosted::timer::Timer;
 use crate::wire::websocket::CloseCode;
 
@@ -44,6 +44,11 @@ impl Instance {
                 if self.is_full() && self.paused.insert(number) {
                     self.tell_edge(number, ToEdge::Pause(true));
                 }
+            }
+            Visit::Ask(number, inquiry) if inquiry.event == Event::Deleted && self.is_owner => {
+                self.dismiss_deleted();
+                self.abandon_start();
+                self.respond(&Source::Asker(node, number), Part::End);
             }
             Visit::Ask(number, _) if self.is_full() => {
                 let refusal = Part::Failed(Failure::NotRun, "too much waits for this agent".into());
@@ -118,7 +123,10 @@ impl Instance {
             && self.run.held.bytes() < self.limits.hosted_queue_bytes_max
             && !self.is_holding_back();
         // A handler waiting for another agent frees its slot, since that agent may call back.
-        let most = self.limits.hosted_events_per_instance_max.saturating_add(self.run.calls);
+        let most = self
+            .limits
+            .hosted_events_per_instance_max
+            .saturating_add(self.run.calls + self.run.streaming.len());
         while may && self.run.sent.len() < most {
             let Some(waiting) = self.queue.pop() else { return };
             match waiting.source {
@@ -191,9 +199,9 @@ impl Instance {
         };
         self.run.numbers += 1;
         let frame = frame::event(self.start(), self.run.numbers, client, &waiting.event, waiting.again);
-        if frame.as_bytes().len() + ENVELOPE_BYTES > FRAME_BYTES_MAX {
-            let problem =
-                format!("as JSON, this is over the {FRAME_BYTES_MAX} bytes that a hosted agent can receive");
+        let most = Sizes::of(&self.limits).frame_bytes_max();
+        if frame.as_bytes().len() + ENVELOPE_BYTES > most {
+            let problem = format!("as JSON, this is over the {most} bytes that a hosted agent can receive");
             return self.refuse(&waiting, Failure::TooLarge, problem.into());
         }
         self.order(HostOrder::Event(frame));

@@ -15,7 +15,8 @@ impl Instance {
     pub(super) fn act(&mut self, spoken: InstanceFrame) {
         match spoken {
             InstanceFrame::Connection(number, decision) => self.decide(number, decision),
-            InstanceFrame::Send { body: Body::Text(text), .. } if client::crashes_clients(&text) => {}
+            InstanceFrame::Send { body: Body::Text(text), .. }
+                if client::crashes_clients(&text) && !self.class_is(|class| class.raw) => {}
             InstanceFrame::Send { to: To::One(number), body } => self.write(&[number], &body),
             InstanceFrame::Send { to: To::All { except }, body } => {
                 let greeted = self.clients.iter().filter(|(_, client)| client.profile.is_greeted);
@@ -34,12 +35,14 @@ impl Instance {
             InstanceFrame::Part { event, given } => self.pass_on(event, given),
             InstanceFrame::Done { event: 0, result } => self.started(result.is_ok()),
             InstanceFrame::Done { event, result } => {
+                self.run.streaming.remove(&event);
                 if let Some(sent) = self.run.sent.remove(&event) {
                     self.done(&sent, result);
                 }
                 if self.run.sent.is_empty() {
                     // An emptied B-tree keeps its root node, which is larger than the rest of an idle instance.
                     self.run.sent.clear();
+                    self.run.streaming.clear();
                 }
             }
             InstanceFrame::Idle => {
@@ -47,6 +50,7 @@ impl Instance {
                     self.stop(StopReason::Idle);
                 }
             }
+            InstanceFrame::Stopped if self.run.phase == Phase::Lost => self.lose_start(),
             InstanceFrame::Stopped => self.end_start(),
             InstanceFrame::Ask(question, asked) => self.asked(question, asked),
         }
@@ -64,6 +68,7 @@ impl Instance {
             }
             // Reached only after deletion; otherwise the command went to the store.
             Asked::Store(_) => "this agent was deleted".to_owned().into(),
+            Asked::Sync => return self.tell(&ToHost::answer(question, &Ok(None))),
             Asked::Wrongly(why) => why.into(),
         };
         self.tell(&ToHost::answer(question, &Err(problem)));
@@ -79,6 +84,7 @@ impl Instance {
         profile.protocol = decision.protocol.unwrap_or(profile.protocol);
         profile.state = decision.state.or_else(|| profile.state.take());
         (profile.again, profile.raw) = (placement.class.again, placement.class.raw);
+        profile.reset = placement.class.reset;
         if !std::mem::replace(&mut profile.is_greeted, true) && profile.protocol && !profile.raw {
             if placement.class.identity {
                 let identity = client::identity(&self.key.class, &self.key.name, self.run.state.is_some());
@@ -93,6 +99,9 @@ impl Instance {
     /// Forwards an event's partial output.
     fn pass_on(&mut self, event: u64, given: Given) {
         let Some(sent) = self.run.sent.get(&event) else { return };
+        if self.run.streaming.len() < self.limits.hosted_connections_max {
+            self.run.streaming.insert(event);
+        }
         let source = sent.source.clone();
         let parts = match (&sent.event, &source) {
             (Event::Call { id, .. }, Source::Client(number, _)) => {

@@ -64,7 +64,7 @@ impl Instance {
         // The host may still be running: it may be slow, or its node's message was lost.
         self.tell(&ToHost::Stop { i: self.start(), why: StopReason::Moved, ms: 0 });
         if self.run.held.is_empty() {
-            return self.end_start();
+            return self.lose_start();
         }
         self.run.phase = Phase::Lost;
         self.run.held.push(InstanceFrame::Stopped, 0);
@@ -73,8 +73,20 @@ impl Instance {
     /// Discards the host's pending frames. The stored state may now differ from the clients'.
     pub(super) fn abandon_start(&mut self) {
         self.tell(&ToHost::Stop { i: self.start(), why: StopReason::Moved, ms: 0 });
-        self.end_start();
+        self.lose_start();
         self.doubt = Doubt::Raised;
+    }
+
+    /// Ends a start that the host has not ended itself.
+    pub(super) fn lose_start(&mut self) {
+        if self.run.phase != Phase::Claiming && self.class_is(|class| class.reset) {
+            let open =
+                self.clients.iter().filter(|(_, client)| client.profile.is_greeted && !client.is_closed);
+            for number in open.map(|(number, _)| *number).collect::<Vec<_>>() {
+                self.close(number, 1012, client::MESSAGE_LOST);
+            }
+        }
+        self.end_start();
     }
 
     /// Unfinished events on the host count as interrupted: their handlers may have partly run.

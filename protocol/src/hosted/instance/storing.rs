@@ -9,6 +9,7 @@ use super::{Doubt, Instance, Phase};
 use crate::base::idempotency;
 use crate::base::idempotency::Hash;
 use crate::base::json::Json;
+use crate::hosted::client::LARGE_STATE_BYTES;
 use crate::hosted::event::Event;
 use crate::hosted::frame::{Asked, InstanceFrame, StopReason, ToHost};
 use crate::hosted::relay::Failure;
@@ -47,8 +48,22 @@ impl Held {
             *pages = std::mem::take(&mut self.partial);
             bytes = bytes.max(pages.put.len() * crate::hosted::PAGE_BYTES);
         }
+        if matches!(spoken, InstanceFrame::State { from: None, .. }) {
+            self.drop_superseded_state();
+        }
         self.bytes += bytes;
         self.frames.push_back((spoken, bytes));
+    }
+
+    fn drop_superseded_state(&mut self) {
+        let is_large_state = |(frame, bytes): &mut (InstanceFrame, usize)| {
+            matches!(frame, InstanceFrame::State { .. }) && *bytes > LARGE_STATE_BYTES
+        };
+        if self.frames.len() > self.saving + self.saved
+            && let Some((_, bytes)) = self.frames.pop_back_if(is_large_state)
+        {
+            self.bytes -= bytes;
+        }
     }
 
     fn pop(&mut self) -> Option<InstanceFrame> {
@@ -181,16 +196,20 @@ impl Instance {
     }
 
     fn deleted(&mut self) {
-        const WHY: &str = "the agent was deleted";
         (self.run.is_deleted, self.run.state) = (true, None);
+        self.dismiss_deleted();
+        if matches!(self.run.phase, Phase::Starting | Phase::Awake) {
+            self.stop(StopReason::Deleted);
+        }
+    }
+
+    pub(super) fn dismiss_deleted(&mut self) {
+        const WHY: &str = "the agent was deleted";
         self.dismiss_all(1001, WHY);
         let void = self.queue.extract(|waiting| {
             matches!((&waiting.source, &waiting.event), (Source::Client(..), _) | (_, Event::Timer(_)))
         });
         void.iter().for_each(|waiting| self.refuse(waiting, Failure::NotRun, WHY.into()));
-        if matches!(self.run.phase, Phase::Starting | Phase::Awake) {
-            self.stop(StopReason::Deleted);
-        }
     }
 
     /// Sends the state to stale clients, first reading it from the store if it is in doubt or not loaded.

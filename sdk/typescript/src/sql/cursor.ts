@@ -1,17 +1,23 @@
 // The rows of a query.
 
+import type { QueryResult } from "./statement.js";
+
 export type SqlValue = string | number | bigint | ArrayBuffer | null;
-export type SqlBinding = SqlValue | boolean | Uint8Array | undefined;
+export type SqlBinding = SqlValue | boolean | ArrayBufferView | undefined;
 export type SqlRow = Record<string, SqlValue>;
 
 export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
+  readonly columnNames: string[];
+  /** An estimate: the rows that were returned, or scanned without an index. */
+  readonly rowsRead: number;
+  /** Without entries of indexes. */
+  readonly rowsWritten: number;
   readonly #rows: IterableIterator<SqlValue[]>;
 
-  constructor(
-    readonly columnNames: string[],
-    rows: SqlValue[][],
-    readonly rowsWritten: number,
-  ) {
+  constructor({ columnNames, rows, rowsRead, rowsWritten }: QueryResult) {
+    this.columnNames = columnNames;
+    this.rowsRead = rowsRead;
+    this.rowsWritten = rowsWritten;
     this.#rows = rows.values();
   }
 
@@ -32,7 +38,7 @@ export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
   /** Throws unless there is exactly one row. */
   one(): Row {
     const rows = this.toArray();
-    if (rows.length !== 1) throw new Error(`Expected one row, but the query has ${rows.length}`);
+    if (rows.length !== 1) throw new Error(`Expected exactly one result from SQL query, but got ${rows.length === 0 ? "no" : "multiple"} results.`);
     return rows[0]!;
   }
 

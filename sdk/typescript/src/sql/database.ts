@@ -3,8 +3,11 @@
 import type { Database as Handle } from "@sqlite.org/sqlite-wasm";
 import { errorText } from "../encoding.js";
 import { type SqlBinding, SqlCursor } from "./cursor.js";
-import { isInTransaction, openDatabase } from "./engine.js";
+import { exitIfTrapped, isInTransaction, openDatabase, restricted } from "./engine.js";
 import { PageFile } from "./page-file.js";
+import { type Bindable, query } from "./statement.js";
+
+const BEGIN = "SAVEPOINT _cf_work";
 
 export class SqlError extends Error {
   override name = "SqlError";
@@ -17,57 +20,147 @@ export class SqlError extends Error {
   }
 }
 
-/** The binding takes every whole number for a 64-bit integer, and would wrap a larger one around. Columns convert its text. */
-const bindable = (value: SqlBinding) => (typeof value === "number" && Number.isFinite(value) && Math.abs(value) >= 2 ** 63 ? value.toExponential() : (value ?? null));
+/**
+ * An `object` has exactly the SQL of a Durable Object. An `agent` of this library also has bigints, booleans as 0 and 1, and
+ * `BEGIN … COMMIT` within one query.
+ */
+export type Dialect = "agent" | "object";
+
+function bindable(value: SqlBinding, dialect: Dialect): Bindable {
+  if (value === undefined || value === null) return null;
+  // A TEXT column would keep only 15 digits of a float.
+  if (dialect === "agent" && Number.isSafeInteger(value) && Math.abs(value as number) >= 1e15) return BigInt(value as number);
+  if (typeof value === "string" || typeof value === "number" || value instanceof ArrayBuffer || ArrayBuffer.isView(value)) return value;
+  if (dialect === "object" && typeof value !== "bigint") return String(value);
+  if (typeof value === "boolean") return BigInt(value);
+  if (dialect === "agent" && typeof value === "bigint" && BigInt.asIntN(64, value) === value) return value;
+  throw new TypeError(`This ${typeof value} cannot be bound`);
+}
 
 export class Database {
   readonly file = new PageFile();
+  readonly #dialect: Dialect;
   readonly #onChange: () => void;
   #handle: Handle | undefined;
   #depth = 0;
+  readonly #afterTransaction: (() => void)[] = [];
+  /** Those of this library that are known to exist. */
+  readonly #tables = new Set<string>();
 
-  /** @param onChange Called once the code that committed something has yielded. */
-  constructor(onChange: () => void) {
+  /** @param onChange Called at the first commit since the file's changes were taken. */
+  constructor(
+    dialect: Dialect,
+    readonly bytesMax: number,
+    onChange: () => void,
+  ) {
+    this.#dialect = dialect;
     this.#onChange = onChange;
   }
 
+  /** Runs a query of the user's code. */
   exec<Row>(sql: string, bindings: SqlBinding[] = []): SqlCursor<Row> {
-    const handle = (this.#handle ??= openDatabase(this.file));
+    try {
+      return this.#run(String(sql), bindings.map((value) => bindable(value, this.#dialect)), this.#dialect === "object");
+    } catch (error) {
+      throw this.#dialect === "agent" ? new SqlError(sql, error) : error;
+    }
+  }
+
+  /** Runs a query of this library. */
+  run<Row>(sql: string, ...bindings: Bindable[]): SqlCursor<Row> {
+    return this.#run(sql, bindings, false);
+  }
+
+  #run<Row>(sql: string, bindings: Bindable[], isRestricted: boolean): SqlCursor<Row> {
+    // Muster would end the whole link at the first change.
+    if (this.file.bytes > this.bytesMax) throw new Error("The database is larger than limits.hosted_database_bytes_max");
+    const handle = (this.#handle ??= openDatabase(this.file, this.bytesMax));
+    // After some errors, such as a full database, SQLite has rolled back by itself.
+    if (this.#depth > 0 && !isInTransaction(handle)) throw new Error("An earlier error has rolled the transaction back");
     const wasChanged = this.file.isChanged;
     try {
-      const columnNames: string[] = [];
-      const changesBefore = handle.changes(true);
-      const rows = handle.exec({ sql, bind: bindings.map(bindable), columnNames, rowMode: "array", returnValue: "resultRows" });
+      const work = () => query(handle.pointer!, sql, bindings, this.#dialect === "agent");
+      const result = isRestricted ? restricted(work) : work();
       // Other handlers would write into it, and confirm to their clients what is not committed.
-      if (this.#depth === 0 && isInTransaction(handle)) throw new Error("a transaction cannot stay open; use ctx.storage.transactionSync()");
-      const values = rows.map((row) => row.map((value) => (ArrayBuffer.isView(value) ? (value.buffer as ArrayBuffer) : value)));
-      return new SqlCursor(columnNames, values, handle.changes(true) - changesBefore);
+      if (this.#depth === 0 && sql !== BEGIN && isInTransaction(handle)) throw new Error("a transaction cannot stay open; use ctx.storage.transactionSync()");
+      return new SqlCursor(result);
     } catch (error) {
+      exitIfTrapped(error);
       if (this.#depth === 0 && isInTransaction(handle)) handle.exec("ROLLBACK");
-      throw new SqlError(sql, error);
+      throw error;
     } finally {
-      if (!wasChanged && this.file.isChanged) queueMicrotask(this.#onChange);
+      if (!wasChanged && this.file.isChanged) this.#onChange();
     }
+  }
+
+  /** Whether a table of this library exists. Reading creates none, so an instance that only reads stores nothing. */
+  hasTable(name: string): boolean {
+    if (this.file.bytes === 0 && this.#depth === 0) return false;
+    if (!this.#tables.has(name) && !this.run("SELECT 1 FROM sqlite_schema WHERE name = ?", name).next().done) this.#tables.add(name);
+    return this.#tables.has(name);
+  }
+
+  createTable(name: string, definition: string): void {
+    if (!this.hasTable(name)) this.run(`CREATE TABLE ${name} ${definition}`);
+  }
+
+  get isInTransaction(): boolean {
+    return this.#depth > 0;
+  }
+
+  afterTransaction(work: () => void): void {
+    this.#afterTransaction.push(work);
+  }
+
+  /** Transactions nest. Each ends with `rollBack`, or with a `commit` that succeeds. */
+  begin(): void {
+    this.run(BEGIN);
+    this.#depth += 1;
+  }
+
+  commit(): void {
+    this.run("RELEASE _cf_work");
+    this.#setDepth(this.#depth - 1);
+  }
+
+  rollBack(): void {
+    if (this.#depth === 0) return;
+    if (this.#handle && isInTransaction(this.#handle)) this.run(this.#depth === 1 ? "ROLLBACK" : "ROLLBACK TO _cf_work; RELEASE _cf_work");
+    this.#tables.clear();
+    this.#setDepth(this.#depth - 1);
+  }
+
+  #setDepth(depth: number): void {
+    this.#depth = depth;
+    if (depth === 0) for (const work of this.#afterTransaction.splice(0)) work();
   }
 
   transaction<T>(work: () => T): T {
-    this.#depth += 1;
+    this.begin();
     try {
-      this.exec("SAVEPOINT work");
       const result = work();
-      if (result instanceof Promise) throw new TypeError("The function of transactionSync must be synchronous");
-      this.exec("RELEASE work");
+      if (result instanceof Promise && this.#dialect === "agent") throw new TypeError("The function of transactionSync must be synchronous");
+      this.commit();
       return result;
     } catch (error) {
-      // After some errors, such as a full database, SQLite has rolled back by itself.
-      if (this.#handle && isInTransaction(this.#handle)) this.exec(this.#depth === 1 ? "ROLLBACK" : "ROLLBACK TO work; RELEASE work");
+      this.rollBack();
       throw error;
-    } finally {
-      this.#depth -= 1;
     }
   }
 
+  /** Deletes all tables, and gives their room back. */
+  clear(): void {
+    if (this.isInTransaction) throw new Error("Cannot call deleteAll() within a transaction");
+    this.close();
+    this.file.truncate(0);
+    this.#onChange();
+  }
+
+  /** Rolls back what is not committed. The next query opens it again. */
   close(): void {
     this.#handle?.close();
+    this.#handle = undefined;
+    this.#tables.clear();
+    this.#setDepth(0);
   }
 }

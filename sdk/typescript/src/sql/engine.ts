@@ -2,18 +2,29 @@
 
 import { randomFillSync } from "node:crypto";
 import type { Database, Sqlite3Static } from "@sqlite.org/sqlite-wasm";
-import { PAGE_BYTES, type PageFile, PAGES_MAX } from "./page-file.js";
+import { PAGE_BYTES, type PageFile } from "./page-file.js";
 
 const VFS = "muster";
 /** The start of 1970 in milliseconds of the Julian day count, which is SQLite's clock. */
 const UNIX_EPOCH_MS = 210_866_760_000_000n;
 
 /** With the journal in memory and no spilling, the file is written only by a commit: it never holds half a transaction. */
-const SETTINGS = { page_size: PAGE_BYTES, max_page_count: PAGES_MAX, journal_mode: "MEMORY", cache_spill: "OFF", temp_store: "MEMORY" };
+const SETTINGS = { page_size: PAGE_BYTES, journal_mode: "MEMORY", cache_spill: "OFF", temp_store: "MEMORY" };
 /** The file is in memory anyway, and all instances share one WebAssembly heap. */
 const CACHE_PAGES = 32;
 
-let sqlite: Sqlite3Static;
+/** The heap's limits would hold for all instances. */
+const FIXED_PRAGMAS = [...Object.keys(SETTINGS), "max_page_count", "hard_heap_limit", "soft_heap_limit", "writable_schema"];
+/** SQLite recurses over these, and its own limits are for a larger stack than WebAssembly has. */
+const LIMITS = { SQLITE_LIMIT_LIKE_PATTERN_LENGTH: 1_000, SQLITE_LIMIT_EXPR_DEPTH: 500, SQLITE_LIMIT_COMPOUND_SELECT: 500, SQLITE_LIMIT_TRIGGER_DEPTH: 100 };
+/** EX_SOFTWARE. */
+const EXIT_TRAPPED = 70;
+
+/** @internal */
+export let sqlite: Sqlite3Static;
+/** Whether the statement that is being prepared is a Durable Object's own. */
+let isRestricted = false;
+let hasDeniedTransaction = false;
 let loading: Promise<void> | undefined;
 /** The only file that can be opened, so that no query reaches another instance's. */
 let opening: PageFile | undefined;
@@ -28,12 +39,16 @@ export function loadEngine(): Promise<void> {
   }));
 }
 
-export function openDatabase(file: PageFile): Database {
+export function openDatabase(file: PageFile, bytesMax: number): Database {
   opening = file;
   const database = new sqlite.oo1.DB("agent", "c", VFS);
   try {
-    for (const [name, value] of Object.entries({ ...SETTINGS, cache_size: CACHE_PAGES, foreign_keys: "ON" })) database.exec(`PRAGMA ${name} = ${value}`);
-    sqlite.capi.sqlite3_set_authorizer(database, authorize, 0);
+    const { capi } = sqlite;
+    const settings = { ...SETTINGS, max_page_count: Math.floor(bytesMax / PAGE_BYTES), cache_size: CACHE_PAGES, foreign_keys: "ON" };
+    for (const [name, value] of Object.entries(settings)) database.exec(`PRAGMA ${name} = ${value}`);
+    for (const [name, value] of Object.entries(LIMITS)) capi.sqlite3_limit(database, capi[name as keyof typeof LIMITS], value);
+    capi.sqlite3_limit(database, capi.SQLITE_LIMIT_LENGTH, Math.min(2 * bytesMax, 1e9));
+    capi.sqlite3_set_authorizer(database, authorize, 0);
     return database;
   } catch (error) {
     database.close();
@@ -46,9 +61,37 @@ export function isInTransaction(database: Database): boolean {
   return (sqlite.capi as unknown as { sqlite3_get_autocommit: (database: Database) => number }).sqlite3_get_autocommit(database) === 0;
 }
 
+/** A trap leaves the one engine of all instances in an unknown state. They start again, from what is stored, at another host. */
+export function exitIfTrapped(error: unknown): void {
+  if (!(error instanceof Error) || !(error.name === "RuntimeError" || error.message.startsWith("Maximum call stack"))) return;
+  console.error("muster-agents: SQLite has crashed, so this host exits:", error);
+  process.exit(EXIT_TRAPPED);
+}
+
+/** Denies `work` the tables of the storage API, and transactions of its own. */
+export function restricted<T>(work: () => T): T {
+  isRestricted = true;
+  hasDeniedTransaction = false;
+  try {
+    return work();
+  } catch (error) {
+    throw hasDeniedTransaction ? new Error("Use ctx.storage.transaction() or transactionSync() instead of BEGIN or SAVEPOINT.") : error;
+  } finally {
+    isRestricted = false;
+  }
+}
+
+function isReserved(action: number, name: string | 0, value: string | 0): boolean {
+  const { SQLITE_TRANSACTION, SQLITE_SAVEPOINT, SQLITE_READ, SQLITE_UPDATE } = sqlite.capi;
+  if (action === SQLITE_TRANSACTION || action === SQLITE_SAVEPOINT) return (hasDeniedTransaction = true);
+  const tables = action === SQLITE_READ || action === SQLITE_UPDATE ? [name] : [name, value];
+  return tables.some((table) => /^_cf_/i.test(String(table)));
+}
+
 function authorize(_context: number, action: number, name: string | 0, value: string | 0): number {
   const { SQLITE_PRAGMA, SQLITE_ATTACH, SQLITE_DENY, SQLITE_OK } = sqlite.capi;
-  if (action === SQLITE_PRAGMA && value && Object.hasOwn(SETTINGS, String(name).toLowerCase())) return SQLITE_DENY;
+  if (isRestricted && isReserved(action, name, value)) return SQLITE_DENY;
+  if (action === SQLITE_PRAGMA && value && FIXED_PRAGMAS.includes(String(name).toLowerCase())) return SQLITE_DENY;
   // An attached database would not be stored. VACUUM attaches one without a name.
   return action === SQLITE_ATTACH && name !== "" ? SQLITE_DENY : SQLITE_OK;
 }

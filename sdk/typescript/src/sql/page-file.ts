@@ -1,20 +1,19 @@
 // A database file in memory that knows which of its pages have changed.
 
 export const PAGE_BYTES = 4_096;
-export const PAGES_MAX = 2_560;
 const PAGES_PER_FRAME = 512;
 
 export class PageFile {
   readonly #pages: (Buffer | undefined)[] = [];
   readonly #changed = new Set<number>();
+  #isTruncated = false;
 
   get bytes(): number {
     return this.#pages.length * PAGE_BYTES;
   }
 
-  /** The first page holds the file's size, so there is no change without a changed page. */
   get isChanged(): boolean {
-    return this.#changed.size > 0;
+    return this.#changed.size > 0 || this.#isTruncated;
   }
 
   /** Takes stored pages, and returns how many they were. */
@@ -23,6 +22,10 @@ export class PageFile {
     this.#pages.length = size;
     for (const [number, page] of entries) this.#pages[Number(number)] = Buffer.from(page, "base64");
     return entries.length;
+  }
+
+  loadPage(number: number, page: Buffer): void {
+    this.#pages[number] = page;
   }
 
   /** SQLite reads within one page. Returns false beyond the end. */
@@ -42,18 +45,24 @@ export class PageFile {
   }
 
   truncate(bytes: number): void {
+    this.#isTruncated ||= bytes !== this.bytes;
     this.#pages.length = bytes / PAGE_BYTES;
   }
 
-  /** The fields of the `pages` frames that bring Muster up to date. */
-  takeChanges(): object[] {
+  /** The pages that have changed since the last call, with their numbers. */
+  takeChanges(): [number, Buffer][] {
     const numbers = [...this.#changed].filter((number) => this.#pages[number]);
     this.#changed.clear();
-    const frames = [];
-    while (numbers.length > 0) {
-      const put = Object.fromEntries(numbers.splice(0, PAGES_PER_FRAME).map((number) => [number, this.#pages[number]?.toString("base64")]));
-      frames.push({ size: this.#pages.length, put, more: numbers.length > 0 });
-    }
-    return frames;
+    this.#isTruncated = false;
+    return numbers.map((number) => [number, this.#pages[number]!]);
+  }
+
+  /** The same as the fields of `pages` frames. */
+  *takeFrames(): Generator<string> {
+    const changes = this.takeChanges();
+    do {
+      const put = changes.splice(0, PAGES_PER_FRAME).map(([number, page]) => `"${number}":"${page.toString("base64")}"`);
+      yield `"size":${this.#pages.length},"put":{${put.join()}},"more":${changes.length > 0}`;
+    } while (changes.length > 0);
   }
 }

@@ -2,16 +2,18 @@
 //! is found through the partial indexes that exist; a search in text or in ended records may scan its table.
 
 mod accounts;
+mod hosted;
 mod money;
 mod select;
 mod work;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{AdminQuery, AdminStore, Page, StoreResult};
-use muster_protocol::admin::stored::StoredRow;
+use muster_protocol::admin::stored::{InstanceRow, StoredRow};
 use muster_protocol::admin::{AgentRef, Backlog, StoredList};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::hosted::names::Key;
 
 use crate::SqlStore;
 use crate::sql::{Failure, Sql, values};
@@ -24,6 +26,7 @@ async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery) -> Rows {
         StoredList::Keys => accounts::keys(sql, query).await,
         StoredList::Apps => accounts::apps(sql, query).await,
         StoredList::AppKeys => accounts::app_keys(sql, query).await,
+        StoredList::Instances => hosted::instances(sql, query).await,
         StoredList::Tasks => work::tasks(sql, query).await,
         StoredList::Queues => work::queues(sql, query).await,
         StoredList::Messages => work::messages(sql, query).await,
@@ -52,6 +55,10 @@ impl AdminStore for SqlStore {
 
     async fn agent_names(&self, agents: Vec<AgentId>, user: Option<UserId>) -> StoreResult<Vec<AgentRef>> {
         self.read(async move |sql| accounts::agent_names(sql, &agents, user).await).await
+    }
+
+    async fn instance_row(&self, key: Key, user: Option<UserId>) -> StoreResult<Option<InstanceRow>> {
+        self.read(async move |sql| hosted::instance(sql, &key, user).await).await
     }
 
     async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>> {

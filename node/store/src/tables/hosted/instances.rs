@@ -3,6 +3,7 @@
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::hosted::PAGE_BYTES;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::storage::{Change, Claimed, Pages};
 
@@ -22,15 +23,27 @@ pub async fn claim(sql: &Sql<'_>, key: &Key, now: Timestamp, most: usize) -> Res
     let Some((epoch, state, size)) = known else { return create(sql, key, now, most).await };
     let mut pages = Pages { size, ..Pages::default() };
     if size > 0 {
-        let all = format!("SELECT number, page FROM hosted_pages WHERE {OF_IT}");
-        let all: Vec<(u32, Vec<u8>)> =
-            sql.many(&all, &values![class, name], |row| Ok((row.take()?, row.take()?))).await?;
-        pages.put.extend(all);
+        pages.put.extend(all_pages(sql, key).await?);
     }
     let has_timers = sql
         .exists(&format!("SELECT 1 FROM hosted_timers WHERE {OF_IT} LIMIT 1"), &values![class, name])
         .await?;
     Ok(Claimed { epoch, state, pages, has_timers })
+}
+
+async fn all_pages(sql: &Sql<'_>, key: &Key) -> Result<Vec<(u32, Vec<u8>)>, Failure> {
+    let all = format!("SELECT number, page FROM hosted_pages WHERE {OF_IT} ORDER BY number");
+    sql.many(&all, &values![&*key.class, &*key.name], |row| Ok((row.take()?, row.take()?))).await
+}
+
+pub async fn database(sql: &Sql<'_>, key: &Key) -> Result<Vec<u8>, Failure> {
+    let mut file = Vec::new();
+    for (number, page) in all_pages(sql, key).await? {
+        // SQLite need not write a page that is free.
+        file.resize(number as usize * PAGE_BYTES, 0);
+        file.extend(page);
+    }
+    Ok(file)
 }
 
 async fn create(sql: &Sql<'_>, key: &Key, now: Timestamp, most: usize) -> Result<Claimed, Failure> {
@@ -101,7 +114,15 @@ pub async fn tidy(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> {
 
 pub async fn delete(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> {
     fence(sql, key, epoch).await?;
-    for table in ["hosted_instances", "hosted_pages", "hosted_timers"] {
+    remove(sql, key).await
+}
+
+pub async fn remove(sql: &Sql<'_>, key: &Key) -> Result<(), Failure> {
+    let remove = format!("DELETE FROM hosted_instances WHERE {OF_IT}");
+    if sql.execute(&remove, &values![&*key.class, &*key.name]).await? == 0 {
+        return Err(StoreError::NotFound.into());
+    }
+    for table in ["hosted_pages", "hosted_timers"] {
         sql.execute(&format!("DELETE FROM {table} WHERE {OF_IT}"), &values![&*key.class, &*key.name]).await?;
     }
     discount(sql, key).await

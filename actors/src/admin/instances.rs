@@ -1,0 +1,32 @@
+//! Reads one instance of a hosted agent from the store, without waking it.
+
+use muster_protocol::admin::stored::{InstanceRow, InstanceView};
+use muster_protocol::base::ids::UserId;
+use muster_protocol::base::json::Json;
+use muster_protocol::hosted::names::Key;
+
+use super::Admin;
+use crate::ports::store::{StoreError, StoreResult};
+
+const TIMERS_SHOWN: usize = 100;
+
+impl Admin {
+    /// Another user's instance is not found.
+    pub async fn instance_row(&self, key: &Key, user: Option<UserId>) -> StoreResult<InstanceRow> {
+        self.core.store.instance_row(key.clone(), user).await?.ok_or(StoreError::NotFound)
+    }
+
+    pub async fn instance(&self, key: &Key, user: Option<UserId>) -> StoreResult<InstanceView> {
+        let _turn = self.turn(user).await;
+        let row = self.instance_row(key, user).await?;
+        let state = self.core.store.instance_state(key.clone()).await?.and_then(|(_, state)| state);
+        let timers = self.core.store.timers(key.clone(), None, 0, TIMERS_SHOWN).await?;
+        Ok(InstanceView { row, state, timers: timers.iter().map(Json::of).collect() })
+    }
+
+    pub async fn instance_database(&self, key: &Key, user: Option<UserId>) -> StoreResult<Vec<u8>> {
+        let _turn = self.turn(user).await;
+        self.instance_row(key, user).await?;
+        self.core.store.instance_database(key.clone()).await
+    }
+}

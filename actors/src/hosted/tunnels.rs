@@ -1,0 +1,139 @@
+//! A host's connections to instances of its own classes, carried by its link. They serve stubs and the host's own port.
+//!
+//! To the instance a tunnel is a client like any other, so it outlasts sleep and moves. All tunnels share the link, and
+//! one cannot be paused alone: it is closed if it runs too far ahead.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::hosted::edge::Profile;
+use muster_protocol::hosted::event::{Body, Closed, Event};
+use muster_protocol::hosted::frame::{Class, ToHost, TunnelFrame};
+use muster_protocol::hosted::names::Key;
+use muster_protocol::wire::websocket::CloseCode;
+use parking_lot::Mutex;
+use smol_str::SmolStr;
+
+use super::host::Host;
+use super::seats::{Peer, Seat, Seats};
+use crate::runtime::span;
+
+/// No socket has this URL, so the instance's code knows that the client is its owner's.
+const URL: &str = "muster:tunnel";
+/// The unhandled messages of a tunnel may together have so many times the size of the largest.
+const LARGEST_MESSAGES_MAX: usize = 4;
+
+pub(super) struct Tunnel {
+    number: u64,
+    host: Weak<Host>,
+    seat: Arc<Seat>,
+    /// Set once the host was told to close it.
+    is_closing: AtomicBool,
+}
+
+impl Tunnel {
+    pub fn write(&self, body: &Body) {
+        let Some(host) = self.host.upgrade().filter(|_| !self.is_closing.load(Ordering::Relaxed)) else {
+            return;
+        };
+        if host.is_overloaded() {
+            return self.close(CloseCode::Overloaded.number(), "what is sent is not read");
+        }
+        host.send(&ToHost::TunnelSend { s: self.number, text: body.as_text(), b64: body.as_base64() });
+    }
+
+    pub fn close(&self, code: u16, reason: &str) {
+        if !self.is_closing.swap(true, Ordering::Relaxed)
+            && let Some(host) = self.host.upgrade()
+        {
+            host.send(&ToHost::TunnelClose { s: self.number, code, reason });
+        }
+    }
+}
+
+pub(super) struct Tunnels {
+    seats: Arc<Seats>,
+    host: Weak<Host>,
+    /// `None` once the host is lost.
+    open: Mutex<Option<HashMap<u64, Arc<Tunnel>>>>,
+}
+
+impl Tunnels {
+    pub fn new(seats: Arc<Seats>, host: Weak<Host>) -> Arc<Self> {
+        Arc::new(Self { seats, host, open: Mutex::new(Some(HashMap::new())) })
+    }
+
+    /// Returns the node that a message went to.
+    pub fn handle_frame(
+        &self,
+        number: u64,
+        frame: TunnelFrame,
+        classes: &[Class],
+    ) -> Result<Option<NodeKey>, &'static str> {
+        let Some(open) = &mut *self.open.lock() else { return Ok(None) };
+        match frame {
+            TunnelFrame::Open { key, id } => {
+                if open.contains_key(&number) || !classes.iter().any(|class| class.class == key.class) {
+                    return Err("a tunnel has a new number, and leads to a class of this host");
+                }
+                let tunnel = self.create(number, key, id);
+                if open.len() < self.seats.relay.context.limits.hosted_tunnels_per_host_max {
+                    self.seats.add(&tunnel.seat, Event::Connect(Vec::new()));
+                    open.insert(number, tunnel);
+                } else {
+                    tunnel.close(
+                        CloseCode::Overloaded.number(),
+                        "limits.hosted_tunnels_per_host_max is reached",
+                    );
+                }
+            }
+            TunnelFrame::Send(body) => {
+                return Ok(open.get(&number).and_then(|tunnel| self.forward(tunnel, body)));
+            }
+            TunnelFrame::Close { code, reason } => {
+                if let Some(tunnel) = open.remove(&number) {
+                    let closed =
+                        Closed { code, reason, clean: code != Closed::abnormal().code, is_error: false };
+                    self.seats.forward(&tunnel.seat, Event::Closed(closed));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn create(&self, number: u64, key: Key, id: SmolStr) -> Arc<Tunnel> {
+        let profile = Profile { id, url: URL.into(), raw: true, ..Profile::default() };
+        Arc::new_cyclic(|tunnel| Tunnel {
+            number,
+            host: self.host.clone(),
+            seat: Seat::new(self.seats.relay.number(), key, profile, Peer::Tunnel(tunnel.clone())),
+            is_closing: AtomicBool::new(false),
+        })
+    }
+
+    fn forward(&self, tunnel: &Tunnel, body: Body) -> Option<NodeKey> {
+        let most =
+            self.seats.relay.context.limits.hosted_message_bytes_max.saturating_mul(LARGEST_MESSAGES_MAX);
+        if tunnel.seat.unfinished_bytes() > most {
+            tunnel.close(CloseCode::Overloaded.number(), "too much waits for this agent");
+        }
+        if tunnel.is_closing.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.seats.forward(&tunnel.seat, Event::Message(body));
+        tunnel.seat.owner()
+    }
+
+    pub fn host_lost(self: &Arc<Self>) {
+        let tunnels = self.clone();
+        // A write to one of them may be what lost the host, with its seat locked.
+        span::spawn(async move {
+            let open = tunnels.open.lock().take();
+            for tunnel in open.into_iter().flat_map(HashMap::into_values) {
+                tunnels.seats.forward(&tunnel.seat, Event::Closed(Closed::abnormal()));
+            }
+        });
+    }
+}

@@ -1,0 +1,85 @@
+//! Cron expressions, read as Cloudflare's Agents SDK reads them (npm `cron-schedule`).
+//!
+//! Each field is rewritten as a plain list for `croner`, which finds the next run. A field with one of croner's own
+//! forms, such as `L` or `5#2`, is left as it is.
+
+use std::collections::BTreeSet;
+
+use chrono::{DateTime, Utc};
+use croner::Cron;
+
+use crate::base::time::Timestamp;
+
+#[derive(PartialEq, Eq)]
+struct Field {
+    min: usize,
+    max: usize,
+    /// Of the values from 1 on.
+    names: &'static [&'static str],
+}
+
+const SIXTY: Field = Field { min: 0, max: 59, names: &[] };
+const HOUR: Field = Field { min: 0, max: 23, names: &[] };
+const DAY: Field = Field { min: 1, max: 31, names: &[] };
+const MONTH: Field = Field {
+    min: 1,
+    max: 12,
+    names: &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"],
+};
+/// Sunday is both 0 and 7.
+const WEEKDAY: Field = Field { min: 0, max: 7, names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"] };
+const FIELDS: [Field; 6] = [SIXTY, SIXTY, HOUR, DAY, MONTH, WEEKDAY];
+
+impl Field {
+    fn value(&self, text: &str) -> Option<usize> {
+        let named = self.names.iter().position(|name| name.eq_ignore_ascii_case(text)).map(|place| place + 1);
+        named.or_else(|| text.parse().ok()).filter(|value| (self.min..=self.max).contains(value))
+    }
+
+    fn values(&self, item: &str) -> Option<Vec<usize>> {
+        let (range, step) = item.split_once('/').unwrap_or((item, "1"));
+        let step: usize = step.parse().ok().filter(|step| *step > 0)?;
+        let (first, last) = match range.split_once('-') {
+            Some((first, last)) => (self.value(first)?, self.value(last)?),
+            None if range == "*" => (self.min, self.max),
+            // The SDK ignores a step after a single value.
+            None => return Some(vec![self.value(range)?]),
+        };
+        let first = if *self == WEEKDAY && first == 7 && last != 7 { 0 } else { first };
+        (first <= last).then(|| (first..=last).step_by(step).collect())
+    }
+
+    /// A field with all its values becomes `*`, so that of day and weekday only the other one counts.
+    fn as_list(&self, text: &str) -> Option<String> {
+        let canonical = |value: usize| if *self == WEEKDAY { value % 7 } else { value };
+        let items: Vec<_> = text.split(',').map(|item| self.values(item)).collect::<Option<_>>()?;
+        let values: BTreeSet<usize> = items.into_iter().flatten().map(canonical).collect();
+        if (self.min..=self.max).all(|value| values.contains(&canonical(value))) {
+            return Some("*".into());
+        }
+        Some(values.iter().map(usize::to_string).collect::<Vec<_>>().join(","))
+    }
+}
+
+fn for_croner(cron: &str) -> String {
+    let texts: Vec<&str> = cron.split_whitespace().collect();
+    match texts.len() {
+        1 if texts[0].eq_ignore_ascii_case("@minutely") => "* * * * *".into(),
+        count @ (5 | 6) => {
+            let fields = FIELDS[FIELDS.len() - count..].iter().zip(texts);
+            let lists = fields.map(|(field, text)| field.as_list(text).unwrap_or_else(|| text.into()));
+            lists.collect::<Vec<_>>().join(" ")
+        }
+        _ => texts.join(" "),
+    }
+}
+
+/// The next occurrence after `after`.
+pub(super) fn next_by(cron: &str, after: Timestamp) -> Result<Timestamp, String> {
+    let known =
+        |error: &dyn std::fmt::Display| format!("{cron:?} is no cron expression with a next run: {error}");
+    let parsed: Cron = for_croner(cron).parse().map_err(|error| known(&error))?;
+    let after = DateTime::<Utc>::from_timestamp(after.unix_ms() / 1_000, 0).ok_or("there is no such time")?;
+    let next = parsed.find_next_occurrence(&after, false).map_err(|error| known(&error))?;
+    Ok(Timestamp::from_unix_ms(next.timestamp_millis()))
+}

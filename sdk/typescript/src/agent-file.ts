@@ -1,0 +1,50 @@
+// Hosts the classes of a file that extend this library's `Agent`.
+
+import { existsSync } from "node:fs";
+import { pathToFileURL } from "node:url";
+import { inspect } from "node:util";
+import { type AgentClass, isAgentClass } from "./classes.js";
+import { type Host, host, type HostOptions } from "./host.js";
+import { installLoader } from "./loader.js";
+import { DurableObject, env } from "./objects/workers.js";
+
+export type Exports = Record<string, unknown> & { hostOptions?: HostOptions; default?: { fetch?: unknown } };
+
+/** `undefined` if the file needs Cloudflare's own classes. */
+export async function loadFile(file: string): Promise<Exports | undefined> {
+  if (!existsSync(file)) throw new Error(`there is no file ${file}`);
+  installLoader();
+  Object.assign(env, process.env);
+  try {
+    const exported = (await import(pathToFileURL(file).href)) as Exports;
+    const classes = Object.values(exported).filter((value) => typeof value === "function");
+    return !classes.some(isAgentClass) && classes.some((Class) => Class.prototype instanceof DurableObject) ? undefined : exported;
+  } catch (error) {
+    // A package such as @cloudflare/ai-chat imports more of `agents` than this library has.
+    if (error instanceof SyntaxError && /^file:.*node_modules.*module 'agents' does not provide/s.test(inspect(error))) return undefined;
+    throw new Error(`${file} does not load: ${inspect(error)}`, { cause: error });
+  }
+}
+
+function classesOf(exported: Exports, aliases: string[]): Record<string, AgentClass> {
+  const classes: Record<string, AgentClass> = {};
+  for (const [name, value] of Object.entries(exported)) if (isAgentClass(value)) classes[name === "default" ? value.name : name] = value;
+  if (Object.keys(classes).length === 0) throw new Error("the file exports no class that extends Agent");
+  for (const alias of aliases) {
+    const [name, className = ""] = alias.split("=");
+    const Class = classes[className];
+    if (!name || !Class) throw new Error(`--as ${alias}: expected NAME=CLASS with one of ${Object.keys(classes).join(", ")}`);
+    classes[name] = Class;
+  }
+  return classes;
+}
+
+export function hostFile(exported: Exports, aliases: string[], slots: number | undefined): Host {
+  if (exported.default?.fetch) {
+    const advice = 'If it checks who may connect, move that to the export "hostOptions", or run the project without a file argument.';
+    console.error(`muster-agents: the default export's fetch() is not run for requests to agents. ${advice}`);
+  }
+  const running = host(classesOf(exported, aliases), { ...exported.hostOptions, ...(slots !== undefined && { slots }) });
+  Object.assign(env, running.env);
+  return running;
+}

@@ -1,0 +1,64 @@
+// The arguments and results of calls between agents. They travel as JSON, which every library reads, and also as a
+// structured clone if JSON would change them.
+
+import { deserialize, isOwnClass, isPlain, type Reducers, type Revivers, serialize } from "./clone.js";
+
+const MARK = "$clone";
+
+type Message = Request | Response;
+
+const isMessage = (value: unknown): value is Message => value instanceof Request || value instanceof Response;
+
+function isJson(value: unknown, seen = new Set<unknown>()): boolean {
+  if (typeof value === "number") return Number.isFinite(value) && !Object.is(value, -0);
+  if (value === null || typeof value === "string" || typeof value === "boolean") return true;
+  if (seen.has(value)) return false;
+  seen.add(value);
+  if (Array.isArray(value)) return Array.from(value).every((item) => isJson(item, seen));
+  return isPlain(value) && !(MARK in value) && Object.values(value).every((item) => isJson(item, seen));
+}
+
+function reducers(bodyOf: (message: Message) => ArrayBuffer | undefined): Reducers {
+  return {
+    Headers: (value) => value instanceof Headers && [...value],
+    Request: (value) => value instanceof Request && [value.url, { method: value.method, headers: value.headers, body: bodyOf(value) }],
+    Response: (value) => value instanceof Response && [bodyOf(value), { status: value.status, statusText: value.statusText, headers: value.headers }],
+    Own: (value) => isOwnClass(value) && [value.toJSON ? value.toJSON() : { ...value }],
+  };
+}
+
+const REVIVERS: Revivers = {
+  Headers: (list: [string, string][]) => new Headers(list),
+  Request: (parts: [string, RequestInit]) => new Request(...parts),
+  Response: (parts: [ArrayBuffer, ResponseInit]) => new Response(...parts),
+  Own: ([value]: [unknown]) => value,
+};
+
+/** Empty if JSON will do. A promise only if bodies have to be read, so that other calls keep their order. */
+export function cloneOf(value: unknown): string | Promise<string> {
+  if (value === undefined || isJson(value)) return "";
+  const messages: Message[] = [];
+  const text = serialize(value, reducers((message) => void (message.body && messages.push(message))));
+  if (messages.length === 0) return text;
+  const read = Promise.all(messages.map((message) => message.arrayBuffer()));
+  return read.then((bodies) => serialize(value, reducers((message) => bodies[messages.indexOf(message)])));
+}
+
+export const fromClone = (clone: string): unknown => deserialize(clone, REVIVERS);
+
+/** For a library that reads no clones. What JSON would empty is marked, so that it fits no type there. */
+export function asJson(args: unknown[]): unknown {
+  const isLost = (value: unknown) => [Map, Set, ArrayBuffer, Headers].some((Class) => value instanceof Class) || ArrayBuffer.isView(value) || isMessage(value);
+  try {
+    return JSON.parse(JSON.stringify(args, (_, value: unknown) => (isLost(value) ? { [MARK]: true } : value)));
+  } catch {
+    return args.map(() => ({ [MARK]: true }));
+  }
+}
+
+export async function wrapResult(value: unknown): Promise<unknown> {
+  const clone = await cloneOf(value);
+  return clone ? { [MARK]: clone } : value;
+}
+
+export const unwrapResult = (value: unknown): unknown => (isPlain(value) && typeof value[MARK] === "string" ? fromClone(value[MARK]) : value);

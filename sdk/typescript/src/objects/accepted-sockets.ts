@@ -1,0 +1,89 @@
+// The sockets of `ctx.acceptWebSocket`. Their events go to methods of the object, which may therefore sleep between them.
+
+import { TAG_LENGTH_MAX, TAGS_MAX } from "../connection.js";
+import { type Message, RESTART } from "../tunnels.js";
+import type { Actor, Handlers } from "./actor.js";
+import { Port, type SavedSocket } from "./port.js";
+import { ABNORMAL, portOf, WebSocket, type WebSocketRequestResponsePair } from "./socket.js";
+
+const AUTO_RESPONSE_LENGTH_MAX = 2_048;
+
+export class AcceptedSockets {
+  autoResponse: WebSocketRequestResponsePair | undefined;
+  eventTimeoutMs: number | null = null;
+  readonly #actor: () => Actor;
+  readonly #sockets = new Map<Port, WebSocket>();
+
+  constructor(actor: () => Actor) {
+    this.#actor = actor;
+  }
+
+  has(port: Port): boolean {
+    return this.#sockets.has(port);
+  }
+
+  /** The newest first. */
+  list(tag: string | undefined): WebSocket[] {
+    const all = [...this.#sockets.values()].reverse();
+    return tag === undefined ? all : all.filter((socket) => portOf(socket).saved.tags?.includes(tag));
+  }
+
+  accept(socket: WebSocket, given: string[]): void {
+    const port = portOf(socket);
+    const tags = [...new Set(given.map(String))];
+    if (port.hasReceiver) throw new Error("This WebSocket was already accepted.");
+    if (tags.length > TAGS_MAX || tags.some((tag) => tag.length > TAG_LENGTH_MAX)) throw new Error(`A WebSocket has at most ${TAGS_MAX} tags of ${TAG_LENGTH_MAX} characters.`);
+    port.save({ tags, autoResponse: this.autoResponse });
+    this.#sockets.set(port, socket);
+    port.listen({ send: (message) => this.#onMessage(port, message), close: (code, reason) => this.#onClose(port, code, reason) });
+  }
+
+  /** Returns the client's end. */
+  restore(saved: SavedSocket): Port {
+    const port = Object.assign(new Port(), { saved });
+    this.autoResponse ??= saved.autoResponse;
+    this.accept(new WebSocket(port), saved.tags ?? []);
+    return port.peer;
+  }
+
+  setAutoResponse(pair: WebSocketRequestResponsePair | undefined): void {
+    if (pair && Math.max(pair.request.length, pair.response.length) > AUTO_RESPONSE_LENGTH_MAX) throw new RangeError(`An auto-response and its request have ${AUTO_RESPONSE_LENGTH_MAX} characters at most.`);
+    if (JSON.stringify(pair) === JSON.stringify(this.autoResponse)) return;
+    this.autoResponse = pair;
+    for (const port of this.#sockets.keys()) port.save({ autoResponse: pair });
+  }
+
+  /** The client broke the protocol. */
+  fail(port: Port, error: Error): Promise<unknown> | undefined {
+    return this.#call(port, (object, socket) => object.webSocketError?.(socket, error));
+  }
+
+  /** Without events. */
+  closeAll(): void {
+    const ports = [...this.#sockets.keys()];
+    this.#sockets.clear();
+    for (const port of ports) port.close(RESTART, "The Durable Object was restarted");
+  }
+
+  #onMessage(port: Port, message: Message): unknown {
+    if (message !== this.autoResponse?.request) return this.#call(port, (object, socket) => object.webSocketMessage?.(socket, message));
+    port.save({ respondedAt: Date.now() });
+    return port.send(this.autoResponse.response);
+  }
+
+  async #onClose(port: Port, code: number, reason: string): Promise<void> {
+    await this.#call(port, (object, socket) => object.webSocketClose?.(socket, code, reason, code !== ABNORMAL));
+    this.#sockets.delete(port);
+    port.close(code, reason);
+  }
+
+  #call(port: Port, handler: (object: Handlers, socket: WebSocket) => unknown): Promise<unknown> | undefined {
+    const socket = this.#sockets.get(port);
+    if (!socket) return undefined;
+    const actor = this.#actor();
+    const handled = actor.deliver((object) => handler(object, socket)).catch((error: unknown) => actor.run.log(error));
+    if (this.eventTimeoutMs === null) return handled;
+    const deadline = setTimeout(() => actor.abort(new Error("A WebSocket's handler has exceeded its timeout.")), this.eventTimeoutMs);
+    return handled.finally(() => clearTimeout(deadline));
+  }
+}

@@ -1,0 +1,96 @@
+// One Durable Object or facet in memory, from its constructor until it is aborted or its instance stops.
+
+import { setMaxListeners } from "node:events";
+import type { Database } from "../sql/database.js";
+import { promised } from "../storage.js";
+import { AcceptedSockets } from "./accepted-sockets.js";
+import type { Alarm } from "./alarm.js";
+import type { DurableObjectId } from "./ids.js";
+import { InputGate, type Section } from "./input-gate.js";
+import type { ObjectRun } from "./object-run.js";
+import { currentScope, enter, scopes } from "./scope.js";
+import { DurableObjectState } from "./state.js";
+import { env } from "./workers.js";
+
+const BLOCK_MS_MAX = 30_000;
+
+export type ObjectClass = new (ctx: DurableObjectState, env: object) => object;
+export type Handlers = Partial<Record<"fetch" | "alarm" | "webSocketMessage" | "webSocketClose" | "webSocketError", (...args: unknown[]) => unknown>>;
+
+export interface ActorOptions {
+  Class: ObjectClass;
+  id: DurableObjectId | string;
+  props?: unknown;
+  database: Database;
+  /** Names a facet within its instance; empty for the instance's own object. */
+  path: string;
+  /** These two outlast the actor. A facet has neither. */
+  alarm?: Alarm;
+  sockets?: AcceptedSockets;
+}
+
+export class Actor {
+  readonly gate = new InputGate();
+  readonly sockets: AcceptedSockets;
+  readonly #controller = new AbortController();
+  readonly #rejecters = new Set<(reason: unknown) => void>();
+  #object: Handlers = {};
+
+  constructor(
+    readonly run: ObjectRun,
+    readonly options: ActorOptions,
+  ) {
+    setMaxListeners(0, this.signal);
+    this.sockets = options.sockets ?? new AcceptedSockets(() => this);
+    const construct = () => void (this.#object = new options.Class(new DurableObjectState(this), env));
+    this.deliver(construct).catch((error: unknown) => this.abort(error));
+  }
+
+  get signal(): AbortSignal {
+    return this.#controller.signal;
+  }
+
+  get database(): Database {
+    this.signal.throwIfAborted();
+    return this.options.database;
+  }
+
+  /** Runs an event once the gate lets it in. */
+  deliver<T>(event: (object: Handlers) => T | PromiseLike<T>, section?: Section): Promise<T> {
+    const run = () => enter({ run: this.run, actor: this, section }, () => event(this.#object));
+    return this.unlessAborted(new Promise<T>((resolve) => this.gate.wait(section, () => resolve(promised(run)))));
+  }
+
+  /** Keeps the instance busy until `work` settles, or rejects when the actor is aborted. */
+  unlessAborted<T>(work: Promise<T>): Promise<T> {
+    const settled = new Promise<T>((resolve, reject) => {
+      this.signal.throwIfAborted();
+      this.#rejecters.add(reject);
+      void Promise.resolve(work).then(resolve, reject).then(() => this.#rejecters.delete(reject));
+    });
+    return this.run.track(settled);
+  }
+
+  /** Runs `work` while no other event is let in. */
+  async block<T>(work: () => T | PromiseLike<T>): Promise<T> {
+    const section = { parent: currentScope().section };
+    await this.gate.begin(section);
+    const deadline = setTimeout(() => this.abort(new Error("blockConcurrencyWhile() took over 30 seconds, so the Durable Object was reset.")), BLOCK_MS_MAX);
+    try {
+      return await this.unlessAborted(scopes.run({ run: this.run, actor: this, section }, promised<T>, work));
+    } finally {
+      clearTimeout(deadline);
+      this.gate.end(section);
+    }
+  }
+
+  /** Fails its events and closes its sockets. Its code gets no more input, and can store nothing. */
+  abort(reason: unknown): void {
+    if (this.signal.aborted) return;
+    this.gate.break();
+    this.#controller.abort(reason);
+    this.options.database.close();
+    this.sockets.closeAll();
+    for (const reject of this.#rejecters) reject(reason);
+  }
+}

@@ -1,0 +1,104 @@
+// The alarm of a Durable Object. Its time is in the database, so it commits with the writes around it; a timer of Muster wakes
+// the instance.
+//
+// The timer moves to an earlier time before the commit, and to a later one after it. A crash in between thus wakes the instance
+// too early at worst, and the timer is set right then.
+
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Frame, TimerEntry } from "../frames.js";
+import { KeyValues } from "../sql/key-values.js";
+import type { ObjectRun } from "./object-run.js";
+
+const ID = "alarm";
+/** A handler that throws is retried six times. */
+const TIMER = { what: "schedule", id: ID, call: ID, attempts: 7, pause_ms: 2_000, pause_max_ms: 64_000 };
+const STORE_RETRY_MS = 500;
+
+export class Alarm {
+  readonly #run: ObjectRun;
+  readonly #metadata: KeyValues;
+  /** The time of Muster's timer; NaN if that is unknown. */
+  #timerAt: number | undefined;
+  /** While the handler runs, and has neither set nor deleted the alarm. */
+  #isRunning = false;
+  #isUpdatePending = false;
+
+  constructor(run: ObjectRun) {
+    this.#run = run;
+    this.#metadata = new KeyValues(() => run.database, "_cf_METADATA");
+  }
+
+  async load(hasTimers: boolean): Promise<void> {
+    const found = hasTimers ? ((await this.#run.ask({ what: "schedules", id: ID })) as { list: TimerEntry[] }) : undefined;
+    this.#timerAt = found?.list[0]?.at;
+    this.#updateSoon();
+  }
+
+  get(): number | undefined {
+    return this.#isRunning ? undefined : this.#metadata.get(ID);
+  }
+
+  set(at: number): void {
+    this.#metadata.put(ID, at);
+    this.#isRunning = false;
+    if (!(at >= (this.#timerAt ?? Infinity))) this.#setTimer(at, true);
+    this.#updateSoon();
+  }
+
+  delete(): void {
+    this.#metadata.delete(ID);
+    this.#isRunning = false;
+    this.#updateSoon();
+  }
+
+  async fire({ entry, attempt, last, again }: Frame<"timer">): Promise<void> {
+    if (entry.id !== ID) return this.#run.log(`The timer for ${entry.call}() is from muster-agents' own Agent class, and does not run.`);
+    // Muster deletes the timer when this event ends.
+    if (this.#timerAt === entry.at) this.#timerAt = undefined;
+    const isDue = () => this.#metadata.get(ID) === entry.at;
+    try {
+      if (!isDue()) return;
+      await this.#run.actor.deliver((object) => {
+        if (!isDue()) return undefined;
+        if (!object.alarm) throw new TypeError("The class has set an alarm, but has no alarm() method.");
+        this.#isRunning = true;
+        return object.alarm({ retryCount: attempt - 1, isRetry: attempt > 1 || again === true, scheduledTime: entry.at });
+      });
+      if (this.#isRunning) this.delete();
+    } catch (error) {
+      this.#run.log(error);
+      if (last && isDue()) this.delete();
+      else this.#timerAt ??= entry.at;
+      throw error;
+    } finally {
+      this.#isRunning = false;
+      this.#update();
+    }
+  }
+
+  #updateSoon(): void {
+    if (this.#isUpdatePending) return;
+    this.#isUpdatePending = true;
+    setImmediate(() => {
+      this.#isUpdatePending = false;
+      this.#update();
+    });
+  }
+
+  #update(): void {
+    if (this.#run.hasEnded || this.#isRunning) return;
+    const { database } = this.#run;
+    if (database.isInTransaction) return database.afterTransaction(() => this.#updateSoon());
+    const at = this.get();
+    if (at !== this.#timerAt) this.#setTimer(at, false);
+  }
+
+  #setTimer(at: number | undefined, overtakes: boolean): void {
+    this.#timerAt = at;
+    this.#run.ask(at === undefined ? { what: "cancel", id: ID } : { ...TIMER, at }, overtakes).catch(async () => {
+      this.#timerAt = NaN;
+      await this.#run.track(sleep(STORE_RETRY_MS));
+      this.#updateSoon();
+    });
+  }
+}

@@ -1,0 +1,66 @@
+// What a stub leads to: an object, a facet or an entry point, in this process or behind a tunnel.
+
+import type { Sink } from "../tunnels.js";
+import type { Handlers } from "./actor.js";
+import { Session } from "./rpc/session.js";
+import { access, type Invoke, stubOf } from "./rpc/stub.js";
+import { throughInputGate } from "./scope.js";
+import { DurableObject, WorkerEntrypoint } from "./workers.js";
+
+/** Only the runtime calls these. */
+const RESERVED = ["alarm", "webSocketMessage", "webSocketClose", "webSocketError", "connect", "dup"];
+
+export interface Endpoint {
+  invoke: Invoke;
+  /** A request for a WebSocket. */
+  upgrade: (request: Request) => Promise<Response>;
+}
+
+/** Runs an event in an object. */
+export type Deliver = <T>(event: (object: Handlers) => T | PromiseLike<T>) => Promise<T>;
+
+export const isUpgrade = (request: Request): boolean => request.headers.get("upgrade")?.toLowerCase() === "websocket";
+
+export async function callFetch(object: Handlers, request: Request): Promise<Response> {
+  if (!object.fetch) throw new Error("Handler does not export a fetch() function.");
+  const response = await object.fetch(request);
+  if (!(response instanceof Response) || response.type === "error") throw new TypeError("fetch() must return a Response.");
+  if (response.status === 101 && !isUpgrade(request)) throw new TypeError("fetch() returned a WebSocket, but the request did not ask for one.");
+  return response;
+}
+
+function dispatch(object: Handlers, path: string[], args: unknown[] | undefined): unknown {
+  const [name = ""] = path;
+  if (name === "fetch") return callFetch(object, args?.[0] as Request);
+  if (!(object instanceof DurableObject || object instanceof WorkerEntrypoint)) throw new TypeError("Only a class that extends DurableObject or WorkerEntrypoint takes RPC calls.");
+  if (RESERVED.includes(name)) throw new TypeError(`'${name}' is a reserved method and cannot be called over RPC.`);
+  return access(object, path, args);
+}
+
+/** The called side of a session. */
+export function serve(deliver: Deliver, send: Sink["send"]): Session {
+  return new Session(send, (path, args, finish) => deliver((object) => finish(dispatch(object, path, args))));
+}
+
+/** Calls within this process pass through a session too, so that they copy and refuse the same values. */
+export function localEndpoint(deliver: Deliver): Endpoint {
+  const caller: Session = new Session((packet) => queueMicrotask(() => callee.receive(packet)));
+  const callee = serve(deliver, (packet) => queueMicrotask(() => caller.receive(packet as string)));
+  return { invoke: caller.invoke, upgrade: (request) => deliver((object) => callFetch(object, request)) };
+}
+
+function fetchFrom(endpoint: Endpoint, request: Request): Promise<Response> {
+  if (isUpgrade(request)) return throughInputGate(endpoint.upgrade(request));
+  return new Promise((resolve, reject) => {
+    request.signal.throwIfAborted();
+    request.signal.addEventListener("abort", () => reject(request.signal.reason as Error));
+    const responding = endpoint.invoke(["fetch"], [request]) as Promise<Response>;
+    responding.then((response) => (request.signal.aborted ? response.body?.cancel() : resolve(response))).catch(reject);
+  });
+}
+
+/** A stub with `fetch`, these members, and the endpoint's methods. */
+export function fetcherOf(endpoint: Endpoint, members: object = {}): object {
+  const fetch = async (input: Request | string | URL, init?: RequestInit) => fetchFrom(endpoint, new Request(input, init));
+  return stubOf(endpoint.invoke, Object.defineProperty({ ...members }, "fetch", { value: fetch }));
+}

@@ -1,0 +1,122 @@
+// `ctx.facets`: objects within an object, each with a database of its own. Their pages are rows in the instance's database.
+
+import { Database } from "../sql/database.js";
+import { PAGE_BYTES } from "../sql/page-file.js";
+import { promised } from "../storage.js";
+import { Actor, type ActorOptions } from "./actor.js";
+import { fetcherOf, localEndpoint } from "./endpoint.js";
+import type { DurableObjectId } from "./ids.js";
+
+const TABLE = "_cf_FACETS";
+
+/** What the entries of `ctx.exports` stand for. */
+export const exportedClasses = new WeakMap<object, Pick<ActorOptions, "Class" | "props">>();
+
+interface StartupOptions {
+  class: object;
+  id?: DurableObjectId | string;
+}
+
+interface Facet {
+  stub: object;
+  actor?: Actor;
+  failure?: { reason: unknown };
+}
+
+export class Facets {
+  readonly #parent: Actor;
+  readonly #running = new Map<string, Facet>();
+
+  constructor(parent: Actor) {
+    this.#parent = parent;
+    parent.signal.addEventListener("abort", () => this.#abortAll(parent.signal.reason));
+  }
+
+  get(name: string, startup: () => StartupOptions | Promise<StartupOptions>): object {
+    this.#parent.signal.throwIfAborted();
+    const running = this.#running.get(name);
+    if (running && !running.failure && !running.actor?.signal.aborted) return running.stub;
+    const starting = promised(startup).then((options) => this.#start(facet, name, options));
+    const facet: Facet = { stub: fetcherOf(localEndpoint(async (event) => (await starting).deliver(event))) };
+    starting.catch((reason: unknown) => (facet.failure = { reason }));
+    this.#running.set(name, facet);
+    return facet.stub;
+  }
+
+  abort(name: string, reason: unknown = new Error("The facet was aborted.")): void {
+    const facet = this.#running.get(name);
+    if (!facet) return;
+    this.#running.delete(name);
+    facet.failure = { reason };
+    facet.actor?.abort(reason);
+  }
+
+  delete(name: string): void {
+    this.abort(name, new Error("Facet was deleted."));
+    this.#deleteRows(this.#pathOf(name), ">=");
+  }
+
+  /** @internal */
+  deleteAll(): void {
+    this.#abortAll(new Error("Facet was deleted."));
+    this.#deleteRows(this.#parent.options.path, ">");
+  }
+
+  #abortAll(reason: unknown): void {
+    for (const name of this.#running.keys()) this.abort(name, reason);
+  }
+
+  /** Quoted, so that a path begins with another only if it lies within that. */
+  #pathOf(name: string): string {
+    return this.#parent.options.path + JSON.stringify(name);
+  }
+
+  #deleteRows(path: string, from: ">" | ">="): void {
+    this.#parent.signal.throwIfAborted();
+    this.#write((database) => database.hasTable(TABLE) && database.run(`DELETE FROM ${TABLE} WHERE path ${from} ?1 AND path < (?1 || x'ff')`, path));
+  }
+
+  #start(facet: Facet, name: string, options: StartupOptions): Actor {
+    if (facet.failure) throw facet.failure.reason;
+    const exported = exportedClasses.get(options.class);
+    if (!exported) throw new TypeError("The class of a facet comes from ctx.exports.");
+    const { run } = this.#parent;
+    const path = this.#pathOf(name);
+    const database: Database = new Database("object", run.database.bytesMax, () => this.#save(facet.actor!));
+    const pages = run.database.hasTable(TABLE) ? run.database.run<{ number: number; page: ArrayBuffer }>(`SELECT number, page FROM ${TABLE} WHERE path = ?`, path) : [];
+    for (const { number, page } of pages) database.file.loadPage(number, Buffer.from(page));
+    return (facet.actor = new Actor(run, { ...exported, id: options.id ?? this.#parent.options.id, database, path }));
+  }
+
+  #save(facet: Actor): void {
+    const { path, database: { file } } = facet.options;
+    const savePages = (database: Database) => {
+      database.createTable(TABLE, "(path TEXT NOT NULL, number INTEGER NOT NULL, page BLOB NOT NULL, PRIMARY KEY (path, number))");
+      database.run(`DELETE FROM ${TABLE} WHERE path = ? AND number >= ?`, path, file.bytes / PAGE_BYTES);
+      for (const [number, page] of file.takeChanges()) database.run(`INSERT INTO ${TABLE} VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET page = excluded.page`, path, number, page);
+    };
+    try {
+      this.#write(savePages);
+    } catch (error) {
+      // It has committed what cannot be stored.
+      facet.abort(error);
+      throw error;
+    }
+  }
+
+  /** After the instance's own transaction, if one is open: its rollback must not undo a facet's commit. */
+  #write(change: (database: Database) => unknown): void {
+    const { run } = this.#parent;
+    const { database } = run;
+    if (!database.isInTransaction) return void database.transaction(() => change(database));
+    const release = run.holdOutput();
+    database.afterTransaction(() => {
+      try {
+        if (!run.hasEnded) this.#write(change);
+        release();
+      } catch (error) {
+        run.fail(error);
+      }
+    });
+  }
+}

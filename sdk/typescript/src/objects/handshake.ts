@@ -1,0 +1,40 @@
+// Opens a WebSocket through a tunnel. The first message each way is the request or the response; all others are the socket's.
+
+import { deserialize, serialize } from "../clone.js";
+import type { HeaderList } from "../frames.js";
+import { headOf } from "../http.js";
+import type { Sink } from "../tunnels.js";
+import { UpgradeResponse } from "./messages.js";
+import { disconnected } from "./rpc/session.js";
+import { portOf, WebSocketPair } from "./socket.js";
+
+type Answer = { status: number; headers: HeaderList; body: ArrayBuffer | null } | { error: Error };
+
+export function openSocket({ url, method, headers }: Request, open: (receiver: Sink) => Sink): Promise<Response> {
+  return new Promise((resolve, reject) => {
+    const { 0: webSocket, 1: far } = new WebSocketPair();
+    const port = portOf(far);
+    let isAnswered = false;
+    const answer = (given: Answer) => {
+      isAnswered = true;
+      if ("error" in given) return reject(given.error);
+      resolve(given.status === 101 ? new UpgradeResponse(null, { ...given, webSocket }) : new Response(given.body, given));
+    };
+    const tunnel = open({
+      send: (message) => (isAnswered ? port.send(message) : answer(deserialize(message as string) as Answer)),
+      close(code, reason) {
+        reject(disconnected(code, reason));
+        port.close(code, reason);
+        tunnel.close(code, reason);
+      },
+    });
+    tunnel.send(JSON.stringify([url, { method, headers: [...headers] }]));
+    port.listen(tunnel);
+  });
+}
+
+export const readRequest = (message: string): Request => new Request(...(JSON.parse(message) as [string, RequestInit]));
+
+export const writeResponse = async (response: Response): Promise<string> => serialize({ ...headOf(response), body: response.body && (await response.arrayBuffer()) });
+
+export const writeFailure = (error: unknown): string => serialize({ error: error instanceof Error ? error : new Error(String(error)) });

@@ -1,0 +1,82 @@
+// `Request`, `Response` and `fetch` as Workers have them.
+
+import type { IncomingMessage } from "node:http";
+import { Readable } from "node:stream";
+import { dial } from "./network-socket.js";
+import { currentScope, throughInputGate } from "./scope.js";
+import { portOf, type WebSocket, WebSocketPair } from "./socket.js";
+
+const { Request: NodeRequest, Response: NodeResponse, fetch: nodeFetch } = globalThis;
+const STATUSES_WITHOUT_BODY = [204, 205, 304];
+
+type Body = ConstructorParameters<typeof Response>[0];
+
+export const socketOf = (response: Response): WebSocket | undefined => (response as Partial<UpgradeResponse>).webSocket ?? undefined;
+
+/** A response that may carry a WebSocket. */
+export class UpgradeResponse extends NodeResponse {
+  declare readonly webSocket: WebSocket | null;
+
+  constructor(body?: Body, init?: ResponseInit & { webSocket?: WebSocket | null }) {
+    if (init?.webSocket && init.status !== 101) throw new RangeError("Responses with a WebSocket must have status code 101.");
+    super(body === "" && STATUSES_WITHOUT_BODY.includes(init?.status ?? 200) ? null : body, init?.webSocket ? { headers: init.headers ?? [] } : init);
+    if (init?.webSocket) Object.defineProperties(this, { webSocket: { value: init.webSocket }, status: { value: 101 }, ok: { value: false } });
+  }
+}
+
+/** A request that takes a stream without the option `duplex`. */
+class StreamRequest extends NodeRequest {
+  constructor(input: Request | string | URL, init?: RequestInit) {
+    super(input, init?.body && !(init instanceof NodeRequest) ? { duplex: "half", ...init } : init);
+  }
+}
+
+export function headersOf({ rawHeaders }: IncomingMessage): Headers {
+  const headers = new Headers();
+  for (let at = 0; at < rawHeaders.length; at += 2) headers.append(rawHeaders[at]!, rawHeaders[at + 1]!);
+  return headers;
+}
+
+function upgrade({ url, headers }: Request): Promise<Response> {
+  const { 0: webSocket, 1: far } = new WebSocketPair();
+  const own = [...headers].filter(([name]) => !/^(host|connection|upgrade|sec-websocket-.*)$/.test(name));
+  const socket = dial(portOf(far), url, headers.get("sec-websocket-protocol")?.split(/\s*,\s*/), Object.fromEntries(own));
+  return new Promise((resolve, reject) => {
+    socket.on("error", reject);
+    socket.on("upgrade", (response) => resolve(new UpgradeResponse(null, { status: 101, headers: headersOf(response), webSocket })));
+    socket.on("unexpected-response", (_request, response) => {
+      const status = response.statusCode!;
+      response.on("close", () => socket.terminate());
+      resolve(new Response(STATUSES_WITHOUT_BODY.includes(status) ? null : (Readable.toWeb(response) as Body), { status, headers: headersOf(response) }));
+    });
+  });
+}
+
+async function fetchThroughGates(input: Request | string | URL, init?: RequestInit): Promise<Response> {
+  const { run, actor } = currentScope();
+  const request = new StreamRequest(input, init);
+  const send = () => {
+    actor?.signal.throwIfAborted();
+    // The signal is passed again, since a request follows it only until it is collected.
+    return request.headers.get("upgrade")?.toLowerCase() === "websocket" ? upgrade(request) : nodeFetch(request, init?.signal ? { signal: init.signal } : {});
+  };
+  return throughInputGate(Promise.resolve(run?.sync()).then(send));
+}
+
+export function installMessages(): void {
+  for (const [Own, Base] of [[StreamRequest, NodeRequest], [UpgradeResponse, NodeResponse]] as const) {
+    // Node's own functions return objects of the base class.
+    function hasInstance(this: unknown, value: unknown): boolean {
+      return Function.prototype[Symbol.hasInstance].call(this === Own ? Base : this, value);
+    }
+    Object.defineProperties(Own, { [Symbol.hasInstance]: { value: hasInstance }, name: { value: Base.name } });
+    for (const name of ["arrayBuffer", "blob", "formData", "json", "text"]) {
+      const read = Reflect.get(Base.prototype, name) as () => Promise<unknown>;
+      Reflect.set(Base.prototype, name, function (this: unknown) {
+        return throughInputGate(read.call(this));
+      });
+    }
+  }
+  Object.defineProperty(NodeResponse.prototype, "webSocket", { value: null });
+  Object.assign(globalThis, { Request: StreamRequest, Response: UpgradeResponse, fetch: fetchThroughGates });
+}

@@ -1,0 +1,90 @@
+// The binding of a class of Durable Objects, and the tunnels by which its stubs reach them.
+
+import { checkSize } from "../encoding.js";
+import type { Sink, Tunnels } from "../tunnels.js";
+import { type Endpoint, fetcherOf } from "./endpoint.js";
+import { openSocket } from "./handshake.js";
+import { DurableObjectId, instanceName, namedId, parseId, uniqueId } from "./ids.js";
+import type { ObjectRun } from "./object-run.js";
+import { disconnected, Session } from "./rpc/session.js";
+import { currentScope, throughOutputGate } from "./scope.js";
+
+/** How long an unused session stays open for the next call. */
+const LINGER_MS = 250;
+
+export class DurableObjectNamespace {
+  readonly #class: string;
+  readonly #tunnels: () => Tunnels;
+  /** By caller, whose output gate they pass, and by the callee's name. One session keeps calls in their order. */
+  readonly #sessions = new WeakMap<object, Map<string, Session>>();
+
+  /** @param className As Muster knows it. */
+  constructor(className: string, tunnels: () => Tunnels) {
+    this.#class = className;
+    this.#tunnels = tunnels;
+  }
+
+  idFromName(name: string): DurableObjectId {
+    return namedId(this.#class, String(name));
+  }
+
+  idFromString(text: string): DurableObjectId {
+    return parseId(this.#class, text);
+  }
+
+  newUniqueId(options?: { jurisdiction?: string }): DurableObjectId {
+    this.jurisdiction(options?.jurisdiction);
+    return uniqueId(this.#class);
+  }
+
+  jurisdiction(name?: string): this {
+    if (name) throw new Error("Muster has no jurisdictions: all data is where its store is.");
+    return this;
+  }
+
+  getByName(name: string): object {
+    return this.get(this.idFromName(name));
+  }
+
+  get(id: DurableObjectId): object {
+    if (!(id instanceof DurableObjectId)) throw new TypeError("get() takes an id from idFromName(), idFromString() or newUniqueId().");
+    const name = instanceName(this.idFromString(id.toString()));
+    const endpoint: Endpoint = {
+      invoke: (path, args) => (this.#own(name) ?? this.#session(name)).invoke(path, args),
+      upgrade: (request) => this.#own(name)?.upgrade(request) ?? openSocket(request, (receiver) => this.#open(name, "socket", receiver)),
+    };
+    return fetcherOf(endpoint, { id, name: id.name });
+  }
+
+  /** The instance in which the calling code runs, if that is the one meant. */
+  #own(name: string): Endpoint | undefined {
+    const { run } = currentScope();
+    run?.signal.throwIfAborted();
+    return run?.className === this.#class && run.name === name ? run.endpoint : undefined;
+  }
+
+  #open(name: string, id: "rpc" | "socket", receiver: Sink): Sink {
+    return throughOutputGate(this.#tunnels().open({ class: this.#class, name, id }, receiver), currentScope().run);
+  }
+
+  #session(name: string): Session {
+    const caller: ObjectRun | this = currentScope().run ?? this;
+    const sessions = this.#sessions.get(caller) ?? new Map<string, Session>();
+    this.#sessions.set(caller, sessions);
+    const known = sessions.get(name);
+    if (known) return known;
+
+    const session = new Session((packet) => tunnel.send(checkSize("The RPC message", packet, this.#tunnels().messageBytesMax)));
+    const close = (code: number, reason: string) => {
+      if (sessions.get(name) !== session) return;
+      sessions.delete(name);
+      session.end(disconnected(code, reason));
+      tunnel.close(code, reason);
+    };
+    const tunnel: Sink = this.#open(name, "rpc", { send: (packet) => session.receive(packet as string), close });
+    const linger = setTimeout(() => session.isIdle && close(1000, ""), LINGER_MS);
+    session.onIdle = () => linger.refresh();
+    sessions.set(name, session);
+    return session;
+  }
+}

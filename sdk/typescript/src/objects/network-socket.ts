@@ -1,0 +1,46 @@
+// Couples one end of a pair to a real WebSocket: a client's at the host's own port, or one that the program opens.
+
+import NetworkSocket from "ws";
+import { isCloseCode, REASON_BYTES_MAX } from "../connection.js";
+import type { Sink } from "../tunnels.js";
+import type { Port } from "./port.js";
+import { currentScope, throughOutputGate } from "./scope.js";
+
+/** A program cannot wait for a slow reader, so that is closed. */
+const UNREAD_BYTES_MAX = 64 * 1024 * 1024;
+/** Proxies close a silent connection after a minute, and only a write finds a dead peer. */
+const PING_EVERY_MS = 25_000;
+
+function sinkOf(socket: NetworkSocket): Sink {
+  const whenOpen = (write: () => void) => (socket.readyState === socket.CONNECTING ? void socket.once("open", write) : write());
+  return {
+    send: (message) => whenOpen(() => (socket.bufferedAmount > UNREAD_BYTES_MAX ? socket.close(1013, "what is sent is not read") : socket.send(message))),
+    close: (code, reason) => whenOpen(() => (isCloseCode(code) ? socket.close(code, Buffer.byteLength(reason) > REASON_BYTES_MAX ? "" : reason) : socket.close())),
+  };
+}
+
+export function couple(port: Port, socket: NetworkSocket): void {
+  const sink = throughOutputGate(sinkOf(socket), currentScope().run);
+  port.listen(sink);
+  const pings = setInterval(() => socket.readyState === socket.OPEN && socket.ping(), PING_EVERY_MS);
+  socket.on("message", (data: Buffer, isBinary) => {
+    try {
+      port.send(isBinary ? new Uint8Array(data).buffer : data.toString());
+    } catch {
+      socket.close(1009, "the message is too large");
+    }
+  });
+  // A close follows.
+  socket.on("error", () => undefined);
+  socket.on("close", (code, reason) => {
+    clearInterval(pings);
+    port.close(code, reason.toString());
+    sink.close(code, "");
+  });
+}
+
+export function dial(port: Port, url: string | URL, protocols?: string | string[], headers: Record<string, string> = {}): NetworkSocket {
+  const socket = new NetworkSocket(url, protocols, { headers });
+  couple(port, socket);
+  return socket;
+}

@@ -1,0 +1,123 @@
+// The run of an instance of a project. What clients send it goes to the project's default export; only a stub reaches the
+// Durable Object, which is constructed at that moment.
+
+import { setMaxListeners } from "node:events";
+import type { Frame, InstanceEvent, ListedConnection } from "../frames.js";
+import { requestOf, respond } from "../http.js";
+import type { Reply } from "../reply.js";
+import { Run, type Services, SLEEP_AFTER_MS } from "../run.js";
+import { AcceptedSockets } from "./accepted-sockets.js";
+import { Actor, type ObjectClass } from "./actor.js";
+import { Alarm } from "./alarm.js";
+import { Connections } from "./connections.js";
+import { type Deliver, localEndpoint } from "./endpoint.js";
+import { idOfInstance } from "./ids.js";
+import { enter } from "./scope.js";
+
+/** How long a timer or a request that nobody awaits keeps a silent instance awake. */
+const BACKGROUND_MS_MAX = 15 * 60_000;
+
+export interface ObjectOptions {
+  /** None for a binding that is named otherwise than its class: clients use that name, and nothing is stored under it. */
+  Class: ObjectClass | undefined;
+  /** The default export. */
+  fetch: (request: Request) => Promise<Response>;
+  sleepAfterMs: number | undefined;
+}
+
+export class ObjectRun extends Run {
+  readonly sockets = new AcceptedSockets(() => this.actor);
+  readonly deliver: Deliver = (event) => this.actor.deliver(event);
+  readonly endpoint = localEndpoint(this.deliver);
+  readonly #options: ObjectOptions;
+  readonly #controller = new AbortController();
+  readonly #connections = new Connections(this);
+  readonly #alarm = new Alarm(this);
+  #actor: Actor | undefined;
+  #background = 0;
+  /** Events up to this number hold no slot of the instance any more. */
+  #unslotted = 0;
+
+  constructor(services: Services, options: ObjectOptions, start: Frame<"start">) {
+    super(services, start, "object");
+    this.#options = options;
+    setMaxListeners(0, this.signal);
+  }
+
+  get signal(): AbortSignal {
+    return this.#controller.signal;
+  }
+
+  get actor(): Actor {
+    if (this.#actor && !this.#actor.signal.aborted) return this.#actor;
+    const { Class } = this.#options;
+    if (!Class) throw new Error(`This host has no class ${this.className}`);
+    const id = idOfInstance(this.className, this.name);
+    return (this.#actor = new Actor(this, { Class, id, database: this.database, path: "", alarm: this.#alarm, sockets: this.sockets }));
+  }
+
+  /** Until the returned function is called, once. */
+  delaySleep(): () => void {
+    this.#background += 1;
+    return () => void (this.#background -= 1);
+  }
+
+  fetchFromClient(request: Request): Promise<Response> {
+    // Programs trust it, and only the host's own port can vouch for it.
+    request.headers.delete("cf-connecting-ip");
+    return enter({ run: this }, () => this.#options.fetch(request));
+  }
+
+  /** A Durable Object has no limit on handlers that wait, and they may wait for the next event. An empty part frees a slot. */
+  override checkIdle(now: number): void {
+    for (const [n, reply] of this.replies) {
+      if (n <= this.#unslotted) continue;
+      this.#unslotted = n;
+      reply.part({});
+    }
+    super.checkIdle(now);
+  }
+
+  protected get sleepAfterMs(): number {
+    return this.#background > 0 ? BACKGROUND_MS_MAX : (this.#options.sleepAfterMs ?? SLEEP_AFTER_MS);
+  }
+
+  protected restore(connections: ListedConnection[]): void {
+    for (const listed of connections) this.#connections.restore(listed);
+  }
+
+  protected start({ timers = false }: Frame<"start">): Promise<void> {
+    return this.#alarm.load(timers);
+  }
+
+  protected handle(event: InstanceEvent): void {
+    void this.answer(event, (reply) => this.#handle(event, reply));
+  }
+
+  #handle(event: InstanceEvent, reply: Reply): unknown {
+    switch (event.t) {
+      case "connect":
+        return this.#connections.connect(event);
+      case "message":
+        return this.#connections.message(event);
+      case "closed":
+        return this.#connections.closed(event);
+      case "request":
+        return this.fetchFromClient(requestOf(event, reply)).then((response) => respond(response, reply));
+      case "timer":
+        return this.#alarm.fire(event);
+      default:
+        throw new Error("Only the code of its own project can call a Durable Object");
+    }
+  }
+
+  protected override beforeStopped(isCutShort: boolean): void {
+    this.#connections.stop(isCutShort || this.#background > 0);
+  }
+
+  protected onEnded(message: string): void {
+    const reason = Object.assign(new Error(message), { retryable: true });
+    this.#controller.abort(reason);
+    this.#actor?.abort(reason);
+  }
+}

@@ -1,0 +1,82 @@
+// What `ctx.storage` has only in a Durable Object: the alarm, and transactions that may wait.
+
+import { promised, Storage } from "../storage.js";
+import type { Actor } from "./actor.js";
+import { behaviour } from "./behaviour.js";
+import type { Facets } from "./facets.js";
+import { throughInputGate } from "./scope.js";
+
+const TRANSACTION_METHODS = ["get", "put", "delete", "list", "getAlarm", "setAlarm", "deleteAlarm"] as const;
+
+export type Transaction = Pick<ObjectStorage, (typeof TRANSACTION_METHODS)[number]> & { rollback(): void };
+
+export class ObjectStorage extends Storage {
+  readonly #actor: Actor;
+  readonly #facets: Facets;
+
+  constructor(actor: Actor, facets: Facets) {
+    super(() => actor.database);
+    this.#actor = actor;
+    this.#facets = facets;
+  }
+
+  transaction<T>(work: (transaction: Transaction) => T | PromiseLike<T>): Promise<T> {
+    return this.#actor.block(async () => {
+      const { database, signal } = this.#actor;
+      let isOpen = true;
+      const rollback = () => {
+        if (isOpen && !signal.aborted) database.rollBack();
+        isOpen = false;
+      };
+      const whileOpen = (name: (typeof TRANSACTION_METHODS)[number]) => (...args: unknown[]) =>
+        isOpen ? (this[name] as (...args: unknown[]) => unknown)(...args) : Promise.reject(new Error(`Cannot ${name}() on a transaction that has ended`));
+      database.begin();
+      try {
+        const methods = Object.fromEntries(TRANSACTION_METHODS.map((name) => [name, whileOpen(name)]));
+        const result = await work({ ...methods, rollback } as Transaction);
+        if (isOpen) this.#actor.database.commit();
+        isOpen = false;
+        return result;
+      } finally {
+        rollback();
+      }
+    });
+  }
+
+  /** Also deletes the facets. */
+  override deleteAll(): Promise<void> {
+    return promised(() => {
+      const { alarm } = this.#actor.options;
+      const keptAlarm = behaviour.deleteAllDeletesAlarm ? undefined : alarm?.get();
+      this.#actor.database.clear();
+      this.#facets.deleteAll();
+      if (keptAlarm) alarm?.set(keptAlarm);
+      else alarm?.delete();
+    });
+  }
+
+  async sync(): Promise<void> {
+    await throughInputGate(Promise.resolve(this.#actor.run.sync()));
+  }
+
+  getAlarm(): Promise<number | null> {
+    return promised(() => this.#actor.options.alarm?.get() ?? null);
+  }
+
+  setAlarm(time: number | Date): Promise<void> {
+    return promised(() => {
+      const { options, signal } = this.#actor;
+      signal.throwIfAborted();
+      if (!options.alarm) throw new Error("A facet cannot set an alarm.");
+      if (!(new Date(Number(time)).getTime() > 0)) throw new TypeError("setAlarm() needs a valid time after 1970.");
+      options.alarm.set(Math.max(Math.floor(Number(time)), Date.now()));
+    });
+  }
+
+  deleteAlarm(): Promise<void> {
+    return promised(() => {
+      this.#actor.signal.throwIfAborted();
+      this.#actor.options.alarm?.delete();
+    });
+  }
+}

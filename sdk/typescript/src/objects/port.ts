@@ -1,0 +1,56 @@
+// One end of a pair of WebSockets, below the interface that programs see.
+
+import type { Message, Sink } from "../tunnels.js";
+
+/** What Muster keeps of a socket while its object sleeps. */
+export interface SavedSocket {
+  /** Set by `acceptWebSocket`. */
+  tags?: string[];
+  attachment?: string;
+  autoResponse?: { request: string; response: string } | undefined;
+  respondedAt?: number;
+}
+
+export class Port implements Sink {
+  readonly peer: Port;
+  saved: SavedSocket = {};
+  onSave: ((saved: SavedSocket) => void) | undefined;
+  hasSentClose = false;
+  #receiver: Sink | undefined;
+  /** What has come before anybody listens. */
+  readonly #early: ((receiver: Sink) => unknown)[] = [];
+
+  constructor(peer?: Port) {
+    this.peer = peer ?? new Port(this);
+  }
+
+  get hasReceiver(): boolean {
+    return this.#receiver !== undefined;
+  }
+
+  listen(receiver: Sink): void {
+    if (this.#receiver) throw new TypeError("This WebSocket was already accepted, or used in a response.");
+    this.#receiver = receiver;
+    for (const event of this.#early.splice(0)) event(receiver);
+  }
+
+  send(message: Message): unknown {
+    return this.hasSentClose ? undefined : this.peer.#receive((receiver) => receiver.send(message));
+  }
+
+  close(code: number, reason: string): unknown {
+    if (this.hasSentClose) return undefined;
+    this.hasSentClose = true;
+    return this.peer.#receive((receiver) => receiver.close(code, reason));
+  }
+
+  save(changes: SavedSocket): void {
+    const saved = { ...this.saved, ...changes };
+    this.onSave?.(saved);
+    this.saved = saved;
+  }
+
+  #receive(event: (receiver: Sink) => unknown): unknown {
+    return this.#receiver ? event(this.#receiver) : void this.#early.push(event);
+  }
+}

@@ -1,0 +1,87 @@
+// Stubs: objects whose every property is a method or a property of something elsewhere.
+
+import { isPlain } from "../../clone.js";
+
+/** Calls the method at `path`, or without `args` reads that property. */
+export type Invoke = (path: string[], args?: unknown[]) => Promise<unknown>;
+
+/** Objects of its subclasses are passed by reference. */
+export class RpcTarget {}
+
+const invokers = new WeakMap<object, Invoke>();
+/** For references that the program drops without disposing of them. */
+export const releaseWhenCollected = new FinalizationRegistry<() => void>((release) => release());
+
+export const isStub = (value: unknown): boolean => invokers.has(value as object);
+
+function member(invoke: Invoke, path: string[]): unknown {
+  return new Proxy(() => undefined, {
+    apply: (_target, _this, args: unknown[]) => pipelined(invoke(path, args)),
+    get(_target, name) {
+      if (name === "then" || name === "catch" || name === "finally") return (...handlers: []) => invoke(path)[name as "then"](...handlers);
+      if (name === Symbol.dispose) return () => void invoke(path).then(dispose, () => undefined);
+      return typeof name === "string" ? member(invoke, [...path, name]) : undefined;
+    },
+  });
+}
+
+/** A result whose members can be used before it is awaited. */
+function pipelined(result: Promise<unknown>): unknown {
+  return member((path, args) => result.then((value) => access(value, path, args)), []);
+}
+
+/** @param local Has the members that stay on this side. If it is a function, the stub can be called. */
+export function stubOf(invoke: Invoke, local: object): object {
+  const isLocal = (name: string) => (typeof local === "function" ? name === "dup" : Object.hasOwn(local, name)) || name in Object.prototype || name === "then" || name === "toJSON";
+  const stub = new Proxy(local, {
+    apply: (_target, _this, args: unknown[]) => pipelined(invoke([], args)),
+    get: (_target, name): unknown => (typeof name === "symbol" || isLocal(name) ? Reflect.get(local, name) : member(invoke, [name])),
+  });
+  invokers.set(stub, invoke);
+  return stub;
+}
+
+/** A stub for a function or an `RpcTarget`. `release` is called when it and all its duplicates are disposed of. */
+export function referenceStub(invoke: Invoke, release: () => void): object {
+  let count = 0;
+  releaseWhenCollected.register(invoke, release, invoke);
+  const dup = (): object => {
+    let isDisposed = false;
+    count += 1;
+    const disposeOnce = () => {
+      if (!isDisposed && (count -= 1) === 0 && releaseWhenCollected.unregister(invoke)) release();
+      isDisposed = true;
+    };
+    const invokeUnlessDisposed: Invoke = (path, args) => (isDisposed ? Promise.reject(new Error("RPC stub used after being disposed.")) : invoke(path, args));
+    return stubOf(invokeUnlessDisposed, Object.assign(() => undefined, { dup, [Symbol.dispose]: disposeOnce }));
+  };
+  return dup();
+}
+
+/** The same target under a reference that can be disposed of separately. */
+export const retain = (target: object): object => (isStub(target) && typeof target === "function" ? (target as unknown as { dup(): object }).dup() : target);
+
+export function dispose(value: unknown): void {
+  (value as Partial<Disposable> | undefined)?.[Symbol.dispose]?.();
+}
+
+/** The fields of a class's object are private; its methods and getters are not. */
+function isExposed(owner: unknown, name: string): owner is Record<string, unknown> {
+  if (isPlain(owner) || Array.isArray(owner) || typeof owner === "function") return Object.hasOwn(owner, name);
+  if (typeof owner !== "object" || owner === null || name === "constructor" || name === "__proto__") return false;
+  return name in Object.getPrototypeOf(owner) && !(name in Object.prototype);
+}
+
+/** Does what a stub of `target` was asked. */
+export function access(target: unknown, path: string[], args: unknown[] | undefined): unknown {
+  let owner: unknown;
+  for (const [depth, name] of path.entries()) {
+    if (isStub(target)) return invokers.get(target as object)!(path.slice(depth), args);
+    if (!isExposed(target, name)) throw new TypeError(`The RPC receiver does not implement the method "${name}".`);
+    owner = target;
+    target = target[name];
+  }
+  if (!args) return typeof target === "function" && owner && !isStub(target) ? target.bind(owner) : target;
+  if (typeof target !== "function") throw new TypeError(`"${path.join(".")}" is not a function.`);
+  return Reflect.apply(target, owner, args);
+}

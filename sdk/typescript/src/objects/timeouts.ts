@@ -1,0 +1,51 @@
+// The timers of a project's code. Those of a Durable Object pass its gate, delay its sleep, and end with it.
+//
+// They are injected into the bundle and not made global, since Node's own modules set timers that outlive any object.
+
+import { AsyncResource } from "node:async_hooks";
+import * as timers from "node:timers";
+import { currentScope } from "./scope.js";
+
+type Callback = (...args: unknown[]) => void;
+
+/** What ends each timer of an object, by its number. */
+const stops = new Map<number, () => void>();
+
+function start(repeats: boolean, callback: Callback, ms: number | undefined, args: unknown[]): NodeJS.Timeout {
+  const set = repeats ? timers.setInterval : timers.setTimeout;
+  const { actor, section } = currentScope();
+  if (!actor) return set(callback, ms, ...args);
+  const fire = AsyncResource.bind(() => {
+    if (!stops.has(number)) return;
+    if (!repeats) stop();
+    try {
+      callback(...args);
+    } catch (error) {
+      if (error !== actor.signal.reason) actor.run.log(error);
+    }
+  });
+  const timer = set(() => actor.gate.wait(section, fire), ms);
+  const number = Number(timer);
+  const release = actor.run.delaySleep();
+  const stop = () => {
+    timers.clearTimeout(timer);
+    stops.delete(number);
+    actor.signal.removeEventListener("abort", stop);
+    release();
+  };
+  stops.set(number, stop);
+  actor.signal.addEventListener("abort", stop);
+  if (actor.signal.aborted) stop();
+  return timer;
+}
+
+export const setTimeout = (callback: Callback, ms?: number, ...args: unknown[]): NodeJS.Timeout => start(false, callback, ms, args);
+
+export const setInterval = (callback: Callback, ms?: number, ...args: unknown[]): NodeJS.Timeout => start(true, callback, ms, args);
+
+export function clearTimeout(timer?: NodeJS.Timeout | number): void {
+  stops.get(Number(timer))?.();
+  timers.clearTimeout(timer);
+}
+
+export const clearInterval = clearTimeout;

@@ -1,0 +1,62 @@
+// A project's variables, and the bindings that its user supplies or that nobody does.
+
+import { existsSync } from "node:fs";
+import path from "node:path";
+import { pathToFileURL } from "node:url";
+import { isPlain } from "../clone.js";
+import { env } from "../objects/workers.js";
+import { type Config, readSecrets } from "./config.js";
+
+const OWN_FILE = "muster.bindings.mjs";
+/** Their entries have a `name`; those of other kinds have a `binding`. */
+const KINDS_WITH_NAME = ["durable_objects", "send_email", "ratelimits", "unsafe", "logfwdr"];
+
+export const warn = (text: string): void => console.error(`muster-agents: ${text}`);
+
+/** The files of secrets go before `vars`, and those before the process's environment. */
+export function addVariables(config: Config, environment: string | undefined): void {
+  const configured = { ...config.vars, ...readSecrets(config.folder, environment) };
+  for (const [name, value] of Object.entries({ ...process.env, ...configured })) {
+    if (name.startsWith("MUSTER_")) continue;
+    env[name] = value;
+    process.env[name] = typeof value === "string" ? value : JSON.stringify(value);
+  }
+}
+
+/** The default export of the user's file is an object of bindings, or a function of `env` that gives one. */
+export async function addOwnBindings(config: Config, given: string | undefined): Promise<void> {
+  const file = given ?? path.join(config.folder, OWN_FILE);
+  if (given === undefined && !existsSync(file)) return;
+  const { default: exported } = (await import(pathToFileURL(file).href)) as { default?: object | ((env: object) => unknown) };
+  const bindings: unknown = typeof exported === "function" ? await exported(env) : exported;
+  if (!isPlain(bindings)) throw new Error(`${file} must have a default export such as { AI: … }`);
+  Object.assign(env, bindings);
+}
+
+function namesIn(section: unknown, field: string): string[] {
+  if (isPlain(section) && typeof section[field] === "string") return [section[field]];
+  return isPlain(section) || Array.isArray(section) ? Object.values(section).flatMap((inner) => namesIn(inner, field)) : [];
+}
+
+/** Any method of it throws. Code that only passes it on works. */
+function unavailable(problem: string): object {
+  const refuse = () => {
+    throw new Error(problem);
+  };
+  return new Proxy({}, { get: (target, name): unknown => (typeof name === "symbol" || name in target || name === "then" || name === "toJSON" ? Reflect.get(target, name) : refuse) });
+}
+
+/** Names all that the configuration asks for and `env` lacks. */
+export function reportMissing(config: Config): void {
+  for (const [kind, section] of Object.entries(config).filter(([key]) => !["vars", "define", "alias"].includes(key))) {
+    for (const name of namesIn(section, KINDS_WITH_NAME.includes(kind) ? "name" : "binding")) {
+      if (env[name] !== undefined && typeof env[name] !== "string") continue;
+      const problem = `Muster cannot give the binding ${name} (${kind}). Supply your own in ${OWN_FILE}: export default { ${name}: … }`;
+      warn(problem);
+      env[name] = unavailable(problem);
+    }
+  }
+  for (const name of config.secrets?.required ?? []) if (env[name] === undefined) warn(`the secret ${name} is not set: put it into .dev.vars or the environment`);
+  if (config.triggers?.crons?.length) warn("triggers.crons do not run: use an agent's schedule() or an object's alarm");
+  if (config.queues?.consumers?.length) warn("queues.consumers do not run");
+}

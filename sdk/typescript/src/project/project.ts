@@ -1,0 +1,143 @@
+// Hosts a project that was written for Cloudflare's Workers.
+
+import { isAgentClass } from "../classes.js";
+import { type Declared, Host } from "../host.js";
+import { kebab } from "../names.js";
+import type { ObjectClass } from "../objects/actor.js";
+import { behaviour } from "../objects/behaviour.js";
+import { callFetch } from "../objects/endpoint.js";
+import { installGlobals } from "../objects/globals.js";
+import { DurableObjectNamespace } from "../objects/namespace.js";
+import { ObjectRun } from "../objects/object-run.js";
+import { DurableObject, env } from "../objects/workers.js";
+import { promised } from "../storage.js";
+import { Assets } from "./assets.js";
+import { addOwnBindings, addVariables, reportMissing } from "./bindings.js";
+import { loadProject } from "./bundle.js";
+import { ownBindings, storedClasses } from "./classes.js";
+import { type Config, hasBehaviour } from "./config.js";
+import { addExports, entrypointOf, isSubclass, serviceOf } from "./exports.js";
+import { KvNamespace, KvStore, type KvStub } from "./kv.js";
+import type { Fetch } from "./server.js";
+
+export interface ProjectOptions {
+  environment?: string | undefined;
+  bindings?: string | undefined;
+  /** Put before the names of its classes in Muster. */
+  prefix?: string | undefined;
+  slots?: number | undefined;
+  sleepAfterMs?: number | undefined;
+  /** For a lone file: each exported class is bound under its own name. */
+  bindsExports?: boolean;
+}
+
+/** Never rejects. A client learns nothing of an error. */
+export function fetchOfExport(exported: unknown): Fetch {
+  return (request) =>
+    promised(() => callFetch(entrypointOf(exported), request)).catch((error: unknown) => {
+      console.error("%s %s:", request.method, new URL(request.url).pathname, error);
+      return new Response("Internal Server Error", { status: 500 });
+    });
+}
+
+export class Project {
+  readonly #config: Config;
+  readonly #options: ProjectOptions;
+  /** Both by exported name. */
+  readonly #storedNames: Map<string, string>;
+  readonly #namespaces = new Map<string, DurableObjectNamespace>();
+  #module: Record<string, unknown> = {};
+  #host: Host | undefined;
+
+  constructor(config: Config, options: ProjectOptions) {
+    this.#config = config;
+    this.#options = options;
+    this.#storedNames = storedClasses(config);
+  }
+
+  /** `fetch` is for the host's own port. */
+  async start(): Promise<{ host: Host; fetch: Fetch }> {
+    const config = this.#config;
+    const { environment, bindings, slots, bindsExports } = this.#options;
+    const assets = new Assets(config);
+    behaviour.deleteAllDeletesAlarm = hasBehaviour(config, "2026-02-24", "delete_all_deletes_alarm", "delete_all_preserves_alarm");
+    behaviour.binaryType = hasBehaviour(config, "2026-03-17", "websocket_standard_binary_type", "no_websocket_standard_binary_type") ? "blob" : "arraybuffer";
+    installGlobals();
+    addVariables(config, environment);
+    this.#addBindings(assets);
+    await addOwnBindings(config, bindings);
+    reportMissing(config);
+
+    this.#module = await loadProject(config);
+    if (bindsExports) this.#bindExports();
+    addExports(this.#module, this.#namespaces);
+    const fetch = fetchOfExport(this.#module.default ?? (bindsExports && { fetch: this.#routeByPath }));
+    this.#host = new Host({}, slots === undefined ? {} : { slots }, this.#declare(fetch));
+    const site = fetchOfExport({ fetch: (request: Request) => (assets.takes(request) ? assets.respond(request) : fetch(request)) });
+    return { host: this.#host, fetch: site };
+  }
+
+  #prefixed(name: string): string {
+    return this.#options.prefix ? `${kebab(this.#options.prefix)}-${name}` : name;
+  }
+
+  get #kvClass(): string {
+    return `${kebab(this.#config.name ?? "worker")}-kv`;
+  }
+
+  #namespace(storedName: string): DurableObjectNamespace {
+    return new DurableObjectNamespace(this.#prefixed(storedName), () => {
+      if (!this.#host) throw new Error("A binding can be used in a handler, but not while the module loads.");
+      return this.#host.tunnels;
+    });
+  }
+
+  #addBindings(assets: Assets): void {
+    const config = this.#config;
+    for (const [name, storedName] of this.#storedNames) this.#namespaces.set(name, this.#namespace(storedName));
+    for (const { name, class_name: className } of ownBindings(config)) env[name] = this.#namespaces.get(className);
+    for (const { binding } of config.kv_namespaces ?? []) env[binding] = new KvNamespace(this.#namespace(this.#kvClass).getByName(binding) as KvStub);
+    for (const { binding, service, entrypoint = "default" } of config.services ?? []) {
+      if (service === config.name) env[binding] = serviceOf(() => this.#module[entrypoint]);
+    }
+    if (config.assets?.binding) env[config.assets.binding] = { fetch: (input: Request | string, init?: RequestInit) => promised(() => assets.respond(new Request(input, init))) };
+  }
+
+  #bindExports(): void {
+    for (const name of Object.keys(this.#module).filter((key) => isSubclass(this.#module[key], DurableObject))) {
+      this.#storedNames.set(name, kebab(name));
+      this.#namespaces.set(name, (env[name] = this.#namespace(kebab(name))));
+    }
+  }
+
+  /** For a lone file without a default export. */
+  readonly #routeByPath = (request: Request): Response | Promise<Response> => {
+    const [, root, className, name] = new URL(request.url).pathname.split("/");
+    const [, namespace] = [...this.#namespaces].find(([exported]) => kebab(exported) === className) ?? [];
+    if (root !== "agents" || !name || !namespace) return new Response("Not found", { status: 404 });
+    return (namespace.getByName(name) as { fetch: Fetch }).fetch(request);
+  };
+
+  #classOf(name: string): ObjectClass {
+    const { main } = this.#config;
+    const Class = this.#module[name];
+    if (typeof Class !== "function") throw new Error(`${main} does not export the class ${name}`);
+    if (isAgentClass(Class)) throw new Error(`${name} extends the Agent of muster-agents, so run: muster-agents ${main}`);
+    return Class as ObjectClass;
+  }
+
+  #declare(fetch: Fetch): Map<string, Declared> {
+    const { prefix, sleepAfterMs } = this.#options;
+    const declared = new Map<string, Declared>();
+    const declare = (name: string, Class?: ObjectClass) =>
+      declared.set(name, {
+        announcement: { class: name, raw: true, reset: true },
+        start: (services, start) => new ObjectRun(services, { Class, fetch, sleepAfterMs }, start),
+      });
+    // Clients name the binding in `/agents/…`.
+    if (!prefix) for (const { name } of ownBindings(this.#config)) declare(kebab(name));
+    for (const [name, storedName] of this.#storedNames) declare(this.#prefixed(storedName), this.#classOf(name));
+    if (this.#config.kv_namespaces?.length) declare(this.#prefixed(this.#kvClass), KvStore);
+    return declared;
+  }
+}

@@ -1,0 +1,154 @@
+// The host's own port, where a project has a whole origin: its routes, its sockets and its assets.
+
+import { once } from "node:events";
+import { createServer, type IncomingMessage, ServerResponse } from "node:http";
+import type { AddressInfo, Socket } from "node:net";
+import { Readable } from "node:stream";
+import { pipeline } from "node:stream/promises";
+import { setTimeout as sleep } from "node:timers/promises";
+import { WebSocketServer } from "ws";
+import { headOf } from "../http.js";
+import { headersOf, socketOf } from "../objects/messages.js";
+import { couple } from "../objects/network-socket.js";
+import { unfinishedWork, waitUntil } from "../objects/scope.js";
+import { ABNORMAL, portOf } from "../objects/socket.js";
+import { RESTART } from "../tunnels.js";
+
+const DRAIN_MS = 30_000;
+const BODY_BYTES_MAX = 100 * 1024 * 1024;
+/** They describe one connection, and the program may pass a message on. */
+const HOP_HEADERS = ["connection", "keep-alive", "transfer-encoding", "expect"];
+/** Browsers send a host's cookies to all its ports, and the console may be at another. */
+const MUSTER_COOKIE = /^\s*(__host-|__secure-)?muster_/i;
+
+export type Fetch = (request: Request) => Promise<Response>;
+
+export interface Address {
+  host: string;
+  port: number;
+}
+
+export function parseAddress(text: string): Address {
+  const [, host, port] = /^(?:\[?(.*?)\]?:)?(\d+)$/.exec(text.trim()) ?? [];
+  if (port === undefined || Number(port) > 65_535) throw new Error(`--listen takes PORT or HOST:PORT, not ${text}`);
+  return { host: host || "127.0.0.1", port: Number(port) };
+}
+
+/** Read on demand, so that Node discards a body that the program ignores. */
+function bodyOf(incoming: IncomingMessage): ReadableStream {
+  const chunks = incoming.iterator({ destroyOnReturn: false }) as AsyncIterator<Buffer, undefined>;
+  let bytes = 0;
+  const pull = async (controller: ReadableStreamDefaultController) => {
+    const { value } = await chunks.next();
+    if (!value) return controller.close();
+    if ((bytes += value.length) > BODY_BYTES_MAX) throw new RangeError(`A request's body has ${BODY_BYTES_MAX} bytes at most`);
+    controller.enqueue(new Uint8Array(value));
+  };
+  return new ReadableStream({ pull }, { highWaterMark: 0 });
+}
+
+function requestOf(incoming: IncomingMessage): Request {
+  const { method = "GET", url = "/" } = incoming;
+  const headers = headersOf(incoming);
+  const hasBody = !["GET", "HEAD"].includes(method) && (headers.has("transfer-encoding") || headers.has("content-length"));
+  const cookies = headers.get("cookie")?.split(";").filter((cookie) => !MUSTER_COOKIE.test(cookie));
+  for (const name of [...HOP_HEADERS, "cookie"]) headers.delete(name);
+  if (cookies?.length) headers.set("cookie", cookies.join(";"));
+  headers.set("cf-connecting-ip", incoming.socket.remoteAddress ?? "");
+  const { origin } = new URL(`${headers.get("x-forwarded-proto") === "https" ? "https" : "http"}://${headers.get("host") ?? "localhost"}`);
+  return new Request(url.startsWith("/") ? origin + url : url, { method, headers, body: hasBody ? bodyOf(incoming) : null, duplex: "half" });
+}
+
+function headerList(response: Response): [string, string][] {
+  const isDropped = ([name, value]: [string, string]) => [...HOP_HEADERS, "content-length", "upgrade"].includes(name) || (name === "set-cookie" && MUSTER_COOKIE.test(value));
+  return headOf(response).headers.filter((header) => !isDropped(header));
+}
+
+async function write(response: Response, outgoing: ServerResponse): Promise<void> {
+  try {
+    // A body that was read in part would block the connection.
+    if (outgoing.req.readableDidRead && !outgoing.req.complete) outgoing.shouldKeepAlive = false;
+    outgoing.writeHead(response.status, headerList(response).flat());
+    if (!response.body || outgoing.req.method === "HEAD") {
+      outgoing.end();
+      return await response.body?.cancel();
+    }
+    outgoing.flushHeaders();
+    await pipeline(Readable.fromWeb(response.body), outgoing);
+  } catch (error) {
+    outgoing.destroy();
+    if ((error as NodeJS.ErrnoException).code !== "ERR_STREAM_PREMATURE_CLOSE") console.error(error);
+  }
+}
+
+export class Server {
+  readonly #fetch: Fetch;
+  readonly #http = createServer({ keepAliveTimeout: 75_000 });
+  readonly #sockets: WebSocketServer;
+  readonly #upgrades = new WeakMap<IncomingMessage, Response>();
+
+  constructor(fetch: Fetch, messageBytesMax: number) {
+    this.#fetch = fetch;
+    this.#sockets = new WebSocketServer({
+      noServer: true,
+      maxPayload: messageBytesMax,
+      handleProtocols: (_offered, incoming) => this.#upgrades.get(incoming)?.headers.get("sec-websocket-protocol") ?? false,
+    });
+    this.#sockets.on("headers", (lines, incoming) => {
+      for (const [name, value] of headerList(this.#upgrades.get(incoming)!)) if (!name.startsWith("sec-websocket-")) lines.push(`${name}: ${value}`);
+    });
+    this.#http.on("request", (incoming, outgoing) => waitUntil(this.#respond(incoming).then((response) => write(response, outgoing))));
+    this.#http.on("upgrade", (incoming, tcp, head) => waitUntil(this.#upgrade(incoming, tcp as Socket, head)));
+  }
+
+  /** Returns its URL. */
+  async listen(address: Address): Promise<string> {
+    await once(this.#http.listen(address), "listening");
+    const { port } = this.#http.address() as AddressInfo;
+    return `http://${address.host.includes(":") ? `[${address.host}]` : address.host}:${port}`;
+  }
+
+  /** Frees the port at once, asks clients to connect again, and waits for the requests that run. */
+  async close(): Promise<void> {
+    this.#http.close();
+    for (const socket of this.#sockets.clients) socket.close(RESTART, "The host is restarting");
+    for (const end = performance.now() + DRAIN_MS; unfinishedWork.size > 0 && performance.now() < end; ) await sleep(50);
+    this.#http.closeAllConnections();
+  }
+
+  async #respond(incoming: IncomingMessage): Promise<Response> {
+    let request: Request;
+    try {
+      request = requestOf(incoming);
+    } catch {
+      return new Response("Bad Request", { status: 400 });
+    }
+    return this.#fetch(request);
+  }
+
+  async #upgrade(incoming: IncomingMessage, tcp: Socket, head: Buffer): Promise<void> {
+    if (incoming.headers.upgrade?.toLowerCase() !== "websocket") return this.#declineUpgrade(incoming, tcp, head);
+    tcp.on("error", () => tcp.destroy());
+    const closed = new Promise((resolve) => tcp.once("close", resolve));
+    const response = await this.#respond(incoming);
+    const socket = socketOf(response);
+    if (!socket) {
+      const outgoing = Object.assign(new ServerResponse(incoming), { shouldKeepAlive: false });
+      outgoing.assignSocket(tcp);
+      outgoing.on("finish", () => tcp.destroySoon());
+      return write(response, outgoing);
+    }
+    const port = portOf(socket);
+    // The client may have left, or its handshake may be malformed.
+    void closed.then(() => port.hasReceiver || port.close(ABNORMAL, ""));
+    this.#upgrades.set(incoming, response);
+    this.#sockets.handleUpgrade(incoming, tcp, head, (accepted) => couple(port, accepted));
+  }
+
+  /** Some clients offer HTTP/2 with any request. Node has not read its body, so it gets the request again without the offer. */
+  #declineUpgrade(incoming: IncomingMessage, tcp: Socket, head: Buffer): void {
+    const lines = [...headersOf(incoming)].filter(([name]) => name !== "upgrade").map(([name, value]) => `${name}: ${value}\r\n`);
+    tcp.unshift(Buffer.concat([Buffer.from(`${incoming.method} ${incoming.url} HTTP/1.1\r\n${lines.join("")}\r\n`, "latin1"), head]));
+    this.#http.emit("connection", tcp);
+  }
+}

@@ -1,0 +1,58 @@
+// Keys and values in a table of an instance's database: `ctx.storage.kv`.
+
+import { deserializeData, serializeData } from "../clone.js";
+import type { Database } from "./database.js";
+
+export interface ListOptions {
+  start?: string | undefined;
+  startAfter?: string | undefined;
+  end?: string | undefined;
+  prefix?: string | undefined;
+  reverse?: boolean | undefined;
+  limit?: number | undefined;
+}
+
+export class KeyValues {
+  readonly #database: () => Database;
+  readonly #table: string;
+
+  /** Programs that list their tables know to skip those that begin with `_cf_`. */
+  constructor(database: () => Database, table = "_cf_KV") {
+    this.#database = database;
+    this.#table = table;
+  }
+
+  #existing(): Database | undefined {
+    const database = this.#database();
+    return database.hasTable(this.#table) ? database : undefined;
+  }
+
+  get<T = unknown>(key: string): T | undefined {
+    const [row] = this.#existing()?.run<{ value: string }>(`SELECT value FROM ${this.#table} WHERE key = ?`, String(key)) ?? [];
+    return row && (deserializeData(row.value) as T);
+  }
+
+  put(key: string, value: unknown): void {
+    const text = serializeData(value);
+    const database = this.#database();
+    database.createTable(this.#table, "(key TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID");
+    database.run(`INSERT OR REPLACE INTO ${this.#table} VALUES (?, ?)`, String(key), text);
+  }
+
+  delete(key: string): boolean {
+    return this.#existing()?.run(`DELETE FROM ${this.#table} WHERE key = ?`, String(key)).rowsWritten === 1;
+  }
+
+  /** In the order of the keys' UTF-8. */
+  list<T = unknown>({ start, startAfter, end, prefix, reverse, limit }: ListOptions = {}): IterableIterator<[string, T]> {
+    if (start !== undefined && startAfter !== undefined) throw new TypeError("list() cannot be called with both start and startAfter values.");
+    if (limit !== undefined && !(limit >= 1)) throw new TypeError("List limit must be positive.");
+    // UTF-8 never has the byte 255, so it sorts after all that begins with the prefix.
+    const bounds = [["key >= ?", start], ["key > ?", startAfter], ["key < ?", end], ["key >= ?", prefix], ["key < (? || x'ff')", prefix]];
+    const given = bounds.filter(([, bound]) => bound !== undefined);
+    const conditions = given.map(([condition]) => condition).join(" AND ") || "true";
+    const sql = `SELECT key, value FROM ${this.#table} WHERE ${conditions} ORDER BY key ${reverse ? "DESC" : "ASC"} LIMIT CAST(? AS INTEGER)`;
+    const rows = this.#existing()?.run<{ key: string; value: string }>(sql, ...given.map(([, bound]) => String(bound)), limit ?? -1) ?? [];
+    return Array.from(rows, ({ key, value }): [string, T] => [key, deserializeData(value) as T]).values();
+  }
+}

@@ -1,0 +1,137 @@
+// Runs SQL through SQLite's C functions. The package's own `exec` cuts text at U+0000 and binds NULL for what is missing.
+
+import { toBuffer } from "../encoding.js";
+import type { SqlValue } from "./cursor.js";
+import { sqlite } from "./engine.js";
+
+export type Bindable = string | number | bigint | ArrayBuffer | ArrayBufferView | null;
+
+export interface QueryResult {
+  columnNames: string[];
+  rows: SqlValue[][];
+  rowsRead: number;
+  rowsWritten: number;
+}
+
+type FunctionName =
+  | `bind_${"parameter_count" | "null" | "double" | "int64" | "text" | "blob"}`
+  | `column_${"count" | "name" | "type" | "double" | "blob" | "bytes"}`
+  | "prepare_v2" | "step" | "finalize" | "stmt_status" | "total_changes" | "extended_errcode";
+type Functions = Record<`sqlite3_${FunctionName}`, (...args: (number | bigint)[]) => number> & { sqlite3_column_int64: (statement: number, column: number) => bigint };
+
+/** As a destructor, it makes SQLite copy the value. */
+const TRANSIENT = -1;
+
+const functions = () => sqlite.wasm.exports as Functions;
+/** Valid until the heap next grows. */
+const memory = (pointer: number, length: number) => Buffer.from(sqlite.wasm.heap8u().buffer, pointer, length);
+
+/** Copies data into the heap for the time of `work`, with a zero byte after it. */
+function withCopy<T>(data: string | Buffer, work: (pointer: number, length: number) => T): T {
+  const length = Buffer.byteLength(data);
+  const pointer = sqlite.wasm.alloc(length + 1);
+  try {
+    const target = memory(pointer, length + 1);
+    if (typeof data === "string") target.write(data);
+    else data.copy(target);
+    target[length] = 0;
+    return work(pointer, length);
+  } finally {
+    sqlite.wasm.dealloc(pointer);
+  }
+}
+
+function failure(database: number): Error {
+  const { capi } = sqlite;
+  const code = functions().sqlite3_extended_errcode(database);
+  const offset = capi.sqlite3_error_offset(database);
+  const extended = code > 0xff ? ` (extended: ${capi.sqlite3_js_rc_str(code)})` : "";
+  return new Error(`${capi.sqlite3_errmsg(database)}${offset < 0 ? "" : ` at offset ${offset}`}: ${capi.sqlite3_js_rc_str(code & 0xff)}${extended}`);
+}
+
+function bind(statement: number, place: number, value: Bindable): number {
+  const c = functions();
+  if (value === null) return c.sqlite3_bind_null(statement, place);
+  if (typeof value === "number") return c.sqlite3_bind_double(statement, place, value);
+  if (typeof value === "bigint") return c.sqlite3_bind_int64(statement, place, value);
+  if (typeof value === "string") return withCopy(value, (pointer, length) => c.sqlite3_bind_text(statement, place, pointer, length, TRANSIENT));
+  return withCopy(toBuffer(value), (pointer, length) => c.sqlite3_bind_blob(statement, place, pointer, length, TRANSIENT));
+}
+
+function read(statement: number, column: number, hasBigInts: boolean): SqlValue {
+  const c = functions();
+  const { SQLITE_NULL, SQLITE_INTEGER, SQLITE_TEXT, SQLITE_BLOB } = sqlite.capi;
+  const type = c.sqlite3_column_type(statement, column);
+  if (type === SQLITE_NULL) return null;
+  if (type === SQLITE_TEXT || type === SQLITE_BLOB) {
+    const bytes = memory(c.sqlite3_column_blob(statement, column), c.sqlite3_column_bytes(statement, column));
+    return type === SQLITE_TEXT ? bytes.toString() : new Uint8Array(bytes).buffer;
+  }
+  const number = c.sqlite3_column_double(statement, column);
+  return hasBigInts && type === SQLITE_INTEGER && !Number.isSafeInteger(number) ? c.sqlite3_column_int64(statement, column) : number;
+}
+
+function run(database: number, statement: number, bindings: Bindable[], hasBigInts: boolean): QueryResult {
+  const c = functions();
+  const { capi, wasm } = sqlite;
+  if (bindings.some((value, index) => bind(statement, index + 1, value) !== capi.SQLITE_OK)) throw failure(database);
+  const columns = Array.from({ length: c.sqlite3_column_count(statement) }, (_, column) => column);
+  const changesBefore = c.sqlite3_total_changes(database);
+  const rows: SqlValue[][] = [];
+  for (let code; (code = c.sqlite3_step(statement)) !== capi.SQLITE_DONE; ) {
+    if (code !== capi.SQLITE_ROW) throw failure(database);
+    rows.push(columns.map((column) => read(statement, column, hasBigInts)));
+  }
+  // SQLite counts only the steps from one row of a scan to the next.
+  const scanSteps = c.sqlite3_stmt_status(statement, capi.SQLITE_STMTSTATUS_FULLSCAN_STEP, 0);
+  return {
+    columnNames: columns.map((column) => wasm.cstrToJs(c.sqlite3_column_name(statement, column)) ?? ""),
+    rows,
+    rowsRead: Math.max(rows.length, scanSteps && scanSteps + 1),
+    rowsWritten: c.sqlite3_total_changes(database) - changesBefore,
+  };
+}
+
+/** The next statement, which is 0 if there is none, and where the text goes on. */
+function prepare(database: number, text: number): [number, number] {
+  return withCopy(Buffer.alloc(8), (results) => {
+    if (functions().sqlite3_prepare_v2(database, text, -1, results, results + 4) !== sqlite.capi.SQLITE_OK) throw failure(database);
+    const written = memory(results, 8);
+    return [written.readUInt32LE(0), written.readUInt32LE(4)];
+  });
+}
+
+/** The last statement gets the bindings, and gives the result. */
+export function query(database: number, sql: string, bindings: Bindable[], hasBigInts: boolean): QueryResult {
+  return withCopy(sql, (start, length) => {
+    for (let text = start; ; ) {
+      const [statement, rest] = prepare(database, text);
+      if (statement === 0) return { columnNames: [], rows: [], rowsRead: 0, rowsWritten: 0 };
+      try {
+        const isLast = hasNoStatement(memory(rest, start + length - rest));
+        const wanted = functions().sqlite3_bind_parameter_count(statement);
+        if (!isLast && wanted > 0) throw new Error("Of several SQL statements, only the last can have parameters.");
+        if (isLast && wanted !== bindings.length) throw new Error("Wrong number of parameter bindings for SQL query.");
+        const result = run(database, statement, isLast ? bindings : [], hasBigInts);
+        if (isLast) return result;
+      } finally {
+        functions().sqlite3_finalize(statement);
+      }
+      text = rest;
+    }
+  });
+}
+
+function hasNoStatement(sql: Buffer): boolean {
+  for (let at = 0; at < sql.length; at += 1) {
+    const next = sql.toString("latin1", at, at + 2);
+    const commentEnd = { "--": "\n", "/*": "*/" }[next];
+    if (commentEnd) {
+      const found = sql.indexOf(commentEnd, at + 2);
+      at = found < 0 ? sql.length : found + commentEnd.length - 1;
+    } else if (!/^[\s;]/.test(next)) {
+      return false;
+    }
+  }
+  return true;
+}
