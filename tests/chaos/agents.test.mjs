@@ -1,12 +1,13 @@
 // Hosts and nodes are killed at random under clients that share state, call and stream. `scripts/chaos agents` runs it for minutes.
 
 import assert from "node:assert/strict";
+import path from "node:path";
 import { describe, test } from "node:test";
 import { onCluster } from "../clients/lib/cluster.mjs";
 import { range } from "../clients/lib/hosted-load.mjs";
 import { becomes } from "../clients/lib/hosted-world.mjs";
 import { Hosting } from "../clients/lib/hosting.mjs";
-import { sleep, until } from "../clients/lib/server.mjs";
+import { freePort, sleep, until } from "../clients/lib/server.mjs";
 import { Visitor } from "./load/visitor.mjs";
 import { random } from "./scenario.mjs";
 
@@ -16,17 +17,22 @@ const SEED = Number(process.env.TEST_AGENTS_SEED ?? 1);
 const CLIENTS = IS_WHOLE ? 200 : 40;
 const ROOMS = CLIENTS / 10;
 
-describe("hosted agents in chaos", () => {
+const PROJECT = path.join(import.meta.dirname, "../projects/room");
+
+for (const isProject of [false, true]) describe(`hosted agents in chaos: ${isProject ? "a project on Cloudflare's package" : "this library's class"}`, () => {
   const world = onCluster();
 
   test("no accepted state is lost, copies end equal, and clients notice only what they must", async (t) => {
     t.diagnostic(`seed ${SEED}`);
     const dice = random(SEED);
     const agent = await world.one.agent({ owner: await world.one.user() });
-    const startHost = () => Hosting.start(world.front, agent, { file: "failing.mjs" });
+    const ports = [await freePort(), await freePort(), await freePort()];
+    const startHost = (at) => (isProject ? Hosting.startProject(world.front, agent, PROJECT, { port: ports[at] }) : Hosting.start(world.front, agent, { file: "failing.mjs" }));
+    // Half of a project's clients come by the hosts' own ports.
+    const entry = (n) => (isProject && n >= CLIENTS / 2 ? { name: `host ${n % 3}`, port: ports[n % 3] } : world.nodes[n % 3]);
     const hosts = await Promise.all(range(3).map(startHost));
     // Each stays with one node, so that it is known whose socket a kill may end.
-    const visitors = range(CLIENTS).map((n) => new Visitor(world.nodes[n % 3], n % ROOMS, Math.floor(n / ROOMS), random(SEED + 1 + n)));
+    const visitors = range(CLIENTS).map((n) => new Visitor(entry(n), n % ROOMS, Math.floor(n / ROOMS), random(SEED + 1 + n), isProject));
     world.open.push(() => Promise.all([...visitors.map((one) => one.leave()), ...hosts.map((hosting) => hosting.kill())]));
     await until("all are greeted", () => visitors.every(({ client }) => client.identified));
     const end = Date.now() + DURATION_MS;
@@ -37,7 +43,7 @@ describe("hosted agents in chaos", () => {
         await sleep(dice.between(2_000, 8_000));
         const at = dice.below(hosts.length);
         await hosts[at].kill();
-        hosts[at] = await startHost();
+        hosts[at] = await startHost(at);
       }
     };
     const killNodes = async (own) => {
@@ -56,10 +62,12 @@ describe("hosted agents in chaos", () => {
 
     // New processes know only what is stored.
     await Promise.all(hosts.map((hosting) => hosting.stop()));
-    hosts.push(await startHost());
+    hosts.push(...(await Promise.all(range(isProject ? 3 : 1).map(startHost))));
     for (const room of range(ROOMS)) {
       const own = visitors.filter((one) => one.room === room);
       let stored;
+      // Cloudflare's class does not reconcile two writes that cross, so one more settles them.
+      if (isProject && own[0].sharesByWriting) await until("a last change", () => own[0].client.call("add").catch(() => false));
       await becomes(async () => {
         const about = await own[0].client.call("about").catch(() => ({}));
         stored = about.count;

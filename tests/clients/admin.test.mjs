@@ -33,7 +33,7 @@ onNode("the admin endpoints", HASTY, (world) => {
       assert.deepEqual((await allPages(world.server, world.operator, name, 1)).map(identity), all.map(identity));
       assert.deepEqual((await allPages(world.server, mine.user, name, 1)).map(identity), (await own(name)).map(identity));
       for (const secret of [mine.client.key, mine.user.token, mine.app.key.secret, mine.webhook.secret]) assert.ok(!JSON.stringify(all).includes(secret));
-      if (["apps", "app-keys", "channels"].includes(name)) return;
+      if (["apps", "app-keys", "channels", "instances"].includes(name)) return;
       for (const agent of [theirs.client, theirs.provider]) assert.deepEqual(await own(name, { agent_id: agent.id }), []);
     });
   }

@@ -29,10 +29,11 @@ export default [
     rules: { "@typescript-eslint/no-unused-vars": ["error", { argsIgnorePattern: "^_" }] },
   }),
   ...typescript.config({ files: ["examples/use-chat/*.{ts,tsx}"], extends: [typescript.configs.recommended] }),
+  { files: ["tests/projects/*/*.mjs"], languageOptions: { globals: { ...globals.browser, WebSocketPair: false, WebSocketRequestResponsePair: false } } },
   { files: ["node/src/console/assets/*.js"], languageOptions: { globals: globals.browser } },
   {
     // Agents have decorators, which ESLint's own parser does not know.
-    files: ["tests/clients/hosted/*.mjs"],
+    files: ["tests/clients/hosted/*.mjs", "tests/projects/room/*.mjs"],
     languageOptions: { parser: typescript.parser },
   },
   {

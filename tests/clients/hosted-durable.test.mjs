@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { getAgentByName, host } from "muster-agents";
-import { becomes, World } from "./lib/hosted-world.mjs";
+import { becomes, SMALL, World } from "./lib/hosted-world.mjs";
 import { leniently, until } from "./lib/server.mjs";
 
 /** A stub, as a web server would have it: by a link that hosts nothing. */
@@ -16,7 +16,7 @@ function stubOf(world, className, name, options) {
 const payloads = async (clock) => (await clock.notes()).map(({ payload }) => payload);
 
 async function worldOfTest(t) {
-  const world = await World.ofTest(t);
+  const world = await World.ofTest(t, SMALL);
   await world.host("durable.mjs");
   return world;
 }
@@ -145,7 +145,7 @@ describe("timers, calls and databases of hosted agents", { concurrency: true }, 
     assert.deepEqual(await writer.call("query", ["PRAGMA integrity_check"]), [["ok"]]);
   });
 
-  test("a database grows to 10 MiB and no further, shrinks, and moves whole", async (t) => {
+  test("a database grows to its limit and no further, shrinks, and moves whole", async (t) => {
     const own = await worldOfTest(t);
     const writer = await own.ready("notebook", "large");
     const query = (sql) => writer.call("query", [sql]);

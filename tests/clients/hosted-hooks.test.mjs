@@ -4,14 +4,14 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { describe, test } from "node:test";
 import WebSocket from "ws";
-import { becomes, exchange, World } from "./lib/hosted-world.mjs";
+import { becomes, exchange, SMALL, World } from "./lib/hosted-world.mjs";
 import { frames, messages } from "./lib/hosting.mjs";
 import { sleep, until } from "./lib/server.mjs";
 
 const assertNoLeak = (...told) => assert.doesNotMatch(JSON.stringify(told), /secret|\.m?js/);
 
 describe("hooks of hosted agents", { concurrency: true }, () => {
-  const world = World.ofSuite(() => world.host("hooks.mjs"));
+  const world = World.ofSuite(() => world.host("hooks.mjs"), SMALL);
   const lines = (text) => world.hosting.logs.split("\n").filter((line) => line.includes(text));
 
   test("clients call only what is marked callable", async () => {

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { gzipSync } from "node:zlib";
 import { range, rawClient } from "./lib/hosted-load.mjs";
-import { becomes, World } from "./lib/hosted-world.mjs";
+import { becomes, SMALL, World } from "./lib/hosted-world.mjs";
 import { sleep, until } from "./lib/server.mjs";
 
 const FILE = "failing.mjs";
@@ -71,7 +71,7 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
   });
 
   test("connections, messages, timers and calls of an instance are bounded", async (t) => {
-    const world = await World.ofTest(t, ["limits.hosted_connections_max=1", "limits.hosted_timers_max=1", "limits.hosted_calls_max=2"]);
+    const world = await World.ofTest(t, [...SMALL, "limits.hosted_connections_max=1", "limits.hosted_timers_max=1", "limits.hosted_calls_max=2"]);
     await world.host(FILE);
     const room = await world.ready("room", "one");
     const [second, large, escaped] = await Promise.all(["one", "two", "three"].map((name) => rawClient(`${world.server.ws}/agents/room/${name}`)));

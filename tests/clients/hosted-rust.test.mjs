@@ -12,7 +12,7 @@ import { promisify } from "node:util";
 import WebSocket from "ws";
 import { certificate } from "./lib/cli.mjs";
 import { hostedBasics } from "./lib/hosted-basics.mjs";
-import { becomes, exchange, World } from "./lib/hosted-world.mjs";
+import { becomes, exchange, SMALL, World } from "./lib/hosted-world.mjs";
 import { frames, Hosting, messages } from "./lib/hosting.mjs";
 import { Proxy } from "./lib/proxy.mjs";
 import { binary, PATIENCE_MS, sleep, until } from "./lib/server.mjs";
@@ -43,7 +43,7 @@ const withHeaders = (headers) => ({
 hostedBasics("agents in Rust", (server, agent) => Hosting.start(server, agent, { command: [example("test_agents")] }));
 
 describe("the Rust library", { concurrency: 4 }, () => {
-  const world = World.ofSuite(host);
+  const world = World.ofSuite(host, SMALL);
 
   test("the chat example counts, echoes, answers calls, and sends strangers away", async () => {
     const hosting = await Hosting.start(world.server, world.agent, { command: [example("chat")] });
@@ -274,7 +274,7 @@ describe("the Rust library", { concurrency: 4 }, () => {
 
 describe("a Rust host among failures", { concurrency: 3 }, () => {
   async function behindProxy(t) {
-    const world = await World.ofTest(t);
+    const world = await World.ofTest(t, SMALL);
     const proxy = await Proxy.before(world.server);
     world.atEnd(() => proxy.end());
     await host(world, { MUSTER_URL: proxy.url });
@@ -313,7 +313,7 @@ describe("a Rust host among failures", { concurrency: 3 }, () => {
   });
 
   test("kill -9 keeps whole transactions only, and a class with again gets its message again", async (t) => {
-    const world = await World.ofTest(t);
+    const world = await World.ofTest(t, SMALL);
     const first = await host(world);
     const [notes, again] = [await world.ready("notes", "one"), await world.ready("again", "one")];
     const insert = (text, bytes = 1) => `INSERT INTO notes VALUES ('${text}', randomblob(${bytes}));`;
@@ -335,7 +335,7 @@ describe("a Rust host among failures", { concurrency: 3 }, () => {
   });
 
   test("SIGTERM lets calls and spawned work finish, and clients go on with the next host", async (t) => {
-    const world = await World.ofTest(t);
+    const world = await World.ofTest(t, SMALL);
     const first = await host(world);
     const room = await world.ready("room", "one");
     const second = await host(world);

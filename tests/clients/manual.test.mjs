@@ -42,6 +42,7 @@ const CLAIMS = {
   "docs/conversations.md": [["Try it", "sh", REST]],
   "docs/doors/ai-sdk.md": [["", "jsx", DOORS]],
   ...Object.fromEntries(["ag-ui", "a2a", "openai", "mcp"].map((door) => [`docs/doors/${door}.md`, [["", "js", DOORS]]])),
+  "docs/projects.md": [["Bindings", "js", "tests/projects/site.test.mjs"]],
   "docs/relay.md": [["", "sh", DOORS]],
   "docs/end-users.md": [["Try it", "sh", REST]],
   "docs/waiting.md": [["Try it", "sh", REST]],

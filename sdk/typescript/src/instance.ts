@@ -7,7 +7,7 @@ import type { HostedClass } from "./classes.js";
 import { Clients } from "./clients.js";
 import type { Connection } from "./connection.js";
 import { type Scope, scopes } from "./context.js";
-import type { Frame, InstanceEvent, ListedConnection } from "./frames.js";
+import type { Frame, InstanceEvent, InstanceFrame, ListedConnection } from "./frames.js";
 import { handleRequest } from "./http.js";
 import { handleNotice, handleTask } from "./marketplace.js";
 import type { Reply } from "./reply.js";
@@ -24,6 +24,7 @@ export class Instance extends Run {
   /** Set by the constructor of `Agent`, so that those of its subclasses can use all of it. */
   agent!: Agent;
   readonly #controller = new AbortController();
+  #waitingFrames = 0;
   #deletion: Promise<unknown> | undefined;
 
   constructor(
@@ -65,6 +66,16 @@ export class Instance extends Run {
         await this.report(error);
         throw error;
       }
+    });
+  }
+
+  /** Handlers that began in one turn of the event loop would interleave their calls of `ctx.storage`. */
+  override receive(frame: InstanceFrame): void {
+    if (!this.isBusy && this.#waitingFrames === 0) return super.receive(frame);
+    this.#waitingFrames += 1;
+    setImmediate(() => {
+      this.#waitingFrames -= 1;
+      if (!this.hasEnded) super.receive(frame);
     });
   }
 

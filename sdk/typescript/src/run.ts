@@ -79,6 +79,10 @@ export abstract class Run {
     return this.#ended;
   }
 
+  protected get isBusy(): boolean {
+    return this.#busy > 0;
+  }
+
   /** False once nothing may be stored any more. */
   get isAlive(): boolean {
     return !this.#ended;

@@ -27,8 +27,8 @@ export class Visitor {
   #life = 0;
 
   /** In even rooms the count only rises, by calls; in odd ones clients set it. Seat 0 only watches, and seat 1 alone sends raw messages. */
-  constructor(node, room, seat, dice) {
-    Object.assign(this, { node, room, seat, sharesByWriting: room % 2 === 1 });
+  constructor(node, room, seat, dice, isOfProject) {
+    Object.assign(this, { node, room, seat, isOfProject, sharesByWriting: room % 2 === 1 });
     this.#dice = dice;
     this.client = client(node, "room", `room-${room}`, { connectionTimeout: 30_000 });
     this.client.addEventListener("open", () => ([this.#isOpen, this.#life, this.#opens] = [true, node.launches, this.#opens + 1]));
@@ -58,7 +58,9 @@ export class Visitor {
     this.#isOpen = false;
     const wentWithNode = this.#killedLife >= this.#life;
     this.#note(wentWithNode ? "closed with its node" : `closed ${code}`);
-    this.#check(wentWithNode || (code === 1012 && this.seat === 1), `closed ${code} ${reason}`);
+    // A Durable Object that is lost closes all its sockets, and a host takes those at its own port along.
+    const wentWithHost = this.isOfProject && (code === 1012 || (code === 1006 && this.node.launches === undefined));
+    this.#check(wentWithNode || wentWithHost || (code === 1012 && this.seat === 1), `closed ${code} ${reason}`);
   }
 
   #hear(frame) {

@@ -64,6 +64,18 @@ await withNode(async (_, hosted, bare) => {
   }
 });
 
+console.log("\n| 100 × 1, beside this library's Agent | /s | of the Agent's |\n| --- | ---: | ---: |");
+await withNode(async (server, hosted) => {
+  const args = ["--listen", "0"];
+  const hosting = await Hosting.start(server, await server.agent(), { file: here("echo-object.mjs"), args });
+  for (const [name, url] of [["Muster's port", server.url], ["the host's port", hosting.url]]) {
+    const rounds = [];
+    for (const _ of range(ROUNDS)) rounds.push([(await echo(hosted, 100, 1)).rate, (await echo(`${url}/agents/echo-object`, 100, 1)).rate]);
+    console.log(`| a Durable Object at ${name} | ${Math.round(median(rounds.map(([, rate]) => rate)))} | ${median(rounds.map(([agent, object]) => object / agent)).toFixed(2)} |`);
+  }
+  await hosting.kill();
+});
+
 for (const instances of [IDLE / 10, IDLE]) {
   await withNode(async (server, hosted) => {
     // The allocator gives memory back within ten seconds.

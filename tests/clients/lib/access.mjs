@@ -4,12 +4,15 @@ import { createHash, randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { LISTS, endpointOf } from "./admin.mjs";
+import { storedInstance } from "./bare-host.mjs";
 import { answers, appFor, approval } from "./conversations.mjs";
 import { UNKNOWN_ID } from "./ids.mjs";
 import { credit, Pair, signingAgent } from "./money.mjs";
 import { accept, offer } from "./negotiations.mjs";
 import { join, push } from "./phoenix.mjs";
 import { until } from "./server.mjs";
+
+const anInstance = async ({ server, user }) => ({ in: await storedInstance(server, await server.agent({ owner: user })) });
 
 /** Scopes of the keys that an agent or a user has here besides those that may do everything. */
 const SCOPES = ["connect", "read", "write", "connect read", "connect write"];
@@ -223,6 +226,9 @@ export const REQUESTS = {
     await cast.connections.agent(cast.server, agent);
     return { in: (await cast.ok(`GET /admin/connections?agent_id=${agent.id}`, cast.user))[0] };
   },
+  "GET /admin/instances/{class}/{name}": anInstance,
+  "GET /admin/instances/{class}/{name}/database": anInstance,
+  "DELETE /admin/instances/{class}/{name}": anInstance,
   "GET /admin/agent-classes/{class}": async (cast) => {
     await cast.ok("PUT /admin/agent-classes/reserved", cast.operator, { owner_id: cast.provider.id });
     return { in: { class: "reserved" } };

@@ -3,6 +3,7 @@
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { createServer } from "node:http";
+import { storedInstance } from "./bare-host.mjs";
 import { signingAgent } from "./money.mjs";
 import { offer } from "./negotiations.mjs";
 import { join } from "./phoenix.mjs";
@@ -11,7 +12,7 @@ import { until } from "./server.mjs";
 
 const OF_LEDGER = ["balances", "transactions", "payment-channels"];
 /** The lists that users have too, by their names in the console. */
-export const LISTS = ["agents", "tasks", "queues", "connections", "messages", "negotiations", ...OF_LEDGER, "webhooks", "alerts", "keys", "apps", "app-keys", "channels"];
+export const LISTS = ["agents", "tasks", "queues", "connections", "instances", "messages", "negotiations", ...OF_LEDGER, "webhooks", "alerts", "keys", "apps", "app-keys", "channels"];
 export const endpointOf = (list) => `/admin/${OF_LEDGER.includes(list) ? "ledger/" : ""}${list}`;
 
 /** Settings under which tasks get stuck and messages die within a test's patience. */
@@ -67,11 +68,13 @@ export async function populate({ server, connections, closers }, topic, named = 
   deaf.disconnect();
   await until("two tasks are stuck", async () => (await list(server, user, "tasks", { status: "stuck" })).length === 2);
   await until("the webhook was called", async () => (await list(server, user, "webhooks"))[0].attempts.length > 0);
+  const instance = await storedInstance(server, client, named("lobby"));
   const marks = {
+    instances: instance.class,
     agents: client.id, tasks: stuck.id, queues: topic, connections: provider.id, messages: dead.id, negotiations: session_id, balances: client.id,
     transactions: client.id, "payment-channels": channel.id, webhooks: webhook.id, alerts: provider.id, keys: client.id, apps: app.id, "app-keys": app.key.id, channels: topic,
   };
-  const details = { agent: `agents/${provider.id}`, task: `tasks/${stuck.id}`, message: `messages/${dead.id}`, app: `apps/${app.id}` };
+  const details = { agent: `agents/${provider.id}`, task: `tasks/${stuck.id}`, message: `messages/${dead.id}`, app: `apps/${app.id}`, instance: `instances/show?${new URLSearchParams({ q: `${instance.class}/${instance.name}` })}` };
   return { app, user, client, provider, absent, home, done, running, stuck, queued, dead, waiting, webhook, peer, marks, details };
 }
 

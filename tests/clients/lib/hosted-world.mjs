@@ -5,14 +5,17 @@ import { isDeepStrictEqual } from "node:util";
 import { client, Hosting, messages } from "./hosting.mjs";
 import { Server, until } from "./server.mjs";
 
+/** Sizes that a test reaches quickly. */
+export const SMALL = ["limits.hosted_message_bytes_max=1MiB", "limits.hosted_database_bytes_max=10MiB"];
+
 export class World {
   #endings = [];
 
   /** For all tests of the surrounding `describe`; `prepare` starts the hosts. */
-  static ofSuite(prepare) {
+  static ofSuite(prepare, set) {
     const world = new World();
     before(async () => {
-      await world.#start();
+      await world.#start(set);
       await prepare(world);
     });
     after(() => world.#end());

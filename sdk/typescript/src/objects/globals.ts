@@ -1,6 +1,7 @@
 // The globals that Workers have and Node lacks.
 
 import { timingSafeEqual } from "node:crypto";
+import "urlpattern-polyfill";
 import { Deferred } from "../deferred.js";
 import { installMessages } from "./messages.js";
 import { CloseEvent, ErrorEvent, WebSocket, WebSocketPair, WebSocketRequestResponsePair } from "./socket.js";

@@ -24,6 +24,7 @@ export class PageFile {
     return entries.length;
   }
 
+  /** @internal */
   loadPage(number: number, page: Buffer): void {
     this.#pages[number] = page;
   }
@@ -49,7 +50,7 @@ export class PageFile {
     this.#pages.length = bytes / PAGE_BYTES;
   }
 
-  /** The pages that have changed since the last call, with their numbers. */
+  /** @internal The pages that have changed since the last call, with their numbers. */
   takeChanges(): [number, Buffer][] {
     const numbers = [...this.#changed].filter((number) => this.#pages[number]);
     this.#changed.clear();

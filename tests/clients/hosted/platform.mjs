@@ -1,0 +1,102 @@
+// Agents of this library that count on what Cloudflare's platform does.
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { isDeepStrictEqual } from "node:util";
+import { Agent, callable, getAgentByName } from "agents";
+import { env } from "cloudflare:workers";
+
+export class Vault extends Agent {
+  initialState = { secret: 1 };
+
+  fetch(request) {
+    return request.url.includes("pass=open") ? super.fetch(request) : new Response("no", { status: 401 });
+  }
+
+  onRequest() {
+    return new Response("private");
+  }
+}
+
+export class Sleeper extends Agent {
+  static options = { sleepAfterMs: 1 };
+
+  onMessage() {
+    this.signal.addEventListener("abort", () => this.broadcast("too late"));
+  }
+}
+
+export class Probe extends Agent {
+  onRequest() {
+    return new Response(new ReadableStream({ start: (controller) => controller.enqueue(new Uint8Array(1)) }));
+  }
+
+  onMessage(connection, message) {
+    connection.send(message);
+    // A turn of a chat goes on while the client may want to stop it.
+    return message.length > 1e6 ? new Promise(() => undefined) : undefined;
+  }
+
+  @callable()
+  fetch(url) {
+    return `fetched ${url}`;
+  }
+
+  @callable()
+  query(...query) {
+    return this.ctx.storage.sql.exec(...query).raw().toArray();
+  }
+
+  @callable()
+  overflow() {
+    this.query("SELECT ? LIKE ?", "a".repeat(400), "%a".repeat(400));
+    this.overflow();
+  }
+
+  @callable()
+  async count() {
+    await this.ctx.storage.put("count", ((await this.ctx.storage.get("count")) ?? 0) + 1);
+    return this.ctx.storage.kv.get("count");
+  }
+
+  echo(value) {
+    return value;
+  }
+
+  @callable()
+  async clones() {
+    const other = await getAgentByName(env.Probe, "other");
+    const values = [new ArrayBuffer(3), new Float32Array([1.5]), new Map([[1, new Set([2n])]]), new Date(5), [undefined, NaN], { $clone: "x" }];
+    const response = await other.echo(new Response("x", { status: 201 }));
+    return [isDeepStrictEqual(await Promise.all(values.map((value) => other.echo(value))), values), response.status, await response.text(), await other.echo(() => 1).catch(({ name }) => name)];
+  }
+
+  @callable()
+  async nextRun(cron) {
+    const { id, time } = await this.schedule(cron, "echo");
+    await this.cancelSchedule(id);
+    return time;
+  }
+
+  @callable()
+  async withoutPayload() {
+    await this.queue("tell");
+    await this.queue("tell", null);
+  }
+
+  tell(payload = "default") {
+    this.broadcast(`got ${payload}`);
+  }
+
+  @callable()
+  turn(n) {
+    if (n === 20) return this.broadcast("all turns");
+    return this.ctx.waitUntil(sleep(1).then(() => env.Probe.getByName(`talker-${(n + 1) % 2}`).turn(n + 1)));
+  }
+
+  @callable()
+  async edit(steps) {
+    for (let step = 1; step <= steps; step += 1) this.setState({ step, text: await sleep(20, "x".repeat(2e6)) });
+  }
+}
+
+export default { fetch: async (request) => (await getAgentByName(env.Vault, "main")).fetch(request) };

@@ -1,0 +1,162 @@
+// A project as its folder has it: configuration, bindings and assets; and its objects through sleep, deployments and crashes.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { once } from "node:events";
+import { cp, mkdir, writeFile } from "node:fs/promises";
+import { createServer } from "node:http";
+import path from "node:path";
+import { describe, test } from "node:test";
+import WebSocket from "ws";
+import { list } from "../clients/lib/admin.mjs";
+import { scratch } from "../clients/lib/cli.mjs";
+import { rawClient } from "../clients/lib/hosted-load.mjs";
+import { becomes, World } from "../clients/lib/hosted-world.mjs";
+import { codeBlocks } from "../clients/lib/manual.mjs";
+import { sleep, until } from "../clients/lib/server.mjs";
+import { sized } from "../clients/lib/size.mjs";
+
+const SITE = path.join(import.meta.dirname, "site");
+const SLEEPY = { args: ["--sleep-after-ms", "100"] };
+
+async function copyWith(world, files) {
+  const folder = await scratch();
+  world.atEnd(folder.remove);
+  await cp(SITE, folder.file("."), { recursive: true });
+  for (const [name, content] of Object.entries(files)) await mkdir(path.dirname(folder.file(name)), { recursive: true }).then(() => writeFile(folder.file(name), content));
+  return folder.file(".");
+}
+
+async function listen(world, handler) {
+  const server = createServer(handler).listen(0, "127.0.0.1");
+  world.atEnd(() => server.close());
+  await once(server, "listening");
+  return `http://127.0.0.1:${server.address().port}`;
+}
+
+const call = ({ url }, route, ...body) => fetch(`${url}/${route}?pass=open`, { method: "POST", body: JSON.stringify(body) }).then((response) => (response.ok ? response.json() : response.status));
+const open = ({ url }, route) => rawClient(`${url}/${route}?pass=open`);
+
+async function ask(socket) {
+  socket.send("who");
+  return JSON.parse(await until("an answer", () => socket.heard.pop()));
+}
+
+describe("a project's folder", () => {
+  const world = World.ofSuite(async () => {
+    const [bindings] = await codeBlocks("docs/projects.md", "Bindings");
+    const model = await listen(world, (request, response) => request.pipe(response));
+    await world.hostProject(await copyWith(world, {
+      ".dev.vars": Buffer.from(`\ufeffGREETING="from # secrets"\r\nSECRET=ü\r\nMODEL_URL=${model}\r\nMODEL=small`, "utf16le"),
+      "muster.bindings.mjs": bindings.code,
+      ...Object.fromEntries(["index.html", "guide.html", "docs/index.html", "a ü.js", "private.txt", ".env"].map((name) => [`public/${name}`, name])),
+      "public/.assetsignore": "private.*",
+    }));
+  });
+  const curl = (route, ...more) => execFileSync("curl", ["-s", "--path-as-is", "-w", " %{http_code} %header{location}", ...more, world.hosting.url + route]).toString().trim();
+
+  test("the default export sees requests and handshakes first, at both ports", async () => {
+    for (const { url } of [world.hosting, world.server]) assert.equal((await fetch(`${url}/agents/note/a`)).status, 401);
+    await assert.rejects(rawClient(`${world.hosting.url}/agents/note/a`), /401/);
+    const refused = await rawClient(`${world.server.url}/agents/note/a?_pk=rpc`);
+    await becomes(() => refused.code, 4401);
+    const chosen = new WebSocket(`${world.hosting.url}/agents/note/a?pass=open`, ["first", "second"]);
+    assert.equal(await once(chosen, "open").then(() => chosen.protocol), "second");
+    for (const [at, route] of [[world.server, "agents/notes/a"], [world.hosting, "proxy"]]) assert.deepEqual((await ask(await open(at, route))).user, ["ada"]);
+  });
+
+  test("it has its variables, and neither the host's key nor the console's cookie", () => {
+    const about = curl("/about?pass=open", "--http2", "-b", "muster_console=1; theme=dark", "-d", "sent");
+    assert.equal(about, `${JSON.stringify(["from # secrets", { most: 3 }, "ü", null, "theme=dark", "sent"])} 200`);
+  });
+
+  test("assets are served, and nothing beside them", () => {
+    const served = { "/": "index.html 200", "/guide": "guide.html 200", "/guide.html?a": "307 /guide?a", "/docs": "307 /docs/", "/a%20%C3%BC.js": "a ü.js 200", "/page?pass=open": "guide.html 200" };
+    for (const [route, expected] of Object.entries(served)) assert.equal(curl(route), expected);
+    for (const route of ["/private.txt", "/.env", "/../worker.mjs", "/..%2fworker.mjs", "/%", "//docs", "/deep/link"]) assert.equal(curl(route), "no 401", route);
+    assert.equal(curl("/deep/link", "-H", "sec-fetch-mode: navigate"), "index.html 200");
+  });
+
+  test("a missing binding is named, the manual's own works, and KV is given", async () => {
+    assert.deepEqual(world.hosting.logs.match(/binding \w+ \(\w+\)/g), ["binding FILES (r2_buckets)"]);
+    assert.equal(await call(world.hosting, "env/FILES", "get", "a"), 500);
+    assert.deepEqual(await call(world.hosting, "env/AI", "run", "@cf/any", { messages: [] }), { messages: [], model: "small" });
+    const kv = (...args) => call(world.hosting, "env/CACHE", ...args);
+    for (const entry of [["a/1", "[1]", { metadata: { m: 1 } }], ["a/2", "", { expiration: 1 }], ["a/3", "3"], ["b", "4"]]) await kv("put", ...entry);
+    const { keys, cursor } = await kv("list", { prefix: "a/", limit: 1 });
+    assert.deepEqual([keys, (await kv("list", { prefix: "a/", cursor })).keys], [[{ name: "a/1", metadata: { m: 1 } }], [{ name: "a/3" }]]);
+    assert.deepEqual([await kv("get", "a/1", "json"), await kv("get", "a/2"), await kv("delete", "b"), await kv("get", "b")], [[1], null, null, null]);
+  });
+
+  test("a mistake in the folder is named", async () => {
+    const mistakes = [["{\n\"main\" 1}", /wrangler.jsonc: .* line 2/], ["{}", /"main" must/], ['{"main":"none.ts"}', /none.ts/], ['{"main":"worker.mjs","migrations":[{"new_classes":["Gone"]}]}', /export the class Gone/]];
+    for (const [config, error] of mistakes) await assert.rejects(world.hostProject(await copyWith(world, { "wrangler.jsonc": config })), error);
+  });
+
+  test("a lone file on Cloudflare's classes is hosted too", async () => {
+    await world.host(path.join(import.meta.dirname, "chat/server.mjs"), { args: ["--listen", "0"] });
+    assert.deepEqual(await (await world.fetch("chat/a/get-messages")).json(), []);
+  });
+});
+
+describe("a project's objects", { concurrency: true }, () => {
+  test("sockets outlast sleep, and at Muster's port a deployment; a crash closes them", async (t) => {
+    const world = await World.ofTest(t);
+    const first = await world.hostProject(SITE, SLEEPY);
+    const [own, direct] = [await open(first, "agents/note/a"), await open(world.server, "agents/note/a")];
+    const { start } = await ask(own);
+    await until("it has slept", async () => (await sleep(1_500).then(() => ask(own))).start !== start);
+    const slow = call(first, "agents/note/a", "addSlowly", 2_000);
+    await world.logged("adding slowly");
+    const [second] = await Promise.all([world.hostProject(SITE), first.stop()]);
+    const { tags, user } = await ask(direct);
+    assert.deepEqual([await slow, tags, user, own.code, direct.code], [1, ["reader"], ["ada"], 1012, undefined]);
+    await second.kill();
+    await becomes(() => direct.code, 1012);
+  });
+
+  test("alarms and facets outlast a crash and a renaming, and a prefix keeps projects apart", async (t) => {
+    const world = await World.ofTest(t);
+    const note = (...args) => call(world.hosting, "agents/note/a", ...args);
+    await world.hostProject(SITE);
+    assert.deepEqual([await note("addInFacet"), await note("remind", 3_000)], [1, null]);
+    await world.hosting.kill();
+    await world.hostProject(SITE, { args: ["--env", "renamed"] });
+    await world.logged("alarm 1");
+    assert.deepEqual([await note("addInFacet"), await note("add")], [2, 2]);
+    await world.hostProject(SITE, { args: ["--prefix", "Other"], runtime: path.join(import.meta.dirname, "node_modules/.bin/bun") });
+    assert.deepEqual([await note("add"), (await ask(await open(world.hosting, "agents/note/a"))).user], [1, ["ada"]]);
+  });
+
+  test("work that nobody awaits ends before sleep, and an emptied object leaves nothing", async (t) => {
+    const world = await World.ofTest(t);
+    await call(await world.hostProject(SITE, SLEEPY), "agents/note/a", "addUnawaited", 2_500);
+    await world.logged("unawaited 1");
+    for (const args of [["remind", 1e7], ["clear"]]) await call(world.hosting, "agents/note/a", ...args);
+    await becomes(() => list(world.server, world.owner, "instances"), []);
+  });
+
+  test("a request leaves only when the write before it is stored", async (t) => {
+    const world = await World.ofTest(t);
+    const seen = [];
+    const url = await listen(world, async (request, response) => {
+      if (seen.push(request.url) === 1) world.server.process.kill("SIGSTOP");
+      response.end();
+    });
+    const reported = call(await world.hostProject(SITE), "agents/note/a", "addAndReport", url);
+    await until("Muster is stopped", () => seen.length > 0).then(() => sleep(500));
+    seen.push("continued");
+    world.server.process.kill("SIGCONT");
+    assert.deepEqual([await reported, seen], [null, ["/before", "continued", "/1"]]);
+  });
+
+  test("a large database moves whole, and ends at 128 MiB", async (t) => {
+    const [world, megabytes] = [await World.ofTest(t), sized(12, 130)];
+    const query = (sql) => call(world.hosting, "agents/note/a", "query", sql);
+    const insert = (rows) => query(`WITH n (v) AS (SELECT 1 UNION SELECT v + 1 FROM n LIMIT ${rows}) INSERT INTO t SELECT zeroblob(1e6) FROM n`);
+    await world.hostProject(SITE);
+    assert.deepEqual([await query("CREATE TABLE t (v)"), await insert(megabytes), await insert(135 - megabytes)], [[], [], 500]);
+    await world.hosting.stop().then(() => world.hostProject(SITE));
+    assert.deepEqual([await query("SELECT sum(length(v)) FROM t"), await query("PRAGMA quick_check")], [[[megabytes * 1e6]], [["ok"]]]);
+  });
+});
