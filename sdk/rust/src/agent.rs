@@ -23,7 +23,7 @@ use crate::{
 /// A panic ends only its hook, and counts as an error whose text no client sees.
 #[allow(unused_variables, reason = "the names are documentation")]
 pub trait Agent: Send + Sync + Sized + 'static {
-    /// What is stored, and shared with all clients: up to 1 MiB of JSON. `()` for none.
+    /// What is stored, and shared with all clients as JSON. `()` for none.
     ///
     /// An instance whose stored state does not fit the type cannot start, so give new fields `#[serde(default)]`.
     type State: Serialize + DeserializeOwned + Clone + Default + Send + Sync + 'static;

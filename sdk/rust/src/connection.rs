@@ -179,7 +179,7 @@ impl Connection {
     /// Sends a message without waiting. One to a client that has gone is dropped.
     ///
     /// # Errors
-    /// It is over 1 MiB, the host's backlog is full, or the instance has stopped.
+    /// It is too large, the host's backlog is full, or the instance has stopped.
     pub fn try_send(&self, message: impl Into<Message>) -> Result {
         if !self.is_open() {
             return Ok(());
