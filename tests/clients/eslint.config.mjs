@@ -6,7 +6,7 @@ import globals from "globals";
 import typescript from "typescript-eslint";
 
 export default [
-  { ignores: ["**/node_modules/**", "target/**", "tests/fuzz/**", "sdk/typescript/dist/**"] },
+  { ignores: ["**/node_modules/**", "target/**", "tests/fuzz/**", "sdk/typescript/dist/**", "tests/projects/chat/dist/**"] },
   js.configs.recommended,
   {
     languageOptions: { ecmaVersion: 2024, sourceType: "module", globals: globals.node },

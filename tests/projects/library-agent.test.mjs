@@ -26,7 +26,8 @@ describe("the library's Agent", () => {
   test("open streams hold no handler's slot", async () => {
     const streams = await Promise.all(range(150).map(() => world.fetch("probe/streams")));
     assert.ok(streams.every(({ ok }) => ok));
-    assert.equal(await (await world.ready("probe", "streams")).call("fetch", ["x"]), "fetched x");
+    assert.equal(await (await world.ready("probe", "streams")).call("count"), 1);
+    assert.match(world.hosting.logs, /Probe.fetch\(\) is not run/);
     await Promise.all(streams.map(({ body }) => body.cancel()));
   });
 
@@ -37,7 +38,15 @@ describe("the library's Agent", () => {
     for (const args of deepest) assert.deepEqual(await query(...args), [[1]]);
     const refused = [["SELECT 'a' LIKE ?", "a%".repeat(20_000)], [`SELECT 1${" + 1".repeat(5_000)}`], ["PRAGMA hard_heap_limit = 1"], ["SELECT ?, ?", 1], ["SELECT ?; SELECT 1", 1]];
     for (const args of refused) await assert.rejects(query(...args), /SQL query failed/);
-    assert.deepEqual(await query("SELECT 0; SELECT ?, ? / ?, ?, CAST(? AS TEXT); -- end", "\ufeffa\0b", 5, 2, true, 2 ** 53 - 1), [["\ufeffa\0b", 2.5, 1, "9007199254740991"]]);
+    assert.deepEqual(await query("SELECT 0; SELECT ?, ? / ?, ?, CAST(? AS TEXT); -- end", "\ufeffa\0b", 5, 2, true, 2 ** 53 - 1), [["\ufeffa\0b", 2.5, 1, "9007199254740991.0"]]);
+  });
+
+  test("in a database of an older library, whole numbers go on binding as integers", async () => {
+    const [older, newer] = [await world.ready("probe", "older"), await world.ready("probe", "newer")];
+    for (const probe of [older, newer]) await probe.call("query", ["CREATE TABLE t (v)"]);
+    await older.call("query", ["PRAGMA application_id = 0"]);
+    await world.hosting.stop().then(() => world.host(FILE));
+    assert.deepEqual((await Promise.all([older, newer].map((probe) => probe.call("query", ["SELECT 'u' || ?", 5])))).flat(2), ["u5", "u5.0"]);
   });
 
   test("no call comes between the read and the write of a key", async () => {

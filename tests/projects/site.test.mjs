@@ -7,6 +7,7 @@ import { cp, mkdir, writeFile } from "node:fs/promises";
 import { createServer } from "node:http";
 import path from "node:path";
 import { describe, test } from "node:test";
+import { gzipSync } from "node:zlib";
 import WebSocket from "ws";
 import { list } from "../clients/lib/admin.mjs";
 import { scratch } from "../clients/lib/cli.mjs";
@@ -82,14 +83,35 @@ describe("a project's folder", () => {
     assert.equal(await call(world.hosting, "env/FILES", "get", "a"), 500);
     assert.deepEqual(await call(world.hosting, "env/AI", "run", "@cf/any", { messages: [] }), { messages: [], model: "small" });
     const kv = (...args) => call(world.hosting, "env/CACHE", ...args);
-    for (const entry of [["a/1", "[1]", { metadata: { m: 1 } }], ["a/2", "", { expiration: 1 }], ["a/3", "3"], ["b", "4"]]) await kv("put", ...entry);
+    for (const entry of [["a/1", "[1]", { metadata: { m: 1 } }], ["a/2", "", { expiration: 1 }], ["a/3", "3"], ["b", "4", { expirationTtl: "60" }]]) await kv("put", ...entry);
+    assert.ok((await kv("list", { prefix: "b" })).keys[0].expiration < Date.now() / 1_000 + 61);
     const { keys, cursor } = await kv("list", { prefix: "a/", limit: 1 });
     assert.deepEqual([keys, (await kv("list", { prefix: "a/", cursor })).keys], [[{ name: "a/1", metadata: { m: 1 } }], [{ name: "a/3" }]]);
     assert.deepEqual([await kv("get", "a/1", "json"), await kv("get", "a/2"), await kv("delete", "b"), await kv("get", "b")], [[1], null, null, null]);
   });
 
+  test("a response that is passed on keeps its redirect and its content", async () => {
+    const url = await listen(world, (_, response) => response.writeHead(302, { location: "/next", "content-encoding": "gzip" }).end(gzipSync("moved")));
+    const response = await fetch(`${world.hosting.url}/upstream?${new URLSearchParams({ pass: "open", url })}`, { redirect: "manual" });
+    assert.deepEqual([response.status, await response.text()], [302, "moved"]);
+  });
+
+  test("an object learns that its client has left", async () => {
+    await (await fetch(`${world.hosting.url}/agents/note/a?pass=open`, { method: "PUT", body: "unread" })).body.cancel();
+    await world.logged("the client left");
+  });
+
+  test("a socket that sends faster than its object takes waits, and loses nothing", async () => {
+    const socket = await open(world.hosting, "agents/note/slow");
+    for (let sent = 0; sent < 30; sent += 1) socket.send("x".repeat(1e6));
+    assert.ok((await sleep(2_000).then(() => call(world.hosting, "agents/note/slow", "open"))) < 10);
+    await becomes(() => socket.heard.length, 30);
+  });
+
   test("a mistake in the folder is named", async () => {
     const mistakes = [["{\n\"main\" 1}", /wrangler.jsonc: .* line 2/], ["{}", /"main" must/], ['{"main":"none.ts"}', /none.ts/], ['{"main":"worker.mjs","migrations":[{"new_classes":["Gone"]}]}', /export the class Gone/]];
+    mistakes.push(['{"main":"worker.mjs","assets":{"run_worker_first":"/admin/*"}}', /run_worker_first must/]);
+    await assert.rejects(world.hostProject(SITE, { env: { CLOUDFLARE_ENV: "renamed" } }), /another project hosts note/);
     for (const [config, error] of mistakes) await assert.rejects(world.hostProject(await copyWith(world, { "wrangler.jsonc": config })), error);
   });
 

@@ -130,6 +130,10 @@ impl Line {
                 }
             }
         }
+        if let Some(taken) = hello.classes.iter().find(|class| hosted.offers.is_of_other_project(class)) {
+            let why = format!("another project hosts {}; keep them apart with --prefix", taken.class);
+            return self.close(CloseCode::ForeignClass, &why);
+        }
         let Ok(sizes) = hosted.sizes().await else {
             return self.close(CloseCode::Overloaded, "the store is away; come back");
         };

@@ -50,6 +50,15 @@ impl Offers {
         }
     }
 
+    /// Whether a connected host has a class of this name as part of another project.
+    pub fn is_of_other_project(&self, class: &Class) -> bool {
+        let is_other = |known: &Class| {
+            known.class == class.class && known.project.is_some() && known.project != class.project
+        };
+        class.project.is_some()
+            && self.all().iter().any(|offer| offer.is_open && offer.classes.iter().any(is_other))
+    }
+
     /// Whether no host of the class leaves the SDK's protocol to the server.
     pub fn is_raw(&self, name: &str) -> bool {
         self.all().iter().flat_map(|offer| &offer.classes).all(|class| class.class != name || class.raw)

@@ -129,12 +129,6 @@ impl Seat {
             ToSocket::Close(code, reason) => self.close(code, &reason),
         }
     }
-
-    fn wake(&self) {
-        if let Some(client) = self.socket() {
-            client.sink.wake();
-        }
-    }
 }
 
 impl Seats {
@@ -236,6 +230,17 @@ impl Seats {
         !route.is_congested && route.edge.may_read(&self.relay.context.limits)
     }
 
+    /// Lets a client that was paused go on, if it may.
+    pub fn wake(&self, seat: &Seat) {
+        match &seat.peer {
+            Peer::Socket(client) => client.upgrade().iter().for_each(|client| client.sink.wake()),
+            Peer::Tunnel(tunnel) if self.may_read(seat) => {
+                tunnel.upgrade().iter().for_each(|tunnel| tunnel.resume())
+            }
+            Peer::Tunnel(_) => {}
+        }
+    }
+
     /// Attaches an unrouted client to the current owner, retrying until it succeeds.
     fn route(self: &Arc<Self>, seat: &Arc<Seat>) {
         if !self.try_route(seat) {
@@ -291,7 +296,7 @@ impl Seats {
         drop(route);
         what.into_iter().for_each(|what| seat.apply(what));
         if was_paused {
-            seat.wake();
+            self.wake(&seat);
         }
     }
 
@@ -300,7 +305,8 @@ impl Seats {
             let mut route = seat.route.lock();
             if route.owner.take_if(|owner| owner == node).is_some() {
                 route.edge.owner_lost().into_iter().for_each(|what| seat.apply(what));
-                seat.wake();
+                drop(route);
+                self.wake(&seat);
                 self.route_soon(seat.clone());
             }
         }

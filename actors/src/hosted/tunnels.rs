@@ -1,7 +1,7 @@
 //! A host's connections to instances of its own classes, carried by its link. They serve stubs and the host's own port.
 //!
-//! To the instance a tunnel is a client like any other, so it outlasts sleep and moves. All tunnels share the link, and
-//! one cannot be paused alone: it is closed if it runs too far ahead.
+//! To the instance a tunnel is a client like any other, so it outlasts sleep and moves. All tunnels share the link, which
+//! must not pause for one. So the host asks for room now and then, and a tunnel that runs too far ahead is closed.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +22,7 @@ use crate::runtime::span;
 
 /// No socket has this URL, so the instance's code knows that the client is its owner's.
 const URL: &str = "muster:tunnel";
-/// The unhandled messages of a tunnel may together have so many times the size of the largest.
+/// The unhandled messages of a tunnel may exceed the instance's queue by so many of the largest size.
 const LARGEST_MESSAGES_MAX: usize = 4;
 
 pub(super) struct Tunnel {
@@ -31,6 +31,7 @@ pub(super) struct Tunnel {
     seat: Arc<Seat>,
     /// Set once the host was told to close it.
     is_closing: AtomicBool,
+    is_waiting: AtomicBool,
 }
 
 impl Tunnel {
@@ -42,6 +43,15 @@ impl Tunnel {
             return self.close(CloseCode::Overloaded.number(), "what is sent is not read");
         }
         host.send(&ToHost::TunnelSend { s: self.number, text: body.as_text(), b64: body.as_base64() });
+    }
+
+    /// Tells a host that waits that it may send again.
+    pub fn resume(&self) {
+        if self.is_waiting.swap(false, Ordering::SeqCst)
+            && let Some(host) = self.host.upgrade()
+        {
+            host.send(&ToHost::TunnelReady { s: self.number });
+        }
     }
 
     pub fn close(&self, code: u16, reason: &str) {
@@ -92,6 +102,12 @@ impl Tunnels {
             TunnelFrame::Send(body) => {
                 return Ok(open.get(&number).and_then(|tunnel| self.forward(tunnel, body)));
             }
+            TunnelFrame::Wait => {
+                if let Some(tunnel) = open.get(&number) {
+                    tunnel.is_waiting.store(true, Ordering::SeqCst);
+                    self.seats.wake(&tunnel.seat);
+                }
+            }
             TunnelFrame::Close { code, reason } => {
                 if let Some(tunnel) = open.remove(&number) {
                     let closed =
@@ -110,12 +126,16 @@ impl Tunnels {
             host: self.host.clone(),
             seat: Seat::new(self.seats.relay.number(), key, profile, Peer::Tunnel(tunnel.clone())),
             is_closing: AtomicBool::new(false),
+            is_waiting: AtomicBool::new(false),
         })
     }
 
     fn forward(&self, tunnel: &Tunnel, body: Body) -> Option<NodeKey> {
-        let most =
-            self.seats.relay.context.limits.hosted_message_bytes_max.saturating_mul(LARGEST_MESSAGES_MAX);
+        let limits = &self.seats.relay.context.limits;
+        let most = limits
+            .hosted_message_bytes_max
+            .saturating_mul(LARGEST_MESSAGES_MAX)
+            .saturating_add(limits.hosted_queue_bytes_max);
         if tunnel.seat.unfinished_bytes() > most {
             tunnel.close(CloseCode::Overloaded.number(), "too much waits for this agent");
         }

@@ -39,6 +39,9 @@ pub struct Class {
     /// Whether all clients are closed when a start is lost, for code that recovers by their reconnecting.
     #[serde(default)]
     pub reset: bool,
+    /// The program that it is part of. Two programs cannot host a class at the same time.
+    #[serde(default)]
+    pub project: Option<SmolStr>,
     /// Whether clients are told the instance's name.
     #[serde(default = "yes")]
     pub identity: bool,
@@ -159,9 +162,17 @@ pub enum InstanceFrame {
 /// A host's frame about a tunnel: a connection through its link, by which it is the client of an instance.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TunnelFrame {
-    Open { key: Key, id: SmolStr },
+    Open {
+        key: Key,
+        id: SmolStr,
+    },
     Send(Body),
-    Close { code: u16, reason: String },
+    /// Asks for [`ToHost::TunnelReady`].
+    Wait,
+    Close {
+        code: u16,
+        reason: String,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -216,6 +227,8 @@ pub enum ToHost<'a> {
         #[serde(skip_serializing_if = "Option::is_none")]
         b64: Option<String>,
     },
+    /// The instance has room for more messages of this tunnel.
+    TunnelReady { s: u64 },
     /// The host confirms it with a close of its own.
     TunnelClose { s: u64, code: u16, reason: &'a str },
     /// The number of frames received by the server.

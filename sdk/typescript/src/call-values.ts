@@ -8,13 +8,14 @@ const MARK = "$clone";
 type Message = Request | Response;
 
 const isMessage = (value: unknown): value is Message => value instanceof Request || value instanceof Response;
+const hasOwnJson = (value: unknown): value is { toJSON: () => unknown } => (isPlain(value) || isOwnClass(value)) && typeof value.toJSON === "function";
 
 function isJson(value: unknown, seen = new Set<unknown>()): boolean {
   if (typeof value === "number") return Number.isFinite(value) && !Object.is(value, -0);
   if (value === null || typeof value === "string" || typeof value === "boolean") return true;
   if (seen.has(value)) return false;
   seen.add(value);
-  if (Array.isArray(value)) return Array.from(value).every((item) => isJson(item, seen));
+  if (Array.isArray(value)) return Object.keys(value).length === value.length && value.every((item) => isJson(item, seen));
   return isPlain(value) && !(MARK in value) && Object.values(value).every((item) => isJson(item, seen));
 }
 
@@ -23,7 +24,7 @@ function reducers(bodyOf: (message: Message) => ArrayBuffer | undefined): Reduce
     Headers: (value) => value instanceof Headers && [...value],
     Request: (value) => value instanceof Request && [value.url, { method: value.method, headers: value.headers, body: bodyOf(value) }],
     Response: (value) => value instanceof Response && [bodyOf(value), { status: value.status, statusText: value.statusText, headers: value.headers }],
-    Own: (value) => isOwnClass(value) && [value.toJSON ? value.toJSON() : { ...value }],
+    Own: (value) => (hasOwnJson(value) ? [value.toJSON()] : isOwnClass(value) && [{ ...value }]),
   };
 }
 

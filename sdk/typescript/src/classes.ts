@@ -2,6 +2,7 @@
 
 import { Agent, type AgentOptions } from "./agent.js";
 import type { AgentContext } from "./agent-context.js";
+import { hasFetchHook } from "./fetch-hook.js";
 import { kebab } from "./names.js";
 
 export interface AgentClass {
@@ -45,6 +46,7 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
     if (namesake) throw new TypeError(`${namesake.className} and ${className} are both ${name} in URLs`);
     const options = optionsOf(Class);
     checkOptions(className, options);
+    hasFetchHook(Class.prototype as object);
     // A class with two names gets tasks under the first.
     const entry = { Class, className, name, options, marketplace: provider?.Class === Class ? undefined : marketplaceInstance(Class, options) };
     if (entry.marketplace !== undefined) {

@@ -33,7 +33,7 @@ const PROJECT_OPTIONS = ["config", "env", "bindings", "prefix", "sleep-after-ms"
 function readArguments() {
   const text = { type: "string" } as const;
   const flag = { type: "boolean" } as const;
-  const ofProject = { config: text, env: text, bindings: text, prefix: text, "sleep-after-ms": text };
+  const ofProject = { config: { ...text, short: "c" }, env: { ...text, short: "e" }, bindings: text, prefix: text, "sleep-after-ms": text };
   return parseArgs({ allowPositionals: true, options: { ...ofProject, as: { ...text, multiple: true }, slots: text, listen: text, version: flag, help: { ...flag, short: "h" } } });
 }
 
@@ -58,9 +58,10 @@ async function startProject(options: Options, loneFile?: string): Promise<Starte
   const file = options.config ?? findConfig();
   if (file && loneFile) throw new Error(`${loneFile} needs Cloudflare's own classes: run muster-agents without a file, so that ${file} is read`);
   if (options.as) throw new Error("--as is for the Agent class of muster-agents; a project names its classes by bindings");
-  const config = file ? readConfig(file, options.env) : loneFile && { folder: process.cwd(), main: loneFile };
+  const { bindings, prefix } = options;
+  const environment = (options.env ?? process.env.CLOUDFLARE_ENV) || undefined;
+  const config = file ? readConfig(file, environment) : loneFile && { folder: process.cwd(), main: loneFile };
   if (!config) throw new Error(`name one file, or run it in a folder with a wrangler.jsonc or wrangler.toml.\n\n${USAGE}`);
-  const { env: environment, bindings, prefix } = options;
   const numbers = { slots: numberOf(options, "slots"), sleepAfterMs: numberOf(options, "sleep-after-ms") };
   const project = new Project(config, { environment, bindings, prefix, ...numbers, bindsExports: !file });
   return { ...(await project.start()), port: "dev" in config ? config.dev.port : undefined };

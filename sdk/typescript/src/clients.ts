@@ -3,8 +3,9 @@
 import { Connection } from "./connection.js";
 import { type Scope, scopes } from "./context.js";
 import { decodeBytes, messageField, type WSMessage } from "./encoding.js";
+import { fetchOf } from "./fetch-hook.js";
 import type { Frame, ListedConnection } from "./frames.js";
-import { fetchOf, guard, refusalCode, toHeaders } from "./http.js";
+import { guard, refusalCode, toHeaders } from "./http.js";
 import type { Instance } from "./instance.js";
 
 export class Clients {
@@ -38,17 +39,28 @@ export class Clients {
     const connection = (scope.connection ??= new Connection(instance, event, false));
     try {
       const request = await guard(instance, "onBeforeConnect", new Request(event.url, { headers: toHeaders(event.headers) }));
-      let isAccepted = false;
-      scope.accept = (accepted) => {
-        isAccepted = true;
-        scope.accept = undefined;
-        return this.#accept(connection, (scope.request = accepted));
-      };
-      const { status } = request instanceof Response ? request : await fetchOf(instance.agent)((scope.request = request));
-      if (!isAccepted || status !== 101) connection.close(refusalCode(status), "Refused");
+      const status = request instanceof Response ? request.status : await this.#shakeHands(connection, request, scope);
+      if (status !== 101) connection.close(refusalCode(status), "Refused");
     } catch (error) {
       await instance.report(error, connection);
       connection.markClosed();
+      throw error;
+    }
+  }
+
+  /** Returns the status that the agent's `fetch` answers with. */
+  async #shakeHands(connection: Connection, request: Request, scope: Scope): Promise<number> {
+    let isAccepted = false;
+    scope.accept = async (accepted) => {
+      scope.accept = undefined;
+      await this.#accept(connection, (scope.request = accepted));
+      isAccepted = true;
+    };
+    try {
+      return (await fetchOf(this.#instance.agent)((scope.request = request))).status;
+    } catch (error) {
+      // It has copied the response, as to add a header, and Node refuses that status.
+      if (isAccepted && error instanceof RangeError && error.message.includes("status")) return 101;
       throw error;
     }
   }

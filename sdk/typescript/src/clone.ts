@@ -44,11 +44,18 @@ const REDUCERS: Reducers = {
   Error: (value) => value instanceof Error && reduceError(value),
   // A small Buffer shares its memory with others.
   Bytes: (value) => Buffer.isBuffer(value) && new Uint8Array(value),
+  // Such as the result of a match. Names come after indexes.
+  NamedArray: (value) => Array.isArray(value) && /\D/.test(Object.keys(value).at(-1) ?? "") && { ...(value as object), length: value.length },
   // devalue refuses these keys.
   Entries: (value) => isPlain(value) && (Object.hasOwn(value, "__proto__") || Object.getOwnPropertySymbols(value).length > 0) && Object.entries(value),
 };
 
-const REVIVERS: Revivers = { Error: reviveError, Bytes: (bytes: Uint8Array) => bytes, Entries: (entries: Entries) => Object.fromEntries(entries) };
+const REVIVERS: Revivers = {
+  Error: reviveError,
+  Bytes: (bytes: Uint8Array) => bytes,
+  NamedArray: (fields: object) => Object.assign([], fields),
+  Entries: (entries: Entries) => Object.fromEntries(entries),
+};
 
 /** Throws a `DataCloneError` at what it cannot write, such as a function or an object of the program's own class. */
 export function serialize(value: unknown, reducers?: Reducers): string {

@@ -78,7 +78,7 @@ export type InstanceFrame =
   | { t: "taken"; i: number; n: number; bytes: number }
   | { t: "stop"; i: number; why: string; ms: number };
 
-export type TunnelFrame = ({ t: "tunnel_send"; s: number } & Content) | { t: "tunnel_close"; s: number; code: number; reason: string };
+export type TunnelFrame = ({ t: "tunnel_send"; s: number } & Content) | { t: "tunnel_ready"; s: number } | { t: "tunnel_close"; s: number; code: number; reason: string };
 
 export type CountedFrame =
   | TunnelFrame

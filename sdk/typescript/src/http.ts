@@ -1,9 +1,8 @@
 // HTTP requests to an instance, as Fetch's Request and Response.
 
-import { Agent } from "./agent.js";
-import { callableOptions, findMethod } from "./callable.js";
 import type { Scope } from "./context.js";
 import { checkSize, decodeBytes, json, toBuffer } from "./encoding.js";
+import { fetchOf } from "./fetch-hook.js";
 import type { Frame, HeaderList } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
@@ -24,14 +23,9 @@ export async function guard(instance: Instance, hook: "onBeforeConnect" | "onBef
 /** The socket is open already, and only a code from 4000 keeps a client from coming back. */
 export const refusalCode = (status: number): number => (status >= 400 && status < 500 ? 4000 + status : 1011);
 
-/** A `fetch` that clients call as a method has nothing to do with HTTP. */
-export function fetchOf(agent: Agent): (request: Request) => Promise<Response> {
-  return (callableOptions(findMethod(agent, "fetch")) ? Agent.prototype : agent).fetch.bind(agent);
-}
-
 export function requestOf(event: Frame<"request">, { signal }: Reply): Request {
   const body = event.method === "GET" || event.method === "HEAD" ? null : decodeBytes(event);
-  return new Request(event.url, { method: event.method, headers: toHeaders(event.headers), body, signal });
+  return new Request(event.url, { method: event.method, headers: toHeaders(event.headers), body, signal, redirect: "manual" });
 }
 
 export async function handleRequest(event: Frame<"request">, reply: Reply, scope: Scope): Promise<void> {
@@ -50,9 +44,9 @@ export async function handleRequest(event: Frame<"request">, reply: Reply, scope
   }
 }
 
-export function headOf({ status, headers: given, type }: Response): { status: number; headers: HeaderList } {
-  // `fetch` has decoded the body of a response that is passed on, but has left these as they were.
-  const stale = type !== "default" && given.has("content-encoding") ? ["content-encoding", "content-length"] : [];
+export function headOf({ status, headers: given, type, encodeBody }: Response & { encodeBody?: string }): { status: number; headers: HeaderList } {
+  // `fetch` has decoded the body of a response that is passed on, but has left these as they were. Workers would encode it again.
+  const stale = (type !== "default" || encodeBody === "automatic") && given.has("content-encoding") ? ["content-encoding", "content-length"] : [];
   const headers = [...given].filter(([name]) => !stale.includes(name));
   checkSize("The response's head", json(headers), HEADERS_BYTES_MAX);
   return { status, headers };

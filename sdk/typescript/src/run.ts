@@ -90,8 +90,8 @@ export abstract class Run {
 
   get database(): Database {
     if (!this.isAlive) throw new Error("The agent has stopped");
-    // A microtask later, so that writes without an `await` between them are stored together.
-    return (this.#database ??= new Database(this.#dialect, this.sizes.databaseBytesMax, () => queueMicrotask(() => this.#flush())));
+    // After all microtasks, so that the writes of one turn are stored together.
+    return (this.#database ??= new Database(this.#dialect, this.sizes.databaseBytesMax, () => queueMicrotask(() => process.nextTick(() => this.#flush()))));
   }
 
   receive(frame: InstanceFrame): void {
@@ -266,6 +266,11 @@ export abstract class Run {
     this.send("stopped", {});
     this.#flush();
     this.end("Muster stopped it");
+  }
+
+  /** Output may depend on them, so if there is any, the run fails. The database must be closed. */
+  protected discardUnsentChanges(): void {
+    if (this.#database?.file.discardChanges() && this.#held.length > 0) this.fail("It was reset between a write and its commit.");
   }
 
   /** Stops at once, without the changes and the output that have not been sent. */

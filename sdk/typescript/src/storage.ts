@@ -1,5 +1,6 @@
 // `ctx.storage`. All work is done at once, so no other event comes between a read and the write that follows it.
 
+import { isOwnClass, isPlain } from "./clone.js";
 import type { SqlBinding, SqlCursor, SqlRow } from "./sql/cursor.js";
 import type { Database } from "./sql/database.js";
 import { KeyValues, type ListOptions } from "./sql/key-values.js";
@@ -49,6 +50,7 @@ export class Storage {
   put(key: string | Record<string, unknown>, value?: unknown): Promise<void> {
     return promised(() => {
       if (typeof key === "object") {
+        if (!isPlain(key) && !isOwnClass(key)) throw new TypeError("put() takes a string and a value, or an object of entries.");
         const entries = Object.entries(key).filter(([, given]) => given !== undefined);
         return this.transactionSync(() => entries.forEach((entry) => this.kv.put(...entry)));
       }

@@ -9,7 +9,7 @@ export class Vault extends Agent {
   initialState = { secret: 1 };
 
   fetch(request) {
-    return request.url.includes("pass=open") ? super.fetch(request) : new Response("no", { status: 401 });
+    return request.url.includes("pass=open") ? super.fetch(request).then((response) => new Response(response.body, response)) : new Response("no", { status: 401 });
   }
 
   onRequest() {
@@ -36,7 +36,7 @@ export class Probe extends Agent {
     return message.length > 1e6 ? new Promise(() => undefined) : undefined;
   }
 
-  @callable()
+  /** A helper that only has the name of the hook. */
   fetch(url) {
     return `fetched ${url}`;
   }

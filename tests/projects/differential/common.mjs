@@ -10,7 +10,7 @@ export async function until(holds) {
 export function shown(value) {
   if (typeof value === "string" || typeof value === "boolean" || value === null) return value;
   if (typeof value !== "object") return `${typeof value} ${Object.is(value, -0) ? "-0" : value}`;
-  if (Array.isArray(value)) return Array.from(value, shown);
+  if (Array.isArray(value)) return Object.values(value).map(shown);
   const type = value.constructor?.name;
   if (value instanceof Error) return `${type} ${value.name}: ${value.message}`;
   if (value instanceof Date || value instanceof RegExp) return `${type} ${value.valueOf()}`;
@@ -37,5 +37,5 @@ export class Point {
 export const values = () => [
   null, true, -0, NaN, Infinity, 2 ** 60, 10n ** 30n, "", "a\0b", "\ufeffa", "\ud83d", "😀\\\"<", new Date(5), /a/gi, new Map([[1, new Set([2])]]),
   new Uint8Array([1, 2, 3]).subarray(1), new Float32Array([1.5]), new Uint8Array([7]).buffer, [undefined, 1], { a: undefined }, JSON.parse('{"__proto__":1}'),
-  { [Symbol.for("s")]: 1, b: 2 }, new RangeError("far"), new Point(),
+  { [Symbol.for("s")]: 1, b: 2 }, new RangeError("far"), new Point(), /(b)/.exec("ab"),
 ];

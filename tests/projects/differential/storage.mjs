@@ -23,6 +23,14 @@ export default {
     return each(...ranges.map((range) => () => storage.list(range)), () => storage.get(["b", "none", "a"]), () => storage.delete(["a", "none", "b"]), () => storage.delete("a"), () => storage.get("a"));
   },
 
+  "storage: what it refuses": ({ id, storage }) => each(() => storage.put("k", id), () => storage.put("k", storage.sql.exec("SELECT 1")), () => storage.put(new Date(), 5), () => storage.put("k", 1), () => storage.sql.exec("ANALYZE").toArray()),
+
+  async "storage: a reader waits for another's transaction"({ exports, storage }) {
+    const reader = (await exports.Subject.getByName("source").fetch("http://any/endless")).body.getReader();
+    const writing = reader.read().then(() => reader.read()).then(() => storage.put("kept", 1));
+    return each(() => storage.transaction(() => nap(300).then(fail)), () => writing, () => reader.cancel(), () => storage.list());
+  },
+
   "storage: synchronous keys": ({ storage, storage: { kv } }) => each(() => kv.get("a"), () => kv.put("a", [1]), () => storage.get("a"), () => [...kv.list()], () => kv.delete("a"), () => kv.delete("a")),
 
   "storage: transactions": ({ storage }) => each(
@@ -48,7 +56,7 @@ export default {
   ),
 
   "sql: values"({ storage: { sql } }) {
-    const bound = [5, 1.5, 2e18, 1e300, NaN, true, null, undefined, "", "a\0b", "\ufeffa", "😀", new ArrayBuffer(0), new Float32Array([1]), new Uint8Array([1, 2]).subarray(1), {}, [1, 2], new Date(0), 5n];
+    const bound = [5, 1.5, 2 ** 60, 1234567890123456, 1e300, NaN, true, null, undefined, "", "a\0b", "\ufeffa", "😀", new ArrayBuffer(0), new Float32Array([1]), new Uint8Array([1, 2]).subarray(1), {}, [1, 2], new Date(0), 5n];
     sql.exec("CREATE TABLE t (plain, text TEXT, whole INTEGER)");
     return each(
       ...bound.map((value) => () => sql.exec("INSERT INTO t VALUES (?1, ?1, ?1) RETURNING *, typeof(plain) a, typeof(whole) b", value).one()),
@@ -63,7 +71,8 @@ export default {
       () => written.toArray(), () => sql.exec("UPDATE t SET v = v WHERE v > 5").rowsWritten, () => [cursor.columnNames, cursor.next().value, [...cursor.raw()], cursor.next().done, cursor.rowsRead],
       () => sql.exec("SELECT 1 v; SELECT 2 v").one(), () => sql.exec("SELECT ?; SELECT 1", 1), () => sql.exec("BEGIN"), () => sql.exec("SAVEPOINT a"), () => sql.exec("ATTACH 'x' AS y"), () => sql.exec("CREATE TABLE _cf_x (v)"),
       () => sql.exec("CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ('red fox'); SELECT a, '{\"b\":4}' ->> 'b' b, sqrt(4) c FROM f WHERE f MATCH 'fox'").one(),
-      () => sql.exec("PRAGMA table_info(t)").toArray(), () => sql.databaseSize > 0, () => sql.exec("SELECT 'a' LIKE ?", "a%".repeat(9_000)).one(),
+      () => sql.exec("PRAGMA table_info(t)").toArray(), () => sql.databaseSize > 0, () => sql.exec('SELECT "text" v').one(), () => sql.exec("SELECT json_set('{}', ?, 1)", `$${".a".repeat(4_500)}`).one(),
+      () => sql.exec("SELECT 'a' LIKE ?", "a%".repeat(9_000)).one(),
     );
   },
 

@@ -11,6 +11,7 @@ const outside = { ...stubs, ...sockets };
 export class Part extends DurableObject {
   async add() {
     const count = ((await this.ctx.storage.get("count")) ?? 0) + 1;
+    await crypto.subtle.digest("SHA-256", await crypto.subtle.digest("MD5", new Uint8Array(1)));
     await this.ctx.storage.put("count", count);
     return count;
   }
@@ -106,11 +107,12 @@ export class Subject extends Part {
   }
 
   reset() {
+    this.ctx.storage.kv.put("count", 100);
     this.ctx.abort("on purpose");
   }
 
   failBlocked() {
-    return this.ctx.blockConcurrencyWhile(() => Promise.reject(new Error("while blocked")));
+    return this.ctx.blockConcurrencyWhile(() => this.ctx.storage.put("count", 200).then(() => Promise.reject(new Error("while blocked"))));
   }
 
   sockets(tag) {

@@ -4,21 +4,30 @@ import { DurableObject } from "cloudflare:workers";
 
 export class Note extends DurableObject {
   start = crypto.randomUUID();
+  waiting = [];
 
   fetch(request) {
+    request.signal.addEventListener("abort", () => console.log("the client left"));
+    if (request.method === "PUT") return new Response(new ReadableStream());
     const [client, server] = Object.values(new WebSocketPair());
     this.ctx.acceptWebSocket(server, ["reader"]);
     server.serializeAttachment(new Set([request.headers.get("user")]));
     return new Response(null, { status: 101, webSocket: client, headers: { "sec-websocket-protocol": "second" } });
   }
 
-  webSocketMessage(socket) {
+  async webSocketMessage(socket, message) {
+    if (message.length > 1e5) await new Promise((resolve) => (this.isOpen ? resolve() : this.waiting.push(resolve)));
     socket.send(JSON.stringify({ start: this.start, tags: this.ctx.getTags(socket), user: [...socket.deserializeAttachment()] }));
   }
 
   add(amount = 1) {
     this.ctx.storage.kv.put("count", (this.ctx.storage.kv.get("count") ?? 0) + amount);
     return this.ctx.storage.kv.get("count");
+  }
+
+  open() {
+    this.isOpen = true;
+    return this.waiting.map((resolve) => resolve()).length;
   }
 
   alarm() {
@@ -30,7 +39,7 @@ export class Note extends DurableObject {
   }
 
   addUnawaited(ms) {
-    setTimeout(() => console.log(`unawaited ${this.add()}`), ms);
+    globalThis.setTimeout(() => console.log(`unawaited ${this.add()}`), ms);
   }
 
   async addSlowly(ms) {
@@ -73,8 +82,10 @@ export default {
     if (area === "about") return Response.json([env.GREETING, env.LIMITS, process.env.SECRET, env.MUSTER_KEY, request.headers.get("cookie"), await request.text()]);
     if (area === "page") return env.ASSETS.fetch("http://any/guide");
     if (area === "proxy") return fetch(new URL("/agents/note/far?pass=open", request.url), request);
+    if (area === "upstream") return fetch(searchParams.get("url"), request).then((response) => new Response(response.body, response));
     const target = area === "env" ? env[binding] : env.Note.getByName(name);
     if (request.method === "GET") return target.fetch(request, { headers: { upgrade: "websocket", user: "ada" } });
+    if (request.method === "PUT") return target.fetch(request);
     const [method, ...args] = await request.json();
     return Response.json((await target[method](...args)) ?? null);
   },

@@ -1,6 +1,5 @@
 //! One instance of a hosted agent, for the operator and for the owner of its class.
 
-use muster_protocol::limits::Tenant;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -9,6 +8,7 @@ use muster_actors::runtime::shares::Share;
 use muster_protocol::admin::stored::InstanceView;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::hosted::names::{self, Key};
+use muster_protocol::limits::Tenant;
 
 use super::administrator::Administrator;
 use crate::http::answer::{Answer, Handled, Refused};

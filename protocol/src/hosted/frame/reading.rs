@@ -98,6 +98,7 @@ impl Flat<'_> {
         }
         for class in &mut self.classes {
             class.class = names::class(&class.class).ok_or(names::CLASS_RULE)?;
+            within("a project's name", class.project.as_ref().map_or(0, SmolStr::len), TAG_CHARS_MAX)?;
             if let Some(name) = &class.marketplace {
                 names::instance(name).ok_or(names::INSTANCE_RULE)?;
             }
@@ -142,6 +143,7 @@ impl Flat<'_> {
                 within("an id", id.len(), TAG_CHARS_MAX)?;
                 TunnelFrame::Open { key: names::Key { class, name }, id }
             }
+            "tunnel_wait" => TunnelFrame::Wait,
             "tunnel_send" => TunnelFrame::Send(self.message(sizes)?),
             _ => {
                 within("a reason", self.reason.len(), REASON_BYTES_MAX)?;
@@ -176,7 +178,7 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         "hello" => return flat.hello().map(FromHost::Hello),
         "ack" => return Ok(FromHost::Ack(flat.got)),
         "drain" => return Ok(FromHost::Drain),
-        "tunnel_open" | "tunnel_send" | "tunnel_close" => return flat.tunnel(text, sizes),
+        "tunnel_open" | "tunnel_send" | "tunnel_wait" | "tunnel_close" => return flat.tunnel(text, sizes),
         "ask" => {
             let (question, asked) =
                 (flat.q.ok_or("q is missing")?, asked::read(&without_lone_surrogates(text), sizes));

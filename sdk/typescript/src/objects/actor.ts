@@ -24,6 +24,7 @@ export interface ActorOptions {
   database: Database;
   /** Names a facet within its instance; empty for the instance's own object. */
   path: string;
+  onAbort?: () => void;
   /** These two outlast the actor. A facet has neither. */
   alarm?: Alarm;
   sockets?: AcceptedSockets;
@@ -52,7 +53,10 @@ export class Actor {
 
   get database(): Database {
     this.signal.throwIfAborted();
-    return this.options.database;
+    const { database } = this.options;
+    // What it wrote would be rolled back with somebody else's work.
+    if (database.isInTransaction && !this.gate.admits(currentScope().section)) throw new Error("The storage is in another event's transaction.");
+    return database;
   }
 
   /** Runs an event once the gate lets it in. */
@@ -87,9 +91,10 @@ export class Actor {
   /** Fails its events and closes its sockets. Its code gets no more input, and can store nothing. */
   abort(reason: unknown): void {
     if (this.signal.aborted) return;
-    this.gate.break();
+    this.gate.close();
     this.#controller.abort(reason);
     this.options.database.close();
+    this.options.onAbort?.();
     this.sockets.closeAll();
     for (const reject of this.#rejecters) reject(reason);
   }

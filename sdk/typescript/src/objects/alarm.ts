@@ -31,7 +31,7 @@ export class Alarm {
   async load(hasTimers: boolean): Promise<void> {
     const found = hasTimers ? ((await this.#run.ask({ what: "schedules", id: ID })) as { list: TimerEntry[] }) : undefined;
     this.#timerAt = found?.list[0]?.at;
-    this.#updateSoon();
+    this.updateSoon();
   }
 
   get(): number | undefined {
@@ -42,13 +42,13 @@ export class Alarm {
     this.#metadata.put(ID, at);
     this.#isRunning = false;
     if (!(at >= (this.#timerAt ?? Infinity))) this.#setTimer(at, true);
-    this.#updateSoon();
+    this.updateSoon();
   }
 
   delete(): void {
     this.#metadata.delete(ID);
     this.#isRunning = false;
-    this.#updateSoon();
+    this.updateSoon();
   }
 
   async fire({ entry, attempt, last, again }: Frame<"timer">): Promise<void> {
@@ -76,7 +76,7 @@ export class Alarm {
     }
   }
 
-  #updateSoon(): void {
+  updateSoon(): void {
     if (this.#isUpdatePending) return;
     this.#isUpdatePending = true;
     setImmediate(() => {
@@ -88,7 +88,7 @@ export class Alarm {
   #update(): void {
     if (this.#run.hasEnded || this.#isRunning) return;
     const { database } = this.#run;
-    if (database.isInTransaction) return database.afterTransaction(() => this.#updateSoon());
+    if (database.isInTransaction) return database.afterTransaction(() => this.updateSoon());
     const at = this.get();
     if (at !== this.#timerAt) this.#setTimer(at, false);
   }
@@ -98,7 +98,7 @@ export class Alarm {
     this.#run.ask(at === undefined ? { what: "cancel", id: ID } : { ...TIMER, at }, overtakes).catch(async () => {
       this.#timerAt = NaN;
       await this.#run.track(sleep(STORE_RETRY_MS));
-      this.#updateSoon();
+      this.updateSoon();
     });
   }
 }

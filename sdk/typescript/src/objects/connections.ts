@@ -6,11 +6,11 @@ import type { Frame, ListedConnection } from "../frames.js";
 import { refusalCode, toHeaders } from "../http.js";
 import { type Message, RESTART, type Sink, TUNNEL_URL } from "../tunnels.js";
 import { serve } from "./endpoint.js";
-import { readRequest, writeFailure, writeResponse } from "./handshake.js";
+import { readRequest, writeResponse } from "./handshake.js";
 import { socketOf } from "./messages.js";
 import type { ObjectRun } from "./object-run.js";
 import type { Port, SavedSocket } from "./port.js";
-import { disconnected } from "./rpc/session.js";
+import { disconnected, writeError } from "./rpc/session.js";
 import { ABNORMAL, portOf } from "./socket.js";
 
 const STATE_BYTES_MAX = 64 * 1024;
@@ -104,7 +104,7 @@ export class Connections {
       if (socket && this.#open.has(c)) return this.#couple(c, portOf(socket));
       if (socket) portOf(socket).close(ABNORMAL, "");
     } catch (error) {
-      sink.send(writeFailure(error));
+      sink.send(writeError(error));
     }
     sink.close(1011, "Refused");
   }

@@ -2,6 +2,7 @@
 
 import type { Sink } from "../tunnels.js";
 import type { Handlers } from "./actor.js";
+import { observed } from "./messages.js";
 import { Session } from "./rpc/session.js";
 import { access, type Invoke, stubOf } from "./rpc/stub.js";
 import { throughInputGate } from "./scope.js";
@@ -29,9 +30,25 @@ export async function callFetch(object: Handlers, request: Request): Promise<Res
   return response;
 }
 
+/** The request is aborted when its response is cancelled. A body that nobody reads must not keep the session open. */
+async function serveRequest(object: Handlers, sent: Request): Promise<Response> {
+  const controller = new AbortController();
+  const request = new Request(sent, { signal: controller.signal, body: sent.body });
+  const end = (isCancelled: boolean) => {
+    if (isCancelled) controller.abort();
+    if (request.body?.locked === false) request.body.cancel().catch(() => undefined);
+  };
+  try {
+    return observed(await callFetch(object, request), { end });
+  } catch (error) {
+    end(false);
+    throw error;
+  }
+}
+
 function dispatch(object: Handlers, path: string[], args: unknown[] | undefined): unknown {
   const [name = ""] = path;
-  if (name === "fetch") return callFetch(object, args?.[0] as Request);
+  if (name === "fetch") return serveRequest(object, args?.[0] as Request);
   if (!(object instanceof DurableObject || object instanceof WorkerEntrypoint)) throw new TypeError("Only a class that extends DurableObject or WorkerEntrypoint takes RPC calls.");
   if (RESERVED.includes(name)) throw new TypeError(`'${name}' is a reserved method and cannot be called over RPC.`);
   return access(object, path, args);

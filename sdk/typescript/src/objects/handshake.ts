@@ -8,7 +8,7 @@ import { UpgradeResponse } from "./messages.js";
 import { disconnected } from "./rpc/session.js";
 import { portOf, WebSocketPair } from "./socket.js";
 
-type Answer = { status: number; headers: HeaderList; body: ArrayBuffer | null } | { error: Error };
+type Answer = { status: number; headers: HeaderList; body: ArrayBuffer | null } | Error;
 
 export function openSocket({ url, method, headers }: Request, open: (receiver: Sink) => Sink): Promise<Response> {
   return new Promise((resolve, reject) => {
@@ -17,7 +17,7 @@ export function openSocket({ url, method, headers }: Request, open: (receiver: S
     let isAnswered = false;
     const answer = (given: Answer) => {
       isAnswered = true;
-      if ("error" in given) return reject(given.error);
+      if (given instanceof Error) return reject(given);
       resolve(given.status === 101 ? new UpgradeResponse(null, { ...given, webSocket }) : new Response(given.body, given));
     };
     const tunnel = open({
@@ -36,5 +36,3 @@ export function openSocket({ url, method, headers }: Request, open: (receiver: S
 export const readRequest = (message: string): Request => new Request(...(JSON.parse(message) as [string, RequestInit]));
 
 export const writeResponse = async (response: Response): Promise<string> => serialize({ ...headOf(response), body: response.body && (await response.arrayBuffer()) });
-
-export const writeFailure = (error: unknown): string => serialize({ error: error instanceof Error ? error : new Error(String(error)) });

@@ -34,6 +34,11 @@ export class DurableObjectId {
     this.#hex = hex;
   }
 
+  /** Keeps it from being stored as its fields. */
+  get [Symbol.toStringTag](): string {
+    return "DurableObjectId";
+  }
+
   equals(other: DurableObjectId): boolean {
     return this.#hex === other.#hex;
   }

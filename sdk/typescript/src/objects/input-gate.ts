@@ -2,6 +2,9 @@
 //
 // Each gets its own turn of the event loop. Storage answers within a turn, so no event comes between two of its calls.
 
+/** Asked for at once, so that a burst is answered in one write. They are wasted when the gate closes. */
+const TURNS_MAX = 64;
+
 /** One call of `blockConcurrencyWhile`. */
 export interface Section {
   parent: Section | undefined;
@@ -17,11 +20,13 @@ export class InputGate {
   #sections: Section[] = [];
   readonly #waitingSections: Waiting[] = [];
   readonly #waitingEvents: Waiting[] = [];
-  #isBroken = false;
+  #closures = 0;
+  /** Turns of the event loop that are yet to come. */
+  #turns = 0;
 
   wait(section: Section | undefined, run: () => void): void {
     this.#waitingEvents.push({ section, run });
-    setImmediate(this.#next);
+    this.#addTurns();
   }
 
   /** Resolves when the section has begun, which is before any other event. */
@@ -32,30 +37,41 @@ export class InputGate {
         resolve();
       };
       this.#waitingSections.push({ section: section.parent, run });
-      setImmediate(this.#next);
+      this.#addTurns();
     });
   }
 
   end(section: Section): void {
     this.#sections = this.#sections.filter((other) => other !== section);
-    for (let turns = this.#waitingSections.length + this.#waitingEvents.length; turns > 0; turns -= 1) setImmediate(this.#next);
+    this.#addTurns();
   }
 
-  /** Nothing passes from now on. */
-  break(): void {
-    this.#isBroken = true;
+  /** Nothing passes until the returned function is called. */
+  close(): () => void {
+    this.#closures += 1;
+    return () => {
+      this.#closures -= 1;
+      this.#addTurns();
+    };
   }
 
-  #admits(section: Section | undefined): boolean {
+  admits(section: Section | undefined): boolean {
     while (section && !this.#sections.includes(section)) section = section.parent;
     return section === this.#sections.at(-1);
   }
 
+  #addTurns(): void {
+    for (; this.#turns < Math.min(this.#waitingSections.length + this.#waitingEvents.length, TURNS_MAX); this.#turns += 1) setImmediate(this.#next);
+  }
+
   readonly #next = (): void => {
-    if (this.#isBroken) return;
+    this.#turns -= 1;
+    if (this.#closures > 0) return;
     for (const queue of [this.#waitingSections, this.#waitingEvents]) {
-      const place = queue.findIndex(({ section }) => this.#admits(section));
-      if (place >= 0) return (place === 0 ? queue.shift() : queue.splice(place, 1)[0])?.run();
+      const place = queue.findIndex(({ section }) => this.admits(section));
+      if (place < 0) continue;
+      (place === 0 ? queue.shift() : queue.splice(place, 1)[0])?.run();
+      return this.#addTurns();
     }
   };
 }

@@ -17,9 +17,10 @@ export const socketOf = (response: Response): WebSocket | undefined => (response
 export class UpgradeResponse extends NodeResponse {
   declare readonly webSocket: WebSocket | null;
 
-  constructor(body?: Body, init?: ResponseInit & { webSocket?: WebSocket | null }) {
+  constructor(body?: Body, init?: ResponseInit & { webSocket?: WebSocket | null; encodeBody?: string }) {
     if (init?.webSocket && init.status !== 101) throw new RangeError("Responses with a WebSocket must have status code 101.");
     super(body === "" && STATUSES_WITHOUT_BODY.includes(init?.status ?? 200) ? null : body, init?.webSocket ? { headers: init.headers ?? [] } : init);
+    Object.defineProperty(this, "encodeBody", { value: init?.encodeBody ?? "automatic" });
     if (init?.webSocket) Object.defineProperties(this, { webSocket: { value: init.webSocket }, status: { value: 101 }, ok: { value: false } });
   }
 }
@@ -52,6 +53,38 @@ function upgrade({ url, headers }: Request): Promise<Response> {
   });
 }
 
+interface Observer {
+  read?: <T>(reading: Promise<T>) => Promise<T>;
+  end?: (isCancelled: boolean) => void;
+}
+
+/** The same response, with a body whose reading is observed. */
+export function observed(response: Response, { read = (reading) => reading, end }: Observer): Response {
+  const reader = (response.body as ReadableStream<Uint8Array> | null)?.getReader();
+  if (!reader) {
+    end?.(false);
+    return response;
+  }
+  const pull = async (controller: ReadableStreamDefaultController) => {
+    const { done, value } = await read(reader.read());
+    if (!done) return controller.enqueue(value);
+    controller.close();
+    end?.(false);
+  };
+  const cancel = (reason: unknown) => {
+    end?.(true);
+    return reader.cancel(reason);
+  };
+  const copy = new UpgradeResponse(new ReadableStream({ pull, cancel }, { highWaterMark: 0 }), { headers: response.headers, encodeBody: Reflect.get(response, "encodeBody") as string });
+  return withFieldsOf(response, copy);
+}
+
+/** The constructor takes neither a URL nor every status that a server may send. */
+function withFieldsOf(original: Response, copy: Response): Response {
+  for (const name of ["status", "statusText", "ok", "url", "redirected"] as const) Object.defineProperty(copy, name, { value: original[name] });
+  return Object.defineProperty(copy, "clone", { value: () => withFieldsOf(original, NodeResponse.prototype.clone.call(copy)) });
+}
+
 async function fetchThroughGates(input: Request | string | URL, init?: RequestInit): Promise<Response> {
   const { run, actor } = currentScope();
   const request = new StreamRequest(input, init);
@@ -60,7 +93,8 @@ async function fetchThroughGates(input: Request | string | URL, init?: RequestIn
     // The signal is passed again, since a request follows it only until it is collected.
     return request.headers.get("upgrade")?.toLowerCase() === "websocket" ? upgrade(request) : nodeFetch(request, init?.signal ? { signal: init.signal } : {});
   };
-  return throughInputGate(Promise.resolve(run?.sync()).then(send));
+  const response = await throughInputGate(Promise.resolve(run?.sync()).then(send));
+  return actor ? observed(response, { read: throughInputGate }) : response;
 }
 
 export function installMessages(): void {

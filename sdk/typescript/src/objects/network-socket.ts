@@ -25,7 +25,11 @@ export function couple(port: Port, socket: NetworkSocket): void {
   const pings = setInterval(() => socket.readyState === socket.OPEN && socket.ping(), PING_EVERY_MS);
   socket.on("message", (data: Buffer, isBinary) => {
     try {
-      port.send(isBinary ? new Uint8Array(data).buffer : data.toString());
+      const taken = port.send(isBinary ? new Uint8Array(data).buffer : data.toString());
+      // Bun's sockets cannot pause.
+      if (!(taken instanceof Promise) || process.versions.bun) return;
+      socket.pause();
+      void taken.then(() => socket.resume());
     } catch {
       socket.close(1009, "the message is too large");
     }

@@ -53,7 +53,13 @@ export class ObjectRun extends Run {
     const { Class } = this.#options;
     if (!Class) throw new Error(`This host has no class ${this.className}`);
     const id = idOfInstance(this.className, this.name);
-    return (this.#actor = new Actor(this, { Class, id, database: this.database, path: "", alarm: this.#alarm, sockets: this.sockets }));
+    return (this.#actor = new Actor(this, { Class, id, database: this.database, path: "", alarm: this.#alarm, sockets: this.sockets, onAbort: () => this.#undoTurn() }));
+  }
+
+  #undoTurn(): void {
+    if (this.hasEnded) return;
+    this.discardUnsentChanges();
+    this.#alarm.updateSoon();
   }
 
   /** Until the returned function is called, once. */
@@ -116,7 +122,7 @@ export class ObjectRun extends Run {
   }
 
   protected onEnded(message: string): void {
-    const reason = Object.assign(new Error(message), { retryable: true });
+    const reason = Object.assign(new Error(`${this.className}/${this.name}: ${message}`), { retryable: true });
     this.#controller.abort(reason);
     this.#actor?.abort(reason);
   }

@@ -33,16 +33,21 @@ export function throughInputGate<T>(input: Promise<T>): Promise<T> {
   return input.finally(actor.run.delaySleep()).finally(() => new Promise<void>((resolve) => actor.gate.wait(section, resolve)));
 }
 
+/** For work that Workers do at once and Node does in a thread: no event is let in meanwhile. */
+export function withGateClosed<T>(work: Promise<T>): Promise<T> {
+  return work.finally(currentScope().actor?.gate.close());
+}
+
 /** Holds messages back until the writes before them are stored, and closes with the run. */
 export function throughOutputGate(sink: Sink, run: ObjectRun | undefined): Sink {
   if (!run) return sink;
   const abort = () => sink.close(RESTART, "The Durable Object was restarted");
   let last: Promise<unknown> | undefined;
-  const inTurn = (output: () => unknown) => {
+  const inTurn = (output: () => unknown): unknown => {
     const stored = run.sync();
-    if (!stored && !last) return void output();
+    if (!stored && !last) return output();
     const turn = (last = Promise.all([last, stored]).then(output).catch(abort));
-    void turn.then(() => last === turn && (last = undefined));
+    return turn.then(() => last === turn && (last = undefined));
   };
   run.signal.addEventListener("abort", abort);
   return {

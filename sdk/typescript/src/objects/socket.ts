@@ -92,6 +92,7 @@ export class WebSocket extends EventTarget {
 
   send(message: unknown): void {
     const port = portOf(this);
+    currentScope().actor?.signal.throwIfAborted();
     if (this.#wasClosedByCode) throw new TypeError("Can't call WebSocket send() after close().");
     if (!port.hasReceiver) throw new TypeError("Call accept() or ctx.acceptWebSocket() before send().");
     port.send(message instanceof ArrayBuffer || ArrayBuffer.isView(message) ? new Uint8Array(toBuffer(message)).buffer : String(message));

@@ -36,7 +36,8 @@ function start(repeats: boolean, callback: Callback, ms: number | undefined, arg
   stops.set(number, stop);
   actor.signal.addEventListener("abort", stop);
   if (actor.signal.aborted) stop();
-  return timer;
+  // Programs for Workers take it for a number.
+  return Object.assign(timer, { toJSON: () => number });
 }
 
 export const setTimeout = (callback: Callback, ms?: number, ...args: unknown[]): NodeJS.Timeout => start(false, callback, ms, args);

@@ -11,6 +11,13 @@ const OWN_FILE = "muster.bindings.mjs";
 /** Their entries have a `name`; those of other kinds have a `binding`. */
 const KINDS_WITH_NAME = ["durable_objects", "send_email", "ratelimits", "unsafe", "logfwdr"];
 
+/** Those that are read, and those that concern only Cloudflare's own deployment. */
+const KNOWN_KEYS = new Set([
+  "folder", "main", "name", "vars", "secrets", "migrations", "exports", "assets", "rules", "alias", "define", "tsconfig", "triggers", "queues", "dev",
+  "compatibility_date", "compatibility_flags", "$schema", "account_id", "observability", "workers_dev", "preview_urls", "route", "routes", "placement",
+  "limits", "logpush", "minify", "keep_names", "keep_vars", "upload_source_maps", "send_metrics", "no_bundle",
+]);
+
 export const warn = (text: string): void => console.error(`muster-agents: ${text}`);
 
 /** The files of secrets go before `vars`, and those before the process's environment. */
@@ -38,6 +45,8 @@ function namesIn(section: unknown, field: string): string[] {
   return isPlain(section) || Array.isArray(section) ? Object.values(section).flatMap((inner) => namesIn(inner, field)) : [];
 }
 
+const isEmpty = (section: unknown): boolean => typeof section === "object" && Object.values(section ?? {}).every(isEmpty);
+
 /** Any method of it throws. Code that only passes it on works. */
 function unavailable(problem: string): object {
   const refuse = () => {
@@ -49,7 +58,9 @@ function unavailable(problem: string): object {
 /** Names all that the configuration asks for and `env` lacks. */
 export function reportMissing(config: Config): void {
   for (const [kind, section] of Object.entries(config).filter(([key]) => !["vars", "define", "alias"].includes(key))) {
-    for (const name of namesIn(section, KINDS_WITH_NAME.includes(kind) ? "name" : "binding")) {
+    const names = namesIn(section, KINDS_WITH_NAME.includes(kind) ? "name" : "binding");
+    if (names.length === 0 && !KNOWN_KEYS.has(kind) && !isEmpty(section)) warn(`"${kind}" in the configuration is not used`);
+    for (const name of names) {
       if (env[name] !== undefined && typeof env[name] !== "string") continue;
       const problem = `Muster cannot give the binding ${name} (${kind}). Supply your own in ${OWN_FILE}: export default { ${name}: … }`;
       warn(problem);
@@ -57,6 +68,8 @@ export function reportMissing(config: Config): void {
     }
   }
   for (const name of config.secrets?.required ?? []) if (env[name] === undefined) warn(`the secret ${name} is not set: put it into .dev.vars or the environment`);
+  if (config.migrations?.some((migration) => migration.transferred_classes)) warn("transferred_classes move no data: a class has that of its name");
+  for (const [name, { renamed_to: to }] of Object.entries(config.exports ?? {})) if (to) warn(`keep ${name} in "exports": the data of ${to} stays under that name`);
   if (config.triggers?.crons?.length) warn("triggers.crons do not run: use an agent's schedule() or an object's alarm");
   if (config.queues?.consumers?.length) warn("queues.consumers do not run");
 }

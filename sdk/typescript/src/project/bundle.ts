@@ -12,6 +12,7 @@ import { PLATFORM_MODULES } from "../loader.js";
 import type { Config } from "./config.js";
 
 const TIMERS = "muster:timers";
+const TIMER_EXPORTS = ["setTimeout", "setInterval", "clearTimeout", "clearInterval"].flatMap((name) => [name, `${name} as "globalThis.${name}"`, `${name} as "self.${name}"`]);
 /** Under Vite, importing one gives its URL. */
 const IMAGES = [".svg", ".png", ".jpg", ".jpeg", ".gif", ".webp", ".avif", ".ico"];
 const DEFAULT_RULES = [
@@ -35,7 +36,7 @@ function addModules(plugin: PluginBuild, config: Config): void {
   plugin.onResolve({ filter: /^(node:|file:|[a-z_0-9]+(\/[a-z]+)?$)/ }, ({ path: name }) => (isBuiltin(name) || name.includes(":") ? { external: true } : undefined));
   plugin.onResolve({ filter: new RegExp(`${TIMERS}$`) }, () => ({ path: TIMERS, namespace: "muster" }));
   plugin.onLoad({ filter: /./, namespace: "muster" }, () => ({
-    contents: `export { setTimeout, setInterval, clearTimeout, clearInterval } from ${JSON.stringify(ownUrl("objects/timeouts.js"))};`,
+    contents: `export { ${TIMER_EXPORTS.join()} } from ${JSON.stringify(ownUrl("objects/timeouts.js"))};`,
   }));
   const rules = [...(config.rules ?? []), ...DEFAULT_RULES].map(({ type, globs }) => ({ type, globs: ignore({ allowRelativePaths: true }).add(globs) }));
   plugin.onLoad({ filter: /./, namespace: "file" }, ({ path: file, suffix }) => {
@@ -50,6 +51,7 @@ export async function loadProject(config: Config): Promise<Record<string, unknow
   const folder = await mkdtemp(path.join(tmpdir(), "muster-agents-"));
   const outfile = path.join(folder, "worker.mjs");
   const mode = process.env.NODE_ENV ?? "production";
+  const viteVariables = Object.fromEntries(Object.entries(process.env).filter(([name]) => name.startsWith("VITE_")));
   try {
     await build({
       entryPoints: [entry],
@@ -68,7 +70,7 @@ export async function loadProject(config: Config): Promise<Record<string, unknow
       ...(config.tsconfig && { tsconfig: config.tsconfig }),
       define: {
         "process.env.NODE_ENV": JSON.stringify(mode),
-        "import.meta.env": JSON.stringify({ MODE: mode, DEV: mode !== "production", PROD: mode === "production", SSR: true }),
+        "import.meta.env": JSON.stringify({ ...viteVariables, MODE: mode, DEV: mode !== "production", PROD: mode === "production", SSR: true }),
         ...config.define,
       },
       inject: [TIMERS],

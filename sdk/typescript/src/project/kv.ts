@@ -9,6 +9,7 @@ const IS_LIVE = "(expiration IS NULL OR expiration > unixepoch())";
 
 type ValueType = "text" | "json" | "arrayBuffer" | "stream";
 type GetOptions = ValueType | { type?: ValueType };
+type PutOptions = { expiration?: unknown; expirationTtl?: unknown; metadata?: unknown };
 type Entry = { name: string; value: ArrayBuffer; metadata: string | null; expiration: number | null };
 
 export class KvStore extends DurableObject {
@@ -46,6 +47,13 @@ function checked(key: string): string {
   return name;
 }
 
+function expirationOf({ expiration, expirationTtl }: PutOptions): number | null {
+  if (expiration === undefined && expirationTtl === undefined) return null;
+  const seconds = Math.floor(Number(expirationTtl ?? expiration));
+  if (!(seconds > 0 && Number.isFinite(seconds))) throw new TypeError("A KV expiration is a positive number of seconds.");
+  return expirationTtl === undefined ? seconds : Math.floor(Date.now() / 1_000) + seconds;
+}
+
 function valueOf(bytes: ArrayBuffer, options: GetOptions = "text"): unknown {
   const type = typeof options === "string" ? options : options.type;
   if (type === "arrayBuffer") return bytes;
@@ -74,10 +82,10 @@ export class KvNamespace {
     return new Map(await Promise.all(keys.map(async (key) => [key, await this.#read(key, show)] as const)));
   }
 
-  async put(key: string, given: string | ArrayBuffer | ReadableStream, options: { expiration?: number; expirationTtl?: number; metadata?: unknown } = {}): Promise<void> {
+  async put(key: string, given: string | ArrayBuffer | ReadableStream, options: PutOptions = {}): Promise<void> {
     const isBytes = given instanceof ArrayBuffer || ArrayBuffer.isView(given) || given instanceof ReadableStream;
     if (typeof given === "object" && !isBytes) throw new TypeError("KV put() takes a string, bytes or a stream.");
-    const expiration = options.expirationTtl === undefined ? (options.expiration ?? null) : Math.floor(Date.now() / 1_000) + options.expirationTtl;
+    const expiration = expirationOf(options);
     const value = await new Response(given).arrayBuffer();
     await this.#store.write({ name: checked(key), value, expiration, metadata: JSON.stringify(options.metadata) ?? null });
   }

@@ -35,7 +35,7 @@ export interface ProjectOptions {
 export function fetchOfExport(exported: unknown): Fetch {
   return (request) =>
     promised(() => callFetch(entrypointOf(exported), request)).catch((error: unknown) => {
-      console.error("%s %s:", request.method, new URL(request.url).pathname, error);
+      if (!request.signal.aborted) console.error("%s %s:", request.method, new URL(request.url).pathname, error);
       return new Response("Internal Server Error", { status: 500 });
     });
 }
@@ -96,9 +96,9 @@ export class Project {
     const config = this.#config;
     for (const [name, storedName] of this.#storedNames) this.#namespaces.set(name, this.#namespace(storedName));
     for (const { name, class_name: className } of ownBindings(config)) env[name] = this.#namespaces.get(className);
-    for (const { binding } of config.kv_namespaces ?? []) env[binding] = new KvNamespace(this.#namespace(this.#kvClass).getByName(binding) as KvStub);
-    for (const { binding, service, entrypoint = "default" } of config.services ?? []) {
-      if (service === config.name) env[binding] = serviceOf(() => this.#module[entrypoint]);
+    for (const { binding, id } of config.kv_namespaces ?? []) env[binding] = new KvNamespace(this.#namespace(this.#kvClass).getByName(id || binding) as KvStub);
+    for (const { binding, service, entrypoint = "default", props } of config.services ?? []) {
+      if (service === config.name) env[binding] = serviceOf(() => this.#module[entrypoint], props);
     }
     if (config.assets?.binding) env[config.assets.binding] = { fetch: (input: Request | string, init?: RequestInit) => promised(() => assets.respond(new Request(input, init))) };
   }
@@ -131,7 +131,7 @@ export class Project {
     const declared = new Map<string, Declared>();
     const declare = (name: string, Class?: ObjectClass) =>
       declared.set(name, {
-        announcement: { class: name, raw: true, reset: true },
+        announcement: { class: name, raw: true, reset: true, project: this.#config.name },
         start: (services, start) => new ObjectRun(services, { Class, fetch, sleepAfterMs }, start),
       });
     // Clients name the binding in `/agents/…`.

@@ -8,6 +8,7 @@ import { pipeline } from "node:stream/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { WebSocketServer } from "ws";
 import { headOf } from "../http.js";
+import { IdentityTransformStream } from "../objects/globals.js";
 import { headersOf, socketOf } from "../objects/messages.js";
 import { couple } from "../objects/network-socket.js";
 import { unfinishedWork, waitUntil } from "../objects/scope.js";
@@ -47,7 +48,7 @@ function bodyOf(incoming: IncomingMessage): ReadableStream {
   return new ReadableStream({ pull }, { highWaterMark: 0 });
 }
 
-function requestOf(incoming: IncomingMessage): Request {
+function requestOf(incoming: IncomingMessage, signal: AbortSignal | null): Request {
   const { method = "GET", url = "/" } = incoming;
   const headers = headersOf(incoming);
   const hasBody = !["GET", "HEAD"].includes(method) && (headers.has("transfer-encoding") || headers.has("content-length"));
@@ -56,7 +57,7 @@ function requestOf(incoming: IncomingMessage): Request {
   if (cookies?.length) headers.set("cookie", cookies.join(";"));
   headers.set("cf-connecting-ip", incoming.socket.remoteAddress ?? "");
   const { origin } = new URL(`${headers.get("x-forwarded-proto") === "https" ? "https" : "http"}://${headers.get("host") ?? "localhost"}`);
-  return new Request(url.startsWith("/") ? origin + url : url, { method, headers, body: hasBody ? bodyOf(incoming) : null, duplex: "half" });
+  return new Request(url.startsWith("/") ? origin + url : url, { method, headers, body: hasBody ? bodyOf(incoming) : null, duplex: "half", redirect: "manual", signal });
 }
 
 function headerList(response: Response): [string, string][] {
@@ -74,7 +75,7 @@ async function write(response: Response, outgoing: ServerResponse): Promise<void
       return await response.body?.cancel();
     }
     outgoing.flushHeaders();
-    await pipeline(Readable.fromWeb(response.body), outgoing);
+    await pipeline(Readable.fromWeb(response.body.pipeThrough(new IdentityTransformStream())), outgoing);
   } catch (error) {
     outgoing.destroy();
     if ((error as NodeJS.ErrnoException).code !== "ERR_STREAM_PREMATURE_CLOSE") console.error(error);
@@ -85,6 +86,8 @@ export class Server {
   readonly #fetch: Fetch;
   readonly #http = createServer({ keepAliveTimeout: 75_000 });
   readonly #sockets: WebSocketServer;
+  /** A request follows its signal only until it is collected. */
+  readonly #requests = new WeakMap<IncomingMessage, Request>();
   readonly #upgrades = new WeakMap<IncomingMessage, Response>();
 
   constructor(fetch: Fetch, messageBytesMax: number) {
@@ -97,7 +100,7 @@ export class Server {
     this.#sockets.on("headers", (lines, incoming) => {
       for (const [name, value] of headerList(this.#upgrades.get(incoming)!)) if (!name.startsWith("sec-websocket-")) lines.push(`${name}: ${value}`);
     });
-    this.#http.on("request", (incoming, outgoing) => waitUntil(this.#respond(incoming).then((response) => write(response, outgoing))));
+    this.#http.on("request", (incoming, outgoing) => waitUntil(this.#serve(incoming, outgoing)));
     this.#http.on("upgrade", (incoming, tcp, head) => waitUntil(this.#upgrade(incoming, tcp as Socket, head)));
   }
 
@@ -116,13 +119,20 @@ export class Server {
     this.#http.closeAllConnections();
   }
 
-  async #respond(incoming: IncomingMessage): Promise<Response> {
+  async #serve(incoming: IncomingMessage, outgoing: ServerResponse): Promise<void> {
+    const controller = new AbortController();
+    outgoing.on("close", () => outgoing.writableFinished || controller.abort());
+    await write(await this.#respond(incoming, controller.signal), outgoing);
+  }
+
+  async #respond(incoming: IncomingMessage, signal: AbortSignal | null = null): Promise<Response> {
     let request: Request;
     try {
-      request = requestOf(incoming);
+      request = requestOf(incoming, signal);
     } catch {
       return new Response("Bad Request", { status: 400 });
     }
+    this.#requests.set(incoming, request);
     return this.#fetch(request);
   }
 

@@ -31,6 +31,11 @@ export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
     return this;
   }
 
+  /** Keeps it from being stored as its fields. */
+  get [Symbol.toStringTag](): string {
+    return "SqlCursor";
+  }
+
   toArray(): Row[] {
     return [...this];
   }

@@ -7,6 +7,11 @@ import { exitIfTrapped, isInTransaction, openDatabase, restricted } from "./engi
 import { PageFile } from "./page-file.js";
 import { type Bindable, query } from "./statement.js";
 
+/**
+ * Marks a database in which whole numbers bind as floats, as on Cloudflare. In an older one they go on binding as
+ * integers: its TEXT columns have `5` where a float would look for `5.0`.
+ */
+const APPLICATION_ID = 0x4d_53_54_52;
 const BEGIN = "SAVEPOINT _cf_work";
 
 export class SqlError extends Error {
@@ -28,8 +33,6 @@ export type Dialect = "agent" | "object";
 
 function bindable(value: SqlBinding, dialect: Dialect): Bindable {
   if (value === undefined || value === null) return null;
-  // A TEXT column would keep only 15 digits of a float.
-  if (dialect === "agent" && Number.isSafeInteger(value) && Math.abs(value as number) >= 1e15) return BigInt(value as number);
   if (typeof value === "string" || typeof value === "number" || value instanceof ArrayBuffer || ArrayBuffer.isView(value)) return value;
   if (dialect === "object" && typeof value !== "bigint") return String(value);
   if (typeof value === "boolean") return BigInt(value);
@@ -43,6 +46,7 @@ export class Database {
   readonly #onChange: () => void;
   #handle: Handle | undefined;
   #depth = 0;
+  #bindsIntegers = false;
   readonly #afterTransaction: (() => void)[] = [];
   /** Those of this library that are known to exist. */
   readonly #tables = new Set<string>();
@@ -74,10 +78,12 @@ export class Database {
   #run<Row>(sql: string, bindings: Bindable[], isRestricted: boolean): SqlCursor<Row> {
     // Muster would end the whole link at the first change.
     if (this.file.bytes > this.bytesMax) throw new Error("The database is larger than limits.hosted_database_bytes_max");
-    const handle = (this.#handle ??= openDatabase(this.file, this.bytesMax));
+    const handle = (this.#handle ??= this.#open());
     // After some errors, such as a full database, SQLite has rolled back by itself.
     if (this.#depth > 0 && !isInTransaction(handle)) throw new Error("An earlier error has rolled the transaction back");
     const wasChanged = this.file.isChanged;
+    const wasEmpty = this.file.bytes === 0;
+    if (this.#bindsIntegers) bindings = bindings.map((value) => (Number.isSafeInteger(value) ? BigInt(value as number) : value));
     try {
       const work = () => query(handle.pointer!, sql, bindings, this.#dialect === "agent");
       const result = isRestricted ? restricted(work) : work();
@@ -89,8 +95,15 @@ export class Database {
       if (this.#depth === 0 && isInTransaction(handle)) handle.exec("ROLLBACK");
       throw error;
     } finally {
+      if (wasEmpty && this.file.bytes > 0) handle.exec(`PRAGMA application_id = ${APPLICATION_ID}`);
       if (!wasChanged && this.file.isChanged) this.#onChange();
     }
+  }
+
+  #open(): Handle {
+    const handle = openDatabase(this.file, this.bytesMax);
+    this.#bindsIntegers = this.#dialect === "agent" && this.file.bytes > 0 && handle.selectValue("PRAGMA application_id") !== APPLICATION_ID;
+    return handle;
   }
 
   /** Whether a table of this library exists. Reading creates none, so an instance that only reads stores nothing. */

@@ -48,6 +48,7 @@ export function openDatabase(file: PageFile, bytesMax: number): Database {
     for (const [name, value] of Object.entries(settings)) database.exec(`PRAGMA ${name} = ${value}`);
     for (const [name, value] of Object.entries(LIMITS)) capi.sqlite3_limit(database, capi[name as keyof typeof LIMITS], value);
     capi.sqlite3_limit(database, capi.SQLITE_LIMIT_LENGTH, Math.min(2 * bytesMax, 1e9));
+    for (const quoted of [capi.SQLITE_DBCONFIG_DQS_DML, capi.SQLITE_DBCONFIG_DQS_DDL]) capi.sqlite3_db_config(database, quoted, 1, 0);
     capi.sqlite3_set_authorizer(database, authorize, 0);
     return database;
   } catch (error) {
@@ -82,7 +83,8 @@ export function restricted<T>(work: () => T): T {
 }
 
 function isReserved(action: number, name: string | 0, value: string | 0): boolean {
-  const { SQLITE_TRANSACTION, SQLITE_SAVEPOINT, SQLITE_READ, SQLITE_UPDATE } = sqlite.capi;
+  const { SQLITE_TRANSACTION, SQLITE_SAVEPOINT, SQLITE_READ, SQLITE_UPDATE, SQLITE_ANALYZE } = sqlite.capi;
+  if (action === SQLITE_ANALYZE) return false;
   if (action === SQLITE_TRANSACTION || action === SQLITE_SAVEPOINT) return (hasDeniedTransaction = true);
   const tables = action === SQLITE_READ || action === SQLITE_UPDATE ? [name] : [name, value];
   return tables.some((table) => /^_cf_/i.test(String(table)));
@@ -133,7 +135,8 @@ function installFileSystem(): void {
         xLock: () => capi.SQLITE_OK,
         xUnlock: () => capi.SQLITE_OK,
         xFileControl: () => capi.SQLITE_NOTFOUND,
-        xSectorSize: () => PAGE_BYTES,
+        // The package declares a result code for this, and for `xRandomness`.
+        xSectorSize: () => PAGE_BYTES as never,
         xDeviceCharacteristics: () => 0,
       },
     },
@@ -154,7 +157,7 @@ function installFileSystem(): void {
         },
         xAccess: (_vfs, _name, _flags, result) => output(result, 0),
         xDelete: () => capi.SQLITE_OK,
-        xRandomness: (_vfs, length, result) => randomFillSync(memory(result, length)).length,
+        xRandomness: (_vfs, length, result) => randomFillSync(memory(result, length)).length as never,
         xCurrentTimeInt64: (_vfs, result) => output(result, UNIX_EPOCH_MS + BigInt(Date.now())),
       },
     },

@@ -2,10 +2,13 @@
 
 export const PAGE_BYTES = 4_096;
 const PAGES_PER_FRAME = 512;
+/** In SQLite's header. */
+const PAGE_COUNT_OFFSET = 28;
 
 export class PageFile {
   readonly #pages: (Buffer | undefined)[] = [];
-  readonly #changed = new Set<number>();
+  /** With what each held before. */
+  readonly #changed = new Map<number, Buffer | undefined>();
   #isTruncated = false;
 
   get bytes(): number {
@@ -41,8 +44,8 @@ export class PageFile {
   write(page: Uint8Array, offset: number): void {
     const number = offset / PAGE_BYTES;
     if (this.#pages[number]?.equals(page)) return;
+    if (!this.#changed.has(number)) this.#changed.set(number, this.#pages[number]);
     this.#pages[number] = Buffer.from(page);
-    this.#changed.add(number);
   }
 
   truncate(bytes: number): void {
@@ -50,9 +53,18 @@ export class PageFile {
     this.#pages.length = bytes / PAGE_BYTES;
   }
 
+  /** Returns whether it has. After a truncation the former pages are gone, and the changes stay. */
+  discardChanges(): boolean {
+    if (this.#isTruncated || !this.isChanged) return false;
+    for (const [number, before] of this.#changed) this.#pages[number] = before;
+    this.#changed.clear();
+    this.#pages.length = this.#pages[0]?.readUInt32BE(PAGE_COUNT_OFFSET) ?? 0;
+    return true;
+  }
+
   /** @internal The pages that have changed since the last call, with their numbers. */
   takeChanges(): [number, Buffer][] {
-    const numbers = [...this.#changed].filter((number) => this.#pages[number]);
+    const numbers = [...this.#changed.keys()].filter((number) => this.#pages[number]);
     this.#changed.clear();
     this.#isTruncated = false;
     return numbers.map((number) => [number, this.#pages[number]!]);

@@ -2,8 +2,9 @@
 //
 // A packet is a line of JSON, `[kind, id, …]`, and then a value. Each side numbers its own calls and references.
 
-import { deserialize, serialize } from "../../clone.js";
+import { deserialize, isPlain, serialize } from "../../clone.js";
 import { Deferred } from "../../deferred.js";
+import { errorText } from "../../encoding.js";
 import { promised } from "../../storage.js";
 import { currentScope, deliver, type Scope, throughInputGate } from "../scope.js";
 import { StreamReceiver, StreamSender } from "./streams.js";
@@ -12,6 +13,7 @@ import { decode, encode } from "./values.js";
 
 /** The target that needs no reference: the object that the session leads to. */
 const ROOT = 0;
+const ERROR_LENGTH_MAX = 256 * 1024;
 
 type Head = ["call", id: number, target: number, path: string[]] | ["return" | "throw" | "release" | "chunk" | "end" | "taken", id: number];
 /** It calls `finish` with the result in the callee's scope, to which references in the result belong. */
@@ -21,7 +23,12 @@ export function disconnected(code: number, reason: string): Error {
   return Object.assign(new Error(`Network connection lost: ${reason || code}`), { retryable: code !== 1009, overloaded: code === 1013 });
 }
 
-const writeError = (error: unknown) => serialize(error instanceof Error ? error : new Error(String(error)));
+/** Whatever was thrown arrives as an error, and always fits into a message. */
+export function writeError(thrown: unknown): string {
+  const error = thrown instanceof Error ? thrown : Object.assign(new Error(errorText(thrown)), isPlain(thrown) && thrown);
+  const text = serialize(error);
+  return text.length <= ERROR_LENGTH_MAX ? text : serialize(new Error(errorText(error)));
+}
 
 export class Session {
   onIdle: (() => void) | undefined;

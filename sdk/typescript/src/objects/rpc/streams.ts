@@ -1,8 +1,8 @@
 // The two ends of a byte stream that is passed by RPC. The sender runs ahead by a window, so a short body needs no reader.
 
-import { setImmediate as nextTurn } from "node:timers/promises";
 import { Deferred } from "../../deferred.js";
 import { toBuffer } from "../../encoding.js";
+import { throughInputGate } from "../scope.js";
 import { releaseWhenCollected } from "./stub.js";
 
 const WINDOW_BYTES = 1024 * 1024;
@@ -60,9 +60,7 @@ export class StreamReceiver {
   /** The receiver does not refer to it, so a stream that nobody reads is collected and released. */
   stream(onTaken: (bytes: number) => void, release: () => void): ReadableStream<Uint8Array> {
     const pull = async (controller: ReadableStreamDefaultController<Uint8Array>) => {
-      while (this.#chunks.length === 0 && !this.#ending) await (this.#more = new Deferred()).promise;
-      // Two readers in one turn would interleave their calls of the storage.
-      await nextTurn();
+      await throughInputGate(this.#chunks.length === 0 && !this.#ending ? (this.#more = new Deferred()).promise : Promise.resolve());
       const chunk = this.#chunks.shift();
       if (!chunk) return this.#ending?.error === undefined ? controller.close() : controller.error(this.#ending.error);
       this.#unreported += chunk.length;

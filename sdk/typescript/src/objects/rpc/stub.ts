@@ -1,12 +1,22 @@
 // Stubs: objects whose every property is a method or a property of something elsewhere.
 
 import { isPlain } from "../../clone.js";
+import { promised } from "../../storage.js";
 
 /** Calls the method at `path`, or without `args` reads that property. */
 export type Invoke = (path: string[], args?: unknown[]) => Promise<unknown>;
 
 /** Objects of its subclasses are passed by reference. */
 export class RpcTarget {}
+
+/** A call's result, or a stub's property. Libraries tell values apart by these three classes. */
+export class RpcPromise {}
+export class ServiceStub {}
+export class RpcStub {
+  constructor(target: object) {
+    return referenceStub((path, args) => promised(() => access(target, path, args)), () => dispose(target));
+  }
+}
 
 const invokers = new WeakMap<object, Invoke>();
 /** For references that the program drops without disposing of them. */
@@ -16,6 +26,7 @@ export const isStub = (value: unknown): boolean => invokers.has(value as object)
 
 function member(invoke: Invoke, path: string[]): unknown {
   return new Proxy(() => undefined, {
+    getPrototypeOf: () => RpcPromise.prototype,
     apply: (_target, _this, args: unknown[]) => pipelined(invoke(path, args)),
     get(_target, name) {
       if (name === "then" || name === "catch" || name === "finally") return (...handlers: []) => invoke(path)[name as "then"](...handlers);
@@ -34,6 +45,7 @@ function pipelined(result: Promise<unknown>): unknown {
 export function stubOf(invoke: Invoke, local: object): object {
   const isLocal = (name: string) => (typeof local === "function" ? name === "dup" : Object.hasOwn(local, name)) || name in Object.prototype || name === "then" || name === "toJSON";
   const stub = new Proxy(local, {
+    getPrototypeOf: () => (typeof local === "function" ? RpcStub : ServiceStub).prototype,
     apply: (_target, _this, args: unknown[]) => pipelined(invoke([], args)),
     get: (_target, name): unknown => (typeof name === "symbol" || isLocal(name) ? Reflect.get(local, name) : member(invoke, [name])),
   });
