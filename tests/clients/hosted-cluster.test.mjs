@@ -122,6 +122,17 @@ describe("hosted agents on a cluster", () => {
     await becomes(() => senders.map(({ heard, code }) => code ?? heard.length), senders.map(() => 7));
   });
 
+  test("messages of the largest size from several clients at once do not overflow a link", async () => {
+    const [hosting, name] = [await host(owner), room()];
+    const senders = await Promise.all(range(6).map(() => rawClient(`${edge.ws}/agents/room/${name}`)));
+    world.open.unshift(() => senders.forEach((one) => one.terminate()));
+    await until("all are greeted", () => senders.every(({ isGreeted }) => isGreeted));
+    for (const one of senders) for (const text of [`gated large ${"x".repeat(16e6)}`, "last"]) one.send(text);
+    await until("the host has all", () => senders.every(({ heard, code }) => heard.length > 0 || code), 120_000);
+    hosting.signal("SIGUSR2");
+    await becomes(() => senders.map(({ heard, code }) => code ?? heard), senders.map(() => ["last", "large"]));
+  });
+
   test("a character that is cut between two chunks arrives whole, in a call and in a task", async () => {
     const hosting = await host(third);
     let text = "";

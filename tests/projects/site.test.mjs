@@ -50,7 +50,7 @@ describe("a project's folder", () => {
     await world.hostProject(await copyWith(world, {
       ".dev.vars": Buffer.from(`\ufeffGREETING="from # secrets"\r\nSECRET=ü\r\nMODEL_URL=${model}\r\nMODEL=small`, "utf16le"),
       "muster.bindings.mjs": bindings.code,
-      ...Object.fromEntries(["index.html", "guide.html", "docs/index.html", "a ü.js", "private.txt", ".env"].map((name) => [`public/${name}`, name])),
+      ...Object.fromEntries(["index.html", "guide.html", "help/index.html", "a ü.js", "private.txt", ".env"].map((name) => [`public/${name}`, name])),
       "public/.assetsignore": "private.*",
     }));
   });
@@ -72,9 +72,9 @@ describe("a project's folder", () => {
   });
 
   test("assets are served, and nothing beside them", () => {
-    const served = { "/": "index.html 200", "/guide": "guide.html 200", "/guide.html?a": "307 /guide?a", "/docs": "307 /docs/", "/a%20%C3%BC.js": "a ü.js 200", "/page?pass=open": "guide.html 200" };
+    const served = { "/": "index.html 200", "/guide": "guide.html 200", "/guide.html?a": "307 /guide?a", "/help": "307 /help/", "/a%20%C3%BC.js": "a ü.js 200", "/page?pass=open": "guide.html 200" };
     for (const [route, expected] of Object.entries(served)) assert.equal(curl(route), expected);
-    for (const route of ["/private.txt", "/.env", "/../worker.mjs", "/..%2fworker.mjs", "/%", "//docs", "/deep/link"]) assert.equal(curl(route), "no 401", route);
+    for (const route of ["/private.txt", "/.env", "/../worker.mjs", "/..%2fworker.mjs", "/%", "//help", "/deep/link"]) assert.equal(curl(route), "no 401", route);
     assert.equal(curl("/deep/link", "-H", "sec-fetch-mode: navigate"), "index.html 200");
   });
 

@@ -2,7 +2,7 @@
 //! has been notified of the close.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use muster_protocol::hosted::client::is_large_state;
 use muster_protocol::hosted::edge::{Edge, Profile, ToSocket};
 use muster_protocol::hosted::event::{Body, Event};
 use muster_protocol::hosted::names::Key;
-use muster_protocol::hosted::relay::{Relayed, ToEdge};
+use muster_protocol::hosted::relay::{Relayed, ToEdge, Visit};
 use muster_protocol::wire::websocket::{CloseCode, Opcode, encoder};
 use parking_lot::{Mutex, RwLock};
 use smol_str::SmolStr;
@@ -74,7 +74,8 @@ struct Route {
     edge: Edge,
     /// `None` while rerouting.
     owner: Option<NodeKey>,
-    is_congested: bool,
+    /// Events that wait for room on the link to the owner; `Some` while the client is paused for that.
+    unsent: Option<VecDeque<Visit>>,
 }
 
 fn frame(body: &Body) -> Bytes {
@@ -83,12 +84,8 @@ fn frame(body: &Body) -> Bytes {
 
 impl Seat {
     pub fn new(number: u64, key: Key, profile: Profile, peer: Peer) -> Arc<Self> {
-        let route = Mutex::new(Route { edge: Edge::new(number, profile), owner: None, is_congested: false });
+        let route = Mutex::new(Route { edge: Edge::new(number, profile), owner: None, unsent: None });
         Arc::new(Self { number, key, peer, route })
-    }
-
-    pub fn owner(&self) -> Option<NodeKey> {
-        self.route.lock().owner.clone()
     }
 
     pub fn unfinished_bytes(&self) -> usize {
@@ -210,24 +207,43 @@ impl Seats {
         self.route(seat);
     }
 
-    pub fn forward(&self, seat: &Arc<Seat>, event: Event) {
+    pub fn forward(self: &Arc<Self>, seat: &Arc<Seat>, event: Event) {
         let route = &mut *seat.route.lock();
         let (Some(visit), Some(owner)) = (route.edge.push(event), &route.owner) else { return };
-        // A failed send is followed by a node-lost notification.
-        self.relay.send(owner, Relayed::Visit(seat.key.clone(), visit));
-        if self.relay.is_congested(owner)
-            && let Some(client) = seat.socket()
-        {
-            route.is_congested = true;
-            let seat = seat.clone();
-            self.relay
-                .wake_when_clear(owner.clone(), &client.sink, move || seat.route.lock().is_congested = false);
+        if let Some(unsent) = &mut route.unsent {
+            unsent.push_back(visit);
+        } else if self.relay.is_congested(owner) {
+            // A few clients' largest messages would overflow the link.
+            route.unsent = Some([visit].into());
+            tokio::spawn(self.clone().send_when_clear(seat.clone()));
+        } else {
+            // A failed send is followed by a node-lost notification.
+            self.relay.send(owner, Relayed::Visit(seat.key.clone(), visit));
         }
+    }
+
+    async fn send_when_clear(self: Arc<Self>, seat: Arc<Seat>) {
+        while let Some(owner) = self.send_unsent(&seat) {
+            self.relay.until_clear(&owner).await;
+        }
+        self.wake(&seat);
+    }
+
+    /// Returns the owner if some still have to wait for its link.
+    fn send_unsent(&self, seat: &Seat) -> Option<NodeKey> {
+        let route = &mut *seat.route.lock();
+        let mut unsent = route.unsent.take()?;
+        let owner = route.owner.as_ref()?;
+        while !self.relay.is_congested(owner) {
+            self.relay.send(owner, Relayed::Visit(seat.key.clone(), unsent.pop_front()?));
+        }
+        route.unsent = Some(unsent);
+        Some(owner.clone())
     }
 
     pub fn may_read(&self, seat: &Seat) -> bool {
         let route = seat.route.lock();
-        !route.is_congested && route.edge.may_read(&self.relay.context.limits)
+        route.unsent.is_none() && route.edge.may_read(&self.relay.context.limits)
     }
 
     /// Lets a client that was paused go on, if it may.
@@ -257,6 +273,8 @@ impl Seats {
         if self.relay.is_congested(&owner) {
             return false;
         }
+        // The introduction has them.
+        route.unsent.iter_mut().for_each(VecDeque::clear);
         let send = |visit| self.relay.send(&owner, Relayed::Visit(seat.key.clone(), visit));
         let sent = route.edge.introduction().into_iter().map(send).take_while(|is_sent| *is_sent).count();
         route.owner = (sent > 0).then_some(owner);

@@ -7,7 +7,6 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::hosted::edge::Profile;
 use muster_protocol::hosted::event::{Body, Closed, Event};
 use muster_protocol::hosted::frame::{Class, ToHost, TunnelFrame};
@@ -75,14 +74,13 @@ impl Tunnels {
         Arc::new(Self { seats, host, open: Mutex::new(Some(HashMap::new())) })
     }
 
-    /// Returns the node that a message went to.
     pub fn handle_frame(
         &self,
         number: u64,
         frame: TunnelFrame,
         classes: &[Class],
-    ) -> Result<Option<NodeKey>, &'static str> {
-        let Some(open) = &mut *self.open.lock() else { return Ok(None) };
+    ) -> Result<(), &'static str> {
+        let Some(open) = &mut *self.open.lock() else { return Ok(()) };
         match frame {
             TunnelFrame::Open { key, id } => {
                 if open.contains_key(&number) || !classes.iter().any(|class| class.class == key.class) {
@@ -100,7 +98,9 @@ impl Tunnels {
                 }
             }
             TunnelFrame::Send(body) => {
-                return Ok(open.get(&number).and_then(|tunnel| self.forward(tunnel, body)));
+                if let Some(tunnel) = open.get(&number) {
+                    self.forward(tunnel, body);
+                }
             }
             TunnelFrame::Wait => {
                 if let Some(tunnel) = open.get(&number) {
@@ -116,7 +116,7 @@ impl Tunnels {
                 }
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     fn create(&self, number: u64, key: Key, id: SmolStr) -> Arc<Tunnel> {
@@ -130,7 +130,7 @@ impl Tunnels {
         })
     }
 
-    fn forward(&self, tunnel: &Tunnel, body: Body) -> Option<NodeKey> {
+    fn forward(&self, tunnel: &Tunnel, body: Body) {
         let limits = &self.seats.relay.context.limits;
         let most = limits
             .hosted_message_bytes_max
@@ -139,11 +139,9 @@ impl Tunnels {
         if tunnel.seat.unfinished_bytes() > most {
             tunnel.close(CloseCode::Overloaded.number(), "too much waits for this agent");
         }
-        if tunnel.is_closing.load(Ordering::Relaxed) {
-            return None;
+        if !tunnel.is_closing.load(Ordering::Relaxed) {
+            self.seats.forward(&tunnel.seat, Event::Message(body));
         }
-        self.seats.forward(&tunnel.seat, Event::Message(body));
-        tunnel.seat.owner()
     }
 
     pub fn host_lost(self: &Arc<Self>) {

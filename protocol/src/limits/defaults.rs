@@ -180,10 +180,10 @@ impl Default for Limits {
 
             cluster_peers_max: 256,
             cluster_handshakes_max: 64,
-            cluster_outbox_bytes_max: 132 * MIB,
+            cluster_outbox_bytes_max: 64 * MIB,
             cluster_window_bytes_max: 512 * KIB,
             cluster_message_bytes_max: 33 * MIB,
-            cluster_redis_queue_bytes_max: 132 * MIB,
+            cluster_redis_queue_bytes_max: 64 * MIB,
         }
     }
 }
@@ -238,6 +238,14 @@ impl Limits {
             .saturating_add(ENVELOPE_BYTES);
         let event = request.saturating_add(REPEATED_INPUT_BYTES_MAX + ENVELOPE_BYTES);
         let hosted_frame = self.hosted_message_bytes_max.saturating_mul(2).saturating_add(ENVELOPE_BYTES);
+        // Hosted agents wait for room in a queue, so it need not hold several of their frames.
+        let queue_for = |message: usize| {
+            if message == hosted_frame {
+                event.saturating_mul(4).max(message.saturating_add(message / 2))
+            } else {
+                message.saturating_mul(4)
+            }
+        };
         // A queue that was made smaller must still hold one message.
         let queues = [
             (self.cluster_outbox_bytes_max, usual.cluster_outbox_bytes_max),
@@ -252,8 +260,8 @@ impl Limits {
             message_fragments_max = usual.message_fragments_max.max(self.message_bytes_max / (4 * KIB));
             longpoll_body_bytes_max = usual.longpoll_body_bytes_max.max(self.message_bytes_max.saturating_add(MIB));
             cluster_message_bytes_max = event.max(hosted_frame).min(room.unwrap_or(usize::MAX));
-            cluster_outbox_bytes_max = usual.cluster_outbox_bytes_max.max(self.cluster_message_bytes_max.saturating_mul(4));
-            cluster_redis_queue_bytes_max = usual.cluster_redis_queue_bytes_max.max(self.cluster_message_bytes_max.saturating_mul(4));
+            cluster_outbox_bytes_max = usual.cluster_outbox_bytes_max.max(queue_for(self.cluster_message_bytes_max));
+            cluster_redis_queue_bytes_max = usual.cluster_redis_queue_bytes_max.max(queue_for(self.cluster_message_bytes_max));
         }
     }
 }

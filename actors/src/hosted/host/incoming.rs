@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::hosted::frame::{Asked, FromHost, InstanceFrame, ToHost};
 use muster_protocol::hosted::instance::Input;
 use muster_protocol::hosted::relay::HostNews;
@@ -36,10 +35,7 @@ impl Host {
             FromHost::Tunnel(number, frame) => {
                 drop(state);
                 let tunnels = self.tunnels.as_ref().ok_or("tunnels need all nodes to be upgraded")?;
-                if let Some(owner) = tunnels.handle_frame(number, frame, &self.classes)? {
-                    self.pause_if_congested(&mut self.state.lock(), line, owner);
-                }
-                return Ok(());
+                return tunnels.handle_frame(number, frame, &self.classes);
             }
             FromHost::Drain => {
                 drop(state);
@@ -81,13 +77,7 @@ impl Host {
         if !self.notify_owner(state, number, HostNews::Said(text.to_owned())) {
             // The frame may just have been too large for the link, but nothing after a gap may be applied.
             self.notify_owner(state, number, HostNews::Lost);
-        } else {
-            self.pause_if_congested(state, line, owner);
-        }
-    }
-
-    fn pause_if_congested(self: &Arc<Self>, state: &mut State, line: &Line, owner: NodeKey) {
-        if self.hosts.relay.is_congested(&owner) {
+        } else if self.hosts.relay.is_congested(&owner) {
             state.is_congested = true;
             let host = self.clone();
             let cleared = move || host.state.lock().is_congested = false;

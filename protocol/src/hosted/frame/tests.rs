@@ -27,7 +27,7 @@ fn frames_beyond_their_bounds_are_refused() {
         (json!({ "t": "hello", "classes": [{ "class": "a/b" }] }), "name of a class"),
         (json!({ "t": "send", "i": 1, "to": 1, "text": large }), "a message has"),
         (json!({ "t": "state", "i": 1, "value": large }), "a state has"),
-        (json!({ "t": "connection", "i": 1, "c": 1, "state": large[..16_384] }), "connection's state"),
+        (json!({ "t": "connection", "i": 1, "c": 1, "state": large[..65_536] }), "connection's state"),
         (json!({ "t": "connection", "i": 1, "c": 1, "tags": vec!["a"; 11] }), "10 tags"),
         (json!({ "t": "connection", "i": 1, "c": 1, "tags": [large[..257]] }), "256 characters"),
         (json!({ "t": "pages", "i": 1, "size": 2_561 }), "2560 pages"),
