@@ -62,17 +62,37 @@ export class Actor {
   /** Runs an event once the gate lets it in. */
   deliver<T>(event: (object: Handlers) => T | PromiseLike<T>, section?: Section): Promise<T> {
     const run = () => enter({ run: this.run, actor: this, section }, () => event(this.#object));
-    return this.unlessAborted(new Promise<T>((resolve) => this.gate.wait(section, () => resolve(promised(run)))));
+    return this.#track((resolve, reject) =>
+      this.gate.wait(section, () => {
+        try {
+          const result = run();
+          // A promise costs as much as the rest of a short handler.
+          if (result === undefined) resolve(result as T);
+          else Promise.resolve(result).then(resolve, reject);
+        } catch (error) {
+          reject(error);
+        }
+      }),
+    );
   }
 
   /** Keeps the instance busy until `work` settles, or rejects when the actor is aborted. */
   unlessAborted<T>(work: Promise<T>): Promise<T> {
-    const settled = new Promise<T>((resolve, reject) => {
+    return this.#track((resolve, reject) => void Promise.resolve(work).then(resolve, reject));
+  }
+
+  #track<T>(start: (resolve: (value: T) => void, reject: (reason: unknown) => void) => void): Promise<T> {
+    return new Promise((resolve, reject) => {
       this.signal.throwIfAborted();
-      this.#rejecters.add(reject);
-      void Promise.resolve(work).then(resolve, reject).then(() => this.#rejecters.delete(reject));
+      const ending = <V>(settle: (value: V) => void) => (value: V) => {
+        if (this.#rejecters.delete(fail)) this.run.leave();
+        settle(value);
+      };
+      const fail: (reason: unknown) => void = ending(reject);
+      this.#rejecters.add(fail);
+      this.run.enter();
+      start(ending(resolve), fail);
     });
-    return this.run.track(settled);
   }
 
   /** Runs `work` while no other event is let in. */
