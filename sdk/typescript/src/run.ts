@@ -169,14 +169,14 @@ export abstract class Run {
   };
 
   get #hasUnsentPages(): boolean {
-    return this.#outputHolds > 0 || (this.#database?.file.isChanged === true && this.isAlive);
+    return this.#outputHolds > 0 || this.#database?.file.isChanged === true;
   }
 
   #flush(): void {
     if (this.#ended || this.#outputHolds > 0) return;
     const { link } = this.services;
-    if (this.#hasUnsentPages) {
-      for (const fields of this.database.file.takeFrames()) link.send(`{"t":"pages","i":${this.#i},${fields}}`);
+    if (this.#database?.file.isChanged) {
+      for (const fields of this.#database.file.takeFrames()) link.send(`{"t":"pages","i":${this.#i},${fields}}`);
       this.#hasUnconfirmedPages = true;
       this.#quietSince = undefined;
     }

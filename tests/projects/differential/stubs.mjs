@@ -63,6 +63,8 @@ export default {
     return [response.status, response.headers.getSetCookie(), await response.text(), request.method, request.url, await request.text(), written, large.byteLength, value[0]];
   },
 
+  "stubs: a copied request is read while other events are blocked": async (stub) => [await (await stub.fetch("http://any/blocked", { method: "POST", body: "sent" })).text()],
+
   "stubs: entry points": () => each(() => exports.Service.greet("a"), () => exports.Service({ props: { p: 1 } }).greet("b"), () => exports.Subject.getByName("by export").add()),
 
   async "errors: type, message and properties"(stub) {

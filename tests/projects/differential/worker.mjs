@@ -27,6 +27,10 @@ export class Part extends DurableObject {
   async fetch(request) {
     const { pathname, searchParams } = new URL(request.url);
     if (pathname === "/echo") return new Response(await request.arrayBuffer());
+    if (pathname === "/blocked") {
+      const copy = new Request(request).clone();
+      return new Response(await this.ctx.blockConcurrencyWhile(() => copy.text()));
+    }
     if (pathname === "/add") return Response.json(await request.text().then(() => this.add()));
     if (pathname === "/endless") return new Response(new ReadableStream({ pull: (controller) => nap(10).then(() => controller.enqueue(new Uint8Array([9]))) }));
     if (pathname === "/refuse") return new Response("no", { status: 403 });

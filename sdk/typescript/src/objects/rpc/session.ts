@@ -2,12 +2,13 @@
 //
 // A packet is a line of JSON, `[kind, id, …]`, and then a value. Each side numbers its own calls and references.
 
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { deserialize, isPlain, serialize } from "../../clone.js";
 import { Deferred } from "../../deferred.js";
 import { errorText } from "../../encoding.js";
 import { promised } from "../../storage.js";
 import { currentScope, deliver, type Scope, throughInputGate } from "../scope.js";
-import { StreamReceiver, StreamSender } from "./streams.js";
+import { type Gate, StreamReceiver, StreamSender } from "./streams.js";
 import { access, dispose, type Invoke, referenceStub, retain } from "./stub.js";
 import { decode, encode } from "./values.js";
 
@@ -29,6 +30,9 @@ export function writeError(thrown: unknown): string {
   const text = serialize(error);
   return text.length <= ERROR_LENGTH_MAX ? text : serialize(new Error(errorText(error)));
 }
+
+/** Node begins to read a request that is copied. At the input gate, that read would block `blockConcurrencyWhile` from reading the copy. */
+const inOwnTurn: Gate = (arrival) => arrival.then(nextTurn);
 
 export class Session {
   onIdle: (() => void) | undefined;
@@ -121,7 +125,7 @@ export class Session {
     let stubs: object[] = [];
     this.#answering.add(id);
     try {
-      const args = this.#decode(text);
+      const args = this.#decode(text, inOwnTurn);
       stubs = args.stubs;
       await this.#serverOf(target)(path, args.value as unknown[] | undefined, async (result) => {
         const value = await result;
@@ -143,13 +147,13 @@ export class Session {
     return (path, args, finish) => deliver(exported.scope, () => finish(access(exported.target, path, args)));
   }
 
-  #decode(text: string): ReturnType<typeof decode> {
-    return decode(text, { importTarget: this.#importTarget, importStream: this.#importStream });
+  #decode(text: string, gate: Gate): ReturnType<typeof decode> {
+    return decode(text, { importTarget: this.#importTarget, importStream: (id) => this.#importStream(id, gate) });
   }
 
   /** Any object that is returned can be declared with `using`. */
   #decodeResult(text: string): unknown {
-    const { value, stubs } = this.#decode(text);
+    const { value, stubs } = this.#decode(text, throughInputGate);
     if (typeof value !== "object" || value === null) return value;
     return Object.defineProperty(value, Symbol.dispose, { value: () => stubs.forEach(dispose), configurable: true, writable: true });
   }
@@ -185,11 +189,11 @@ export class Session {
     return referenceStub((path, args) => this.#call(id, path, args), () => this.#releaseImport(id));
   };
 
-  readonly #importStream = (id: number): ReadableStream => {
+  #importStream(id: number, gate: Gate): ReadableStream {
     const receiver = new StreamReceiver();
     this.#imports.set(id, receiver);
-    return receiver.stream((bytes) => this.#send(["taken", id], String(bytes)), () => this.#releaseImport(id));
-  };
+    return receiver.stream(gate, (bytes) => this.#send(["taken", id], String(bytes)), () => this.#releaseImport(id));
+  }
 
   #releaseImport(id: number): void {
     if (!this.#imports.delete(id)) return;

@@ -2,11 +2,13 @@
 
 import { Deferred } from "../../deferred.js";
 import { toBuffer } from "../../encoding.js";
-import { throughInputGate } from "../scope.js";
 import { releaseWhenCollected } from "./stub.js";
 
 const WINDOW_BYTES = 1024 * 1024;
 const CHUNK_BYTES_MAX = 256 * 1024;
+
+/** Decides when a reader gets what has come. */
+export type Gate = (arrival: Promise<void>) => Promise<void>;
 
 export class StreamSender {
   readonly #reader: ReadableStreamDefaultReader<unknown>;
@@ -58,9 +60,9 @@ export class StreamReceiver {
   }
 
   /** The receiver does not refer to it, so a stream that nobody reads is collected and released. */
-  stream(onTaken: (bytes: number) => void, release: () => void): ReadableStream<Uint8Array> {
+  stream(gate: Gate, onTaken: (bytes: number) => void, release: () => void): ReadableStream<Uint8Array> {
     const pull = async (controller: ReadableStreamDefaultController<Uint8Array>) => {
-      await throughInputGate(this.#chunks.length === 0 && !this.#ending ? (this.#more = new Deferred()).promise : Promise.resolve());
+      await gate(this.#chunks.length === 0 && !this.#ending ? (this.#more = new Deferred()).promise : Promise.resolve());
       const chunk = this.#chunks.shift();
       if (!chunk) return this.#ending?.error === undefined ? controller.close() : controller.error(this.#ending.error);
       this.#unreported += chunk.length;
