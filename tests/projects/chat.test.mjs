@@ -75,6 +75,7 @@ describe("a chat on Cloudflare's packages", () => {
   test("an answer continues after its host was killed, ten times out of ten", async (t) => {
     const pages = await openBoth(t, "killed");
     const expected = [];
+    const stored = async (name) => (await (await world.fetch(`chat/${name}/get-messages`)).json()).map(({ parts }) => parts.map(({ text }) => text).join(""));
     for (const round of range(10)) {
       await Promise.all(pages.map((page) => say(page, "count")));
       await Promise.all(pages.map((page) => page.waitForFunction(([at, word]) => globalThis.document.querySelectorAll("p")[at]?.textContent.includes(word), [2 * round + 1, `${2 * round} `])));
@@ -83,6 +84,7 @@ describe("a chat on Cloudflare's packages", () => {
       await world.hostProject(project, { port });
       expected.push("count", COUNTED);
       for (const page of pages) await becomes(() => lines(page), expected, 60_000);
+      for (const name of ["killed-own", "killed"]) await becomes(() => stored(name), expected);
     }
     for (const page of pages) await isReady(page).then(() => page.reload()).then(() => becomes(() => lines(page), expected));
   });

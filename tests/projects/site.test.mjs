@@ -96,6 +96,11 @@ describe("a project's folder", () => {
     assert.deepEqual([response.status, await response.text()], [302, "moved"]);
   });
 
+  test("no event comes in while the storage syncs", async () => {
+    await Promise.all(Array.from({ length: 20 }, () => call(world.hosting, "agents/note/synced", "addAcrossSync")));
+    assert.equal(await call(world.hosting, "agents/note/synced", "add", 0), 20);
+  });
+
   test("an object learns that its client has left", async () => {
     await (await fetch(`${world.hosting.url}/agents/note/a?pass=open`, { method: "PUT", body: "unread" })).body.cancel();
     await world.logged("the client left");

@@ -30,6 +30,13 @@ export class Note extends DurableObject {
     return this.waiting.map((resolve) => resolve()).length;
   }
 
+  async addAcrossSync() {
+    const count = this.add(0);
+    this.ctx.storage.kv.put("begun", crypto.randomUUID());
+    await this.ctx.storage.sync();
+    this.ctx.storage.kv.put("count", count + 1);
+  }
+
   alarm() {
     console.log(`alarm ${this.add()}`);
   }

@@ -67,7 +67,7 @@ export class Actor {
         try {
           const result = run();
           // A promise costs as much as the rest of a short handler.
-          if (result === undefined) resolve(result as T);
+          if (result === undefined) resolve(result);
           else Promise.resolve(result).then(resolve, reject);
         } catch (error) {
           reject(error);

@@ -26,6 +26,7 @@ export class IdentityTransformStream extends TransformStream<string | Uint8Array
   }
 }
 
+/** Workers do this work at once, and Node in a thread. */
 function installCrypto(): void {
   const { subtle } = crypto;
   for (const name of Object.keys(Object.getPrototypeOf(subtle) as object)) {

@@ -4,7 +4,7 @@ import { promised, Storage } from "../storage.js";
 import type { Actor } from "./actor.js";
 import { behaviour } from "./behaviour.js";
 import type { Facets } from "./facets.js";
-import { throughInputGate } from "./scope.js";
+import { withGateClosed } from "./scope.js";
 
 const TRANSACTION_METHODS = ["get", "put", "delete", "list", "getAlarm", "setAlarm", "deleteAlarm"] as const;
 
@@ -55,8 +55,9 @@ export class ObjectStorage extends Storage {
     });
   }
 
+  /** As at any call of the storage, no event comes between. The SDK's recovery of a chat would otherwise store an answer's beginning twice. */
   async sync(): Promise<void> {
-    await throughInputGate(Promise.resolve(this.#actor.run.sync()));
+    await withGateClosed(Promise.resolve(this.#actor.run.sync()));
   }
 
   getAlarm(): Promise<number | null> {

@@ -33,7 +33,7 @@ export function throughInputGate<T>(input: Promise<T>): Promise<T> {
   return input.finally(actor.run.delaySleep()).finally(() => new Promise<void>((resolve) => actor.gate.wait(section, resolve)));
 }
 
-/** For work that Workers do at once and Node does in a thread: no event is let in meanwhile. */
+/** No event is let in until `work` has settled. */
 export function withGateClosed<T>(work: Promise<T>): Promise<T> {
   return work.finally(currentScope().actor?.gate.close());
 }
