@@ -7,6 +7,7 @@ import type { Frame, HeaderList } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
 
+export const STATUSES_WITHOUT_BODY = [204, 205, 304];
 const PART_BYTES_MAX = 256 * 1024;
 const HEADERS_BYTES_MAX = 64 * 1024;
 

@@ -7,12 +7,10 @@ import type { StreamingResponse } from "./calls.js";
 import { scopes } from "./context.js";
 import { decodeBytes } from "./encoding.js";
 import type { Content, HeaderList } from "./frames.js";
-import { toHeaders } from "./http.js";
+import { STATUSES_WITHOUT_BODY, toHeaders } from "./http.js";
 import { AgentId, kebab } from "./names.js";
 import { AskError, type Question, type Questions } from "./questions.js";
 import { retry, type RetryOptions } from "./retry.js";
-
-const STATUSES_WITHOUT_BODY = [204, 205, 304];
 
 type Untyped = Record<string, (...args: unknown[]) => unknown>;
 

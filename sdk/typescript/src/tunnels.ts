@@ -17,6 +17,7 @@ export interface Sink {
 export const TUNNEL_URL = "muster:tunnel";
 /** The close code that asks a client to connect again. */
 export const RESTART = 1012;
+export const RESTART_REASON = "The Durable Object was restarted";
 
 /** How much a tunnel sends before it asks Muster for room. */
 const WINDOW = 1024 * 1024;

@@ -1,7 +1,7 @@
 // The sockets of `ctx.acceptWebSocket`. Their events go to methods of the object, which may therefore sleep between them.
 
 import { TAG_LENGTH_MAX, TAGS_MAX } from "../connection.js";
-import { type Message, RESTART } from "../tunnels.js";
+import { type Message, RESTART, RESTART_REASON } from "../tunnels.js";
 import type { Actor, Handlers } from "./actor.js";
 import { Port, type SavedSocket } from "./port.js";
 import { ABNORMAL, portOf, WebSocket, type WebSocketRequestResponsePair } from "./socket.js";
@@ -62,7 +62,7 @@ export class AcceptedSockets {
   closeAll(): void {
     const ports = [...this.#sockets.keys()];
     this.#sockets.clear();
-    for (const port of ports) port.close(RESTART, "The Durable Object was restarted");
+    for (const port of ports) port.close(RESTART, RESTART_REASON);
   }
 
   #onMessage(port: Port, message: Message): unknown {

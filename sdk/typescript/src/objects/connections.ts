@@ -4,7 +4,7 @@ import { Deferred } from "../deferred.js";
 import { decodeBytes, messageField, opaqueJson } from "../encoding.js";
 import type { Frame, ListedConnection } from "../frames.js";
 import { refusalCode, toHeaders } from "../http.js";
-import { type Message, RESTART, type Sink, TUNNEL_URL } from "../tunnels.js";
+import { type Message, RESTART, RESTART_REASON, type Sink, TUNNEL_URL } from "../tunnels.js";
 import { serve } from "./endpoint.js";
 import { readRequest, writeResponse } from "./handshake.js";
 import { socketOf } from "./messages.js";
@@ -34,7 +34,7 @@ export class Connections {
     if (this.#open.has(c)) return;
     if (Array.isArray(saved?.tags)) this.#couple(c, this.#run.sockets.restore(saved));
     else if (url === TUNNEL_URL) this.#openTunnel(c, id);
-    else this.#sinkOf(c).close(RESTART, "The Durable Object was restarted");
+    else this.#sinkOf(c).close(RESTART, RESTART_REASON);
   }
 
   async connect({ c, id, url, headers }: Frame<"connect">): Promise<void> {
@@ -61,7 +61,7 @@ export class Connections {
   /** Closes those that need this run's memory. If its work is cut short, that is all: clients recover by connecting again. */
   stop(isCutShort: boolean): void {
     for (const [c, connection] of this.#open) {
-      if (isCutShort || !connection.isRestorable()) this.#sinkOf(c).close(RESTART, "The Durable Object was restarted");
+      if (isCutShort || !connection.isRestorable()) this.#sinkOf(c).close(RESTART, RESTART_REASON);
     }
   }
 

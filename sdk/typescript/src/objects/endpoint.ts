@@ -2,7 +2,7 @@
 
 import type { Sink } from "../tunnels.js";
 import type { Handlers } from "./actor.js";
-import { observed } from "./messages.js";
+import { isUpgrade, observed } from "./messages.js";
 import { Session } from "./rpc/session.js";
 import { access, type Invoke, stubOf } from "./rpc/stub.js";
 import { throughInputGate } from "./scope.js";
@@ -19,8 +19,6 @@ export interface Endpoint {
 
 /** Runs an event in an object. */
 export type Deliver = <T>(event: (object: Handlers) => T | PromiseLike<T>) => Promise<T>;
-
-export const isUpgrade = (request: Request): boolean => request.headers.get("upgrade")?.toLowerCase() === "websocket";
 
 export async function callFetch(object: Handlers, request: Request): Promise<Response> {
   if (!object.fetch) throw new Error("Handler does not export a fetch() function.");

@@ -2,14 +2,16 @@
 
 import type { IncomingMessage } from "node:http";
 import { Readable } from "node:stream";
+import { STATUSES_WITHOUT_BODY } from "../http.js";
 import { dial } from "./network-socket.js";
 import { currentScope, throughInputGate } from "./scope.js";
 import { portOf, type WebSocket, WebSocketPair } from "./socket.js";
 
 const { Request: NodeRequest, Response: NodeResponse, fetch: nodeFetch } = globalThis;
-const STATUSES_WITHOUT_BODY = [204, 205, 304];
 
 type Body = ConstructorParameters<typeof Response>[0];
+
+export const isUpgrade = (request: Request): boolean => request.headers.get("upgrade")?.toLowerCase() === "websocket";
 
 export const socketOf = (response: Response): WebSocket | undefined => (response as Partial<UpgradeResponse>).webSocket ?? undefined;
 
@@ -91,7 +93,7 @@ async function fetchThroughGates(input: Request | string | URL, init?: RequestIn
   const send = () => {
     actor?.signal.throwIfAborted();
     // The signal is passed again, since a request follows it only until it is collected.
-    return request.headers.get("upgrade")?.toLowerCase() === "websocket" ? upgrade(request) : nodeFetch(request, init?.signal ? { signal: init.signal } : {});
+    return isUpgrade(request) ? upgrade(request) : nodeFetch(request, init?.signal ? { signal: init.signal } : {});
   };
   const response = await throughInputGate(Promise.resolve(run?.sync()).then(send));
   return actor ? observed(response, { read: throughInputGate }) : response;

@@ -1,7 +1,7 @@
 // What the running code of a project belongs to, and how its input and output pass that object's gates.
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import { RESTART, type Sink } from "../tunnels.js";
+import { RESTART, RESTART_REASON, type Sink } from "../tunnels.js";
 import type { Actor } from "./actor.js";
 import type { Section } from "./input-gate.js";
 import type { ObjectRun } from "./object-run.js";
@@ -41,7 +41,7 @@ export function withGateClosed<T>(work: Promise<T>): Promise<T> {
 /** Holds messages back until the writes before them are stored, and closes with the run. */
 export function throughOutputGate(sink: Sink, run: ObjectRun | undefined): Sink {
   if (!run) return sink;
-  const abort = () => sink.close(RESTART, "The Durable Object was restarted");
+  const abort = () => sink.close(RESTART, RESTART_REASON);
   let last: Promise<unknown> | undefined;
   const inTurn = (output: () => unknown): unknown => {
     const stored = run.sync();

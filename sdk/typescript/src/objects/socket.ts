@@ -3,7 +3,7 @@
 import { deserializeData, serializeData } from "../clone.js";
 import { REASON_BYTES_MAX } from "../connection.js";
 import { checkSize, toBuffer } from "../encoding.js";
-import { RESTART } from "../tunnels.js";
+import { RESTART, RESTART_REASON } from "../tunnels.js";
 import { behaviour } from "./behaviour.js";
 import { dial } from "./network-socket.js";
 import { Port } from "./port.js";
@@ -77,7 +77,7 @@ export class WebSocket extends EventTarget {
     const release = scope.run?.keepAlive();
     const abort = () => {
       release?.();
-      port.close(RESTART, "The Durable Object was restarted");
+      port.close(RESTART, RESTART_REASON);
     };
     signal?.addEventListener("abort", abort);
     port.listen({
