@@ -832,7 +832,7 @@ describe("TLS", () => {
 describe("bad HTTP", () => {
   let server, agent;
   before(async () => {
-    server = await start({ set: ["limits.handshake_timeout_ms=1000", "limits.http_idle_timeout_ms=1000"] });
+    server = await start({ set: ["limits.handshake_timeout_ms=1000"] });
     agent = await server.agent();
   });
   // Whatever was sent, the node serves on and has not crashed anywhere.
