@@ -11,6 +11,7 @@ use crate::ports::cluster::Cluster;
 use crate::ports::environment::Environment;
 use crate::ports::store::Store;
 use crate::pubsub::PubSub;
+use crate::quotas::Quotas;
 
 pub struct Context {
     /// Private to this crate, so that request handlers have to go through a service.
@@ -20,6 +21,7 @@ pub struct Context {
     pub limits: Arc<Limits>,
     pub metrics: Arc<Metrics>,
     pub pubsub: Arc<PubSub>,
+    pub quotas: Arc<Quotas>,
     /// Stays true, since an older node cannot start on a newer store.
     is_upgraded: AtomicBool,
 }
@@ -38,6 +40,7 @@ impl Context {
         let (limits, metrics) = (Arc::new(limits), Arc::new(metrics));
         let pubsub = Arc::new(PubSub::new(shards, cluster.clone(), metrics.clone()));
         Arc::new(Self {
+            quotas: Quotas::new(store.clone(), environment.clone(), limits.clone()),
             store,
             cluster,
             environment,
@@ -48,7 +51,7 @@ impl Context {
         })
     }
 
-    /// Refuses parts, waits, children and conversations while a node runs that would drop or misread them.
+    /// Refuses parts, waits, children, conversations and erasure while a node runs that would drop or misread them.
     pub async fn require_upgraded(&self) -> Result<(), Refusal> {
         if !self.is_upgraded.load(Ordering::Relaxed) {
             if !self.cluster.is_alone() && self.store.has_nodes_without_waits().await? {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency::{Begun, KeptAnswer};
+use muster_protocol::base::subjects::Subjects;
 
 use crate::context::Context;
 use crate::ports::store::{KeyedRequest, StoreResult};
@@ -21,7 +22,12 @@ impl Idempotency {
         self.context.store.begin_request(request, self.context.environment.now()).await
     }
 
-    pub async fn end(&self, request: KeyedRequest, answer: KeptAnswer) -> StoreResult<()> {
-        self.context.store.end_request(request, answer).await
+    pub async fn end(
+        &self,
+        request: KeyedRequest,
+        answer: KeptAnswer,
+        subjects: Subjects,
+    ) -> StoreResult<()> {
+        self.context.store.end_request(request, answer, subjects).await
     }
 }

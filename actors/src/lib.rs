@@ -11,7 +11,7 @@
 //! * [`egress`]: writes frames to connections; [`connections`]: the registry of open connections
 //! * [`runtime`]: supervisors, inboxes, per-record actors and rate limits
 //! * [`pubsub`]: topics and subscribers; [`presence`]: who is on a topic, and which agents are online
-//! * [`context`]: the dependencies that all services share
+//! * [`quotas`]: stored bytes by owner; [`context`]: the dependencies that all services share
 //! * [`reports`] (analytics, alerts), [`webhooks`], [`idempotency`], [`maintenance`]
 //! * [`streams`]: the ordered, resumable output of tasks; [`cluster_usage`]: cluster-wide limits
 //! * [`agents`]: accounts, agent records and blocks
@@ -20,7 +20,7 @@
 //! * [`services`]: all of the above as one value, for handlers; [`requests`]: the calls that sockets and MCP share
 //! * [`phoenix`]: Phoenix sockets and channels
 //! * [`realtime`]: the channels at `/v1`; [`hosted`]: stateful agents whose code runs in hosts
-//! * [`admin`]: lists and figures for the console
+//! * [`admin`]: lists and figures for the console; [`erasure`]: deletes tasks and accounts
 //! * [`node`]: builds and starts everything
 
 pub mod admin;
@@ -29,6 +29,7 @@ pub mod cluster_usage;
 pub mod connections;
 pub mod context;
 pub mod egress;
+pub mod erasure;
 pub mod hosted;
 pub mod idempotency;
 pub mod maintenance;
@@ -40,6 +41,7 @@ pub mod phoenix;
 pub mod ports;
 pub mod presence;
 pub mod pubsub;
+pub mod quotas;
 pub mod realtime;
 pub mod reports;
 pub mod requests;

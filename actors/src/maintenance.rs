@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 use crate::ports::store::StoreResult;
+use crate::runtime::pacing::Pacer;
 
 /// Rows deleted in one write: few, so that no acknowledgement waits long behind it.
 const PURGE_ROWS_MAX: usize = 2_000;
@@ -36,6 +37,17 @@ impl Maintenance {
     /// Reports this node's clock, and reads those of the others.
     pub async fn compare_clocks(&self, clock: fn() -> Timestamp) -> StoreResult<Clocks> {
         self.context.store.compare_clocks(&self.context.cluster.me().name, clock).await
+    }
+
+    /// Gives the embedded store's free room back, until none is left or `stop` is cancelled.
+    pub async fn shrink(&self, stop: &CancellationToken) -> StoreResult<()> {
+        let mut pacer = Pacer::default();
+        let mut has_shrunk = false;
+        while !stop.is_cancelled() && pacer.run(self.context.store.shrink()).await? {
+            has_shrunk = true;
+        }
+        // The file is cut when its log is written back.
+        if has_shrunk { self.context.store.clear_journals().await } else { Ok(()) }
     }
 
     /// Deletes expired rows in batches, until none is left or `stop` is cancelled. A table that fails is logged, and

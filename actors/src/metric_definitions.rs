@@ -97,6 +97,7 @@ metrics! {
             "Messages between agents that were accepted, pushed, retried, given up or requeued";
         pub publications_dropped: Counter = "broadcasts_dropped",
             "Broadcasts dropped because their topic was behind";
+        pub tasks_deleted: Counter = "tasks_deleted", "Tasks that this node has deleted, by retention or erasure";
         pub figures_dropped: Counter = "figures_dropped",
             "Analytics entries dropped because their store is unavailable or slow";
         pub webhook_attempts: Family<Label, Counter> = "webhook_attempts",

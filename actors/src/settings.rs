@@ -46,6 +46,9 @@ pub struct TaskSettings {
     pub deadline_default_ms: u64,
     /// Whether an agent with a `base_price` gets other owners' tasks only if they offer at least that, in escrow.
     pub require_base_price: bool,
+    /// How long an ended task is kept, in milliseconds; 0 for ever. A turn stays as long as its conversation, and a child
+    /// while its parent is open.
+    pub retention_ms: u64,
 }
 
 /// Settings of conversations, under `[conversations]`.

@@ -26,6 +26,7 @@ use crate::context::Context;
 use crate::money::ledger::{Ledger, Order};
 use crate::money::payments::CAPABILITY;
 use crate::ports::environment::Environment;
+use crate::ports::store::usage::RECORD_BYTES;
 use crate::ports::store::{Page, PageRequest, StoreError, StoreResult};
 use crate::reports::analytics::Analytics;
 use crate::runtime::rate_limits::Buckets;
@@ -252,6 +253,10 @@ impl Teams {
                 let message = "there is no such escalation";
                 return Err(Refusal::field(ErrorCode::NotFound, "escalation_id", message));
             }
+        }
+        if !matches!(action, Action::Resolve(_) | Action::Cast(..)) {
+            let owner = self.context.store.agent(self.of_member(id, by).await?.owner).await?.owner;
+            self.context.quotas.admit(owner, RECORD_BYTES).await?;
         }
         let escalated = match &action {
             Action::Escalate(request) => Some((request.reason.clone(), request.severity)),

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_actors::admin::Admin;
 use muster_actors::connections::Place;
+use muster_actors::erasure::Erasure;
 use muster_actors::hosted::Hosted;
 use muster_actors::node::Actors;
 use muster_actors::realtime::Realtime;
@@ -40,6 +41,7 @@ pub struct App {
     pub realtime: Arc<Realtime>,
     pub hosted: Arc<Hosted>,
     pub admin: Arc<Admin>,
+    pub erasure: Arc<Erasure>,
     pub config: Config,
     /// The links to other nodes, if this is one of several.
     pub nodes: Option<Arc<Nodes>>,
@@ -99,6 +101,7 @@ impl App {
             realtime: actors.realtime.clone(),
             hosted: actors.hosted.clone(),
             admin: actors.admin.clone(),
+            erasure: actors.erasure.clone(),
             ready: AtomicBool::new(false),
             core,
             config,

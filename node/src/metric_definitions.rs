@@ -48,6 +48,10 @@ metrics! {
         pub queue_age: Gauge<f64, AtomicU64> = "queue_age" in Seconds, "Wait of the oldest task in any queue";
         pub messages_waiting: Gauge = "messages_waiting", "Unacknowledged messages in the cluster";
         pub webhooks_due: Gauge = "webhooks_due", "Webhook deliveries in the cluster that are due";
+        pub stored: Family<Label, Gauge> = "stored" in Bytes, "Data that counts against quotas, of all users and of the ownerless";
+        pub quota: Family<Label, Gauge> = "quota" in Bytes, "The quota of each user and of the ownerless; 0 for none";
+        pub users_at_quota: Gauge = "users_at_quota", "Users whose stored data has reached their quota";
+        pub store_size: Gauge = "store_size" in Bytes, "Size of the database";
     }
     with |_| {
         /// The earliest time of the next refresh, on the monotonic clock. Locked during a refresh.

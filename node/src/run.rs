@@ -157,6 +157,15 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
         Some(settings) => SqlStore::postgres_with(&settings, limits).await?,
         None => SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)?,
     };
+    let has_embedded =
+        store.data_dir.join(muster_store::sqlite::folder::STORE).metadata().is_ok_and(|file| file.len() > 0);
+    if !store.is_embedded() && has_embedded && opened.is_empty().await? {
+        let folder = store.data_dir.display();
+        tracing::warn!(
+            "store.url names an empty PostgreSQL, and the embedded store in {folder} is not used. To take its data along, \
+             stop this node and run: muster store copy --from {folder} --to store.url"
+        );
+    }
     let figures = opened.figures(limits)?;
     Ok((Arc::new(opened), Arc::new(figures)))
 }

@@ -42,6 +42,14 @@ impl FigureStore for Cut {
         self.reach()?.add_figures(entries).await
     }
 
+    async fn erase_figures(
+        &self,
+        agents: Vec<AgentId>,
+        capabilities: Vec<smol_str::SmolStr>,
+    ) -> StoreResult<()> {
+        self.reach()?.erase_figures(agents, capabilities).await
+    }
+
     async fn figures_by_interval(&self, query: Query) -> StoreResult<Vec<(Timestamp, Figures)>> {
         self.reach()?.figures_by_interval(query).await
     }

@@ -35,11 +35,15 @@ describe("the manual's examples", { concurrency: 2 }, () => {
     assert.match(printed, /event: stream\.done/);
   });
 
-  test("docs/cluster.md: three nodes set up alike find each other", async (t) => {
+  test("docs/cluster.md: one node's data moves, and three nodes set up alike find each other", async (t) => {
     const [terminal, network] = [await Terminal.open(), new Loopback()];
     const starting = Postgres.start({ host: await network.host("postgres"), network, folder: terminal.home.folder });
     t.after(() => starting.then((postgres) => postgres.close()).finally(() => terminal.close()));
     const { url } = await starting;
+    const single = await start({ dataDir: terminal.home.file("muster-data") });
+    const { id, key } = await single.agent();
+    await single.stop();
+    await terminal.paste((await codeBlocks("docs/cluster.md", "From one node to a cluster"))[0].code.replace("postgres://…", url));
     const [{ code }] = await codeBlocks("docs/cluster.md", "Setup");
     const [, prepare, serve, status] = /^(.*)(muster serve.*&\n)(.*)$/s.exec(code);
     const ports = { 4000: [terminal.port, await freePort(), await freePort()], 4100: [await freePort(), await freePort(), await freePort()] };
@@ -52,6 +56,7 @@ describe("the manual's examples", { concurrency: 2 }, () => {
     for (const index of [0, 1, 2]) await terminal.paste(`{ ${onNode(index, serve)} } 2>> muster.log`);
     await ready(terminal.node);
     await until("all three are up", async () => (await terminal.paste(onNode(0, status))).match(/"state": "up"/g)?.length === 3);
+    assert.equal((await terminal.node.ok("GET", "/api/v1/agents/me", { key })).id, id);
   });
 
   test("docs/node.md: a node starts from the file in docs/configuration.md, which holds the defaults", async (t) => {

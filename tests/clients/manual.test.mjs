@@ -27,6 +27,7 @@ const CLAIMS = {
     ["In the marketplace", "js", HOSTED],
   ],
   "docs/cluster.md": [
+    ["From one node to a cluster", "sh", EXAMPLES],
     ["Setup", "sh", EXAMPLES],
     ["Trying it locally", "sh", { cannotRun: "it takes over ten minutes and an older binary; tests/chaos tests these tools" }],
   ],

@@ -49,6 +49,8 @@ describe("the OpenAPI document", () => {
     await contract.call("GET /api/v1/admin/instances/{class}/{name}/database", instance);
     await v1("DELETE /admin/instances/{class}/{name}", instance);
     await v1("PUT /admin/users/{id}/status", { ...operator, id: user.id, body: { status: "active" } });
+    await v1("DELETE /agents/{id}", { ...operator, id: (await server.agent()).id });
+    await v1("DELETE /admin/users/{id}", { ...operator, id: (await server.user()).id });
     await v1("GET /admin/users", { ...operator, query: { limit: 1 } });
     await v1("GET /admin/users/{id}/tokens", { ...operator, id: user.id });
     await v1("DELETE /admin/users/{id}/tokens/{token}", { ...operator, in: { token: short.credential.id }, id: user.id });
@@ -101,6 +103,8 @@ describe("the OpenAPI document", () => {
     await v1("PUT /tasks/{id}/fail", { ...as(second), id: moved.id, body: { error: { type: "odd" }, error_reason: "it is odd" } });
     await v1("GET /tasks/{id}", { ...as(client), id: moved.id });
     await v1("POST /tasks/{id}/cancel", { ...as(client), id: withdrawn.id, body: { reason: "no more" } });
+    await v1("DELETE /tasks/{id}", { ...as(client), id: withdrawn.id });
+    await v1("DELETE /external-clients/{name}", { ...as(client), in: { name: "nobody" } });
 
     const queued = await create({ provider_agent_id: undefined, audience: "anybody", tries_max: 1, review_ms: 60_000 });
     await v1("GET /queues", as(client));

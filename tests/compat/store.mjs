@@ -6,7 +6,7 @@ import { cp, mkdtemp, readFile, rm, stat } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 import { promisify } from "node:util";
-import { Server } from "../clients/lib/server.mjs";
+import { Server, freshDatabase } from "../clients/lib/server.mjs";
 import { ask } from "./story/index.mjs";
 
 export const run = promisify(execFile);
@@ -30,27 +30,27 @@ async function atTheTimeOf(file) {
 
 /** Starts today's binary on what a release stored, in PostgreSQL where the tests have one. */
 export async function open(root) {
-  const inPostgres = Boolean(process.env.TEST_MUSTER_STORE_URL);
-  const kind = path.join(root, inPostgres ? "postgres" : "sqlite");
+  if (process.env.TEST_MUSTER_STORE_URL) return startOn(path.join(root, "postgres"), { url: await restored(path.join(root, "postgres/dump.sql")) });
+  const dataDir = await mkdtemp(path.join(root, "opened-"));
+  await cp(path.join(root, "sqlite/data"), dataDir, { recursive: true });
+  return startOn(path.join(root, "sqlite"), { dataDir });
+}
+
+/** Starts it on a store, with what was recorded in the folder `kind`. */
+export async function startOn(kind, { url, dataDir }) {
   const who = await read(path.join(kind, "who.json"));
   const told = path.join(kind, "answers.json");
   const answers = await read(told);
-  const env = { MUSTER_ADMIN_TOKEN: who.admin, ...(await atTheTimeOf(told)) };
-  if (inPostgres) env.MUSTER_STORE_URL = await restored(path.join(kind, "dump.sql"));
-  const dataDir = await mkdtemp(path.join(root, "opened-"));
-  if (!inPostgres) await cp(path.join(kind, "data"), dataDir, { recursive: true });
+  const env = { MUSTER_ADMIN_TOKEN: who.admin, MUSTER_STORE_URL: url, ...(await atTheTimeOf(told)) };
   const left = path.join(kind, "unfinished.json");
   const unfinished = existsSync(left) ? await read(left) : undefined;
   return { server: await Server.start({ dataDir, env, set: ["drills.enabled=true"] }), who, answers, unfinished };
 }
 
-async function restored(dump) {
-  const server = new URL(process.env.TEST_MUSTER_STORE_URL);
-  const name = `compat_${process.pid}_${Date.now()}`;
-  await run("psql", ["--no-psqlrc", "--quiet", "--command", `CREATE DATABASE ${name}`, server.href]);
-  server.pathname = name;
-  await run("psql", ["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1", "--file", dump, server.href], { maxBuffer: 1 << 26 });
-  return server.href;
+export async function restored(dump) {
+  const url = await freshDatabase();
+  await run("psql", ["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1", "--file", dump, url], { maxBuffer: 1 << 26 });
+  return url;
 }
 
 /** What changes by itself, with time or because nobody is connected any more. */

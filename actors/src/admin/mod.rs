@@ -112,6 +112,9 @@ impl Admin {
                 agent.online = self.core.online.contains(agent.id);
                 agent.online_since = self.core.online.since(agent.id);
             }
+            if let StoredRow::Storage(owner) = &mut row {
+                owner.quota_bytes = self.core.quotas.of(owner.user_id).map(|limit| limit.value);
+            }
             Json::of(&row)
         };
         Ok(Page { items: items.into_iter().map(complete).collect(), total, next })

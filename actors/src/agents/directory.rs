@@ -86,6 +86,8 @@ impl Directory {
     pub async fn claim(&self, id: AgentId, user: UserId) -> StoreResult<()> {
         let agent = self.context.store.claim_agent(id, user, self.context.environment.now()).await?;
         self.notices.claimed(id, user);
+        self.context.quotas.changed(None);
+        self.context.quotas.changed(Some(user));
         self.notices.agent_changed(&Arc::new(agent));
         Ok(())
     }

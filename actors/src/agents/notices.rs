@@ -159,6 +159,13 @@ impl Notices {
         self.agent_changed(agent);
     }
 
+    /// Has every node forget an agent's cached record.
+    pub(crate) fn deleted(&self, agent: AgentId) {
+        let notice = Notice::AgentEnded { agent, reason: "agent deleted".into() };
+        self.tell(notice.clone());
+        self.receive(notice);
+    }
+
     /// Whether an agent is online, here or at another node.
     pub(crate) fn is_online(&self, agent: AgentId) -> bool {
         self.online.contains(agent)
@@ -267,7 +274,10 @@ impl Notices {
                 }
                 Ok(())
             }
-            Err(StoreError::NotFound) => Ok(()),
+            Err(StoreError::NotFound) => {
+                self.connections.end_agent(agent, "agent deleted");
+                Ok(())
+            }
             Err(error) => Err(error.into()),
         }
     }

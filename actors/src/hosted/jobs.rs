@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::json::Json;
+use muster_protocol::hosted::PAGE_BYTES;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::hosted::storage::{Answer, Command, Job, Outcome, Problem};
 use muster_protocol::hosted::timer::{Timer, TimerRequest};
@@ -15,12 +16,17 @@ use super::handover::Handovers;
 use super::relay::Relay;
 use super::timers::Timers;
 use crate::context::Context;
+use crate::ports::store::usage::QuotaOwner;
 use crate::ports::store::{NewTimer, StoreError, StoreResult};
+use crate::runtime::cache::Cache;
 
 /// Retry delay after a failed store write.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Concurrent claims and state reads. When a host or node joins, all instances could otherwise flood the store.
 const LOADS_MAX: usize = 64;
+const CLASSES_MAX: usize = 65_536;
+/// How long the owner of a class is taken to be the same.
+const OWNER_FRESH_MS: u64 = 1_000;
 /// Page size when listing timers.
 const TIMERS_PER_ANSWER: usize = 200;
 const PAYLOAD_BYTES_PER_ANSWER: usize = 1024 * 1024;
@@ -50,28 +56,38 @@ pub(super) struct Jobs {
     handovers: Arc<Handovers>,
     timers: Arc<Timers>,
     loads: Semaphore,
+    /// Whose quota each class counts against, and when that was read.
+    quota_owners: Cache<SmolStr, (QuotaOwner, u64)>,
 }
 
 impl Jobs {
     pub fn new(relay: Arc<Relay>, handovers: Arc<Handovers>, timers: Arc<Timers>) -> Self {
-        Self { relay, handovers, timers, loads: Semaphore::new(LOADS_MAX) }
+        Self {
+            relay,
+            handovers,
+            timers,
+            loads: Semaphore::new(LOADS_MAX),
+            quota_owners: Cache::new(CLASSES_MAX),
+        }
     }
 
     pub async fn run(&self, key: &Key, job: Job) -> Outcome {
-        let Context { store, environment, limits, .. } = &*self.relay.context;
+        let Context { store, quotas, .. } = &*self.relay.context;
         let loaded = match job {
             Job::Claim if !self.handovers.may_claim(key).await => return Outcome::Away,
-            Job::Claim => {
-                let _permit = self.loads.acquire().await;
-                let most = limits.hosted_instances_per_class_max;
-                let claimed = store.claim_instance(key.clone(), environment.now(), most).await;
-                claimed.map(|claimed| Outcome::Claimed(Box::new(claimed)))
-            }
+            Job::Claim => self.claim(key).await,
             Job::Read => {
                 let _permit = self.loads.acquire().await;
                 store.instance_state(key.clone()).await.map(Outcome::Read)
             }
             Job::Save(epoch, change) => {
+                if let Some((owner, _)) = self.quota_owners.get(&key.class) {
+                    let page_bytes = change.pages.as_ref().map_or(0, |pages| pages.put.len() * PAGE_BYTES);
+                    quotas.add(
+                        owner,
+                        page_bytes + change.state.as_ref().map_or(0, |state| state.as_bytes().len()),
+                    );
+                }
                 let is_saved =
                     retry_until_stored(|| store.save_instance(key.clone(), epoch, change.clone())).await;
                 return if is_saved { Outcome::Written } else { Outcome::Fenced };
@@ -88,12 +104,33 @@ impl Jobs {
             }
         };
         loaded.unwrap_or_else(|error| {
-            if error == StoreError::LimitReached {
-                return Outcome::Full;
-            }
             tracing::warn!(%error, "cannot read a hosted agent's state; retrying");
             Outcome::Away
         })
+    }
+
+    /// At a quota, only instances that exist can be claimed.
+    async fn claim(&self, key: &Key) -> StoreResult<Outcome> {
+        let Context { store, environment, limits, quotas, .. } = &*self.relay.context;
+        let _permit = self.loads.acquire().await;
+        let has_room = quotas.admit(self.quota_owner(&key.class).await?, 0).await.is_ok();
+        let most = if has_room { limits.hosted_instances_per_class_max } else { 0 };
+        match store.claim_instance(key.clone(), environment.now(), most).await {
+            Err(StoreError::LimitReached) => Ok(if has_room { Outcome::Full } else { Outcome::OverQuota }),
+            claimed => Ok(Outcome::Claimed(Box::new(claimed?))),
+        }
+    }
+
+    async fn quota_owner(&self, class: &SmolStr) -> StoreResult<QuotaOwner> {
+        let now_ms = self.relay.context.environment.monotonic_ms();
+        if let Some((owner, _)) =
+            self.quota_owners.get(class).filter(|(_, read_ms)| now_ms < read_ms + OWNER_FRESH_MS)
+        {
+            return Ok(owner);
+        }
+        let owner = self.relay.context.store.quota_owner_of_class(class.clone()).await?;
+        self.quota_owners.insert(class.clone(), (owner, now_ms));
+        Ok(owner)
     }
 
     async fn run_command(&self, key: Key, epoch: u64, command: Command) -> StoreResult<Answer> {

@@ -164,7 +164,9 @@ impl Hosted {
     /// Deletes an instance with all its data, stops its code and closes its clients. It needs no host.
     pub async fn delete_instance(&self, key: &Key) -> Result<(), Refusal> {
         self.core.context.require_upgraded().await?;
+        let owner = self.core.store.quota_owner_of_class(key.class.clone()).await?;
         self.core.store.remove_instance(key.clone()).await?;
+        self.core.quotas.changed(owner);
         // An owner that cannot be reached is fenced off at its next write.
         let _unreached = self.requests.send(key, Event::Deleted.into()).await.ended().await;
         Ok(())

@@ -27,6 +27,7 @@ use crate::agents::addresses::{Address, Addresses};
 use crate::agents::changes::AgentChanges;
 use crate::agents::counterpart::{are_acquainted, takes_no_work, unknown};
 use crate::context::Context;
+use crate::ports::store::usage::ROW_BYTES;
 use crate::ports::store::{
     MessageFilter, NewMessage, Outcome, Page, PageRequest, Settle, StoreError, StoreResult, queued_bytes,
 };
@@ -238,8 +239,12 @@ impl Messages {
         check_signature(&request, from, version, &sender)?;
         let once = self.once(&request, from, guarantee, key)?;
         let bytes = request.payload.as_bytes().len();
-        if let Err(refusal) = self.addresses.take_place(from, to, &recipient, bytes).await {
-            // A duplicate needs no queue space: its sender gets the original receipt.
+        let placed = async {
+            self.context.quotas.admit(sender.owner, ROW_BYTES + bytes).await?;
+            self.addresses.take_place(from, to, &recipient, bytes).await
+        };
+        if let Err(refusal) = placed.await {
+            // A duplicate needs no room: its sender gets the original receipt.
             let Some((key, _)) = &once else { return Err(refusal) };
             if !self.context.store.is_known(from, key.clone(), now).await? {
                 return Err(refusal);

@@ -26,6 +26,7 @@ use serde_json::json;
 
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
+use crate::ports::store::usage::RECORD_BYTES;
 use crate::ports::store::{NegotiationFilter, Page, PageRequest, StoreError, StoreResult};
 use crate::runtime::session::{Decision, Rules, Sessions};
 use crate::runtime::supervisor::ChildSpec;
@@ -255,6 +256,7 @@ impl Negotiations {
             signature: request.signature,
         };
         let negotiation = opening.open(&self.sessions.rules().settings, &self.context.limits, now)?;
+        self.context.quotas.admit(client.owner, RECORD_BYTES + negotiation.terms.as_bytes().len()).await?;
         let limit = limit!(self.context.limits, negotiations_open_per_agent_max);
         match self.context.store.create_negotiation(negotiation.clone(), limit.value).await {
             Err(StoreError::AlreadyExists) => return Err(self.taken(negotiation.id, caller.id).await),

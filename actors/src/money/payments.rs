@@ -28,6 +28,7 @@ use muster_protocol::wire::topic::{part, payment_topic};
 
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::context::Context;
+use crate::ports::store::usage::RECORD_BYTES;
 use crate::ports::store::{Page, PageRequest, Store, StoreError, StoreResult};
 use crate::reports::analytics::Analytics;
 use crate::runtime::session::{Decision, Rules, Sessions};
@@ -152,6 +153,7 @@ impl Payments {
             Acquaintance::Found,
         )
         .await?;
+        self.context.quotas.admit(opener.owner, RECORD_BYTES).await?;
         let limit = limit!(self.context.limits, payment_channels_per_agent_max);
         match self.store().create_payment_channel(channel.clone(), entry, limit.value).await {
             // A retry of a request whose reply was lost.

@@ -11,6 +11,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use self::dispatch::Dispatcher;
 use self::parts::Parts;
 use crate::admin::Admin;
+use crate::erasure::Erasure;
 use crate::hosted::Hosted;
 use crate::realtime::Realtime;
 use crate::runtime::inbox::Wake;
@@ -23,6 +24,7 @@ pub struct Actors {
     pub realtime: Arc<Realtime>,
     pub hosted: Arc<Hosted>,
     pub admin: Arc<Admin>,
+    pub erasure: Arc<Erasure>,
     supervisor: ActorRef<Wake>,
 }
 
@@ -46,7 +48,8 @@ impl Actors {
         let root = Supervisor { environment: core.environment.clone(), metrics: core.metrics.clone() };
         let (supervisor, _) = Actor::spawn(None, root, children).await?;
         let admin = Admin::new(&core, &realtime, session_key);
-        let actors = Arc::new(Self { core, realtime, hosted, admin, supervisor });
+        let erasure = Erasure::new(&core, &realtime, &hosted);
+        let actors = Arc::new(Self { core, realtime, hosted, admin, erasure, supervisor });
         actors.join_cluster();
         actors.realtime.join_nodes().await;
         actors.core.tasks.queues.join_nodes().await;

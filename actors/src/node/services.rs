@@ -74,6 +74,7 @@ pub(super) fn build(parts: Parts) -> Core {
         analytics: analytics.clone(),
         ledger: parts.ledger.clone(),
         settings: parts.tasks,
+        ended_since_purge: 0.into(),
     });
     let queues = tasks.queues.clone();
     let _once = notices.on_agent_changed.set(Box::new(move |agent| queues.hints.agent_changed(agent)));

@@ -6,6 +6,7 @@ mod admin;
 mod app_history;
 mod apps;
 mod conversations;
+pub mod erasure;
 pub mod figures;
 mod handoffs;
 mod hosted;
@@ -20,6 +21,7 @@ mod stalls;
 mod stream_tickets;
 mod task_channel;
 mod teams;
+pub mod usage;
 mod waits;
 mod webhooks;
 mod work;
@@ -48,7 +50,7 @@ use smol_str::SmolStr;
 pub use self::admin::{AdminQuery, AdminStore};
 pub use self::app_history::{AppHistoryStore, ChannelSpan, SavedPosition, SubscriptionKey};
 pub use self::apps::{AppStore, AppUsage};
-pub use self::conversations::{ConversationStore, ErasedTasks, HistoryRequest, StoredTurn};
+pub use self::conversations::{ConversationStore, ErasedTasks, HistoryRequest, StoredTurn, TurnRemoval};
 pub use self::figures::FigureStore;
 pub use self::handoffs::HandoffStore;
 pub use self::hosted::{AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer};
@@ -481,6 +483,8 @@ pub trait Store:
     + WorkStore
     + WaitStore
     + ConversationStore
+    + erasure::ErasureStore
+    + usage::UsageStore
 {
     async fn count_agents(&self) -> StoreResult<u64>;
     /// Health check: performs a write and a read.

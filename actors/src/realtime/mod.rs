@@ -113,6 +113,7 @@ impl Realtime {
                 nodes: nodes.clone(),
             },
             publisher: Publisher {
+                quotas: context.quotas.clone(),
                 environment: context.environment.clone(),
                 queues: queues.clone(),
                 rooms: rooms.clone(),

@@ -22,7 +22,9 @@ use super::patterns::Patterns;
 use super::rooms::{Rooms, channel_topic};
 use super::usage::{Features, Meter};
 use crate::ports::environment::Environment;
+use crate::ports::store::usage::ROW_BYTES;
 use crate::pubsub::PubSub;
+use crate::quotas::Quotas;
 use crate::tasks::queues::Queues;
 
 /// How a publish ended; with the message's place if its channel has history.
@@ -59,6 +61,7 @@ pub struct Publish<'a> {
 pub struct Publisher {
     pub(super) environment: Environment,
     pub(super) queues: Arc<Queues>,
+    pub(super) quotas: Arc<Quotas>,
     pub(super) rooms: Arc<Rooms>,
     pub(super) history: HistoryWriter,
     pub(super) fanout: Arc<Fanout>,
@@ -101,6 +104,8 @@ impl Publisher {
         let copies =
             if groups { self.queues.groups.copies(app, channel, || encoded.clone())? } else { Vec::new() };
         if let Some(retention) = history {
+            let bytes = ROW_BYTES + encoded.as_bytes().len();
+            self.quotas.admit_at_once(meter.owner.get().copied(), bytes).or(Err(Problem::QuotaExceeded))?;
             let answer = later();
             let now = self.environment.now();
             let publication = Publication {

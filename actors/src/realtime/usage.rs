@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use muster_protocol::base::ids::{AppId, CredentialId};
+use muster_protocol::base::ids::{AppId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::app::App;
 use muster_protocol::realtime::namespace::{self, Namespace, Retention, SubscribeOptions, split_options};
@@ -33,6 +33,7 @@ struct Namespaces(u64, Vec<Namespace>);
 /// An app's usage counters and cached settings.
 #[derive(Default)]
 pub struct Meter {
+    pub(super) owner: std::sync::OnceLock<UserId>,
     /// Messages not yet recorded in the store.
     unwritten: AtomicU64,
     /// Messages that were accepted, but may still fail.
@@ -160,6 +161,7 @@ impl Meters {
     pub fn configure(&self, app: &App) -> Arc<Meter> {
         let most = app.limits.messages_per_month_max.unwrap_or(u64::MAX);
         let meter = self.of(app.id);
+        meter.owner.get_or_init(|| app.owner);
         meter.messages_max.store(most, Ordering::Relaxed);
         let is_outdated = |known: &Namespaces| known.0 < app.revision;
         if is_outdated(&meter.namespaces.read()) {

@@ -5,6 +5,7 @@ pub mod group_commit;
 pub mod inbox;
 pub mod inline;
 pub(crate) mod node_replies;
+pub mod pacing;
 pub mod rate_limits;
 pub mod reply;
 pub mod session;

@@ -287,18 +287,22 @@ impl State {
     /// rejoin, and the stream is reopened from the store.
     fn give_up(&mut self, myself: &ActorRef<Wake>, error: &StoreError) {
         tracing::error!(%error, task = %self.task.id, "stream cannot be written; closing it");
-        let refusal = Refusal::new(ErrorCode::StoreUnavailable);
+        self.close(myself, &ErrorCode::StoreUnavailable.into());
+    }
+
+    /// Stops, and gives everybody who waits this refusal.
+    fn close(&mut self, myself: &ActorRef<Wake>, refusal: &Refusal) {
         for (_, ack) in self.acks.drain(..) {
-            ack.refuse(&refusal);
+            ack.refuse(refusal);
         }
         for mut reader in self.readers.take() {
             reader.released = true;
             reader.outlet.fail(refusal.code.reason());
         }
-        self.refuse_waiting(&refusal);
+        self.refuse_waiting(refusal);
         self.registry.forget(&self.handle);
         for command in self.handle.inbox.close() {
-            command.refuse(&refusal);
+            command.refuse(refusal);
         }
         myself.stop(None);
     }

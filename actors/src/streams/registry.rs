@@ -23,6 +23,7 @@ use super::queued::WorkClaims;
 use super::unopened::Unopened;
 use super::{Handle, INBOX_COMMANDS_MAX, Slot, Tail};
 use crate::context::Context;
+use crate::ports::store::StoreError;
 use crate::ports::store::StreamHead;
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::Inbox;
@@ -231,12 +232,17 @@ impl Registry {
         }
     }
 
-    /// Notifies the stream of an ended turn if its conversation was deleted.
-    pub fn check_erasure(self: Arc<Self>, handle: Arc<Handle>) {
+    /// Notifies an ended stream if its task, or the conversation that it had, was deleted.
+    pub fn check_erasure(self: Arc<Self>, handle: Arc<Handle>, had_conversation: bool) {
         span::spawn(async move {
             let Ok(_place) = self.verifying.acquire().await else { return };
-            let task = self.context.store.task_without_input(handle.task).await;
-            if task.is_ok_and(|task| task.queue.is_some_and(|record| record.links.conversation.is_none())) {
+            let is_erased = match self.context.store.task_without_input(handle.task).await {
+                Ok(task) => {
+                    had_conversation && task.queue.is_some_and(|record| record.links.conversation.is_none())
+                }
+                Err(error) => error == StoreError::NotFound,
+            };
+            if is_erased {
                 let _stream_gone = handle.inbox.push_always(Command::Erased);
             }
         });

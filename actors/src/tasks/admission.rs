@@ -10,8 +10,18 @@ use muster_protocol::tasks::task::Task;
 
 use super::Tasks;
 use crate::agents::counterpart::{Acquaintance, counterpart};
+use crate::ports::store::usage::RECORD_BYTES;
+
+pub(super) fn stored_bytes(task: &Task) -> usize {
+    RECORD_BYTES + task.input_bytes()
+}
 
 impl Tasks {
+    /// Counts a new task against the quota of its client's owner.
+    pub(super) async fn admit(&self, task: &Task) -> Result<(), Refusal> {
+        self.context.quotas.admit(task.client_owner, stored_bytes(task)).await
+    }
+
     /// Loads the provider and checks that this client may give it tasks.
     pub(super) async fn provider(&self, client: &Agent, provider: AgentId) -> Result<Agent, Refusal> {
         counterpart(

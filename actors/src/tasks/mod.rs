@@ -13,9 +13,11 @@ mod queries;
 mod queued;
 pub mod queues;
 mod replies;
+mod retention;
 pub mod stalls;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use muster_protocol::agents::agent::Agent;
@@ -38,6 +40,7 @@ use muster_protocol::tasks::task::{Ending, Task, TaskRequest, TaskStatus};
 use muster_protocol::wire::topic::{agent_topic, event};
 use serde_json::json;
 
+use self::admission::stored_bytes;
 use self::news::News;
 use self::queues::Queues;
 use crate::agents::notices::Notices;
@@ -59,6 +62,8 @@ pub struct Tasks {
     /// Whether payment through the ledger is required, and the platform fee.
     pub ledger: LedgerSettings,
     pub settings: TaskSettings,
+    /// Tasks that have ended on this node since retention's last batch.
+    pub(crate) ended_since_purge: AtomicUsize,
 }
 
 impl Tasks {
@@ -102,11 +107,18 @@ impl Tasks {
         let mut terms = QueueRecord::requested(&request, client.owner, now)?;
         let mut task = Task { payment, ..self.new_task(client, request, now) };
         provider.iter().try_for_each(|provider| self.require_price(provider, &task))?;
+        let is_child = links.as_ref().is_some_and(|links| links.parent().is_some());
         if let Some(links) = links {
             terms.get_or_insert_with(|| QueueRecord::named(task.provider, now, None)).links = links;
         }
         if let Some(terms) = terms {
             self.set_terms(&mut task, terms).await?;
+        }
+        // A child is part of work that runs, which may finish.
+        if is_child {
+            self.context.quotas.add(task.client_owner, stored_bytes(&task))
+        } else {
+            self.admit(&task).await?
         }
         Ok(task)
     }
@@ -155,6 +167,7 @@ impl Tasks {
         let payment = Payment { request: key, ..payment };
         let mut task = Task { hiring: Some(id), payment, ..self.new_task(client, request, now) };
         self.require_price(&agent, &task)?;
+        self.admit(&task).await?;
         self.fail_if_absent(&mut task, queue);
         let hiring = Hiring {
             id,
@@ -205,6 +218,7 @@ impl Tasks {
         let terms = self.usual_terms(old.provider, now);
         let mut task = Task { payment, queue: terms, ..old.retry(self.new_id(now), now) };
         self.require_price(&agent, &task)?;
+        self.admit(&task).await?;
         self.fail_if_absent(&mut task, queue);
         let hiring =
             self.context.store.retry_hiring(hiring.id, task.clone()).await.map_err(|error| match error {
@@ -360,6 +374,10 @@ impl Tasks {
     /// Records and announces a task's end. `by` is the agent that ended it, if any.
     pub(crate) fn notify_ended(&self, task: &Task, hiring: Option<&Hiring>, by: Option<AgentId>) {
         self.count_earned(task);
+        self.ended_since_purge.fetch_add(1, Ordering::Relaxed);
+        self.context
+            .quotas
+            .add(task.client_owner, task.output.as_ref().map_or(0, |output| output.as_bytes().len()));
         self.analytics.record(Event::TaskEnded(task));
         self.news.tell(task, hiring, Change::Ended, by);
         channel::ended(&self.context.pubsub, task);

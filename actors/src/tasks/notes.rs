@@ -12,6 +12,7 @@ use muster_protocol::wire::topic::{agent_topic, event, hirer_topic};
 use serde_json::json;
 
 use super::Tasks;
+use crate::ports::store::usage::ROW_BYTES;
 
 /// Notes are delivered as messages of this protocol version.
 const NOTE_PROTOCOL_VERSION: &str = "1.1.0";
@@ -29,6 +30,12 @@ impl Tasks {
         content: String,
     ) -> Result<Note, Refusal> {
         let note = self.new_note(agent, user, content)?;
+        let bytes = ROW_BYTES + note.content.len();
+        if task.status.is_final() {
+            self.context.quotas.admit(task.client_owner, bytes).await?;
+        } else {
+            self.context.quotas.add(task.client_owner, bytes);
+        }
         let limit = limit!(self.context.limits, notes_per_task_max);
         self.context
             .store

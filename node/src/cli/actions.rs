@@ -1,11 +1,12 @@
-//! `muster message`, `connection`, `class` and `instance`: changes to one of these.
+//! `muster message`, `connection`, `class`, `instance` and `end-user`: changes to one of these.
 
 use clap::{Args, Subcommand};
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
-use super::{RunError, Server, show};
+use super::{RunError, Server, output, print, show};
+use crate::client::rest::read_answer;
 
 #[derive(Subcommand)]
 pub(super) enum ActionCommand {
@@ -21,6 +22,24 @@ pub(super) enum ActionCommand {
     /// Show or remove an instance of a hosted agent.
     #[command(subcommand)]
     Instance(InstanceCommand),
+    /// Delete an end user's data.
+    #[command(subcommand, alias = "external-client")]
+    EndUser(EndUserCommand),
+}
+
+#[derive(Subcommand)]
+pub(super) enum EndUserCommand {
+    /// Delete all conversations and tasks of one end user.
+    #[command(alias = "remove")]
+    Delete {
+        /// The `external_client` of their tasks, which is the `sub` of their token.
+        name: String,
+        /// Id of the agent whose end user they are. Not needed with that agent's own key.
+        #[arg(long)]
+        agent: Option<String>,
+        #[command(flatten)]
+        server: Server,
+    },
 }
 
 #[derive(Subcommand)]
@@ -105,6 +124,10 @@ fn class_path(class: &str) -> String {
 
 pub(super) async fn run(command: ActionCommand) -> Result<(), RunError> {
     let (server, method, path, body) = match command {
+        ActionCommand::EndUser(EndUserCommand::Delete { name, agent, server }) => {
+            let acting = agent.as_deref().map(|agent| ("x-agent-id", agent.trim()));
+            return erase(&server, "external-clients", &name, acting.as_slice()).await;
+        }
         ActionCommand::Message(MessageCommand::Redeliver { id, server }) => {
             (server, Method::POST, format!("/api/v1/admin/messages/{}/redeliver", id.trim()), None)
         }
@@ -129,4 +152,21 @@ pub(super) async fn run(command: ActionCommand) -> Result<(), RunError> {
         }
     };
     show(&server, method, &path, body).await
+}
+
+/// Deletes an agent, a user or an end user.
+pub(super) async fn erase(
+    server: &Server,
+    list: &str,
+    name: &str,
+    headers: &[(&str, &str)],
+) -> Result<(), RunError> {
+    let path = format!("/api/v1/{list}/{}", utf8_percent_encode(name, NON_ALPHANUMERIC));
+    let (status, body) = server.client()?.send_with(Method::DELETE, &path, headers, None).await?;
+    let answer = read_answer(status, &body)?;
+    print(&serde_json::to_string_pretty(&answer)?);
+    if answer["removed"] == false {
+        output::note("There is much to delete. The server goes on with it.");
+    }
+    Ok(())
 }

@@ -76,6 +76,14 @@ pub(super) enum AgentCommand {
         #[command(flatten)]
         server: Server,
     },
+    /// Delete an agent with all that it has stored.
+    #[command(alias = "remove")]
+    Delete {
+        /// Id or DID of the agent.
+        agent: String,
+        #[command(flatten)]
+        server: Server,
+    },
 }
 
 /// Registration ignores an unknown token, but a user who passes one expects to own the agent.
@@ -133,6 +141,9 @@ pub(super) async fn run(command: AgentCommand) -> Result<(), RunError> {
         AgentCommand::Keys { agent, server } => show(&server, Method::GET, &keys_of(&agent), None).await,
         AgentCommand::Revoke { agent, key, server } => {
             show(&server, Method::DELETE, &format!("{}/{}", keys_of(&agent), key.trim()), None).await
+        }
+        AgentCommand::Delete { agent, server } => {
+            super::actions::erase(&server, "agents", agent.trim(), &[]).await
         }
         AgentCommand::Status { agent, status, server } => {
             let path = format!("/api/v1/admin/agents/{agent}/status");

@@ -1,4 +1,4 @@
-//! `muster agents`, `tasks`, `connections`, `instances`, `messages` and `keys`: the admin lists as tables or JSON arrays.
+//! `muster agents`, `tasks`, `connections`, `instances`, `messages`, `keys` and `storage`: the admin lists as tables or JSON arrays.
 
 use clap::{Args, Subcommand};
 use muster_platform::system_clock;
@@ -54,6 +54,8 @@ pub(super) enum ListCommand {
         #[command(flatten)]
         options: Options,
     },
+    /// List owners by their stored bytes, with their quotas.
+    Storage(Options),
     /// List messages and dead letters.
     Messages {
         /// waiting, dead_letter, or a status that the list shows.
@@ -134,6 +136,13 @@ const INSTANCES: &[Column] = &[
     ("TIMERS", "/timer_count", Text),
     ("LAST WOKEN", "/started_at", Age),
 ];
+const STORAGE: &[Column] = &[
+    ("USER", "/user_id", Text),
+    ("NAME", "/name", With(|name| if name.is_null() { "(no owner)".into() } else { output::text(name) })),
+    ("STORED BYTES", "/stored_bytes", Text),
+    ("QUOTA", "/quota_bytes", Text),
+];
+
 const MESSAGES: &[Column] = &[
     ("ID", "/id", Text),
     ("FROM", "/from", With(agent_name)),
@@ -232,6 +241,9 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         ListCommand::Instances { search, options } => {
             ("instances", INSTANCES, [search, None, None], AgentOptions { agent: None, options })
         }
+        ListCommand::Storage(options) => {
+            ("storage", STORAGE, [None, None, None], AgentOptions { agent: None, options })
+        }
         ListCommand::Keys(options) => ("keys", KEYS, [None, None, None], options),
     };
     let filters = [
@@ -251,7 +263,7 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         print(&output::table(columns, &rows, now));
     }
     if has_more {
-        let which = if name == "instances" { "first" } else { "newest" };
+        let which = if matches!(name, "instances" | "storage") { "first" } else { "newest" };
         output::note(&format!("These are the {which} {limit}; --limit N or --all shows more."));
     }
     Ok(())

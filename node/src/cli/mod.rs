@@ -19,6 +19,7 @@ pub mod operator_token;
 mod output;
 mod run;
 mod serve;
+mod store;
 mod task;
 mod top;
 mod users;
@@ -66,7 +67,7 @@ enum Command {
     Top(top::TopArguments),
     #[command(flatten)]
     List(lists::ListCommand),
-    /// Watch, cancel, retry or reassign a task.
+    /// Watch, cancel, retry, reassign or delete a task.
     #[command(subcommand)]
     Task(task::TaskCommand),
     #[command(flatten)]
@@ -103,6 +104,9 @@ enum Command {
         #[command(flatten)]
         to: Serve,
     },
+    /// Move a store between SQLite and PostgreSQL.
+    #[command(subcommand)]
+    Store(store::StoreCommand),
     /// Check whether a node is ready; fails if it is not.
     Ready {
         #[command(flatten)]
@@ -141,7 +145,7 @@ enum Command {
 }
 
 /// Where the configuration comes from.
-#[derive(Args)]
+#[derive(Args, Default)]
 struct Serve {
     /// Configuration file (TOML).
     #[arg(long, env = "MUSTER_CONFIG")]
@@ -317,6 +321,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
         }
         // Whoever asks this wants to know how it is now.
         Command::Ready { server } => show_from(&server.at_once()?, Method::GET, "/ready", None).await,
+        Command::Store(command) => Box::pin(store::run(command)).await,
         Command::User(command) => users::user(command).await,
         Command::Token(command) => users::token(command).await,
         Command::Agent(command) => agents::run(command).await,

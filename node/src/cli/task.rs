@@ -1,4 +1,4 @@
-//! `muster task`: watches, cancels, retries or reassigns one task.
+//! `muster task`: watches, cancels, retries, reassigns or deletes one task.
 
 use clap::{Args, Subcommand};
 use http::Method;
@@ -21,6 +21,9 @@ pub(super) enum TaskCommand {
     Cancel(Target),
     /// Submit a failed or cancelled task again, as a new task.
     Retry(Target),
+    /// Delete an ended task with its output and its children.
+    #[command(alias = "remove")]
+    Delete(Target),
     /// Give a pending task to another agent.
     Reassign {
         #[command(flatten)]
@@ -51,6 +54,11 @@ pub(super) async fn run(command: TaskCommand) -> Result<(), RunError> {
     let (target, action, done, body) = match command {
         TaskCommand::Watch { target, after } => {
             return watch::run(&target.server.client()?, target.id, after, target.json).await;
+        }
+        TaskCommand::Delete(Target { id, json, server }) => {
+            let removed = server.client()?.send(Method::DELETE, &format!("/api/v1/tasks/{id}"), None).await?;
+            print(&if json { output::json_array(vec![removed]) } else { format!("Deleted task {id}") });
+            return Ok(());
         }
         TaskCommand::Cancel(target) => (target, "cancel", "Cancelled", json!({})),
         TaskCommand::Retry(target) => (target, "retry", "Retried as", json!({})),

@@ -46,6 +46,14 @@ pub(super) enum UserCommand {
         #[command(flatten)]
         server: Server,
     },
+    /// Delete a user with their agents, apps and all that those have stored.
+    #[command(alias = "remove")]
+    Delete {
+        /// Id of the user.
+        user: String,
+        #[command(flatten)]
+        server: Server,
+    },
     /// List users.
     List {
         #[command(flatten)]
@@ -89,6 +97,9 @@ pub(super) async fn user(command: UserCommand) -> Result<(), RunError> {
     match command {
         UserCommand::Create { name, server } => {
             show(&server, Method::POST, "/api/v1/admin/users", Some(json!({ "name": name }))).await
+        }
+        UserCommand::Delete { user, server } => {
+            super::actions::erase(&server, "admin/users", user.trim(), &[]).await
         }
         UserCommand::List { server } => show_all(&server, "/api/v1/admin/users").await,
         UserCommand::Status { user, status, server } => {

@@ -190,7 +190,7 @@ impl Client {
     }
 }
 
-fn read_answer(status: u16, bytes: &[u8]) -> Result<Value, ClientError> {
+pub fn read_answer(status: u16, bytes: &[u8]) -> Result<Value, ClientError> {
     if !(200..300).contains(&status) {
         return Err(refusal(status, bytes));
     }

@@ -17,11 +17,11 @@ use crate::http::answer::Refused;
 use crate::http::peer::Origin;
 use crate::rest::admin::actions;
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::agents::by_name;
+use crate::rest::agents::{by_name, own_agent};
 use crate::rest::extract::{self, AgentInPath, Body, Id, Key, Operator, Pair, State, read_body};
 use crate::rest::operator::path_id;
 use crate::rest::tasks::{Role, in_role};
-use crate::rest::{admin, apps, keys};
+use crate::rest::{admin, apps, erasure, keys};
 
 struct Form(Params);
 
@@ -99,6 +99,9 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
             actions::reassign_task(app, who, Id(task.id), body(&json!({ "provider_agent_id": provider }))?)
                 .await?;
         }
+        [list @ ("tasks" | "agents" | "users"), id, "delete"] => {
+            Box::pin(delete(app, &who, list, id)).await?
+        }
         ["messages", id, "redeliver"] => {
             actions::redeliver_message(app, who, Id(path_id(id)?)).await?;
         }
@@ -137,6 +140,22 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
     Ok(Redirect::to(form.back()).into_response())
 }
 
+async fn delete(app: State, who: &Administrator, list: &str, id: &str) -> Result<(), Refused> {
+    match list {
+        "tasks" => {
+            let caller = who.standing_in_for(app.core.tasks.get_without_input(path_id(id)?).await?.client);
+            erasure::remove_task(app, caller, Id(path_id(id)?)).await?
+        }
+        "agents" => {
+            erasure::remove_agent(app, who.standing_in_for(path_id(id)?), AgentInPath(path_id(id)?)).await?
+        }
+        _ if who.user().is_some() => return Err(ErrorCode::Forbidden.into()),
+        _ => erasure::remove_user(app, Operator, Id(path_id(id)?)).await?,
+    };
+    who.audit("delete", &id);
+    Ok(())
+}
+
 /// Changes to agents, users and their credentials.
 async fn change_account(
     app: State,
@@ -163,6 +182,13 @@ async fn change_account(
             keys::revoke_key(app, who.standing_in_for(path_id(id)?), Pair(path_id(id)?, path_id(key)?))
                 .await?;
             who.audit("revoke agent key", &key);
+        }
+        ["agents", id, "end-users", "delete"] => {
+            let mut caller = who.standing_in_for(path_id(id)?);
+            caller.principal.agent = Some(own_agent(&app, &caller, path_id(id)?).await?.id);
+            let name = form.field("name").unwrap_or_default().to_owned();
+            erasure::remove_external_client(app, caller, Id(name)).await?;
+            who.audit("delete an end user", &id);
         }
         ["agents", id, "status"] => {
             let status = body(&json!({ "status": form.field("status") }))?;

@@ -41,6 +41,8 @@ pub enum Credential {
     Account,
     /// The operator's token writes too.
     AccountOrOperator,
+    /// The operator's token reads and deletes.
+    AccountOrDeletingOperator,
     /// An end user's token will do too. The handler takes a `Party`.
     AccountOrEndUser,
     AppKey,

@@ -43,6 +43,7 @@ fn table(app: &App) -> Vec<Job<App>> {
     let stalls_ms = (app.config.limits.provider_absent_ms / 50).clamp(50, 15_000);
     let alerts_ms = app.core.alerts.every_ms();
     let webhooks_ms = app.config.webhooks.poll_ms.max(10);
+    let tasks_ms = (app.config.tasks.retention_ms / 2).clamp(1_000, 30_000);
     let has_connections = |app: &App| !app.core.connections.is_empty();
     let mut jobs = vec![
         job!("connections and presence", EveryMs(1_000), Warn, |app| sweep_connections(&app.core).await),
@@ -53,6 +54,11 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("message expiry", EveryMs(5_000), Warn, |app| expire_messages(&app.core).await?),
         job!("retention", EveryMs(30_000), Warn, |app| app.core.maintenance.purge(&app.closing).await),
         job!("conversation retention", EveryMs(30_000), WarnOnce, |app| app.core.conversations.purge(&app.closing).await?),
+        job!("task retention", EveryMs(tasks_ms), WarnOnce, |app| app.core.tasks.purge(&app.closing).await?),
+        job!("erasures", EveryMs(30_000), WarnOnce, |app| app.erasure.resume().await?),
+        job!("free room", EveryMs(10_000), WarnOnce, |app| app.core.maintenance.shrink(&app.closing).await?),
+        job!("usage estimates", EveryMs(1_000), Debug, |app| app.core.quotas.flush().await?),
+        job!("usage counts", PauseMs(5_000), Debug, |app| app.core.quotas.count_due().await?),
         job!("figures", EveryMs(1_000), WarnOnce, |app| app.core.analytics.flush().await?),
         job!("figure retention", EveryMs(600_000), WarnOnce, |app| purge_figures(app).await?),
         job!("alerts", PauseMs(alerts_ms), WarnOnce, |app| app.core.alerts.look().await?),

@@ -4,6 +4,7 @@
 //! anyone could replay it if the old key were in force again.
 
 use muster_actors::ports::store::StoreError;
+use muster_actors::ports::store::usage::RECORD_BYTES;
 use muster_protocol::agents::account::{CredentialKind, Owner, Scope};
 use muster_protocol::agents::agent::{
     Agent, AgentStatus, PricingModel, Registration, check_capabilities, merge_metadata,
@@ -100,6 +101,7 @@ async fn add(app: &App, new: NewAgent, owner: Option<UserId>, made_by: Option<Cr
         agent.takes_work_from = app.config.accounts.new_agents.into();
     }
     app.core.versions.check_declared(&Version::list(&agent.protocol_versions), now)?;
+    app.core.quotas.admit(owner, RECORD_BYTES + agent.metadata.as_bytes().len()).await?;
     let terms = Terms { made_by, ..Terms::default() };
     let (credential, secret) = app.auth.issue(CredentialKind::AgentKey, Owner::Agent(agent.id), terms);
     let created = app.core.agents.create(agent.clone(), credential, secret.hash()).await;
@@ -255,7 +257,7 @@ fn owns(caller: &Caller, agent: &Agent) -> bool {
 }
 
 /// The agent, if the caller is or owns it; otherwise `not_found`.
-pub(super) async fn own_agent(app: &App, caller: &Caller, id: AgentId) -> Result<Agent, Refused> {
+pub async fn own_agent(app: &App, caller: &Caller, id: AgentId) -> Result<Agent, Refused> {
     match app.core.agents.get(id).await {
         Ok(agent) if owns(caller, &agent) => Ok(agent),
         // Another owner's agent is indistinguishable from a missing one.

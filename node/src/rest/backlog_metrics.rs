@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_actors::ports::store::StoreResult;
+
 use crate::app::App;
 
 /// A scrape gets the previous values rather than wait longer for a slow store.
@@ -33,8 +35,26 @@ pub async fn refresh(app: &Arc<App>) {
             }
             Err(error) => tracing::debug!(%error, "cannot count the backlog"),
         }
+        if let Err(error) = refresh_usage(&app).await {
+            tracing::debug!(%error, "cannot read the stored bytes");
+        }
         let ended_ms = app.core.environment.monotonic_ms();
         *due_ms = ended_ms + ((ended_ms - started_ms) * PAUSE_PER_COST).clamp(100, 60_000);
     });
     let _slow = tokio::time::timeout(WAIT_MAX, counting).await;
+}
+
+async fn refresh_usage(app: &App) -> StoreResult<()> {
+    let totals = app.core.quotas.totals().await?;
+    let (gauges, limits) = (&app.metrics.backlog, &app.config.limits);
+    for (owner, stored, quota) in [
+        ("users", totals.owned_bytes, limits.stored_bytes_per_owner_max),
+        ("none", totals.ownerless_bytes, limits.stored_bytes_ownerless_max),
+    ] {
+        gauges.stored.get_or_create(&[("owner", owner)]).set(stored.cast_signed());
+        gauges.quota.get_or_create(&[("owner", owner)]).set(quota.cast_signed());
+    }
+    gauges.users_at_quota.set(totals.users_at_quota.cast_signed());
+    gauges.store_size.set(totals.store_bytes.cast_signed());
+    Ok(())
 }

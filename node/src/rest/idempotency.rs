@@ -16,13 +16,13 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
-use muster_actors::ports::store::{KeyedRequest, StoreError};
+use muster_actors::ports::store::KeyedRequest;
 use muster_protocol::agents::account::{Owner, Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::idempotency::{Begun, Hash, KeptAnswer, hash};
-use muster_protocol::base::ids::{CredentialId, TaskId};
+use muster_protocol::base::idempotency::{Begun, ERASED_BODY, Hash, KeptAnswer, hash};
+use muster_protocol::base::ids::CredentialId;
+use muster_protocol::base::subjects::Subjects;
 use muster_protocol::limits::Tenant;
-use serde::Deserialize;
 
 use super::extract::Key;
 use super::request_key::{NAMES, adopt, request_key};
@@ -72,12 +72,7 @@ pub async fn once<F: Future<Output = Response<Body>>>(
             response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
             return response;
         }
-        Ok(Ok(Begun::Replay(answer))) => {
-            return unless_erased(app, request.uri().path(), answer)
-                .await
-                .and_then(replay)
-                .unwrap_or_else(refused);
-        }
+        Ok(Ok(Begun::Replay(answer))) => return replay(answer).unwrap_or_else(refused),
         Ok(Err(refusal)) => return refused(refusal),
         Err(error) => {
             tracing::error!(%error, "store");
@@ -85,51 +80,31 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         }
     }
     request.extensions_mut().insert(Key(Some(keyed.key)));
+    let uri = request.uri().clone();
     let (head, body) = run(request).await.into_parts();
     // It is in memory; reading it cannot fail.
     let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
     let is_kept = head.extensions.get::<HoldsSecret>().is_none()
         && (matches!(rule, Idempotency::StoredAtAnySize) || body.len() <= bytes_max);
     let kept = KeptAnswer { status: head.status.as_u16(), body: is_kept.then(|| body.to_vec()) };
-    if let Err(error) = app.core.idempotency.end(keyed, kept).await {
+    let subjects = Subjects::of(
+        owner.account,
+        uri.path(),
+        head.status.is_success(),
+        kept.body.as_deref().unwrap_or_default(),
+    );
+    if let Err(error) = app.core.idempotency.end(keyed, kept, subjects).await {
         tracing::error!(%error, "cannot store a response; its idempotency key is free in a minute");
     }
     Response::from_parts(head, Body::from(body))
 }
 
-/// Drops the body of a stored response if it is about a task whose content has been erased since.
-async fn unless_erased(app: &App, path: &str, answer: KeptAnswer) -> Result<KeptAnswer, Refusal> {
-    #[derive(Deserialize)]
-    struct Claims {
-        data: Vec<Claim>,
-    }
-    #[derive(Deserialize)]
-    struct Claim {
-        task: Claimed,
-    }
-    #[derive(Deserialize)]
-    struct Claimed {
-        id: TaskId,
-    }
-    let Some(name) = path.split('/').skip_while(|segment| *segment != "tasks").nth(1) else {
-        return Ok(answer);
-    };
-    let claims = answer.body.as_ref().and_then(|body| serde_json::from_slice::<Claims>(body).ok());
-    let claimed = claims.into_iter().flat_map(|claims| claims.data).map(|claim| claim.task.id);
-    for id in claimed.chain(name.parse().ok()).collect::<Vec<_>>() {
-        match app.core.tasks.get_without_input(id).await.map(|task| task.queue) {
-            Ok(Some(record)) if record.links.is_erased => return Ok(KeptAnswer { body: None, ..answer }),
-            Ok(_) | Err(StoreError::NotFound) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(answer)
-}
-
 /// Rebuilds a stored response.
 fn replay(answer: KeptAnswer) -> Result<Response<Body>, Refusal> {
     let KeptAnswer { status, body } = answer;
-    let body = body.ok_or_else(|| Refusal::new(ErrorCode::AnswerNotKept).with("answer_status", &status))?;
+    let body = body
+        .filter(|body| body != ERASED_BODY)
+        .ok_or_else(|| Refusal::new(ErrorCode::AnswerNotKept).with("answer_status", &status))?;
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::OK);
     let headers = response.headers_mut();
@@ -170,6 +145,8 @@ fn has_its_own_keys(request: &Request<Bytes>) -> bool {
 /// The owner that an idempotency key is scoped to.
 struct KeyOwner {
     id: Hash,
+    /// The id of the agent or user.
+    account: Option<[u8; 16]>,
     /// The credential to rate-limit; `None` for the operator, who is exempt.
     credential: Option<CredentialId>,
     tenant: Tenant,
@@ -184,18 +161,24 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
     let secret = presented_secret(request.headers());
     let from = request.extensions().get::<Origin>().ok_or(ErrorCode::Internal)?.address;
     if app.auth.is_operator(secret.as_ref(), from) {
-        return Ok(Some(KeyOwner { id: hash(&[b"operator"]), credential: None, tenant: Tenant::OPERATOR }));
+        return Ok(Some(KeyOwner {
+            id: hash(&[b"operator"]),
+            account: None,
+            credential: None,
+            tenant: Tenant::OPERATOR,
+        }));
     }
     let Some(credential) = app.auth.known(secret.as_ref(), from).await? else { return Ok(None) };
     if !credential.scopes.allows(Scope::Write) {
         return Ok(None);
     }
     let tenant = app.auth.tenant(secret.as_ref(), from);
-    let id = match credential.owner {
-        Owner::Agent(agent) => hash(&[b"agent", agent.as_bytes()]),
-        Owner::User(user) => hash(&[b"user", user.as_bytes()]),
+    let (kind, account): (&[u8], _) = match credential.owner {
+        Owner::Agent(agent) => (b"agent", *agent.as_bytes()),
+        Owner::User(user) => (b"user", *user.as_bytes()),
     };
-    within_rate(app, id, credential.id, tenant).map(Some)
+    let owner = within_rate(app, hash(&[kind, &account]), credential.id, tenant)?;
+    Ok(Some(KeyOwner { account: Some(account), ..owner }))
 }
 
 /// Replays are rate-limited too. If a request were passed on without its key, it might be admitted and run twice.
@@ -203,7 +186,7 @@ fn within_rate(app: &App, id: Hash, credential: CredentialId, tenant: Tenant) ->
     if app.core.usage.requests.remaining(&credential, app.core.environment.monotonic_ms()) == 0 {
         return Err(tenant.requests(&app.config.limits).exceeded(LIMITED_RETRY_MS));
     }
-    Ok(KeyOwner { id, credential: Some(credential), tenant })
+    Ok(KeyOwner { id, account: None, credential: Some(credential), tenant })
 }
 
 #[cfg(test)]

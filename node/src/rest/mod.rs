@@ -21,6 +21,7 @@ pub mod conversations;
 pub mod description;
 pub mod discovery;
 mod end_users;
+pub mod erasure;
 pub mod extract;
 pub mod handoffs;
 pub mod hirings;
@@ -54,6 +55,7 @@ use crate::http::routes::Routes;
 
 const API: Needs = Needs::API;
 const ALSO_OPERATOR: Needs = Needs { credential: Credential::AccountOrOperator, ..API };
+const ERASABLE: Needs = Needs { credential: Credential::AccountOrDeletingOperator, ..API };
 const ALSO_END_USER: Needs = Needs { credential: Credential::AccountOrEndUser, ..API };
 const EVENTS: Needs = Needs { form: Form::EventStream, ..ALSO_END_USER };
 /// The answer repeats the input, and may be too large to store.
@@ -86,6 +88,7 @@ fn accounts(routes: Routes) -> Routes {
         .endpoint(routes!(admin::instances::instance_database))
         .endpoint(routes!(admin::create_user, admin::list_users))
         .endpoint(routes!(admin::set_user_status))
+        .endpoint(routes!(erasure::remove_user))
         .endpoint(routes!(admin::create_token, admin::list_tokens))
         .endpoint(routes!(admin::revoke_token))
         .endpoint(routes!(admin::set_agent_status))
@@ -105,7 +108,7 @@ fn accounts(routes: Routes) -> Routes {
         .endpoint(routes!(agents::assign))
         .endpoint(routes!(discovery::discover))
         .endpoint(routes!(discovery::capabilities))
-        .endpoint(routes!(agents::show, agents::update))
+        .endpoint_with(routes!(agents::show, agents::update, erasure::remove_agent), ERASABLE)
         .endpoint(routes!(agents::set_public_key))
         .endpoint_with(routes!(keys::create_key, keys::list_keys), ALSO_OPERATOR)
         .endpoint_with(routes!(keys::revoke_key), ALSO_OPERATOR)
@@ -129,7 +132,8 @@ fn work(routes: Routes) -> Routes {
     routes
         .area("tasks", API)
         .endpoint_with(routes!(tasks::create, tasks::list), NEW_TASK)
-        .endpoint(routes!(tasks::show))
+        .endpoint_with(routes!(tasks::show, erasure::remove_task), ERASABLE)
+        .endpoint_with(routes!(erasure::remove_external_client), ERASABLE)
         .endpoint_with(routes!(tasks::complete), TASK_OUTPUT)
         .endpoint_with(routes!(tasks::fail), TASK_OUTPUT)
         .endpoint_with(routes!(tasks::cancel), ALSO_END_USER)

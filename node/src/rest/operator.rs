@@ -1,6 +1,7 @@
 //! The operator's read access. A GET runs as the resource's owner, found from the resource itself or from `X-Agent-ID`
 //! or `X-User-ID`; a list without an owner covers everybody. Each endpoint thus needs only one visibility rule. The
-//! only writes that this grants are those to apps and to agents' keys; for others the operator has separate endpoints.
+//! only writes that this grants are erasures and those to apps and agents' keys; for others the operator has separate
+//! endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -50,7 +51,11 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         return Ok(None);
     }
     app.auth.operator(secret.as_ref(), from).await?;
-    let may_write = Needs::of(&parts.extensions).credential == Credential::AccountOrOperator;
+    let may_write = match Needs::of(&parts.extensions).credential {
+        Credential::AccountOrOperator => true,
+        Credential::AccountOrDeletingOperator => parts.method == Method::DELETE,
+        _ => false,
+    };
     if parts.method != Method::GET && parts.method != Method::HEAD && !may_write {
         return Err(changes_nothing());
     }
@@ -95,6 +100,7 @@ fn needs_somebody(path: &[&str]) -> bool {
         path,
         ["messages" | "blocks" | "teams" | "payment-channels" | "ledger" | "queues" | "conversations", ..]
             | ["tasks", "dead-letters"]
+            | ["external-clients", _]
     )
 }
 

@@ -4,15 +4,18 @@
 //! # Layout
 //! From the lowest layer up:
 //! * [`sql`]: one interface for statements and rows, with a driver for each database
-//! * `migrations`: the schema
+//! * `migrations`: the schema; `catalog`: how each table is erased and copied
 //! * [`append`]: types that both engines use to append chunks
 //! * [`sqlite`], [`postgres`]: the engines, which run transactions and group commits
 //! * `tables`: queries and transactions by subject, written once for both engines
+//! * [`copy`]: moves a store between databases
 //! * `conformance`: tests that both engines must pass
 
 pub mod append;
+mod catalog;
 #[cfg(test)]
 mod conformance;
+pub mod copy;
 mod migrations;
 pub mod postgres;
 pub mod sql;
@@ -95,6 +98,11 @@ impl SqlStore {
             Database::Embedded(database) => SqlFigures::embedded(database.folder()),
             Database::Postgres(database) => Ok(SqlFigures::postgres(database.figures(limits)?)),
         }
+    }
+
+    /// Whether it has no user, agent or money yet.
+    pub async fn is_empty(&self) -> StoreResult<bool> {
+        self.read(async |sql| copy::is_empty(sql).await).await
     }
 
     async fn read<T: Send + 'static>(&self, run: impl Transaction<T>) -> StoreResult<T> {

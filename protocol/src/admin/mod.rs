@@ -35,6 +35,7 @@ pub enum StoredList {
     Apps,
     AppKeys,
     Instances,
+    Storage,
 }
 
 /// A list that is collected from the memory of all nodes.
@@ -135,6 +136,9 @@ pub const APP_KEYS: Listing =
 pub const INSTANCES: Listing =
     Listing::new(List::Stored(StoredList::Instances), "instances", "Instances", "Part of class/name")
         .without_agents();
+pub const STORAGE: Listing =
+    Listing::new(List::Stored(StoredList::Storage), "storage", "Storage", "User's name or id")
+        .without_agents();
 pub const CONNECTIONS: Listing = Listing::new(
     List::Live(LiveList::Connections),
     "connections",
@@ -147,7 +151,7 @@ pub const ALERTS: Listing = Listing::new(List::Live(LiveList::Alerts), "alerts",
 pub const NODES: Listing =
     Listing::new(List::Live(LiveList::Nodes), "nodes", "Nodes", "Name").without_agents();
 
-pub const LISTINGS: [&Listing; 17] = [
+pub const LISTINGS: [&Listing; 18] = [
     &AGENTS,
     &TASKS,
     &QUEUES,
@@ -161,6 +165,7 @@ pub const LISTINGS: [&Listing; 17] = [
     &WEBHOOKS,
     &ALERTS,
     &KEYS,
+    &STORAGE,
     &APPS,
     &APP_KEYS,
     &CHANNELS,

@@ -35,6 +35,7 @@ pub enum StoredRow {
     App(AppRow),
     AppKey(AppKeyRow),
     Instance(InstanceRow),
+    Storage(StorageRow),
 }
 
 impl StoredRow {
@@ -49,6 +50,19 @@ impl StoredRow {
             _ => Vec::new(),
         }
     }
+}
+
+/// What one owner has stored.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct StorageRow {
+    /// Null for all ownerless agents and anonymous instances together.
+    pub user_id: Option<UserId>,
+    pub name: Option<String>,
+    /// The last count, and an estimate of what was added since.
+    pub stored_bytes: u64,
+    pub counted_at: Option<Timestamp>,
+    /// Null if there is none.
+    pub quota_bytes: Option<u64>,
 }
 
 /// An agent and its load.

@@ -76,6 +76,8 @@ error_codes! {
     InvalidSignature = "invalid_signature", "VALIDATION_ERROR", 422, false, "The signature does not match; `expected_statement` is the text that it is compared with, never one to sign.";
     AlreadyExists = "already_exists", "ALREADY_EXISTS", 409, false, "A resource with that name already exists.";
     LimitReached = "limit_reached", "LIMIT_REACHED", 409, false, "The limit for this kind of resource has been reached.";
+    QuotaExceeded = "quota_exceeded", "QUOTA_EXCEEDED", 409, false, "The owner's stored data has reached its quota, so new work is refused until some is deleted.";
+    ErasureBlocked = "erasure_blocked", "ERASURE_BLOCKED", 409, false, "It cannot be deleted yet; `open_tasks`, `escrow`, `balances` or `payment_channels` name what has to end first.";
     ClaimLost = "claim_lost", "CLAIM_LOST", 409, false, "This attempt at the task is over; stop working on it. `attempt` is the newest.";
     ClaimRequired = "claim_required", "CLAIM_REQUIRED", 409, false, "The call has to name the `attempt` that came with the claim.";
     AlreadyAnswered = "already_answered", "ALREADY_ANSWERED", 409, false, "The `question` has another answer already; the first one counts.";
@@ -104,7 +106,7 @@ error_codes! {
     StaleCheckpoint = "stale_checkpoint", "STALE_CHECKPOINT", 409, false, "There is a newer checkpoint; `seq` says which.";
     IdempotencyPending = "idempotency_pending", "IDEMPOTENCY_PENDING", 409, true, "A request with this idempotency key is still running; retry to get its response.";
     IdempotencyMismatch = "idempotency_mismatch", "IDEMPOTENCY_MISMATCH", 422, false, "This idempotency key was used for a different request.";
-    AnswerNotKept = "answer_not_kept", "IDEMPOTENCY_ANSWER_NOT_KEPT", 409, false, "The request already ran with this key, but its response was too large to store or held a secret. `answer_status` gives its status.";
+    AnswerNotKept = "answer_not_kept", "IDEMPOTENCY_ANSWER_NOT_KEPT", 409, false, "The request already ran with this key, but its response was too large to store, held a secret, or was erased. `answer_status` gives its status.";
     MessageNotActive = "message_not_active", "MESSAGE_NOT_ACTIVE", 409, false, "The message is not in a state that allows this; `status` says which it is in.";
     CapabilityMismatch = "capability_mismatch", "CAPABILITY_MISMATCH", 422, false, "The recipient lacks required capabilities; `missing` lists them.";
     WebhookDisabled = "webhook_disabled", "WEBHOOK_DISABLED", 409, false, "The webhook was disabled after days of failed deliveries; remove it and add it again.";

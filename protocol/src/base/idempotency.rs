@@ -11,6 +11,8 @@ pub const KEPT_MS: i64 = 24 * 3_600_000;
 /// How long a running request holds its key, in milliseconds. No request takes this long, so afterwards its node is
 /// presumed dead and a retry runs.
 pub const LEASE_MS: i64 = 60_000;
+/// Takes the place of a stored response whose content was erased.
+pub const ERASED_BODY: &[u8] = b"";
 
 text_forms! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,6 +11,7 @@ pub mod node_key;
 pub mod raw_bytes;
 pub mod schema;
 pub mod spelling;
+pub mod subjects;
 pub mod text;
 pub mod text_forms;
 pub mod time;

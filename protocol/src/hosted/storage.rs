@@ -107,6 +107,8 @@ pub enum Outcome {
     Fenced,
     /// The class has reached its instance limit.
     Full,
+    /// The instance is new, and the stored data that it would count against has reached its quota.
+    OverQuota,
     /// A claim or read failed temporarily.
     Away,
 }

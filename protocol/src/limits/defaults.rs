@@ -157,6 +157,8 @@ impl Default for Limits {
             store_queue_writes_max: 4_096,
             store_batch_rows_max: 1_000,
             store_journal_bytes_max: 32 * MIB,
+            stored_bytes_per_owner_max: 0,
+            stored_bytes_ownerless_max: 10 << 30,
             store_connections_max: 20,
             store_statement_timeout_ms: 5_000,
             store_call_timeout_ms: 10_000,

@@ -309,6 +309,10 @@ pub struct Limits {
     pub store_batch_rows_max: usize,
     /// Bytes of chunks that the embedded store holds in memory and in its journal before it moves them to their table.
     pub store_journal_bytes_max: usize,
+    /// Stored bytes of one user, with their agents and apps; at this quota new work is refused. 0 for none.
+    pub stored_bytes_per_owner_max: u64,
+    /// The same for all ownerless agents and anonymous instances together.
+    pub stored_bytes_ownerless_max: u64,
     /// Connections a node holds to PostgreSQL, all together; four of them are for chunks, two for figures.
     pub store_connections_max: usize,
     /// How long one statement, and one wait for a lock, may take in PostgreSQL, in milliseconds.

@@ -47,6 +47,7 @@ problems! {
     ActionNotPermitted = "action_not_permitted", 403, "The token or the key does not allow this action.";
     OverMessageQuota = "over_message_quota", 429, "The app has used up its monthly message quota.";
     NotEnabled = "not_enabled", 409, "The channel's namespace does not have this feature: enable it with PUT /api/v1/apps/<id>/namespaces/<prefix>.";
+    QuotaExceeded = "quota_exceeded", 409, "The stored data of the app's owner has reached its quota (limits.stored_bytes_per_owner_max).";
     HistoryFull = "history_full", 429, "The app has reached its limit of channels with history; idle ones expire in time.";
     PeerReserved = "peer_reserved", 403, "The app is bound to agents: an agent's peer id requires that agent's own key.";
     NoQuestion = "not_found", 404, "There is no such question to this peer.";

@@ -12,7 +12,7 @@ import { until } from "./server.mjs";
 
 const OF_LEDGER = ["balances", "transactions", "payment-channels"];
 /** The lists that users have too, by their names in the console. */
-export const LISTS = ["agents", "tasks", "queues", "connections", "instances", "messages", "negotiations", ...OF_LEDGER, "webhooks", "alerts", "keys", "apps", "app-keys", "channels"];
+export const LISTS = ["agents", "tasks", "queues", "connections", "instances", "messages", "negotiations", ...OF_LEDGER, "webhooks", "alerts", "keys", "storage", "apps", "app-keys", "channels"];
 export const endpointOf = (list) => `/admin/${OF_LEDGER.includes(list) ? "ledger/" : ""}${list}`;
 
 /** Settings under which tasks get stuck and messages die within a test's patience. */
@@ -70,7 +70,7 @@ export async function populate({ server, connections, closers }, topic, named = 
   await until("the webhook was called", async () => (await list(server, user, "webhooks"))[0].attempts.length > 0);
   const instance = await storedInstance(server, client, named("lobby"));
   const marks = {
-    instances: instance.class,
+    instances: instance.class, storage: user.id,
     agents: client.id, tasks: stuck.id, queues: topic, connections: provider.id, messages: dead.id, negotiations: session_id, balances: client.id,
     transactions: client.id, "payment-channels": channel.id, webhooks: webhook.id, alerts: provider.id, keys: client.id, apps: app.id, "app-keys": app.key.id, channels: topic,
   };

@@ -74,7 +74,7 @@ export async function freePort() {
 let databases = 0;
 
 /** A fresh database in the PostgreSQL server at TEST_MUSTER_STORE_URL; undefined without one. */
-async function freshDatabase() {
+export async function freshDatabase() {
   const server = process.env.TEST_MUSTER_STORE_URL;
   if (!server) return undefined;
   const name = `test_${process.pid}_${Date.now()}_${(databases += 1)}`;

@@ -40,6 +40,15 @@ pub struct ErasedTasks {
     pub open: Vec<TaskId>,
 }
 
+#[derive(Clone, Debug)]
+pub enum TurnRemoval {
+    Removed,
+    /// The conversation is deleted instead, and has to be erased.
+    WasLast,
+    /// Nothing has changed, because these turns are open.
+    Busy(Vec<TaskId>),
+}
+
 #[async_trait]
 pub trait ConversationStore: Send + Sync + 'static {
     /// `None` if it does not exist or is deleted.
@@ -83,4 +92,7 @@ pub trait ConversationStore: Send + Sync + 'static {
     ) -> StoreResult<Conversation>;
     /// Erases some more of a deleted conversation. `None` once nothing is left of it.
     async fn erase_conversation(&self, id: ConversationId) -> StoreResult<Option<ErasedTasks>>;
+    /// Makes a turn a task of its own.
+    async fn remove_turn(&self, id: ConversationId, task: TaskId, now: Timestamp)
+    -> StoreResult<TurnRemoval>;
 }

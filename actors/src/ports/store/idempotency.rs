@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency::{Begun, Hash, KeptAnswer};
+use muster_protocol::base::subjects::Subjects;
 use muster_protocol::base::time::Timestamp;
 
 use super::StoreResult;
@@ -27,7 +28,12 @@ pub trait IdempotencyStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<Result<Begun, Refusal>>;
     /// Stores the response, unless another attempt has begun since.
-    async fn end_request(&self, request: KeyedRequest, answer: KeptAnswer) -> StoreResult<()>;
+    async fn end_request(
+        &self,
+        request: KeyedRequest,
+        answer: KeptAnswer,
+        subjects: Subjects,
+    ) -> StoreResult<()>;
     /// Deletes up to `rows_max` keys first used before `before`. Returns the number deleted.
     async fn purge_requests(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }

@@ -137,6 +137,7 @@ impl State {
             is_awaited: self.shows_what_is_stored() || self.acks.iter().any(|(seq, _)| *seq <= upto),
             now,
         };
+        self.registry.context.quotas.add(self.task.client_owner, append.weight());
         self.appends_pending += 1;
         let first = append.chunks.first().map_or(0, |chunk| chunk.seq);
         // Peers get their acknowledgements later, after the chunks themselves.

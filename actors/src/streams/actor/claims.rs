@@ -15,7 +15,7 @@ use muster_protocol::tasks::task::{Task, TaskAction, TaskStatus};
 use ractor::ActorRef;
 
 use super::{Role, State};
-use crate::ports::store::StoreResult;
+use crate::ports::store::{StoreError, StoreResult};
 use crate::runtime::inbox::Wake;
 use crate::runtime::span;
 use crate::streams::ack::Ack;
@@ -96,12 +96,13 @@ impl State {
 
     /// Forgets the chunks and the result that are in memory, and takes what the store still has.
     pub(super) async fn erased(&mut self, myself: &ActorRef<Wake>) {
-        self.read_again().await;
         match self.registry.context.store.stream_head(self.task.id, 0, 0).await {
             Ok(head) => {
+                self.read_again().await;
                 self.log = StreamLog::default();
                 self.end_read(head);
             }
+            Err(StoreError::NotFound) => self.close(myself, &ErrorCode::NotFound.into()),
             Err(error) => self.give_up(myself, &error),
         }
     }

@@ -210,6 +210,12 @@ impl State {
 
     /// Handles a node's failure, or possible loss of messages to or from it.
     pub(super) fn gone(&mut self, myself: &ActorRef<Wake>, node: &NodeKey) {
+        if self.ending.is_some() {
+            // The news of its erasure may have been lost.
+            let has_conversation =
+                self.task.queue.as_ref().is_some_and(|record| record.links.conversation.is_some());
+            self.registry.clone().check_erasure(self.handle.clone(), has_conversation);
+        }
         match &mut self.role {
             Role::Owner(owning) => {
                 owning.forget(node);
@@ -227,9 +233,6 @@ impl State {
     pub(super) fn verify(&self) {
         if self.ending.is_none() {
             self.registry.clone().read_epoch(self.handle.clone());
-        } else if self.task.queue.as_ref().is_some_and(|record| record.links.conversation.is_some()) {
-            // The news of its conversation's deletion may have been lost.
-            self.registry.clone().check_erasure(self.handle.clone());
         }
     }
 

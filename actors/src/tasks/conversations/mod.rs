@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::history::{HistoryPage, HistoryParams};
 pub use self::sending::Sender;
 use super::Tasks;
-use crate::ports::store::{ErasedTasks, Page, PageRequest, Store, StoreError, StoreResult};
+use crate::ports::store::{ErasedTasks, Page, PageRequest, Store, StoreError, StoreResult, TurnRemoval};
 use crate::runtime::rate_limits::Buckets;
 use crate::settings::ConversationSettings;
 
@@ -93,12 +93,25 @@ impl Conversations {
         self.erase(self.store().delete_conversation(id, None).await?).await
     }
 
+    /// Takes an ended turn out of its conversation, which goes with its last turn. If turns are open, only returns those.
+    pub(crate) async fn remove_turn(&self, id: ConversationId, task: TaskId) -> Result<Vec<TaskId>, Refusal> {
+        match self.store().remove_turn(id, task, self.tasks.context.environment.now()).await? {
+            TurnRemoval::Removed => events::notify_changed(&self.tasks.context.pubsub, id, events::UPDATED),
+            TurnRemoval::WasLast => self.delete(id).await?,
+            TurnRemoval::Busy(open) => return Ok(open),
+        }
+        Ok(Vec::new())
+    }
+
     async fn erase(&self, deleted: Conversation) -> Result<(), Refusal> {
         events::notify_changed(&self.tasks.context.pubsub, deleted.id, events::DELETED);
         self.cancel_all(deleted.open, None).await?;
         while let Some(ErasedTasks { erased, open }) = self.store().erase_conversation(deleted.id).await? {
             self.tasks.queues.hints.erased(erased);
             self.cancel_all(open, None).await?;
+        }
+        if let Ok(client) = self.store().agent(deleted.owner.client).await {
+            self.tasks.context.quotas.changed(client.owner);
         }
         Ok(())
     }

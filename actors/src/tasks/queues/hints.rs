@@ -149,7 +149,9 @@ impl Hints {
 
     /// Has all nodes forget the content of these tasks.
     pub(crate) fn erased(&self, erased: Vec<TaskId>) {
-        self.broadcast(Message { erased, ..Message::default() });
+        if !erased.is_empty() {
+            self.broadcast(Message { erased, ..Message::default() });
+        }
     }
 
     pub(super) fn group_used(&self, group: WorkGroup) {

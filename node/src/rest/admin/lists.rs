@@ -4,7 +4,7 @@ use muster_actors::ports::store::{Page, PageRequest};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
 use muster_protocol::admin::stored::{
     AgentRow, AppKeyRow, AppRow, BalanceRow, InstanceRow, KeyRow, MessageRow, NegotiationRow,
-    PaymentChannelRow, QueueRow, TaskRow, TransactionRow, WebhookRow,
+    PaymentChannelRow, QueueRow, StorageRow, TaskRow, TransactionRow, WebhookRow,
 };
 use muster_protocol::admin::{self, Filter, Listing, Overview, Typed};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -128,6 +128,8 @@ endpoints! {
     alerts: "/api/v1/admin/alerts", ALERTS, AlertRow;
     /// Lists keys and tokens, without secrets. A user's token lists their own and their agents'.
     keys: "/api/v1/admin/keys", KEYS, KeyRow;
+    /// Lists owners by their stored bytes, largest first, with their quotas. A user's token lists that user.
+    storage: "/api/v1/admin/storage", STORAGE, StorageRow;
     /// Lists apps, newest first. A user's token lists their own.
     apps: "/api/v1/admin/apps", APPS, AppRow;
     /// Lists the keys of apps, without secrets. A user's token lists those of their apps.

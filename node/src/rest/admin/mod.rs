@@ -250,7 +250,9 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
     }
     if request.purge {
         app.core.conversations.purge(&app.closing).await?;
+        app.core.tasks.purge(&app.closing).await?;
         app.core.maintenance.purge(&app.closing).await;
+        app.core.maintenance.shrink(&app.closing).await?;
     }
     Answer::ok(&ClockMoved { now: app.core.environment.now() })
 }

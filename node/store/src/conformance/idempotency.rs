@@ -24,9 +24,9 @@ pub async fn a_key_is_used_once(store: &dyn Store) {
     assert_eq!(begin(store, request(1, 1, 2), 1).await, Err(ErrorCode::IdempotencyPending));
     assert_eq!(begin(store, request(1, 2, 2), 1).await, Err(ErrorCode::IdempotencyMismatch));
     assert_eq!(begin(store, request(2, 2, 2), 1).await, Ok(Begun::Run), "another key");
-    store.end_request(request(1, 1, 1), answer(201, Some("\0é"))).await.unwrap();
+    store.end_request(request(1, 1, 1), answer(201, Some("\0é")), Default::default()).await.unwrap();
     assert_eq!(begin(store, request(1, 1, 3), 2).await, Ok(Begun::Replay(answer(201, Some("\0é")))));
-    store.end_request(request(2, 2, 2), answer(409, None)).await.unwrap();
+    store.end_request(request(2, 2, 2), answer(409, None), Default::default()).await.unwrap();
     assert_eq!(begin(store, request(2, 2, 3), 2).await, Ok(Begun::Replay(answer(409, None))));
     assert_eq!(begin(store, request(1, 1, 4), KEPT_MS).await, Ok(Begun::Run), "a day later");
     assert_eq!(begin(store, request(1, 1, 5), KEPT_MS).await, Err(ErrorCode::IdempotencyPending));
@@ -34,14 +34,14 @@ pub async fn a_key_is_used_once(store: &dyn Store) {
 
 pub async fn a_key_is_free_again_after_a_passing_failure_or_its_lease(store: &dyn Store) {
     assert_eq!(begin(store, request(1, 1, 1), 0).await, Ok(Begun::Run));
-    store.end_request(request(1, 1, 1), answer(503, Some("{}"))).await.unwrap();
+    store.end_request(request(1, 1, 1), answer(503, Some("{}")), Default::default()).await.unwrap();
     assert_eq!(begin(store, request(1, 2, 2), 1).await, Err(ErrorCode::IdempotencyMismatch));
     assert_eq!(begin(store, request(1, 1, 2), 1).await, Ok(Begun::Run));
     assert_eq!(begin(store, request(1, 1, 3), 1 + LEASE_MS).await, Ok(Begun::Run), "its node is gone");
     // It was not: what it says now counts no more.
-    store.end_request(request(1, 1, 2), answer(200, Some("late"))).await.unwrap();
+    store.end_request(request(1, 1, 2), answer(200, Some("late")), Default::default()).await.unwrap();
     assert_eq!(begin(store, request(1, 1, 4), 2 + LEASE_MS).await, Err(ErrorCode::IdempotencyPending));
-    store.end_request(request(1, 1, 3), answer(200, Some("x"))).await.unwrap();
+    store.end_request(request(1, 1, 3), answer(200, Some("x")), Default::default()).await.unwrap();
     assert_eq!(begin(store, request(1, 1, 4), 2 + LEASE_MS).await, Ok(Begun::Replay(answer(200, Some("x")))));
 }
 

@@ -91,6 +91,7 @@ const STORE: &[Step] = &[
     step!("38_node_formats", postgres),
     step!("39_conversations"),
     step!("40_turn_messages"),
+    step!("41_erasure"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
@@ -150,6 +151,18 @@ const fn occurrences_in(mut text: &[u8], phrase: &[u8]) -> usize {
 /// The database is newer than this program, or cannot be written.
 pub async fn migrate(sql: &Sql<'_>) -> Result<(), Failure> {
     run(sql, &texts(STORE, sql.dialect())).await
+}
+
+/// Like [`migrate`], but within the caller's PostgreSQL transaction. It writes nothing to a store that is up to date.
+pub async fn migrate_uncommitted(sql: &Sql<'_>) -> Result<(), Failure> {
+    let texts = texts(STORE, Dialect::Postgres);
+    let current =
+        sql.one("SELECT coalesce(max(version), 0) FROM muster_schema", &[], |row| row.take()).await?;
+    check_version(current, texts.len())?;
+    for text in &texts[current..] {
+        sql.batch(text).await?;
+    }
+    Ok(())
 }
 
 /// [`migrate`] for the embedded store.

@@ -140,11 +140,12 @@ impl Database {
         self.append_pool.write(|c| async move { run(&Sql::Postgres(&c)).await }).await
     }
 
-    /// Deletes the tickets of this writer's settled writes, and all tickets older than a day. Also closes idle connections.
+    /// Deletes the tickets of this writer's settled writes, and all tickets and clocks older than a day. Also closes idle connections.
     pub(crate) async fn purge_tickets(&self) -> StoreResult<()> {
         self.shared.connections.close_idle();
         let (writer, settled) = self.shared.tickets.settled();
-        let purge = "DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";
+        let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day')
+            DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";
         self.pool.write(|c| async move { c.execute(purge, &[&writer, &settled]).await.map(drop) }).await
     }
 
@@ -161,7 +162,7 @@ impl Database {
     }
 }
 
-async fn migrate(sql: &Sql<'_>, schema: Option<&str>, trusted: &[String]) -> Result<(), Failure> {
+pub(crate) async fn migrate(sql: &Sql<'_>, schema: Option<&str>, trusted: &[String]) -> Result<(), Failure> {
     let encoding: String =
         sql.one("SELECT current_setting('server_encoding')", &[], |row| row.take()).await?;
     if encoding != "UTF8" {

@@ -13,6 +13,7 @@ use smol_str::SmolStr;
 use tokio_postgres::types::{FromSql, Type};
 
 use super::Failure;
+use super::Value;
 
 /// A row, and which column is read next.
 pub enum Row<'r> {
@@ -33,6 +34,27 @@ pub enum Cell<'r> {
 }
 
 impl<'r> Cell<'r> {
+    #[must_use]
+    pub fn to_value(self) -> Value<'static> {
+        match self {
+            Self::Null => Value::Null,
+            Self::Int(number) => number.into(),
+            Self::Real(number) => number.into(),
+            Self::Text(text) => text.to_owned().into(),
+            Self::Bytes(bytes) => bytes.to_vec().into(),
+        }
+    }
+
+    /// The bytes of a text or a blob.
+    #[must_use]
+    pub const fn length(self) -> usize {
+        match self {
+            Self::Text(text) => text.len(),
+            Self::Bytes(bytes) => bytes.len(),
+            _ => 0,
+        }
+    }
+
     /// Fails on a type mismatch.
     pub fn get<T: Column<'r>>(self) -> Result<T, Failure> {
         T::from_cell(self).ok_or_else(broken)

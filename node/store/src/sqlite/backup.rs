@@ -46,7 +46,7 @@ fn beside(path: &Path, end: &str) -> PathBuf {
 }
 
 /// Whether the file exists and is not empty.
-fn is_full(path: &Path) -> bool {
+pub(crate) fn is_full(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.len() > 0)
 }
 
@@ -62,7 +62,7 @@ pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
         let advice = if is_in_store { "it is the store itself" } else { "--overwrite replaces it" };
         return Err(refused(format!("{} is there already: {advice}", file.display())));
     }
-    let partial = Partial::new(beside(file, ".partial"))?;
+    let partial = Partial::of(file)?;
     copy(&store, &partial.path)?;
     if is_full(&folder.join(FIGURES)) {
         let figures = Partial::new(beside(file, ".figures.partial"))?;
@@ -78,8 +78,8 @@ fn same_file(one: &Path, other: &Path) -> bool {
 }
 
 /// A file being written. It is deleted on drop unless completed.
-struct Partial {
-    path: PathBuf,
+pub(crate) struct Partial {
+    pub path: PathBuf,
     file: File,
     /// Prevents two processes from writing the same file. It is a file of its own, because on NFS and macOS a lock on
     /// the database would also shut out SQLite.
@@ -87,6 +87,11 @@ struct Partial {
 }
 
 impl Partial {
+    /// The file that is to become `file`.
+    pub fn of(file: &Path) -> StoreResult<Self> {
+        Self::new(beside(file, ".partial"))
+    }
+
     fn new(path: PathBuf) -> StoreResult<Self> {
         let lock = private_files::open(&beside(&path, ".lock")).map_err(failed("write", &path))?;
         if lock.try_lock().is_err() {
@@ -148,7 +153,7 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
 }
 
 /// Opens a private database without a journal, since it is discarded on failure.
-fn scratch(path: &Path) -> StoreResult<Connection> {
+pub(crate) fn scratch(path: &Path) -> StoreResult<Connection> {
     let connection = Connection::open(path).map_err(sql_error)?;
     connection.pragma_update(None, "journal_mode", "OFF").map_err(sql_error)?;
     connection.pragma_update(None, "synchronous", "OFF").map_err(sql_error)?;
@@ -180,16 +185,22 @@ pub fn restore(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
             folder.display()
         )));
     }
-    let partial = Partial::new(beside(&store, ".partial"))?;
+    let partial = Partial::of(&store)?;
     let mut from = File::open(file).map_err(failed("read", file))?;
     std::io::copy(&mut from, &mut &partial.file).map_err(failed("copy", file))?;
     let not_ours = |error| refused(format!("{} is no backup of a store: {}", file.display(), problem(error)));
     check(&partial.path).map_err(not_ours)?;
     let connection = scratch(&partial.path)?;
     migrations::check(&connection).map_err(not_ours)?;
-    let with_figures = Partial::new(beside(&figures, ".partial"))?;
+    let with_figures = Partial::of(&figures)?;
     take_out(&connection, &with_figures)?;
     connection.close().map_err(|(_, error)| sql_error(error))?;
+    install(folder, partial, with_figures)
+}
+
+/// Makes two complete files the store of a locked folder.
+pub(crate) fn install(folder: &Path, partial: Partial, with_figures: Partial) -> StoreResult<()> {
+    let (store, figures) = (folder.join(STORE), folder.join(FIGURES));
     // This creates missing files, so it waits until the restored data is ready.
     folder::protect(folder, true)?;
     for old in [&store, &figures] {

@@ -29,6 +29,15 @@ pub fn lock(folder: &Path) -> StoreResult<File> {
     Ok(lock)
 }
 
+/// Keeps nodes out of a folder without writing to it. One without a lock file has no node.
+pub fn lock_for_reading(folder: &Path) -> StoreResult<Option<File>> {
+    let Ok(lock) = File::open(folder.join(LOCK)) else { return Ok(None) };
+    lock.try_lock_shared().map_err(|_| {
+        StoreError::Unavailable(format!("{} is in use by a node: stop it first", folder.display()))
+    })?;
+    Ok(Some(lock))
+}
+
 /// Refuses to create a store under an empty name (often an unset variable) or one with an unexpanded `~` or variable.
 /// An existing store opens under any name.
 pub fn check_name(folder: &Path) -> StoreResult<()> {

@@ -7,6 +7,7 @@ pub mod inspect;
 pub mod journal;
 pub mod readers;
 pub mod streams;
+pub mod vacuum;
 pub mod writer;
 
 use std::fs::File;
@@ -41,6 +42,7 @@ pub struct Database {
 }
 
 const READERS: usize = 4;
+const BUSY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 /// Pages of 4 KiB that the write-ahead log gathers before they are copied into the database. Every write waits for
 /// that copy.
 const WAL_PAGES: i64 = 2_048;
@@ -62,6 +64,7 @@ impl Database {
         folder::protect(folder, allow_readable)?;
         let path = folder.join(folder::STORE);
         let connection = Connection::open(&path).map_err(sql_error)?;
+        vacuum::configure(&connection)?;
         connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
         // Sync every commit before acknowledging it, to survive a machine failure as well as a process crash.
         connection.pragma_update(None, "synchronous", "FULL").map_err(sql_error)?;
@@ -73,6 +76,7 @@ impl Database {
         configure(&connection)?;
         let connection = Embedded::new(connection);
         migrations::sqlite(&connection)?;
+        vacuum::convert(&connection.lock(), folder)?;
         // Statement journals would spill to disk at 64 KiB. Set after the migrations, which may sort a whole table.
         connection.lock().pragma_update(None, "temp_store", "MEMORY").map_err(sql_error)?;
         let readers = Arc::new(Readers::open(&path, READERS)?);
@@ -116,6 +120,22 @@ impl Database {
         self.readers.read(move |connection| ready(run(&Sql::Sqlite(connection)))).await
     }
 
+    /// Returns once the chunk journal holds nothing from before, nor the write-ahead log unless a reader still needs it.
+    pub(crate) async fn clear_journals(&self) -> StoreResult<()> {
+        let (reply, answer) = Reply::channel();
+        self.writer.submit(Write::ClearJournals(reply)).await;
+        answer.await
+    }
+
+    /// Gives a few free pages back. Returns whether there were any.
+    pub(crate) async fn shrink(&self) -> StoreResult<bool> {
+        let has_room = self.read(async |sql| vacuum::has_room(sql).await).await?;
+        if has_room {
+            self.write(Vec::new(), async |sql| vacuum::step(sql).await).await?;
+        }
+        Ok(has_room)
+    }
+
     /// Finishes what is queued and closes.
     pub(crate) async fn close(&self) {
         self.writer.close().await;
@@ -142,6 +162,7 @@ impl FiguresDatabase {
         let path = folder.join(folder::FIGURES);
         folder::database(&path)?;
         let connection = Connection::open(&path).map_err(sql_error)?;
+        vacuum::configure(&connection)?;
         connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
         connection.pragma_update(None, "synchronous", "NORMAL").map_err(sql_error)?;
         configure(&connection)?;
@@ -172,6 +193,12 @@ impl FiguresDatabase {
         self.readers.read(move |connection| ready(run(&Sql::Sqlite(connection)))).await
     }
 
+    pub(crate) async fn truncate_log(&self) -> StoreResult<()> {
+        let writer = self.writer.clone();
+        let truncate = move || writer.lock().as_ref().map(|database| vacuum::truncate_log(&database.lock()));
+        tokio::task::spawn_blocking(truncate).await.ok().flatten().transpose().map(drop)
+    }
+
     pub(crate) async fn close(&self) {
         let writer = self.writer.clone();
         // Closing blocks on any running write, and then on the checkpoint.
@@ -188,7 +215,7 @@ pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
     connection.set_prepared_statement_cache_capacity(128);
     // Or SQLite plans with the values of parameters, and compiles such a statement again for every call.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(sql_error)?;
-    connection.busy_timeout(std::time::Duration::from_secs(5)).map_err(sql_error)?;
+    connection.busy_timeout(BUSY_TIMEOUT).map_err(sql_error)?;
     // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this.
     connection.pragma_update(None, "fullfsync", true).map_err(sql_error)?;
     // Allows binding a list as one parameter.

@@ -20,6 +20,12 @@ pub fn head(c: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
         .map_err(sql_error)
 }
 
+pub fn is_deleted(c: &Connection, task: TaskId) -> StoreResult<bool> {
+    let exists =
+        c.prepare_cached("SELECT 1 FROM tasks WHERE id = ?1").and_then(|mut s| s.exists([task.as_bytes()]));
+    Ok(!exists.map_err(sql_error)?)
+}
+
 /// Creates the stream's row, for its first chunk.
 pub fn begin(c: &Connection, task: TaskId, epoch: u64) -> StoreResult<()> {
     c.prepare_cached(

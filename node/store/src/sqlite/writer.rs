@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use muster_actors::ports::store::{Append, StoreError, StoreResult};
 use muster_actors::runtime::group_commit::{self, Batches, Bounds, Queue, Weight};
+use muster_actors::runtime::reply::Reply;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
 use super::journal::Journal;
+use super::vacuum;
 use crate::append::{self, AppendReply};
 use crate::sql::sqlite::{Embedded, execute};
 
@@ -38,6 +40,8 @@ pub enum Write {
         /// Applies the write and returns the reply to send after the commit. An error rolls it back.
         run: Run,
     },
+    /// Folds the journal, and then empties the write-ahead log.
+    ClearJournals(Reply<(), StoreError>),
 }
 
 impl Write {
@@ -45,7 +49,7 @@ impl Write {
     fn weight(&self) -> Weight {
         match self {
             Self::Append { append, .. } => append::weight(append),
-            Self::Rows { .. } => Weight::row(0),
+            Self::Rows { .. } | Self::ClearJournals(_) => Weight::row(0),
         }
     }
 }
@@ -80,7 +84,7 @@ impl Writer {
             bytes_max: usize::MAX,
         });
         let (ready, started) = std::sync::mpsc::sync_channel(1);
-        let work = Work { connection, journal, is_in_doubt: false };
+        let work = Work { connection, journal, is_in_doubt: false, clearings: Vec::new(), is_log_due: false };
         let thread = std::thread::Builder::new().name("store-writer".into()).spawn(move || {
             match tokio::runtime::Builder::new_current_thread().enable_time().build() {
                 Ok(timer) => {
@@ -121,6 +125,10 @@ struct Work {
     journal: Journal,
     /// Set after a failed transaction, until the journal has been reloaded.
     is_in_doubt: bool,
+    /// Who waits for the journal's rows below a number to go.
+    clearings: Vec<(i64, Reply<(), StoreError>)>,
+    /// Whether a reader has kept the write-ahead log from being emptied.
+    is_log_due: bool,
 }
 
 impl Work {
@@ -145,6 +153,9 @@ impl Work {
                     Some(true) => {}
                     Some(false) => break,
                     None => {
+                        if self.is_log_due {
+                            self.truncate_log();
+                        }
                         self.journal.begin_fold(true);
                         folds_alone = true;
                         continue;
@@ -154,9 +165,26 @@ impl Work {
             let batch = timer.block_on(batches.next(|_| true));
             // A failed fold is retried when next due, not immediately.
             folds_alone &= self.commit(batch);
-            self.journal.begin_fold(false);
+            self.answer_clearings();
+            let is_clearing = !self.clearings.is_empty();
+            folds_alone |= is_clearing;
+            self.journal.begin_fold(is_clearing);
         }
         self.end();
+    }
+
+    fn answer_clearings(&mut self) {
+        let rows = self.journal.rows();
+        let done: Vec<_> =
+            self.clearings.extract_if(.., |(end, _)| *end <= rows.start || rows.is_empty()).collect();
+        if !done.is_empty() {
+            self.truncate_log();
+            done.into_iter().for_each(|(_, reply)| reply.send(Ok(())));
+        }
+    }
+
+    fn truncate_log(&mut self) {
+        self.is_log_due = vacuum::truncate_log(&self.connection.lock()) != Ok(true);
     }
 
     /// Folds the whole journal, so that the next start has nothing to recover.
@@ -183,6 +211,7 @@ impl Work {
             // SQLite may already have rolled back.
             let _ended = execute(&self.connection.lock(), "ROLLBACK");
             self.is_in_doubt = true;
+            self.clearings.drain(..).for_each(|(_, reply)| reply.send(Err(error.clone())));
         }
         for answer in answers {
             // A panicking callback must not affect the other callbacks or the writer.
@@ -216,6 +245,7 @@ impl Work {
                         return Err(error);
                     }
                 }
+                Write::ClearJournals(reply) => self.clearings.push((journal.rows().end, reply)),
                 Write::Rows { settled, run } => {
                     for task in settled {
                         journal.settle(connection, task)?;

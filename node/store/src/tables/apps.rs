@@ -94,6 +94,8 @@ pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppK
     for table in ["app_usage", "app_agents", "interventions"] {
         sql.execute(&format!("DELETE FROM {table} WHERE app = ?1"), &values![id]).await?;
     }
+    // Other nodes need only the ids, to learn of the revocation.
+    sql.execute("UPDATE app_keys SET body = '{}' WHERE app = ?1", &values![id]).await?;
     app_history::forget_app(sql, id).await?;
     sql.execute("DELETE FROM apps WHERE id = ?1", &values![id]).await?;
     Ok(live.into_iter().map(|key| key.id).collect())

@@ -3,6 +3,7 @@
 pub mod batch;
 mod erasure;
 pub mod history;
+mod removal;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -10,6 +11,7 @@ use std::sync::LazyLock;
 use async_trait::async_trait;
 use muster_actors::ports::store::{
     ConversationStore, ErasedTasks, HistoryRequest, Page, PageRequest, StoreError, StoreResult, StoredTurn,
+    TurnRemoval,
 };
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -192,6 +194,15 @@ impl ConversationStore for SqlStore {
         idle_since: Option<Timestamp>,
     ) -> StoreResult<Conversation> {
         self.write(async move |sql| erasure::mark(sql, id, idle_since).await).await
+    }
+
+    async fn remove_turn(
+        &self,
+        id: ConversationId,
+        task: TaskId,
+        now: Timestamp,
+    ) -> StoreResult<TurnRemoval> {
+        self.write(async move |sql| Box::pin(removal::remove_turn(sql, id, task, now)).await).await
     }
 
     async fn erase_conversation(&self, id: ConversationId) -> StoreResult<Option<ErasedTasks>> {

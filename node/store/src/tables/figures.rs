@@ -11,6 +11,7 @@ use muster_actors::ports::store::{FigureStore, StoreResult};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::analytics::{Figures, Interval, everybody};
+use smol_str::SmolStr;
 
 use crate::sql::postgres::pool::{Connection, Pool};
 use crate::sql::{Failure, Row, Sql, Transaction, Value, values};
@@ -135,6 +136,23 @@ pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usi
     Ok(dropped)
 }
 
+/// Counts the global figures of these capabilities as [`OTHER`].
+async fn merge_into_other(sql: &Sql<'_>, capabilities: &[SmolStr]) -> Result<(), Failure> {
+    let names = capabilities.iter().map(SmolStr::as_str).filter(|name| !["", OTHER].contains(name));
+    let values = values![everybody(), Value::Texts(names.collect())];
+    let rows = "figures WHERE agent = ?1 AND capability = ANY(?2)";
+    sql.lock(&format!("SELECT 1 FROM {rows} ORDER BY span, at, capability FOR UPDATE"), &values).await?;
+    let merge = format!(
+        "INSERT INTO figures (agent, span, at, capability, {}) SELECT agent, span, at, '{OTHER}', {} FROM {rows} GROUP BY agent, span, at
+         ON CONFLICT (agent, span, at, capability) DO UPDATE SET {}",
+        columns("{}"),
+        columns("sum({})"),
+        columns("{} = figures.{} + excluded.{}"),
+    );
+    sql.execute(&merge, &values).await?;
+    sql.execute(&format!("DELETE FROM {rows}"), &values).await.map(drop)
+}
+
 /// Records this node's load and returns the loads of all nodes.
 pub async fn share_load(sql: &Sql<'_>, node: &str, load: f64, now: Timestamp) -> Result<Vec<f64>, Failure> {
     let note = "INSERT INTO loads (node, load, at) VALUES (?1, ?2, ?3)
@@ -224,6 +242,20 @@ impl FigureStore for SqlFigures {
     async fn share_load(&self, node: &str, load: f64, now: Timestamp) -> StoreResult<Vec<f64>> {
         let node = node.to_owned();
         self.write(async move |sql| share_load(sql, &node, load, now).await).await
+    }
+
+    async fn erase_figures(&self, agents: Vec<AgentId>, capabilities: Vec<SmolStr>) -> StoreResult<()> {
+        self.write(async move |sql| merge_into_other(sql, &capabilities).await).await?;
+        for agent in agents {
+            self.write(async move |sql| {
+                sql.execute("DELETE FROM figures WHERE agent = ?1", &values![agent]).await
+            })
+            .await?;
+        }
+        match &self.database {
+            Database::Embedded(database) => database.truncate_log().await,
+            Database::Postgres(_) => Ok(()),
+        }
     }
 
     async fn close_figures(&self) {

@@ -1,14 +1,17 @@
 //! Idempotency keys and their stored responses.
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use muster_actors::ports::store::{IdempotencyStore, KeyedRequest, StoreResult};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::idempotency;
-use muster_protocol::base::idempotency::{Begun, KeptAnswer, KeyState, LEASE_MS, Record};
+use muster_protocol::base::idempotency::{Begun, ERASED_BODY, Hash, KeptAnswer, KeyState, LEASE_MS, Record};
+use muster_protocol::base::subjects::Subjects;
 use muster_protocol::base::time::Timestamp;
 
 use crate::SqlStore;
-use crate::sql::{Failure, Row, Sql, values};
+use crate::sql::{Failure, Row, Sql, Value, values};
 
 fn read_record(row: &mut Row<'_>) -> Result<Record, Failure> {
     let record = Record {
@@ -50,20 +53,80 @@ pub async fn begin(
 }
 
 /// Stores the response to a request.
-pub async fn end(sql: &Sql<'_>, request: &KeyedRequest, answer: &KeptAnswer) -> Result<(), Failure> {
-    let update =
-        "UPDATE keyed_requests SET state = ?1, status = ?2, body = ?3 WHERE key = ?4 AND attempt = ?5";
+pub async fn end(
+    sql: &Sql<'_>,
+    request: &KeyedRequest,
+    answer: &KeptAnswer,
+    subjects: &Subjects,
+) -> Result<(), Failure> {
+    let mut body = answer.body.as_deref();
+    // A client may erase its task before the response to the worker that ended it gets here.
+    if let Some(task) = subjects.task
+        && !sql.exists("SELECT 1 FROM tasks WHERE id = ?1 FOR KEY SHARE", &values![task]).await?
+    {
+        body = Some(ERASED_BODY);
+    }
+    let update = "UPDATE keyed_requests SET state = ?1, status = ?2, body = ?3, is_indexed = true
+        WHERE key = ?4 AND attempt = ?5 RETURNING created_at";
     let state = KeyState::of_status(answer.status).as_str();
-    let values = values![state, answer.status, answer.body.as_ref(), &request.key, &request.attempt];
-    sql.execute(update, &values).await?;
+    let values = values![state, answer.status, body, &request.key, &request.attempt];
+    match sql.optional(update, &values, |row| row.take()).await? {
+        Some(created_at) if body.is_some() => index(sql, &request.key, created_at, subjects).await,
+        _ => Ok(()),
+    }
+}
+
+async fn index(sql: &Sql<'_>, key: &Hash, created_at: Timestamp, subjects: &Subjects) -> Result<(), Failure> {
+    let insert = "INSERT INTO response_subjects (subject, key, created_at) VALUES (?1, ?2, ?3)
+        ON CONFLICT (subject, key) DO UPDATE SET created_at = excluded.created_at";
+    let rows: Vec<_> = subjects.ids.iter().map(|id| Vec::from(values![*id, key, created_at])).collect();
+    sql.each(insert, &rows).await.map(drop)
+}
+
+const UNINDEXED: &str = "SELECT key FROM keyed_requests WHERE body IS NOT NULL AND is_indexed = false";
+
+pub async fn has_unindexed(sql: &Sql<'_>) -> Result<bool, Failure> {
+    sql.exists(&format!("{UNINDEXED} LIMIT 1"), &[]).await
+}
+
+/// Indexes responses that an older node has stored.
+pub async fn index_some(sql: &Sql<'_>, rows_max: usize) -> Result<(), Failure> {
+    let take = format!(
+        "UPDATE keyed_requests SET is_indexed = true WHERE key = ANY(ARRAY({UNINDEXED} LIMIT ?1)) RETURNING key, created_at, body"
+    );
+    let read = |row: &mut Row<'_>| {
+        Ok((row.take()?, row.take()?, Subjects::of_body(row.take::<Option<_>>()?.unwrap_or_default())))
+    };
+    for (key, created_at, subjects) in sql.many(&take, &values![rows_max], read).await? {
+        index(sql, &key, created_at, &subjects).await?;
+    }
     Ok(())
+}
+
+/// Erases the responses that name any of these records, and returns how many. Their keys stay used.
+pub async fn erase_responses(
+    sql: &Sql<'_>,
+    subjects: &[[u8; 16]],
+    rows_max: usize,
+) -> Result<usize, Failure> {
+    let take = "DELETE FROM response_subjects WHERE (subject, key) IN (
+        SELECT subject, key FROM response_subjects WHERE subject = ANY(?1) LIMIT ?2) RETURNING key";
+    let keys: Vec<Hash> =
+        sql.many(take, &values![Value::Ids(subjects.to_vec()), rows_max], |row| row.take()).await?;
+    let rows: Vec<_> =
+        BTreeSet::from_iter(&keys).into_iter().map(|key| Vec::from(values![key, ERASED_BODY])).collect();
+    sql.each("UPDATE keyed_requests SET body = ?2 WHERE key IN (?1)", &rows).await?;
+    Ok(keys.len())
 }
 
 /// Deletes requests older than the cutoff.
 pub async fn purge(sql: &Sql<'_>, before: Timestamp, rows_max: usize) -> Result<usize, Failure> {
     let purge = "DELETE FROM keyed_requests WHERE key = ANY(ARRAY(
         SELECT key FROM keyed_requests WHERE created_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED))";
-    sql.execute(purge, &values![before, rows_max]).await
+    let subjects = "DELETE FROM response_subjects WHERE (subject, key) IN (
+        SELECT subject, key FROM response_subjects WHERE created_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
+    let values = values![before, rows_max];
+    Ok(sql.execute(purge, &values).await?.max(sql.execute(subjects, &values).await?))
 }
 
 #[async_trait]
@@ -76,8 +139,13 @@ impl IdempotencyStore for SqlStore {
         self.write(async move |sql| begin(sql, &request, now).await).await
     }
 
-    async fn end_request(&self, request: KeyedRequest, answer: KeptAnswer) -> StoreResult<()> {
-        self.write(async move |sql| end(sql, &request, &answer).await).await
+    async fn end_request(
+        &self,
+        request: KeyedRequest,
+        answer: KeptAnswer,
+        subjects: Subjects,
+    ) -> StoreResult<()> {
+        self.write(async move |sql| end(sql, &request, &answer, &subjects).await).await
     }
 
     async fn purge_requests(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize> {

@@ -99,7 +99,7 @@ async fn insert(sql: &Sql<'_>, new: &[NewMessage]) -> Result<Vec<bool>, Failure>
     // PostgreSQL assigns seqs itself. SQLite would reuse those of purged messages.
     let mut seq = match sql.dialect() {
         Dialect::Sqlite => {
-            let last = "SELECT greatest(coalesce((SELECT max(seq) FROM messages), 0), expired_upto) FROM messages_swept";
+            let last = "SELECT greatest(coalesce((SELECT max(seq) FROM messages), 0), expired_upto, erased_upto) FROM messages_swept";
             Some(whole(sql.count(last, &[]).await?))
         }
         Dialect::Postgres => None,
@@ -374,6 +374,15 @@ pub async fn expire(
     handoffs::decline(sql, &handed, false, now).await?;
     sql.execute("UPDATE messages_swept SET expired_upto = ?1", &values![last]).await?;
     Ok((due.len(), expired))
+}
+
+/// Comes before deleting messages that may be the newest.
+pub async fn keep_last_seq(sql: &Sql<'_>) -> Result<(), Failure> {
+    if sql.dialect() == Dialect::Postgres {
+        return Ok(());
+    }
+    let keep = "UPDATE messages_swept SET erased_upto = greatest(erased_upto, coalesce((SELECT max(seq) FROM messages), 0))";
+    sql.execute(keep, &[]).await.map(drop)
 }
 
 /// Deletes messages that expired before the cutoff.

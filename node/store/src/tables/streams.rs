@@ -48,8 +48,7 @@ pub async fn claim(
             let last = "SELECT value FROM meta WHERE key = 'epoch'";
             let last =
                 sql.optional(last, &[], |row| row.take::<[u8; 8]>()).await?.map_or(0, u64::from_be_bytes);
-            let note = "INSERT INTO meta (key, value) VALUES ('epoch', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
-            sql.execute(note, &values![&(last + 1).to_be_bytes()]).await?;
+            save_epoch(sql, last + 1).await?;
             sql.execute(&(claim("?2") + "excluded.epoch"), &values![id, last + 1]).await?;
         }
         // On conflict the row is locked before the epoch is drawn, so the later claim gets the higher epoch.
@@ -61,6 +60,13 @@ pub async fn claim(
         }
     }
     head(sql, id, chunks_max, bytes_max).await
+}
+
+/// Notes the embedded store's highest epoch.
+pub async fn save_epoch(sql: &Sql<'_>, epoch: u64) -> Result<(), Failure> {
+    let note =
+        "INSERT INTO meta (key, value) VALUES ('epoch', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
+    sql.execute(note, &values![&epoch.to_be_bytes()]).await.map(drop)
 }
 
 /// A stream's head and newest chunks, from the tables only.

@@ -90,7 +90,7 @@ pub async fn index(sql: &Sql<'_>, team: TeamId, entry: EntryId, terms: &[String]
     Ok(())
 }
 
-async fn add(sql: &Sql<'_>, team: TeamId, entries: i64, bytes: i64) -> Result<(i64, i64), Failure> {
+pub async fn add(sql: &Sql<'_>, team: TeamId, entries: i64, bytes: i64) -> Result<(i64, i64), Failure> {
     let add = "UPDATE teams SET entries = entries + ?1, entry_bytes = entry_bytes + ?2 WHERE id = ?3
         RETURNING entries, entry_bytes";
     sql.one(add, &values![entries, bytes, team], |row| Ok((row.take()?, row.take()?))).await

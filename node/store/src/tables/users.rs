@@ -21,7 +21,8 @@ pub const SUSPENDED_CREDENTIALS: &str = "(
 
 pub async fn create(sql: &Sql<'_>, user: &User) -> Result<(), Failure> {
     let insert = "INSERT INTO users (id, name, created_at) VALUES (?1, ?2, ?3)";
-    sql.execute(insert, &values![user.id, &user.name, user.created_at]).await.map(drop)
+    sql.execute(insert, &values![user.id, &user.name, user.created_at]).await?;
+    sql.execute("INSERT INTO storage_usage (owner) VALUES (?1)", &values![user.id]).await.map(drop)
 }
 
 fn read(row: &mut Row<'_>) -> Result<User, Failure> {

@@ -180,21 +180,26 @@ pub async fn queue(sql: &Sql<'_>, happening: &WebhookEvent) -> Result<(), Failur
             created_at: happening.at,
             attempts: 0,
         };
-        insert(sql, webhook, &delivery).await?;
+        insert(sql, webhook, &delivery, happening.subject).await?;
     }
     Ok(())
 }
 
 /// Counts only one partition of the backlog, because this runs inside task and ledger transactions. A counter in the
 /// webhook's row would serialize them.
-pub const INSERT: &str = "INSERT INTO deliveries (id, webhook, event, data, created_at, due_at)
-    SELECT ?1, w.id, ?3, ?4, ?5, ?9
+pub const INSERT: &str = "INSERT INTO deliveries (id, webhook, event, data, created_at, due_at, subject)
+    SELECT ?1, w.id, ?3, ?4, ?5, ?9, ?10
     FROM (SELECT id FROM webhooks WHERE id = ?2 AND disabled_at IS NULL FOR KEY SHARE) w
     WHERE (SELECT count(*) FROM (SELECT 1 FROM deliveries d WHERE d.webhook = ?2 AND d.id BETWEEN ?7 AND ?8 LIMIT ?6) part) < ?6
     ON CONFLICT (id) DO NOTHING";
 
 /// Returns whether the delivery was queued. A concurrently deleted webhook is skipped without failing the transaction.
-async fn insert(sql: &Sql<'_>, webhook: WebhookId, delivery: &Delivery) -> Result<bool, Failure> {
+async fn insert(
+    sql: &Sql<'_>,
+    webhook: WebhookId,
+    delivery: &Delivery,
+    subject: [u8; 16],
+) -> Result<bool, Failure> {
     let (first, last) = part_of(delivery.id);
     let values = values![
         delivery.id,
@@ -206,13 +211,18 @@ async fn insert(sql: &Sql<'_>, webhook: WebhookId, delivery: &Delivery) -> Resul
         first,
         last,
         first_due(delivery.created_at),
+        subject,
     ];
     Ok(sql.execute(INSERT, &values).await? > 0)
 }
 
 /// Queues a delivery for one webhook; `LimitReached` if its backlog is full.
 pub async fn queue_delivery(sql: &Sql<'_>, webhook: WebhookId, delivery: &Delivery) -> Result<(), Failure> {
-    if insert(sql, webhook, delivery).await? { Ok(()) } else { Err(StoreError::LimitReached.into()) }
+    if insert(sql, webhook, delivery, *webhook.as_bytes()).await? {
+        Ok(())
+    } else {
+        Err(StoreError::LimitReached.into())
+    }
 }
 
 /// The webhooks with a delivery due, leased or not. An index skip scan that visits only webhooks with pending

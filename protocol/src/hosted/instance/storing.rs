@@ -159,6 +159,13 @@ impl Instance {
                 // Back off, so that two nodes that both claim ownership do not fence each other in a tight loop.
                 self.retry_at_ms = self.now_ms + RETRY_MS;
             }
+            Outcome::OverQuota => {
+                self.end_start();
+                self.refuse_all(
+                    Failure::NotRun,
+                    "stored data has reached its quota, so no new agent is created",
+                );
+            }
             Outcome::Full => {
                 self.end_start();
                 self.refuse_all(Failure::NotRun, "this class has as many agents as it may");

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::request::{ConversationPatch, IfBusy};
+use super::request::{ConversationPatch, IfBusy, TurnInput};
 use crate::agents::account::check_name;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, ConversationId, TaskId};
@@ -151,6 +151,10 @@ pub fn no_such_turn(field: &'static str) -> Refusal {
     Refusal::field(ErrorCode::InvalidPayload, field, "must be a turn of this conversation")
 }
 
+fn title_of(text: &str) -> String {
+    text.trim().chars().take(TITLE_CHARS_MAX).collect()
+}
+
 impl Conversation {
     /// A conversation that is about to get its first turn, whose message has this text.
     #[must_use]
@@ -159,7 +163,7 @@ impl Conversation {
             id,
             owner: ConversationOwner { client: first.client, external_client: first.external_client.clone() },
             name: name.to_owned(),
-            title: text.trim().chars().take(TITLE_CHARS_MAX).collect(),
+            title: title_of(text),
             metadata: Json::empty_object(),
             head: None,
             last_turn: first.id,
@@ -171,6 +175,15 @@ impl Conversation {
             created_at: first.created_at,
             updated_at: first.created_at,
         }
+    }
+
+    /// Notes that a turn with this input was taken out. A title that came from its message goes with it.
+    pub fn forget_turn(&mut self, input: &Json, now: Timestamp) {
+        if input.parse::<TurnInput>().is_ok_and(|input| title_of(&input.text) == self.title) {
+            self.title.clear();
+        }
+        self.turn_count -= 1;
+        self.patched_version = self.next_version(now);
     }
 
     pub fn check_length(&self, limits: &Limits) -> Result<(), Refusal> {

@@ -32,9 +32,6 @@ pub struct Links {
     /// Whether it has the input of a turn without being one.
     #[serde(skip_serializing_if = "is_default")]
     pub has_message: bool,
-    /// Whether its content went with its conversation.
-    #[serde(skip_serializing_if = "is_default")]
-    pub is_erased: bool,
 }
 
 impl Links {

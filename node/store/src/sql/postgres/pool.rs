@@ -116,6 +116,11 @@ impl Lease {
         self.answer(Box::pin(object.query(&statement, parameters))).await
     }
 
+    /// The rows of a query without parameters, as they arrive.
+    pub async fn stream(&self, sql: &str) -> Result<tokio_postgres::RowStream, Failure> {
+        self.answer(Box::pin(self.object()?.query_raw(sql, [0_i64; 0]))).await
+    }
+
     /// The first row of a query, if there is one.
     pub async fn optional(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Option<Row>, Failure> {
         Ok(self.query(sql, parameters).await?.into_iter().next())

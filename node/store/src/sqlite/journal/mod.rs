@@ -160,6 +160,9 @@ impl Journal {
         if append.epoch < behind.epoch || !behind.admits(&append) {
             return Err(StoreError::Fenced);
         }
+        if head.is_none() && streams::is_deleted(c, append.task)? {
+            return Err(StoreError::Fenced);
+        }
         self.check_keys(c, &append)?;
         let sql = Sql::Sqlite(database);
         if append.checkpoint.is_some() && ready(checkpoints::is_too_late(&sql, &append))? {
@@ -255,6 +258,12 @@ impl Journal {
         self.bytes_since_fold = 0;
         let drop_rows = DROP_ROWS.max(rows / DROP_TRANSACTIONS_MAX);
         self.fold = Some(Fold { tasks, rows_end: self.next_row, drop_rows });
+    }
+
+    /// The ids of its rows.
+    #[must_use]
+    pub const fn rows(&self) -> std::ops::Range<i64> {
+        self.first_row..self.next_row
     }
 
     #[must_use]
@@ -380,6 +389,7 @@ fn restore(
         std::collections::hash_map::Entry::Occupied(occupied) => occupied.into_mut(),
         std::collections::hash_map::Entry::Vacant(vacant) => match streams::head(c, record.task)? {
             Some(head) => vacant.insert((head.last_seq, head)),
+            None if streams::is_deleted(c, record.task)? => return Ok(()),
             None => return misfit("a stream that never began"),
         },
     };

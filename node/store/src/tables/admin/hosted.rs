@@ -1,6 +1,6 @@
 //! The list of hosted agents' instances.
 
-use muster_actors::ports::store::{AdminQuery, Page};
+use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::hosted::PAGE_BYTES;
@@ -8,7 +8,6 @@ use muster_protocol::hosted::names::Key;
 
 use super::Rows;
 use super::select::Select;
-use crate::sql::pages::{counting, page_rows, place_after, place_bytes};
 use crate::sql::{Failure, Row, Sql};
 
 /// An epoch is the time of its claim.
@@ -34,23 +33,16 @@ fn select(user: Option<UserId>) -> Select {
     select
 }
 
-/// Paged by offset, since a name does not fit into a cursor.
 pub async fn instances(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let mut select = select(query.filter.user);
     if let Some(text) = &query.filter.text {
         select.with_any_case("strpos(lower(i.class || '/' || i.name), ?) > 0", text);
     }
-    let total = sql.count(&counting(&select.rows), &select.values).await?;
-    let skipped = query.page.after.map_or(0, |_| place_after(&query.page));
-    let (limit, offset) = (select.bind("?", page_rows(&query.page)), select.bind("?", skipped));
-    let list = format!(
-        "SELECT {COLUMNS} FROM {} ORDER BY i.class, i.name LIMIT {limit} OFFSET {offset}",
-        select.rows
-    );
-    let rows = sql.many(&list, &select.values, read).await?;
-    let limit = query.page.limit;
-    let next = (rows.len() > limit).then(|| place_bytes(skipped.unsigned_abs() + limit as u64));
-    Ok(Page { total, next, items: rows.into_iter().take(limit).map(StoredRow::Instance).collect() })
+    select
+        .page_by_offset(sql, "i.class, i.name", &query.page, COLUMNS, |row| {
+            read(row).map(StoredRow::Instance)
+        })
+        .await
 }
 
 pub async fn instance(

@@ -5,6 +5,7 @@ mod accounts;
 mod hosted;
 mod money;
 mod select;
+mod storage;
 mod work;
 
 use async_trait::async_trait;
@@ -27,6 +28,7 @@ async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery) -> Rows {
         StoredList::Apps => accounts::apps(sql, query).await,
         StoredList::AppKeys => accounts::app_keys(sql, query).await,
         StoredList::Instances => hosted::instances(sql, query).await,
+        StoredList::Storage => storage::owners(sql, query).await,
         StoredList::Tasks => work::tasks(sql, query).await,
         StoredList::Queues => work::queues(sql, query).await,
         StoredList::Messages => work::messages(sql, query).await,

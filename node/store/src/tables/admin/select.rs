@@ -121,6 +121,24 @@ impl Select {
         sql.count(&format!("SELECT count(*) FROM {}", self.rows), &self.values).await
     }
 
+    /// Reads a page in an order whose key does not fit into a cursor.
+    pub async fn page_by_offset(
+        mut self,
+        sql: &Sql<'_>,
+        order: &str,
+        request: &PageRequest,
+        columns: &str,
+        read: fn(&mut Row<'_>) -> Result<StoredRow, Failure>,
+    ) -> Rows {
+        let total = sql.count(&counting(&self.rows), &self.values).await?;
+        let skipped = request.after.map_or(0, |_| place_after(request));
+        let (limit, offset) = (self.bind("?", page_rows(request)), self.bind("?", skipped));
+        let list =
+            format!("SELECT {columns} FROM {} ORDER BY {order} LIMIT {limit} OFFSET {offset}", self.rows);
+        let rows = sql.many(&list, &self.values, read).await?;
+        Ok(page(rows, request.limit, total, |_| place_bytes(skipped.unsigned_abs() + request.limit as u64)))
+    }
+
     /// Reads a page, newest first.
     pub async fn page(
         mut self,

@@ -10,6 +10,7 @@ use muster_protocol::tasks::task::Task;
 
 use super::{UPDATE, count, lock, updated};
 use crate::sql::{Failure, Sql, values};
+use crate::tables::erasure::tasks::erase_copies;
 use crate::tables::{streams, task_sizes};
 
 /// Bounds of one transaction.
@@ -79,13 +80,13 @@ pub async fn erase_some(sql: &Sql<'_>, id: ConversationId) -> Result<Option<Eras
 }
 
 async fn erase(sql: &Sql<'_>, mut task: Task) -> Result<(), Failure> {
+    erase_copies(sql, &[task.id]).await?;
     for table in ["turns", "turn_parts", "notes", "worker_checkpoints", "task_checkpoints"] {
         sql.execute(&format!("DELETE FROM {table} WHERE task = ?1"), &values![task.id]).await?;
     }
     if let Some(record) = &mut task.queue {
         // The name may be used again, and the id with it.
         record.links.conversation = None;
-        record.links.is_erased = true;
         record.waits.answered.clear();
     }
     let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL, claims = NULL,

@@ -1,0 +1,139 @@
+//! Erases tasks, end users, agents and users.
+//!
+//! The store remembers an erasure from its first transaction, which also shuts its accounts out. Every later step may be
+//! repeated, so any node can finish it.
+
+mod accounts;
+mod tasks;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::hosted::Hosted;
+use crate::ports::store::StoreResult;
+use crate::ports::store::erasure::{Subject, TaskSelection, Unsettled};
+use crate::realtime::Realtime;
+use crate::runtime::pacing::Pacer;
+use crate::services::Core;
+
+/// How long a request waits for its erasure; less than proxies and clients do.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+/// Erasures that a node works on at once.
+const RUNNING_MAX: usize = 8;
+
+type Running = Shared<BoxFuture<'static, Result<(), Refusal>>>;
+
+pub struct Erasure {
+    core: Arc<Core>,
+    realtime: Arc<Realtime>,
+    hosted: Arc<Hosted>,
+    running: Mutex<HashMap<Subject, Running>>,
+    turns: Semaphore,
+    /// Counts the calls of `clear_journals`.
+    clearings_asked: AtomicU64,
+    /// How many of those calls the last clearing has served.
+    clearings_done: tokio::sync::Mutex<(u64, Pacer)>,
+}
+
+impl From<Unsettled> for Refusal {
+    fn from(Unsettled { balances, escrow, payment_channels }: Unsettled) -> Self {
+        let steps: Vec<String> =
+            (escrow.iter().map(|(task, amount)| format!("end task {task}, which holds {amount} in escrow")))
+                .chain(payment_channels.iter().map(|channel| format!("close payment channel {channel}")))
+                .chain(balances.iter().map(|(account, amount)| {
+                    format!("pay out or transfer the balance of {amount} of {account}")
+                }))
+                .collect();
+        Self::saying(
+            ErrorCode::ErasureBlocked,
+            format!("money has to be settled first: {}", steps.join("; ")),
+        )
+        .with("balances", &balances)
+        .with("escrow", &escrow)
+        .with("payment_channels", &payment_channels)
+    }
+}
+
+impl Erasure {
+    pub(crate) fn new(core: &Arc<Core>, realtime: &Arc<Realtime>, hosted: &Arc<Hosted>) -> Arc<Self> {
+        Arc::new(Self {
+            core: core.clone(),
+            realtime: realtime.clone(),
+            hosted: hosted.clone(),
+            running: Mutex::default(),
+            turns: Semaphore::new(RUNNING_MAX),
+            clearings_asked: AtomicU64::new(0),
+            clearings_done: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Returns whether it is done. If not, it goes on.
+    pub async fn erase(self: &Arc<Self>, subject: Subject) -> Result<bool, Refusal> {
+        self.core.require_upgraded().await?;
+        let revoked = self.core.store.begin_erasure(subject.clone(), self.core.environment.now()).await??;
+        self.core.notices.credentials_ended(&revoked, "account deleted");
+        tokio::time::timeout(WAIT_MAX, self.start(subject))
+            .await
+            .map_or(Ok(false), |done| done.map(|()| true))
+    }
+
+    /// Finishes the erasures that a failure or a node's end has cut short.
+    pub async fn resume(self: &Arc<Self>) -> Result<(), Refusal> {
+        let pending = self.core.store.pending_erasures().await?;
+        futures_util::future::join_all(pending.into_iter().map(|subject| self.start(subject)))
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    fn start(self: &Arc<Self>, subject: Subject) -> Running {
+        let erasure = self.clone();
+        let mut running = self.running.lock();
+        let started = running.entry(subject.clone()).or_insert_with(|| {
+            let task = tokio::spawn(async move {
+                let done = std::panic::AssertUnwindSafe(Box::pin(erasure.run(&subject))).catch_unwind().await;
+                erasure.running.lock().remove(&subject);
+                done.ok()
+            });
+            task.map(|done| done.ok().flatten().unwrap_or_else(|| Err(ErrorCode::Internal.into())))
+                .boxed()
+                .shared()
+        });
+        started.clone()
+    }
+
+    async fn run(&self, subject: &Subject) -> Result<(), Refusal> {
+        let _turn = self.turns.acquire().await;
+        self.core.store.index_responses().await?;
+        match subject {
+            Subject::EndUser(client, name) => {
+                _ = self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone())).await?
+            }
+            Subject::User(_) | Subject::Agent(_) => Box::pin(self.erase_accounts(subject)).await?,
+        }
+        self.core.store.end_erasure(subject.clone()).await?;
+        Ok(self.clear_journals().await?)
+    }
+
+    /// Callers share one clearing, because each holds up the store's writes.
+    pub async fn clear_journals(&self) -> StoreResult<()> {
+        let number = self.clearings_asked.fetch_add(1, Ordering::SeqCst) + 1;
+        let (served, pacer) = &mut *self.clearings_done.lock().await;
+        if *served < number {
+            let clearing = async {
+                let asked = self.clearings_asked.load(Ordering::SeqCst);
+                self.core.store.clear_journals().await.map(|()| asked)
+            };
+            *served = pacer.run(clearing).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,77 @@
+//! Erases tasks with their descendants.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::tasks::task::{Ending, Task};
+use smol_str::SmolStr;
+
+use super::Erasure;
+use crate::ports::store::erasure::{TaskBatch, TaskSelection};
+use crate::runtime::pacing::Pacer;
+
+/// More names than the figures keep.
+const CAPABILITIES_MAX: usize = 100_000;
+
+fn require_none(open: &[TaskId]) -> Result<(), Refusal> {
+    if open.is_empty() {
+        return Ok(());
+    }
+    let ids: Vec<String> = open.iter().map(TaskId::to_string).collect();
+    let message = format!("these tasks are open; cancel them or let them end first: {}", ids.join(", "));
+    Err(Refusal::saying(ErrorCode::ErasureBlocked, message).with("open_tasks", open))
+}
+
+/// Passes over a record that has ended or gone by itself.
+pub(super) fn unless_gone<T>(result: Result<T, impl Into<Refusal>>) -> Result<(), Refusal> {
+    match result.map_err(Into::into) {
+        Err(refusal) if !matches!(refusal.code, ErrorCode::NotFound | ErrorCode::TaskNotActive) => {
+            Err(refusal)
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Erasure {
+    /// # Errors
+    /// `erasure_blocked`: the task, a relative, or a turn of its conversation is open.
+    pub async fn erase_task(&self, task: &Task) -> Result<(), Refusal> {
+        self.core.require_upgraded().await?;
+        require_none(&self.core.store.open_relatives(task.id).await?)?;
+        if let Some(conversation) = task.turn_of() {
+            require_none(&self.core.conversations.remove_turn(conversation, task.id).await?)?;
+        }
+        self.core.store.index_responses().await?;
+        self.erase_tasks(TaskSelection::One(task.id)).await?;
+        Ok(self.clear_journals().await?)
+    }
+
+    /// Cancels those that are open. Returns the capabilities that the tasks named.
+    pub(super) async fn erase_tasks(&self, selection: TaskSelection) -> Result<BTreeSet<SmolStr>, Refusal> {
+        let mut capabilities = BTreeSet::new();
+        let mut pacer = Pacer::default();
+        while let Some(batch) = pacer.run(self.core.store.erase_tasks(selection.clone())).await? {
+            match batch {
+                TaskBatch::Deleted(deleted) => {
+                    self.core.tasks.notify_deleted(&deleted);
+                    let room = CAPABILITIES_MAX - capabilities.len();
+                    capabilities.extend(deleted.into_iter().map(|task| task.capability).take(room));
+                }
+                TaskBatch::Open(open) => {
+                    let cancelled =
+                        join_all(open.into_iter().map(|task| self.cancel(task, "its client was deleted")))
+                            .await;
+                    cancelled.into_iter().collect::<Result<(), _>>()?;
+                }
+                TaskBatch::InConversation(id) => unless_gone(self.core.conversations.delete(id).await)?,
+            }
+        }
+        Ok(capabilities)
+    }
+
+    pub(super) async fn cancel(&self, task: TaskId, reason: &str) -> Result<(), Refusal> {
+        unless_gone(self.core.tasks.finish(task, Ending::cancelled(Some(reason)), None, None).await)
+    }
+}

@@ -1,0 +1,227 @@
+//! Quotas of stored bytes.
+//!
+//! No write keeps a counter, which would be a hot row. A node estimates in memory what it adds, and stores the sums once a
+//! second. From time to time an owner's rows are counted, which corrects the estimate and notices what was deleted. They
+//! are also counted before a refusal, so whoever has made room can go on at once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::limit;
+use muster_protocol::limits::{Limit, Limits};
+use parking_lot::Mutex;
+
+use crate::ports::environment::Environment;
+use crate::ports::store::usage::{Count, QuotaOwner, UsageTotals};
+use crate::ports::store::{Store, StoreResult};
+use crate::runtime::cache::Cache;
+use crate::runtime::pacing::Pacer;
+
+const OWNERS_MAX: usize = 65_536;
+/// How long a node relies on the sum that it has read.
+const FRESH_MS: u64 = 1_000;
+/// How long a request waits for a read or a count, before the estimate decides.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// After a count, so many times its duration pass before the next: usually, and for an owner at the quota.
+const PAUSE_PER_COUNT: u64 = 100;
+const PAUSE_PER_COUNT_AT_QUOTA: u64 = 10;
+/// The shortest time between usual counts of an owner whose data changes, and of one whose data does not.
+const CHANGED_EVERY_MS: u64 = 5_000;
+const UNCHANGED_EVERY_MS: u64 = 3_600_000;
+/// After this long, a count is taken to have died with its node.
+const COUNT_TIMEOUT_MS: i64 = 600_000;
+
+#[derive(Default)]
+struct Known {
+    bytes: u64,
+    fresh_until_ms: u64,
+    next_count_ms: u64,
+    /// Held while it is read or counted for a request.
+    refreshing: Arc<tokio::sync::Mutex<()>>,
+}
+
+pub struct Quotas {
+    store: Arc<dyn Store>,
+    environment: Environment,
+    limits: Arc<Limits>,
+    /// Not in the store yet.
+    added: Mutex<BTreeMap<QuotaOwner, u64>>,
+    flushing: tokio::sync::Mutex<()>,
+    known: Cache<QuotaOwner, Known>,
+}
+
+impl Quotas {
+    pub(crate) fn new(store: Arc<dyn Store>, environment: Environment, limits: Arc<Limits>) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            environment,
+            limits,
+            added: Mutex::default(),
+            flushing: tokio::sync::Mutex::default(),
+            known: Cache::new(OWNERS_MAX),
+        })
+    }
+
+    #[must_use]
+    pub fn of(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
+        let limit = match owner {
+            Some(_) => limit!(self.limits, stored_bytes_per_owner_max),
+            None => limit!(self.limits, stored_bytes_ownerless_max),
+        };
+        Some(limit).filter(|limit| limit.value > 0)
+    }
+
+    /// Notes bytes that are stored whatever the quota.
+    pub fn add(&self, owner: QuotaOwner, bytes: usize) {
+        *self.added.lock().entry(owner).or_default() += bytes as u64;
+    }
+
+    /// Has an owner counted again, because rows were deleted or have changed hands.
+    pub fn changed(&self, owner: QuotaOwner) {
+        self.add(owner, 0);
+        self.known.with(&owner, |known| known.next_count_ms = 0);
+    }
+
+    /// Notes the bytes of new work, or refuses it if the owner is at the quota.
+    pub async fn admit(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
+        if self.needs_refresh(owner) {
+            let _slow = tokio::time::timeout(WAIT_MAX, async {
+                let turn = self.known.upsert(owner, |known| known.refreshing.clone()).lock_owned().await;
+                self.spawn_refresh(owner, turn).await
+            })
+            .await;
+        }
+        self.admit_by_estimate(owner, bytes)
+    }
+
+    /// Like [`Self::admit`], for a caller that cannot wait for a read or a count.
+    pub fn admit_at_once(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
+        if self.needs_refresh(owner)
+            && let Ok(turn) = self.known.upsert(owner, |known| known.refreshing.clone()).try_lock_owned()
+        {
+            self.spawn_refresh(owner, turn);
+        }
+        self.admit_by_estimate(owner, bytes)
+    }
+
+    fn admit_by_estimate(&self, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
+        if let Some(limit) = self.reached(owner) {
+            let message = match owner {
+                Some(_) => {
+                    "this user's data has reached its quota; delete ended tasks or conversations to make room"
+                }
+                None => {
+                    "the data of agents without an owner has reached its shared quota; delete ended tasks, or let a user own the agent"
+                }
+            };
+            return Err(Refusal::saying(ErrorCode::QuotaExceeded, message).at(&limit));
+        }
+        self.add(owner, bytes);
+        Ok(())
+    }
+
+    /// The owner's quota, if the estimate has reached it.
+    fn reached(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
+        let limit = self.of(owner)?;
+        let stored = self.known.with(&owner, |known| known.bytes).unwrap_or(0);
+        let added = self.added.lock().get(&owner).copied().unwrap_or(0);
+        (stored + added >= limit.value).then_some(limit)
+    }
+
+    fn has_passed(&self, owner: QuotaOwner, time_ms: fn(&mut Known) -> u64) -> bool {
+        self.known.with(&owner, time_ms).unwrap_or(0) <= self.environment.monotonic_ms()
+    }
+
+    fn needs_count(&self, owner: QuotaOwner) -> bool {
+        self.reached(owner).is_some() && self.has_passed(owner, |known| known.next_count_ms)
+    }
+
+    fn needs_refresh(&self, owner: QuotaOwner) -> bool {
+        self.of(owner).is_some()
+            && (self.has_passed(owner, |known| known.fresh_until_ms) || self.needs_count(owner))
+    }
+
+    /// In a task of its own, since a count may outlast the request that began it.
+    fn spawn_refresh(
+        self: &Arc<Self>,
+        owner: QuotaOwner,
+        turn: tokio::sync::OwnedMutexGuard<()>,
+    ) -> tokio::task::JoinHandle<()> {
+        let quotas = self.clone();
+        tokio::spawn(async move {
+            if let Err(error) = quotas.refresh(owner).await {
+                tracing::debug!(%error, "cannot read an owner's stored bytes");
+            }
+            drop(turn);
+        })
+    }
+
+    async fn refresh(&self, owner: QuotaOwner) -> StoreResult<()> {
+        if self.has_passed(owner, |known| known.fresh_until_ms) {
+            self.read(owner).await?;
+        }
+        if self.needs_count(owner) { self.count(owner).await } else { Ok(()) }
+    }
+
+    async fn read(&self, owner: QuotaOwner) -> StoreResult<()> {
+        // First, so that other requests do not wait for it.
+        self.known.with(&owner, |known| known.fresh_until_ms = self.environment.monotonic_ms() + FRESH_MS);
+        // Or what is on its way to the store would be in neither sum.
+        let _flushed = self.flushing.lock().await;
+        let bytes = self.store.stored_bytes(owner).await?;
+        self.known.with(&owner, |known| known.bytes = bytes);
+        Ok(())
+    }
+
+    /// Stores this node's estimates. If that fails, the next count makes up for them.
+    pub async fn flush(&self) -> StoreResult<()> {
+        let _alone = self.flushing.lock().await;
+        let added = std::mem::take(&mut *self.added.lock());
+        for (owner, bytes) in &added {
+            self.known.with(owner, |known| known.bytes += bytes);
+        }
+        if added.is_empty() { Ok(()) } else { self.store.add_usage(added).await }
+    }
+
+    async fn count(&self, owner: QuotaOwner) -> StoreResult<()> {
+        self.flush().await?;
+        let before = self.store.begin_count(owner, self.environment.now().plus_ms(COUNT_TIMEOUT_MS)).await?;
+        let began_ms = self.environment.monotonic_ms();
+        let bytes = self.store.count_bytes(owner).await;
+        let ended_ms = self.environment.monotonic_ms();
+        let took_ms = ended_ms - began_ms + 1;
+        let at = self.environment.now();
+        let after = |least_ms: u64| at.plus_ms(least_ms.max(took_ms * PAUSE_PER_COUNT).cast_signed());
+        let saved = async {
+            let count = Count {
+                before,
+                bytes: bytes?,
+                at,
+                earliest_at: after(CHANGED_EVERY_MS),
+                due_at: after(UNCHANGED_EVERY_MS),
+            };
+            self.store.save_count(owner, count).await?;
+            self.read(owner).await
+        };
+        let saved = saved.await;
+        self.known.with(&owner, |known| {
+            known.next_count_ms = self.environment.monotonic_ms() + took_ms * PAUSE_PER_COUNT_AT_QUOTA
+        });
+        saved
+    }
+
+    pub async fn count_due(&self) -> StoreResult<()> {
+        let mut pacer = Pacer::default();
+        let now = self.environment.now();
+        while let Some(owner) = self.store.owner_to_count(now).await? {
+            pacer.run(self.count(owner)).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn totals(&self) -> StoreResult<UsageTotals> {
+        self.store.usage_totals(self.limits.stored_bytes_per_owner_max).await
+    }
+}

@@ -1,0 +1,60 @@
+//! Deletes the tasks that ended longer ago than `tasks.retention_ms`.
+
+use std::sync::atomic::Ordering;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
+use tokio_util::sync::CancellationToken;
+
+use super::Tasks;
+use crate::ports::store::StoreResult;
+use crate::ports::store::erasure::DeletedTask;
+use crate::runtime::pacing::Pacer;
+
+/// Tasks of one transaction: few, so that no request waits long behind it, unless tasks end faster than that deletes them.
+const BATCH_MIN: usize = 32;
+const BATCH_MAX: usize = 2_048;
+
+impl Tasks {
+    pub async fn purge(&self, stop: &CancellationToken) -> Result<(), Refusal> {
+        let now = self.context.environment.now();
+        let kept_ms =
+            i64::try_from(self.settings.retention_ms).ok().filter(|ms| (1..now.unix_ms()).contains(ms));
+        let Some(kept_ms) = kept_ms else { return Ok(()) };
+        match self.context.require_upgraded().await {
+            Err(refusal) if refusal.code == ErrorCode::UpgradePending => return Ok(()),
+            upgraded => upgraded?,
+        }
+        while self.purge_once(now.plus_ms(-kept_ms), stop).await? {}
+        Ok(())
+    }
+
+    /// Returns whether another pass may find more: a parent is spared until its children are gone.
+    async fn purge_once(&self, ended_before: Timestamp, stop: &CancellationToken) -> StoreResult<bool> {
+        let mut after = (Timestamp::default(), TaskId::from_bytes([0; 16]));
+        let mut pacer = Pacer::default();
+        let mut has_deleted = false;
+        let mut has_spared = false;
+        self.ended_since_purge.store(0, Ordering::Relaxed);
+        while !stop.is_cancelled() {
+            let limit = (2 * self.ended_since_purge.swap(0, Ordering::Relaxed)).clamp(BATCH_MIN, BATCH_MAX);
+            let Some(batch) = pacer.run(self.context.store.expire_tasks(ended_before, after, limit)).await?
+            else {
+                break;
+            };
+            self.notify_deleted(&batch.deleted);
+            has_deleted |= !batch.deleted.is_empty();
+            has_spared |= batch.has_spared;
+            after = batch.next;
+        }
+        Ok(has_deleted && has_spared)
+    }
+
+    /// Has every node forget these tasks.
+    pub(crate) fn notify_deleted(&self, deleted: &[DeletedTask]) {
+        self.queues.hints.erased(deleted.iter().map(|task| task.id).collect());
+        deleted.iter().for_each(|task| self.context.quotas.changed(task.owner));
+        self.context.metrics.tasks_deleted.inc_by(deleted.len() as u64);
+    }
+}

@@ -1,0 +1,88 @@
+//! `muster store copy`.
+
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use muster_platform::system_clock;
+use muster_store::copy::{self, Copied, Location, Progress};
+use muster_store::postgres::Settings;
+use muster_store::sqlite::backup::problem;
+
+use super::{RunError, Serve, name_and_value, output, print};
+use crate::config::Config;
+
+const PROGRESS_EVERY_MS: u64 = 2_000;
+
+#[derive(Subcommand)]
+pub(super) enum StoreCommand {
+    /// Copy a whole store into an empty one, and verify the copy. Stop the nodes first. The source is not changed.
+    Copy {
+        /// The folder of an embedded store, or postgres://USER@HOST/DATABASE.
+        #[arg(long, value_name = "DIR_OR_URL")]
+        from: String,
+        /// The same for the target. For either, `store.url` stands for that setting, which keeps a password out of the
+        /// command line.
+        #[arg(long, value_name = "DIR_OR_URL")]
+        to: String,
+        /// Configuration file, for `store.url`, `store.schema`, `store.tls_ca` and `store.trusted_roles`.
+        #[arg(long, env = "MUSTER_CONFIG")]
+        config: Option<PathBuf>,
+        /// One of those settings, such as `store.schema=muster`.
+        #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+        set: Vec<(String, String)>,
+    },
+}
+
+/// An error does not repeat the text, which may hold a password.
+fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Location<'a>, RunError> {
+    let store = &config.store;
+    let url = text.trim();
+    if url == "store.url" {
+        return Ok(Location::Postgres(
+            store.postgres().ok_or("store.url is not set: give it in MUSTER_STORE_URL or --config")?,
+        ));
+    }
+    if url.starts_with("postgres://") || url.starts_with("postgresql://") {
+        let settings = Settings {
+            url,
+            tls_ca: store.tls_ca.as_deref(),
+            schema: store.schema.as_deref(),
+            trusted_roles: &store.trusted_roles,
+        };
+        return Ok(Location::Postgres(settings));
+    }
+    let is_meant_as_database = url.contains(":/") || url.contains("dbname=") || url.contains("host=");
+    if url.is_empty() || is_meant_as_database {
+        return Err(format!("{flag} must be a folder, or a URL that begins with postgres://").into());
+    }
+    Ok(Location::Folder(Path::new(text)))
+}
+
+pub(super) async fn run(StoreCommand::Copy { from, to, config, set }: StoreCommand) -> Result<(), RunError> {
+    if from == to {
+        return Err("--from and --to name the same store".into());
+    }
+    let config = Serve { config, set, ..Serve::default() }.load()?;
+    let from = location("--from", &from, &config)?;
+    let to = location("--to", &to, &config)?;
+    let clock = system_clock::environment();
+    let shown_ms = Cell::new(clock.monotonic_ms());
+    let show = |Progress { table, rows, total }| {
+        if rows == total || clock.monotonic_ms() >= shown_ms.get() + PROGRESS_EVERY_MS {
+            shown_ms.set(clock.monotonic_ms());
+            output::note(&format!("{table}: {rows} of {total} rows"));
+        }
+    };
+    let Copied { rows, ledger } = Box::pin(copy::copy(from, to, &show)).await.map_err(problem)?;
+    let is_balanced =
+        ledger.unbalanced_entries == 0 && ledger.mismatched_accounts == 0 && ledger.sum_micros == 0;
+    let verdict = if is_balanced { "balances" } else { "does NOT balance, just as in the source" };
+    let setting = if matches!(to, Location::Folder(_)) { "store.data_dir" } else { "store.url" };
+    print(&format!(
+        "Copied {rows} rows. Every table has as many as in the source. The ledger has {} entries, and {verdict}.\n\
+         Start the node with {setting} set to the copy. Keys and tokens, also the operator's, stay the same.",
+        ledger.entries
+    ));
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! Deletes tasks, end users, agents and users, with their content.
+
+use muster_actors::ports::store::erasure::Subject;
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::tasks::conversations::conversation::ConversationOwner;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::agents::own_agent;
+use super::extract::{AgentInPath, Id, Operator, State};
+use super::tasks::{Role, in_role};
+use super::views::{Envelope, Refusals, Removed};
+use crate::app::App;
+use crate::auth::Caller;
+use crate::http::answer::{Answer, Handled};
+
+/// How far an erasure is.
+#[derive(Serialize, ToSchema)]
+pub struct Erased {
+    /// False while a large erasure goes on in the background.
+    removed: bool,
+}
+
+async fn erase(app: &App, subject: Subject) -> Handled {
+    let removed = app.erasure.erase(subject).await?;
+    if removed { Answer::ok(&Erased { removed }) } else { Answer::accepted(&Erased { removed }) }
+}
+
+/// Deletes an ended task with its output, checkpoints, messages and children, as its client, that client's owner or the
+/// operator. A turn is taken out of its conversation.
+#[utoipa::path(delete, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
+    responses((status = 200, body = Envelope<Removed>), Refusals))]
+pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
+    let task = in_role(&app, &caller, id, Role::Client).await?;
+    app.erasure.erase_task(&task).await?;
+    Answer::ok(&Removed { removed: true })
+}
+
+/// Deletes all conversations and tasks of one end user of the calling agent. Open ones are cancelled first.
+#[utoipa::path(delete, path = "/api/v1/external-clients/{name}",
+    params(("name" = String, Path, description = "The `external_client` of their tasks, which is the `sub` of their token.")),
+    responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
+pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
+    let owner =
+        ConversationOwner::new(caller.principal.acting_agent()?, Some(name.clone()), &app.config.limits)?;
+    erase(&app, Subject::EndUser(owner.client, name)).await
+}
+
+/// Deletes an agent with all that it has stored, as itself, its owner or the operator. Its open tasks are cancelled. Its
+/// money has to be settled first.
+#[utoipa::path(delete, path = "/api/v1/agents/{id}", params(("id" = AgentId, Path, description = "The agent.")),
+    responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
+pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> Handled {
+    own_agent(&app, &caller, id).await?;
+    let by = caller.principal.credential;
+    erase(&app, Subject::Agent(id)).await.inspect(|_| tracing::info!(%id, %by, "agent deleted"))
+}
+
+/// Deletes a user with their agents, apps, hosted classes and all that those have stored. Open tasks are cancelled. Money
+/// has to be settled first.
+#[utoipa::path(delete, path = "/api/v1/admin/users/{id}", params(("id" = UserId, Path, description = "The user.")),
+    responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
+pub async fn remove_user(app: State, _: Operator, Id(id): Id<UserId>) -> Handled {
+    erase(&app, Subject::User(id)).await.inspect(|_| tracing::info!(%id, "user deleted"))
+}

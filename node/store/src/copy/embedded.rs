@@ -1,0 +1,120 @@
+//! A folder as the source or the target of a copy.
+
+use std::path::Path;
+use std::time::Duration;
+
+use muster_actors::ports::store::StoreResult;
+use rusqlite::Connection;
+use rusqlite::backup::Backup;
+
+use super::{Connections, Copied, refused, require_empty};
+use crate::migrations;
+use crate::sql::sqlite::{Embedded, sql_error};
+use crate::sql::{Dialect, Failure, Sql};
+use crate::sqlite::backup::{self, Partial, is_full, problem};
+use crate::sqlite::folder::{self, FIGURES, STORE};
+use crate::sqlite::inspect::open_untouched;
+use crate::sqlite::journal::Journal;
+use crate::sqlite::{configure, vacuum};
+use crate::tables::tasks::begin_streaming;
+
+fn open(file: &Path) -> Result<Embedded, Failure> {
+    let opened =
+        open_untouched(file).and_then(|connection| migrations::check(&connection).map(|()| connection));
+    opened.map(Embedded::new).map_err(|error| refused(format!("{}: {}", file.display(), problem(error))))
+}
+
+pub async fn read(
+    folder: &Path,
+    run: impl AsyncFnOnce(Connections<'_>) -> Result<Copied, Failure>,
+) -> Result<Copied, Failure> {
+    if !is_full(&folder.join(STORE)) {
+        return Err(refused(format!(
+            "there is no store in {}: name the folder that holds {STORE}",
+            folder.display()
+        )));
+    }
+    let _lock = folder::lock_for_reading(folder)?;
+    let mut main = open(&folder.join(STORE))?;
+    let is_ready = format!(
+        "SELECT 1 FROM pragma_user_version WHERE user_version = {} AND NOT EXISTS (SELECT 1 FROM chunk_journal)",
+        migrations::newest(Dialect::Sqlite)
+    );
+    if !Sql::Sqlite(&main).exists(&is_ready, &[]).await? {
+        main = migrated(&main).map_err(|error| {
+            refused(format!(
+                "cannot prepare the source in a temporary file: {} (TMPDIR names its folder)",
+                problem(error)
+            ))
+        })?;
+    }
+    let figures = if is_full(&folder.join(FIGURES)) {
+        Embedded::new(open_untouched(&folder.join(FIGURES))?)
+    } else {
+        let empty = Embedded::new(Connection::open_in_memory().map_err(sql_error)?);
+        migrations::figures(&empty)?;
+        empty
+    };
+    run(Connections { main: Sql::Sqlite(&main), figures: Sql::Sqlite(&figures) }).await
+}
+
+/// The store in the newest format with all chunks in their table, in a file without a name, which ends with the process.
+fn migrated(store: &Embedded) -> StoreResult<Embedded> {
+    let mut connection = Connection::open("").map_err(sql_error)?;
+    configure(&connection)?;
+    Backup::new(&store.lock(), &mut connection)
+        .and_then(|backup| backup.run_to_completion(i32::MAX, Duration::from_millis(10), None))
+        .map_err(sql_error)?;
+    let database = Embedded::new(connection);
+    migrations::sqlite(&database)?;
+    let mut journal = Journal::load(&database.lock(), usize::MAX, begin_streaming)?;
+    let tasks = journal.memtable().lock().tasks();
+    for task in tasks {
+        journal.settle(&database.lock(), task)?;
+    }
+    Ok(database)
+}
+
+pub async fn write(
+    folder: &Path,
+    run: impl AsyncFnOnce(Connections<'_>) -> Result<Copied, Failure>,
+) -> Result<Copied, Failure> {
+    if is_full(&folder.join(STORE)) {
+        require_empty(&Sql::Sqlite(&open(&folder.join(STORE))?)).await?;
+    }
+    let _lock = folder::lock(folder)?;
+    let main_file = Partial::of(&folder.join(STORE))?;
+    let figures_file = Partial::of(&folder.join(FIGURES))?;
+    let main = create(&main_file, migrations::sqlite)?;
+    let figures = create(&figures_file, migrations::figures)?;
+    let target = Connections { main: Sql::Sqlite(&main), figures: Sql::Sqlite(&figures) };
+    let put_back = drop_derived(&target.main).await?;
+    let copied = run(target).await?;
+    target.main.batch(&format!("{put_back} COMMIT")).await?;
+    target.figures.batch("COMMIT").await?;
+    drop((main, figures));
+    backup::install(folder, main_file, figures_file)?;
+    Ok(copied)
+}
+
+fn create(file: &Partial, migrate: fn(&Embedded) -> StoreResult<()>) -> StoreResult<Embedded> {
+    let connection = backup::scratch(&file.path)?;
+    vacuum::configure(&connection)?;
+    configure(&connection)?;
+    let database = Embedded::new(connection);
+    migrate(&database)?;
+    database.lock().execute_batch("BEGIN").map_err(sql_error)?;
+    Ok(database)
+}
+
+/// Drops triggers, whose work is in the source's rows, and indexes, which are built faster in one go. Returns the SQL that
+/// creates them again.
+async fn drop_derived(sql: &Sql<'_>) -> Result<String, Failure> {
+    // The audit needs the ledger's indexes.
+    let list = "SELECT 'DROP ' || type || ' ' || name || ';', sql || ';' FROM sqlite_schema
+        WHERE type = 'trigger' OR type = 'index' AND sql IS NOT NULL AND tbl_name NOT LIKE 'ledger%'";
+    let derived: Vec<(String, String)> = sql.many(list, &[], |row| Ok((row.take()?, row.take()?))).await?;
+    let (drops, creates): (String, String) = derived.into_iter().unzip();
+    sql.batch(&drops).await?;
+    Ok(creates)
+}

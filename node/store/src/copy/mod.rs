@@ -1,0 +1,147 @@
+//! Copies a whole store into an empty one, between any two databases.
+//!
+//! The source is only read: one from an older release is migrated in a transaction that is never committed, or in a
+//! temporary file. The target gets everything or nothing, so a copy that was killed can simply be run again.
+
+mod embedded;
+mod postgres;
+mod rows;
+
+use std::path::Path;
+
+use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_protocol::money::ledger::Audit;
+
+#[cfg(test)]
+pub(crate) use self::rows::columns;
+use crate::catalog::{FIGURES, TABLES};
+use crate::postgres::Settings;
+use crate::sql::{Dialect, Failure, Sql, values};
+use crate::tables::{ledger, streams};
+
+#[derive(Clone, Copy)]
+pub enum Location<'a> {
+    Folder(&'a Path),
+    Postgres(Settings<'a>),
+}
+
+/// How far the copy of one table is.
+pub struct Progress {
+    pub table: &'static str,
+    pub rows: u64,
+    pub total: u64,
+}
+
+pub struct Copied {
+    pub rows: u64,
+    /// The same in both stores.
+    pub ledger: Audit,
+}
+
+/// An open store. On PostgreSQL both are one connection.
+#[derive(Clone, Copy)]
+struct Connections<'a> {
+    main: Sql<'a>,
+    figures: Sql<'a>,
+}
+
+impl<'a> Connections<'a> {
+    fn of(self, table: &str) -> Sql<'a> {
+        if table == FIGURES { self.figures } else { self.main }
+    }
+}
+
+fn refused(problem: impl Into<String>) -> Failure {
+    StoreError::Unavailable(problem.into()).into()
+}
+
+/// Whether nobody has used a store, of any format. A node may have been started on it.
+pub(crate) async fn is_empty(sql: &Sql<'_>) -> Result<bool, Failure> {
+    let used = "SELECT 1 FROM users UNION ALL SELECT 1 FROM agents WHERE did <> 'nobody' UNION ALL SELECT 1 FROM ledger_entries LIMIT 1";
+    Ok(!sql.exists(used, &[]).await?)
+}
+
+async fn require_empty(sql: &Sql<'_>) -> Result<(), Failure> {
+    if is_empty(sql).await? {
+        return Ok(());
+    }
+    Err(refused(
+        "the target is not empty: it has users, agents or money. Name a new folder or an empty database",
+    ))
+}
+
+/// # Errors
+/// The source is no store, the target is not empty, a node is using either, or the copy differs from the source.
+pub async fn copy(from: Location<'_>, to: Location<'_>, progress: &dyn Fn(Progress)) -> StoreResult<Copied> {
+    let fill = async |target: Connections<'_>, source: Connections<'_>| {
+        Box::pin(transfer(source, target, progress)).await
+    };
+    // Before the source is locked, which may be the same database.
+    if let Location::Postgres(settings) = to {
+        Box::pin(postgres::check_target(&settings)).await?;
+    }
+    let write = async |source: Connections<'_>| match to {
+        Location::Folder(folder) => {
+            Box::pin(embedded::write(folder, async |target| fill(target, source).await)).await
+        }
+        Location::Postgres(settings) => {
+            Box::pin(postgres::write(&settings, async |target| fill(target, source).await)).await
+        }
+    };
+    Ok(match from {
+        Location::Folder(folder) => Box::pin(embedded::read(folder, write)).await?,
+        Location::Postgres(settings) => Box::pin(postgres::read(&settings, write)).await?,
+    })
+}
+
+async fn transfer(
+    source: Connections<'_>,
+    target: Connections<'_>,
+    progress: &dyn Fn(Progress),
+) -> Result<Copied, Failure> {
+    // Migrations add a few rows, and so does a node's first start.
+    for table in TABLES.iter().rev() {
+        target.of(table.name).batch(&format!("DELETE FROM {}", table.name)).await?;
+    }
+    let mut all_rows = 0;
+    for table in TABLES.iter().map(|table| table.name) {
+        let count = format!("SELECT count(*) FROM {table}");
+        let total = source.of(table).count(&count, &[]).await?;
+        let copied = rows::copy(&source.of(table), &target.of(table), table, &|rows| {
+            progress(Progress { table, rows, total })
+        })
+        .await;
+        copied.map_err(|failure| {
+            refused(format!("table {table}: {}", crate::sqlite::backup::problem(failure.into())))
+        })?;
+        let stored = target.of(table).count(&count, &[]).await?;
+        if stored != total {
+            return Err(refused(format!(
+                "table {table} has {total} rows in the source, but {stored} in the copy"
+            )));
+        }
+        all_rows += total;
+    }
+    adapt(&target.main).await?;
+    let ledger = ledger::audit(&source.main).await?;
+    let has_same_totals = ledger::totals(&source.main).await? == ledger::totals(&target.main).await?;
+    if ledger::audit(&target.main).await? != ledger || !has_same_totals {
+        return Err(refused("the ledger of the copy differs from that of the source"));
+    }
+    Ok(Copied { rows: all_rows, ledger })
+}
+
+/// Sets what the two databases keep in different ways.
+async fn adapt(target: &Sql<'_>) -> Result<(), Failure> {
+    let epoch = target.count("SELECT coalesce(max(epoch), 0) + 1 FROM streams", &[]).await?;
+    if target.dialect() == Dialect::Sqlite {
+        return streams::save_epoch(target, epoch).await;
+    }
+    target.execute("SELECT setval('stream_epochs', ?1)", &values![epoch]).await?;
+    // Here a queued task has its stream's row from the start.
+    let statements = "SELECT setval('message_seqs', greatest((SELECT max(seq) FROM messages), expired_upto, erased_upto, 1)) FROM messages_swept;
+        WITH added AS (INSERT INTO streams (task, epoch, first_seq, last_seq) SELECT id, 0, 1, 0 FROM work WHERE message IS NULL
+            ON CONFLICT (task) DO NOTHING RETURNING task)
+        UPDATE tasks SET has_chunks = true WHERE id IN (SELECT task FROM added)";
+    target.batch(statements).await
+}

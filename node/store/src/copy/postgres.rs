@@ -1,0 +1,104 @@
+//! A PostgreSQL database as the source or the target of a copy. Each side is one transaction.
+
+use std::time::Duration;
+
+use muster_protocol::limits::Limits;
+
+use super::{Connections, Copied, refused, require_empty};
+use crate::catalog::TABLES;
+use crate::migrations;
+use crate::postgres::{self, Settings, privileges};
+use crate::sql::postgres::connect::Target;
+use crate::sql::postgres::pool::{Pool, Shared};
+use crate::sql::postgres::probe::probe;
+use crate::sql::postgres::session::Plans;
+use crate::sql::{Failure, Sql};
+
+/// A table takes as long as it takes, and each side is idle while the other works.
+const NO_TIMEOUTS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off";
+
+/// Runs a call on one connection; it also gets the schema's name.
+async fn connected<T>(
+    settings: &Settings<'_>,
+    run: impl AsyncFnOnce(Sql<'_>, Option<&str>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let limits = Limits::default();
+    let mut target = Target::new(settings, &limits)?;
+    target.config.application_name("muster store copy").tcp_user_timeout(Duration::from_secs(120));
+    let probed = Box::pin(probe(&target, Duration::ZERO)).await;
+    target.schema = probed.map_err(|error| privileges::explained(error, &target))?.schema;
+    let pool = Pool::new(&target, 1, Shared::default(), &limits, Plans::ByStatistics)?;
+    let schema = target.schema.as_deref();
+    let result = Box::pin(pool.once(|connection| async move {
+        connection.batch(NO_TIMEOUTS).await?;
+        run(Sql::Postgres(&connection), schema).await
+    }))
+    .await;
+    pool.close();
+    Ok(result.map_err(|error| privileges::explained(error, &target))?)
+}
+
+/// Not if its first migrations were cut short.
+async fn has_store(sql: &Sql<'_>) -> Result<bool, Failure> {
+    sql.exists("SELECT 1 WHERE to_regclass('muster_schema') IS NOT NULL AND to_regclass('ledger_entries') IS NOT NULL", &[]).await
+}
+
+async fn require_unused(sql: &Sql<'_>, side: &str) -> Result<(), Failure> {
+    // A node writes twice a minute at least. Its connection alone might be for another schema.
+    let used =
+        "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'muster'
+        AND EXISTS (SELECT 1 FROM writes WHERE at > now() - interval '1 minute')";
+    if sql.exists(used, &[]).await? {
+        Err(refused(format!("the {side} is in use by a node: stop all its nodes first")))
+    } else {
+        Ok(())
+    }
+}
+
+pub async fn read(
+    settings: &Settings<'_>,
+    run: impl AsyncFnOnce(Connections<'_>) -> Result<Copied, Failure>,
+) -> Result<Copied, Failure> {
+    connected(settings, async |sql, _| {
+        if !has_store(&sql).await? {
+            return Err(refused(
+                "there is no store in the source database. If it has a schema of its own, set store.schema",
+            ));
+        }
+        require_unused(&sql, "source").await?;
+        sql.batch("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
+        migrations::migrate_uncommitted(&sql).await?;
+        run(Connections { main: sql, figures: sql }).await
+    })
+    .await
+}
+
+pub async fn check_target(settings: &Settings<'_>) -> Result<(), Failure> {
+    connected(settings, async |sql, schema| {
+        if has_store(&sql).await? {
+            require_empty(&sql).await?;
+            require_unused(&sql, "target").await?;
+        }
+        postgres::migrate(&sql, schema, settings.trusted_roles).await
+    })
+    .await
+}
+
+pub async fn write(
+    settings: &Settings<'_>,
+    run: impl AsyncFnOnce(Connections<'_>) -> Result<Copied, Failure>,
+) -> Result<Copied, Failure> {
+    let for_each =
+        |statement: &str| TABLES.iter().map(|table| statement.replace("{}", table.name)).collect::<String>();
+    connected(settings, async |sql, _| {
+        // What the triggers would do is in the source's rows. This also waits for any other copy.
+        sql.batch(&format!("BEGIN; {}", for_each("ALTER TABLE {} DISABLE TRIGGER USER;"))).await?;
+        require_empty(&sql).await?;
+        // Foreign keys are checked by plans that were made for empty tables.
+        sql.batch("SET LOCAL enable_seqscan = off").await?;
+        let copied = run(Connections { main: sql, figures: sql }).await?;
+        sql.batch(&format!("{} COMMIT", for_each("ALTER TABLE {} ENABLE TRIGGER USER; ANALYZE {};"))).await?;
+        Ok(copied)
+    })
+    .await
+}

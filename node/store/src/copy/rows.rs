@@ -1,0 +1,93 @@
+//! Streams the rows of one table from one database into another, a batch in memory at a time.
+
+use std::pin::pin;
+
+use futures_util::TryStreamExt;
+
+use crate::sql::pages::marks;
+use crate::sql::row::Cell;
+use crate::sql::sqlite::sql_error;
+use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
+
+const BATCH_BYTES: usize = 2 * 1024 * 1024;
+
+/// A table's columns, each with its type in lower case.
+pub async fn columns(sql: &Sql<'_>, table: &str) -> Result<Vec<(String, String)>, Failure> {
+    let query = match sql.dialect() {
+        Dialect::Sqlite => "SELECT name, lower(type) FROM pragma_table_info(?1) ORDER BY name",
+        Dialect::Postgres => {
+            "SELECT attname::text, atttypid::regtype::text FROM pg_attribute
+             WHERE attrelid = to_regclass(?1) AND attnum > 0 AND NOT attisdropped ORDER BY attname"
+        }
+    };
+    sql.many(query, &values![table], |row| Ok((row.take()?, row.take()?))).await
+}
+
+/// Rows on their way into the target.
+struct Batch<'a> {
+    target: &'a Sql<'a>,
+    insert: String,
+    types: Vec<String>,
+    rows: Vec<Vec<Value<'static>>>,
+    bytes: usize,
+    written: u64,
+    progress: &'a dyn Fn(u64),
+}
+
+impl Batch<'_> {
+    async fn add(&mut self, mut row: Row<'_>) -> Result<(), Failure> {
+        let mut values = Vec::with_capacity(self.types.len());
+        for kind in &self.types {
+            let cell = row.cell()?;
+            self.bytes += size_of::<Value<'_>>() + cell.length();
+            values.push(match (cell, kind.as_str()) {
+                (Cell::Int(_), "boolean") => Value::Bool(cell.get()?),
+                (Cell::Bytes(_), "text") => Value::from(cell.get::<String>()?),
+                _ => cell.to_value(),
+            });
+        }
+        self.rows.push(values);
+        if self.bytes >= BATCH_BYTES { self.write().await } else { Ok(()) }
+    }
+
+    async fn write(&mut self) -> Result<(), Failure> {
+        if self.rows.is_empty() {
+            return Ok(());
+        }
+        self.written += self.target.each(&self.insert, &self.rows).await? as u64;
+        self.rows.clear();
+        self.bytes = 0;
+        (self.progress)(self.written);
+        Ok(())
+    }
+}
+
+pub async fn copy(
+    source: &Sql<'_>,
+    target: &Sql<'_>,
+    table: &str,
+    progress: &dyn Fn(u64),
+) -> Result<(), Failure> {
+    let (names, types): (Vec<_>, Vec<_>) = columns(target, table).await?.into_iter().unzip();
+    let names = names.join(", ");
+    let select = format!("SELECT {names} FROM {table}");
+    let insert = format!("INSERT INTO {table} ({names}) VALUES ({})", marks(&names));
+    let mut batch = Batch { target, insert, types, rows: Vec::new(), bytes: 0, written: 0, progress };
+    match source {
+        Sql::Sqlite(database) => {
+            let connection = database.lock();
+            let mut statement = connection.prepare(&select).map_err(sql_error)?;
+            let mut rows = statement.query([]).map_err(sql_error)?;
+            while let Some(row) = rows.next().map_err(sql_error)? {
+                batch.add(Row::Sqlite { row, next: 0 }).await?;
+            }
+        }
+        Sql::Postgres(connection) => {
+            let mut rows = pin!(connection.stream(&select).await?);
+            while let Some(row) = rows.try_next().await? {
+                batch.add(Row::Postgres { row: &row, next: 0 }).await?;
+            }
+        }
+    }
+    batch.write().await
+}

@@ -1,0 +1,66 @@
+//! Gives the room of deleted rows back to the file system, and leaves no copy of them in the files.
+
+use std::path::Path;
+use std::time::Duration;
+
+use muster_actors::ports::store::StoreResult;
+use rusqlite::Connection;
+
+use super::BUSY_TIMEOUT;
+use crate::sql::sqlite::sql_error;
+use crate::sql::{Failure, Sql};
+
+/// `auto_vacuum = INCREMENTAL`, as SQLite reports it.
+const INCREMENTAL: i64 = 2;
+/// Free pages that stay, because new rows will take them: 256 KiB, or this part of the file.
+const FREE_PAGES_MIN: u64 = 64;
+const FREE_SHARE: u64 = 16;
+/// How long all writes wait for readers to leave the log.
+const READERS_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Must come before anything is written to a new database.
+pub fn configure(connection: &Connection) -> StoreResult<()> {
+    connection.pragma_update(None, "auto_vacuum", "INCREMENTAL").map_err(sql_error)?;
+    connection.pragma_update(None, "secure_delete", true).map_err(sql_error)
+}
+
+/// Rewrites a file from an older release, which cannot shrink as it is. The store works without that.
+pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
+    if connection.pragma_query_value(None, "auto_vacuum", |row| row.get::<_, i64>(0)).map_err(sql_error)?
+        == INCREMENTAL
+    {
+        return Ok(());
+    }
+    tracing::info!("rewriting the store once, so that it can give room back");
+    // A container may have no other writable folder.
+    let converted = connection
+        .pragma_update(None, "temp_store_directory", folder.to_string_lossy())
+        .and_then(|()| connection.execute_batch("VACUUM"));
+    if let Err(error) = converted {
+        tracing::warn!(%error, "the store cannot give room back yet; the next start tries again, and needs free room of twice its size");
+    }
+    connection.pragma_update(None, "temp_store_directory", "").map_err(sql_error)?;
+    truncate_log(connection).map(drop)
+}
+
+pub async fn has_room(sql: &Sql<'_>) -> Result<bool, Failure> {
+    let query = format!(
+        "SELECT 1 FROM pragma_freelist_count, pragma_page_count, pragma_auto_vacuum
+         WHERE auto_vacuum = {INCREMENTAL} AND freelist_count > max({FREE_PAGES_MIN}, page_count / {FREE_SHARE})"
+    );
+    sql.exists(&query, &[]).await
+}
+
+/// Moves a few pages from the file's end into free ones.
+pub async fn step(sql: &Sql<'_>) -> Result<(), Failure> {
+    // It frees a page for each row that is read.
+    sql.many("PRAGMA incremental_vacuum(64)", &[], |_| Ok(())).await.map(drop)
+}
+
+/// Empties the write-ahead log into the database. Returns `false` if a long reader, such as a backup, prevents it.
+pub fn truncate_log(connection: &Connection) -> StoreResult<bool> {
+    connection.busy_timeout(READERS_TIMEOUT).map_err(sql_error)?;
+    let is_busy = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, bool>(0));
+    connection.busy_timeout(BUSY_TIMEOUT).map_err(sql_error)?;
+    Ok(!is_busy.map_err(sql_error)?)
+}

@@ -1,0 +1,34 @@
+//! The list of owners by their stored bytes.
+
+use muster_actors::ports::store::AdminQuery;
+use muster_protocol::admin::stored::{StorageRow, StoredRow};
+
+use super::Rows;
+use super::select::Select;
+use crate::sql::{Row, Sql};
+use crate::tables::usage::OWNERLESS;
+
+pub async fn owners(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
+    let mut select = Select::from("storage_usage s LEFT JOIN users u ON u.id = s.owner");
+    select.with("u.id IS NOT NULL OR s.owner = ?", Some(OWNERLESS));
+    select.with("s.owner = ?", query.filter.user);
+    select.search(&query.filter, "s.owner = ?", &["u.name"]);
+    let read = |row: &mut Row<'_>| {
+        Ok(StoredRow::Storage(StorageRow {
+            user_id: row.take()?,
+            name: row.take()?,
+            stored_bytes: row.take()?,
+            counted_at: row.take()?,
+            quota_bytes: None,
+        }))
+    };
+    select
+        .page_by_offset(
+            sql,
+            "s.bytes DESC, s.owner",
+            &query.page,
+            "u.id, u.name, s.bytes, nullif(s.counted_at, 0)",
+            read,
+        )
+        .await
+}

@@ -1,0 +1,56 @@
+//! Takes one turn out of its conversation. The turns after it then follow the one before it.
+
+use muster_actors::ports::store::TurnRemoval;
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::lifecycle::waits::Links;
+
+use super::{UPDATE, erasure, history, lock, updated};
+use crate::sql::{Failure, Sql, values};
+use crate::tables::{task_sizes, tasks};
+
+pub async fn remove_turn(
+    sql: &Sql<'_>,
+    id: ConversationId,
+    task: TaskId,
+    now: Timestamp,
+) -> Result<TurnRemoval, Failure> {
+    let mut conversation = lock(sql, id).await?;
+    if !conversation.open.is_empty() {
+        return Ok(TurnRemoval::Busy(conversation.open));
+    }
+    let Some(turn) = history::entries(sql, "task = ?1", &values![task]).await?.pop() else {
+        return Ok(TurnRemoval::Removed);
+    };
+    if conversation.turn_count == 1 || conversation.is_deleted {
+        return erasure::mark(sql, id, None).await.map(|_| TurnRemoval::WasLast);
+    }
+    let shorten = "WITH RECURSIVE later (id) AS (SELECT ?1::uuid
+            UNION ALL SELECT task FROM later JOIN turns ON coalesce(previous, conversation) = later.id)
+        UPDATE turns SET depth = depth - 1 WHERE task = ANY(ARRAY(SELECT id FROM later))";
+    sql.execute(shorten, &values![task]).await?;
+    let relink = "UPDATE turns SET previous = ?2 WHERE coalesce(previous, conversation) = ?1 RETURNING task";
+    for next in sql.many(relink, &values![task, turn.previous], |row| row.take()).await? {
+        change_links(sql, next, |links| links.previous = turn.previous).await?;
+    }
+    sql.execute("DELETE FROM turns WHERE task = ?1", &values![task]).await?;
+    change_links(sql, task, |links| links.conversation = None).await?;
+
+    let head = conversation
+        .head
+        .map(|head| head.task)
+        .and_then(|head| if head == task { turn.previous } else { Some(head) });
+    conversation.head =
+        history::entries(sql, "task = ?1", &values![head]).await?.pop().map(|head| head.position);
+    conversation.forget_turn(&tasks::task(sql, task).await?.input, now);
+    sql.execute(&UPDATE, &updated(&conversation)).await?;
+    Ok(TurnRemoval::Removed)
+}
+
+async fn change_links(sql: &Sql<'_>, task: TaskId, change: impl FnOnce(&mut Links)) -> Result<(), Failure> {
+    let Some(mut record) = task_sizes::without_input(sql, task).await?.queue else { return Ok(()) };
+    change(&mut record.links);
+    let update = "UPDATE tasks SET queue = ?2, conversation = ?3, updated_at = updated_at + 1 WHERE id = ?1";
+    sql.execute(update, &values![task, Json::of(&record), record.links.conversation]).await.map(drop)
+}

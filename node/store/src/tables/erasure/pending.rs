@@ -1,0 +1,94 @@
+//! Begins an erasure, and remembers it until it is done.
+
+use muster_actors::ports::store::erasure::{AccountId, Subject, Unsettled};
+use muster_protocol::base::ids::CredentialId;
+use muster_protocol::base::time::Timestamp;
+
+use super::ledger;
+use crate::sql::row::broken;
+use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::accounts::lock_user;
+use crate::tables::{agents, users};
+
+fn key(subject: &Subject) -> [Value<'_>; 3] {
+    match subject {
+        Subject::User(user) => values!["user", *user, ""],
+        Subject::Agent(agent) => values!["agent", *agent, ""],
+        Subject::EndUser(client, name) => values!["end_user", *client, name],
+    }
+}
+
+pub async fn list(sql: &Sql<'_>) -> Result<Vec<Subject>, Failure> {
+    let read = |row: &mut Row<'_>| match row.take()? {
+        "user" => Ok(Subject::User(row.take()?)),
+        "agent" => Ok(Subject::Agent(row.take()?)),
+        "end_user" => Ok(Subject::EndUser(row.take()?, row.take()?)),
+        _ => Err(broken()),
+    };
+    sql.many("SELECT kind, id, name FROM erasures LIMIT 1000", &[], read).await
+}
+
+/// A user comes after their agents.
+pub async fn accounts(sql: &Sql<'_>, subject: &Subject) -> Result<Vec<AccountId>, Failure> {
+    match subject {
+        Subject::User(user) => {
+            let mut accounts = sql
+                .many("SELECT id FROM agents WHERE owner = ?1 ORDER BY id", &values![*user], |row| row.take())
+                .await?;
+            accounts.push(*user.as_bytes());
+            Ok(accounts)
+        }
+        Subject::Agent(agent) => Ok(vec![*agent.as_bytes()]),
+        Subject::EndUser(..) => Ok(Vec::new()),
+    }
+}
+
+pub async fn begin(
+    sql: &Sql<'_>,
+    subject: &Subject,
+    now: Timestamp,
+) -> Result<Result<Vec<CredentialId>, Unsettled>, Failure> {
+    match subject {
+        Subject::User(user) => {
+            lock_user(sql, *user).await?;
+            users::one(sql, *user).await?;
+        }
+        Subject::Agent(agent) | Subject::EndUser(agent, _) => _ = agents::agent(sql, *agent).await?,
+    }
+    let accounts = accounts(sql, subject).await?;
+    if let Some(unsettled) = ledger::unsettled(sql, &accounts).await? {
+        return Ok(Err(unsettled));
+    }
+    sql.execute(
+        "INSERT INTO erasures (kind, id, name) VALUES (?1, ?2, ?3) ON CONFLICT DO NOTHING",
+        &key(subject),
+    )
+    .await?;
+    stop(sql, accounts, now).await.map(Ok)
+}
+
+/// Keeps these accounts from storing anything more. Returns the credentials that have ended.
+async fn stop(sql: &Sql<'_>, accounts: Vec<AccountId>, now: Timestamp) -> Result<Vec<CredentialId>, Failure> {
+    let values = values![Value::Ids(accounts), now];
+    // A class that an agent registered before a user claimed that agent is the user's.
+    let transfer = "UPDATE hosted_classes SET owner = coalesce((SELECT a.owner FROM agents a WHERE a.id = hosted_classes.owner), owner)
+        WHERE owner = ANY(?1)";
+    sql.execute(transfer, &values[..1]).await?;
+    for stop in [
+        "UPDATE users SET suspended_at = coalesce(suspended_at, ?2) WHERE id = ANY(?1)",
+        "UPDATE agents SET status = 'banned', status_before = NULL, updated_at = greatest(?2, updated_at + 1) WHERE id = ANY(?1)",
+    ] {
+        sql.execute(stop, &values).await?;
+    }
+    let revoke = "UPDATE credentials SET revoked_at = ?2 WHERE (agent = ANY(?1) OR user_id = ANY(?1)) AND revoked_at IS NULL RETURNING id";
+    let mut ended: Vec<CredentialId> = sql.many(revoke, &values, |row| row.take()).await?;
+    let app_keys = "SELECT id FROM app_keys WHERE revoked_at IS NULL AND app = ANY(ARRAY(SELECT id FROM apps WHERE owner = ANY(?1)))";
+    ended.extend(sql.many(app_keys, &values[..1], |row| row.take::<CredentialId>()).await?);
+    Ok(ended)
+}
+
+pub async fn end(sql: &Sql<'_>, subject: &Subject) -> Result<(), Failure> {
+    sql.execute("DELETE FROM erasures WHERE kind = ?1 AND id = ?2 AND name = ?3", &key(subject))
+        .await
+        .map(drop)
+}

@@ -1,0 +1,179 @@
+//! Deletes ended tasks, for retention and for erasure. Children go before their parents.
+
+use muster_actors::ports::store::erasure::{DeletedTask, ExpiryCursor, NAMED_MAX, TaskBatch, TaskSelection};
+use muster_protocol::base::ids::{ConversationId, TaskId};
+use muster_protocol::base::time::Timestamp;
+
+use super::list;
+use crate::catalog::{self, Erased};
+use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::{idempotency, messages, streams, task_sizes};
+
+/// Tasks that one transaction erases.
+const TASKS_MAX: usize = 32;
+/// A transaction deletes this many chunks, or KiB of documents, for each task that it is given; `WEIGHT_MIN` at least.
+const WEIGHT_PER_TASK: usize = 64;
+const WEIGHT_MIN: usize = 1_000;
+
+/// The next tasks that ended before the cutoff, and whether each may go now.
+pub async fn expired(
+    sql: &Sql<'_>,
+    ended_before: Timestamp,
+    after: ExpiryCursor,
+    limit: usize,
+) -> Result<Vec<(ExpiryCursor, bool)>, Failure> {
+    let query = "SELECT ended_at, id, (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
+            AND (parent IS NULL OR NOT EXISTS (SELECT 1 FROM tasks a WHERE a.id IN (t.parent, t.root) AND a.ended_at IS NULL))
+        FROM tasks t INDEXED BY tasks_to_expire WHERE ended_at IS NOT NULL AND (conversation IS NULL OR parent IS NOT NULL)
+            AND ended_at < ?1 AND (ended_at, id) > (?2, ?3) ORDER BY ended_at, id LIMIT ?4";
+    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), row.take()?));
+    sql.many(query, &values![ended_before, after.0, after.1, limit], read).await
+}
+
+/// The open ones among a task, its ancestors and its descendants.
+pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Failure> {
+    let record = task_sizes::without_input(sql, id).await?.queue;
+    let ancestors = record.map(|record| record.links.ancestors).unwrap_or_default();
+    let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ?1
+            UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)
+        SELECT id FROM tree WHERE ended_at IS NULL
+        UNION ALL SELECT id FROM tasks WHERE id = ANY(?2) AND ended_at IS NULL LIMIT ?3";
+    sql.many(query, &values![id, Value::ids(ancestors), NAMED_MAX], |row| row.take()).await
+}
+
+struct Found {
+    id: TaskId,
+    is_open: bool,
+    turn_of: Option<ConversationId>,
+}
+
+async fn find(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<Vec<Found>, Failure> {
+    let query = format!(
+        "SELECT id, ended_at IS NULL, CASE WHEN parent IS NULL THEN conversation END FROM tasks WHERE {condition} LIMIT {TASKS_MAX}"
+    );
+    sql.many(&query, values, |row| Ok(Found { id: row.take()?, is_open: row.take()?, turn_of: row.take()? }))
+        .await
+}
+
+async fn selected(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Vec<Found>, Failure> {
+    match selection {
+        // A hiring's earlier tries have the same input.
+        TaskSelection::One(id) => {
+            let earlier = "hiring = (SELECT id FROM hirings WHERE task = ?1) AND id <> ?1";
+            match find(sql, earlier, &values![*id]).await? {
+                tries if tries.is_empty() => find(sql, "id = ?1", &values![*id]).await,
+                tries => Ok(tries),
+            }
+        }
+        TaskSelection::OfClients(clients) => {
+            find(sql, "client = ANY(?1) ORDER BY client, id", &list(clients)).await
+        }
+        TaskSelection::OfEndUser(client, name) => {
+            find(sql, "client = ?1 AND external_client = ?2", &values![*client, name]).await
+        }
+    }
+}
+
+/// Erases some of the selected tasks or their descendants, or says what has to happen first. `None` once none is left.
+pub async fn erase_some(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Option<TaskBatch>, Failure> {
+    let mut generation = selected(sql, selection).await?;
+    if generation.is_empty() {
+        return Ok(None);
+    }
+    if let Some(conversation) = generation.iter().find_map(|task| task.turn_of) {
+        return Ok(Some(TaskBatch::InConversation(conversation)));
+    }
+    let mut leaves = Vec::new();
+    while !generation.is_empty() {
+        let open: Vec<TaskId> = generation.iter().filter(|task| task.is_open).map(|task| task.id).collect();
+        if !open.is_empty() {
+            return Ok(Some(TaskBatch::Open(open)));
+        }
+        leaves = generation.iter().map(|task| task.id).collect();
+        generation = find(sql, "parent = ANY(?1) ORDER BY parent, id", &list(&leaves)).await?;
+    }
+    erase_copies(sql, &leaves).await?;
+    Ok(Some(TaskBatch::Deleted(Box::pin(delete(sql, &leaves)).await?.0)))
+}
+
+/// Erases what repeats these tasks' content. Retention leaves that alone: it expires by itself, and until then somebody
+/// may be waiting for it.
+pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
+    // Waits for the responses that are being stored.
+    lock(sql, tasks).await?;
+    let ids = list(tasks);
+    let handoffs: Vec<[u8; 16]> =
+        sql.many("SELECT message FROM handoffs WHERE task = ANY(?1)", &ids, |row| row.take()).await?;
+    if !handoffs.is_empty() {
+        messages::keep_last_seq(sql).await?;
+        sql.execute("DELETE FROM messages WHERE id = ANY(?1)", &list(&handoffs)).await?;
+    }
+    let mut subjects: Vec<[u8; 16]> =
+        sql.many("SELECT id FROM hirings WHERE task = ANY(?1)", &ids, |row| row.take()).await?;
+    subjects.extend(handoffs);
+    subjects.extend(tasks.iter().map(TaskId::as_bytes));
+    idempotency::erase_responses(sql, &subjects, usize::MAX).await?;
+    sql.execute("DELETE FROM deliveries WHERE subject = ANY(?1)", &ids).await?;
+    erase_older_deliveries(sql, tasks).await
+}
+
+/// Those that an older node has queued have no subject, and are searched for these ids.
+pub async fn erase_older_deliveries(sql: &Sql<'_>, ids: &[impl ToString + Sync]) -> Result<(), Failure> {
+    let rows: Vec<_> = ids.iter().map(|id| Vec::from(values![id.to_string()])).collect();
+    sql.each("DELETE FROM deliveries WHERE subject IS NULL AND strpos(data, ?1) > 0", &rows).await.map(drop)
+}
+
+async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
+    sql.lock("SELECT 1 FROM streams WHERE task = ANY(?1) ORDER BY task FOR UPDATE", &list(tasks)).await?;
+    sql.lock("SELECT 1 FROM tasks WHERE id = ANY(?1) ORDER BY id FOR UPDATE", &list(tasks)).await
+}
+
+/// Deletes as many of these ended, childless tasks as suit one transaction. Also returns whether that was all of them.
+pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>, bool), Failure> {
+    lock(sql, tasks).await?;
+    let weighed = "SELECT id, client_owner, capability, has_chunks, (octet_length(input) + coalesce(octet_length(output), 0)) / 1024
+            + CASE WHEN has_chunks THEN coalesce((SELECT last_seq + 1 - first_seq FROM streams WHERE task = tasks.id), 0)
+                + coalesce((SELECT sum(chunks + bytes / 1024)::bigint FROM task_channel_streams WHERE task = tasks.id), 0) ELSE 0 END
+        FROM tasks WHERE id = ANY(?1)";
+    let read = |row: &mut Row<'_>| {
+        Ok((
+            DeletedTask { id: row.take()?, owner: row.take()?, capability: row.take()? },
+            row.take()?,
+            row.take()?,
+        ))
+    };
+    let found: Vec<(DeletedTask, bool, usize)> = sql.many(weighed, &list(tasks), read).await?;
+    let count = found.len();
+    let mut room = WEIGHT_MIN.max(tasks.len() * WEIGHT_PER_TASK);
+    let mut deleted = Vec::new();
+    for (task, has_chunks, weight) in found {
+        if weight > room && !deleted.is_empty() {
+            break;
+        }
+        if weight > room && has_chunks {
+            streams::drop_chunks(sql, task.id, room).await?;
+            return Ok((deleted, false));
+        }
+        room = room.saturating_sub(weight);
+        deleted.push(task);
+    }
+    delete_rows(sql, &[Value::ids(deleted.iter().map(|task| task.id))]).await?;
+    let is_all = deleted.len() == count;
+    Ok((deleted, is_all))
+}
+
+async fn delete_rows(sql: &Sql<'_>, tasks: &[Value<'_>]) -> Result<(), Failure> {
+    for unlink in [
+        "UPDATE negotiations SET task = NULL WHERE task = ANY(?1)",
+        "UPDATE handoffs SET parent_task = NULL WHERE parent_task = ANY(?1)",
+        "UPDATE tasks SET hiring = NULL WHERE hiring = ANY(ARRAY(SELECT id FROM hirings WHERE task = ANY(?1))) AND id <> ALL(?1)",
+    ] {
+        sql.execute(unlink, tasks).await?;
+    }
+    for (table, rule) in catalog::erasure_rules() {
+        if let Erased::WithTask(condition) = rule {
+            sql.execute(&format!("DELETE FROM {table} WHERE {condition}"), tasks).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,49 @@
+//! Takes erased agents, and what they wrote, out of teams.
+
+use muster_actors::ports::store::erasure::AccountId;
+use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
+use muster_protocol::teams::Team;
+
+use super::list;
+use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::{idempotency, teams};
+
+/// Each may have many search terms.
+const ENTRIES_MAX: usize = 20;
+
+/// Removes these agents from one team, and all members if one of them owns it. Returns who is out of which team; nobody
+/// once there is no such team.
+pub async fn leave_some(sql: &Sql<'_>, agents: &[AccountId]) -> Result<Vec<(TeamId, AgentId)>, Failure> {
+    let next = "SELECT team, agent FROM team_members WHERE agent = ANY(?1)
+        UNION ALL SELECT team, author FROM team_entries WHERE author = ANY(?1) LIMIT 1";
+    let Some((id, agent)) = sql.optional(next, &list(agents), |row| Ok((row.take()?, row.take()?))).await?
+    else {
+        return Ok(Vec::new());
+    };
+    let mut team: Team = sql
+        .one("SELECT body FROM teams WHERE id = ?1 FOR UPDATE", &values![id], |row| row.document())
+        .await?;
+    let mut removed = vec![agent];
+    if team.owner == agent {
+        removed.append(&mut team.members);
+        idempotency::erase_responses(sql, &[*team.id.as_bytes()], usize::MAX).await?;
+    }
+    team.members.retain(|member| *member != agent);
+    team.votes.retain(|vote| !removed.contains(&vote.opened_by));
+    team.version += 1;
+    teams::save(sql, &team, &[], usize::MAX, usize::MAX).await?;
+    erase_entries(sql, id, agent).await?;
+    Ok(removed.into_iter().map(|member| (id, member)).collect())
+}
+
+async fn erase_entries(sql: &Sql<'_>, team: TeamId, author: AgentId) -> Result<(), Failure> {
+    let delete = "DELETE FROM team_entries WHERE team = ?1 AND id = ANY(ARRAY(
+        SELECT id FROM team_entries WHERE author = ?2 AND team = ?1 LIMIT ?3)) RETURNING id, octet_length(body)::bigint";
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+    let deleted: Vec<(EntryId, i64)> = sql.many(delete, &values![team, author, ENTRIES_MAX], read).await?;
+    let entries = Value::ids(deleted.iter().map(|(id, _)| *id));
+    sql.execute("DELETE FROM team_terms WHERE team = ?1 AND entry = ANY(?2)", &values![team, entries])
+        .await?;
+    let bytes: i64 = deleted.iter().map(|(_, bytes)| bytes).sum();
+    teams::add(sql, team, -crate::sql::pages::whole(deleted.len()), -bytes).await.map(drop)
+}

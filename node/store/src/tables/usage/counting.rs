@@ -1,0 +1,171 @@
+//! Counts an owner's bytes, in short reads. `octet_length` does not read the values.
+
+use muster_actors::ports::store::StoreResult;
+use muster_actors::ports::store::usage::{QuotaOwner, RECORD_BYTES, ROW_BYTES};
+use muster_protocol::hosted::PAGE_BYTES;
+
+use super::CLASS_OWNER;
+use crate::SqlStore;
+use crate::sql::{Failure, Sql, Value};
+
+/// Rows of one read.
+const ROWS_MAX: usize = 250;
+const FIRST_ID: Value<'static> = Value::Id([0; 16]);
+
+/// The bytes of these columns of a row.
+fn lengths(columns: &str) -> String {
+    columns
+        .split(", ")
+        .map(|column| format!("coalesce(octet_length({column}), 0)"))
+        .collect::<Vec<_>>()
+        .join(" + ")
+}
+
+/// The bytes of these columns in all `rows`.
+fn total(columns: &str, rows: &str) -> String {
+    format!("coalesce((SELECT sum({ROW_BYTES} + {}) FROM {rows}), 0)", lengths(columns))
+}
+
+fn task_bytes() -> String {
+    let of_task = |(columns, table)| total(columns, &format!("{table} WHERE task = tasks.id"));
+    let chunks = [("body, key", "chunks"), ("content", "task_channel_chunks")].map(of_task).join(" + ");
+    let others = [
+        ("content", "notes"),
+        ("state", "task_checkpoints"),
+        ("state", "worker_checkpoints"),
+        ("parts", "turn_parts"),
+        ("context", "handoffs"),
+    ];
+    let own = lengths("input, output, error, metadata, claims");
+    format!(
+        "{RECORD_BYTES} + {own} + CASE WHEN has_chunks THEN {chunks} ELSE 0 END + {}",
+        others.map(of_task).join(" + ")
+    )
+}
+
+fn agent_bytes() -> String {
+    format!(
+        "{RECORD_BYTES} + {} + {} + {} + coalesce((SELECT sum(entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
+        lengths("metadata"),
+        total("public_key", "former_public_keys WHERE agent = agents.id"),
+        total("document", "payment_channels WHERE agent_a = agents.id"),
+    )
+}
+
+struct PageQuery {
+    text: String,
+    values: [Value<'static>; 2],
+}
+
+struct Measured {
+    key: Value<'static>,
+    number: u64,
+}
+
+impl PageQuery {
+    async fn run(&self, sql: &Sql<'_>) -> Result<Vec<Measured>, Failure> {
+        sql.many(&self.text, &self.values, |row| {
+            Ok(Measured { key: row.cell()?.to_value(), number: row.take()? })
+        })
+        .await
+    }
+}
+
+/// Rows that are read in the order of an index on `(by, key)`.
+struct Rows<'a> {
+    table: &'a str,
+    by: &'a str,
+    value: Value<'static>,
+    key: &'a str,
+    /// Below every key.
+    first: Value<'static>,
+}
+
+impl Rows<'_> {
+    /// Calls `visit` with each row's key, and the value of the expression `number` for it.
+    async fn each(
+        self,
+        store: &SqlStore,
+        number: &str,
+        mut visit: impl FnMut(&Value<'static>, u64),
+    ) -> StoreResult<()> {
+        let Self { table, by, value, key, first: mut after } = self;
+        let matches = if matches!(value, Value::Null) { "IS NULL AND ?1::uuid IS NULL" } else { "= ?1" };
+        let query = format!(
+            "SELECT {key}, ({number})::bigint FROM {table} WHERE {by} {matches} AND {key} > ?2 ORDER BY {by}, {key} LIMIT {ROWS_MAX}"
+        );
+        loop {
+            let page = PageQuery { text: query.clone(), values: [value.clone(), after] };
+            let rows = store.read(async move |sql| page.run(sql).await).await?;
+            rows.iter().for_each(|row| visit(&row.key, row.number));
+            let Some(Measured { key: last, .. }) = rows.into_iter().nth(ROWS_MAX - 1) else { return Ok(()) };
+            after = last;
+        }
+    }
+
+    async fn sum(self, store: &SqlStore, bytes: &str) -> StoreResult<u64> {
+        let mut sum = 0;
+        Box::pin(self.each(store, bytes, |_, bytes| sum += bytes)).await?;
+        Ok(sum)
+    }
+
+    async fn keys_where(self, store: &SqlStore, condition: &str) -> StoreResult<Vec<Value<'static>>> {
+        let mut keys = Vec::new();
+        let number = format!("CASE WHEN {condition} THEN 1 ELSE 0 END");
+        Box::pin(self.each(store, &number, |key, holds| keys.extend((holds > 0).then(|| key.clone()))))
+            .await?;
+        Ok(keys)
+    }
+}
+
+pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
+    let owned = |table, by| Rows { table, by, value: owner.into(), key: "id", first: FIRST_ID };
+    let mut bytes = owned("tasks", "client_owner").sum(store, &task_bytes()).await?;
+    bytes += owned("agents", "owner").sum(store, &agent_bytes()).await?;
+    let has_sent =
+        "coalesce((SELECT 1 FROM messages WHERE from_agent = agents.id ORDER BY from_agent, seq LIMIT 1),
+        (SELECT 1 FROM negotiations WHERE client = agents.id ORDER BY client, listed_as LIMIT 1)) = 1";
+    for agent in owned("agents", "owner").keys_where(store, has_sent).await? {
+        bytes += sent_by(store, agent).await?;
+    }
+    if owner.is_some() {
+        // A channel's `bytes` and a message's `bytes_end` count from the channel's beginning.
+        let history = format!(
+            "SELECT coalesce(sum((SELECT c.bytes - bytes_end + octet_length(said) + (c.last_seq - seq + 1) * {ROW_BYTES}
+                FROM app_messages WHERE channel = c.id ORDER BY seq LIMIT 1)), 0) FROM app_channels c WHERE app = apps.id"
+        );
+        bytes += owned("apps", "owner").sum(store, &history).await?;
+    }
+    Ok(bytes + Box::pin(instances(store, owner)).await?)
+}
+
+async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
+    let messages =
+        Rows { table: "messages", by: "from_agent", value: agent.clone(), key: "seq", first: Value::Int(0) };
+    let negotiations =
+        Rows { table: "negotiations", by: "client", value: agent, key: "listed_as", first: FIRST_ID };
+    let bytes = messages.sum(store, &format!("{ROW_BYTES} + {}", lengths("payload"))).await?;
+    Ok(bytes + negotiations.sum(store, &format!("{RECORD_BYTES} + {}", lengths("terms, offers"))).await?)
+}
+
+async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
+    let list = format!(
+        "SELECT class FROM hosted_classes c WHERE instances > 0 AND {CLASS_OWNER} IS NOT DISTINCT FROM ?1"
+    );
+    let classes: Vec<String> =
+        store.read(async move |sql| sql.many(&list, &[owner.into()], |row| row.take()).await).await?;
+    let timers = total("body", "hosted_timers t WHERE t.class = i.class AND t.name = i.name");
+    let instance = format!("{ROW_BYTES} + {} + pages * {PAGE_BYTES} + {timers}", lengths("state"));
+    let mut bytes = 0;
+    for class in classes {
+        let rows = Rows {
+            table: "hosted_instances i",
+            by: "class",
+            value: class.into(),
+            key: "name",
+            first: "".into(),
+        };
+        bytes += rows.sum(store, &instance).await?;
+    }
+    Ok(bytes)
+}

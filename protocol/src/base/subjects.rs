@@ -1,0 +1,96 @@
+//! Finds the records that a stored response is about, so that it can be erased with any of them.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::value::RawValue;
+use uuid::Uuid;
+
+use super::ids::TaskId;
+
+/// Fields that hold no records. Any other is searched, so that a new kind of response is erased rather than missed.
+const DOCUMENTS: [&str; 12] = [
+    "meta",
+    "input",
+    "output",
+    "error",
+    "payload",
+    "metadata",
+    "terms",
+    "context",
+    "content",
+    "checkpoint",
+    "parts",
+    "questions",
+];
+const DEPTH_MAX: usize = 6;
+/// More than the largest batch of messages names.
+const IDS_MAX: usize = 4_096;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Subjects {
+    pub ids: BTreeSet<[u8; 16]>,
+    /// The task that a successful request has acted on.
+    pub task: Option<TaskId>,
+}
+
+impl Subjects {
+    #[must_use]
+    pub fn of_body(body: &[u8]) -> Self {
+        let mut subjects = Self::default();
+        subjects.visit(std::str::from_utf8(body).unwrap_or_default(), 0);
+        subjects
+    }
+
+    #[must_use]
+    pub fn of(caller: Option<[u8; 16]>, path: &str, is_success: bool, body: &[u8]) -> Self {
+        let mut subjects = Self::of_body(body);
+        subjects.ids.extend(caller);
+        path.split('/').for_each(|segment| subjects.add(segment));
+        let task = path.split('/').skip_while(|segment| *segment != "tasks").nth(1);
+        Self { task: task.and_then(|id| id.parse().ok()).filter(|_| is_success), ..subjects }
+    }
+
+    fn add(&mut self, text: &str) {
+        self.ids.extend(Uuid::try_parse(text).ok().filter(|id| !id.is_nil()).map(Uuid::into_bytes));
+    }
+
+    fn visit(&mut self, json: &str, depth: usize) {
+        if depth >= DEPTH_MAX || !json.starts_with(['[', '{']) {
+            return;
+        }
+        for item in serde_json::from_str::<Vec<&RawValue>>(json).unwrap_or_default() {
+            self.visit(item.get(), depth + 1);
+        }
+        for (name, value) in
+            serde_json::from_str::<BTreeMap<Cow<'_, str>, &RawValue>>(json).unwrap_or_default()
+        {
+            if self.ids.len() >= IDS_MAX {
+                return;
+            }
+            if name == "id" || name.ends_with("_id") || matches!(&*name, "agent_a" | "agent_b") {
+                self.add(value.get().trim_matches('"'));
+            } else if !DOCUMENTS.contains(&&*name) {
+                self.visit(value.get(), depth + 1);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_are_subjects_and_ids_in_documents_are_not() {
+        let id = |byte| Uuid::from_bytes([byte; 16]).to_string();
+        let task = serde_json::json!({ "id": id(1), "client_agent_id": id(2), "input": { "id": id(3) }, "hiring_id": id(0) });
+        let body =
+            serde_json::json!({ "data": [{ "task": task }], "meta": { "request_id": id(4) } }).to_string();
+        let path = format!("/api/v1/tasks/{}/claim", id(5));
+        let subjects = Subjects::of(Some([6; 16]), &path, true, body.as_bytes());
+        assert_eq!(subjects.ids, BTreeSet::from([1, 2, 5, 6].map(|byte| [byte; 16])));
+        assert_eq!(subjects.task, Some(TaskId::from_bytes([5; 16])));
+        assert_eq!(Subjects::of(None, &path, false, b"\xff").task, None);
+    }
+}

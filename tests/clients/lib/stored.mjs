@@ -1,0 +1,52 @@
+// What a node's store holds, read without the node.
+
+import { execFile } from "node:child_process";
+import { readFile, stat } from "node:fs/promises";
+import path from "node:path";
+import { promisify } from "node:util";
+import { muster, scratch } from "./cli.mjs";
+
+const run = async (command, args) => (await promisify(execFile)(command, args, { maxBuffer: 1 << 28, encoding: "latin1" })).stdout;
+
+/** A value that spans pages is in pieces in the file. */
+const PRINT_VALUES = `
+import sqlite3, sys
+database = sqlite3.connect(sys.argv[1])
+database.text_factory = bytes
+for (table,) in database.execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall():
+    for row in database.execute("SELECT * FROM " + table.decode()):
+        sys.stdout.buffer.write(b" ".join([table] + [value for value in row if isinstance(value, bytes)]) + b"\\n")`;
+
+const PRINT_ROWS = `
+import sqlite3, sys
+with sqlite3.connect(sys.argv[1], timeout=30) as database:
+    for row in database.execute(sys.argv[2]): print(*row, sep="|")`;
+
+export const urlOf = (server) => server.launch.env.MUSTER_STORE_URL;
+const fileOf = (server) => path.join(server.dataDir, "muster.db");
+
+export async function pgDump(url) {
+  return (await run("pg_dump", ["--data-only", url])).replace(/\\\\x([0-9a-f]+)/g, (_, hex) => Buffer.from(hex, "hex").toString("latin1"));
+}
+
+/** The text of a `pg_dump`, or of a backup both as it is and decoded. */
+export async function dump(server) {
+  if (urlOf(server)) return pgDump(urlOf(server));
+  const folder = await scratch();
+  try {
+    const { code, stderr } = await muster(["backup", folder.file("backup"), "--data-dir", server.dataDir]);
+    if (code !== 0) throw new Error(stderr);
+    return (await run("python3", ["-c", PRINT_VALUES, folder.file("backup")])) + (await readFile(folder.file("backup"), "latin1"));
+  } finally {
+    await folder.remove();
+  }
+}
+
+export async function query(server, sql) {
+  const rows = urlOf(server) ? run("psql", ["--no-psqlrc", "-Atc", sql, urlOf(server)]) : run("python3", ["-c", PRINT_ROWS, fileOf(server), sql]);
+  return (await rows).trim();
+}
+
+export async function storeBytes(server) {
+  return urlOf(server) ? Number(await query(server, "SELECT pg_database_size(current_database())")) : (await stat(fileOf(server))).size;
+}
