@@ -84,7 +84,7 @@ pub struct ExpiredTasks {
 
 #[async_trait]
 pub trait ErasureStore: Send + Sync + 'static {
-    /// Deletes up to `limit` tasks, but no turns. `None` if none follows the cursor.
+    /// Deletes a batch of tasks, but no turns. PostgreSQL may pass a small `limit`. `None` if none follows the cursor.
     async fn expire_tasks(
         &self,
         ended_before: Timestamp,

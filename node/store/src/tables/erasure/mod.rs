@@ -22,6 +22,8 @@ use crate::{Database, SqlStore};
 
 /// Rows that one transaction changes.
 const ROWS_MAX: usize = 200;
+/// On PostgreSQL no other write waits for a batch of retention, and each of its statements is a round trip.
+const POSTGRES_TASKS_MIN: usize = 256;
 
 #[async_trait]
 impl ErasureStore for SqlStore {
@@ -31,6 +33,11 @@ impl ErasureStore for SqlStore {
         after: ExpiryCursor,
         limit: usize,
     ) -> StoreResult<Option<ExpiredTasks>> {
+        let limit = if matches!(self.database, Database::Postgres(_)) {
+            limit.max(POSTGRES_TASKS_MIN)
+        } else {
+            limit
+        };
         let found = self.read(async move |sql| tasks::expired(sql, ended_before, after, limit).await).await?;
         let Some((last, _)) = found.last().copied() else { return Ok(None) };
         let due: Vec<TaskId> =
