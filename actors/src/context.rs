@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limits::Limits;
+use tokio::sync::broadcast;
 
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
@@ -12,6 +13,8 @@ use crate::ports::environment::Environment;
 use crate::ports::store::Store;
 use crate::pubsub::PubSub;
 use crate::quotas::Quotas;
+
+const ERASED_BATCHES_MAX: usize = 256;
 
 pub struct Context {
     /// Private to this crate, so that request handlers have to go through a service.
@@ -22,6 +25,8 @@ pub struct Context {
     pub metrics: Arc<Metrics>,
     pub pubsub: Arc<PubSub>,
     pub quotas: Arc<Quotas>,
+    /// The ids of tasks and agents that any node has erased, for buffers that may hold their content.
+    pub erased: broadcast::Sender<Vec<[u8; 16]>>,
     /// Stays true, since an older node cannot start on a newer store.
     is_upgraded: AtomicBool,
 }
@@ -47,6 +52,7 @@ impl Context {
             limits,
             metrics,
             pubsub,
+            erased: broadcast::Sender::new(ERASED_BATCHES_MAX),
             is_upgraded: AtomicBool::new(false),
         })
     }

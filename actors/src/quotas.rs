@@ -20,6 +20,8 @@ use crate::runtime::cache::Cache;
 use crate::runtime::pacing::Pacer;
 
 const OWNERS_MAX: usize = 65_536;
+/// Running work may pass a quota by as much again, or by this if that is more.
+const EXCESS_BYTES_MIN: u64 = 8 * 1024 * 1024;
 /// How long a node relies on the sum that it has read.
 const FRESH_MS: u64 = 1_000;
 /// How long a request waits for a read or a count, before the estimate decides.
@@ -38,6 +40,8 @@ struct Known {
     bytes: u64,
     fresh_until_ms: u64,
     next_count_ms: u64,
+    /// Whether this node's last count reached the quota, and nothing was deleted since.
+    is_counted_full: bool,
     /// Held while it is read or counted for a request.
     refreshing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -81,7 +85,7 @@ impl Quotas {
     /// Has an owner counted again, because rows were deleted or have changed hands.
     pub fn changed(&self, owner: QuotaOwner) {
         self.add(owner, 0);
-        self.known.with(&owner, |known| known.next_count_ms = 0);
+        self.known.with(&owner, |known| (known.next_count_ms, known.is_counted_full) = (0, false));
     }
 
     /// Notes the bytes of new work, or refuses it if the owner is at the quota.
@@ -96,21 +100,36 @@ impl Quotas {
         self.admit_by_estimate(owner, bytes)
     }
 
-    /// Like [`Self::admit`], for a caller that cannot wait for a read or a count.
+    /// Like [`Self::admit`], for a caller that cannot wait for a count, and is therefore admitted until one has ended.
     pub fn admit_at_once(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if self.needs_refresh(owner)
             && let Ok(turn) = self.known.upsert(owner, |known| known.refreshing.clone()).try_lock_owned()
         {
             self.spawn_refresh(owner, turn);
         }
+        if self.known.with(&owner, |known| known.is_counted_full) != Some(true) {
+            self.add(owner, bytes);
+            return Ok(());
+        }
         self.admit_by_estimate(owner, bytes)
+    }
+
+    /// For what running work adds in order to finish. That may pass the quota, but not without end.
+    pub async fn admit_running(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
+        let Err(refusal) = self.admit(owner, bytes).await else { return Ok(()) };
+        let quota = self.of(owner).map_or(0, |limit| limit.value);
+        if self.estimate(owner).saturating_sub(quota) >= quota.max(EXCESS_BYTES_MIN) {
+            return Err(refusal);
+        }
+        self.add(owner, bytes);
+        Ok(())
     }
 
     fn admit_by_estimate(&self, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if let Some(limit) = self.reached(owner) {
             let message = match owner {
                 Some(_) => {
-                    "this user's data has reached its quota; delete ended tasks or conversations to make room"
+                    "this user's data has reached its quota; delete some, such as ended tasks, or have the operator raise it"
                 }
                 None => {
                     "the data of agents without an owner has reached its shared quota; delete ended tasks, or let a user own the agent"
@@ -124,10 +143,12 @@ impl Quotas {
 
     /// The owner's quota, if the estimate has reached it.
     fn reached(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
-        let limit = self.of(owner)?;
+        self.of(owner).filter(|limit| self.estimate(owner) >= limit.value)
+    }
+
+    fn estimate(&self, owner: QuotaOwner) -> u64 {
         let stored = self.known.with(&owner, |known| known.bytes).unwrap_or(0);
-        let added = self.added.lock().get(&owner).copied().unwrap_or(0);
-        (stored + added >= limit.value).then_some(limit)
+        stored + self.added.lock().get(&owner).copied().unwrap_or(0)
     }
 
     fn has_passed(&self, owner: QuotaOwner, time_ms: fn(&mut Known) -> u64) -> bool {
@@ -194,6 +215,8 @@ impl Quotas {
         let took_ms = ended_ms - began_ms + 1;
         let at = self.environment.now();
         let after = |least_ms: u64| at.plus_ms(least_ms.max(took_ms * PAUSE_PER_COUNT).cast_signed());
+        let is_full =
+            self.of(owner).is_some_and(|limit| bytes.as_ref().is_ok_and(|bytes| *bytes >= limit.value));
         let saved = async {
             let count = Count {
                 before,
@@ -207,6 +230,7 @@ impl Quotas {
         };
         let saved = saved.await;
         self.known.with(&owner, |known| {
+            known.is_counted_full = is_full;
             known.next_count_ms = self.environment.monotonic_ms() + took_ms * PAUSE_PER_COUNT_AT_QUOTA
         });
         saved

@@ -162,12 +162,21 @@ impl Teams {
         for member in &team.members {
             self.check_member(owner, *member).await?;
         }
+        self.admit(owner, 0).await?;
         let limit = limit!(rules.context.limits, teams_per_agent_max);
         rules.context.store.create_team(team.clone(), limit.value).await.map_err(|error| error.at(limit))?;
         for member in &team.members {
             self.tell_joined(&team, *member);
         }
         Ok(team)
+    }
+
+    /// A team and its entries count against the quota of the agent that made it.
+    async fn admit(&self, owner: AgentId, content_bytes: usize) -> Result<(), Refusal> {
+        self.context
+            .quotas
+            .admit(self.context.store.agent(owner).await?.owner, RECORD_BYTES + content_bytes)
+            .await
     }
 
     async fn check_member(&self, owner: AgentId, agent: AgentId) -> Result<(), Refusal> {
@@ -254,9 +263,14 @@ impl Teams {
                 return Err(Refusal::field(ErrorCode::NotFound, "escalation_id", message));
             }
         }
-        if !matches!(action, Action::Resolve(_) | Action::Cast(..)) {
-            let owner = self.context.store.agent(self.of_member(id, by).await?.owner).await?.owner;
-            self.context.quotas.admit(owner, RECORD_BYTES).await?;
+        let content_bytes = match &action {
+            Action::Say(content) => Some(content.as_bytes().len()),
+            Action::AddKnowledge(request) => Some(request.content.as_bytes().len()),
+            Action::OpenVote(..) | Action::Escalate(_) => Some(0),
+            Action::Cast(..) | Action::Resolve(_) => None,
+        };
+        if let Some(bytes) = content_bytes {
+            self.admit(self.of_member(id, by).await?.owner, bytes).await?;
         }
         let escalated = match &action {
             Action::Escalate(request) => Some((request.reason.clone(), request.severity)),

@@ -7,6 +7,7 @@ import { Canaries, Requests, WEBHOOKS_HERE, plantTask, plantTurn, plantUser } fr
 import { muster } from "./lib/cli.mjs";
 import { Chat, act, appFor, delegate, idsOf, shout } from "./lib/conversations.mjs";
 import { becomes } from "./lib/hosted-world.mjs";
+import { Session, eventsIn } from "./lib/mcp.mjs";
 import { assertSound, credit, money, openChannel } from "./lib/money.mjs";
 import { onQueues } from "./lib/queues.mjs";
 import { assertRefused, restAt } from "./lib/rest.mjs";
@@ -30,7 +31,7 @@ describe("erasure", () => {
     const line = await fleet.line(fleet.client);
     const { entries } = await ok("GET", "/admin/ledger/audit", operator());
 
-    assert.deepEqual(await ok("DELETE", `/admin/users/${fleet.owner.id}`, operator()), { removed: true });
+    assert.deepEqual(await ok("DELETE", `/admin/users/${fleet.owner.id}`, operator()), { removed: true, tasks_deleted: 10 });
     assert.deepEqual(await stored(canaries), []);
     assert.deepEqual(canaries.foundIn(await requests.repeat()), []);
     assert.deepEqual(await stored(other.canaries), other.canaries.kinds);
@@ -38,7 +39,7 @@ describe("erasure", () => {
     await assertSound(server);
     assert.equal((await ok("GET", "/admin/ledger/audit", operator())).entries, entries + 1, "and the refund of the partner's hiring");
     assert.deepEqual((await money(server, partner)).map(Number), [11, 0]);
-    assert.deepEqual((await ok("GET", "/teams", partner)).map(({ name }) => name), ["The partner's"]);
+    assert.deepEqual((await ok("GET", "/teams", partner)).map(({ name }) => name), ["The partner's", "The partner's"]);
     assertRefused(await ask("DELETE", `/admin/users/${fleet.owner.id}`, operator()), 404, "NOT_FOUND");
     assert.doesNotMatch(server.logs, /ERROR/);
   });
@@ -126,6 +127,43 @@ describe("erasure", () => {
     assert.deepEqual((await money(server, fleet.client)).map(Number), [5, 0]);
     const successor = await fleet.worker({ agent: await fleet.agent({ more: { did: worker.agent.did } }) });
     assert.equal((await successor.next()).task.id, claimed.id);
+  });
+
+  test("the children that a worker made stay with another client's task", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker({ slots: 2 });
+    await fleet.give({ external_client: "42" });
+    const claim = await worker.next();
+    const child = await delegate(worker, claim);
+    await act(worker, "complete", await worker.next(), { output: "kept" });
+    await act(worker, "release", claim, { sleep_ms: 3_600_000 });
+    assert.equal((await ok("DELETE", "/external-clients/42", worker.agent)).tasks_deleted, 0);
+    await ok("DELETE", `/agents/${worker.agent.id}`, fleet.owner);
+    assert.equal((await fleet.show(child)).output, "kept");
+    assert.equal((await ok("DELETE", "/external-clients/42", fleet.client)).tasks_deleted, 2);
+  });
+
+  test("an app whose agent is deleted takes no more end users, and can be changed", async () => {
+    const fleet = await world.fleet();
+    const app = await appFor(fleet);
+    await ok("DELETE", `/agents/${fleet.client.id}`, fleet.owner);
+    assert.equal((await new Chat(fleet, "chat", app.user("ada")).trySend("Hello")).status, 401);
+    await app.owned("PATCH", "", { name: "Renamed" });
+  });
+
+  test("an MCP client that resumes does not get an erased task again", async () => {
+    const fleet = await world.fleet();
+    const task = await fleet.ok(fleet.client, `POST /${(await fleet.give({ input: "secret" })).id}/cancel`);
+    const session = await Session.open(world.server, fleet.client);
+    const [before, answer] = eventsIn((await session.call("get_task", { task_id: task.id })).text);
+    const resumed = async () => {
+      const stream = await session.listen({ "last-event-id": before.id });
+      await until("the event", () => eventsIn(stream.text).some(({ id }) => id === answer.id)).finally(() => stream.close());
+      return stream.text.includes("secret");
+    };
+    assert.equal(await resumed(), true);
+    await ok("DELETE", `/tasks/${task.id}`, fleet.client);
+    await becomes(resumed, false);
   });
 
   test("money is named in the refusal, which changes nothing", async () => {

@@ -58,11 +58,41 @@ describe("at a quota", () => {
     assert.equal(await refusal(fleet), undefined);
   });
 
+  test("a repeat finds the work that filled it, and children have a ceiling", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker();
+    const submit = () => fleet.give({ key: "once" });
+    const send = () => new Chat(fleet).send(HALF + HALF, { key: "once" });
+    const ids = [(await submit()).id, (await send()).id];
+    assert.deepEqual([(await submit()).id, (await send()).id, await refusal(fleet)], [...ids, "QUOTA_EXCEEDED"]);
+    const child = { capability: "large", parent_task_id: (await worker.next()).task.id, input: "x".repeat(4_500_000) };
+    for (const code of [undefined, undefined, "QUOTA_EXCEEDED"]) assert.equal(await fleet.refusal(worker.agent, "POST", child), code);
+  });
+
+  test("history that was trimmed does not count", async () => {
+    const app = await App.make(world.server);
+    await app.namespace("kept", { history_messages: 2 });
+    for (let n = 0; n < 30; n += 1) assert.equal((await app.call("POST", "/channels/kept/publish", { data: "x".repeat(20_000) })).status, 200);
+  });
+
   const TENTH = HALF.slice(0, QUOTA / 10);
   for (const [kind, prepare] of Object.entries({
     chunks: async ({ node, client }, other) => {
       const task = await node.task(client, other);
       return () => node.emit(task, other, TENTH);
+    },
+    "the chunks of task channels": async (fleet, other) => {
+      const line = await fleet.line(fleet.client, { topic: `task:${(await fleet.node.task(fleet.client, other)).id}` });
+      let seq = 0;
+      return () => line.push("input_stream", { chunk: TENTH, seq: (seq += 1) });
+    },
+    "the messages of groups": async ({ node, owner }) => {
+      const app = await App.make(node, { owner });
+      await app.namespace("jobs", { groups: true });
+      const member = await app.peer("member");
+      await member.join("jobs", { group: "crew", slots: 1 });
+      await member.close();
+      return () => app.call("POST", "/channels/jobs/publish", { data: TENTH });
     },
     messages: async ({ client }, other) => () => ask("POST", "/messages", client, { to_agent_id: other.id, type: "note", payload: { TENTH } }),
     "the messages of channels": async ({ node, owner }) => {
@@ -81,7 +111,7 @@ describe("at a quota", () => {
       await world.server.kill();
       await world.server.startAgain();
       assert.equal(await refusal(fleet), "QUOTA_EXCEEDED");
-      if (kind !== "chunks") assert.equal((await store()).status, 409);
+      if (!kind.includes("chunks")) assert.equal((await store()).status, 409);
     });
   }
 

@@ -2,14 +2,15 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
-import { Canaries, Requests, plantTask } from "./lib/canaries.mjs";
+import { Canaries, Requests, WEBHOOKS_HERE, plantTask } from "./lib/canaries.mjs";
 import { Chat, DAY_MS, act, delegate, shout, textOf } from "./lib/conversations.mjs";
 import { becomes } from "./lib/hosted-world.mjs";
 import { assertSound, credit } from "./lib/money.mjs";
 import { onQueues } from "./lib/queues.mjs";
+import { freePort } from "./lib/server.mjs";
 import { query, storeBytes, urlOf } from "./lib/stored.mjs";
+import { HOUR_MS } from "./lib/time.mjs";
 
-const HOUR_MS = DAY_MS / 24;
 const statuses = (fleet, tasks) => Promise.all(tasks.map(async ({ id }) => (await fleet.ask(fleet.owner, `GET /${id}`)).status));
 
 describe("without a retention", () => {
@@ -24,7 +25,7 @@ describe("without a retention", () => {
 });
 
 describe("with a retention of an hour", () => {
-  const world = onQueues([`tasks.retention_ms=${HOUR_MS}`]);
+  const world = onQueues([`tasks.retention_ms=${HOUR_MS}`, WEBHOOKS_HERE]);
   const later = (hours) => world.server.advanceClock(hours * HOUR_MS, { purge: true });
 
   test("an ended task goes with all its rows, and the store opens again after a kill", async () => {
@@ -73,6 +74,18 @@ describe("with a retention of an hour", () => {
     await chat.ok("DELETE");
     await later(2);
     await becomes(() => statuses(fleet, [turn, parent, child]), [404, 404, 404]);
+  });
+
+  test("a task stays for its webhooks, and its stored responses go with it", async () => {
+    const fleet = await world.fleet();
+    const [canaries, requests] = [new Canaries(), new Requests(world.server)];
+    const webhook = await requests.ok(fleet.client, "POST /webhooks", { url: `http://127.0.0.1:${await freePort()}` });
+    const task = await plantTask(fleet, await fleet.agent(), canaries.word, requests);
+    await later(1.1);
+    assert.deepEqual(await statuses(fleet, [task]), [200]);
+    await requests.ok(fleet.client, `DELETE /webhooks/${webhook.id}`);
+    await later(0);
+    await becomes(async () => canaries.foundIn(await requests.repeat()), []);
   });
 
   test("the embedded store shrinks while its node runs", async (t) => {

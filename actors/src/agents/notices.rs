@@ -27,6 +27,9 @@ use crate::streams::Streams;
 /// Notices of other nodes that may wait for the store. One that does not fit is dropped with an error in the log.
 const NOTICES_MAX: usize = 65_536;
 
+/// The reason with which an erased agent's connections end.
+const DELETED: &str = "agent deleted";
+
 pub struct Notices {
     context: Arc<Context>,
     connections: Arc<Connections>,
@@ -161,7 +164,7 @@ impl Notices {
 
     /// Has every node forget an agent's cached record.
     pub(crate) fn deleted(&self, agent: AgentId) {
-        let notice = Notice::AgentEnded { agent, reason: "agent deleted".into() };
+        let notice = Notice::AgentEnded { agent, reason: DELETED.into() };
         self.tell(notice.clone());
         self.receive(notice);
     }
@@ -225,6 +228,9 @@ impl Notices {
             }
             Notice::AgentEnded { agent, reason } => {
                 self.connections.end_agent(agent, &reason);
+                if reason == DELETED {
+                    let _unheard = self.context.erased.send(vec![*agent.as_bytes()]);
+                }
             }
             Notice::Claimed { agent, owner } => self.streams.owned(agent, owner),
             Notice::TaskStalled { task, since } => self.streams.stalled(task, since),
@@ -275,7 +281,7 @@ impl Notices {
                 Ok(())
             }
             Err(StoreError::NotFound) => {
-                self.connections.end_agent(agent, "agent deleted");
+                self.connections.end_agent(agent, DELETED);
                 Ok(())
             }
             Err(error) => Err(error.into()),

@@ -8,15 +8,16 @@ use futures_util::future::join_all;
 use muster_protocol::agents::capability::folded;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::analytics::Interval;
 use muster_protocol::tasks::lifecycle::event::Act;
 use muster_protocol::tasks::task::Task;
-use muster_protocol::wire::topic::team_member_topic;
+use muster_protocol::wire::topic::{event, team_member_topic, team_topic};
 use smol_str::SmolStr;
 
-use super::Erasure;
-use super::tasks::unless_gone;
+use super::tasks::{Erased, unless_gone};
+use super::{Erasure, blocked};
 use crate::ports::store::erasure::{AccountId, Subject, TaskSelection};
 use crate::ports::store::figures::Query;
 use crate::ports::store::{PageRequest, StoreResult};
@@ -29,7 +30,7 @@ const ROWS_MAX: usize = 500;
 const NOTICED_WITHIN: Duration = Duration::from_millis(1_500);
 
 impl Erasure {
-    pub(super) async fn erase_accounts(&self, subject: &Subject) -> Result<(), Refusal> {
+    pub(super) async fn erase_accounts(&self, subject: &Subject, erased: &mut Erased) -> Result<(), Refusal> {
         let store = &self.core.store;
         let all = store.accounts_of(subject.clone()).await?;
         let mut owner = None;
@@ -40,10 +41,9 @@ impl Erasure {
             });
             unless_gone(notified)?;
         }
-        let mut capabilities = BTreeSet::new();
         for accounts in all.chunks(ACCOUNTS_MAX) {
             self.end_open_tasks(accounts).await?;
-            capabilities.append(&mut self.erase_tasks(TaskSelection::OfClients(accounts.to_vec())).await?);
+            self.erase_tasks(TaskSelection::OfClients(accounts.to_vec()), erased).await?;
         }
         if !self.core.cluster.is_alone() {
             tokio::time::sleep(NOTICED_WITHIN).await;
@@ -61,8 +61,11 @@ impl Erasure {
             .into_iter()
             .try_for_each(unless_gone)?;
         for accounts in all.chunks(ACCOUNTS_MAX) {
-            self.erase_figures(accounts, std::mem::take(&mut capabilities)).await?;
-            store.delete_accounts(accounts.to_vec()).await??;
+            self.erase_figures(accounts, std::mem::take(&mut erased.capabilities)).await?;
+            store
+                .delete_accounts(accounts.to_vec())
+                .await?
+                .map_err(|money| blocked("its content is erased, but money has arrived meanwhile", &money))?;
             accounts.iter().for_each(|id| self.core.notices.deleted(AgentId::from_bytes(*id)));
         }
         self.core.quotas.changed(owner);
@@ -117,6 +120,8 @@ impl Erasure {
                 break;
             }
             for (team, member) in removed {
+                let payload = Json::of(&serde_json::json!({ "agent_id": member }));
+                self.core.pubsub.publish(&team_topic(team), event::MEMBER_REMOVED, payload);
                 self.core.pubsub.dismiss(&team_member_topic(team, member));
                 self.core.tasks.queues.hints.agent_changed(member);
             }

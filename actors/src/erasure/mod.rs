@@ -17,6 +17,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use self::tasks::Erased;
 use crate::hosted::Hosted;
 use crate::ports::store::StoreResult;
 use crate::ports::store::erasure::{Subject, TaskSelection, Unsettled};
@@ -29,7 +30,7 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 /// Erasures that a node works on at once.
 const RUNNING_MAX: usize = 8;
 
-type Running = Shared<BoxFuture<'static, Result<(), Refusal>>>;
+type Running = Shared<BoxFuture<'static, Result<usize, Refusal>>>;
 
 pub struct Erasure {
     core: Arc<Core>,
@@ -43,23 +44,17 @@ pub struct Erasure {
     clearings_done: tokio::sync::Mutex<(u64, Pacer)>,
 }
 
-impl From<Unsettled> for Refusal {
-    fn from(Unsettled { balances, escrow, payment_channels }: Unsettled) -> Self {
-        let steps: Vec<String> =
-            (escrow.iter().map(|(task, amount)| format!("end task {task}, which holds {amount} in escrow")))
-                .chain(payment_channels.iter().map(|channel| format!("close payment channel {channel}")))
-                .chain(balances.iter().map(|(account, amount)| {
-                    format!("pay out or transfer the balance of {amount} of {account}")
-                }))
-                .collect();
-        Self::saying(
-            ErrorCode::ErasureBlocked,
-            format!("money has to be settled first: {}", steps.join("; ")),
-        )
-        .with("balances", &balances)
-        .with("escrow", &escrow)
-        .with("payment_channels", &payment_channels)
-    }
+fn blocked(reason: &str, Unsettled { balances, escrow, payment_channels }: &Unsettled) -> Refusal {
+    let mut steps = Vec::new();
+    steps.extend(
+        escrow.iter().map(|(task, amount)| format!("end task {task}, which holds {amount} in escrow")),
+    );
+    steps.extend(payment_channels.iter().map(|channel| format!("close payment channel {channel}")));
+    steps.extend(balances.iter().map(|(id, amount)| format!("debit or transfer the {amount} that {id} has")));
+    Refusal::saying(ErrorCode::ErasureBlocked, format!("{reason}: {}", steps.join("; ")))
+        .with("balances", balances)
+        .with("escrow", escrow)
+        .with("payment_channels", payment_channels)
 }
 
 impl Erasure {
@@ -75,14 +70,13 @@ impl Erasure {
         })
     }
 
-    /// Returns whether it is done. If not, it goes on.
-    pub async fn erase(self: &Arc<Self>, subject: Subject) -> Result<bool, Refusal> {
+    /// Returns how many tasks were deleted, or `None` if it takes long and goes on.
+    pub async fn erase(self: &Arc<Self>, subject: Subject) -> Result<Option<usize>, Refusal> {
         self.core.require_upgraded().await?;
-        let revoked = self.core.store.begin_erasure(subject.clone(), self.core.environment.now()).await??;
+        let begun = self.core.store.begin_erasure(subject.clone(), self.core.environment.now()).await?;
+        let revoked = begun.map_err(|money| blocked("money has to be settled first", &money))?;
         self.core.notices.credentials_ended(&revoked, "account deleted");
-        tokio::time::timeout(WAIT_MAX, self.start(subject))
-            .await
-            .map_or(Ok(false), |done| done.map(|()| true))
+        tokio::time::timeout(WAIT_MAX, self.start(subject)).await.ok().transpose()
     }
 
     /// Finishes the erasures that a failure or a node's end has cut short.
@@ -91,7 +85,7 @@ impl Erasure {
         futures_util::future::join_all(pending.into_iter().map(|subject| self.start(subject)))
             .await
             .into_iter()
-            .collect()
+            .try_for_each(|done| done.map(drop))
     }
 
     fn start(self: &Arc<Self>, subject: Subject) -> Running {
@@ -110,17 +104,21 @@ impl Erasure {
         started.clone()
     }
 
-    async fn run(&self, subject: &Subject) -> Result<(), Refusal> {
+    async fn run(&self, subject: &Subject) -> Result<usize, Refusal> {
         let _turn = self.turns.acquire().await;
         self.core.store.index_responses().await?;
+        let mut erased = Erased::default();
         match subject {
             Subject::EndUser(client, name) => {
-                _ = self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone())).await?
+                self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone()), &mut erased).await?
             }
-            Subject::User(_) | Subject::Agent(_) => Box::pin(self.erase_accounts(subject)).await?,
+            Subject::User(_) | Subject::Agent(_) => {
+                Box::pin(self.erase_accounts(subject, &mut erased)).await?
+            }
         }
         self.core.store.end_erasure(subject.clone()).await?;
-        Ok(self.clear_journals().await?)
+        self.clear_journals().await?;
+        Ok(erased.tasks)
     }
 
     /// Callers share one clearing, because each holds up the store's writes.

@@ -15,6 +15,14 @@ use crate::runtime::pacing::Pacer;
 /// More names than the figures keep.
 const CAPABILITIES_MAX: usize = 100_000;
 
+/// What an erasure has deleted so far.
+#[derive(Default)]
+pub(super) struct Erased {
+    pub tasks: usize,
+    /// Those that the tasks named.
+    pub capabilities: BTreeSet<SmolStr>,
+}
+
 fn require_none(open: &[TaskId]) -> Result<(), Refusal> {
     if open.is_empty() {
         return Ok(());
@@ -44,20 +52,24 @@ impl Erasure {
             require_none(&self.core.conversations.remove_turn(conversation, task.id).await?)?;
         }
         self.core.store.index_responses().await?;
-        self.erase_tasks(TaskSelection::One(task.id)).await?;
+        self.erase_tasks(TaskSelection::One(task.id), &mut Erased::default()).await?;
         Ok(self.clear_journals().await?)
     }
 
-    /// Cancels those that are open. Returns the capabilities that the tasks named.
-    pub(super) async fn erase_tasks(&self, selection: TaskSelection) -> Result<BTreeSet<SmolStr>, Refusal> {
-        let mut capabilities = BTreeSet::new();
+    /// Cancels those that are open.
+    pub(super) async fn erase_tasks(
+        &self,
+        selection: TaskSelection,
+        erased: &mut Erased,
+    ) -> Result<(), Refusal> {
         let mut pacer = Pacer::default();
         while let Some(batch) = pacer.run(self.core.store.erase_tasks(selection.clone())).await? {
             match batch {
                 TaskBatch::Deleted(deleted) => {
                     self.core.tasks.notify_deleted(&deleted);
-                    let room = CAPABILITIES_MAX - capabilities.len();
-                    capabilities.extend(deleted.into_iter().map(|task| task.capability).take(room));
+                    erased.tasks += deleted.len();
+                    let room = CAPABILITIES_MAX - erased.capabilities.len();
+                    erased.capabilities.extend(deleted.into_iter().map(|task| task.capability).take(room));
                 }
                 TaskBatch::Open(open) => {
                     let cancelled =
@@ -68,7 +80,7 @@ impl Erasure {
                 TaskBatch::InConversation(id) => unless_gone(self.core.conversations.delete(id).await)?,
             }
         }
-        Ok(capabilities)
+        Ok(())
     }
 
     pub(super) async fn cancel(&self, task: TaskId, reason: &str) -> Result<(), Refusal> {

@@ -101,6 +101,7 @@ impl Interventions {
             question.ask(from, InterventionId::new(now, self.context.environment.id_entropy()), now)?;
         let meter = self.meters.of(app);
         let reservation = meter.check().map(|()| meter.reserve())?;
+        meter.admit(&self.context.quotas, Json::of(&asked).as_bytes().len())?;
         let stored = self.context.store.ask(app, asked.clone(), key, OPEN_MAX).await.map_err(problem)?;
         if stored.id == asked.id {
             reservation.charge();

@@ -103,9 +103,10 @@ impl Publisher {
         let encoded = message.encode(None);
         let copies =
             if groups { self.queues.groups.copies(app, channel, || encoded.clone())? } else { Vec::new() };
+        if let rows @ 1.. = copies.len() + usize::from(history.is_some()) {
+            meter.admit(&self.quotas, rows * (ROW_BYTES + encoded.as_bytes().len()))?;
+        }
         if let Some(retention) = history {
-            let bytes = ROW_BYTES + encoded.as_bytes().len();
-            self.quotas.admit_at_once(meter.owner.get().copied(), bytes).or(Err(Problem::QuotaExceeded))?;
             let answer = later();
             let now = self.environment.now();
             let publication = Publication {

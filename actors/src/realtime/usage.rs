@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use muster_protocol::base::ids::{AppId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
@@ -17,6 +17,7 @@ use super::peer::Peer;
 use crate::connections::{Connections, Place};
 use crate::context::Context;
 use crate::ports::store::{AppUsage, StoreResult};
+use crate::quotas::Quotas;
 
 /// Optional features enabled by a channel's namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +34,7 @@ struct Namespaces(u64, Vec<Namespace>);
 /// An app's usage counters and cached settings.
 #[derive(Default)]
 pub struct Meter {
-    pub(super) owner: std::sync::OnceLock<UserId>,
+    owner: OnceLock<UserId>,
     /// Messages not yet recorded in the store.
     unwritten: AtomicU64,
     /// Messages that were accepted, but may still fail.
@@ -112,6 +113,11 @@ impl Meter {
             .sum::<u64>();
         let is_over = sent >= self.messages_max.load(Ordering::Relaxed);
         if is_over { Err(Problem::OverMessageQuota) } else { Ok(()) }
+    }
+
+    /// Counts bytes that are about to be stored against the quota of the app's owner.
+    pub(super) fn admit(&self, quotas: &Arc<Quotas>, bytes: usize) -> Result<(), Problem> {
+        quotas.admit_at_once(self.owner.get().copied(), bytes).or(Err(Problem::QuotaExceeded))
     }
 
     /// For a message whose outcome is known only later. Call `check` first.

@@ -3,6 +3,7 @@
 use muster_protocol::agents::agent::{Agent, require_capabilities};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::idempotency::KEPT_MS;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::money::ledger::Account;
 use muster_protocol::tasks::escrow::Payment;
@@ -12,14 +13,20 @@ use super::Tasks;
 use crate::agents::counterpart::{Acquaintance, counterpart};
 use crate::ports::store::usage::RECORD_BYTES;
 
-pub(super) fn stored_bytes(task: &Task) -> usize {
-    RECORD_BYTES + task.input_bytes()
-}
-
 impl Tasks {
     /// Counts a new task against the quota of its client's owner.
     pub(super) async fn admit(&self, task: &Task) -> Result<(), Refusal> {
-        self.context.quotas.admit(task.client_owner, stored_bytes(task)).await
+        let bytes = RECORD_BYTES + task.input_bytes();
+        if task.parent().is_some() {
+            return self.context.quotas.admit_running(task.client_owner, bytes).await;
+        }
+        let Err(refusal) = self.context.quotas.admit(task.client_owner, bytes).await else { return Ok(()) };
+        // A repeat stores nothing, and its client has to learn that the task exists.
+        let Some(request) = task.payment.request else { return Err(refusal) };
+        match self.context.store.task_of_request(request).await {
+            Ok(earlier) if task.created_at.ms_since(earlier.created_at) <= KEPT_MS => Ok(()),
+            _ => Err(refusal),
+        }
     }
 
     /// Loads the provider and checks that this client may give it tasks.

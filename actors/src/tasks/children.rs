@@ -75,6 +75,7 @@ impl Tasks {
         let child = self
             .build(worker, request, key, Some(Links { conversation, ancestors, ..Links::default() }))
             .await?;
+        self.admit(&child).await?;
         let batch = Batch {
             events: vec![(parent.id, Event::AddChild { child: child.id, by: worker.id })],
             new_jobs: vec![Job::new_task(Arc::new(child.clone()))],

@@ -40,7 +40,6 @@ use muster_protocol::tasks::task::{Ending, Task, TaskRequest, TaskStatus};
 use muster_protocol::wire::topic::{agent_topic, event};
 use serde_json::json;
 
-use self::admission::stored_bytes;
 use self::news::News;
 use self::queues::Queues;
 use crate::agents::notices::Notices;
@@ -107,24 +106,18 @@ impl Tasks {
         let mut terms = QueueRecord::requested(&request, client.owner, now)?;
         let mut task = Task { payment, ..self.new_task(client, request, now) };
         provider.iter().try_for_each(|provider| self.require_price(provider, &task))?;
-        let is_child = links.as_ref().is_some_and(|links| links.parent().is_some());
         if let Some(links) = links {
             terms.get_or_insert_with(|| QueueRecord::named(task.provider, now, None)).links = links;
         }
         if let Some(terms) = terms {
             self.set_terms(&mut task, terms).await?;
         }
-        // A child is part of work that runs, which may finish.
-        if is_child {
-            self.context.quotas.add(task.client_owner, stored_bytes(&task))
-        } else {
-            self.admit(&task).await?
-        }
         Ok(task)
     }
 
     /// Stores and announces a new task. Returns it as it was created, even if a worker has claimed it since.
     async fn submit(self: &Arc<Self>, task: Task) -> Result<Task, Refusal> {
+        self.admit(&task).await?;
         let task = Arc::new(task);
         let notify = {
             let tasks = self.clone();

@@ -92,7 +92,6 @@ impl Tasks {
         };
         named.iter().try_for_each(|named| self.require_price(named, &task))?;
         self.set_terms(&mut task, terms).await?;
-        self.admit(&task).await?;
         self.submit(task).await
     }
 

@@ -26,6 +26,7 @@ impl Tasks {
             Err(refusal) if refusal.code == ErrorCode::UpgradePending => return Ok(()),
             upgraded => upgraded?,
         }
+        self.context.store.index_responses().await?;
         while self.purge_once(now.plus_ms(-kept_ms), stop).await? {}
         Ok(())
     }

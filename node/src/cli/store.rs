@@ -8,6 +8,7 @@ use muster_platform::system_clock;
 use muster_store::copy::{self, Copied, Location, Progress};
 use muster_store::postgres::Settings;
 use muster_store::sqlite::backup::problem;
+use muster_store::sqlite::folder::check_name;
 
 use super::{RunError, Serve, name_and_value, output, print};
 use crate::config::Config;
@@ -43,6 +44,9 @@ fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Locatio
             store.postgres().ok_or("store.url is not set: give it in MUSTER_STORE_URL or --config")?,
         ));
     }
+    if url == "store.data_dir" {
+        return Ok(Location::Folder(&store.data_dir));
+    }
     if url.starts_with("postgres://") || url.starts_with("postgresql://") {
         let settings = Settings {
             url,
@@ -52,10 +56,14 @@ fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Locatio
         };
         return Ok(Location::Postgres(settings));
     }
-    let is_meant_as_database = url.contains(":/") || url.contains("dbname=") || url.contains("host=");
-    if url.is_empty() || is_meant_as_database {
+    let is_meant_as_database = url.contains(":/")
+        || url.contains(':') && url.contains('@')
+        || url.contains("dbname=")
+        || url.contains("host=");
+    if url.is_empty() || is_meant_as_database && !Path::new(text).is_dir() {
         return Err(format!("{flag} must be a folder, or a URL that begins with postgres://").into());
     }
+    check_name(Path::new(text)).map_err(|error| problem(error).replace("store.data_dir", flag))?;
     Ok(Location::Folder(Path::new(text)))
 }
 
@@ -78,10 +86,13 @@ pub(super) async fn run(StoreCommand::Copy { from, to, config, set }: StoreComma
     let is_balanced =
         ledger.unbalanced_entries == 0 && ledger.mismatched_accounts == 0 && ledger.sum_micros == 0;
     let verdict = if is_balanced { "balances" } else { "does NOT balance, just as in the source" };
-    let setting = if matches!(to, Location::Folder(_)) { "store.data_dir" } else { "store.url" };
+    let setting = match to {
+        Location::Folder(folder) => format!("--data-dir {}, and without store.url", folder.display()),
+        Location::Postgres(_) => "store.url set to that database".into(),
+    };
     print(&format!(
         "Copied {rows} rows. Every table has as many as in the source. The ledger has {} entries, and {verdict}.\n\
-         Start the node with {setting} set to the copy. Keys and tokens, also the operator's, stay the same.",
+         Start the node with {setting}. Keys and tokens, also the operator's, stay the same.",
         ledger.entries
     ));
     Ok(())

@@ -102,8 +102,9 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
 
 impl Mcp {
     fn new(app: Arc<App>) -> Self {
-        let mut manager = LocalSessionManager::default()
-            .with_event_store(Arc::new(Replay::new(app.core.environment.clone())));
+        let replay = Arc::new(Replay::new(app.core.environment.clone()));
+        tokio::spawn(replay.clone().forget_erased(app.core.erased.subscribe()));
+        let mut manager = LocalSessionManager::default().with_event_store(replay);
         manager.session_config = SessionConfig::default();
         // rmcp does not count an open event stream as activity, so `Sessions` expires idle sessions instead.
         manager.session_config.keep_alive = None;

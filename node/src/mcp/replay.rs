@@ -1,15 +1,18 @@
 //! Buffers recent Streamable HTTP events for clients that resume with `Last-Event-ID`.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use futures_util::stream;
 use muster_actors::ports::environment::Environment;
+use muster_protocol::base::subjects::ids_in;
 use muster_protocol::base::text::hex;
 use parking_lot::Mutex;
 use rmcp::transport::streamable_http_server::session::{
     EventId, EventStore, EventStoreError, EventStream, ServerSseMessage,
 };
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
 
 /// Bound on buffered events, across all sessions.
 const EVENTS_MAX: usize = 1_024;
@@ -33,10 +36,28 @@ struct Event {
     id: EventId,
     stream: Arc<str>,
     message: ServerSseMessage,
+    /// The ids that it mentions.
+    subjects: HashSet<[u8; 16]>,
     bytes: usize,
 }
 
 impl Replay {
+    /// Empties the events that mention an erased task or agent. They stay as places to resume from.
+    pub async fn forget_erased(self: Arc<Self>, mut erased: Receiver<Vec<[u8; 16]>>) {
+        loop {
+            let ids: Option<HashSet<_>> = match erased.recv().await {
+                Ok(ids) => Some(ids.into_iter().collect()),
+                Err(RecvError::Lagged(_)) => None,
+                Err(RecvError::Closed) => return,
+            };
+            for event in &mut self.kept.lock().events {
+                if ids.as_ref().is_none_or(|ids| !event.subjects.is_disjoint(ids)) {
+                    event.message.message = None;
+                }
+            }
+        }
+    }
+
     pub fn new(environment: Environment) -> Self {
         Self { environment, kept: Mutex::default() }
     }
@@ -52,18 +73,17 @@ impl EventStore for Replay {
         // Unguessable, so knowing an id proves that the client received the event.
         let random: [u8; 16] = self.environment.random();
         let id = hex(&random);
-        let bytes = match &event.message {
-            Some(message) => serde_json::to_vec(message.as_ref())?.len(),
-            None => 0,
-        };
+        let text = event.message.as_deref().map(serde_json::to_vec).transpose()?.unwrap_or_default();
+        let bytes = text.len();
         if bytes > EVENT_BYTES_MAX {
             return Ok(id);
         }
+        let subjects = ids_in(&text).collect();
         let mut message = event.clone();
         message.event_id = Some(id.clone());
         let mut kept = self.kept.lock();
         kept.bytes += bytes;
-        kept.events.push_back(Event { id: id.clone(), stream: stream_id.into(), message, bytes });
+        kept.events.push_back(Event { id: id.clone(), stream: stream_id.into(), message, subjects, bytes });
         while kept.events.len() > EVENTS_MAX || kept.bytes > BYTES_MAX {
             let Some(oldest) = kept.events.pop_front() else { break };
             kept.bytes -= oldest.bytes;

@@ -19,11 +19,14 @@ use crate::http::answer::{Answer, Handled};
 pub struct Erased {
     /// False while a large erasure goes on in the background.
     removed: bool,
+    /// How many tasks this request has deleted, with turns and children. Null while it goes on.
+    tasks_deleted: Option<usize>,
 }
 
 async fn erase(app: &App, subject: Subject) -> Handled {
-    let removed = app.erasure.erase(subject).await?;
-    if removed { Answer::ok(&Erased { removed }) } else { Answer::accepted(&Erased { removed }) }
+    let tasks_deleted = app.erasure.erase(subject).await?;
+    let erased = Erased { removed: tasks_deleted.is_some(), tasks_deleted };
+    if erased.removed { Answer::ok(&erased) } else { Answer::accepted(&erased) }
 }
 
 /// Deletes an ended task with its output, checkpoints, messages and children, as its client, that client's owner or the

@@ -77,6 +77,12 @@ impl Subjects {
     }
 }
 
+/// Every id anywhere in a text.
+pub fn ids_in(text: &[u8]) -> impl Iterator<Item = [u8; 16]> {
+    let candidates = text.windows(uuid::fmt::Hyphenated::LENGTH).filter(|window| window[8] == b'-');
+    candidates.filter_map(|window| Uuid::try_parse_ascii(window).ok()).map(Uuid::into_bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

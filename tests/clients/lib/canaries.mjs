@@ -139,6 +139,9 @@ async function plantDealings(fleet, partner, word, { ok }) {
     await push(line, "vote_open", { question: word(`${whose}vote`), options: ["yes", "no"] });
     for (const path of ["", "/entries"]) await ok(partner, `GET /teams/${team.id}${path}`);
   }
+  const left = await ok(partner, "POST /teams", { name: "The partner's", member_agent_ids: [client.id] });
+  await push(await fleet.line(client, { topic: `team:${left.id}` }), "vote_open", { question: word("formervote"), options: ["yes", "no"] });
+  await ok(client, `DELETE /teams/${left.id}/members/${client.id}`);
   await ok(partner, `POST /agents/${client.id}/hire`, { queue: true });
   for (const path of ["tasks", "hirings", "messages", "negotiations", `negotiations/${session}`, "payment-channels", `agents/${client.id}`]) await ok(partner, `GET /${path}`);
 }

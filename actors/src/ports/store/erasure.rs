@@ -66,7 +66,7 @@ pub struct DeletedTask {
 
 #[derive(Clone, Debug)]
 pub enum TaskBatch {
-    /// Empty if only chunks were deleted.
+    /// Empty if this step only prepared the next.
     Deleted(Vec<DeletedTask>),
     /// These have to end first.
     Open(Vec<TaskId>),
@@ -77,7 +77,7 @@ pub enum TaskBatch {
 #[derive(Clone, Debug)]
 pub struct ExpiredTasks {
     pub deleted: Vec<DeletedTask>,
-    /// Whether some had to stay, for their children or for an open ancestor.
+    /// Whether some had to stay, for their children, an open ancestor or a waiting webhook.
     pub has_spared: bool,
     pub next: ExpiryCursor,
 }

@@ -35,6 +35,7 @@ use super::stalls;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Class, Outlet, OutletId};
+use crate::ports::store::usage::{QuotaOwner, ROW_BYTES};
 use crate::ports::store::{ChunkRange, CloseStream, StoreError};
 use crate::pubsub::{PubSub, Subscription};
 use crate::runtime::group_commit::{Queue, Weight};
@@ -147,6 +148,7 @@ pub struct Joined {
     pub agent: AgentId,
     /// `Some` for a queued task, with the attempt that held it at join time, if any.
     pub claim: Option<Option<u32>>,
+    quota_owner: QuotaOwner,
     facts: TaskFacts,
     _feed: Arc<Feed>,
     _registered: Registered,
@@ -232,6 +234,7 @@ impl TaskChannels {
         let is_begun = facts.status != TaskStatus::Pending;
         let claim = state.task.queue.as_ref().map(|record| is_begun.then_some(record.attempt));
         let mut joined = Joined {
+            quota_owner: state.task.client_owner,
             task,
             agent,
             claim,
@@ -317,6 +320,7 @@ impl TaskChannels {
         let wanted = u32::try_from(room_kib).unwrap_or(u32::MAX);
         let room = shared.room.clone().acquire_many_owned(wanted).await.map_err(|_| ErrorCode::Draining)?;
         let (task, by, now) = (joined.task, joined.agent, shared.context.environment.now());
+        shared.context.quotas.add(joined.quota_owner, ROW_BYTES + chunk.bytes.len());
         let digest = Checksum::of(&chunk.bytes);
         let reply = Reply::to_push(outlet.clone(), reference.clone(), Json::clone).holding(room);
         let put = Box::new(PutChunk { task, direction, by, chunk, digest, now });
@@ -422,6 +426,7 @@ impl TaskChannels {
     pub async fn checkpoint(&self, joined: &Joined, checkpoint: Checkpoint) -> Result<bool, Refusal> {
         let shared = &self.0;
         let now = shared.context.environment.now();
+        shared.context.quotas.add(joined.quota_owner, checkpoint.state.as_bytes().len());
         shared.context.store.set_checkpoint(joined.task, joined.agent, checkpoint, now).await?
     }
 

@@ -8,7 +8,7 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::limit;
 use muster_protocol::tasks::conversations::conversation::{
-    Conversation, ConversationOwner, NewTurn, Placed, no_such_turn, stored_key,
+    Conversation, ConversationOwner, NewTurn, Placed, TurnName, no_such_turn, stored_key,
 };
 use muster_protocol::tasks::conversations::end_user::{EndUser, general_error};
 use muster_protocol::tasks::conversations::request::{TurnInput, TurnRequest};
@@ -138,6 +138,11 @@ impl Conversations {
             self.inherit_target(id, request.previous_task_id.flatten(), sender.end_user(), &mut task).await?;
         }
         let task = self.build(sender, task, &input, Links::default()).await?;
+        if let Err(refusal) = self.tasks.admit(&task).await {
+            // A repeat stores nothing.
+            let names = request.key.iter().cloned().map(TurnName::Key).collect();
+            self.store().find_turn(id, names).await?.ok_or(refusal)?;
+        }
         Ok(NewTurn {
             conversation: Conversation::new(id, name, &task, &input.text),
             previous: request.previous_task_id,

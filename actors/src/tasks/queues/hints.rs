@@ -83,6 +83,10 @@ impl Hints {
         for (task, provider) in message.changed {
             self.streams.changed(task, provider);
         }
+        if !message.erased.is_empty() {
+            let _unheard =
+                self.state.context.erased.send(message.erased.iter().map(|task| *task.as_bytes()).collect());
+        }
         message.erased.into_iter().for_each(|task| self.streams.erased(task));
         if !message.agents.is_empty() {
             self.state.changed_agents.lock().extend(message.agents);

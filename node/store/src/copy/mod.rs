@@ -84,6 +84,10 @@ pub async fn copy(from: Location<'_>, to: Location<'_>, progress: &dyn Fn(Progre
         Location::Folder(folder) => {
             Box::pin(embedded::write(folder, async |target| fill(target, source).await)).await
         }
+        // The two may be one database, and the target would wait for the source's locks.
+        Location::Postgres(_) if matches!(from, Location::Postgres(_)) && is_empty(&source.main).await? => {
+            Err(refused("the source is empty"))
+        }
         Location::Postgres(settings) => {
             Box::pin(postgres::write(&settings, async |target| fill(target, source).await)).await
         }

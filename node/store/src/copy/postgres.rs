@@ -73,13 +73,14 @@ pub async fn read(
     .await
 }
 
+/// Changes nothing.
 pub async fn check_target(settings: &Settings<'_>) -> Result<(), Failure> {
-    connected(settings, async |sql, schema| {
+    connected(settings, async |sql, _| {
         if has_store(&sql).await? {
             require_empty(&sql).await?;
             require_unused(&sql, "target").await?;
         }
-        postgres::migrate(&sql, schema, settings.trusted_roles).await
+        Ok(())
     })
     .await
 }
@@ -90,7 +91,8 @@ pub async fn write(
 ) -> Result<Copied, Failure> {
     let for_each =
         |statement: &str| TABLES.iter().map(|table| statement.replace("{}", table.name)).collect::<String>();
-    connected(settings, async |sql, _| {
+    connected(settings, async |sql, schema| {
+        postgres::migrate(&sql, schema, settings.trusted_roles).await?;
         // What the triggers would do is in the source's rows. This also waits for any other copy.
         sql.batch(&format!("BEGIN; {}", for_each("ALTER TABLE {} DISABLE TRIGGER USER;"))).await?;
         require_empty(&sql).await?;

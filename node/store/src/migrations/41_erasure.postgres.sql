@@ -14,6 +14,7 @@ CREATE INDEX taken_tasks_by_task ON taken_tasks (task);
 CREATE INDEX notes_by_author ON notes (coalesce(from_agent, from_user));
 CREATE INDEX team_entries_by_author ON team_entries (author);
 CREATE INDEX team_workers_by_team ON team_workers (team);
+CREATE INDEX interventions_by_app ON interventions (app);
 
 -- An agreement never changes, but it is erased with either party.
 DROP TRIGGER agreements_stay ON agreements;

@@ -13,6 +13,7 @@ pub mod writer;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_actors::ports::store::{Append, StoreError, StoreResult};
 use muster_actors::runtime::reply::Reply;
@@ -37,6 +38,8 @@ pub struct Database {
     readers: Arc<Readers>,
     /// Chunks that are durable but not in their table yet.
     pub(crate) memtable: Arc<Mutex<Memtable>>,
+    /// Whether a reader has kept the write-ahead log from being emptied.
+    is_log_due: AtomicBool,
     /// Held as long as the store is open: two processes on one folder would fence each other off in turns.
     _lock: File,
 }
@@ -84,7 +87,14 @@ impl Database {
         let memtable = journal.memtable();
         let writer = Writer::start(connection, journal, limits)
             .map_err(|error| StoreError::Unavailable(format!("cannot start the writer's thread: {error}")))?;
-        Ok(Self { folder: folder.to_owned(), writer, readers, memtable, _lock: lock })
+        Ok(Self {
+            folder: folder.to_owned(),
+            writer,
+            readers,
+            memtable,
+            is_log_due: false.into(),
+            _lock: lock,
+        })
     }
 
     pub(crate) fn folder(&self) -> &Path {
@@ -124,7 +134,8 @@ impl Database {
     pub(crate) async fn clear_journals(&self) -> StoreResult<()> {
         let (reply, answer) = Reply::channel();
         self.writer.submit(Write::ClearJournals(reply)).await;
-        answer.await
+        self.is_log_due.store(!answer.await?, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Gives a few free pages back. Returns whether there were any.
@@ -132,6 +143,8 @@ impl Database {
         let has_room = self.read(async |sql| vacuum::has_room(sql).await).await?;
         if has_room {
             self.write(Vec::new(), async |sql| vacuum::step(sql).await).await?;
+        } else if self.is_log_due.load(Ordering::Relaxed) {
+            self.clear_journals().await?;
         }
         Ok(has_room)
     }

@@ -37,7 +37,7 @@ pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
         .pragma_update(None, "temp_store_directory", folder.to_string_lossy())
         .and_then(|()| connection.execute_batch("VACUUM"));
     if let Err(error) = converted {
-        tracing::warn!(%error, "the store cannot give room back yet; the next start tries again, and needs free room of twice its size");
+        tracing::warn!(%error, "the store cannot give room back yet; the next start tries again, and may need more free disk space");
     }
     connection.pragma_update(None, "temp_store_directory", "").map_err(sql_error)?;
     truncate_log(connection).map(drop)

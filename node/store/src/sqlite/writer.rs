@@ -40,8 +40,8 @@ pub enum Write {
         /// Applies the write and returns the reply to send after the commit. An error rolls it back.
         run: Run,
     },
-    /// Folds the journal, and then empties the write-ahead log.
-    ClearJournals(Reply<(), StoreError>),
+    /// Folds the journal, and then empties the write-ahead log. Replies whether its readers allowed that.
+    ClearJournals(Reply<bool, StoreError>),
 }
 
 impl Write {
@@ -84,7 +84,7 @@ impl Writer {
             bytes_max: usize::MAX,
         });
         let (ready, started) = std::sync::mpsc::sync_channel(1);
-        let work = Work { connection, journal, is_in_doubt: false, clearings: Vec::new(), is_log_due: false };
+        let work = Work { connection, journal, is_in_doubt: false, clearings: Vec::new() };
         let thread = std::thread::Builder::new().name("store-writer".into()).spawn(move || {
             match tokio::runtime::Builder::new_current_thread().enable_time().build() {
                 Ok(timer) => {
@@ -126,9 +126,7 @@ struct Work {
     /// Set after a failed transaction, until the journal has been reloaded.
     is_in_doubt: bool,
     /// Who waits for the journal's rows below a number to go.
-    clearings: Vec<(i64, Reply<(), StoreError>)>,
-    /// Whether a reader has kept the write-ahead log from being emptied.
-    is_log_due: bool,
+    clearings: Vec<(i64, Reply<bool, StoreError>)>,
 }
 
 impl Work {
@@ -153,9 +151,6 @@ impl Work {
                     Some(true) => {}
                     Some(false) => break,
                     None => {
-                        if self.is_log_due {
-                            self.truncate_log();
-                        }
                         self.journal.begin_fold(true);
                         folds_alone = true;
                         continue;
@@ -178,13 +173,9 @@ impl Work {
         let done: Vec<_> =
             self.clearings.extract_if(.., |(end, _)| *end <= rows.start || rows.is_empty()).collect();
         if !done.is_empty() {
-            self.truncate_log();
-            done.into_iter().for_each(|(_, reply)| reply.send(Ok(())));
+            let emptied = vacuum::truncate_log(&self.connection.lock());
+            done.into_iter().for_each(|(_, reply)| reply.send(emptied.clone()));
         }
-    }
-
-    fn truncate_log(&mut self) {
-        self.is_log_due = vacuum::truncate_log(&self.connection.lock()) != Ok(true);
     }
 
     /// Folds the whole journal, so that the next start has nothing to recover.

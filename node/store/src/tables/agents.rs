@@ -220,6 +220,7 @@ pub async fn set_agent_status(
     status: AgentStatus,
     now: Timestamp,
 ) -> Result<Agent, Failure> {
+    super::erasure::pending::require_none(sql, *id.as_bytes()).await?;
     let set = "UPDATE agents SET status = ?1, status_before = NULL, updated_at = greatest(?2, updated_at + 1) WHERE id = ?3";
     sql.execute(set, &values![status.as_str(), now, id]).await?;
     let agent = agent(sql, id).await?;

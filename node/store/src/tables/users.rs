@@ -71,6 +71,7 @@ pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspen
 
 /// An agent whose status the operator has set meanwhile keeps that.
 pub async fn resume(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspension, Failure> {
+    super::erasure::pending::require_none(sql, *id.as_bytes()).await?;
     sql.execute("UPDATE users SET suspended_at = NULL WHERE id = ?1", &values![id]).await?;
     let stopped = "SELECT id, status_before FROM agents
         WHERE owner = ?1 AND status = 'suspended' AND status_before IS NOT NULL ORDER BY id";

@@ -10,7 +10,7 @@ use muster_protocol::tasks::task::Task;
 
 use super::{UPDATE, count, lock, updated};
 use crate::sql::{Failure, Sql, values};
-use crate::tables::erasure::tasks::erase_copies;
+use crate::tables::erasure::tasks;
 use crate::tables::{streams, task_sizes};
 
 /// Bounds of one transaction.
@@ -80,7 +80,8 @@ pub async fn erase_some(sql: &Sql<'_>, id: ConversationId) -> Result<Option<Eras
 }
 
 async fn erase(sql: &Sql<'_>, mut task: Task) -> Result<(), Failure> {
-    erase_copies(sql, &[task.id]).await?;
+    tasks::lock(sql, &[task.id]).await?;
+    tasks::erase_copies(sql, &[task.id]).await?;
     for table in ["turns", "turn_parts", "notes", "worker_checkpoints", "task_checkpoints"] {
         sql.execute(&format!("DELETE FROM {table} WHERE task = ?1"), &values![task.id]).await?;
     }

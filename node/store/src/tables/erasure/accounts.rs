@@ -2,6 +2,7 @@
 
 use muster_actors::ports::store::erasure::{AccountId, Unsettled};
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::realtime::app::App;
 use muster_protocol::tasks::queues::NOBODY;
 use muster_protocol::tasks::task::Task;
 
@@ -9,7 +10,7 @@ use super::{ROWS_MAX, ledger, list, tasks};
 use crate::catalog::{self, Erased};
 use crate::sql::{Failure, Sql, Value, values};
 use crate::tables::task_columns::{WITHOUT_INPUT, read_task};
-use crate::tables::{idempotency, messages};
+use crate::tables::{apps, idempotency, messages};
 
 /// Rows that stay, and then name nobody (`?3`).
 const REASSIGNED: [&str; 4] = [
@@ -44,6 +45,7 @@ pub async fn erase_some(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, F
             return Ok(true);
         }
     }
+    close_apps_to_end_users(sql, accounts).await?;
     messages::keep_last_seq(sql).await?;
     for (table, rule) in catalog::erasure_rules() {
         let Erased::WithAccount(key, condition) = rule else { continue };
@@ -57,6 +59,22 @@ pub async fn erase_some(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, F
     }
     // Another node may have taken some of the same rows, so only a transaction that finds none shows the end.
     Ok(changed > 0)
+}
+
+/// For the apps whose end users act through one of these agents.
+async fn close_apps_to_end_users(sql: &Sql<'_>, agents: &[AccountId]) -> Result<(), Failure> {
+    let bound = "SELECT body FROM apps WHERE id = ANY(ARRAY(SELECT app FROM app_agents WHERE agent = ANY(?1))) ORDER BY id FOR UPDATE";
+    for app in sql.many(bound, &list(agents), |row| row.document::<App>()).await? {
+        if app.end_users.as_ref().is_some_and(|settings| agents.contains(settings.agent_id.as_bytes())) {
+            apps::save(
+                sql,
+                &App { end_users: None, signing_key: None, revision: app.revision + 1, ..app },
+                None,
+            )
+            .await?;
+        }
+    }
+    Ok(())
 }
 
 /// Money is checked again, because some may have arrived while the erasure began.

@@ -3,7 +3,7 @@
 
 mod accounts;
 mod ledger;
-mod pending;
+pub(super) mod pending;
 pub(super) mod tasks;
 mod teams;
 

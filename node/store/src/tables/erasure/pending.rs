@@ -1,5 +1,6 @@
 //! Begins an erasure, and remembers it until it is done.
 
+use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::erasure::{AccountId, Subject, Unsettled};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
@@ -26,6 +27,12 @@ pub async fn list(sql: &Sql<'_>) -> Result<Vec<Subject>, Failure> {
         _ => Err(broken()),
     };
     sql.many("SELECT kind, id, name FROM erasures LIMIT 1000", &[], read).await
+}
+
+/// An account that is being erased is not found, so that it cannot be let in again.
+pub async fn require_none(sql: &Sql<'_>, account: AccountId) -> Result<(), Failure> {
+    let pending = "SELECT 1 FROM erasures WHERE kind <> 'end_user' AND id IN (?1, (SELECT owner FROM agents WHERE agents.id = ?1))";
+    if sql.exists(pending, &values![account]).await? { Err(StoreError::NotFound.into()) } else { Ok(()) }
 }
 
 /// A user comes after their agents.

@@ -1,6 +1,8 @@
 //! Deletes ended tasks, for retention and for erasure. Children go before their parents.
 
-use muster_actors::ports::store::erasure::{DeletedTask, ExpiryCursor, NAMED_MAX, TaskBatch, TaskSelection};
+use muster_actors::ports::store::erasure::{
+    AccountId, DeletedTask, ExpiryCursor, NAMED_MAX, TaskBatch, TaskSelection,
+};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
 
@@ -23,6 +25,7 @@ pub async fn expired(
     limit: usize,
 ) -> Result<Vec<(ExpiryCursor, bool)>, Failure> {
     let query = "SELECT ended_at, id, (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
+            AND (SELECT 1 FROM deliveries WHERE subject = t.id LIMIT 1) IS NULL
             AND (parent IS NULL OR NOT EXISTS (SELECT 1 FROM tasks a WHERE a.id IN (t.parent, t.root) AND a.ended_at IS NULL))
         FROM tasks t INDEXED BY tasks_to_expire WHERE ended_at IS NOT NULL AND (conversation IS NULL OR parent IS NOT NULL)
             AND ended_at < ?1 AND (ended_at, id) > (?2, ?3) ORDER BY ended_at, id LIMIT ?4";
@@ -69,7 +72,9 @@ async fn selected(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Vec<Found>
             find(sql, "client = ANY(?1) ORDER BY client, id", &list(clients)).await
         }
         TaskSelection::OfEndUser(client, name) => {
-            find(sql, "client = ?1 AND external_client = ?2", &values![*client, name]).await
+            // A child has the end user of its root, who may be another client's.
+            let own = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
+            find(sql, own, &values![*client, name]).await
         }
     }
 }
@@ -83,6 +88,11 @@ pub async fn erase_some(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Opti
     if let Some(conversation) = generation.iter().find_map(|task| task.turn_of) {
         return Ok(Some(TaskBatch::InConversation(conversation)));
     }
+    if let TaskSelection::OfClients(clients) = selection
+        && transfer_children(sql, &generation, clients).await? > 0
+    {
+        return Ok(Some(TaskBatch::Deleted(Vec::new())));
+    }
     let mut leaves = Vec::new();
     while !generation.is_empty() {
         let open: Vec<TaskId> = generation.iter().filter(|task| task.is_open).map(|task| task.id).collect();
@@ -92,15 +102,18 @@ pub async fn erase_some(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Opti
         leaves = generation.iter().map(|task| task.id).collect();
         generation = find(sql, "parent = ANY(?1) ORDER BY parent, id", &list(&leaves)).await?;
     }
-    erase_copies(sql, &leaves).await?;
     Ok(Some(TaskBatch::Deleted(Box::pin(delete(sql, &leaves)).await?.0)))
 }
 
-/// Erases what repeats these tasks' content. Retention leaves that alone: it expires by itself, and until then somebody
-/// may be waiting for it.
+/// The children that a worker made for another client's task are part of that task, and become that client's.
+async fn transfer_children(sql: &Sql<'_>, tasks: &[Found], workers: &[AccountId]) -> Result<usize, Failure> {
+    let transfer = "UPDATE tasks SET (client, client_owner) = (SELECT r.client, r.client_owner FROM tasks r WHERE r.id = tasks.root)
+        WHERE id = ANY(?1) AND ended_at IS NOT NULL AND (SELECT r.client FROM tasks r WHERE r.id = tasks.root) <> ALL(?2)";
+    sql.execute(transfer, &[Value::ids(tasks.iter().map(|task| task.id)), Value::Ids(workers.to_vec())]).await
+}
+
+/// Erases what repeats the content of these locked tasks. No later erasure could find it.
 pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
-    // Waits for the responses that are being stored.
-    lock(sql, tasks).await?;
     let ids = list(tasks);
     let handoffs: Vec<[u8; 16]> =
         sql.many("SELECT message FROM handoffs WHERE task = ANY(?1)", &ids, |row| row.take()).await?;
@@ -123,7 +136,8 @@ pub async fn erase_older_deliveries(sql: &Sql<'_>, ids: &[impl ToString + Sync])
     sql.each("DELETE FROM deliveries WHERE subject IS NULL AND strpos(data, ?1) > 0", &rows).await.map(drop)
 }
 
-async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
+/// Also waits for the responses that are being stored.
+pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     sql.lock("SELECT 1 FROM streams WHERE task = ANY(?1) ORDER BY task FOR UPDATE", &list(tasks)).await?;
     sql.lock("SELECT 1 FROM tasks WHERE id = ANY(?1) ORDER BY id FOR UPDATE", &list(tasks)).await
 }
@@ -157,7 +171,9 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
         room = room.saturating_sub(weight);
         deleted.push(task);
     }
-    delete_rows(sql, &[Value::ids(deleted.iter().map(|task| task.id))]).await?;
+    let ids: Vec<TaskId> = deleted.iter().map(|task| task.id).collect();
+    erase_copies(sql, &ids).await?;
+    delete_rows(sql, &list(&ids)).await?;
     let is_all = deleted.len() == count;
     Ok((deleted, is_all))
 }

@@ -36,16 +36,20 @@ fn task_bytes() -> String {
         ("parts", "turn_parts"),
         ("context", "handoffs"),
     ];
+    let conversation = total(
+        "title, c.metadata",
+        "conversations c WHERE c.id = tasks.conversation AND last_turn = tasks.id",
+    );
     let own = lengths("input, output, error, metadata, claims");
     format!(
-        "{RECORD_BYTES} + {own} + CASE WHEN has_chunks THEN {chunks} ELSE 0 END + {}",
+        "{RECORD_BYTES} + {own} + {conversation} + CASE WHEN has_chunks THEN {chunks} ELSE 0 END + {}",
         others.map(of_task).join(" + ")
     )
 }
 
 fn agent_bytes() -> String {
     format!(
-        "{RECORD_BYTES} + {} + {} + {} + coalesce((SELECT sum(entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
+        "{RECORD_BYTES} + {} + {} + {} + coalesce((SELECT sum(octet_length(body) + entry_bytes + entries * {ROW_BYTES}) FROM teams WHERE teams.owner = agents.id), 0)",
         lengths("metadata"),
         total("public_key", "former_public_keys WHERE agent = agents.id"),
         total("document", "payment_channels WHERE agent_a = agents.id"),
@@ -134,7 +138,9 @@ pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
             "SELECT coalesce(sum((SELECT c.bytes - bytes_end + octet_length(said) + (c.last_seq - seq + 1) * {ROW_BYTES}
                 FROM app_messages WHERE channel = c.id ORDER BY seq LIMIT 1)), 0) FROM app_channels c WHERE app = apps.id"
         );
-        bytes += owned("apps", "owner").sum(store, &history).await?;
+        let jobs = total("message", "work WHERE work.owner = apps.id");
+        let questions = total("body", "interventions WHERE app = apps.id");
+        bytes += owned("apps", "owner").sum(store, &format!("({history}) + {jobs} + {questions}")).await?;
     }
     Ok(bytes + Box::pin(instances(store, owner)).await?)
 }
@@ -144,8 +150,12 @@ async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
         Rows { table: "messages", by: "from_agent", value: agent.clone(), key: "seq", first: Value::Int(0) };
     let negotiations =
         Rows { table: "negotiations", by: "client", value: agent, key: "listed_as", first: FIRST_ID };
+    let agreement = total("document", "agreements WHERE negotiation = negotiations.id");
     let bytes = messages.sum(store, &format!("{ROW_BYTES} + {}", lengths("payload"))).await?;
-    Ok(bytes + negotiations.sum(store, &format!("{RECORD_BYTES} + {}", lengths("terms, offers"))).await?)
+    Ok(bytes
+        + negotiations
+            .sum(store, &format!("{RECORD_BYTES} + {agreement} + {}", lengths("terms, offers")))
+            .await?)
 }
 
 async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
