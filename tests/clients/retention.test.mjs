@@ -26,7 +26,7 @@ describe("without a retention", () => {
 
 describe("with a retention of an hour", () => {
   const world = onQueues([`tasks.retention_ms=${HOUR_MS}`, WEBHOOKS_HERE]);
-  const later = (hours) => world.server.advanceClock(hours * HOUR_MS, { purge: true });
+  const later = (hours) => world.server.advanceClock(Math.round(hours * HOUR_MS), { purge: true });
 
   test("an ended task goes with all its rows, and the store opens again after a kill", async () => {
     const { server } = world;
