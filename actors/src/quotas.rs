@@ -183,7 +183,16 @@ impl Quotas {
         if self.has_passed(owner, |known| known.fresh_until_ms) {
             self.read(owner).await?;
         }
-        if self.needs_count(owner) { self.count(owner).await } else { Ok(()) }
+        if !self.needs_count(owner) {
+            return Ok(());
+        }
+        let began_ms = self.environment.monotonic_ms();
+        let counted = self.count(owner).await;
+        let ended_ms = self.environment.monotonic_ms();
+        self.known.with(&owner, |known| {
+            known.next_count_ms = ended_ms + (ended_ms - began_ms) * PAUSE_PER_COUNT_AT_QUOTA
+        });
+        counted
     }
 
     async fn read(&self, owner: QuotaOwner) -> StoreResult<()> {
@@ -210,30 +219,15 @@ impl Quotas {
         self.flush().await?;
         let before = self.store.begin_count(owner, self.environment.now().plus_ms(COUNT_TIMEOUT_MS)).await?;
         let began_ms = self.environment.monotonic_ms();
-        let bytes = self.store.count_bytes(owner).await;
-        let ended_ms = self.environment.monotonic_ms();
-        let took_ms = ended_ms - began_ms + 1;
+        let bytes = self.store.count_bytes(owner).await?;
+        let pause_ms = (self.environment.monotonic_ms() - began_ms) * PAUSE_PER_COUNT;
         let at = self.environment.now();
-        let after = |least_ms: u64| at.plus_ms(least_ms.max(took_ms * PAUSE_PER_COUNT).cast_signed());
-        let is_full =
-            self.of(owner).is_some_and(|limit| bytes.as_ref().is_ok_and(|bytes| *bytes >= limit.value));
-        let saved = async {
-            let count = Count {
-                before,
-                bytes: bytes?,
-                at,
-                earliest_at: after(CHANGED_EVERY_MS),
-                due_at: after(UNCHANGED_EVERY_MS),
-            };
-            self.store.save_count(owner, count).await?;
-            self.read(owner).await
-        };
-        let saved = saved.await;
-        self.known.with(&owner, |known| {
-            known.is_counted_full = is_full;
-            known.next_count_ms = self.environment.monotonic_ms() + took_ms * PAUSE_PER_COUNT_AT_QUOTA
-        });
-        saved
+        let [earliest_at, due_at] = [CHANGED_EVERY_MS, UNCHANGED_EVERY_MS]
+            .map(|least_ms| at.plus_ms(least_ms.max(pause_ms).cast_signed()));
+        self.store.save_count(owner, Count { before, bytes, at, earliest_at, due_at }).await?;
+        let is_full = self.of(owner).is_some_and(|limit| bytes >= limit.value);
+        self.known.with(&owner, |known| known.is_counted_full = is_full);
+        self.read(owner).await
     }
 
     pub async fn count_due(&self) -> StoreResult<()> {

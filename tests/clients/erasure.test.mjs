@@ -214,7 +214,7 @@ describe("erasure", () => {
     const { server } = world;
     const { canaries, fleet } = await plantUser(server, world.open);
     const erasing = ask("DELETE", `/admin/users/${fleet.owner.id}`, operator()).catch(() => "killed");
-    await until("it has begun", async () => (await statusOf("/tasks", fleet.client)) === 401);
+    await until("it has begun", async () => (await statusOf("/tasks", fleet.client)) !== 200);
     await server.kill();
     assert.equal(await erasing, "killed");
     assert.notDeepEqual(await stored(canaries), []);

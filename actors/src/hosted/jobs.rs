@@ -83,10 +83,8 @@ impl Jobs {
             Job::Save(epoch, change) => {
                 if let Some((owner, _)) = self.quota_owners.get(&key.class) {
                     let page_bytes = change.pages.as_ref().map_or(0, |pages| pages.put.len() * PAGE_BYTES);
-                    quotas.add(
-                        owner,
-                        page_bytes + change.state.as_ref().map_or(0, |state| state.as_bytes().len()),
-                    );
+                    let state_bytes = change.state.as_ref().map_or(0, |state| state.as_bytes().len());
+                    quotas.add(owner, page_bytes + state_bytes);
                 }
                 let is_saved =
                     retry_until_stored(|| store.save_instance(key.clone(), epoch, change.clone())).await;

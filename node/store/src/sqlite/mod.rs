@@ -225,7 +225,7 @@ impl FiguresDatabase {
 
 /// Settings of every connection.
 pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
-    connection.set_prepared_statement_cache_capacity(128);
+    connection.set_prepared_statement_cache_capacity(256);
     // Or SQLite plans with the values of parameters, and compiles such a statement again for every call.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(sql_error)?;
     connection.busy_timeout(BUSY_TIMEOUT).map_err(sql_error)?;
