@@ -58,7 +58,7 @@ async function answer(claim, line) {
   await line.say("complete", claim, { output: "done" });
 }
 
-/** Submits and reads some 50 tasks a second. Gives the median and the 99th percentile of each, in milliseconds. */
+/** Submits and reads some 40 tasks a second. Gives the median and the 99th percentile of each, in milliseconds. */
 async function probe(fleet, isOver) {
   const times = { submit: [], read: [] };
   while (!(await isOver())) {

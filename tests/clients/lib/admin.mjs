@@ -33,7 +33,7 @@ export async function allPages(server, { token }, name, limit) {
 
 /** Needs HASTY. `marks` has, for each list, a text that is only in this user's rows. */
 export async function populate({ server, connections, closers }, topic, named = (name) => name) {
-  const app = await App.make(server, { name: named("Dashboard"), key: { label: named("backend") } });
+  const app = await App.make(server, { owner: await server.user(named("User")), name: named("Dashboard"), key: { label: named("backend") } });
   const user = app.owner;
   const client = await signingAgent(server, { name: named("Planner"), owner: user, credit: "500" });
   const provider = await signingAgent(server, { name: named("Coder"), owner: user, credit: "20" });
