@@ -41,7 +41,7 @@ impl Maintenance {
 
     /// Gives the embedded store's free room back, until none is left or `stop` is cancelled.
     pub async fn shrink(&self, stop: &CancellationToken) -> StoreResult<()> {
-        let mut pacer = Pacer::default();
+        let mut pacer = Pacer::new(&self.context.environment);
         let mut has_shrunk = false;
         while !stop.is_cancelled() && pacer.run(self.context.store.shrink()).await? {
             has_shrunk = true;

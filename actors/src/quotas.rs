@@ -231,7 +231,7 @@ impl Quotas {
     }
 
     pub async fn count_due(&self) -> StoreResult<()> {
-        let mut pacer = Pacer::default();
+        let mut pacer = Pacer::new(&self.environment);
         let now = self.environment.now();
         while let Some(owner) = self.store.owner_to_count(now).await? {
             pacer.run(self.count(owner)).await?;

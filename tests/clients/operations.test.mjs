@@ -1059,7 +1059,8 @@ describe("bad HTTP", () => {
   });
 
   test("a connection that is left between two requests is closed", async () => {
-    const line = await Line.open(server);
+    // A node of its own, which would also close the connections that other tests are about to reuse.
+    const line = await Line.open(await start({ set: ["limits.http_idle_timeout_ms=1000"] }));
     line.write("GET /live HTTP/1.1\r\nHost: x\r\n\r\n");
     assert.equal((await line.answer()).status, 200);
     await line.ended();

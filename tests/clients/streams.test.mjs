@@ -752,8 +752,8 @@ describe("as delivered", () => {
   const config = () => spawnSync(binary(), ["config"], { encoding: "utf8", env: { PATH: process.env.PATH } }).stdout;
 
   test("by default chunks are acknowledged when durable and kept for a day, and buffers are bounded", () => {
-    // Conversations have a retention of their own.
-    const value = (name) => config().replace(/^\[conversations\]\n.*/m, "").match(new RegExp(`^${name} = (.*)$`, "m"))?.[1];
+    // Tasks and conversations have a retention of their own.
+    const value = (name) => config().replace(/^\[(tasks|conversations)\](\n.+)+/gm, "").match(new RegExp(`^${name} = (.*)$`, "m"))?.[1];
     const wanted = {
       ack: '"durable"',
       finished_replay_ms: 600_000,

@@ -73,7 +73,7 @@ impl Erasure {
     }
 
     async fn end_open_tasks(&self, accounts: &[AccountId]) -> Result<(), Refusal> {
-        let mut pacer = Pacer::default();
+        let mut pacer = Pacer::new(&self.core.environment);
         loop {
             let open = self.core.store.open_tasks_of(accounts.to_vec()).await?;
             if open.is_empty() {
@@ -113,7 +113,7 @@ impl Erasure {
 
     async fn erase_rows(&self, accounts: &[AccountId]) -> StoreResult<()> {
         let store = &self.core.store;
-        let mut pacer = Pacer::default();
+        let mut pacer = Pacer::new(&self.core.environment);
         loop {
             let removed = pacer.run(store.leave_teams(accounts.to_vec())).await?;
             if removed.is_empty() {
@@ -141,7 +141,7 @@ impl Erasure {
         }
         // Their history has only expired so far.
         let now = self.core.environment.now();
-        let mut pacer = Pacer::default();
+        let mut pacer = Pacer::new(&self.core.environment);
         while pacer.run(store.purge_channels(now, ROWS_MAX)).await? > 0 {}
         Ok(())
     }

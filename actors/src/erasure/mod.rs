@@ -66,7 +66,7 @@ impl Erasure {
             running: Mutex::default(),
             turns: Semaphore::new(RUNNING_MAX),
             clearings_asked: AtomicU64::new(0),
-            clearings_done: tokio::sync::Mutex::default(),
+            clearings_done: (0, Pacer::new(&core.environment)).into(),
         })
     }
 

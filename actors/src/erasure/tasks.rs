@@ -62,7 +62,7 @@ impl Erasure {
         selection: TaskSelection,
         erased: &mut Erased,
     ) -> Result<(), Refusal> {
-        let mut pacer = Pacer::default();
+        let mut pacer = Pacer::new(&self.core.environment);
         while let Some(batch) = pacer.run(self.core.store.erase_tasks(selection.clone())).await? {
             match batch {
                 TaskBatch::Deleted(deleted) => {

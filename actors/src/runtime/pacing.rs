@@ -2,26 +2,32 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
+use crate::ports::environment::Environment;
 
 /// A pause lasts this many times as long as the batch before it.
-const PAUSE_PER_BATCH: u32 = 3;
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const PAUSE_PER_BATCH: u64 = 3;
+const PAUSE_US_MAX: u64 = 1_000_000;
 
-#[derive(Default)]
 pub struct Pacer {
-    next_at: Option<Instant>,
+    environment: Environment,
+    next_at_us: u64,
 }
 
 impl Pacer {
+    #[must_use]
+    pub fn new(environment: &Environment) -> Self {
+        Self { environment: environment.clone(), next_at_us: 0 }
+    }
+
     /// Runs a batch once the pause after the previous one is over.
     pub async fn run<T>(&mut self, batch: impl Future<Output = T>) -> T {
-        if let Some(next_at) = self.next_at {
-            tokio::time::sleep_until(next_at).await;
+        if let pause_us @ 1.. = self.next_at_us.saturating_sub(self.environment.monotonic_us()) {
+            tokio::time::sleep(Duration::from_micros(pause_us)).await;
         }
-        let began = Instant::now();
+        let began_us = self.environment.monotonic_us();
         let result = batch.await;
-        self.next_at = Some(Instant::now() + PAUSE_MAX.min(began.elapsed() * PAUSE_PER_BATCH));
+        let ended_us = self.environment.monotonic_us();
+        self.next_at_us = ended_us + PAUSE_US_MAX.min((ended_us - began_us) * PAUSE_PER_BATCH);
         result
     }
 }

@@ -34,7 +34,7 @@ impl Tasks {
     /// Returns whether another pass may find more: a parent is spared until its children are gone.
     async fn purge_once(&self, ended_before: Timestamp, stop: &CancellationToken) -> StoreResult<bool> {
         let mut after = (Timestamp::default(), TaskId::from_bytes([0; 16]));
-        let mut pacer = Pacer::default();
+        let mut pacer = Pacer::new(&self.context.environment);
         let mut has_deleted = false;
         let mut has_spared = false;
         self.ended_since_purge.store(0, Ordering::Relaxed);

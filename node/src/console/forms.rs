@@ -187,7 +187,14 @@ async fn change_account(
             let mut caller = who.standing_in_for(path_id(id)?);
             caller.principal.agent = Some(own_agent(&app, &caller, path_id(id)?).await?.id);
             let name = form.field("name").unwrap_or_default().to_owned();
-            erasure::remove_external_client(app, caller, Id(name)).await?;
+            // A mistyped name must not look like an erasure.
+            if erasure::remove_external_client(app, caller, Id(name)).await?.data()["tasks_deleted"] == 0 {
+                return Err(Refusal::saying(
+                    ErrorCode::NotFound,
+                    "this agent has no data of an end user with that name",
+                )
+                .into());
+            }
             who.audit("delete an end user", &id);
         }
         ["agents", id, "status"] => {

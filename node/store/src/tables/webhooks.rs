@@ -436,7 +436,7 @@ mod tests {
         let tables = ["webhooks", "w", "deliveries", "d", "agents"];
         // Of which one statement reads the first entry.
         let first = "SCAN deliveries USING COVERING INDEX deliveries_by_due";
-        for (sql, parameters) in [(DUE, 1), (INSERT, 9), (CONCERNED, 4)] {
+        for (sql, parameters) in [(DUE, 1), (INSERT, 10), (CONCERNED, 4)] {
             let plan = plan(sql, parameters);
             assert!(plan.iter().any(|step| step.starts_with("SEARCH ")), "{plan:#?}");
             let scans = plan.iter().filter(|step| step.starts_with("SCAN ") && *step != first);

@@ -118,7 +118,7 @@ impl Subject {
     fn new(bytes_max: usize) -> Self {
         let connection = Embedded::new(Connection::open_in_memory().unwrap());
         migrations::sqlite(&connection).unwrap();
-        // Streams without their tasks' rows.
+        // Tasks without their agents' rows.
         connection.lock().pragma_update(None, "foreign_keys", false).unwrap();
         let journal = Journal::load(&connection.lock(), bytes_max, begin_streaming).unwrap();
         connection.lock().execute_batch("BEGIN").unwrap();
@@ -126,6 +126,9 @@ impl Subject {
     }
 
     fn append(&mut self, append: Append) -> StoreResult<()> {
+        let task = "INSERT OR IGNORE INTO tasks (id, status, client, provider, capability, input, created_at, updated_at)
+            VALUES (?1, 'in_progress', ?1, ?1, '', '', 0, 0)";
+        self.connection.execute(task, &values![append.task]).unwrap();
         self.journal.append(&self.connection, append)
     }
 
@@ -344,6 +347,20 @@ fn a_journal_that_does_not_fit_is_refused() {
         subject.connection.lock().execute_batch("ROLLBACK TO damage").unwrap();
     }
     assert!(Journal::load(&subject.connection.lock(), 0, begin_streaming).is_ok(), "undamaged it is read");
+}
+
+#[test]
+fn chunks_of_a_deleted_task_are_neither_restored_nor_taken() {
+    let mut subject = Subject::new(usize::MAX);
+    let first = || appended(task(1), 1, vec![chunk(1, None, 10)]);
+    subject.append(first()).unwrap();
+    subject.commit(0);
+    subject.connection.lock().execute_batch("DELETE FROM streams; DELETE FROM tasks").unwrap();
+    subject.journal.reload(&subject.connection.lock()).unwrap();
+    assert_eq!(
+        (subject.bytes(), subject.journal.append(&subject.connection, first())),
+        (0, Err(StoreError::Fenced))
+    );
 }
 
 /// Limits under which a fold is always under way.
