@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limits::Limits;
-use tokio::sync::broadcast;
+use tokio::sync::{Notify, broadcast};
 
+use crate::journal_clearing::JournalClearing;
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
 use crate::ports::environment::Environment;
@@ -25,8 +26,11 @@ pub struct Context {
     pub metrics: Arc<Metrics>,
     pub pubsub: Arc<PubSub>,
     pub quotas: Arc<Quotas>,
+    pub(crate) journals: JournalClearing,
     /// The ids of tasks and agents that any node has erased, for buffers that may hold their content.
     pub erased: broadcast::Sender<Vec<[u8; 16]>>,
+    /// Notified when any node has erased an agent.
+    pub agent_erased: Notify,
     /// Stays true, since an older node cannot start on a newer store.
     is_upgraded: AtomicBool,
 }
@@ -45,6 +49,7 @@ impl Context {
         let (limits, metrics) = (Arc::new(limits), Arc::new(metrics));
         let pubsub = Arc::new(PubSub::new(shards, cluster.clone(), metrics.clone()));
         Arc::new(Self {
+            journals: JournalClearing::start(store.clone(), &environment, &metrics),
             quotas: Quotas::new(store.clone(), environment.clone(), limits.clone()),
             store,
             cluster,
@@ -53,6 +58,7 @@ impl Context {
             metrics,
             pubsub,
             erased: broadcast::Sender::new(ERASED_BATCHES_MAX),
+            agent_erased: Notify::new(),
             is_upgraded: AtomicBool::new(false),
         })
     }

@@ -32,6 +32,7 @@ pub mod egress;
 pub mod erasure;
 pub mod hosted;
 pub mod idempotency;
+mod journal_clearing;
 pub mod maintenance;
 pub mod messages;
 pub mod metric_definitions;

@@ -230,6 +230,7 @@ impl Notices {
                 self.connections.end_agent(agent, &reason);
                 if reason == DELETED {
                     let _unheard = self.context.erased.send(vec![*agent.as_bytes()]);
+                    self.context.agent_erased.notify_one();
                 }
             }
             Notice::Claimed { agent, owner } => self.streams.owned(agent, owner),

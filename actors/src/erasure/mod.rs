@@ -8,7 +8,6 @@ mod tasks;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -19,10 +18,8 @@ use tokio::sync::Semaphore;
 
 use self::tasks::Erased;
 use crate::hosted::Hosted;
-use crate::ports::store::StoreResult;
 use crate::ports::store::erasure::{Subject, TaskSelection, Unsettled};
 use crate::realtime::Realtime;
-use crate::runtime::pacing::Pacer;
 use crate::services::Core;
 
 /// How long a request waits for its erasure; less than proxies and clients do.
@@ -38,10 +35,6 @@ pub struct Erasure {
     hosted: Arc<Hosted>,
     running: Mutex<HashMap<Subject, Running>>,
     turns: Semaphore,
-    /// Counts the calls of `clear_journals`.
-    clearings_asked: AtomicU64,
-    /// How many of those calls the last clearing has served.
-    clearings_done: tokio::sync::Mutex<(u64, Pacer)>,
 }
 
 fn blocked(reason: &str, Unsettled { balances, escrow, payment_channels }: &Unsettled) -> Refusal {
@@ -65,8 +58,6 @@ impl Erasure {
             hosted: hosted.clone(),
             running: Mutex::default(),
             turns: Semaphore::new(RUNNING_MAX),
-            clearings_asked: AtomicU64::new(0),
-            clearings_done: (0, Pacer::new(&core.environment)).into(),
         })
     }
 
@@ -117,21 +108,7 @@ impl Erasure {
             }
         }
         self.core.store.end_erasure(subject.clone()).await?;
-        self.clear_journals().await?;
+        self.core.journals.clear().await?;
         Ok(erased.tasks)
-    }
-
-    /// Callers share one clearing, because each holds up the store's writes.
-    pub async fn clear_journals(&self) -> StoreResult<()> {
-        let number = self.clearings_asked.fetch_add(1, Ordering::SeqCst) + 1;
-        let (served, pacer) = &mut *self.clearings_done.lock().await;
-        if *served < number {
-            let clearing = async {
-                let asked = self.clearings_asked.load(Ordering::SeqCst);
-                self.core.store.clear_journals().await.map(|()| asked)
-            };
-            *served = pacer.run(clearing).await?;
-        }
-        Ok(())
     }
 }

@@ -53,7 +53,7 @@ impl Erasure {
         }
         self.core.store.index_responses().await?;
         self.erase_tasks(TaskSelection::One(task.id), &mut Erased::default()).await?;
-        Ok(self.clear_journals().await?)
+        Ok(self.core.journals.clear().await?)
     }
 
     /// Cancels those that are open.
@@ -77,7 +77,7 @@ impl Erasure {
                             .await;
                     cancelled.into_iter().collect::<Result<(), _>>()?;
                 }
-                TaskBatch::InConversation(id) => unless_gone(self.core.conversations.delete(id).await)?,
+                TaskBatch::InConversation(id) => unless_gone(self.core.conversations.delete_rows(id).await)?,
             }
         }
         Ok(())

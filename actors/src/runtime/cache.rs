@@ -50,7 +50,7 @@ impl<K: Eq + Hash, V> Cache<K, V> {
         self.0.lock().remove(key)
     }
 
-    pub fn retain(&self, mut stays: impl FnMut(&V) -> bool) {
+    pub fn retain(&self, mut stays: impl FnMut(&mut V) -> bool) {
         self.0.lock().retain(|_, value| stays(value));
     }
 

@@ -108,6 +108,16 @@ impl Memory {
         }
     }
 
+    /// Drops the agents' records, and keeps what tells returning clients from guessers.
+    pub fn forget_agents(&self) {
+        self.known.retain(|known| {
+            if let Known::Live(checked) = known {
+                checked.agent = None;
+            }
+            true
+        });
+    }
+
     /// Whether the agent was read after this lookup. It is thus remembered as long as that lookup is.
     pub fn has_acted(&self, acting: (CredentialId, AgentId), after: Lookup) -> bool {
         self.acting.get(&acting) == Some(after)

@@ -92,6 +92,11 @@ impl Authenticator {
         }
     }
 
+    /// Drops the cached records of agents, of which one was erased.
+    pub fn forget_agents(&self) {
+        self.memory.forget_agents();
+    }
+
     /// Requires the operator's token.
     pub async fn operator(&self, secret: Option<&Secret>, from: IpAddr) -> Result<(), Refusal> {
         if self.is_operator(secret, from) {

@@ -103,7 +103,6 @@ pub async fn remove(
     Params(of): Params<OwnerParams>,
 ) -> Handled {
     app.core.conversations.delete(id_of(&app, &party, &name, of.external_client)?).await?;
-    app.erasure.clear_journals().await?;
     Answer::ok(&Removed { removed: true })
 }
 

@@ -118,10 +118,18 @@ impl Reachability {
         };
         let myself = Seen { key: me, heard_at_ms: now_ms };
         let all = || up.iter().copied().chain([myself]);
+        // Usually no node misses any, and no pair has to be looked at.
+        let reporting =
+            all().filter(|by| self.told_by(by.key, now_ms).is_some_and(|told| !told.missed.is_empty()));
+        let mut cut_off = BTreeSet::new();
+        for by in reporting {
+            for node in all().filter(|node| node.key != by.key && misses(by.key, *node)) {
+                cut_off.extend([by.key, node.key]);
+            }
+        }
         let is_central = |node: Seen<'_>| {
-            let is_heard = all()
-                .all(|other| other.key == node.key || !misses(other.key, node) && !misses(node.key, other));
-            is_heard && alive_elsewhere.iter().all(|other| node.key != me && hears(node.key, *other))
+            !cut_off.contains(node.key)
+                && alive_elsewhere.iter().all(|other| node.key != me && hears(node.key, *other))
         };
         all().filter(|node| is_central(*node)).map(|node| node.key.name.clone()).collect()
     }

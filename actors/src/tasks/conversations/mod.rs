@@ -90,6 +90,12 @@ impl Conversations {
 
     /// Stops a conversation, and erases the content of its turns and their descendants.
     pub async fn delete(&self, id: ConversationId) -> Result<(), Refusal> {
+        self.delete_rows(id).await?;
+        Ok(self.tasks.context.journals.clear().await?)
+    }
+
+    /// For an erasure, which clears the journals once at its end.
+    pub(crate) async fn delete_rows(&self, id: ConversationId) -> Result<(), Refusal> {
         self.erase(self.store().delete_conversation(id, None).await?).await
     }
 
@@ -97,7 +103,7 @@ impl Conversations {
     pub(crate) async fn remove_turn(&self, id: ConversationId, task: TaskId) -> Result<Vec<TaskId>, Refusal> {
         match self.store().remove_turn(id, task, self.tasks.context.environment.now()).await? {
             TurnRemoval::Removed => events::notify_changed(&self.tasks.context.pubsub, id, events::UPDATED),
-            TurnRemoval::WasLast => self.delete(id).await?,
+            TurnRemoval::WasLast => self.delete_rows(id).await?,
             TurnRemoval::Busy(open) => return Ok(open),
         }
         Ok(Vec::new())

@@ -4,6 +4,7 @@ mod answers;
 mod appends;
 mod discovery;
 mod failover;
+mod journals;
 mod locks;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,45 @@
+//! Clears erased content out of the store's journals. Callers share a clearing, because each holds up the store's writes.
+
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+
+use crate::metric_definitions::Metrics;
+use crate::ports::environment::Environment;
+use crate::ports::store::{Store, StoreError, StoreResult};
+use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
+use crate::runtime::pacing::Pacer;
+use crate::runtime::reply::Reply;
+
+pub(crate) struct JournalClearing(Queue<Reply<(), StoreError>>);
+
+impl JournalClearing {
+    pub fn start(store: Arc<dyn Store>, environment: &Environment, metrics: &Metrics) -> Self {
+        Self(group_commit::start(
+            Clearer { store, pacer: Pacer::new(environment).into() },
+            Bounds::NONE,
+            metrics,
+        ))
+    }
+
+    pub async fn clear(&self) -> StoreResult<()> {
+        let (reply, cleared) = Reply::channel();
+        self.0.submit(Weight::row(0), reply).await;
+        cleared.await
+    }
+}
+
+struct Clearer {
+    store: Arc<dyn Store>,
+    pacer: Mutex<Pacer>,
+}
+
+impl Commit for Clearer {
+    const NAME: &'static str = "journal clearing";
+    type Write = Reply<(), StoreError>;
+
+    async fn commit(&self, callers: Vec<Self::Write>) {
+        let cleared = self.pacer.lock().await.run(self.store.clear_journals()).await;
+        callers.into_iter().for_each(|caller| caller.send(cleared.clone()));
+    }
+}
