@@ -163,23 +163,20 @@ pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     if sql.dialect() == Dialect::Sqlite {
         return Ok(());
     }
-    let query =
-        "SELECT task, newest_journal FROM streams WHERE task = ANY(?1) AND newest_journal IS NOT NULL";
-    let streams: Vec<(TaskId, i64)> =
-        sql.many(query, &[Value::ids(tasks.iter().copied())], |row| Ok((row.take()?, row.take()?))).await?;
-    if streams.is_empty() {
+    let ids = || Value::ids(tasks.iter().copied());
+    let newest = sql
+        .count("SELECT coalesce(max(newest_journal), 0) FROM streams WHERE task = ANY(?1)", &[ids()])
+        .await?;
+    if newest == 0 {
         return Ok(());
     }
     // A first seq of 0 is no part of any tail.
-    let blank = "UPDATE stream_journal_rows SET records[array_position(tasks, ?2)] = ?3 WHERE journal = ?1 AND ?2 = ANY(tasks)";
-    for journal in
-        sql.many("SELECT journal FROM stream_journals ORDER BY journal", &[], |row| row.take::<i64>()).await?
-    {
-        for (task, newest) in &streams {
-            if journal <= *newest {
-                sql.execute(blank, &values![journal, *task, &[0_u8]]).await?;
-            }
-        }
+    let blank = "UPDATE stream_journal_rows SET records = ARRAY(SELECT CASE WHEN task = ANY(?2) THEN ?3 ELSE record END
+            FROM unnest(tasks, records) WITH ORDINALITY x (task, record, place) ORDER BY place)
+        WHERE journal = ?1 AND tasks && ?2";
+    let candidates = "SELECT journal FROM stream_journals WHERE journal <= ?1 ORDER BY journal";
+    for journal in sql.many(candidates, &values![newest], |row| row.take::<i64>()).await? {
+        sql.execute(blank, &values![journal, ids(), &[0_u8]]).await?;
     }
     Ok(())
 }

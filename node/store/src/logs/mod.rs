@@ -11,4 +11,4 @@ pub mod rows;
 pub mod segments;
 
 /// PostgreSQL's format since streams are packed, and move to their producers.
-pub const FORMAT: usize = 37;
+pub const FORMAT: usize = 38;

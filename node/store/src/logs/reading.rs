@@ -192,7 +192,8 @@ pub async fn read_chunks(
     bytes_max: usize,
 ) -> Result<Vec<Chunk>, Failure> {
     'attempts: loop {
-        let log = Log::open_upto(sql, task, upto).await?;
+        let reach = after.saturating_add(rows::most_within(bytes_max));
+        let log = Log::open_upto(sql, task, upto.min(reach)).await?;
         let mut position = after.max(log.first_seq() - 1);
         let mut chunks = Vec::new();
         let mut bytes = 0;
@@ -205,6 +206,10 @@ pub async fn read_chunks(
             position = last.seq;
             bytes += next.iter().map(Chunk::weight).sum::<usize>();
             chunks.extend(next);
+            // Rows end early only when the next one does not fit.
+            if !log.layout.has_segments && position < log.layout.folded_seq {
+                break;
+            }
         }
         chunks.truncate(count_within(&chunks, bytes_max).max(1));
         return Ok(chunks);

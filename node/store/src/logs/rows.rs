@@ -4,7 +4,6 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 use smol_str::SmolStr;
 
-use crate::sql::pages::whole;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 
 pub async fn insert(sql: &Sql<'_>, chunks: &[(TaskId, &Chunk)]) -> Result<(), Failure> {
@@ -77,8 +76,12 @@ pub async fn read(
     upto: u64,
     bytes_max: usize,
 ) -> Result<Vec<Chunk>, Failure> {
-    // Every chunk weighs at least 128 bytes.
-    let rows_max = whole(bytes_max / 128).saturating_add(1);
+    let rows_max = most_within(bytes_max);
     let condition = "seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4";
     chunks(sql, condition, Vec::from(values![task, after, upto, rows_max]), bytes_max).await
+}
+
+/// The most chunks that a read of `bytes_max` returns: each weighs at least 128 bytes.
+pub const fn most_within(bytes_max: usize) -> u64 {
+    bytes_max as u64 / 128 + 1
 }

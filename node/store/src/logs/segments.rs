@@ -76,7 +76,8 @@ impl<'a> Packed<'a> {
         let insert = "INSERT INTO stream_segments (task, first_seq, last_seq, highest_key, key_hashes, data)
             VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
         let rows: Vec<_> = self.segments.iter().map(|(task, run)| encode(*task, run)).collect();
-        sql.each(insert, &rows).await.map(drop)
+        // Citus would commit a single row apart from the stream's own, instead of in two phases.
+        sql.each_of_list(insert, &rows).await.map(drop)
     }
 
     pub async fn insert(&self, sql: &Sql<'_>) -> Result<(), Failure> {

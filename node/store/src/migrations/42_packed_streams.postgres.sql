@@ -28,13 +28,14 @@ CREATE TABLE stream_journal_rows (
 ALTER TABLE stream_segments ALTER key_hashes SET STORAGE EXTERNAL, ALTER data SET STORAGE EXTERNAL;
 ALTER TABLE stream_journal_rows ALTER tasks SET STORAGE EXTERNAL, ALTER records SET STORAGE EXTERNAL;
 
--- The check stops an older node that wakes from a long pause: it would claim or end a stream without its tail.
+-- The checks stop an older node that wakes from a long pause, and knows neither tails nor segments.
 ALTER TABLE streams
     ADD COLUMN packed_bytes bigint NOT NULL DEFAULT 0,
     ADD COLUMN producer_node text,
     ADD COLUMN journal bigint,
     ADD COLUMN journal_epoch bigint,
     ADD COLUMN newest_journal bigint,
-    ADD CONSTRAINT tail_is_folded_first CHECK (journal IS NULL OR NOT closed AND epoch = journal_epoch) NOT VALID;
+    ADD CONSTRAINT tail_is_folded_first CHECK (journal IS NULL OR NOT closed AND epoch = journal_epoch) NOT VALID,
+    ADD CONSTRAINT segments_are_purged_too CHECK (packed_bytes = 0 OR first_seq <= last_seq) NOT VALID;
 
 CREATE INDEX streams_by_journal ON streams (journal, task) WHERE journal IS NOT NULL;

@@ -96,10 +96,10 @@ impl Batch {
         let mut to_attach: Streams =
             tails.iter().filter(|(_, (_, chunks))| !chunks.is_empty()).map(|(task, _)| *task).collect();
         for append in &self.appends {
-            if is_plain(append) && append.chunks[0].seq > 1 {
-                to_attach.insert(append.task);
-            } else {
+            if !is_plain(append) {
                 to_attach.remove(&append.task);
+            } else if is_time_to_attach(append) {
+                to_attach.insert(append.task);
             }
         }
         self.barriers.iter().for_each(|(task, _)| _ = to_attach.remove(task));
@@ -130,4 +130,13 @@ impl Batch {
         self.barriers.into_iter().for_each(|(task, reply)| rest.add_barrier(task, reply));
         rest
     }
+}
+
+/// Attaching reads all of a stream's keys. So the longer a stream is, the fewer of its chunks may cause that.
+fn is_time_to_attach(append: &Append) -> bool {
+    const KEYS_READ_PER_CHUNK: u64 = 128;
+    let Some(first) = append.chunks.first().filter(|first| first.seq > 1) else { return false };
+    let interval =
+        first.idempotency_key.as_ref().map_or(1, |_| (first.seq / KEYS_READ_PER_CHUNK).next_power_of_two());
+    append.chunks.iter().any(|chunk| chunk.seq.is_multiple_of(interval))
 }

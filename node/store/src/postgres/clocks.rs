@@ -18,7 +18,7 @@ pub fn any_node_before(format: usize) -> String {
     format!("EXISTS (SELECT FROM clocks WHERE format < {format} AND {IS_ACTIVE})")
 }
 
-/// Like [`any_node_before`], for formats from 37 on. It also finds the nodes that record no clock, since every node
+/// Like [`any_node_before`], for formats from 38 on. It also finds the nodes that record no clock, since every node
 /// writes twice a minute.
 pub fn any_writer_before(format: usize) -> String {
     let has_written =

@@ -21,12 +21,16 @@ use crate::sql::{Failure, Sql, Value, values};
 /// not outlive its server.
 const SERVER: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
 
+/// After an outage an older node looks gone until it has reconnected, so one that was seen must be missed repeatedly.
+const CHECKS_AFTER_OLDER_NODE: u8 = 3;
+
 pub struct JournalWriter {
     pub pool: Arc<Pool>,
     pub tails: Mutex<Tails>,
-    opening: tokio::sync::Mutex<()>,
-    /// Whether a node that cannot read journals and segments was found since the last rotation.
-    has_older_nodes: AtomicBool,
+    /// Held while a journal is opened. Has how many more checks must find no older node.
+    opening: tokio::sync::Mutex<u8>,
+    /// Whether the next check waits for a rotation.
+    is_postponed: AtomicBool,
 }
 
 enum Written {
@@ -37,26 +41,33 @@ enum Written {
 
 impl JournalWriter {
     pub fn new(pool: Arc<Pool>, bytes_max: usize) -> Self {
-        Self { pool, tails: Tails::new(bytes_max).into(), opening: ().into(), has_older_nodes: false.into() }
+        Self { pool, tails: Tails::new(bytes_max).into(), opening: 0.into(), is_postponed: false.into() }
     }
 
     pub fn rotate(&self) {
-        self.has_older_nodes.store(false, Ordering::Relaxed);
+        self.is_postponed.store(false, Ordering::Relaxed);
         self.tails.lock().rotate();
     }
 
     /// The current journal, opened if need be. `None` while an older node runs, or another call opens it.
     pub async fn current(&self) -> StoreResult<Option<i64>> {
-        let opening = self.opening.try_lock();
+        let opening = self.opening.try_lock().ok();
         let current = self.tails.lock().current();
-        if current.is_some() || opening.is_err() || self.has_older_nodes.load(Ordering::Relaxed) {
+        let Some(mut checks_left) =
+            opening.filter(|_| current.is_none() && !self.is_postponed.load(Ordering::Relaxed))
+        else {
             return Ok(current);
+        };
+        let query = &format!("SELECT 1 WHERE {}", any_writer_before(FORMAT));
+        let has_older_nodes =
+            self.pool.read(|c| async move { c.optional(query, &[]).await }).await?.is_some();
+        *checks_left = if has_older_nodes { CHECKS_AFTER_OLDER_NODE } else { checks_left.saturating_sub(1) };
+        if *checks_left > 0 {
+            self.is_postponed.store(true, Ordering::Relaxed);
+            return Ok(None);
         }
         // A retry leaves an empty journal behind, which is deleted like that of a dead node.
-        let Some((journal, server)) = self.pool.repeatable(open).await? else {
-            self.has_older_nodes.store(true, Ordering::Relaxed);
-            return Ok(None);
-        };
+        let (journal, server) = self.pool.repeatable(open).await?;
         self.tails.lock().opened(journal, server);
         Ok(Some(journal))
     }
@@ -75,15 +86,11 @@ impl JournalWriter {
     }
 }
 
-async fn open(connection: Connection) -> Result<Option<(i64, String)>, Failure> {
-    let sql = Sql::Postgres(&connection);
-    let query = format!("SELECT {NEXT_ID}, {SERVER} WHERE NOT {}", any_writer_before(FORMAT));
-    let opened: Option<(i64, String)> =
-        sql.optional(&query, &[], |row| Ok((row.take()?, row.take()?))).await?;
-    if let Some((journal, _)) = opened {
-        sql.execute("INSERT INTO stream_journals (journal) VALUES (?1)", &values![journal]).await?;
-    }
-    Ok(opened)
+async fn open(connection: Connection) -> Result<(i64, String), Failure> {
+    let row = connection.one(&format!("SELECT {NEXT_ID}, {SERVER}"), &[]).await?;
+    let journal = row.try_get(0)?;
+    connection.execute("INSERT INTO stream_journals (journal) VALUES ($1)", &[&journal]).await?;
+    Ok((journal, row.try_get(1)?))
 }
 
 async fn insert(connection: Connection, row: &JournalRow) -> Result<Written, Failure> {
@@ -135,7 +142,9 @@ pub async fn retire_abandoned(pool: &Pool) -> StoreResult<()> {
     for journal in
         pool.read(|c| async move { Sql::Postgres(&c).many(query, &[], |row| row.take()).await }).await?
     {
-        Box::pin(retire(pool, journal)).await?;
+        if let Err(error) = Box::pin(retire(pool, journal)).await {
+            tracing::warn!(%error, journal, "cannot fold the journal of a node that is gone");
+        }
     }
     Ok(())
 }

@@ -58,7 +58,7 @@ async fn the_journal_of_a_node_that_is_gone_is_folded_and_deleted() {
 #[tokio::test]
 async fn full_journals_are_folded_while_their_streams_grow_and_are_read() {
     let server = Server::start_without_fsync();
-    let url = server.database("full");
+    let url = server.database("filled");
     let (reader, streams) = with_streams(&url, 4).await;
     let writer =
         SqlStore::postgres(&url, None, &Limits { store_journal_bytes_max: 20_000, ..Limits::default() })
@@ -71,7 +71,10 @@ async fn full_journals_are_folded_while_their_streams_grow_and_are_read() {
         }
     };
     join_all(streams.iter().map(grow)).await;
-    assert_eq!(server.query("full", "SELECT min(last_seq) > 100, min(packed_bytes) > 0 FROM streams"), "t|t");
+    assert_eq!(
+        server.query("filled", "SELECT min(last_seq) > 100, min(packed_bytes) > 0 FROM streams"),
+        "t|t"
+    );
 }
 
 #[tokio::test]
@@ -97,4 +100,27 @@ async fn a_journal_is_not_written_after_its_server_has_restarted() {
     server.launch();
     append_each(&store, streams[0], 13..=15).await;
     assert_has(&store, streams[0].0, 15).await;
+}
+
+#[tokio::test]
+async fn a_row_that_is_written_again_after_a_lost_reply_counts_once_even_behind_a_fence() {
+    let server = Server::start_without_fsync();
+    let url = server.database("again");
+    let (store, streams) = with_streams(&url, 1).await;
+    let id = streams[0].0;
+    let crate::Database::Postgres(database) = &store.database else { panic!("it has no journal") };
+    let writer = journal_writer::JournalWriter::new(database.pool.clone(), usize::MAX);
+    let journal = writer.current().await.unwrap().unwrap();
+    writer.tails.lock().attach(tails::Tail::new(
+        crate::logs::journals::Attachment { task: id, journal, last_seq: 1 },
+        1,
+        Some(Default::default()),
+    ));
+    assert!(writer.tails.lock().stage(&append_of(id, 1, 2..=3)));
+    let mut row = writer.tails.lock().rows([id].into_iter()).remove(0);
+    for is_closed in [false, false, true] {
+        let _fenced = server.query("again", &format!("UPDATE stream_journals SET closed = {is_closed}"));
+        writer.write(&mut row).await.unwrap();
+        assert_eq!((row.tasks.len(), server.query("again", COUNTS).as_str()), (1, "1|1|0"));
+    }
 }
