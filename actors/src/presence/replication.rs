@@ -97,14 +97,16 @@ impl State {
         self.absorb(out, node);
     }
 
-    /// Sends pending local changes to all peers, unless the last went only just now.
+    /// Sends pending local changes to all peers, unless the last went only just now and nobody waits.
     pub(super) fn push_across(&mut self, node: &Arc<Presence>) {
         let now_ms = node.environment.monotonic_ms();
-        if now_ms < self.next_push_ms {
+        if now_ms < self.next_push_ms && self.told.is_empty() {
             return;
         }
-        if self.replicas.has_news() {
-            self.next_push_ms = now_ms + self.replicas.push_interval_ms();
+        // Flushes are far enough apart for a small cluster.
+        let interval_ms = self.replicas.push_interval_ms();
+        if self.replicas.has_news() && interval_ms > super::COALESCE_MS {
+            self.next_push_ms = now_ms + interval_ms;
         }
         let mut out = Outcome::default();
         self.replicas.push(&mut out);

@@ -58,8 +58,7 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("retention", EveryMs(30_000), Warn, |app| app.core.maintenance.purge(&app.closing).await),
         job!("conversation retention", EveryMs(30_000), WarnOnce, |app| app.core.conversations.purge(&app.closing).await?)
             .skipping(unless_first),
-        job!("task retention", EveryMs(tasks_ms), WarnOnce, |app| app.core.tasks.purge(&app.closing).await?)
-            .skipping(unless_first),
+        job!("task retention", EveryMs(tasks_ms), WarnOnce, |app| app.core.tasks.purge(&app.closing).await?),
         job!("erasures", EveryMs(30_000), WarnOnce, |app| app.erasure.resume().await?)
             .skipping(unless_first),
         job!("erased agents", After(|app| Box::pin(app.core.agent_erased.notified())), Warn, |app| app.auth.forget_agents()),
@@ -74,7 +73,7 @@ fn table(app: &App) -> Vec<Job<App>> {
         job!("global stats", EveryMs(global_stats::REFRESH_MS), Debug, |app| app.core.stats.refresh().await?),
         job!("webhooks", EveryMsOrAfter(webhooks_ms, |app| Box::pin(app.core.webhooks.wait())), WarnOnce,
             |app| app.core.webhooks.send_due().await?)
-            .skipping(unless_first),
+            .skipping(in_turns),
         job!("app usage", EveryMs(1_000), WarnOnce, |app| app.realtime.meters.flush().await?),
         job!("token expiry", After(|app| Box::pin(app.realtime.expiries.wait(&app.core.environment))), Warn,
             |app| app.realtime.expiries.end_expired(app.core.environment.now())),
@@ -102,14 +101,18 @@ fn table(app: &App) -> Vec<Job<App>> {
     jobs
 }
 
-/// For the jobs that one node does for all. The others together run them a tenth as often, in case the first node cannot
-/// reach the store.
-fn unless_first(app: &App) -> usize {
+/// The first node runs the job at every period, and all others together about as often.
+fn in_turns(app: &App) -> usize {
     if app.core.presence.is_first_of_nodes() {
         0
     } else {
-        10 * app.core.cluster.members().borrow().nodes.len()
+        app.core.cluster.members().borrow().nodes.len().saturating_sub(1)
     }
+}
+
+/// For the jobs that one node does for all. The others run them rarely, in case the first cannot reach the store.
+fn unless_first(app: &App) -> usize {
+    10 * in_turns(app)
 }
 
 pub fn start(app: &Arc<App>, stop: &CancellationToken) {

@@ -6,6 +6,7 @@
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::{Request, StreamPeerMessage};
+use muster_protocol::streams::chunk::ChunkClaim;
 use ractor::ActorRef;
 use smol_str::{SmolStr, ToSmolStr};
 
@@ -37,13 +38,14 @@ impl Producer {
     }
 
     pub fn count(&mut self, command: &Command) {
+        let is_flush = |claim: Option<ChunkClaim>| claim.is_some_and(|claim| claim.is_last);
         match command {
-            Command::Emit { .. } => self.streak = None,
+            Command::Emit { chunk, .. } if !is_flush(chunk.claim) => self.streak = None,
             Command::Peer {
                 node,
-                what: StreamPeerMessage::Request { request: Request::Emit { .. }, .. },
+                what: StreamPeerMessage::Request { request: Request::Emit { chunk, .. }, .. },
                 ..
-            } => {
+            } if !is_flush(chunk.claim) => {
                 let before = self.streak.take().filter(|(last, _)| last == node);
                 self.is_move_due &= before.is_some();
                 let count: u64 = before.map_or(1, |(_, count)| count + 1);
