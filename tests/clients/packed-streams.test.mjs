@@ -33,7 +33,7 @@ describe("a packed stream", () => {
     await act(worker, "complete", claim);
     assert.ok(Number(await query(server, "SELECT count(*) FROM stream_segments")) > 0);
     assert.match(await dump(server), /secret20 secret20/);
-    await query(server, "UPDATE storage_usage SET bytes = 0, counted_at = 0");
+    await query(server, "UPDATE storage_usage SET bytes = 0, due_at = 0, earliest_at = 0");
     await until("it is counted", async () => (await list(server, fleet.owner, "storage"))[0].stored_bytes > 25_000);
 
     await server.ok("DELETE", `/api/v1/tasks/${task.id}`, { token: fleet.owner.token });
