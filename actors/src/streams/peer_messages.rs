@@ -64,7 +64,6 @@ impl Streams {
             | StreamPeerMessage::Changed
             | StreamPeerMessage::NotOwner
             | StreamPeerMessage::Answers(_)
-            | StreamPeerMessage::Moved { .. }
             | StreamPeerMessage::Released => {}
         }
     }

@@ -86,9 +86,10 @@ impl Registry {
     }
 
     /// Claims a stream in the background, and sends the result to its actor.
-    pub fn claim(self: Arc<Self>, handle: Arc<Handle>, follow: u64, is_released: bool) {
+    pub fn claim(self: Arc<Self>, handle: Arc<Handle>, follow: u64, epoch: u64) {
         span::spawn(async move {
-            if !is_released {
+            // A stream that was never claimed needs no release.
+            if epoch > 0 {
                 self.release_elsewhere(handle.task).await;
             }
             let (chunks_max, bytes_max) = self.head_bounds();

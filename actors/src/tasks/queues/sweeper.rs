@@ -59,10 +59,7 @@ impl Sweeper {
 
     /// Frees the claims of dead nodes, and those that their agents no longer qualify for.
     pub async fn check_claims(&self) -> StoreResult<()> {
-        // A node with workers does not rely on the first one, which may be the one that has died.
-        let is_concerned =
-            self.tasks.online.is_first_of_nodes() || !self.state.workers.lock().agents().is_empty();
-        let orphans = if is_concerned { self.free_orphans().await } else { Ok(()) };
+        let orphans = self.free_orphans().await;
         self.handle_changed_agents().await.and(orphans)
     }
 
