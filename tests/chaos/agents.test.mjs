@@ -3,11 +3,11 @@
 import assert from "node:assert/strict";
 import path from "node:path";
 import { describe, test } from "node:test";
-import { onCluster } from "../clients/lib/cluster.mjs";
-import { range } from "../clients/lib/hosted-load.mjs";
-import { becomes } from "../clients/lib/hosted-world.mjs";
-import { Hosting } from "../clients/lib/hosting.mjs";
-import { freePort, sleep, until } from "../clients/lib/server.mjs";
+import { onCluster } from "../harness/cluster.mjs";
+import { range } from "../harness/hosted-load.mjs";
+import { becomes } from "../harness/hosted-world.mjs";
+import { Hosting } from "../harness/hosting.mjs";
+import { freePort, sleep, until } from "../harness/server.mjs";
 import { Visitor } from "./load/visitor.mjs";
 import { random } from "./scenario.mjs";
 

@@ -3,7 +3,7 @@
 import { spawn } from "node:child_process";
 import { closeSync, openSync, readFileSync } from "node:fs";
 import { existsSync } from "node:fs";
-import { sleep, until } from "../clients/lib/server.mjs";
+import { sleep, until } from "../harness/server.mjs";
 
 /** Where a program may be that is not on every PATH. */
 const PLACES = ["/usr/sbin", "/sbin", "/usr/bin", "/bin", "/usr/local/sbin", "/usr/local/bin"];

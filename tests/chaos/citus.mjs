@@ -2,7 +2,7 @@
 
 import { execFile } from "node:child_process";
 import { promisify } from "node:util";
-import { binary } from "../clients/lib/server.mjs";
+import { binary } from "../harness/server.mjs";
 
 const run = promisify(execFile);
 

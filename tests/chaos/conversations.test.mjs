@@ -2,13 +2,13 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
-import { onCluster } from "../clients/lib/cluster.mjs";
-import { answers, Chat, chunksOf, idsOf, partOf, textOf } from "../clients/lib/conversations.mjs";
-import { inBatches, range } from "../clients/lib/hosted-load.mjs";
-import { becomes } from "../clients/lib/hosted-world.mjs";
-import { assertSound, credit, money } from "../clients/lib/money.mjs";
-import { Fleet } from "../clients/lib/queues.mjs";
-import { sleep } from "../clients/lib/server.mjs";
+import { onCluster } from "../harness/cluster.mjs";
+import { answers, Chat, chunksOf, idsOf, partOf, textOf } from "../harness/conversations.mjs";
+import { inBatches, range } from "../harness/hosted-load.mjs";
+import { becomes } from "../harness/hosted-world.mjs";
+import { assertSound, credit, money } from "../harness/money.mjs";
+import { Fleet } from "../harness/queues.mjs";
+import { sleep } from "../harness/server.mjs";
 import { Pool } from "./pool.mjs";
 import { random } from "./scenario.mjs";
 

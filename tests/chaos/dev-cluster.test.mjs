@@ -6,7 +6,7 @@ import { existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import os from "node:os";
 import path from "node:path";
 import { after, test } from "node:test";
-import { binary, Server, until } from "../clients/lib/server.mjs";
+import { binary, Server, until } from "../harness/server.mjs";
 
 /** What the kernel calls a node's process. */
 const NODE = path.basename(binary()).slice(0, 15);

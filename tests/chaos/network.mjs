@@ -7,7 +7,7 @@ import { readdirSync, rmSync } from "node:fs";
 import os from "node:os";
 import path from "node:path";
 import { promisify } from "node:util";
-import { freePort } from "../clients/lib/server.mjs";
+import { freePort } from "../harness/server.mjs";
 import { environment, find } from "./child.mjs";
 
 const run = promisify(execFile);

@@ -7,7 +7,7 @@ import { existsSync, mkdtempSync, readdirSync, rmSync } from "node:fs";
 import os from "node:os";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
-import { until } from "../clients/lib/server.mjs";
+import { until } from "../harness/server.mjs";
 import { Child, find } from "./child.mjs";
 import { Namespaces, ownName, sweep, whyNoNamespaces } from "./network.mjs";
 import { listens } from "./services.mjs";

@@ -4,8 +4,8 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
-import { range } from "../clients/lib/hosted-load.mjs";
-import { sleep } from "../clients/lib/server.mjs";
+import { range } from "../harness/hosted-load.mjs";
+import { sleep } from "../harness/server.mjs";
 import { random } from "./scenario.mjs";
 
 /** What is held is what is open, in one snapshot. */

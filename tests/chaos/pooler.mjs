@@ -3,7 +3,7 @@
 import { chmodSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import os from "node:os";
 import path from "node:path";
-import { freePort } from "../clients/lib/server.mjs";
+import { freePort } from "../harness/server.mjs";
 import { Child, find } from "./child.mjs";
 import { listens } from "./services.mjs";
 

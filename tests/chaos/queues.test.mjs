@@ -4,12 +4,12 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { describe, test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { onCluster } from "../clients/lib/cluster.mjs";
-import { inBatches, range } from "../clients/lib/hosted-load.mjs";
-import { becomes } from "../clients/lib/hosted-world.mjs";
-import { assertSound, credit, money } from "../clients/lib/money.mjs";
-import { Fleet } from "../clients/lib/queues.mjs";
-import { sleep } from "../clients/lib/server.mjs";
+import { onCluster } from "../harness/cluster.mjs";
+import { inBatches, range } from "../harness/hosted-load.mjs";
+import { becomes } from "../harness/hosted-world.mjs";
+import { assertSound, credit, money } from "../harness/money.mjs";
+import { Fleet } from "../harness/queues.mjs";
+import { sleep } from "../harness/server.mjs";
 import { Pool } from "./pool.mjs";
 
 const IS_WHOLE = process.env.TEST_QUEUES_MS !== undefined;

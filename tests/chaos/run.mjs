@@ -6,8 +6,8 @@
 
 import { mkdirSync, writeFileSync } from "node:fs";
 import path from "node:path";
-import { storedChunks } from "../clients/lib/packed.mjs";
-import { sleep } from "../clients/lib/server.mjs";
+import { storedChunks } from "../harness/packed.mjs";
+import { sleep } from "../harness/server.mjs";
 import { check, report } from "./checker.mjs";
 import { Cluster } from "./cluster.mjs";
 import { History, readHistories } from "./history.mjs";

@@ -4,7 +4,7 @@ import { execFile } from "node:child_process";
 import { rmSync } from "node:fs";
 import path from "node:path";
 import { promisify } from "node:util";
-import { sleep, until } from "../clients/lib/server.mjs";
+import { sleep, until } from "../harness/server.mjs";
 import { Child, environment, find } from "./child.mjs";
 
 const run = promisify(execFile);

@@ -4,7 +4,7 @@ import { cp, mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
-import { Server } from "../clients/lib/server.mjs";
+import { Server } from "../harness/server.mjs";
 import { keepLibrary } from "./libraries.mjs";
 import { run } from "./store.mjs";
 import { ask, tell } from "./story/index.mjs";

@@ -6,7 +6,7 @@ import { cp, mkdtemp, readFile, rm, stat } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 import { promisify } from "node:util";
-import { Server, freshDatabase } from "../clients/lib/server.mjs";
+import { Server, freshDatabase } from "../harness/server.mjs";
 import { ask } from "./story/index.mjs";
 
 export const run = promisify(execFile);

@@ -1,8 +1,8 @@
 // What programs are written against: routes, events, errors, settings, commands, metrics, tools and the libraries'
 // exports. Each release keeps all that an earlier one had.
 
-import { muster } from "../clients/lib/cli.mjs";
-import { Session } from "../clients/lib/mcp.mjs";
+import { muster } from "../harness/cli.mjs";
+import { Session } from "../harness/mcp.mjs";
 import { rustExports, typescriptExports } from "./libraries.mjs";
 import { missedNow, places, refusedNow } from "./schemas.mjs";
 

@@ -3,7 +3,7 @@
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
-import { metric, range, ROOMY } from "../clients/lib/streams.mjs";
+import { metric, range, ROOMY } from "../harness/streams.mjs";
 import { BALANCERS, Fleet } from "./lib/balancers.mjs";
 import { once } from "./lib/load.mjs";
 

@@ -5,9 +5,9 @@ import assert from "node:assert/strict";
 import http2 from "node:http2";
 import { readFile, writeFile } from "node:fs/promises";
 import { after, before, describe, test } from "node:test";
-import { certificate, scratch } from "../clients/lib/cli.mjs";
-import { until } from "../clients/lib/server.mjs";
-import { range, ROOMY } from "../clients/lib/streams.mjs";
+import { certificate, scratch } from "../harness/cli.mjs";
+import { until } from "../harness/server.mjs";
+import { range, ROOMY } from "../harness/streams.mjs";
 import { BALANCERS, Fleet } from "./lib/balancers.mjs";
 
 /** The file with its lines for TLS in the place of the one for plain HTTP. */

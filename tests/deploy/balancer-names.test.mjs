@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import dgram from "node:dgram";
 import { test } from "node:test";
-import { freePort, sleep } from "../clients/lib/server.mjs";
+import { freePort, sleep } from "../harness/server.mjs";
 import { BALANCERS } from "./lib/balancers.mjs";
 import { StandIn } from "./lib/stand-in.mjs";
 

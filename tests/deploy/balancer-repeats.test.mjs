@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import http from "node:http";
 import { after, before, beforeEach, describe, test } from "node:test";
-import { range } from "../clients/lib/streams.mjs";
+import { range } from "../harness/streams.mjs";
 import { BALANCERS } from "./lib/balancers.mjs";
 import { StandIn } from "./lib/stand-in.mjs";
 

@@ -3,14 +3,14 @@
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
-import { FIXED_OWNERS, allHave, onCluster } from "../clients/lib/cluster.mjs";
-import { storedChunks } from "../clients/lib/packed.mjs";
-import { join, phoenix, resuming, VERSIONS } from "../clients/lib/phoenix.mjs";
-import { assertStored, Producer, tryRest } from "../clients/lib/producers.mjs";
-import { cast, leniently, sleep, until } from "../clients/lib/server.mjs";
-import { sized } from "../clients/lib/size.mjs";
-import { readByCurl, readByFetch, readByPackage } from "../clients/lib/sse.mjs";
-import { complete, emitters, log, metric, range } from "../clients/lib/streams.mjs";
+import { FIXED_OWNERS, allHave, onCluster } from "../harness/cluster.mjs";
+import { storedChunks } from "../harness/packed.mjs";
+import { join, phoenix, resuming, VERSIONS } from "../harness/phoenix.mjs";
+import { assertStored, Producer, tryRest } from "../harness/producers.mjs";
+import { cast, leniently, sleep, until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
+import { readByCurl, readByFetch, readByPackage } from "../harness/sse.mjs";
+import { complete, emitters, log, metric, range } from "../harness/streams.mjs";
 import { BALANCERS } from "./lib/balancers.mjs";
 
 // A drain that tests wait for is short, and longer than the checks of haproxy.cfg take to notice.

@@ -5,8 +5,8 @@ import { existsSync } from "node:fs";
 import { cp, mkdir, readFile } from "node:fs/promises";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
-import { muster, scratch } from "../clients/lib/cli.mjs";
-import { Server } from "../clients/lib/server.mjs";
+import { muster, scratch } from "../harness/cli.mjs";
+import { Server } from "../harness/server.mjs";
 import { configuration, deploy, root, run, text, yaml } from "./lib/files.mjs";
 
 /** Instructions of a Dockerfile: { name, flags, words }; lists in JSON are taken as such. */

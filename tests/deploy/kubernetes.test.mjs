@@ -5,7 +5,7 @@ import { execFileSync } from "node:child_process";
 import { cp, mkdir, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
-import { scratch } from "../clients/lib/cli.mjs";
+import { scratch } from "../harness/cli.mjs";
 import { configuration, deploy, documents, run, text, tool } from "./lib/files.mjs";
 
 /** Kustomize 4.1 is the first with components; older ones come with older clients. */

@@ -8,9 +8,9 @@ import os from "node:os";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { pathToFileURL } from "node:url";
-import { muster, scratch } from "../clients/lib/cli.mjs";
-import { codeBlocks } from "../clients/lib/manual.mjs";
-import { binary, PATIENCE_MS, until } from "../clients/lib/server.mjs";
+import { muster, scratch } from "../harness/cli.mjs";
+import { codeBlocks } from "../harness/manual.mjs";
+import { binary, PATIENCE_MS, until } from "../harness/server.mjs";
 import { configuration, deploy, root, run, text } from "./lib/files.mjs";
 
 const PACKAGE = path.join(root, "scripts/package");

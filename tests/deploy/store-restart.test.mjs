@@ -3,12 +3,12 @@
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
-import { onCluster } from "../clients/lib/cluster.mjs";
-import { connectByPolling } from "../clients/lib/longpoll.mjs";
-import { join, push } from "../clients/lib/phoenix.mjs";
-import { cast, sleep, until } from "../clients/lib/server.mjs";
-import { readByFetch } from "../clients/lib/sse.mjs";
-import { complete, range } from "../clients/lib/streams.mjs";
+import { onCluster } from "../harness/cluster.mjs";
+import { connectByPolling } from "../harness/longpoll.mjs";
+import { join, push } from "../harness/phoenix.mjs";
+import { cast, sleep, until } from "../harness/server.mjs";
+import { readByFetch } from "../harness/sse.mjs";
+import { complete, range } from "../harness/streams.mjs";
 import { BALANCERS } from "./lib/balancers.mjs";
 import { text } from "./lib/files.mjs";
 import { Load } from "./lib/load.mjs";

@@ -8,11 +8,11 @@ import { writeFile } from "node:fs/promises";
 import { after, before, describe, test } from "node:test";
 import { Cluster } from "../chaos/cluster.mjs";
 import { forget, runFolder } from "../chaos/folders.mjs";
-import { Bare } from "../clients/lib/bare.mjs";
-import { scratch } from "../clients/lib/cli.mjs";
-import { collect, connect, join, push } from "../clients/lib/phoenix.mjs";
-import { cast, Server, until } from "../clients/lib/server.mjs";
-import { metric } from "../clients/lib/streams.mjs";
+import { Bare } from "../harness/bare.mjs";
+import { scratch } from "../harness/cli.mjs";
+import { collect, connect, join, push } from "../harness/phoenix.mjs";
+import { cast, Server, until } from "../harness/server.mjs";
+import { metric } from "../harness/streams.mjs";
 import { configuration, deploy, root, run, text, tool, yaml } from "./lib/files.mjs";
 
 /** Series of a text in Prometheus' format: each name with the labels it has. */

@@ -3,11 +3,11 @@
 import assert from "node:assert/strict";
 import path from "node:path";
 import { describe, test } from "node:test";
-import { answers, act, write } from "../clients/lib/conversations.mjs";
-import { onQueues } from "../clients/lib/queues.mjs";
-import { sleep } from "../clients/lib/server.mjs";
-import { DAY_MS } from "../clients/lib/time.mjs";
-import { PYTHON } from "../clients/libraries/project.mjs";
+import { answers, act, write } from "../harness/conversations.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { sleep } from "../harness/server.mjs";
+import { DAY_MS } from "../harness/time.mjs";
+import { PYTHON } from "../libraries/lib/project.mjs";
 import { testDoors } from "./lib/cases.mjs";
 import { a2aMessage, approve, contents, Doors, endsWith, eventsIn, readA2a, resume, say, uiText, uiTools, uuid } from "./lib/doors.mjs";
 import { roundRobin } from "./lib/http.mjs";

@@ -2,8 +2,8 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { onCluster } from "../clients/lib/cluster.mjs";
-import { Fleet } from "../clients/lib/queues.mjs";
+import { onCluster } from "../harness/cluster.mjs";
+import { Fleet } from "../harness/queues.mjs";
 import { testDoors } from "./lib/cases.mjs";
 import { a2aMessage, artifactText, contents, readA2a, say, uiText } from "./lib/doors.mjs";
 import { roundRobin } from "./lib/http.mjs";

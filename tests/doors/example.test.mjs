@@ -5,10 +5,10 @@ import { symlink, writeFile } from "node:fs/promises";
 import { createRequire } from "node:module";
 import path from "node:path";
 import { after, before, test } from "node:test";
-import { launchBrowser } from "../clients/lib/browser.mjs";
-import { codeBlocks, inRepository } from "../clients/lib/manual.mjs";
-import { binary, Server, until } from "../clients/lib/server.mjs";
-import { Project, PYTHON, SHORT_GRACE } from "../clients/libraries/project.mjs";
+import { launchBrowser } from "../harness/browser.mjs";
+import { codeBlocks, inRepository } from "../harness/manual.mjs";
+import { binary, Server, until } from "../harness/server.mjs";
+import { Project, PYTHON, SHORT_GRACE } from "../libraries/lib/project.mjs";
 import { listen } from "./lib/http.mjs";
 
 const EXAMPLE = inRepository("examples/use-chat");

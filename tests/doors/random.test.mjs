@@ -5,10 +5,10 @@ import { test } from "node:test";
 import { validateUIMessages } from "ai";
 import { DefaultChatTransport } from "ai-6";
 import { Chat as Chat6 } from "ai-react-6";
-import { act, Chat, STEP, write } from "../clients/lib/conversations.mjs";
-import { onQueues } from "../clients/lib/queues.mjs";
-import { until } from "../clients/lib/server.mjs";
-import { sized } from "../clients/lib/size.mjs";
+import { act, Chat, STEP, write } from "../harness/conversations.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { until } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
 import { plain, readA2a, uiText, uiTools, uuid } from "./lib/doors.mjs";
 import { doorsOf } from "./lib/world.mjs";
 

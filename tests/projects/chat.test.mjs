@@ -6,10 +6,10 @@ import { writeFile } from "node:fs/promises";
 import path from "node:path";
 import { describe, test } from "node:test";
 import { build } from "esbuild";
-import { launchBrowser } from "../clients/lib/browser.mjs";
-import { range } from "../clients/lib/hosted-load.mjs";
-import { becomes, World } from "../clients/lib/hosted-world.mjs";
-import { freePort } from "../clients/lib/server.mjs";
+import { launchBrowser } from "../harness/browser.mjs";
+import { range } from "../harness/hosted-load.mjs";
+import { becomes, World } from "../harness/hosted-world.mjs";
+import { freePort } from "../harness/server.mjs";
 
 const project = path.join(import.meta.dirname, "chat");
 const COUNTED = range(40).map((n) => `${n} `).join("");

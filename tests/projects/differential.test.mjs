@@ -4,10 +4,10 @@ import assert from "node:assert/strict";
 import path from "node:path";
 import { test } from "node:test";
 import workerd from "workerd";
-import { scratch } from "../clients/lib/cli.mjs";
-import { World } from "../clients/lib/hosted-world.mjs";
-import { freePort, until } from "../clients/lib/server.mjs";
-import { Program } from "../clients/libraries/project.mjs";
+import { scratch } from "../harness/cli.mjs";
+import { World } from "../harness/hosted-world.mjs";
+import { freePort, until } from "../harness/server.mjs";
+import { Program } from "../libraries/lib/project.mjs";
 
 const project = path.join(import.meta.dirname, "differential");
 

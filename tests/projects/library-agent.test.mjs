@@ -5,11 +5,11 @@ import path from "node:path";
 import { describe, test } from "node:test";
 import { parseCronExpression } from "cron-schedule";
 import { random } from "../chaos/scenario.mjs";
-import { range, rawClient } from "../clients/lib/hosted-load.mjs";
-import { becomes, exchange, World } from "../clients/lib/hosted-world.mjs";
-import { library, messages } from "../clients/lib/hosting.mjs";
+import { range, rawClient } from "../harness/hosted-load.mjs";
+import { becomes, exchange, World } from "../harness/hosted-world.mjs";
+import { library, messages } from "../harness/hosting.mjs";
 
-const FILE = path.join(import.meta.dirname, "../clients/hosted/platform.mjs");
+const FILE = path.join(import.meta.dirname, "../hosted/programs/platform.mjs");
 const ORIGIN = "http://page.test";
 
 describe("the library's Agent", () => {

@@ -1,10 +1,10 @@
 // A real client of a run, that comes back as it does by itself, and notes what happens to it.
 
 import { createRequire } from "node:module";
-import { phoenix, VERSIONS } from "../../clients/lib/phoenix.mjs";
+import { phoenix, VERSIONS } from "../../harness/phoenix.mjs";
 
 // The packages of the client tests.
-const require = createRequire(new URL("../../clients/lib/phoenix.mjs", import.meta.url));
+const require = createRequire(new URL("../../harness/phoenix.mjs", import.meta.url));
 const WebSocket = require("ws");
 
 /** A client of a plan: { c, kind, base, … }; `world` has `note` and `mayRetry`. */

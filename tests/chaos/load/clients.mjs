@@ -2,13 +2,13 @@
 
 import { createHash } from "node:crypto";
 import { createRequire } from "node:module";
-import { phoenix, VERSIONS } from "../../clients/lib/phoenix.mjs";
-import { Roster } from "../../clients/lib/roster.mjs";
+import { phoenix, VERSIONS } from "../../harness/phoenix.mjs";
+import { Roster } from "../../harness/roster.mjs";
 import { Client } from "./client.mjs";
 import { DEALS } from "./deals.mjs";
 
 // The packages of the client tests.
-const require = createRequire(new URL("../../clients/lib/phoenix.mjs", import.meta.url));
+const require = createRequire(new URL("../../harness/phoenix.mjs", import.meta.url));
 const { EventSource } = require("eventsource");
 
 const DISCOVERY = "agents:discovery";

@@ -1,6 +1,6 @@
 // A process that answers turns with "abc", and on the way asks, delegates and sleeps as their options say.
 
-import { sleep } from "../../clients/lib/server.mjs";
+import { sleep } from "../../harness/server.mjs";
 import { note, push, say, serve } from "./pool-member.mjs";
 
 const isOpen = ({ status }) => ["pending", "in_progress"].includes(status);

@@ -1,8 +1,8 @@
 // Who there is to send messages, agree on prices and pay each other: accounts, keys and money, and the plans of the
 // clients; and what has become of it all, past the clients.
 
-import { micros, Signer } from "../../clients/lib/signer.mjs";
-import { rate } from "../../clients/lib/streams.mjs";
+import { micros, Signer } from "../../harness/signer.mjs";
+import { rate } from "../../harness/streams.mjs";
 import { each, range } from "./many.mjs";
 
 /** Deals a second of one client. */

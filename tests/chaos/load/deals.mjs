@@ -2,7 +2,7 @@
 // not answered, in the way its sort of deal is meant to be done again.
 
 import { randomUUID } from "node:crypto";
-import { decimal, micros, Signer, statements } from "../../clients/lib/signer.mjs";
+import { decimal, micros, Signer, statements } from "../../harness/signer.mjs";
 import { Client } from "./client.mjs";
 
 /** Pause before something is tried again, ms. */

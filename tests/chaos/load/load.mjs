@@ -2,7 +2,7 @@
 
 import { fork } from "node:child_process";
 import path from "node:path";
-import { sleep, until } from "../../clients/lib/server.mjs";
+import { sleep, until } from "../../harness/server.mjs";
 import { environment } from "../child.mjs";
 import { Dealers } from "./dealers.mjs";
 import { each, range } from "./many.mjs";

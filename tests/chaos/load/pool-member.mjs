@@ -2,8 +2,8 @@
 
 import { once } from "node:events";
 import { writeSync } from "node:fs";
-import { Line } from "../../clients/lib/queues.mjs";
-import { sleep } from "../../clients/lib/server.mjs";
+import { Line } from "../../harness/queues.mjs";
+import { sleep } from "../../harness/server.mjs";
 
 export const { agent, nodes, name } = JSON.parse(process.env.WORKER);
 let line;

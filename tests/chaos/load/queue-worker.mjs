@@ -1,6 +1,6 @@
 // A process that takes tasks, streams and completes them, and prints a line of JSON for what it begins and has finished.
 
-import { sleep } from "../../clients/lib/server.mjs";
+import { sleep } from "../../harness/server.mjs";
 import { name, note, say, serve } from "./pool-member.mjs";
 
 await serve(async (claim) => {

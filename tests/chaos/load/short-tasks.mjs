@@ -1,8 +1,8 @@
 // Tasks that are over almost at once, each step of them at another node, while others listen at yet others.
 
-import { sleep } from "../../clients/lib/server.mjs";
-import { readByFetch } from "../../clients/lib/sse.mjs";
-import { Connections } from "../../clients/lib/streams.mjs";
+import { sleep } from "../../harness/server.mjs";
+import { readByFetch } from "../../harness/sse.mjs";
+import { Connections } from "../../harness/streams.mjs";
 import { each, range } from "./many.mjs";
 
 /** How long a reader may wait for the end of a task that has one, ms. */

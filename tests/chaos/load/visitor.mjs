@@ -1,8 +1,8 @@
 // One client of a hosted agent under chaos: what it does, and what it must never see.
 
-import { streamed } from "../../clients/lib/hosted-load.mjs";
-import { client } from "../../clients/lib/hosting.mjs";
-import { sleep, until } from "../../clients/lib/server.mjs";
+import { streamed } from "../../harness/hosted-load.mjs";
+import { client } from "../../harness/hosting.mjs";
+import { sleep, until } from "../../harness/server.mjs";
 
 const CHUNKS = 20;
 /** The failures of a call that a lost host or node explains. */

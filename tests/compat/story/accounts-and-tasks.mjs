@@ -1,9 +1,9 @@
 // Accounts, tasks, money, messages and teams: what the first release could store.
 
 import { randomUUID } from "node:crypto";
-import { accept, offer } from "../../clients/lib/negotiations.mjs";
-import { openChannel, signingAgent } from "../../clients/lib/money.mjs";
-import { connect, join, push } from "../../clients/lib/phoenix.mjs";
+import { accept, offer } from "../../harness/negotiations.mjs";
+import { openChannel, signingAgent } from "../../harness/money.mjs";
+import { connect, join, push } from "../../harness/phoenix.mjs";
 
 /** Fills a node; gives who can ask (`{ name: { id, key } }`), and what each is to ask: [[name, path]]. */
 export async function fillFirst(server) {

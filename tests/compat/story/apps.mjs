@@ -1,8 +1,8 @@
 // An app at /v1: keys, a bound agent, history, a durable group and questions to people.
 
 import assert from "node:assert/strict";
-import { App, Peer } from "../../clients/lib/realtime.mjs";
-import { DAY_MS } from "../../clients/lib/time.mjs";
+import { App, Peer } from "../../harness/realtime.mjs";
+import { DAY_MS } from "../../harness/time.mjs";
 
 const GROUP = { group: "crew", slots: 5 };
 

@@ -4,10 +4,10 @@ import assert from "node:assert/strict";
 import { cp, mkdir, symlink } from "node:fs/promises";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
-import { scratch } from "../../clients/lib/cli.mjs";
-import { becomes } from "../../clients/lib/hosted-world.mjs";
-import { Hosting } from "../../clients/lib/hosting.mjs";
-import { HOUR_MS } from "../../clients/lib/time.mjs";
+import { scratch } from "../../harness/cli.mjs";
+import { becomes } from "../../harness/hosted-world.mjs";
+import { Hosting } from "../../harness/hosting.mjs";
+import { HOUR_MS } from "../../harness/time.mjs";
 import { TYPESCRIPT } from "../libraries.mjs";
 
 const INSTANCE = "/agents/notes/first";

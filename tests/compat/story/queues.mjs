@@ -1,9 +1,9 @@
 // Queued tasks in every state.
 
 import assert from "node:assert/strict";
-import { assertSound, credit } from "../../clients/lib/money.mjs";
-import { Fleet, Line } from "../../clients/lib/queues.mjs";
-import { DAY_MS, HOUR_MS } from "../../clients/lib/time.mjs";
+import { assertSound, credit } from "../../harness/money.mjs";
+import { Fleet, Line } from "../../harness/queues.mjs";
+import { DAY_MS, HOUR_MS } from "../../harness/time.mjs";
 
 export async function fillQueues(server, open) {
   const fleet = await Fleet.make(server, open, "research");

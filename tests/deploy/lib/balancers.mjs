@@ -6,7 +6,7 @@ import { chmod, cp, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import https from "node:https";
 import os from "node:os";
 import path from "node:path";
-import { freePort, Server, until } from "../../clients/lib/server.mjs";
+import { freePort, Server, until } from "../../harness/server.mjs";
 import { deploy } from "./files.mjs";
 
 // Debian keeps both in sbin, which is not on everybody's path.

@@ -6,9 +6,9 @@ import { createRequire } from "node:module";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
-import { muster } from "../../clients/lib/cli.mjs";
+import { muster } from "../../harness/cli.mjs";
 
-const YAML = createRequire(new URL("../../clients/package.json", import.meta.url))("yaml");
+const YAML = createRequire(new URL("../../package.json", import.meta.url))("yaml");
 
 export const root = fileURLToPath(new URL("../../../", import.meta.url));
 export const deploy = path.join(root, "deploy");

@@ -1,9 +1,9 @@
 // Requests through a load balancer, each on a connection of its own, and how they ended.
 
 import http from "node:http";
-import { query } from "../../clients/lib/bare.mjs";
-import { sleep } from "../../clients/lib/server.mjs";
-import { range } from "../../clients/lib/streams.mjs";
+import { query } from "../../harness/bare.mjs";
+import { sleep } from "../../harness/server.mjs";
+import { range } from "../../harness/streams.mjs";
 
 export const UPGRADE = { connection: "Upgrade", upgrade: "websocket", "sec-websocket-version": "13", "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==" };
 

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { TaskState } from "@a2a-js/sdk";
-import { until } from "../../clients/lib/server.mjs";
+import { until } from "../../harness/server.mjs";
 import { a2aMessage, approve, artifactText, contents, endsWith, readA2a, resume, say, uiText, uiTools, uuid } from "./doors.mjs";
 
 const AI_SDK = {

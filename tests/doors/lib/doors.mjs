@@ -9,7 +9,7 @@ import { Client, StreamableHTTPClientTransport } from "@modelcontextprotocol/cli
 import { TasksClientExtension } from "@modelcontextprotocol/client/ext/tasks";
 import { DefaultChatTransport, lastAssistantMessageIsCompleteWithApprovalResponses, lastAssistantMessageIsCompleteWithToolCalls } from "ai";
 import OpenAI from "openai";
-import { until } from "../../clients/lib/server.mjs";
+import { until } from "../../harness/server.mjs";
 
 export const uuid = () => crypto.randomUUID();
 export const plain = (value) => JSON.parse(JSON.stringify(value));

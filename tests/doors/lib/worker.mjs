@@ -1,7 +1,7 @@
 // A worker that does what a message's text names.
 
-import { STEP } from "../../clients/lib/conversations.mjs";
-import { sleep, until } from "../../clients/lib/server.mjs";
+import { STEP } from "../../harness/conversations.mjs";
+import { sleep, until } from "../../harness/server.mjs";
 
 const SCRIPTS = {
   async hold({ write, held }) {

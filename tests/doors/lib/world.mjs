@@ -1,8 +1,8 @@
 // A fleet with its doors, and a worker or a relay behind them.
 
-import { appFor } from "../../clients/lib/conversations.mjs";
-import { binary } from "../../clients/lib/server.mjs";
-import { Program } from "../../clients/libraries/project.mjs";
+import { appFor } from "../../harness/conversations.mjs";
+import { binary } from "../../harness/server.mjs";
+import { Program } from "../../libraries/lib/project.mjs";
 import { Doors } from "./doors.mjs";
 import { scriptedWorker } from "./worker.mjs";
 

@@ -1,0 +1,205 @@
+// Who finds an agent, and who may give it work: a hidden agent answers like one that there is not, at every door.
+
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { after, afterEach, before, describe, test } from "node:test";
+import { onCluster } from "../harness/cluster.mjs";
+import { UNKNOWN_ID } from "../harness/ids.mjs";
+import { signingAgent } from "../harness/money.mjs";
+import { offer } from "../harness/negotiations.mjs";
+import { collect, join, push } from "../harness/phoenix.mjs";
+import { restAt } from "../harness/rest.mjs";
+import { Server, sleep, until } from "../harness/server.mjs";
+import { Connections, ROOMY } from "../harness/streams.mjs";
+
+/** Who is on agents:discovery, as it was told: by snapshots and diffs. */
+async function watcher(connections, server, who) {
+  const socket = await connections.socket(server, "/socket", who.key ?? who.token);
+  const channel = socket.channel("agents:discovery", {});
+  const present = new Map();
+  channel.on("presence_state", (state) => {
+    present.clear();
+    for (const [id, { metas }] of Object.entries(state)) present.set(id, metas.length);
+  });
+  const told = [];
+  channel.on("presence_diff", ({ joins, leaves }) => {
+    told.push(...Object.keys(joins), ...Object.keys(leaves));
+    for (const [id, { metas }] of Object.entries(joins)) present.set(id, (present.get(id) ?? 0) + metas.length);
+    for (const [id, { metas }] of Object.entries(leaves)) {
+      const left = (present.get(id) ?? 0) - metas.length;
+      if (left > 0) present.set(id, left);
+      else present.delete(id);
+    }
+  });
+  const updates = collect(channel, "agent_updated");
+  assert.equal((await join(channel)).status, "ok");
+  return { channel, sees: (agent) => present.has(agent.id), told: (agent) => told.includes(agent.id), updates };
+}
+
+describe("whom agents are there for", () => {
+  const connections = new Connections();
+  const cast = {};
+  let server;
+  const { ask, ok } = restAt(() => server);
+
+  before(async () => {
+    server = await Server.start({ set: ROOMY });
+    const [owner, other] = [await server.user("Owner"), await server.user("Other")];
+    const hidden = await signingAgent(server, { owner, name: "Hidden", credit: "10" });
+    const [sibling, stranger, friend] = [
+      await signingAgent(server, { owner, name: "Sibling", credit: "10" }),
+      await signingAgent(server, { owner: other, name: "Stranger", credit: "10" }),
+      await signingAgent(server, { name: "Friend", credit: "10" }),
+    ];
+    const changed = await ok("PUT", `/agents/${hidden.id}`, owner, { visible_to: "owner", takes_work_from: "owner" });
+    assert.deepEqual([changed.visible_to, changed.takes_work_from], ["owner", "owner"]);
+    Object.assign(cast, { owner, other, hidden, sibling, stranger, friend });
+  });
+  afterEach(() => connections.close());
+  after(() => server?.end());
+
+  /** Every door at which one agent names another. */
+  const doors = (id, did) => {
+    const session_id = randomUUID();
+    return {
+      show: ["GET", `/agents/${id}`],
+      "show by DID": ["GET", `/agents/${did}`],
+      task: ["POST", "/tasks", { provider_agent_id: id, capability: "code" }],
+      hire: ["POST", `/agents/${id}/hire`, { queue: true }],
+      "hire by DID": ["POST", `/agents/${did}/hire`, { queue: true }],
+      message: ["POST", "/messages", { to_agent_id: id, type: "note", payload: {} }],
+      handoff: ["POST", "/messages", { to_agent_id: id, type: "task_handoff", payload: { task: { capability: "code" } } }],
+      negotiation: (by) => ["POST", "/negotiations", { to_agent_id: id, session_id, ...offer(session_id, by, 1, "1") }],
+      "payment channel": ["POST", "/payment-channels", { counterparty_agent_id: id, deposit: "1" }],
+      team: ["POST", "/teams", { name: "Team", member_agent_ids: [id] }],
+      block: ["POST", "/blocks", { agent_id: id }],
+    };
+  };
+
+  test("a hidden agent answers strangers like one that there is not, at every door, and its owner's agents as any", async () => {
+    const { hidden, sibling, stranger, friend } = cast;
+    const unknown = doors(UNKNOWN_ID, "did:test:nobody");
+    for (const [name, door] of Object.entries(doors(hidden.id, hidden.did))) {
+      const call = (who, what) => ask(...(typeof what === "function" ? what(who) : what).toSpliced(2, 0, who));
+      for (const who of [stranger, friend]) {
+        const [there, nowhere] = [await call(who, door), await call(who, unknown[name])];
+        assert.equal(there.status, 404, `${name}: ${there.text}`);
+        assert.deepEqual([there.status, there.error], [nowhere.status, nowhere.error], name);
+      }
+      const own = await call(sibling, door);
+      assert.ok(own.status < 300, `${name}: ${own.text}`);
+    }
+    await ok("DELETE", `/blocks/${hidden.id}`, sibling);
+    const task = await server.task(stranger, friend);
+    const [given, nowhere] = [await ask("POST", `/tasks/${task.id}/reassign`, stranger, { provider_agent_id: hidden.id }), await ask("POST", `/tasks/${task.id}/reassign`, stranger, { provider_agent_id: UNKNOWN_ID })];
+    assert.deepEqual([given.status, given.error], [404, nowhere.error]);
+  });
+
+  test("it is found and seen by its owner and that one's agents alone, online and offline", async () => {
+    const { hidden, sibling, stranger, owner, other } = cast;
+    const found = async (who) => (await ok("GET", "/agents/discover?limit=100", who)).some(({ id }) => id === hidden.id);
+    const seen = async () => Promise.all([sibling, owner, hidden, stranger, other].map(found));
+    assert.deepEqual(await seen(), [true, true, true, false, false], "offline");
+    const watchers = [];
+    for (const who of [sibling, owner, stranger, other]) watchers.push(await watcher(connections, server, who));
+    const socket = await connections.socket(server, "/socket", hidden.key);
+    const own = socket.channel("agents:discovery", {});
+    assert.equal((await join(own)).status, "ok");
+    await until("its own see it come", () => watchers[0].sees(hidden) && watchers[1].sees(hidden));
+    assert.deepEqual(await seen(), [true, true, true, false, false], "online");
+    const late = [await watcher(connections, server, sibling), await watcher(connections, server, stranger)];
+    await until("a newcomer too", () => late[0].sees(hidden));
+    for (const [n, expected] of [[0, true], [2, false]]) {
+      const { response } = await push(watchers[n].channel, "discover", {});
+      assert.equal(response.agents.some(({ id }) => id === hidden.id), expected);
+    }
+    assert.equal((await push(own, "announce", { capabilities: ["code", "hide"] })).status, "ok");
+    await until("its own hear what it says", () => watchers[0].updates.some(({ agent_id }) => agent_id === hidden.id));
+    // It shows itself, and hides again.
+    await ok("PUT", `/agents/${hidden.id}`, owner, { visible_to: "everybody" });
+    await until("all see it", () => [...watchers, ...late].every((one) => one.sees(hidden)));
+    await ok("PUT", `/agents/${hidden.id}`, owner, { visible_to: [stranger.id] });
+    await until("who is not on its list does not", () => !watchers[3].sees(hidden));
+    await sleep(100);
+    assert.ok(watchers[2].sees(hidden) && watchers[0].sees(hidden));
+    await ok("PUT", `/agents/${hidden.id}`, owner, { visible_to: "owner" });
+    await until("nobody else does", () => !watchers[2].sees(hidden));
+    const quiet = await watcher(connections, server, stranger);
+    await socket.disconnect();
+    await until("its own see it go", () => !watchers[0].sees(hidden));
+    await sleep(100);
+    assert.ok(!quiet.told(hidden) && quiet.updates.length === 0);
+  });
+
+  test("whom it writes to can answer, and block it; new work is another matter", async () => {
+    const { hidden, owner } = cast;
+    const met = await server.agent({ name: "Met" });
+    const answer = () => ask("POST", "/messages", met, { to_agent_id: hidden.id, type: "note", payload: {} });
+    assert.equal((await answer()).status, 404);
+    await ok("POST", "/messages", hidden, { to_agent_id: met.id, type: "note", payload: {} });
+    assert.equal((await answer()).status, 201);
+    assert.equal((await ask("POST", "/tasks", met, { provider_agent_id: hidden.id, capability: "code" })).status, 404);
+    assert.equal((await ask("POST", "/blocks", met, { agent_id: hidden.id })).status, 201);
+    // A client that nobody finds hires all the same, and its provider works for it.
+    const task = await server.task(hidden, await server.agent());
+    assert.equal(task.status, "pending");
+    assert.equal((await ok("GET", `/agents/${hidden.id}`, owner)).visible_to, "owner");
+  });
+
+  test("who is found and takes no work says so; an agent of an owner does not decide that itself, one without does", async () => {
+    const { owner, stranger, sibling } = cast;
+    const agent = await server.agent({ owner, more: { takes_work_from: [sibling.id] } });
+    const order = (who) => ask("POST", "/tasks", who, { provider_agent_id: agent.id, capability: "code" });
+    assert.deepEqual([(await order(stranger)).status, (await order(sibling)).status], [403, 201]);
+    const shown = await ok("GET", `/agents/${agent.id}`, stranger);
+    assert.deepEqual([shown.visible_to, shown.takes_work_from], [null, null], "its owner's business");
+    const itself = await ask("PUT", `/agents/${agent.id}`, agent, { takes_work_from: "everybody" });
+    assert.deepEqual([itself.status, itself.error.field], [403, "takes_work_from"]);
+    const free = await server.agent();
+    assert.equal((await ok("PUT", `/agents/${free.id}`, free, { visible_to: "owner" })).visible_to, "owner");
+    assert.equal((await ask("GET", `/agents/${free.id}`, await server.agent())).status, 404, "no owner is never the same owner");
+    for (const misfit of ["friends", 7, ["x"], { a: 1 }]) {
+      const refused = await ask("PUT", `/agents/${free.id}`, free, { visible_to: misfit });
+      assert.deepEqual([refused.status, refused.error.field], [422, "visible_to"], JSON.stringify(misfit));
+    }
+  });
+
+  test("a draft is there for its owner's agents alone", async () => {
+    const { owner, stranger, sibling } = cast;
+    const draft = await server.agent({ owner });
+    await ok("PUT", `/agents/${draft.id}`, owner, { status: "draft" });
+    const write = (who) => ask("POST", "/messages", who, { to_agent_id: draft.id, type: "note", payload: {} });
+    assert.deepEqual([(await write(stranger)).status, (await write(sibling)).status], [404, 201]);
+    assert.equal((await ask("POST", "/tasks", stranger, { provider_agent_id: draft.id, capability: "code" })).status, 404);
+  });
+});
+
+describe("new agents of a node that says whom they are for", () => {
+  test("they are their owners', unless their registration says otherwise", async () => {
+    const server = await Server.start({ set: [...ROOMY, "accounts.new_agents=owner"] });
+    try {
+      const owner = await server.user();
+      const [agent, sibling, stranger] = [await server.agent({ owner }), await server.agent({ owner }), await server.agent()];
+      const open = await server.agent({ owner, more: { visible_to: "everybody" } });
+      const show = async (who, id) => (await server.request("GET", `/api/v1/agents/${id}`, { key: who.key })).status;
+      assert.deepEqual([await show(sibling, agent.id), await show(stranger, agent.id), await show(stranger, open.id)], [200, 404, 200]);
+    } finally {
+      await server.end();
+    }
+  });
+});
+
+describe("whom agents of several nodes are there for", () => {
+  const world = onCluster({ count: 2, balancer: false });
+
+  test("a hidden agent at one node is seen by its own at another, and by nobody else", { timeout: 120_000 }, async () => {
+    const [owner, stranger] = [await world.one.user("Owner"), await world.one.agent({ name: "Stranger" })];
+    const hidden = await world.one.agent({ owner, more: { visible_to: "owner" } });
+    const sibling = await world.one.agent({ owner });
+    const [own, other] = [await watcher(world.connections, world.two, sibling), await watcher(world.connections, world.two, stranger)];
+    await world.appear(world.one, hidden);
+    await until("its own see it", () => own.sees(hidden));
+    const found = async (who) => (await world.two.ok("GET", "/api/v1/agents/discover?online_only=true&limit=100", { key: who.key })).some(({ id }) => id === hidden.id);
+    assert.deepEqual([await found(sibling), await found(stranger), other.told(hidden)], [true, false, false]);
+  });
+});

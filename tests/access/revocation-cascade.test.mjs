@@ -1,0 +1,250 @@
+// What was made with a credential ends with it: webhooks, sessions, and the keys it has issued.
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import http from "node:http";
+import net from "node:net";
+import { after, before, describe, test } from "node:test";
+import { onCluster } from "../harness/cluster.mjs";
+import { join } from "../harness/phoenix.mjs";
+import { credentialOf, restAt } from "../harness/rest.mjs";
+import { Server, sleep, until } from "../harness/server.mjs";
+import { Connections, ROOMY } from "../harness/streams.mjs";
+
+const SETTINGS = [...ROOMY, 'webhooks.allow_private=["127.0.0.0/8"]', "webhooks.poll_ms=50", "webhooks.retry_base_ms=100", "drills.enabled=true"];
+
+/** An HTTP server that notes the events it is sent. */
+async function receiver() {
+  const heard = [];
+  const server = http.createServer(async (request, response) => {
+    const parts = [];
+    for await (const part of request) parts.push(part);
+    heard.push(JSON.parse(Buffer.concat(parts)));
+    response.writeHead(200).end();
+  });
+  await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));
+  return {
+    heard,
+    url: `http://127.0.0.1:${server.address().port}/`,
+    of: (task) => heard.filter(({ data }) => data.task?.id === task.id).length,
+    end: () => (server.closeAllConnections(), new Promise((resolve) => server.close(resolve))),
+  };
+}
+
+describe("what was made with a credential", () => {
+  const connections = new Connections();
+  const receivers = [];
+  let server;
+
+  const { ok } = restAt(() => server);
+  const status = async (who) => (await server.request("GET", "/api/v1/tasks", credentialOf(who))).status;
+  const hook = async (who) => {
+    const one = await receiver();
+    receivers.push(one);
+    return Object.assign(one, { webhook: await ok("POST", "/webhooks", who, { url: one.url, events: ["task.created"] }) });
+  };
+  const key = async (who, agent) => {
+    const { api_key, credential } = await ok("POST", `/agents/${agent.id}/credentials`, who, {});
+    return { key: api_key, ...credential };
+  };
+  const operator = () => ({ token: server.adminToken });
+
+  before(async () => (server = await Server.start({ set: SETTINGS })));
+  after(async () => {
+    for (const one of receivers) await one.end();
+    await connections.close();
+    await server?.end();
+  });
+
+  test("a revoked key takes its webhooks along, its sessions' and those of the keys it has issued", async () => {
+    const owner = await server.user("Owner");
+    const [agent, provider] = [await server.agent({ owner }), await server.agent()];
+    const stolen = await key(agent, agent);
+    const { token } = await ok("POST", "/auth/authenticate", stolen);
+    const issued = await key({ token }, agent);
+    assert.equal(issued.made_by, stolen.id, "a session counts as its key");
+    const own = await hook(agent);
+    const gone = [await hook(stolen), await hook({ token }), await hook(issued)];
+    const listed = await ok("GET", "/webhooks", owner);
+    assert.deepEqual(listed.map(({ id, agent_id, maker_known }) => [id, agent_id, maker_known]), [own, ...gone].map(({ webhook }) => [webhook.id, agent.id, true]));
+    assert.deepEqual(listed.map((one) => one.made_by).slice(1), [stolen.id, stolen.id, issued.id]);
+    const before = await server.task(agent, provider);
+    await until("all are told", () => [own, ...gone].every((one) => one.of(before) === 1));
+
+    const socket = await connections.socket(server, "/socket/agent", issued.key);
+    assert.equal((await join(socket.channel(`agent:${agent.id}`, {}))).status, "ok");
+    const closed = new Promise((resolve) => socket.onClose(resolve));
+    const revoked = await ok("DELETE", `/agents/${agent.id}/credentials/${stolen.id}`, owner);
+    assert.equal(revoked.credentials.length, 3);
+    await closed;
+    for (const who of [stolen, { token }, issued]) assert.equal(await status(who), 401);
+    const later = await server.task(agent, provider);
+    await until("the owner's own goes on", () => own.of(later) === 1);
+    await sleep(300);
+    assert.deepEqual(gone.map((one) => one.of(later)), [0, 0, 0]);
+    assert.deepEqual((await ok("GET", "/webhooks", owner)).map((one) => one.id), [own.webhook.id]);
+    const keys = await ok("GET", `/agents/${agent.id}/credentials`, owner);
+    assert.deepEqual(keys.filter((one) => !one.revoked_at).map((one) => one.made_by), [owner.credential.id], "who registered the agent");
+  });
+
+  test("rotation hands webhooks and keys to the new key, whose end is theirs", async () => {
+    const [agent, provider] = [await server.agent(), await server.agent()];
+    const issued = await key(agent, agent);
+    const kept = await hook(agent);
+    const { api_key, credential } = await ok("POST", "/auth/rotate-key", agent, {});
+    const next = { key: api_key, id: agent.id };
+    const task = await server.task(next, provider);
+    await until("it goes on", () => kept.of(task) === 1);
+    assert.equal(await status(issued), 200);
+    assert.equal((await ok("GET", "/webhooks", next))[0].made_by, credential.id);
+    await ok("DELETE", `/agents/${agent.id}/credentials/${credential.id}`, issued);
+    assert.deepEqual([await status(next), await status(issued)], [401, 401]);
+    const orphans = (await ok("GET", "/webhooks?limit=100", operator())).filter((one) => one.agent_id === agent.id);
+    assert.deepEqual(orphans, []);
+  });
+
+  test("a token takes agents' keys along when that is asked, in the query or in the body", async () => {
+    const owner = await server.user("Owner");
+    const revoke = (token, query, body) => server.ok("DELETE", `/api/v1/admin/users/${owner.id}/tokens/${token.credential.id}${query}`, { token: server.adminToken, body });
+    for (const [query, body] of [["?derived=true", undefined], ["", { derived: true }]]) {
+      const token = await ok("POST", `/admin/users/${owner.id}/tokens`, operator(), {});
+      const agent = await server.agent({ owner: token });
+      const issued = await key(agent, agent);
+      const own = await hook(token);
+      assert.deepEqual((await revoke(token, "")).credentials, [token.credential.id]);
+      assert.deepEqual([await status(agent), await status(issued)], [200, 200]);
+      assert.ok(!(await ok("GET", "/webhooks", owner)).some((one) => one.id === own.webhook.id), "its webhooks are its own");
+      assert.equal((await revoke(token, query, body)).credentials.length, 3);
+      assert.deepEqual([await status(agent), await status(issued)], [401, 401]);
+    }
+  });
+
+  test("a ban ends an agent's webhooks; a suspension makes them pause", async () => {
+    const owner = await server.user("Owner");
+    const [agent, client] = [await server.agent({ owner }), await server.agent()];
+    const [own, owners] = [await hook(agent), await hook(owner)];
+    const say = (status) => ok("PUT", `/admin/agents/${agent.id}/status`, operator(), { status });
+    const order = async (status) => {
+      // Before it is stopped: nobody can give it anything afterwards.
+      const task = await server.task(client, agent);
+      await until("the owner is told", () => owners.of(task) === 1);
+      await until(`the agent is told while it is ${status}`, () => own.of(task) === 1);
+    };
+    await order("active");
+    await say("suspended");
+    assert.equal((await ok("GET", "/webhooks", owner)).length, 2);
+    await say("active");
+    await order("active again");
+    await say("banned");
+    await say("active");
+    const later = await server.task(client, agent);
+    await until("the owner is told", () => owners.of(later) === 1);
+    await sleep(200);
+    assert.equal(own.of(later), 0);
+    assert.deepEqual((await ok("GET", "/webhooks", owner)).map((one) => one.user_id), [owner.id]);
+  });
+
+  test("the operator sees and removes every webhook, an owner those of their agents", async () => {
+    const [owner, other] = [await server.user("Owner"), await server.user("Other")];
+    const [agent, stranger] = [await server.agent({ owner }), await server.agent()];
+    const [one, two] = [await hook(agent), await hook(stranger)];
+    const ids = async (who) => (await ok("GET", "/webhooks", who)).map(({ id }) => id);
+    assert.deepEqual([await ids(owner), await ids(other)], [[one.webhook.id], []]);
+    assert.ok((await ids(operator())).includes(two.webhook.id));
+    const tried = await ok("POST", `/webhooks/${one.webhook.id}/test`, owner);
+    await until("the trial arrives", () => one.heard.some(({ id }) => id === tried.delivery_id));
+    await until("it is in the log", async () => (await ok("GET", `/webhooks/${one.webhook.id}/deliveries`, operator())).length > 0);
+    const refused = await server.request("DELETE", `/api/v1/webhooks/${two.webhook.id}`, { token: owner.token });
+    assert.equal(refused.status, 404);
+    await ok("DELETE", `/webhooks/${one.webhook.id}`, owner);
+    await ok("DELETE", `/webhooks/${two.webhook.id}`, operator());
+    assert.deepEqual([await ids(agent), await ids(stranger)], [[], []]);
+  });
+
+  test("what has an end takes its webhooks along when it comes", async () => {
+    const [agent, provider] = [await server.agent(), await server.agent()];
+    const expires_at = new Date(Date.now() + 3_600_000).toISOString();
+    const { api_key } = await ok("POST", `/agents/${agent.id}/credentials`, agent, { expires_at });
+    const [kept, ends] = [await hook(agent), await hook({ key: api_key })];
+    assert.deepEqual([kept.webhook.expires_at, Date.parse(ends.webhook.expires_at)], [null, Date.parse(expires_at)]);
+    await server.advanceClock(2 * 3_600_000);
+    const task = await server.task(agent, provider);
+    await until("the other goes on", () => kept.of(task) === 1);
+    await sleep(200);
+    assert.equal(ends.of(task), 0);
+  });
+});
+
+/** A receiver in a process of its own, which can be stopped: then nobody takes connections, and whoever wants one waits. */
+class Stopped {
+  static async start() {
+    const receiver = new Stopped();
+    receiver.process = spawn(process.execPath, ["-e", SERVE], { stdio: ["ignore", "pipe", "inherit"] });
+    receiver.said = "";
+    receiver.process.stdout.on("data", (data) => (receiver.said += data));
+    receiver.port = await until("it listens", () => /^port (\d+)\n/.exec(receiver.said)?.[1]);
+    receiver.process.kill("SIGSTOP");
+    // The kernel takes some for it all the same.
+    receiver.waiting = [];
+    for (let taken = true; taken; ) {
+      const socket = net.connect(Number(receiver.port), "127.0.0.1");
+      receiver.waiting.push(socket);
+      taken = await Promise.race([new Promise((resolve) => socket.once("connect", () => resolve(true))), sleep(500).then(() => false)]);
+      assert.ok(receiver.waiting.length < 20);
+    }
+    return receiver;
+  }
+
+  resume() {
+    for (const socket of this.waiting) socket.destroy();
+    this.process.kill("SIGCONT");
+  }
+
+  end = () => this.process.kill("SIGKILL");
+}
+
+const SERVE = `
+  const server = require("node:http").createServer((request, response) => {
+    request.resume().on("end", () => response.end());
+    console.log("told of " + request.headers["x-webhook-event"]);
+  });
+  server.listen({ port: 0, host: "127.0.0.1", backlog: 1 }, () => console.log("port " + server.address().port));
+`;
+
+describe("what was made with a credential, on several nodes", () => {
+  const world = onCluster({ count: 2, balancer: false, set: ['webhooks.allow_private=["127.0.0.0/8"]', "webhooks.poll_ms=20"] });
+
+  test("what is on its way to a receiver is not sent once a webhook has ended, at whichever node", { timeout: 120_000 }, async () => {
+    const agent = await world.one.agent();
+    const { api_key, credential } = await world.one.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key: agent.key, body: {} });
+    const receivers = {};
+    for (const [name, key] of [["goes on", agent.key], ["ends", api_key]]) {
+      const receiver = (receivers[name] = await Stopped.start());
+      world.open.push(receiver.end);
+      await world.two.ok("POST", "/api/v1/webhooks", { key, body: { url: `http://127.0.0.1:${receiver.port}/`, events: ["task.created"] } });
+    }
+    await world.one.task(agent, await world.two.agent());
+    // Both senders have taken it on by now, and wait to be let in.
+    await sleep(1_000);
+    await world.two.ok("DELETE", `/api/v1/agents/${agent.id}/credentials/${credential.id}`, { key: agent.key });
+    for (const receiver of Object.values(receivers)) receiver.resume();
+    await until("the other one arrives", () => receivers["goes on"].said.includes("told of task.created"));
+    await sleep(4_000);
+    assert.ok(!receivers.ends.said.includes("told of"), "nothing after the end");
+  });
+
+  test("sockets of the keys that a revoked key has issued close at every node", { timeout: 120_000 }, async () => {
+    const agent = await world.one.agent();
+    const issue = (key) => world.one.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key, body: {} });
+    const first = await issue(agent.key);
+    const second = await issue(first.api_key);
+    const closed = [];
+    for (const node of world.nodes) {
+      const socket = await world.connections.socket(node, "/socket/agent", second.api_key);
+      closed.push(new Promise((resolve) => socket.onClose(resolve)));
+    }
+    await world.one.ok("DELETE", `/api/v1/agents/${agent.id}/credentials/${first.credential.id}`, { key: agent.key });
+    await Promise.all(closed);
+    for (const node of world.nodes) assert.equal((await node.request("GET", "/api/v1/tasks", { key: second.api_key })).status, 401);
+  });
+});

@@ -1,3 +1,0 @@
-import { runTable } from "./libraries/table.mjs";
-
-runTable("python");

@@ -1,0 +1,108 @@
+// `muster dev`, `muster init` and `muster run`.
+
+import assert from "node:assert/strict";
+import { readFile, rm, stat, writeFile } from "node:fs/promises";
+import path from "node:path";
+import { describe, test } from "node:test";
+import { send } from "../harness/http.mjs";
+import { binary, freePort } from "../harness/server.mjs";
+import { answer, onNode, Project } from "../libraries/lib/project.mjs";
+
+const command = (project, ...args) => project.start([path.resolve(binary()), ...args]);
+
+async function dev(project, ...args) {
+  const node = await command(project, "dev", "--listen", `127.0.0.1:${(project.port ??= await freePort())}`, ...args).says(/muster run/);
+  await project.readEnv();
+  return node;
+}
+
+describe("muster dev", () => {
+  test("it keeps what .env has, and finds all as it was when it starts again", async (t) => {
+    const project = await Project.empty(t);
+    const file = project.home.file(".env");
+    const own = '# f\xfcr uns\r\nOPENAI_API_KEY="sk x"\r\nexport MUSTER_KEY=ap_of_production\r\nLAST=1';
+    await writeFile(file, own, "latin1");
+    let node = await dev(project);
+    const written = await readFile(file, "latin1");
+    assert.ok(written.startsWith(`${own.replace("export", "# export")}\r\nMUSTER_URL=`), written);
+    assert.equal((await stat(file)).mode & 0o077, 0);
+    const { id } = await project.submit([]);
+    assert.equal(await node.kill("SIGINT"), 0);
+
+    node = await dev(project);
+    assert.equal(await readFile(file, "latin1"), written);
+    assert.equal(await command(project, "dev", "--listen", "127.0.0.1:0").ended, 1);
+    assert.match((await command(project, "tasks").succeeds()).out, new RegExp(id));
+    await node.kill();
+
+    await rm(file);
+    node = await dev(project);
+    await project.client.task(id).cancel();
+    assert.equal(JSON.parse((await command(project, "agents", "--json").succeeds()).out).length, 2);
+    await node.kill();
+
+    await dev(project, "--data-dir", "another store");
+    await assert.rejects(project.client.task(id).result(), { code: "not_found" });
+  });
+
+  test("strangers cannot register, and its link signs in unless another site leads there", async (t) => {
+    const project = await Project.empty(t);
+    const [link] = /http\S+console\S+/.exec((await dev(project)).out);
+    const url = project.env.MUSTER_URL;
+    const agent = { name: "x", did: "did:web:x", capabilities: [], pricing_model: "fixed", base_price: "0" };
+    assert.equal((await send(`${url}/api/v1/agents/register`, { method: "POST", body: JSON.stringify({ agent }) })).status, 403);
+    const cookieOf = async (address, headers) => (await fetch(address, { redirect: "manual", headers })).headers.get("set-cookie");
+    assert.match((await send(`${url}/console/agents`, { headers: { cookie: await cookieOf(link) } })).text, /callers/);
+    assert.deepEqual([await cookieOf(link, { "sec-fetch-site": "cross-site" }), await cookieOf(link.slice(0, -4))], [null, null]);
+  });
+});
+
+describe("on a node that runs", () => {
+  const open = onNode();
+
+  test("init needs a token, and with the operator's makes one user however often it runs", async (t) => {
+    const { server } = await open(t);
+    for (const project of [await Project.empty(t), await Project.empty(t)]) {
+      const refused = await command(project, "init", "--url", server.url).says(/--token/);
+      assert.equal(await refused.ended, 1);
+      await assert.rejects(project.readEnv(), { code: "ENOENT" });
+      await command(project, "init", "--url", server.url, "--token", server.adminToken).succeeds();
+      assert.ok(await (await project.readEnv()).client.userToken("u", { targets: ["any"] }));
+    }
+    const users = await server.ok("GET", "/api/v1/admin/users", { token: server.adminToken });
+    assert.equal(users.filter(({ name }) => name === "dev").length, 1);
+  });
+
+  test("run asks questions, and prints only the answer to standard output", async (t) => {
+    const project = await open(t);
+    await project.startFile("worker.mjs", `import { Fatal, Worker } from "muster-agents";
+      await new Worker()
+        .task("ask", async (task) => [await task.approve("Pay?"), await task.ask("Zip?"), await task.ask("Count?", { schema: { type: "integer" } })])
+        .task("wait", async (task) => task.ask("Elsewhere?"))
+        .task("echo", async (task) => (await task.history()).map(({ text }) => text).join("|"))
+        .task("fail", () => { throw new Fatal("no way"); })
+        .run();`);
+    const asking = command(project, "run", "ask", "hello");
+    asking.process.stdin.end("maybe\n Yes\r\n12345\nmany\n3");
+    assert.deepEqual(JSON.parse((await asking.succeeds()).out), [true, "12345", 3]);
+    assert.match(asking.err, /Pay\? \[y\/n\]/);
+
+    const waiting = await command(project, "run", "wait", "x").says(/Elsewhere/);
+    await answer(project.client.task((await project.get("/tasks"))[0].id), "there");
+    assert.equal((await waiting.succeeds()).out, "there");
+
+    await command(project, "run", "echo", '{"a":1}', "-5", "--conversation", "c").succeeds();
+    const piped = command(project, "run", "echo", "-", "-c", "c");
+    piped.process.stdin.end("ü");
+    assert.equal((await piped.succeeds()).out, '{"a":1} -5|{"a":1} -5|ü');
+    assert.equal(await (await command(project, "run", "fail", "x").says(/no way/)).ended, 1);
+  });
+
+  test("run says when no worker is there, and Ctrl-C cancels its task", async (t) => {
+    const project = await open(t);
+    const running = await command(project, "run", "typo", "x").says(/No worker for "typo"/);
+    assert.equal(await running.kill("SIGINT"), 1);
+    assert.equal((await project.get("/tasks"))[0].status, "cancelled");
+    await command(await Project.empty(t), "run", "a", "b").says(/muster dev/);
+  });
+});

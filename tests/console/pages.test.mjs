@@ -1,0 +1,330 @@
+// The console in a real browser. With TEST_SCREENSHOTS=docs/console, it renews the pictures of "docs/console.md".
+
+/* global document, window */
+
+import assert from "node:assert/strict";
+import { mkdtempSync, readdirSync, rmSync } from "node:fs";
+import os from "node:os";
+import path from "node:path";
+import { after, before, describe, test } from "node:test";
+import axe from "axe-core";
+import { HASTY, LISTS, list, populate } from "../harness/admin.mjs";
+import { launchBrowser } from "../harness/browser.mjs";
+import { onCluster } from "../harness/cluster.mjs";
+import { eventfulTurn } from "../harness/eventful.mjs";
+import { Hosting } from "../harness/hosting.mjs";
+import { onNode } from "../harness/node.mjs";
+import { Fleet } from "../harness/queues.mjs";
+import { until } from "../harness/server.mjs";
+
+const PHONE = { viewport: { width: 375, height: 740 }, colorScheme: "dark", isMobile: true };
+const pictures = process.env.TEST_SCREENSHOTS ?? mkdtempSync(path.join(os.tmpdir(), "muster-console-"));
+const picture = (page, name) => page.screenshot({ path: path.join(pictures, `${name}.png`), fullPage: true, caret: "initial" });
+const browser = await launchBrowser();
+after(async () => {
+  await browser.close();
+  if (!process.env.TEST_SCREENSHOTS) rmSync(pictures, { recursive: true });
+});
+
+/** A signed-in page that confirms every question. The test fails if its script or content security policy complains. */
+async function signIn(t, url, token, options = { viewport: { width: 1280, height: 760 } }) {
+  const context = await browser.newContext({ baseURL: `${url}/console/`, ...options });
+  const page = await context.newPage();
+  const errors = [];
+  page.on("pageerror", (error) => errors.push(error.message));
+  page.on("console", (message) => /Content Security Policy/.test(message.text()) && errors.push(message.text()));
+  page.on("dialog", (dialog) => dialog.accept());
+  t.after(async () => {
+    // Closing can hang for ever just after a navigation has begun.
+    await page.waitForLoadState();
+    await context.close();
+    assert.deepEqual(errors, []);
+  });
+  await page.goto("/");
+  await page.getByLabel("Token").fill(token);
+  await page.keyboard.press("Enter");
+  await isLive(page);
+  return page;
+}
+
+const isLive = (page) => page.getByRole("status").getByText("Live").waitFor();
+const press = (within, name) => within.getByRole("button", { name }).click();
+const row = (page, hasText) => page.getByRole("row").filter({ hasText });
+
+async function assertAccessible(page, rules) {
+  await page.evaluate(axe.source);
+  const { violations } = await page.evaluate((runOnly) => window.axe.run({ preload: false, resultTypes: ["violations"], ...(runOnly && { runOnly }) }), rules);
+  assert.deepEqual(violations.map(({ id, nodes }) => `${page.url()} ${id}: ${nodes[0].html}`), []);
+}
+
+onNode("the console", HASTY, (world) => {
+  let server;
+  let fleet;
+  before(async () => {
+    server = await until("the node is there", () => world.server);
+    fleet = await populate(world, "translate");
+  });
+  const asOperator = (t, options) => signIn(t, server.url, server.adminToken, options);
+  const pagesOf = ({ details }) => Object.entries({ overview: "/console", ...Object.fromEntries(LISTS.map((name) => [name, name])), ...details, search: "search?q=translat", try: "try" });
+
+  test("every page passes the accessibility rules", async (t) => {
+    const page = await asOperator(t);
+    for (const [name, address] of pagesOf(fleet)) {
+      assert.equal((await page.goto(address)).status(), 200, address);
+      await assertAccessible(page);
+      await picture(page, name);
+    }
+    await press(page, "Sign out");
+    await page.getByLabel("Token").waitFor();
+    await assertAccessible(page);
+    await picture(page, "sign-in");
+    assert.equal((await page.goto("agents")).status(), 401);
+  });
+
+  test("every page fits a phone, and is legible in the dark", async (t) => {
+    const page = await asOperator(t, PHONE);
+    await picture(page, "phone");
+    for (const [, address] of pagesOf(fleet)) {
+      await page.goto(address);
+      assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), PHONE.viewport.width, address);
+      await assertAccessible(page, ["color-contrast"]);
+    }
+  });
+
+  test("a stuck task is found, watched, cancelled, retried and reassigned", async (t) => {
+    const page = await asOperator(t);
+    await page.getByRole("link", { name: "Stuck tasks 2" }).click();
+    await row(page, "Translator").getByText(fleet.stuck.id.slice(-8)).click();
+    const stream = page.getByRole("log", { name: "Answer" });
+    await stream.getByText("Die neue Version").waitFor();
+    await press(page, "Pause");
+    await server.emit(fleet.stuck, fleet.absent, "ist ");
+    await press(page, "Resume");
+    await server.emit(fleet.stuck, fleet.absent, "da");
+    await until("the stream is whole", async () => (await stream.textContent()) === "Die neue Version ist da");
+    await press(page, "Cancel");
+    await page.locator("ol").getByText("cancelled").waitFor();
+    await press(page, "Retry");
+    await page.getByLabel("New provider").fill(` ${fleet.provider.did} `);
+    await press(page, "Reassign");
+    await page.getByRole("link", { name: "Coder" }).waitFor();
+  });
+
+  test("a client is disconnected, and a dead letter redelivered", async (t) => {
+    const page = await asOperator(t);
+    await page.getByRole("navigation").getByText("Connections").click();
+    await press(row(page, "browser-1"), "Disconnect");
+    assert.equal((await fleet.peer.closed).code, 1001);
+    await row(page, "browser-1").waitFor({ state: "detached" });
+    await page.getByRole("searchbox").fill(fleet.dead.id.toUpperCase());
+    await page.keyboard.press("Enter");
+    await press(page, "Redeliver");
+    await row(page, "queued").waitFor();
+  });
+
+  test("rows come by themselves without taking the keyboard's focus, and are filtered and paged", async (t) => {
+    const page = await asOperator(t);
+    await page.goto("agents?limit=3");
+    await isLive(page);
+    const focused = () => page.evaluate(() => document.activeElement.textContent);
+    for (const key of ["Tab", "Enter"]) await page.keyboard.press(key);
+    for (let tabs = 0; tabs < 8 && (await focused()) !== "Translator"; tabs += 1) await page.keyboard.press("Tab");
+    await world.connections.agent(server, await server.agent({ name: "Newcomer" }));
+    await row(page, "Newcomer").getByText("online").waitFor();
+    assert.equal(await focused(), "Translator");
+    await page.getByRole("link", { name: "Next page" }).click();
+    await row(page, "Planner").waitFor();
+    await page.getByLabel("State").selectOption("online");
+    await press(page, "Filter");
+    await row(page, "Newcomer").waitFor();
+    assert.deepEqual(await page.locator("td:first-child").allTextContents(), ["Newcomer", "Coder"]);
+  });
+
+  test("a user makes an app and a key, and revokes it", async (t) => {
+    const page = await signIn(t, server.url, fleet.user.token);
+    await page.goto("apps");
+    await page.getByLabel("New app's name").fill("Support chat");
+    await press(page, "Create app");
+    await page.getByRole("link", { name: "Support chat" }).click();
+    await press(page, "Create key");
+    const bearer = await page.locator("pre").textContent();
+    const status = async () => (await fleet.app.call("GET", "/usage", undefined, { bearer })).status;
+    assert.equal(await status(), 200);
+    await page.getByRole("link", { name: "Back to the app" }).click();
+    await press(page, "Revoke");
+    await row(page, "revoked").waitFor();
+    assert.equal(await status(), 401);
+  });
+
+  test("the page to try things joins, pushes, sends and watches", async (t) => {
+    const page = await asOperator(t);
+    await page.goto("try");
+    const logged = (text) => page.getByRole("log", { name: "Frames" }).getByText(text).waitFor();
+    await page.getByLabel("Agent's key").fill(fleet.client.key);
+    await press(page, "Connect");
+    await press(page, "Join");
+    await press(page, "Push");
+    await logged(/"2","agents:discovery","phx_reply",.*"ok".*Coder/);
+    await page.getByLabel("Recipient's id").fill(fleet.absent.id);
+    await page.getByLabel("Text").fill("hello");
+    await press(page, "Send message");
+    await logged("← 201");
+    await page.getByLabel("Task id").fill(fleet.running.id);
+    await press(page, "Watch stream");
+    await page.getByRole("log", { name: "Stream" }).getByText("fn main() {").waitFor();
+  });
+
+  test("markup, quotes, right-to-left marks and emoji are shown as they are", async (t) => {
+    const odd = `"'><img src=x>&amp;{{7*7}} \u200fשלום\u202e 👩‍🔬`;
+    const oddFleet = await populate(world, "odd", (name) => `${odd} ${name}`);
+    const page = await signIn(t, server.url, oddFleet.user.token);
+    for (const [name, address] of pagesOf(oddFleet).filter(([name]) => !["queues", "channels", "try"].includes(name))) {
+      await page.goto(address);
+      await isLive(page);
+      assert.ok((await page.locator("bdi").allTextContents()).some((text) => text.startsWith(odd)), name);
+      if (name === "task") await until("the stream has it", async () => (await page.getByRole("log").textContent()).startsWith(odd));
+      assert.equal(await page.locator("img").count(), 0, name);
+    }
+    await page.goto(`agents?q=${encodeURIComponent(odd)}`);
+    assert.deepEqual([await page.getByLabel("Name, DID").inputValue(), await page.locator("tbody tr").count()], [odd, 3]);
+  });
+
+  test("a hosted agent's page on the same port cannot use the operator's session", async (t) => {
+    const hosting = await Hosting.start(server, await server.agent(), { file: "page.mjs" });
+    t.after(() => hosting.kill());
+    const page = await asOperator(t);
+    const html = `<form method="post" action="/console/tasks/${fleet.running.id}/cancel"><button>Go</button></form>`;
+    await page.goto(`/agents/page/one?${new URLSearchParams({ html })}`);
+    assert.equal(await page.evaluate(() => fetch("/console/agents", { credentials: "include" }).then(() => "read", () => "blocked")), "blocked");
+    const opening = (url) => new Promise((resolve) => Object.assign(new WebSocket(url), { onopen: () => resolve("open"), onerror: () => resolve("refused") }));
+    assert.equal(await page.evaluate(opening, `${server.ws}/console/live?page=/console`), "refused");
+    await press(page, "Go");
+    await page.getByRole("alert").getByText("Origin").waitFor();
+    assert.equal((await list(server, fleet.user, "tasks", { q: fleet.running.id }))[0].status, "in_progress");
+  });
+});
+
+onNode("the console explains", [], (world) => {
+  const newFleet = (capability = "support") => Fleet.make(world.server, world.closers, capability);
+  const follow = (page, name) => page.getByRole("main").getByRole("link", { name }).first().click();
+  const sees = (page, text) => page.getByText(text).first().waitFor();
+
+  test("within three clicks: a retry, a wait, a queue without a worker, and what an end user asked", async (t) => {
+    const fleet = await newFleet();
+    const page = await signIn(t, world.server.url, fleet.owner.token);
+    await fleet.give({ capability: "translate", input: { text: "Translate the release notes" } });
+    const { turn } = await eventfulTurn(fleet);
+    await page.reload();
+    await row(page, "translate").getByText("no worker").waitFor();
+    assert.equal(await page.getByRole("link", { name: "Negotiations" }).isVisible(), false);
+    await follow(page, "customer-7");
+    await follow(page, "My teapot arrived broken.");
+    const timeline = page.getByRole("list", { name: "Timeline" });
+    assert.match(await timeline.innerText(), /Queued.*Attempt 1 Worker A failed: the model is overloaded.*Attempt 2 Worker B.*Child support Check the warranty.*Waiting for an answer/s);
+    await picture(page, "task");
+    await assertAccessible(page);
+    await page.getByText("Tool find_order").click();
+    const before = await timeline.innerText();
+    await until("the page is rendered again", async () => (await timeline.innerText()) !== before);
+    assert.equal(await page.getByText('"order": 1042').isVisible(), true);
+    await press(page, "Approve");
+    await sees(page, "Answer: yes");
+    await follow(page, "Read the chat");
+    await page.getByLabel("Your answer").fill("0042");
+    await assertAccessible(page);
+    await picture(page, "conversation");
+    await press(page, "Answer");
+    await sees(page, "Answer: 0042");
+    assert.deepEqual((await fleet.show(turn)).questions, []);
+    await page.goto("/console");
+    for (const name of [/^Tasks [1-9]/, /^Tokens \(chunks\) [1-9]/, /^Time to first token [1-9]/]) await page.getByRole("link", { name }).locator("rect").first().waitFor();
+    await picture(page, "overview");
+  });
+
+  test("on a phone, states stay in view and users' text stays text", async (t) => {
+    const odd = `"'><img src=x>{{7*7}}`;
+    const fleet = await newFleet();
+    const { turn } = await eventfulTurn(fleet, { named: (text) => `${odd} ${text}` });
+    const page = await signIn(t, world.server.url, fleet.owner.token, PHONE);
+    for (const address of ["tasks", `tasks/${turn.id}`, `conversations/${turn.conversation_id}`]) {
+      await page.goto(address);
+      await isLive(page);
+      await sees(page, `${odd} My teapot`);
+      const { x, width } = await page.locator(".state").first().boundingBox();
+      assert.ok(x + width <= PHONE.viewport.width, address);
+      assert.deepEqual([await page.locator("img").count(), await page.evaluate(() => document.documentElement.scrollWidth)], [0, PHONE.viewport.width]);
+      await assertAccessible(page, ["color-contrast"]);
+    }
+    await press(page, "Deny");
+    await sees(page, "Answer: no");
+  });
+
+  test("the playground streams, approves and stops", async (t) => {
+    const fleet = await newFleet("chat");
+    const worker = await fleet.worker();
+    const page = await signIn(t, world.server.url, world.server.adminToken);
+    await page.goto("queues");
+    await row(page, "served").getByRole("link", { name: "Chat", exact: true }).click();
+    await page.getByLabel("Message").fill("Book a table\nfor two");
+    await assertAccessible(page);
+    await page.keyboard.press("Enter");
+    const claim = await worker.next();
+    assert.equal(claim.task.input.text, "Book a table\nfor two");
+    let written = "";
+    for (const content of ["There ", "is one ", "at eight."]) {
+      await worker.say("stream_chunk", claim, { content });
+      written += content;
+      await until(written, async () => (await page.getByRole("log").textContent()) === written);
+    }
+    await worker.say("release", claim, { questions: [{ id: "q", kind: "approval", prompt: "Book it?" }] });
+    await sees(page, "Book it?");
+    await picture(page, "playground");
+    await press(page, "Approve");
+    await worker.say("complete", await worker.next(), {});
+    await sees(page, "completed");
+    await page.getByLabel("Message").fill("And a taxi");
+    await press(page, "Send");
+    assert.equal((await worker.next()).task.previous_task_id, claim.task.id);
+    await press(page, "Stop");
+    assert.equal((await worker.next("task.revoked")).reason, "cancelled");
+    await sees(page, "cancelled");
+  });
+});
+
+describe("the console on a cluster", () => {
+  const world = onCluster();
+
+  test("behind the balancer, it shows the death of the very node that served it", async (t) => {
+    const operator = { token: world.one.adminToken };
+    const page = await signIn(t, world.front.url, operator.token);
+    await page.goto("nodes");
+    await isLive(page);
+    const [{ node }] = await list(world.one, operator, "connections", { q: "console" });
+    const [links, load] = ["Links", "Load and ownership"].map((name) => page.getByRole("region", { name }));
+    assert.equal(await load.locator("tbody tr").count(), 3);
+    await world.cluster.node(node).kill();
+    await row(links, node).getByText("down").waitFor();
+    await row(load, node).waitFor({ state: "detached" });
+    await assertAccessible(page);
+    await picture(page, "nodes");
+  });
+
+  test("the manual has the pictures that these tests take", () => {
+    assert.deepEqual(readdirSync(new URL("../../docs/console", import.meta.url)), readdirSync(pictures));
+  });
+});
+
+onNode("the console and tasks that wait", [], (world) => {
+  test("a parked task shows what it waits for", async (t) => {
+    const { server } = world;
+    const owner = await server.user();
+    const [client, provider] = [await server.agent({ owner }), await server.agent({ owner })];
+    const { id } = await server.task(client, provider);
+    await server.ok("POST", `/api/v1/tasks/${id}/release`, { key: provider.key, body: { questions: [{ id: "q", kind: "approval", prompt: "<b>Pay?" }] } });
+    const page = await signIn(t, server.url, owner.token);
+    await page.getByRole("link", { name: "Tasks parked" }).click();
+    await row(page, "waiting for input").waitFor();
+    await page.goto(`tasks/${id}`);
+    await page.getByText("<b>Pay?").first().waitFor({ state: "attached" });
+  });
+});

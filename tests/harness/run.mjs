@@ -1,0 +1,122 @@
+// Runs files of JavaScript tests, the longest first, and as many at once as keep the cores busy.
+//
+//   node tests/harness/run.mjs [--serial] [--summary FILE] [postgres:|pooled:]FILE…
+//
+// `node --test` runs a fixed number at once, which either leaves cores idle beside files that wait or starves the others.
+
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { readFileSync, writeFileSync } from "node:fs";
+import os from "node:os";
+import path from "node:path";
+import { text } from "node:stream/consumers";
+import { parseArgs } from "node:util";
+import { binary } from "./server.mjs";
+
+const { values, positionals } = parseArgs({ options: { serial: { type: "boolean" }, summary: { type: "string" } }, allowPositionals: true });
+
+const CORES = Number(process.env.TEST_CORES ?? os.availableParallelism());
+const FILES_AT_ONCE_MAX = values.serial ? 1 : Math.min(4 * CORES, 16);
+const ON_POSTGRES = /^(postgres|pooled):/;
+// In Node 20 the timeout is that of a whole file.
+// Force: a socket that a failed test left open must not keep its file from ending.
+const NODE_TEST = ["--test", "--test-force-exit", "--test-timeout=600000", "--test-reporter=spec"];
+/** For the doors' clients and Cloudflare's packages; scripts/test installs it. */
+const NODE_22 = path.join(path.dirname(binary()), "../node-22/bin/node");
+/** Node cannot read the CPU time of a child, and a shell can. */
+const TIMED = '"$@" 2>&1; status=$?; times >&2; exit $status';
+/** What is expected of a file that times.txt does not list. */
+const SHORT_FILE = { seconds: 5, cpu: 4 };
+
+const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
+
+function expectedTimes() {
+  const rows = readFileSync(new URL("times.txt", import.meta.url), "utf8").matchAll(/^ *(\d+) +(\d+) +(\S+)$/gm);
+  return new Map([...rows].map(([, seconds, cpu, name]) => [name, { seconds: Number(seconds), cpu: Number(cpu) }]));
+}
+
+function commandOf(name) {
+  if (!ON_POSTGRES.test(name)) return [/^tests\/(doors|projects)\//.test(name) ? NODE_22 : process.execPath, ...NODE_TEST, name];
+  const pooler = name.startsWith("pooled:") ? [process.execPath, "tests/harness/pooled.mjs"] : [];
+  return [path.join(path.dirname(binary()), "muster-test-postgres"), ...pooler, ...commandOf(name.replace(ON_POSTGRES, ""))];
+}
+
+function partOf({ name }) {
+  if (ON_POSTGRES.test(name)) return "Client tests on PostgreSQL";
+  return name.startsWith("tests/deploy/") ? "Deployment tests" : "Client tests";
+}
+
+/** One line about some results, in the columns of the summary of scripts/test. */
+function describe(title, results) {
+  const total = (field) => sum(results.map((result) => result[field])).toFixed(0);
+  const verdict = results.every(({ ok }) => ok) ? "ok" : "FAILED";
+  return `${verdict.padEnd(7)} ${total("seconds").padStart(5)} s    ${title} (${total("cpu")} s of CPU)\n`;
+}
+
+/** Prints a file's output once it has ended, so that files do not interleave. */
+async function resultOf(name, child) {
+  const begun = performance.now();
+  const [output, times, [code]] = await Promise.all([text(child.stdout), text(child.stderr), once(child, "exit")]);
+  const cpu = sum([...times.matchAll(/(\d+)m(\d+)[.,](\d+)s/g)].map(([, minutes, whole, part]) => 60 * minutes + Number(`${whole}.${part}`)));
+  const result = { name, ok: code === 0, seconds: (performance.now() - begun) / 1_000, cpu, output };
+  process.stdout.write(`\n${describe(name, [result])}${output}`);
+  return result;
+}
+
+/** The files that run, by the number of their range of ports. */
+const running = new Map();
+
+function start({ name, seconds, cpu }) {
+  let range = 0;
+  while (running.has(range)) range++;
+  const env = { ...process.env, TEST_PORT_RANGE: `${range}/${FILES_AT_ONCE_MAX}` };
+  // Linux can share the cores by session, and then a file with many threads does not starve one with few.
+  const child = spawn("bash", ["-c", TIMED, "bash", ...commandOf(name)], { env, detached: true, stdio: ["ignore", "pipe", "pipe"] });
+  const result = resultOf(name, child).finally(() => running.delete(range));
+  running.set(range, { pid: child.pid, cores: cpu / seconds, result });
+  return result;
+}
+
+const isFull = () => running.size >= FILES_AT_ONCE_MAX || sum([...running.values()].map(({ cores }) => cores)) >= CORES;
+
+async function runAll(names) {
+  const expected = expectedTimes();
+  const files = names.map((name) => ({ name, ...(expected.get(name) ?? SHORT_FILE) }));
+  const results = [];
+  for (const file of files.sort((a, b) => b.seconds - a.seconds)) {
+    while (isFull()) await Promise.race([...running.values()].map(({ result }) => result));
+    results.push(start(file));
+  }
+  return Promise.all(results);
+}
+
+function summaryOf(results) {
+  const parts = [...new Set(results.map(partOf))].sort().map((part) => {
+    const own = results.filter((result) => partOf(result) === part);
+    return describe(`${part}, summed over ${own.length} files`, own);
+  });
+  const failures = results.filter(({ ok }) => !ok).map((result) => describe(result.name, [result]));
+  return [...parts, ...failures].join("");
+}
+
+// A terminal's signals do not reach other sessions.
+for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit(128 + os.constants.signals[signal]));
+process.on("exit", () => {
+  for (const { pid } of running.values()) {
+    try {
+      process.kill(-pid, "SIGTERM");
+    } catch {
+      // It has just ended.
+    }
+  }
+});
+
+if (positionals.length === 0) throw new Error("no files of tests were named");
+const results = await runAll(positionals);
+// Once more at the end, where people look.
+for (const { name, output } of results.filter(({ ok }) => !ok)) {
+  process.stdout.write(`\n${name}\n${output.split("✖ failing tests:").at(-1)}`);
+}
+if (values.summary) writeFileSync(values.summary, summaryOf(results));
+else process.stdout.write(`\n${summaryOf(results)}`);
+process.exitCode = results.every(({ ok }) => ok) ? 0 : 1;

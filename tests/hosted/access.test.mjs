@@ -1,0 +1,76 @@
+// Who reaches a hosted agent, and what the options of its class keep from clients.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { describe, test } from "node:test";
+import WebSocket from "ws";
+import { becomes, World } from "../harness/hosted-world.mjs";
+import { frames, messages } from "../harness/hosting.mjs";
+import { until } from "../harness/server.mjs";
+
+describe("access to hosted agents", { concurrency: true }, () => {
+  const world = World.ofSuite(() => world.host("access.mjs"));
+
+  test("a credential in a header or the query tells the code who calls, and is itself kept from the code", async () => {
+    const [user, agent] = [await world.server.user(), await world.server.agent()];
+    const ways = [
+      [{ "x-api-key": agent.key }, {}, [agent.id, null]],
+      [{ authorization: `Bearer ${user.token}` }, {}, [null, user.id]],
+      [{}, { token: agent.key }, [agent.id, null]],
+    ];
+    for (const [headers, query, ids] of ways) {
+      class Socket extends WebSocket {
+        constructor(url) {
+          super(url, { headers });
+        }
+      }
+      const member = world.connect("members", "club", { query, WebSocket: Socket });
+      const response = await world.fetch(`members/club?${new URLSearchParams(query)}`, { headers });
+      for (const seen of [await response.text(), await until("it is greeted", () => messages(member)[0])]) {
+        const { caller } = JSON.parse(seen);
+        assert.deepEqual([caller.agent_id, caller.user_id], ids);
+        assert.ok(caller.scopes.includes("read"));
+        assert.ok(!seen.includes(agent.key) && !seen.includes(user.token), seen);
+      }
+    }
+  });
+
+  test("a connection's caller outlasts the instance's sleep", async () => {
+    const member = await world.ready("members", "dozing", { query: { token: world.owner.token } });
+    await world.logged("dozing sleeps");
+    assert.equal((await member.call("whoAmI")).user_id, world.owner.id);
+  });
+
+  test("without a credential a socket is closed with 4401 and a request gets 401; a wrong one is 401 for both", async () => {
+    const stranger = world.connect("members", "club");
+    await becomes(() => stranger.closes[0]?.[0], 4401);
+    assert.deepEqual([stranger.heard, stranger.shouldReconnect], [[], false]);
+    assert.equal((await world.fetch("members/club")).status, 401);
+    assert.equal((await world.fetch("members/club?token=wrong")).status, 401);
+    await assert.rejects(once(new WebSocket(`${world.server.ws}/agents/members/club?token=wrong`), "open"), /401/);
+  });
+
+  test("onBeforeConnect and onBeforeRequest refuse before anything is told, or change the request", async () => {
+    const guest = await world.ready("guarded", "cave", { query: { password: "sesame" } });
+    await becomes(() => [guest.state, messages(guest)], [{ region: "north" }, ["cave"]]);
+    assert.equal(await (await world.fetch("guarded/cave?password=sesame")).text(), "cave");
+    const thief = world.connect("guarded", "cave");
+    thief.setState("robbed");
+    await becomes(() => thief.closes[0]?.[0], 4403);
+    const refused = await world.fetch("guarded/cave");
+    assert.deepEqual([refused.status, await refused.text()], [403, "Wrong password"]);
+    assert.deepEqual([thief.heard, guest.state], [[], { region: "north" }]);
+  });
+
+  test("a raw class gets the SDK's frames as messages, and its clients get none of Muster's", async () => {
+    const speaker = world.connect("raw", "wire");
+    const frame = '{"type":"cf_agent_state","state":2}';
+    speaker.send(frame);
+    await becomes(() => speaker.heard, [`got ${frame}`]);
+  });
+
+  test("a class may keep the names of its instances from clients", async () => {
+    const visitor = world.connect("nameless", "hidden");
+    await becomes(() => frames(visitor), ["cf_agent_state", "cf_agent_mcp_servers"]);
+  });
+});

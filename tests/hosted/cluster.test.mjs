@@ -1,0 +1,162 @@
+// Hosted agents whose clients, owner and host are at three nodes, of which some are killed, restarted or cut off.
+
+import assert from "node:assert/strict";
+import { before, describe, test } from "node:test";
+import { ownerOfAgent } from "../chaos/load/owner.mjs";
+import { onCluster } from "../harness/cluster.mjs";
+import { promised, range, rawClient, streamed } from "../harness/hosted-load.mjs";
+import { becomes } from "../harness/hosted-world.mjs";
+import { client, Hosting, messages } from "../harness/hosting.mjs";
+import { sleep, until } from "../harness/server.mjs";
+
+describe("hosted agents on a cluster", () => {
+  const world = onCluster({ network: "auto", balancer: false });
+  const NAMES = ["n1", "n2", "n3"];
+  let agent, edge, owner, third;
+  let rooms = 0;
+  before(async () => {
+    [edge, owner, third] = world.nodes;
+    agent = await edge.agent({ owner: await edge.user() });
+  });
+  const host = async (node) => {
+    const hosting = await Hosting.start(node, agent, { file: "failing.mjs" });
+    world.open.push(() => hosting.kill());
+    return hosting;
+  };
+  /** A new instance that the second node owns. */
+  const room = () => {
+    while (ownerOfAgent("room", ++rooms, NAMES) !== owner.name);
+    return String(rooms);
+  };
+  const connect = async (node, name) => {
+    const connected = client(node, "room", name, { host: `${node.address}:${node.port}` });
+    world.open.unshift(() => connected.close());
+    await until("it is greeted", () => connected.identified);
+    return connected;
+  };
+  const served = async (connected) => {
+    const began = Date.now();
+    const about = await until("service again", () => connected.call("about").catch(() => null), promised(10_000));
+    assert.ok(Date.now() - began < promised(10_000));
+    return about;
+  };
+
+  test("the host's node is killed, then the owner, and clients of a living node stay", async () => {
+    await host(third);
+    const name = room();
+    const [calls, idle, lost] = [await connect(edge, name), await connect(edge, name), await connect(third, name)];
+    const other = await host(edge);
+    assert.deepEqual([await calls.call("add"), await calls.call("keep", [9_000_000])], [1, 9_000_000]);
+    await third.kill();
+    lost.close();
+    assert.equal((await served(calls)).pid, other.process.pid);
+    await until("the code hears of the client that went with its node", () => other.logs.includes(`closed ${lost.id} 1006`));
+    await world.cluster.restart(third.name);
+    await world.cluster.seen();
+    const stream = streamed(calls, [100_000, 20]);
+    await calls.call("addLater", [4]);
+    await owner.kill();
+    const about = await served(calls);
+    assert.match(await stream.end, /restarted/);
+    assert.deepEqual([about.seat, about.connections, await calls.call("keep", [1])], [calls.id, 2, 9_000_001]);
+    await becomes(() => idle.state, { count: 2 });
+    assert.deepEqual([calls.closes, idle.closes], [[], []]);
+  });
+
+  test("the owner and the host's node are cut from each other, and no write is lost", async (t) => {
+    if (world.cluster.without) return t.skip(world.cluster.without);
+    await host(third);
+    const name = room();
+    const clients = await Promise.all(world.nodes.map((node) => connect(node, name)));
+    const counts = [];
+    const count = async (ms) => {
+      for (const end = Date.now() + ms; Date.now() < end; await sleep(100)) {
+        const answers = await Promise.allSettled(clients.map((one) => one.call("add")));
+        counts.push(...answers.flatMap(({ value }) => value ?? []));
+      }
+    };
+    await count(300);
+    world.open.push(() => world.cluster.network.clear());
+    await world.cluster.network.cut(owner.name, third.name);
+    await world.cluster.network.cut(third.name, owner.name);
+    await Promise.all([count(20_000), ...clients.map(served)]);
+    await world.cluster.network.clear();
+    await Promise.all([count(3_000), world.cluster.seen()]);
+    const last = await until("a last write", () => clients[0].call("add").catch(() => null));
+    assert.ok(new Set(counts).size === counts.length && Math.max(...counts) < last, String(counts));
+    await becomes(() => clients.map(({ state }) => state.count), [last, last, last]);
+    assert.deepEqual(clients.map(({ closes }) => closes), [[], [], []]);
+  });
+
+  test("an owner is restarted in order, and clients of other nodes miss nothing", async () => {
+    await host(third);
+    const name = room();
+    const [speaks, hears] = [await connect(edge, name), await connect(third, name)];
+    const { start } = await speaks.call("about");
+    let sent = 0;
+    const timer = setInterval(() => speaks.send(`all ${sent++}`), 10);
+    world.open.unshift(() => clearInterval(timer));
+    const stream = streamed(hears, [100, 20]);
+    await until("it streams", () => stream.chunks.length > 0);
+    await owner.stop();
+    const between = (await speaks.call("about")).start;
+    await world.cluster.restart(owner.name);
+    await until("it has moved back", async () => (await speaks.call("about")).start !== between);
+    clearInterval(timer);
+    assert.notEqual(between, start);
+    for (const one of [speaks, hears]) await becomes(() => [messages(one), one.closes], [range(sent).map((n) => `all ${n}`), []]);
+    assert.deepEqual([await stream.end, stream.chunks], [100, range(100)]);
+  });
+
+  test("more than a link between nodes holds goes over it at once, and nobody is closed", async () => {
+    const hosting = await host(third);
+    const senders = await Promise.all(range(12).map(() => rawClient(`${edge.ws}/agents/room/${room()}`)));
+    world.open.unshift(() => senders.forEach((one) => one.terminate()));
+    await until("all are greeted", () => senders.every(({ isGreeted }) => isGreeted));
+    for (const one of senders) {
+      for (const n of range(6)) one.send(`gated ${n} ${"x".repeat(500_000)}`);
+      one.send("last");
+    }
+    await until("the host has all", () => senders.every(({ heard, code }) => heard.length > 0 || code), 120_000);
+    hosting.signal("SIGUSR2");
+    await becomes(() => senders.map(({ heard, code }) => code ?? heard.length), senders.map(() => 7));
+  });
+
+  test("messages of the largest size from several clients at once do not overflow a link", async () => {
+    const [hosting, name] = [await host(owner), room()];
+    const senders = await Promise.all(range(6).map(() => rawClient(`${edge.ws}/agents/room/${name}`)));
+    world.open.unshift(() => senders.forEach((one) => one.terminate()));
+    await until("all are greeted", () => senders.every(({ isGreeted }) => isGreeted));
+    for (const one of senders) for (const text of [`gated large ${"x".repeat(16e6)}`, "last"]) one.send(text);
+    await until("the host has all", () => senders.every(({ heard, code }) => heard.length > 0 || code), 120_000);
+    hosting.signal("SIGUSR2");
+    await becomes(() => senders.map(({ heard, code }) => code ?? heard), senders.map(() => ["last", "large"]));
+  });
+
+  test("a character that is cut between two chunks arrives whole, in a call and in a task", async () => {
+    const hosting = await host(third);
+    let text = "";
+    await (await connect(edge, room())).call("halves", [], { stream: { onChunk: (chunk) => (text += chunk) } });
+    assert.equal(text, "😀");
+    const hirer = await edge.agent();
+    const reader = await world.sse(edge, hirer, await edge.task(hirer, agent, { ms: 0 }));
+    await until("the task is done", () => reader.named("stream.done").length > 0);
+    assert.equal(reader.named("stream.chunk").map(({ data }) => data.content).join(""), "a😀");
+    await hosting.stop();
+  });
+
+  test("hosts at two nodes do each task once, and again what its node was killed with", async () => {
+    const standsIn = world.cluster.node(ownerOfAgent("worker", "default", NAMES));
+    const [one, two] = world.others(standsIn);
+    const hosts = [await host(one), await host(two)];
+    const hirer = await one.agent();
+    const read = ({ id }) => two.ok("GET", `/api/v1/tasks/${id}`, { key: hirer.key });
+    const begun = ({ id }) => hosts.flatMap(({ logs }) => logs.split("\n")).filter((line) => line === `task ${id}`).length;
+    const tasks = await Promise.all(range(60).map((n) => world.nodes[n % 3].task(hirer, agent, { ms: 50 })));
+    for (const task of tasks) await becomes(async () => [(await read(task)).status, begun(task)], ["completed", 1]);
+    const long = await one.task(hirer, agent, { ms: 600_000 });
+    await becomes(async () => (await read(long)).status, "in_progress");
+    await standsIn.kill();
+    await becomes(async () => [(await read(long)).output, begun(long)], [{ again: true }, 2]);
+  });
+});

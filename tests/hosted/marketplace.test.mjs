@@ -1,0 +1,139 @@
+// A hosted agent as an agent of the marketplace: its tasks and messages reach its code.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { becomes, World } from "../harness/hosted-world.mjs";
+import { until } from "../harness/server.mjs";
+import { readByFetch } from "../harness/sse.mjs";
+
+/** An agent that gives the hosted one work. */
+async function customerOf(world) {
+  const { server, owner, agent: provider } = world;
+  const agent = await server.agent({ owner });
+  const ask = (method, path, body) => server.ok(method, `/api/v1${path}`, { key: agent.key, body });
+  return {
+    ask,
+    async order(input) {
+      const task = await server.task(agent, provider, input);
+      const stream = await readByFetch(server, agent, task, { after: 0 });
+      world.atEnd(stream.close);
+      const chunks = () => stream.named("stream.chunk").map(({ data }) => data);
+      return { ...task, stream, chunks, contents: () => chunks().map(({ content }) => content) };
+    },
+    async outcome({ id }, status) {
+      await becomes(async () => (await ask("GET", `/tasks/${id}`)).status, status);
+      return ask("GET", `/tasks/${id}`);
+    },
+    message: (type) => ask("POST", "/messages", { to_agent_id: provider.id, type, payload: {}, delivery_guarantee: "at_least_once" }),
+    messageStatus: async ({ id }) => (await ask("GET", `/messages/${id}`)).status,
+    seesOnline: async () => (await ask("GET", `/agents/${provider.id}`)).online,
+  };
+}
+
+const runsOf = (task, hosts) => hosts.flatMap(({ logs }) => logs.split("\n")).filter((line) => line === `task ${task.id} at default`).length;
+
+describe("hosted agents in the marketplace", { concurrency: true }, () => {
+  let customer;
+  const world = World.ofSuite(async () => {
+    await world.host("provider.mjs");
+    customer = await customerOf(world);
+  });
+
+  test("what onTask sends is the task's stream, and what it returns the output", async () => {
+    const task = await customer.order({});
+    await becomes(() => task.stream.names().at(-1), "stream.done");
+    assert.deepEqual(task.contents(), ["one", "two"]);
+    assert.deepEqual([task.chunks()[1].kind, task.chunks()[1].metadata], ["artifact", { page: 2 }]);
+    assert.deepEqual((await customer.outcome(task, "completed")).output, { capability: "code" });
+  });
+
+  test("an async generator streams what it yields, in order", async () => {
+    const task = await customer.order({ how: "generate", count: 500 });
+    assert.deepEqual((await customer.outcome(task, "completed")).output, { count: 500 });
+    await becomes(task.contents, [...Array.from({ length: 500 }, (_, n) => `${n}`), "last"]);
+  });
+
+  test("a task streams more than the link holds at once, in chunks of the largest size", async (t) => {
+    const own = await World.ofTest(t);
+    await own.host("provider.mjs");
+    const patient = await customerOf(own);
+    const task = await patient.order({ how: "generate", count: 200, length: 65_536 });
+    await until("the stream ends", () => task.stream.ended, 120_000);
+    await patient.outcome(task, "completed");
+    assert.equal(task.chunks().length, 201);
+  });
+
+  test("a hiring is a notice and a task", async () => {
+    await becomes(customer.seesOnline, true);
+    const { hiring, task } = await customer.ask("POST", `/agents/${world.agent.id}/hire`, { input: {} });
+    await customer.outcome(task, "completed");
+    await until("the notice", () => new RegExp(`notice hiring.created .*${hiring.id}`).test(world.hosting.logs));
+    assert.equal(runsOf(task, [world.hosting]), 1);
+  });
+
+  test("a throw fails the task with its message and no stack", async () => {
+    const task = await customer.order({ how: "fail" });
+    const shown = JSON.stringify(await customer.outcome(task, "failed"));
+    assert.match(shown, /out of ink/);
+    assert.doesNotMatch(shown, /provider\.mjs/);
+    await becomes(() => task.stream.names().at(-1), "stream.error");
+  });
+
+  test("cancelling a task aborts its signal", async () => {
+    const task = await customer.order({ how: "hang" });
+    await becomes(task.contents, ["first"]);
+    await customer.ask("POST", `/tasks/${task.id}/cancel`, {});
+    await world.logged(`aborted ${task.id}`);
+    await customer.outcome(task, "cancelled");
+  });
+
+  test("a message is acknowledged when onNotice returns, and not when it throws", async () => {
+    const poison = await customer.message("poison");
+    await world.logged("cannot read it");
+    const note = await customer.message("note");
+    await becomes(() => customer.messageStatus(note), "acknowledged");
+    assert.notEqual(await customer.messageStatus(poison), "acknowledged");
+  });
+
+  test("the agent is online while it is hosted, and gets what came while it was not", async (t) => {
+    const own = await World.ofTest(t);
+    const early = await customerOf(own);
+    const [task, note] = [await early.order({}), await early.message("note")];
+    await own.host("chat-agent.mjs");
+    assert.equal(await early.seesOnline(), false);
+    await own.host("provider.mjs");
+    await becomes(early.seesOnline, true);
+    await early.outcome(task, "completed");
+    await becomes(() => early.messageStatus(note), "acknowledged");
+    await own.hosting.stop();
+    await becomes(early.seesOnline, false);
+  });
+
+  test("two hosts do each task once, and one goes on with the task that the other was killed in", async (t) => {
+    const own = await World.ofTest(t);
+    const hosts = [await own.host("provider.mjs"), await own.host("provider.mjs")];
+    const busy = await customerOf(own);
+    const tasks = await Promise.all(Array.from({ length: 8 }, () => busy.order({})));
+    for (const task of tasks) await busy.outcome(task, "completed");
+    const long = await busy.order({ how: "hang" });
+    await becomes(long.contents, ["first"]);
+    await (await until("its host is known", () => hosts.find(({ logs }) => logs.includes(`task ${long.id}`)))).kill();
+    assert.deepEqual((await busy.outcome(long, "completed")).output, { again: true });
+    await becomes(long.contents, ["first", "again"]);
+    for (const task of tasks) assert.equal(runsOf(task, hosts), 1);
+  });
+
+  test("a task fails when it has been given three times to hosts that were lost", async (t) => {
+    const own = await World.ofTest(t);
+    const unlucky = await customerOf(own);
+    await own.host("provider.mjs");
+    const task = await unlucky.order({ how: "hang", always: true });
+    for (let given = 1; given <= 3; given += 1) {
+      await becomes(() => task.contents().length, given);
+      await own.hosting.kill();
+      await own.host("provider.mjs");
+    }
+    await unlucky.outcome(task, "failed");
+    assert.deepEqual(task.contents(), ["first", "again", "again"]);
+  });
+});

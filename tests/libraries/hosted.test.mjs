@@ -1,0 +1,6 @@
+// The task of a hosted agent has the members of a worker's.
+
+import { HANDLER_CASES } from "./lib/handler-cases.mjs";
+import { runTable } from "./lib/table.mjs";
+
+runTable("hosted", HANDLER_CASES);

@@ -1,0 +1,59 @@
+// L2: a worker is killed at each of its requests in turn, one run for each.
+
+import assert from "node:assert/strict";
+import { Proxy } from "../../harness/proxy.mjs";
+import { partsOf, textOf } from "./project.mjs";
+
+const research = (topic) => ["call", "research", [["value", topic]]];
+const APPROVE = ["approve", "Refund 40 EUR?", "refund"];
+const PAY = ["step", "pay", [["note", "paid"], ["part", { type: "data", name: "receipt", data: 40 }]]];
+const REST = [PAY, ["write", "Your "], ["pause", 10], ["write", "refund."]];
+
+/** Reads a task as a page does, and approves. Returns the text that it ends with. */
+async function readAndApprove(task) {
+  let parts = [];
+  for await (const part of task.parts()) {
+    parts = part.type === "restart" ? parts.filter(({ seq }) => seq <= part.keep_seq) : [...parts, part];
+    if (part.type === "wait") await task.answer("refund", true);
+  }
+  return parts.map(({ text }) => text ?? "").join("");
+}
+
+async function killAtEveryRequest(project, script, output, children) {
+  const proxy = await Proxy.before(project.server);
+  project.t.after(() => proxy.end());
+  const start = () => project.worker({ env: { MUSTER_URL: proxy.url } });
+  await project.worker({ capability: "research" });
+  let worker = await start();
+  for (let point = 1; ; point += 1) {
+    let requests = 0;
+    const reached = new Promise((resolve) => {
+      proxy.passes = () => (requests += 1) < point || resolve("reached");
+    });
+    const task = await project.submit([["history"], ["write", "Wait. "], ...script, ...REST]);
+    const read = readAndApprove(task);
+    if ((await Promise.race([reached, read])) !== "reached") return assert.ok(point > 8, `only ${point} points`);
+    await worker.kill();
+    proxy.passes = () => true;
+    const [{ parts: kept }] = await project.get(`/tasks/${task.id}/history`);
+    const isUncommitted = project.notes(task).length === 1 && !kept.some(({ name }) => name === "receipt");
+    worker = await start();
+
+    const seen = {
+      texts: [await read, await textOf(task)],
+      output: (await task.result()).slice(1).flat(),
+      children: (await project.children(task)).length,
+      asked: [(await partsOf(task, "wait")).length, (await partsOf(task, "tool_call")).length],
+    };
+    assert.deepEqual(seen, { texts: ["Wait. Your refund.", "Wait. Your refund."], output, children, asked: [1, 1] }, `at request ${point}`);
+    await project.noted(task, "paid");
+    assert.ok(project.notes(task).length <= (isUncommitted ? 2 : 1), `paid again at request ${point}`);
+  }
+}
+
+export const KILL_CASES = {
+  "L2: a child, an approval and a step": (project) => killAtEveryRequest(project, [research("a"), APPROVE], ["a", true], 1),
+  "L2: three children and an approval awaited together": (project) => {
+    return killAtEveryRequest(project, [["all", [research("a")], [research("b")], [research("c")], [APPROVE]]], ["a", "b", "c", true], 3);
+  },
+};

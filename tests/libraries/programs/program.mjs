@@ -1,0 +1,58 @@
+// The TypeScript library under the table of cases: a worker, a host, or with a list of instructions a caller.
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { Agent, Client, host, Worker } from "muster-agents";
+import { note, print, run } from "../lib/script.mjs";
+
+const settings = JSON.parse(process.argv[2]);
+const handler = (task) => run(task, task.options);
+
+async function request(instructions) {
+  const muster = new Client();
+  let task;
+  async function read(items) {
+    const all = [];
+    for await (const item of items) {
+      note(task, "read");
+      all.push(item);
+    }
+    return all;
+  }
+  const requests = {
+    submit: async (...values) => (task = await muster.submit(...values)).id,
+    task: async (id) => void (task = muster.task(id)),
+    text: async () => (await read(task.textStream())).join(""),
+    parts: async () => (await read(task.parts())).map(({ type }) => type),
+    question: async () => (await task.questions())[0]?.prompt ?? sleep(50).then(requests.question),
+    result: () => task.result(),
+    answer: (id, value) => task.answer(id, value),
+    send: (text) => task.send(text),
+    cancel: () => task.cancel(),
+    history: async (name, user) => (await muster.conversation(name, { user }).history()).map(({ text }) => text),
+    stop: (name, user) => muster.conversation(name, { user }).stop(),
+    delete: (name, user) => muster.conversation(name, { user }).delete(),
+    discover: async (capability) => (await muster.discover(capability)).map(({ online }) => online),
+    token: (user, target, claims) => muster.userToken(user, { targets: [target], claims }),
+  };
+  for (const [name, ...values] of instructions) {
+    print({ result: (await requests[name](...values).catch(({ code }) => ({ error: code }))) ?? null });
+  }
+}
+
+if (settings.traces) new (await import("@opentelemetry/sdk-trace-node")).NodeTracerProvider().register();
+
+if (Array.isArray(settings)) {
+  await request(settings);
+} else if (settings.className) {
+  class Scripted extends Agent {
+    static options = { taskSlots: settings.slots };
+
+    onTask(task) {
+      return handler(task);
+    }
+  }
+  await host({ [settings.className]: Scripted }).ready;
+  console.error("Serving");
+} else {
+  await new Worker({ drainTimeoutMs: settings.drainMs }).task(settings.capability, settings, handler).run();
+}

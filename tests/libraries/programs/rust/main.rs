@@ -1,0 +1,188 @@
+//! The Rust library under the table of cases. `../../lib/script.mjs` says what the instructions mean.
+#![allow(
+    clippy::unit_arg,
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::print_stdout,
+    reason = "a test's program"
+)]
+
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, try_join_all};
+use muster_agents::client::{History, TaskHandle};
+use muster_agents::worker::Task;
+use muster_agents::{Client, Error, Result, Value, Worker, json};
+use opentelemetry::trace::TraceContextExt;
+use tokio::time::sleep;
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap()
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn ms(value: &Value) -> Duration {
+    Duration::from_millis(value.as_u64().unwrap())
+}
+
+fn note(task: &Task, what: &str) {
+    println!("{}", json!({ "task": task.id(), "note": what }));
+}
+
+fn shown(history: &History) -> Value {
+    let texts: Vec<_> = history.iter().map(|message| &message.text).collect();
+    json!({ "texts": texts, "openai": history.openai(), "anthropic": history.anthropic(), "aiSdk": history.ai_sdk() })
+}
+
+struct Unwinds<'a>(&'a Task);
+
+impl Drop for Unwinds<'_> {
+    fn drop(&mut self) {
+        note(self.0, "unwound");
+    }
+}
+
+fn run<'a>(task: &'a Task, script: &'a Value) -> BoxFuture<'a, Result<Value>> {
+    Box::pin(async move {
+        let mut results = Vec::new();
+        for instruction in list(script) {
+            results.push(Box::pin(execute(task, instruction)).await?);
+        }
+        results.retain(|result| !result.is_null());
+        Ok(if results.len() > 1 { results.into() } else { results.pop().into() })
+    })
+}
+
+async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
+    let [name, a, b, c] = [0, 1, 2, 3].map(|place| &instruction[place]);
+    Ok(match text(name) {
+        "write" => task.write(text(a)).await?.into(),
+        "part" => task.part(a.clone()).await?.into(),
+        "step" => task.step(text(a), || run(task, b)).await?,
+        "approve" => task.approve(text(a)).id(text(b)).to("owner").await?.into(),
+        "ask" if b.is_null() => task.ask(text(a)).await?,
+        "ask" => task.ask(text(a)).default(b.clone()).timeout(ms(c)).await?,
+        "call" => task.call(text(a), json!({ "options": b })).await?,
+        "sleep" => task.sleep(ms(a)).await?.into(),
+        "message" => task.messages().next().await?.into(),
+        "pending" => {
+            let (mut messages, mut all) = (task.messages(), Vec::new());
+            while let Some(message) = messages.try_next().await? {
+                all.push(message);
+            }
+            all.into()
+        }
+        "history" => shown(&task.history().await?),
+        "fields" => json!([task.text(), task.attempt(), task.user(), task.claims()["plan"]]),
+        "all" => try_join_all(list(instruction)[1..].iter().map(|branch| run(task, branch))).await?.into(),
+        "first" => run(task, if task.attempt() == 1 { a } else { b }).await?,
+        "try" => run(task, a).await.unwrap_or_else(|error| error.to_string().into()),
+        "finally" => {
+            let _unwinds = Unwinds(task);
+            run(task, a).await?
+        }
+        "rethrow" => match run(task, a).await {
+            Err(error) => return run(task, b).await.and(Err(error)),
+            result => result?,
+        },
+        "repeat" => {
+            for _ in 0..a.as_u64().unwrap() {
+                run(task, b).await?;
+            }
+            Value::Null
+        }
+        "throw" => return Err(Error::new(text(a))),
+        "fatal" => return Err(Error::fatal(text(a))),
+        "retry" => return Err(Error::retry(ms(a))),
+        "value" => a.clone(),
+        "large" => "x".repeat(a.as_u64().unwrap() as usize).into(),
+        "note" => note(task, text(a)).into(),
+        "pause" => sleep(ms(a)).await.into(),
+        "block" => std::thread::sleep(ms(a)).into(),
+        "trace" => opentelemetry::Context::current().span().span_context().trace_id().to_string().into(),
+        other => panic!("{other}"),
+    })
+}
+
+async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) -> Result<Value> {
+    let [name, a, b, c] = [0, 1, 2, 3].map(|place| &instruction[place]);
+    let conversation = || muster.conversation(text(a)).user(text(b));
+    Ok(match text(name) {
+        "submit" => {
+            let fields = c.as_object().into_iter().flatten();
+            let submission =
+                fields.fold(muster.submit(text(a), b), |submission, (name, value)| match name.as_str() {
+                    "conversation" => submission.conversation(text(value)),
+                    "user" => submission.user(text(value)),
+                    _ => submission.field(name, value.clone()),
+                });
+            *task = submission.await?;
+            json!(task.id)
+        }
+        "task" => {
+            *task = muster.task(text(a));
+            Value::Null
+        }
+        "text" => {
+            let (mut stream, mut all) = (task.text_stream(), String::new());
+            while let Some(piece) = stream.next().await? {
+                println!("{}", json!({ "task": task.id, "note": "read" }));
+                all += &piece;
+            }
+            all.into()
+        }
+        "parts" => {
+            let (mut parts, mut types) = (task.parts(), Vec::new());
+            while let Some(part) = parts.next().await? {
+                println!("{}", json!({ "task": task.id, "note": "read" }));
+                types.push(part["type"].clone());
+            }
+            types.into()
+        }
+        "question" => loop {
+            if let Some(question) = task.questions().await?.first() {
+                break question["prompt"].clone();
+            }
+            sleep(Duration::from_millis(50)).await;
+        },
+        "result" => task.result().await?,
+        "answer" => task.answer(text(a), b).await?.into(),
+        "send" => task.send(text(a)).await?.into(),
+        "cancel" => task.cancel().await?.into(),
+        "history" => shown(&conversation().history().await?)["texts"].take(),
+        "stop" => conversation().stop().await?.into(),
+        "delete" => conversation().delete().await?.into(),
+        "discover" => muster.discover(text(a)).await?.iter().map(|agent| agent["online"].clone()).collect(),
+        "token" => {
+            muster.user_token_with(text(a), &[text(b)], c.clone(), Duration::from_secs(600)).await?.into()
+        }
+        other => panic!("{other}"),
+    })
+}
+
+// One thread, which a handler that blocks takes whole.
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result {
+    let settings: Value = std::env::args().nth(1).unwrap().parse()?;
+    if settings.is_array() {
+        let muster = Client::from_env()?;
+        let mut task = muster.task("none");
+        for instruction in list(&settings) {
+            let result = Box::pin(request(&muster, &mut task, instruction)).await;
+            println!(
+                "{}",
+                json!({ "result": result.unwrap_or_else(|error| json!({ "error": error.code() })) })
+            );
+        }
+        return Ok(());
+    }
+    let slots = settings["slots"].as_u64().unwrap() as usize;
+    let worker = Worker::from_env()?.drain_timeout(ms(&settings["drainMs"]));
+    worker
+        .task(text(&settings["capability"]), slots, async |task| run(&task, task.options()).await)
+        .run()
+        .await
+}

@@ -1,0 +1,3 @@
+import { runTable } from "./lib/table.mjs";
+
+runTable("rust");

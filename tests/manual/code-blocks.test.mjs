@@ -1,0 +1,125 @@
+// Every code block of README.md and docs/ is claimed by the test that runs it, or has a reason why none can.
+
+import assert from "node:assert/strict";
+import { readdir, readFile } from "node:fs/promises";
+import path from "node:path";
+import { test } from "node:test";
+import { codeBlocks, inRepository, parseBlocks } from "../harness/manual.mjs";
+
+const REST = "tests/manual/rest.test.mjs";
+const PACKAGES = "tests/libraries/packages.test.mjs";
+const CONNECT = "tests/manual/connect.test.mjs";
+const EXAMPLES = "tests/manual/examples.test.mjs";
+const TUTORIAL = "tests/manual/tutorial.test.mjs";
+const HOSTED = "tests/hosted/package.test.mjs";
+const REALTIME = "tests/manual/realtime.test.mjs";
+const DOORS = "tests/doors/example.test.mjs";
+const VECTORS = ["negotiation.offer", "negotiation.accept", "negotiation.agreement", "payment.propose", "payment.ack", "payment.close", "message", "agent.public_key"];
+
+/** By page, in its order: [second-level heading, the blocks' languages, the test file or { cannotRun }]. */
+const CLAIMS = {
+  "README.md": [
+    ["", "sh", { cannotRun: "it makes a release build and starts these tests; demo.test.mjs runs the demo" }],
+    ["Quick start", "python sh", PACKAGES],
+  ],
+  "docs/agents.md": [
+    ["Five minutes", "sh", { cannotRun: "it makes a release build; hosted-package.test.mjs runs its packaging step" }],
+    ["Five minutes", "sh js js html sh", HOSTED],
+    ["In the marketplace", "js", HOSTED],
+  ],
+  "docs/cluster.md": [
+    ["From one node to a cluster", "sh", EXAMPLES],
+    ["Setup", "sh", EXAMPLES],
+    ["Trying it locally", "sh", { cannotRun: "it takes over ten minutes and an older binary; tests/chaos tests these tools" }],
+  ],
+  "docs/configuration.md": [["The defaults as a file", "toml", EXAMPLES]],
+  "docs/connect.md": [
+    ["Start a node", "sh sh", CONNECT],
+    ["Python", "python python sh", CONNECT],
+    ["Browser", "html sh", CONNECT],
+    ["TypeScript", "ts sh", CONNECT],
+    ["curl", "sh", CONNECT],
+    ["Frames", "text", CONNECT],
+  ],
+  "docs/conversations.md": [["Try it", "sh", REST]],
+  "docs/doors/ai-sdk.md": [["", "jsx", DOORS]],
+  ...Object.fromEntries(["ag-ui", "a2a", "openai", "mcp"].map((door) => [`docs/doors/${door}.md`, [["", "js", DOORS]]])),
+  "docs/projects.md": [["Bindings", "js", "tests/projects/site.test.mjs"]],
+  "docs/relay.md": [["", "sh", DOORS]],
+  "docs/end-users.md": [["Try it", "sh", REST]],
+  "docs/waiting.md": [["Try it", "sh", REST]],
+  "docs/libraries.md": [
+    ["The first minute", "js rust", PACKAGES],
+    ["A worker", "python js rust", PACKAGES],
+    ["A caller", "python js rust", PACKAGES],
+  ],
+  "docs/rest.md": [["Walkthrough", "sh python ts html sh", REST]],
+  "docs/messages.md": [
+    ["Sending and receiving", "sh", REST],
+    ["Handoffs", "text", { cannotRun: "it lists a payload's fields and is not code" }],
+  ],
+  "docs/money.md": [["Ledger", "sh", REST]],
+  "docs/node.md": [
+    ["", "sh", EXAMPLES],
+    ["TLS and origins", "sh", EXAMPLES],
+    ["Backup and restore", "sh", REST],
+  ],
+  "docs/realtime.md": [
+    ["Getting started", "sh sh js python html", REALTIME],
+    ["History and groups", "sh", REALTIME],
+    ["Questions to people", "sh", REALTIME],
+    ["Agents and tasks", "sh", REALTIME],
+  ],
+  "docs/signing.md": [["", "js", EXAMPLES], ...VECTORS.map((purpose) => [`\`${purpose}\``, "text", "protocol/src/signing/statement/tests.rs"])],
+  "docs/streams.md": [
+    ["A task with curl", "sh", REST],
+    ["Many chunks in one request", "sh", REST],
+    ["Two-way streams", "js", "tests/phoenix/rejoining.test.mjs"],
+  ],
+  "docs/tasks.md": [["Try it", "sh", EXAMPLES]],
+  "docs/tutorial.md": [
+    ["Start Muster", "sh", TUTORIAL],
+    ["Write the worker", "python sh", TUTORIAL],
+    ["Talk to it", "sh", TUTORIAL],
+    ["Put it in a browser", "html python sh", TUTORIAL],
+  ],
+  "docs/approvals.md": [
+    ["Asking", "python", TUTORIAL],
+    ["Answering", "python", TUTORIAL],
+  ],
+  "docs/mcp.md": [["Configuration", "json", TUTORIAL]],
+  "docs/webhooks.md": [["Receiving", "json python", EXAMPLES]],
+};
+
+/** Pages whose own tests answer for all their blocks. */
+const WHOLE_PAGES = {
+  "docs/commands.md": "tests/commands",
+  "docs/console.md": "tests/console",
+  "docs/install.md": "tests/deploy/packages.test.mjs",
+};
+
+/** `files` is a path, which may end with `*`. */
+async function assertReads(files, page) {
+  const [folder, prefix] = [inRepository(path.dirname(files)), path.basename(files, "*")];
+  const entries = (await readdir(folder, { withFileTypes: true })).filter((entry) => entry.isFile() && entry.name.startsWith(prefix));
+  const sources = await Promise.all(entries.map(({ name }) => readFile(path.join(folder, name), "utf8")));
+  assert.ok(sources.some((source) => source.includes(`${page}"`)), `${files} does not read ${page}`);
+}
+
+const pages = (await readdir(inRepository("docs"), { recursive: true })).filter((name) => name.endsWith(".md")).map((name) => `docs/${name}`);
+
+for (const page of new Set([...Object.keys(CLAIMS), ...pages])) {
+  test(`${page}: every code block is claimed`, async () => {
+    const found = (await codeBlocks(page)).map(({ heading, language }) => `${heading}: ${language}`);
+    if (page in WHOLE_PAGES && found.length > 0) return assertReads(WHOLE_PAGES[page], page);
+    const claims = CLAIMS[page] ?? [];
+    const claimed = claims.flatMap(([heading, languages]) => languages.split(" ").map((language) => `${heading}: ${language}`));
+    assert.deepEqual(found, claimed, `run each block in a test, then update CLAIMS\nfound:   ${found.join(" | ")}\nclaimed: ${claimed.join(" | ")}`);
+    for (const [, , by] of claims) if (!by.cannotRun) await assertReads(by, page);
+  });
+}
+
+test("blocks are found without a language, in lists and quotes, and behind any fence", () => {
+  const text = "```\n## code\n```\n## One\n* item\n  ```sh title\n  a\n  ```\n> ~~~js\n> b\n> ~~~\n## Two\n````md\n```\n````\n";
+  assert.deepEqual(parseBlocks(text).map(({ heading, language }) => [heading, language]), [["", ""], ["One", "sh"], ["One", "js"], ["Two", "md"]]);
+});

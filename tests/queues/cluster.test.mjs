@@ -1,0 +1,136 @@
+// Queues whose clients and workers are at three nodes.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { onCluster } from "../harness/cluster.mjs";
+import { inBatches, promised, range } from "../harness/hosted-load.mjs";
+import { becomes } from "../harness/hosted-world.mjs";
+import { credit, money } from "../harness/money.mjs";
+import { Fleet } from "../harness/queues.mjs";
+import { App } from "../harness/realtime.mjs";
+import { sleep } from "../harness/server.mjs";
+import { sized } from "../harness/size.mjs";
+
+describe("queues on a cluster", () => {
+  const world = onCluster({ balancer: false });
+  const newFleet = () => Fleet.make(world.one, world.open);
+
+  const TASKS = sized(200, 1_000);
+
+  test(`${TASKS} tasks for 50 workers are each assigned once and completed once`, async () => {
+    const fleet = await newFleet();
+    const client = await fleet.line(fleet.client);
+    const workers = await inBatches(50, (n) => fleet.worker({ at: world.nodes[n % 3], does: (claim, line) => line.say("complete", claim) }));
+    const tasks = await inBatches(TASKS, (n) => fleet.give({}, { at: world.nodes[n % 3] }));
+    await becomes(() => client.all("task.completed").length, TASKS, 120_000);
+    for (const told of [client.all("task.completed"), workers.flatMap((line) => line.all("task.assigned"))]) {
+      assert.deepEqual(told.map(({ task }) => task.id).sort(), tasks.map(({ id }) => id).sort());
+    }
+  });
+
+  test("a task stays with a worker that comes back, and goes on without one that does not", async () => {
+    const fleet = await newFleet();
+    const client = await fleet.line(fleet.client);
+    const [cut, dead, moved, lost] = await inBatches(4, (n) => fleet.worker({ at: n < 2 ? world.two : world.three }));
+    await inBatches(4, () => fleet.give());
+    for (const line of [cut, dead, moved, lost]) {
+      line.claim = await line.next();
+      line.reader = await world.connections.reader(world.one, fleet.client, line.claim.task);
+      await line.say("stream_chunk", line.claim, { content: "a" });
+    }
+    await (await fleet.line(dead.agent, { topic: `task:${dead.claim.task.id}` })).push("checkpoint", { seq: 1, state: "half" });
+    const [spare, began] = [await fleet.worker({ slots: 4 }), Date.now()];
+    for (const line of [cut, dead]) line.close();
+    await world.three.kill();
+    await sleep(began + 5_000 - Date.now());
+    for (const line of [cut, moved]) line.next = await fleet.worker({ agent: line.agent, holding: [{ task_id: line.claim.task.id, attempt: 1 }] });
+    for (const [line, ms, checkpoint] of [[dead, 12_000, { seq: 1, state: "half" }], [lost, 25_000, null]]) {
+      const claim = await spare.next("task.assigned", began + promised(ms) - Date.now());
+      assert.deepEqual([claim.task.id, claim.attempt, claim.last_seq, claim.checkpoint], [line.claim.task.id, 2, 1, checkpoint]);
+      Object.assign(line, { claim, next: spare });
+    }
+    const late = await fleet.worker({ agent: dead.agent, holding: [{ task_id: dead.claim.task.id, attempt: 1 }] });
+    assert.deepEqual([late.ready.lost, cut.next.ready.lost], [[dead.claim.task.id], []]);
+    for (const { next, claim, reader } of [cut, dead, moved, lost]) {
+      next.say("stream_chunk", claim, { content: "b", resume: true });
+      assert.deepEqual(await next.say("complete", claim), {});
+      await becomes(() => [reader.text(), reader.ends.length], ["ab", 1]);
+    }
+    assert.deepEqual(client.all("task.requeued").map(({ task }) => task.id), [dead, lost].map(({ claim }) => claim.task.id));
+  });
+
+  test("a delay outlasts all nodes", async () => {
+    const fleet = await newFleet();
+    const task = await fleet.give({ delay_ms: 5_000 });
+    await Promise.all(world.nodes.map((node) => node.kill()));
+    await Promise.all(world.nodes.map(({ name }) => world.cluster.restart(name)));
+    const worker = await fleet.worker({ at: world.two });
+    const [due, ready] = [Date.parse(task.created_at) + 5_000, Date.now()];
+    const at = Date.parse((await worker.next()).task.updated_at);
+    assert.ok(at >= due && at < Math.max(due, ready) + promised(1_000), `${at - due} ms late`);
+  });
+
+  test("a cancel reaches the holder on another node, and by REST with its next call", async () => {
+    const fleet = await newFleet();
+    const [agent, { id }, times] = [await fleet.agent(), await fleet.give(), []];
+    await fleet.ok(agent, "POST /claim", {}, { at: world.three });
+    await fleet.ok(fleet.client, `POST /${id}/cancel`);
+    const { error } = await fleet.ask(agent, `POST /${id}/renew`, {}, { at: world.three });
+    assert.deepEqual([error.code, error.details.status], ["TASK_NOT_ACTIVE", "cancelled"]);
+    const worker = await fleet.worker({ at: world.two });
+    for (const _ of range(5)) {
+      await fleet.give();
+      const [{ task }, began] = [await worker.next(), Date.now()];
+      await fleet.ok(fleet.client, `POST /${task.id}/cancel`);
+      assert.deepEqual(await worker.next("task.revoked"), { task_id: task.id, attempt: 1, reason: "cancelled" });
+      times.push(Date.now() - began);
+    }
+    assert.ok(times.sort((a, b) => a - b)[2] < promised(100), String(times));
+  });
+
+  test("a claim and a completion whose answers were lost are repeated on any node", async () => {
+    const fleet = await newFleet();
+    const [agent, answers] = [await fleet.agent(), []];
+    await credit(world.one, fleet.client, "10");
+    await inBatches(4, () => fleet.give({ price: "2", input: "x".repeat(200_000) }));
+    for (const at of world.nodes) answers.push(await fleet.ok(agent, "POST /claim", { max: 2 }, { at, headers: { "x-idempotency-key": "k" } }));
+    assert.deepEqual([answers[0].length, answers[1], answers[2]], [2, answers[0], answers[0]]);
+    await Promise.all(world.nodes.map((at) => fleet.ok(agent, `PUT /${answers[0][0].task.id}/complete`, { attempt: 1 }, { at })));
+    assert.deepEqual((await money(world.one, agent)).map(Number), [2, 0]);
+  });
+
+  test("a group at /v1 gets what is published at any node", async () => {
+    const app = await App.make(world.one);
+    await app.namespace("jobs", { groups: true });
+    const member = await app.peer("member");
+    world.open.push(() => member.close());
+    await member.join("jobs", { group: "crew", slots: 1 });
+    for (const at of world.nodes.toReversed()) {
+      await app.call("POST", "/channels/jobs/publish", { data: `${at.name}\0` }, { at });
+      const { data, delivery } = await member.next("message");
+      assert.deepEqual([data, (await member.ask({ type: "done", delivery })).type], [`${at.name}\0`, "ack"]);
+    }
+  });
+});
+
+// With TEST_MUSTER_BEFORE, the binary of an earlier release, the other nodes are of that. Without it their statements stand in.
+describe("queues during an upgrade", () => {
+  const before = process.env.TEST_MUSTER_BEFORE;
+  const world = onCluster({ balancer: false, before });
+
+  test("older nodes list and cancel queued tasks, and new ones assign the rest", async () => {
+    await world.one.stop();
+    await world.cluster.restart(world.one.name);
+    await world.cluster.seen();
+    const [fleet, { postgres }, old] = [await Fleet.make(world.one, world.open), world.cluster, { at: world.two }];
+    const tasks = [await fleet.give(), await fleet.give()];
+    const listed = await postgres.query("SELECT t.id FROM tasks t JOIN agents a ON a.id = t.provider WHERE t.status = 'pending' ORDER BY t.id");
+    assert.deepEqual([listed.flat(), (await fleet.ok(fleet.client, "GET", null, old)).length], [tasks.map(({ id }) => id), 2]);
+    if (before) await fleet.ok(fleet.client, `POST /${tasks[0].id}/cancel`, {}, old);
+    else await postgres.query(`UPDATE tasks SET status = 'cancelled', ended_at = updated_at WHERE id = '${tasks[0].id}'`);
+    const worker = await fleet.worker({ does: (claim, line) => line.say("complete", claim) });
+    await fleet.reaches(tasks[1], "completed");
+    await fleet.reaches(await fleet.give({ provider_agent_id: worker.agent.id }, old), "completed");
+    assert.deepEqual([worker.all("task.assigned").length, await postgres.query("SELECT id FROM work")], [2, []]);
+  });
+});

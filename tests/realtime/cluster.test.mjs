@@ -1,0 +1,237 @@
+// The channels at /v1 on three nodes behind a balancer: what holds on one holds on all of them, and when one is killed.
+
+import assert from "node:assert/strict";
+import { after, before, describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { MeteredPeer } from "@metered-ca/realtime";
+import { onCluster } from "../harness/cluster.mjs";
+import { App, Peer, ids } from "../harness/realtime.mjs";
+import { Worker } from "./lib/realtime-python.mjs";
+import { NoMedia } from "./lib/realtime-sdk.mjs";
+import { leniently, until } from "../harness/server.mjs";
+
+describe("/v1 on a cluster", () => {
+  const world = onCluster();
+  const open = [];
+  let app;
+  before(async () => {
+    app = await App.make(world.one);
+  });
+  after(async () => {
+    for (const peer of open) await peer.close();
+  });
+  const peer = async (node, name, claims) => {
+    const connected = await app.peer(name, claims, { at: node });
+    open.push(connected);
+    return connected;
+  };
+
+  test("everybody is in the first frame, and known before the answer", async () => {
+    const there = [];
+    for (const [n, node] of [...world.nodes, ...world.nodes].entries()) {
+      const name = `peer-${n}`;
+      const next = await peer(node, name, { peerMetadata: { n } });
+      const answer = await next.ask({ type: "subscribe", channel: "room" });
+      assert.equal(answer.type, "ack");
+      // Each of the others has been told by now, on whichever node: nothing is waited for.
+      const known = await Promise.all(there.map(async (other) => (await other.next("presence", leniently(50))).joined));
+      assert.deepEqual(known, there.map(() => [{ peerId: name, metadata: { n } }]));
+      assert.deepEqual(ids((await next.next("presence")).joined), there.map((other) => other.welcome.peerId).sort());
+      there.push(next);
+    }
+    const [first, , , last] = there;
+    await first.ask({ type: "publish", channel: "room", data: "to all" });
+    for (const other of there.slice(1)) assert.equal((await other.next("message")).data, "to all");
+    assert.deepEqual((await app.call("POST", "/channels/room/publish", { data: 1 }, { at: world.two })).body, { channel: "room", delivered: 6 });
+    assert.deepEqual(ids((await app.call("GET", "/channels/room/peers", undefined, { at: world.three })).body.peers), ids(there.map(({ welcome }) => welcome)));
+    await last.close();
+    assert.deepEqual((await there[5].next(({ left }) => left?.length > 0)).left, [{ peerId: "peer-3", metadata: { n: 3 } }]);
+  });
+
+  test("a message published on seeing a newcomer reaches it", async () => {
+    const [greeter, newcomer] = [await peer(world.one, "greeter"), await peer(world.one, "newcomer")];
+    await greeter.join("lobby");
+    // The newcomer's ack waits for every node, so a paused one widens the time between presence and ack.
+    world.three.pause();
+    try {
+      newcomer.write({ type: "subscribe", channel: "lobby", requestId: "joining" });
+      await greeter.next("presence");
+      greeter.write({ type: "publish", channel: "lobby", data: "welcome" });
+      await sleep(100);
+    } finally {
+      world.three.resume();
+    }
+    await newcomer.next("ack");
+    await newcomer.next("presence");
+    assert.equal((await newcomer.next("message")).data, "welcome");
+  });
+
+  test("a cancelled subscription sends no member list ahead of the next one's answer", async () => {
+    const fickle = new Peer(`${world.one.ws}/v1?token=${app.token("fickle")}`, { autoPong: false });
+    open.push(fickle);
+    await fickle.next("welcome");
+    // Opening a channel and answering both wait for every node, so a paused one holds the subscriptions up.
+    world.three.pause();
+    try {
+      fickle.write({ type: "subscribe", channel: "again", requestId: "first" });
+      await fickle.ask({ type: "unsubscribe", channel: "again" });
+    } finally {
+      world.three.resume();
+    }
+    await fickle.next(({ requestId }) => requestId === "first");
+    world.three.pause();
+    try {
+      fickle.write({ type: "subscribe", channel: "again", requestId: "second" });
+      // Longer than the node waits for the pong that the first would have asked for.
+      await sleep(700);
+    } finally {
+      world.three.resume();
+    }
+    assert.equal((await fickle.next(() => true)).requestId, "second");
+    await fickle.next("presence");
+  });
+
+  test("a peer is found on any node, and disconnected from all", async () => {
+    const [here, there, asks] = [await peer(world.one, "device"), await peer(world.two, "device"), await peer(world.three, "asks")];
+    for (let n = 0; n < 20; n += 1) asks.write({ type: "send", to: "device", data: n });
+    for (const device of [here, there]) {
+      for (let n = 0; n < 20; n += 1) assert.equal((await device.next("direct")).data, n);
+    }
+    assert.equal((await asks.ask({ type: "send", to: "nobody", data: 1 })).code, "peer_not_found");
+    const usage = (await app.call("GET", "/usage", undefined, { at: world.two })).body;
+    assert.ok(usage.concurrentNow >= 3 && usage.messagesUsed >= 20, JSON.stringify(usage));
+    assert.equal((await app.call("DELETE", "/peers/device", undefined, { at: world.three })).body.closed, 2);
+    for (const device of [here, there]) assert.equal((await device.closed).code, 4020);
+    const key = await app.makeKey({ type: "secret" });
+    const soon = new Peer(`${world.three.ws}/v1?token=${app.token("x", {}, key)}`);
+    await soon.next("welcome");
+    await app.revoke(key);
+    assert.equal((await soon.closed).code, 4001);
+  });
+
+  test("an app's connections are counted on all nodes", async () => {
+    const small = await App.make(world.one, { limits: { connections_max: 2 } });
+    const held = [await small.peer("1", {}, { at: world.one }), await small.peer("2", {}, { at: world.two })];
+    open.push(...held);
+    const third = async () => {
+      const one = new Peer(`${world.three.ws}/v1?token=${small.token("3")}`);
+      const came = await Promise.race([one.closed.then(({ code }) => code), one.next("welcome").then(() => "in")]);
+      if (came === "in") await one.close();
+      return came;
+    };
+    await until("the third node knows", async () => (await third()) === 4010);
+    await held[0].close();
+    await until("there is a place again", async () => (await third()) === "in");
+  });
+
+  test("long names of channels trouble nobody's presence", async () => {
+    const channel = "部".repeat(256);
+    const [one, two] = [await peer(world.one, "long-1"), await peer(world.two, "long-2")];
+    await one.join(channel);
+    assert.deepEqual(ids((await two.join(channel)).joined), ["long-1"]);
+    assert.deepEqual(ids((await one.next("presence")).joined), ["long-2"]);
+  });
+
+  test("a pattern hears what is published on other nodes", async () => {
+    const [hears, speaks] = [await peer(world.one, "hears"), await peer(world.two, "speaks")];
+    assert.equal((await hears.ask({ type: "subscribe", channel: "fleet/*" })).type, "ack");
+    assert.equal((await speaks.ask({ type: "publish", channel: "fleet/7", data: 7 })).type, "ack");
+    assert.deepEqual(await hears.next("message"), { type: "message", channel: "fleet/7", from: "speaks", data: 7 });
+  });
+
+  test("a person is asked on every node, and one answer counts", async () => {
+    const [phone, desk, agent] = [await peer(world.two, "ada"), await peer(world.three, "ada"), await peer(world.three, "agent")];
+    const asked = (await app.call("POST", "/interventions", { to: "ada", from: "agent", question: "Go on?", deadline_ms: 60_000 }, { at: world.one })).body;
+    for (const device of [phone, desk]) assert.equal((await device.next("intervention")).id, asked.id);
+    const waiting = app.call("GET", `/interventions/${asked.id}?wait_ms=20000`, undefined, { at: world.one });
+    const answers = await Promise.all([phone, desk].map((device, n) => device.ask({ type: "intervention_reply", id: asked.id, answer: n })));
+    assert.deepEqual(answers.map(({ code }) => code).sort(), ["already_answered", undefined]);
+    const { answer } = (await waiting).body;
+    for (const one of [phone, desk, agent]) assert.equal((await one.next("intervention_reply")).answer, answer);
+    assert.equal(answers[answer].type, "ack");
+    // Whoever comes to a node that has not heard of the app for a while is asked, too.
+    const later = (await app.call("POST", "/interventions", { to: "bob", question: "?", deadline_ms: 60_000 }, { at: world.two })).body;
+    assert.equal((await (await peer(world.one, "bob")).next("intervention")).id, later.id);
+  });
+
+  test("an agent is a peer on every node, and a task's stream a channel", async () => {
+    const [client, provider] = [await world.one.agent({ owner: app.owner }), await world.one.agent({ owner: app.owner })];
+    await app.owned("PATCH", "", { agents: [client.id, provider.id] });
+    const agent = async (node, { key }) => {
+      const connected = new Peer(`${node.ws}/v1?token=${key}`);
+      open.push(connected);
+      connected.welcome = await connected.next("welcome");
+      return connected;
+    };
+    const works = await agent(world.two, provider);
+    const reads = await agent(world.three, client);
+    const isThere = ({ joined }) => joined?.some(({ peerId }) => peerId === `agent-${provider.id}`);
+    await reads.ask({ type: "subscribe", channel: "agents" });
+    await reads.next(isThere);
+    const task = await world.taskOf(world.one, client, provider);
+    const channel = `tasks/${task.id}/stream`;
+    assert.equal((await reads.ask({ type: "subscribe", channel })).type, "ack");
+    for (let n = 1; n <= 3; n += 1) assert.equal((await works.ask({ type: "publish", channel, data: String(n) })).seq, n);
+    for (let n = 1; n <= 3; n += 1) assert.equal((await reads.next("message")).data.payload.content, String(n));
+    await app.owned("PATCH", "", { agents: [] });
+    for (const one of [works, reads]) assert.equal((await one.closed).code, 4001);
+  });
+
+  /** Gives a function that names the node to which the balancer has sent most sockets since: one that was just restarted gets none. */
+  const watchSockets = async () => {
+    const sockets = async (node) => Number((await node.request("GET", "/metrics", { token: node.adminToken })).text.match(/^muster_sockets (\d+)$/m)[1]);
+    const before = await Promise.all(world.nodes.map(sockets));
+    return async () => {
+      const gains = (await Promise.all(world.nodes.map(sockets))).map((now, at) => now - before[at]);
+      return world.nodes[gains.indexOf(Math.max(...gains))];
+    };
+  };
+
+  test("a worker in Python goes on at another node when its own is killed", async () => {
+    const busiest = await watchSockets();
+    const worker = new Worker(world.front.ws, app.token("worker"));
+    try {
+      await worker.told("ready");
+      const own = await busiest();
+      const known = worker.events.length;
+      await own.kill();
+      assert.equal((await worker.told("connected", known)).again, true);
+      await worker.told("presence", known);
+      const planner = await peer(world.nodes.find((node) => node !== own), "planner", { peerMetadata: { role: "planner" } });
+      assert.equal((await planner.ask({ type: "send", to: "worker", data: 7 })).type, "ack");
+      assert.deepEqual((await planner.next("direct")).data, { answer: 7 });
+      await planner.ask({ type: "publish", channel: "jobs/é", data: "end" });
+      assert.equal(await worker.ended, 0, worker.problem);
+    } finally {
+      worker.kill();
+    }
+  });
+
+  test("the official client stays in its room when a node is killed", async () => {
+    const busiest = await watchSockets();
+    const peers = [];
+    for (let n = 0; n < 6; n += 1) {
+      const one = new MeteredPeer({ url: world.front.ws, tokenProvider: async () => app.token(`m-${n}`), rtcPeerConnectionFactory: () => new NoMedia() });
+      one.heard = [];
+      one.on("data", ({ data }) => one.heard.push(data));
+      await one.join("killed");
+      peers.push(one);
+    }
+    const isWhole = () => peers.every((one) => one.state === "joined" && one.peers.size === peers.length - 1);
+    await until("all know each other", isWhole);
+    // By whom a connection is served is known by its end alone, which clients see a moment after the node's.
+    const lost = new Set();
+    for (const one of peers) one.on("state-change", ({ to }) => to === "reconnecting" && lost.add(one));
+    await (await busiest()).kill();
+    await until("somebody has lost their node", () => lost.size > 0);
+    await until("all know each other again", isWhole);
+    const heardAll = ({ heard }, own) => peers.every((_, n) => n === own || heard.includes(n));
+    await until("all hear each other again", async () => {
+      for (const [n, one] of peers.entries()) if (one.state === "joined") await one.send(n).catch(() => undefined);
+      await sleep(200);
+      return peers.every(heardAll);
+    });
+    assert.ok(isWhole(), "nobody has lost the room again");
+    for (const one of peers) await one.close();
+  });
+});

@@ -1,0 +1,135 @@
+// Quotas of stored bytes.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { cookieOf, list } from "../harness/admin.mjs";
+import { bareHost, storedInstance } from "../harness/bare-host.mjs";
+import { muster } from "../harness/cli.mjs";
+import { Chat, act, delegate, write } from "../harness/conversations.mjs";
+import { becomes } from "../harness/hosted-world.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { App } from "../harness/realtime.mjs";
+import { assertRefused, restAt } from "../harness/rest.mjs";
+import { until } from "../harness/server.mjs";
+
+const QUOTA = 200_000;
+const HALF = "x".repeat(QUOTA / 2);
+
+test("by default only the ownerless have a quota", async () => {
+  assert.match((await muster(["config"])).stdout, /stored_bytes_per_owner_max = 0\nstored_bytes_ownerless_max = 10737418240\n/);
+});
+
+describe("at a quota", () => {
+  const world = onQueues([`limits.stored_bytes_per_owner_max=${QUOTA}`, `limits.stored_bytes_ownerless_max=${QUOTA}`]);
+  const { ask, ok } = restAt(() => world.server);
+  const refusal = (fleet) => fleet.refusal(fleet.client, "POST", { capability: "small" });
+
+  test("new work is refused, what runs finishes, and deleting makes room at once", async () => {
+    const { server } = world;
+    const fleet = await world.fleet();
+    const worker = await fleet.worker({ slots: 2 });
+    const task = await fleet.give({ input: HALF + HALF });
+    const claim = await worker.next();
+    for (const refused of [
+      await fleet.ask(fleet.client, "POST", { capability: "small" }),
+      await new Chat(fleet).trySend("Hello"),
+      await ask("POST", `/agents/${worker.agent.id}/hire`, fleet.client, {}),
+      await ask("POST", "/messages", worker.agent, { to_agent_id: fleet.client.id, type: "note", payload: {} }),
+    ]) {
+      assertRefused(refused, 409, "QUOTA_EXCEEDED");
+      assert.deepEqual([refused.error.details.setting, refused.error.details.limit], ["limits.stored_bytes_per_owner_max", QUOTA]);
+    }
+    await assert.rejects(fleet.agent(), /QUOTA_EXCEEDED/);
+    assert.equal(await refusal(await world.fleet()), undefined, "another user has room");
+
+    const [usage] = await list(server, fleet.owner, "storage");
+    assert.ok(usage.quota_bytes === QUOTA && usage.stored_bytes > QUOTA && usage.stored_bytes < 1.05 * QUOTA, JSON.stringify(usage));
+    const page = await server.request("GET", "/console/storage", { headers: { cookie: await cookieOf(server, fleet.owner.token) } });
+    assert.match(page.text, /195.3 KiB.*\s.*10\d %.*full/);
+    assert.match((await muster(["storage", "--url", server.url, "--token", server.adminToken])).stdout, /User +20\d{4} +200000[^]*\(no owner\)/);
+    await until("the metrics show it", async () => /muster_stored_bytes\{owner="users"\} 2\d{5}\n[^]*muster_users_at_quota 1\n/.test((await server.request("GET", "/metrics")).text));
+
+    await write(worker, claim, "more");
+    await delegate(worker, claim);
+    await act(worker, "complete", await worker.next());
+    await act(worker, "complete", claim, { output: HALF });
+    assert.equal((await fleet.show(task)).output, HALF);
+    await ok("DELETE", `/tasks/${task.id}`, fleet.client);
+    assert.equal(await refusal(fleet), undefined);
+  });
+
+  test("a repeat finds the work that filled it, and children have a ceiling", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker();
+    const submit = () => fleet.give({ key: "once" });
+    const send = () => new Chat(fleet).send(HALF + HALF, { key: "once" });
+    const ids = [(await submit()).id, (await send()).id];
+    assert.deepEqual([(await submit()).id, (await send()).id, await refusal(fleet)], [...ids, "QUOTA_EXCEEDED"]);
+    const child = { capability: "large", parent_task_id: (await worker.next()).task.id, input: "x".repeat(4_500_000) };
+    for (const code of [undefined, undefined, "QUOTA_EXCEEDED"]) assert.equal(await fleet.refusal(worker.agent, "POST", child), code);
+  });
+
+  test("history that was trimmed does not count", async () => {
+    const app = await App.make(world.server);
+    await app.namespace("kept", { history_messages: 2 });
+    for (let n = 0; n < 30; n += 1) assert.equal((await app.call("POST", "/channels/kept/publish", { data: "x".repeat(20_000) })).status, 200);
+  });
+
+  const TENTH = HALF.slice(0, QUOTA / 10);
+  for (const [kind, prepare] of Object.entries({
+    chunks: async ({ node, client }, other) => {
+      const task = await node.task(client, other);
+      return () => node.emit(task, other, TENTH);
+    },
+    "the chunks of task channels": async (fleet, other) => {
+      const line = await fleet.line(fleet.client, { topic: `task:${(await fleet.node.task(fleet.client, other)).id}` });
+      let seq = 0;
+      return () => line.push("input_stream", { chunk: TENTH, seq: (seq += 1) });
+    },
+    "the messages of groups": async ({ node, owner }) => {
+      const app = await App.make(node, { owner });
+      await app.namespace("jobs", { groups: true });
+      const member = await app.peer("member");
+      await member.join("jobs", { group: "crew", slots: 1 });
+      await member.close();
+      return () => app.call("POST", "/channels/jobs/publish", { data: TENTH });
+    },
+    messages: async ({ client }, other) => () => ask("POST", "/messages", client, { to_agent_id: other.id, type: "note", payload: { TENTH } }),
+    "the messages of channels": async ({ node, owner }) => {
+      const app = await App.make(node, { owner });
+      await app.namespace("kept", { history_messages: 100 });
+      return () => app.call("POST", "/channels/kept/publish", { data: TENTH });
+    },
+  })) {
+    test(`${kind} count, also after a restart`, async () => {
+      const fleet = await world.fleet();
+      const store = await prepare(fleet, await fleet.agent());
+      for (let n = 0; n < 9; n += 1) await store();
+      assert.equal(await refusal(fleet), undefined);
+      await store();
+      assert.equal(await refusal(fleet), "QUOTA_EXCEEDED");
+      await world.server.kill();
+      await world.server.startAgain();
+      assert.equal(await refusal(fleet), "QUOTA_EXCEEDED");
+      if (!kind.includes("chunks")) assert.equal((await store()).status, 409);
+    });
+  }
+
+  test("ownerless agents and anonymous instances share one", async () => {
+    const { server } = world;
+    const [one, other, owned] = [await server.agent(), await server.agent(), await world.fleet()];
+    const key = await storedInstance(server, owned.client);
+    const { say, hears } = await bareHost(server, owned.client, key.class);
+    await server.task(one, other, HALF);
+    say({ t: "ask", q: 1, what: "wake", ...key });
+    const { i } = await hears("start");
+    for (const frame of [{ t: "state", i, value: HALF }, { t: "done", i, n: 0 }]) say(frame);
+    await hears("answer");
+    await assert.rejects(server.task(other, one), /QUOTA_EXCEEDED.*stored_bytes_ownerless_max/);
+    await assert.rejects(server.agent(), /QUOTA_EXCEEDED/);
+    assert.match((await server.request("GET", `/agents/${key.class}/new`)).text, /quota/);
+    assert.equal(await refusal(owned), undefined);
+    await ok("DELETE", `/agents/${one.id}`, one);
+    await becomes(() => server.agent().then(() => true, () => false), true);
+  });
+});

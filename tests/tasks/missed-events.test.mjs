@@ -1,0 +1,205 @@
+// What happens to tasks while somebody is away, and what they are told when they come back: everything, and nothing twice.
+
+import assert from "node:assert/strict";
+import { after, afterEach, before, describe, test } from "node:test";
+import { onCluster } from "../harness/cluster.mjs";
+import { join } from "../harness/phoenix.mjs";
+import { Server, sleep, until } from "../harness/server.mjs";
+import { complete, Connections, ROOMY } from "../harness/streams.mjs";
+
+const EVENTS = [
+  "task.created", "task.submitted", "task.completed", "task.failed", "task.cancelled",
+  "hiring.created", "hiring.completed", "hiring.failed", "hiring.cancelled",
+];
+
+/** Joins somebody's own topic; gives all that is told there, as [event, id of the task]. */
+async function listen(connections, server, who, options) {
+  const [mount, topic, secret] = who.token ? ["/socket/hirer", `hirer:${who.id}`, who.token] : ["/socket/agent", `agent:${who.id}`, who.key];
+  const socket = await connections.socket(server, mount, secret, options);
+  const channel = socket.channel(topic, {});
+  const told = [];
+  for (const event of EVENTS) channel.on(event, ({ task, hiring }) => told.push([event, task?.id ?? hiring.task_id]));
+  assert.equal((await join(channel)).status, "ok");
+  return { socket, channel, told, leave: () => socket.disconnect() };
+}
+
+/** Long enough for what should not come. */
+const settle = () => sleep(700);
+
+describe("coming back to one's tasks", () => {
+  const connections = new Connections();
+  let server, owner, client, provider;
+  before(async () => (server = await Server.start({ set: ROOMY })));
+  afterEach(() => connections.close());
+  after(() => server.end());
+  const company = async () => {
+    owner = await server.user("Owner");
+    [client, provider] = [await server.agent({ owner, name: "Client" }), await server.agent({ name: "Provider" })];
+  };
+  const hire = () => server.ok("POST", `/api/v1/agents/${provider.id}/hire`, { key: client.key, body: { input: {}, queue: true } });
+  const cancel = (task, secret) => server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: secret, body: {} });
+
+  test("phoenix hears after a drop what it was given and what has ended, once", async () => {
+    await company();
+    const [ends, withdrawn] = [await server.task(client, provider), await server.task(client, provider)];
+    // Whoever is back after a drop was there before.
+    const slow = { reconnectAfterMs: () => 1_500 };
+    const [worker, asker, hirer] = [await listen(connections, server, provider, slow), await listen(connections, server, client, slow), await listen(connections, server, owner, slow)];
+    const all = [worker, asker, hirer];
+    await settle();
+    for (const { socket } of all) socket.conn.close();
+    await until("they are away", () => all.every(({ socket }) => !socket.isConnected()));
+    const given = await server.task(client, provider);
+    const { hiring } = await hire();
+    await complete(server, provider, ends);
+    await cancel(withdrawn, owner.token);
+    await cancel(await server.task(client, provider), client.key);
+    await until("they have heard", () => worker.told.length >= 4 && asker.told.length >= 2 && hirer.told.length >= 6);
+    await settle();
+    for (const { socket } of all) socket.conn.close();
+    await settle();
+    await until("they are back again", () => all.every(({ channel }) => channel.state === "joined"));
+    await settle();
+    assert.deepEqual(worker.told, [["task.created", given.id], ["hiring.created", hiring.task_id], ["task.created", hiring.task_id], ["task.cancelled", withdrawn.id]]);
+    assert.deepEqual(asker.told, [["task.completed", ends.id], ["task.cancelled", withdrawn.id]], "but for what it did itself");
+    const of = (id) => hirer.told.filter(([, task]) => task === id).map(([event]) => event);
+    assert.deepEqual([ends, withdrawn, given].map(({ id }) => of(id)), [["task.completed"], ["task.cancelled"], ["task.submitted"]]);
+    assert.deepEqual(of(hiring.task_id), ["hiring.created", "task.submitted"]);
+  });
+
+  test("who was never here is told from now on, and has lists for the rest", async () => {
+    await company();
+    const [done, waiting] = [await server.task(client, provider), await server.task(client, provider)];
+    await complete(server, provider, done);
+    const all = [await listen(connections, server, provider), await listen(connections, server, client), await listen(connections, server, owner)];
+    await settle();
+    assert.deepEqual(all.map(({ told }) => told), [[], [], []]);
+    await complete(server, provider, waiting);
+    await until("they are told", () => all[1].told.length + all[2].told.length === 2);
+  });
+
+  test("what was sent to a connection that had died is told to the next one", async () => {
+    await company();
+    const dead = await listen(connections, server, client);
+    await settle();
+    // It is busy, or its network is gone: it reads nothing more, and may send heartbeats all the same.
+    dead.socket.conn._socket.pause();
+    const task = await server.task(client, provider);
+    await complete(server, provider, task);
+    dead.socket.sendHeartbeat();
+    await settle();
+    const next = await listen(connections, server, client);
+    await until("it has heard", () => next.told.length > 0);
+    await settle();
+    assert.deepEqual(next.told, [["task.completed", task.id]]);
+    dead.socket.conn.terminate();
+  });
+
+  test("a task that went to another is withdrawn, and one that came back is given again", async () => {
+    await company();
+    const other = await server.agent({ name: "Other" });
+    const give = (task, { id }) => server.ok("POST", `/api/v1/tasks/${task.id}/reassign`, { key: client.key, body: { provider_agent_id: id } });
+    const [goes, returns, withdrawn] = [await server.task(client, provider), await server.task(client, provider), await server.task(client, provider)];
+    const worker = await listen(connections, server, provider);
+    await settle();
+    for (const task of [returns, withdrawn]) await give(task, other);
+    await give(withdrawn, provider);
+    await until("it was told", () => worker.told.length === 3);
+    await settle();
+    worker.leave();
+    await give(goes, other);
+    await complete(server, other, goes, "a secret of the other's");
+    await give(returns, provider);
+    await cancel(withdrawn, client.key);
+    const back = await listen(connections, server, provider);
+    const shown = [];
+    back.channel.on("task.cancelled", ({ task }) => shown.push(task));
+    await until("it has heard", () => back.told.length === 3);
+    await settle();
+    assert.deepEqual(back.told, [["task.cancelled", goes.id], ["task.created", returns.id], ["task.cancelled", withdrawn.id]]);
+    assert.ok(!JSON.stringify(shown).includes("secret"), "what the next one does is not its business");
+  });
+
+  test("a worker is told that what it had begun over REST was withdrawn", async () => {
+    await company();
+    const worker = await listen(connections, server, provider);
+    await settle();
+    worker.leave();
+    const [begun, unknown] = [await server.task(client, provider), await server.task(client, provider)];
+    await server.ok("POST", `/api/v1/tasks/${begun.id}/chunk`, { key: provider.key, body: { seq: 1, type: "text", content: "a" } });
+    for (const task of [begun, unknown]) await cancel(task, client.key);
+    const back = await listen(connections, server, provider);
+    await until("it has heard", () => back.told.length > 0);
+    await settle();
+    assert.deepEqual(back.told, [["task.cancelled", begun.id]]);
+  });
+
+  test("an owner hears of each end, however much came after, and of a retried hiring as it is", async () => {
+    await company();
+    const hirer = await listen(connections, server, owner);
+    await settle();
+    hirer.leave();
+    const { hiring } = await hire();
+    await server.ok("PUT", `/api/v1/tasks/${hiring.task_id}/fail`, { key: provider.key, body: { error_reason: "no" } });
+    const again = await server.ok("POST", `/api/v1/hirings/${hiring.id}/retry`, { key: client.key, body: { queue: true } });
+    const done = await server.task(client, provider);
+    await complete(server, provider, done);
+    for (let n = 0; n < 300; n++) await server.task(client, provider);
+    const back = await listen(connections, server, owner);
+    await until("it has heard of all", () => back.told.length >= 306, 30_000);
+    await settle();
+    const of = (id) => back.told.filter(([, task]) => task === id).map(([event]) => event);
+    assert.deepEqual(of(done.id), ["task.submitted", "task.completed"]);
+    assert.deepEqual(of(hiring.task_id), ["task.submitted", "task.failed"]);
+    assert.deepEqual(of(again.hiring.task_id), ["hiring.created", "task.submitted"]);
+  });
+
+  test("a node that is killed tells afterwards what happened before, and not what was heard", async () => {
+    await company();
+    const [one, two] = [await server.task(client, provider), await server.task(client, provider)];
+    const asker = await listen(connections, server, client);
+    await settle();
+    await complete(server, provider, one);
+    await until("it has heard", () => asker.told.length === 1);
+    await settle();
+    asker.leave();
+    await complete(server, provider, two);
+    await server.kill();
+    await server.startAgain();
+    const back = await listen(connections, server, client);
+    await until("it has heard", () => back.told.length > 0);
+    await settle();
+    assert.deepEqual(back.told, [["task.completed", two.id]]);
+  });
+});
+
+describe("coming back to another node", () => {
+  const world = onCluster({ balancer: false, set: ROOMY });
+
+  test("what was missed is told there, also when the first one was killed", async () => {
+    const client = await world.one.agent({ name: "Client" });
+    const provider = await world.one.agent({ name: "Provider" });
+    const tasks = [];
+    for (let n = 0; n < 4; n++) tasks.push(await world.one.task(client, provider));
+    const [first, second, third, fourth] = tasks;
+    const asker = await listen(world.connections, world.one, client);
+    await sleep(700);
+    await complete(world.two, provider, first);
+    await until("it has heard", () => asker.told.length === 1);
+    await sleep(700);
+    asker.leave();
+    await complete(world.three, provider, second);
+    const moved = await listen(world.connections, world.two, client);
+    await until("it has heard there", () => moved.told.length > 0);
+    await complete(world.three, provider, third);
+    await until("and of what follows", () => moved.told.length > 1);
+    await sleep(700);
+    assert.deepEqual(moved.told, [["task.completed", second.id], ["task.completed", third.id]]);
+    await world.two.kill();
+    await complete(world.three, provider, fourth);
+    const last = await listen(world.connections, world.three, client);
+    await until("it has heard", () => last.told.length > 0);
+    await sleep(700);
+    assert.deepEqual(last.told, [["task.completed", fourth.id]]);
+  });
+});
