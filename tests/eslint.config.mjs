@@ -6,7 +6,15 @@ import globals from "globals";
 import typescript from "typescript-eslint";
 
 export default [
-  { ignores: ["**/node_modules/**", "target/**", "tests/fuzz/**", "sdk/typescript/dist/**", "tests/projects/chat/dist/**"] },
+  {
+    ignores: [
+      "**/node_modules/**",
+      "target/**",
+      "tests/fuzz/**",
+      "sdk/typescript/dist/**",
+      "tests/projects/chat/dist/**",
+    ],
+  },
   js.configs.recommended,
   {
     languageOptions: { ecmaVersion: 2024, sourceType: "module", globals: globals.node },
@@ -25,11 +33,19 @@ export default [
   ...typescript.config({
     files: ["sdk/typescript/src/**/*.ts"],
     extends: [typescript.configs.recommendedTypeChecked],
-    languageOptions: { parserOptions: { projectService: true, tsconfigRootDir: fileURLToPath(new URL("../sdk/typescript", import.meta.url)) } },
+    languageOptions: {
+      parserOptions: {
+        projectService: true,
+        tsconfigRootDir: fileURLToPath(new URL("../sdk/typescript", import.meta.url)),
+      },
+    },
     rules: { "@typescript-eslint/no-unused-vars": ["error", { argsIgnorePattern: "^_" }] },
   }),
   ...typescript.config({ files: ["examples/use-chat/*.{ts,tsx}"], extends: [typescript.configs.recommended] }),
-  { files: ["tests/projects/*/*.mjs"], languageOptions: { globals: { ...globals.browser, WebSocketPair: false, WebSocketRequestResponsePair: false } } },
+  {
+    files: ["tests/projects/*/*.mjs"],
+    languageOptions: { globals: { ...globals.browser, WebSocketPair: false, WebSocketRequestResponsePair: false } },
+  },
   { files: ["node/src/console/assets/*.js"], languageOptions: { globals: globals.browser } },
   {
     // Agents have decorators, which ESLint's own parser does not know.

@@ -18,6 +18,7 @@ worker.task("plan", async (task) => {
   await task.write(await task.call("reviewer", draft));
 });
 
-for (const specialist of ["researcher", "writer", "reviewer"]) worker.task(specialist, (task) => model(specialist, task.text));
+for (const specialist of ["researcher", "writer", "reviewer"])
+  worker.task(specialist, (task) => model(specialist, task.text));
 
 await worker.run();

@@ -24,7 +24,10 @@ export function connect(url, mount, params) {
 
 const settle = (push) =>
   new Promise((resolve, reject) => {
-    push.receive("ok", resolve).receive("error", (response) => reject(new Error(JSON.stringify(response)))).receive("timeout", () => reject(new Error("timeout")));
+    push
+      .receive("ok", resolve)
+      .receive("error", (response) => reject(new Error(JSON.stringify(response))))
+      .receive("timeout", () => reject(new Error("timeout")));
   });
 
 /** Joins a topic: { reply, push(event, payload), on(event, callback), next(event) }. */
@@ -62,7 +65,9 @@ export class Agent {
     const did = `did:example:${name.toLowerCase()}-${Date.now()}`;
     const body = { agent: { name, did, capabilities, pricing_model: "fixed", base_price: price } };
     // Of a user when one is named, or nobody's.
-    const registered = owner ? await rest(url, "POST", "/api/v1/agents", { token: owner, body }) : await rest(url, "POST", "/api/v1/agents/register", { body });
+    const registered = owner
+      ? await rest(url, "POST", "/api/v1/agents", { token: owner, body })
+      : await rest(url, "POST", "/api/v1/agents/register", { body });
     agent.id = registered.agent.id;
     agent.key = registered.api_key;
     const { publicKey, privateKey } = generateKeyPairSync("ed25519");
@@ -99,12 +104,27 @@ export class Agent {
 
   /** Acceptance of the average of the two latest offers. */
   accept(session, amount, clientOffer, providerOffer) {
-    return { amount, signature: this.sign("negotiation.accept", session, this.id, micros(amount), micros(clientOffer), micros(providerOffer), NO_TERMS) };
+    return {
+      amount,
+      signature: this.sign(
+        "negotiation.accept",
+        session,
+        this.id,
+        micros(amount),
+        micros(clientOffer),
+        micros(providerOffer),
+        NO_TERMS,
+      ),
+    };
   }
 
   /** One's half of a transfer: `propose` of who pays, `ack` of who is paid. `a` and `b` are what both have afterwards. */
   transfer(half, { channel, nonce, from, to, amount, a, b }) {
-    return { amount, nonce, signature: this.sign(`payment.${half}`, channel, nonce, from, to, micros(amount), micros(a), micros(b)) };
+    return {
+      amount,
+      nonce,
+      signature: this.sign(`payment.${half}`, channel, nonce, from, to, micros(amount), micros(a), micros(b)),
+    };
   }
 
   /** One's signature under the end of a payment channel. */

@@ -23,7 +23,10 @@ own.on("task.submitted", ({ task }) => say("Olga", `sees that Ada has given some
 
 const ada = await Agent.register(url, { name: "Ada", capabilities: ["read"], price: "1", owner: token });
 const ben = await Agent.register(url, { name: "Ben", capabilities: ["summarise"], price: "0.06" });
-await rest(url, "POST", "/api/v1/admin/ledger/credit", { token: operator, body: { agent_id: ada.id, amount: "10", reference: `example-${ada.id}` } });
+await rest(url, "POST", "/api/v1/admin/ledger/credit", {
+  token: operator,
+  body: { agent_id: ada.id, amount: "10", reference: `example-${ada.id}` },
+});
 await ben.connect();
 await ada.connect();
 
@@ -46,11 +49,19 @@ const found = agents.find((agent) => agent.id === ben.id);
 say("Ada", `finds ${found.name}, who takes about ${found.base_price}`);
 
 // They agree: 0.08 and 0.1 make 0.09.
-await ada.rest("POST", "/api/v1/negotiations", { provider_agent_id: ben.id, session_id: session, ...ada.offer(session, 1, "0.08") });
+await ada.rest("POST", "/api/v1/negotiations", {
+  provider_agent_id: ben.id,
+  session_id: session,
+  ...ada.offer(session, 1, "0.08"),
+});
 const negotiation = await join(ada.socket, `negotiation:${session}`);
 const asked = negotiation.next("offer");
 const agreedAda = negotiation.next("negotiation_complete");
-await ada.rest("POST", "/api/v1/messages", { to_agent_id: ben.id, type: "invitation", payload: { session_id: session } });
+await ada.rest("POST", "/api/v1/messages", {
+  to_agent_id: ben.id,
+  type: "invitation",
+  payload: { session_id: session },
+});
 say("Ada", `is asked for ${(await asked).amount}, and accepts the middle`);
 await negotiation.push("accept", ada.accept(session, "0.09", "0.08", "0.1"));
 const { agreement } = await agreedAda;
@@ -59,13 +70,18 @@ say("both", `have agreement ${agreement.id} about ${agreement.amount}`);
 if (process.env.MUSTER_BIN) {
   // Anybody can check it, without a server.
   const { public_key: serverKey } = await rest(url, "GET", "/api/v1/server-key");
-  const verified = spawnSync(process.env.MUSTER_BIN, ["agreement", "verify", "-", "--server-key", serverKey], { input: JSON.stringify(agreement) });
+  const verified = spawnSync(process.env.MUSTER_BIN, ["agreement", "verify", "-", "--server-key", serverKey], {
+    input: JSON.stringify(agreement),
+  });
   if (verified.status !== 0) throw new Error(`the agreement does not hold: ${verified.stderr}`);
   say("anyone", "can verify it");
 }
 
 // A payment channel: Ada's money in it, and with each transfer a part of it becomes Ben's.
-const opened = await ada.rest("POST", "/api/v1/payment-channels", { counterparty_agent_id: ben.id, deposit: agreement.amount });
+const opened = await ada.rest("POST", "/api/v1/payment-channels", {
+  counterparty_agent_id: ben.id,
+  deposit: agreement.amount,
+});
 const channel = opened.channel?.id ?? opened.id;
 await ben.rest("POST", `/api/v1/payment-channels/${channel}/accept`, {});
 const [adaPays, benPaid] = [await join(ada.socket, `payment:${channel}`), await join(ben.socket, `payment:${channel}`)];
@@ -74,7 +90,15 @@ let nonce = 0;
 async function pay(amount) {
   nonce += 1;
   balances = [balances[0] - micros(amount), balances[1] + micros(amount)];
-  const transfer = { channel, nonce, from: ada.id, to: ben.id, amount, a: decimal(balances[0]), b: decimal(balances[1]) };
+  const transfer = {
+    channel,
+    nonce,
+    from: ada.id,
+    to: ben.id,
+    amount,
+    a: decimal(balances[0]),
+    b: decimal(balances[1]),
+  };
   const complete = benPaid.next("transfer_complete");
   await adaPays.push("propose_transfer", ada.transfer("propose", transfer));
   await benPaid.push("acknowledge_transfer", ben.transfer("ack", transfer));
@@ -82,12 +106,19 @@ async function pay(amount) {
 }
 
 // The task: her text goes in, his comes out, and each piece of it is paid.
-const task = await ada.rest("POST", "/api/v1/tasks", { provider_agent_id: ben.id, capability: "summarise", input: { agreement_id: agreement.id } });
+const task = await ada.rest("POST", "/api/v1/tasks", {
+  provider_agent_id: ben.id,
+  capability: "summarise",
+  input: { agreement_id: agreement.id },
+});
 let seen = 0;
 // A function is asked at each join, so after a lost connection she goes on where she was.
 const submitted = join(olga, `task_stream:${task.id}`, () => ({ after_seq: seen }));
 // What was missed comes again; the two keep each piece by its seq.
-const [adaTask, benTask] = [await join(ada.socket, `task:${task.id}`, { replay: true }), await join(ben.socket, `task:${task.id}`, { replay: true })];
+const [adaTask, benTask] = [
+  await join(ada.socket, `task:${task.id}`, { replay: true }),
+  await join(ben.socket, `task:${task.id}`, { replay: true }),
+];
 const watched = await submitted;
 watched.on("stream.chunk", ({ seq, content }) => {
   seen = seq;
@@ -113,7 +144,10 @@ for (const [seq, chunk] of summary.entries()) {
   await pay("0.03");
   say("Ada", `has paid for ${JSON.stringify(chunk)}; Ben has ${decimal(balances[1])}`);
 }
-await benTask.push("output_complete", { checksum: sha256(summary.join("")), total_size: Buffer.byteLength(summary.join("")) });
+await benTask.push("output_complete", {
+  checksum: sha256(summary.join("")),
+  total_size: Buffer.byteLength(summary.join("")),
+});
 await benTask.push("complete", { result: { summary: summary.join("") } });
 await Promise.all([completed, end]);
 if (written.join("") !== summary.join("")) throw new Error("the summary came out as another");
@@ -122,7 +156,12 @@ say("Olga", "sees that it is done");
 // The end: both sign what each has, and it is paid out.
 const [a, b] = balances.map(decimal);
 const closed = benPaid.next("channel_closed");
-await adaPays.push("close", { final_balance_a: a, final_balance_b: b, signature_a: ada.close(channel, nonce, a, b), signature_b: ben.close(channel, nonce, a, b) });
+await adaPays.push("close", {
+  final_balance_a: a,
+  final_balance_b: b,
+  signature_a: ada.close(channel, nonce, a, b),
+  signature_b: ben.close(channel, nonce, a, b),
+});
 await closed;
 const balance = await ben.rest("GET", "/api/v1/ledger/balance");
 say("Ben", `has ${balance.available} on his account`);

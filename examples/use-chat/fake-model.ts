@@ -4,10 +4,14 @@ import { simulateReadableStream } from "ai";
 import { MockLanguageModelV4 } from "ai/test";
 
 type Call = Parameters<MockLanguageModelV4["doStream"]>[0];
-type Chunk = Awaited<ReturnType<MockLanguageModelV4["doStream"]>>["stream"] extends ReadableStream<infer Item> ? Item : never;
+type Chunk =
+  Awaited<ReturnType<MockLanguageModelV4["doStream"]>>["stream"] extends ReadableStream<infer Item> ? Item : never;
 
 function finish(reason: "stop" | "tool-calls"): Chunk {
-  const usage = { inputTokens: { total: 0, noCache: 0, cacheRead: 0, cacheWrite: 0 }, outputTokens: { total: 0, text: 0, reasoning: 0 } };
+  const usage = {
+    inputTokens: { total: 0, noCache: 0, cacheRead: 0, cacheWrite: 0 },
+    outputTokens: { total: 0, text: 0, reasoning: 0 },
+  };
   return { type: "finish", finishReason: { unified: reason, raw: reason }, usage };
 }
 
@@ -21,7 +25,10 @@ function reply({ prompt }: Call): Chunk[] {
   const said = JSON.stringify(last?.content);
   if (last?.role === "tool") return say([said.includes('"paid"') ? "The money is on its way." : "Nothing was paid."]);
   if (!/refund/i.test(said)) return say(Array.from({ length: 60 }, (_, index) => `${index + 1}`));
-  return [{ type: "tool-call", toolCallId: crypto.randomUUID(), toolName: "refund", input: '{"eur":40}' }, finish("tool-calls")];
+  return [
+    { type: "tool-call", toolCallId: crypto.randomUUID(), toolName: "refund", input: '{"eur":40}' },
+    finish("tool-calls"),
+  ];
 }
 
 export const fakeModel = new MockLanguageModelV4({

@@ -1,7 +1,13 @@
 // A chat on the unmodified `useChat`. Its transport points at Muster instead of the route.
 
 import { useChat, type UseChatHelpers } from "@ai-sdk/react";
-import { DefaultChatTransport, getToolName, isToolUIPart, lastAssistantMessageIsCompleteWithApprovalResponses, type UIMessage } from "ai";
+import {
+  DefaultChatTransport,
+  getToolName,
+  isToolUIPart,
+  lastAssistantMessageIsCompleteWithApprovalResponses,
+  type UIMessage,
+} from "ai";
 import { useEffect, useState, type ReactNode } from "react";
 import { createRoot } from "react-dom/client";
 
@@ -13,7 +19,8 @@ const api = `${url}/ai-sdk/support`;
 const headers = { authorization: `Bearer ${token}` };
 const transport = new DefaultChatTransport({ api, headers });
 
-const isConnectionLost = (error?: Error): boolean => error instanceof TypeError || error?.message === "stream_interrupted";
+const isConnectionLost = (error?: Error): boolean =>
+  error instanceof TypeError || error?.message === "stream_interrupted";
 
 /** Loads the history and joins the answer: at the start, after a lost connection, and when another tab has acted. */
 function useCatchUp({ status, error, setMessages, resumeStream }: Chat): void {
@@ -62,9 +69,15 @@ function Part({ part, chat }: { part: UIMessage["parts"][number]; chat: Chat }):
 }
 
 function Page(): ReactNode {
-  const chat = useChat({ id, transport, throttle: 30, sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithApprovalResponses });
+  const chat = useChat({
+    id,
+    transport,
+    throttle: 30,
+    sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithApprovalResponses,
+  });
   useCatchUp(chat);
-  const send = (form: FormData): void => void chat.stop().then(() => chat.sendMessage({ text: String(form.get("text")) }));
+  const send = (form: FormData): void =>
+    void chat.stop().then(() => chat.sendMessage({ text: String(form.get("text")) }));
   // `chat.stop()` alone would only close the connection, and the answer would go on.
   const stop = (): Promise<Response> => fetch(`${api}/${id}/stop`, { method: "POST", headers });
   return (
@@ -72,12 +85,17 @@ function Page(): ReactNode {
       {chat.messages.map((message) => (
         <article key={message.id} className={message.role}>
           <b>{message.role}</b>
-          {message.parts.map((part, index) => <Part key={index} part={part} chat={chat} />)}
+          {message.parts.map((part, index) => (
+            <Part key={index} part={part} chat={chat} />
+          ))}
         </article>
       ))}
       {chat.error && <p role="alert">{isConnectionLost(chat.error) ? "Reconnecting…" : chat.error.message}</p>}
       <form action={send}>
-        <input name="text" aria-label="Message" required autoFocus /> <button>Send</button> <button type="button" onClick={stop}>Stop</button>
+        <input name="text" aria-label="Message" required autoFocus /> <button>Send</button>{" "}
+        <button type="button" onClick={stop}>
+          Stop
+        </button>
       </form>
     </>
   );

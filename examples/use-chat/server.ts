@@ -7,7 +7,13 @@ import { POST } from "./route.ts";
 const { MUSTER_URL, MUSTER_CLIENT_KEY, PORT = "3000" } = process.env;
 const PAGE = `<!doctype html><html lang="en"><meta charset="utf-8"><title>Support</title>
 <main style="max-width: 40rem; margin: 2rem auto; font-family: sans-serif"></main><script type="module" src="/page.js"></script>`;
-const [script] = buildSync({ entryPoints: [`${import.meta.dirname}/page.tsx`], bundle: true, format: "esm", minify: true, write: false }).outputFiles;
+const [script] = buildSync({
+  entryPoints: [`${import.meta.dirname}/page.tsx`],
+  bundle: true,
+  format: "esm",
+  minify: true,
+  write: false,
+}).outputFiles;
 
 /** A real application takes the user from its own session. */
 async function session(user: string): Promise<Response> {
@@ -32,4 +38,6 @@ function route(request: Request): Response | Promise<Response> {
   }
 }
 
-serve({ fetch: route, hostname: "127.0.0.1", port: Number(PORT) }, ({ port }) => console.log(`Open http://127.0.0.1:${port}`));
+serve({ fetch: route, hostname: "127.0.0.1", port: Number(PORT) }, ({ port }) =>
+  console.log(`Open http://127.0.0.1:${port}`),
+);

@@ -29,9 +29,21 @@ const AT_ONCE = 8;
 function table(heading) {
   const text = readFileSync(new URL("access.md", import.meta.url), "utf8");
   const part = text.split(/^## /m).find((one) => one.startsWith(`${heading}\n`));
-  const [head, , ...rows] = part.split("\n").filter((line) => line.startsWith("|")).map((line) => line.split("|").slice(1, -1).map((cell) => cell.trim()));
+  const [head, , ...rows] = part
+    .split("\n")
+    .filter((line) => line.startsWith("|"))
+    .map((line) =>
+      line
+        .split("|")
+        .slice(1, -1)
+        .map((cell) => cell.trim()),
+    );
   assert.deepEqual(head.slice(2), COLUMNS[heading]);
-  return rows.map(([name, whose, ...cells]) => ({ name: name.replaceAll("`", ""), whose, expected: Object.fromEntries(COLUMNS[heading].map((kind, n) => [kind, cells[n]])) }));
+  return rows.map(([name, whose, ...cells]) => ({
+    name: name.replaceAll("`", ""),
+    whose,
+    expected: Object.fromEntries(COLUMNS[heading].map((kind, n) => [kind, cells[n]])),
+  }));
 }
 
 /** What has no row, and rows of what there is not. */
@@ -70,7 +82,10 @@ async function spending(cast, what, kind, { shown, party }) {
     return ["owner", "connect", "read"].includes(kind) ? shown : cast.session(shown);
   }
   if (["revoked", "expired", "suspended"].includes(kind)) return shown;
-  return cast.key({ owner: cast.user, stranger: cast.stranger, other: cast.provider }[kind] ?? party, SCOPES.includes(kind) ? { scopes: [kind] } : {});
+  return cast.key(
+    { owner: cast.user, stranger: cast.stranger, other: cast.provider }[kind] ?? party,
+    SCOPES.includes(kind) ? { scopes: [kind] } : {},
+  );
 }
 
 describe("who is let in", () => {
@@ -80,17 +95,34 @@ describe("who is let in", () => {
   let suspended;
   const prepared = new Map();
   const connections = new Connections();
-  const rows = { endpoints: table("Endpoints"), topics: table("Topics"), pushes: table("Pushes"), tools: table("Tools") };
+  const rows = {
+    endpoints: table("Endpoints"),
+    topics: table("Topics"),
+    pushes: table("Pushes"),
+    tools: table("Tools"),
+  };
   const makers = { ...REQUESTS, ...PUSHES, ...TOOLS };
   const maker = (name) => makers[name] ?? TOPICS[name.split(" at ")[0]];
   const make = (name, there) => maker(name)(there);
 
   before(async () => {
-    server = await Server.start({ set: [...ROOMY, "drills.enabled=true", "ledger.platform_fee_bps=100", "limits.webhooks_per_owner_max=10000", "limits.apps_per_user_max=10000", 'webhooks.allow_private=["127.0.0.0/8"]'] });
+    server = await Server.start({
+      set: [
+        ...ROOMY,
+        "drills.enabled=true",
+        "ledger.platform_fee_bps=100",
+        "limits.webhooks_per_owner_max=10000",
+        "limits.apps_per_user_max=10000",
+        'webhooks.allow_private=["127.0.0.0/8"]',
+      ],
+    });
     [cast, suspended] = await Promise.all([Cast.on(server, connections), Cast.on(server, connections)]);
-    const asked = Object.values(rows).flat().filter(({ name, expected }) => expected.suspended && maker(name));
+    const asked = Object.values(rows)
+      .flat()
+      .filter(({ name, expected }) => expected.suspended && maker(name));
     await each(asked, async ({ name }) => prepared.set(name, await make(name, suspended)));
-    for (const { id } of [suspended.client, suspended.provider]) await suspended.ok(`PUT /admin/agents/${id}/status`, suspended.operator, { status: "suspended" });
+    for (const { id } of [suspended.client, suspended.provider])
+      await suspended.ok(`PUT /admin/agents/${id}/status`, suspended.operator, { status: "suspended" });
   });
   after(async () => {
     await connections.close();
@@ -108,7 +140,11 @@ describe("who is let in", () => {
 
   /** Asks about every row as everybody, and compares. */
   async function compare(all, ask) {
-    assert.deepEqual(all.map(({ name }) => name).filter((name) => !maker(name)), [], "lib/access.mjs needs a request for each");
+    assert.deepEqual(
+      all.map(({ name }) => name).filter((name) => !maker(name)),
+      [],
+      "lib/access.mjs needs a request for each",
+    );
     const wrong = [];
     await each(all, async (row) => {
       for (const [kind, expected] of Object.entries(row.expected)) {
@@ -128,19 +164,28 @@ describe("who is let in", () => {
 
   test("every endpoint lets in whom the table says", async () => {
     const { paths } = await (await fetch(`${server.url}/api/v1/openapi.json`)).json();
-    const names = Object.entries(paths).flatMap(([path, item]) => Object.keys(item).map((method) => `${method.toUpperCase()} ${path.replace("/api/v1", "")}`));
+    const names = Object.entries(paths).flatMap(([path, item]) =>
+      Object.keys(item).map((method) => `${method.toUpperCase()} ${path.replace("/api/v1", "")}`),
+    );
     assertWhole(rows.endpoints, [...names, "GET /tasks/{id}/stream as events"]);
 
     const request = ({ name }, { in: at = {}, query, body, headers }, { shown, as }, agent) => {
       const [method, path] = name.split(" ");
       const target = path.replaceAll(/\{(\w+)\}/g, (_, part) => encodeURIComponent(at[part]));
       const root = paths[path] ? "" : "/api/v1";
-      const options = { key: shown.key, token: shown.key ? undefined : shown.token, agent, headers, body: typeof body === "function" ? body(as) : body };
+      const options = {
+        key: shown.key,
+        token: shown.key ? undefined : shown.token,
+        agent,
+        headers,
+        body: typeof body === "function" ? body(as) : body,
+      };
       return server.request(method, `${root}${target}${query ? `?${new URLSearchParams(query)}` : ""}`, options);
     };
     /** Of several things at once each may be refused by itself. */
     const isRefused = (item) => item?.assigned === false || Boolean(item?.error?.reason);
-    const isIn = ({ status, data }) => status === 409 || (status < 300 && !(Array.isArray(data) && data.some(isRefused)));
+    const isIn = ({ status, data }) =>
+      status === 409 || (status < 300 && !(Array.isArray(data) && data.some(isRefused)));
 
     await compare(rows.endpoints, async ({ row, kind, subject, there, complain, ...who }) => {
       if (subject.spends) who.shown = await spending(there, subject.spends, kind, who);
@@ -152,7 +197,12 @@ describe("who is let in", () => {
         if (!isIn(answer) && isIn(await request(row, subject, another))) complain("another user is let in");
       }
       if (isIn(answer)) {
-        if (subject.lists && ["party", "stranger"].includes(kind) && answer.text.includes(subject.lists) !== (kind === "party")) complain(`lists ${answer.text}`);
+        if (
+          subject.lists &&
+          ["party", "stranger"].includes(kind) &&
+          answer.text.includes(subject.lists) !== (kind === "party")
+        )
+          complain(`lists ${answer.text}`);
         return "yes";
       }
       if (mayName(kind) && isIn(await request(row, subject, who, who.as.id))) return "named";
@@ -160,7 +210,8 @@ describe("who is let in", () => {
       const knowsOfIt = ["owner", "other"].includes(kind) || (kind === "suspended" && row.whose === "owner");
       if (subject.in && !knowsOfIt) {
         const nothing = await request(row, { ...subject, in: withUnknown(subject.in) }, who);
-        if (!isDeepStrictEqual(answer.error, nothing.error)) complain(`${answer.error.message}, but of what there is not: ${nothing.error?.message}`);
+        if (!isDeepStrictEqual(answer.error, nothing.error))
+          complain(`${answer.error.message}, but of what there is not: ${nothing.error?.message}`);
       }
       if (kind === "stranger" && row.expected.party === "yes" && !subject.spends) {
         const theirs = await request(row, subject, asking(there, row.whose, "party"));
@@ -176,7 +227,8 @@ describe("who is let in", () => {
     const params = secret ? { api_key: secret } : {};
     const answer = await ask(params, address.replace(/\{\w+\}/, subject.id));
     if (answer === "yes") return answer;
-    if (mayName(kind) && (await ask({ ...params, agent_id: as.id }, address.replace(/\{\w+\}/, subject.id))) === "yes") return "named";
+    if (mayName(kind) && (await ask({ ...params, agent_id: as.id }, address.replace(/\{\w+\}/, subject.id))) === "yes")
+      return "named";
     const nothing = await ask(params, address.replace(/\{\w+\}/, UNKNOWN_ID));
     if (kind === "stranger" && nothing !== answer) complain(`${answer}, but of what there is not ${nothing}`);
     return answer;
@@ -187,8 +239,14 @@ describe("who is let in", () => {
 
   test("every topic lets in whom the table says, on each of its sockets", async () => {
     const topics = topicsOf(await (await fetch(`${server.url}/api/v1/asyncapi.json`)).json());
-    const mounts = (channel) => new Set([...channel["x-sockets"], ...channel["x-longpolls"]].map((path) => path.replace(/\/(websocket|longpoll)$/, "")));
-    assertWhole(rows.topics, topics.flatMap((channel) => [...mounts(channel)].map((mount) => `${channel.address} at ${mount}`)));
+    const mounts = (channel) =>
+      new Set(
+        [...channel["x-sockets"], ...channel["x-longpolls"]].map((path) => path.replace(/\/(websocket|longpoll)$/, "")),
+      );
+    assertWhole(
+      rows.topics,
+      topics.flatMap((channel) => [...mounts(channel)].map((mount) => `${channel.address} at ${mount}`)),
+    );
 
     await compare(rows.topics, (asked) => {
       const [address, mount] = asked.row.name.split(" at ");
@@ -202,7 +260,10 @@ describe("who is let in", () => {
 
   test("every push is taken from whom the table says", async () => {
     const topics = topicsOf(await (await fetch(`${server.url}/api/v1/asyncapi.json`)).json());
-    const events = ({ address, messages }) => Object.keys(messages).filter((name) => name.startsWith("receive.")).map((name) => `${name.replace("receive.", "")} on ${address}`);
+    const events = ({ address, messages }) =>
+      Object.keys(messages)
+        .filter((name) => name.startsWith("receive."))
+        .map((name) => `${name.replace("receive.", "")} on ${address}`);
     assertWhole(rows.pushes, topics.flatMap(events));
 
     await compare(rows.pushes, (asked) => {
@@ -210,13 +271,18 @@ describe("who is let in", () => {
       const { payload } = asked.subject;
       const [path] = topics.find((channel) => channel.address === address)["x-sockets"];
       const push = [event, typeof payload === "function" ? payload(asked.as) : payload];
-      return joining(asked, address, (params, topic) => bySocket(server, path.replace("/websocket", ""), params, topic, push));
+      return joining(asked, address, (params, topic) =>
+        bySocket(server, path.replace("/websocket", ""), params, topic, push),
+      );
     });
   });
 
   test("every tool of MCP lets in whom the table says, with a session and without", async () => {
     const { result } = (await modern(server, cast.client, "tools/list")).message;
-    assertWhole(rows.tools, result.tools.map((tool) => tool.name));
+    assertWhole(
+      rows.tools,
+      result.tools.map((tool) => tool.name),
+    );
 
     const reason = ({ message }) => {
       // An end user does not get as far as MCP.
@@ -245,8 +311,13 @@ describe("who is let in", () => {
       const answer = await call(subject);
       if (answer === "yes") return answer;
       if (mayName(kind) && (await call(subject, { "x-agent-id": as.id })) === "yes") return "named";
-      const nothing = await call(Object.fromEntries(Object.entries(subject).map(([field, value]) => [field, field.endsWith("_id") ? UNKNOWN_ID : value])));
-      if (!["owner", "other"].includes(kind) && nothing !== answer) complain(`${answer}, but of what there is not ${nothing}`);
+      const nothing = await call(
+        Object.fromEntries(
+          Object.entries(subject).map(([field, value]) => [field, field.endsWith("_id") ? UNKNOWN_ID : value]),
+        ),
+      );
+      if (!["owner", "other"].includes(kind) && nothing !== answer)
+        complain(`${answer}, but of what there is not ${nothing}`);
       return answer;
     });
   });

@@ -26,14 +26,23 @@ let server;
 before(async () => (server = await start()));
 
 const operator = (method, path, body) => server.request(method, path, { token: server.adminToken, body });
-const issueKey = (agent, terms = {}, as = { key: agent.key }, from = server) => from.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { ...as, body: terms });
-const issueToken = (user, terms = {}, from = server) => from.ok("POST", `/api/v1/admin/users/${user.id}/tokens`, { token: from.adminToken, body: terms });
+const issueKey = (agent, terms = {}, as = { key: agent.key }, from = server) =>
+  from.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { ...as, body: terms });
+const issueToken = (user, terms = {}, from = server) =>
+  from.ok("POST", `/api/v1/admin/users/${user.id}/tokens`, { token: from.adminToken, body: terms });
 const me = (agent, as) => server.request("GET", `/api/v1/agents/${agent.id}`, as);
 const later = (ms) => new Date(Date.now() + ms).toISOString();
 
 let made = 0;
 const registration = (more = {}) => {
-  const agent = { name: "A", did: `did:test:accounts-${process.pid}-${++made}`, capabilities: ["code"], pricing_model: "fixed", base_price: "1", ...more };
+  const agent = {
+    name: "A",
+    did: `did:test:accounts-${process.pid}-${++made}`,
+    capabilities: ["code"],
+    pricing_model: "fixed",
+    base_price: "1",
+    ...more,
+  };
   return { agent: Object.fromEntries(Object.entries(agent).filter(([, value]) => value !== undefined)) };
 };
 const register = (more) => server.request("POST", "/api/v1/agents/register", { body: registration(more) });
@@ -82,7 +91,9 @@ describe("operator", () => {
     for (const [who, as] of await strangers()) {
       for (const [method, path, body] of requests) {
         const [status, code] = /^an? (user|agent)'s/.test(who) ? [403, "FORBIDDEN"] : [401, "UNAUTHORIZED"];
-        assertRefused(await server.request(method, path, { ...as, body }), status, code, { label: `${who}: ${method} ${path}` });
+        assertRefused(await server.request(method, path, { ...as, body }), status, code, {
+          label: `${who}: ${method} ${path}`,
+        });
       }
     }
     assert.equal((await me(agent, { key: agent.key })).data.status, "active");
@@ -94,9 +105,14 @@ describe("operator", () => {
     for (const [path, body] of [["/api/v1/agents", registration()], ["/api/v1/auth/authenticate"]]) {
       assertRefused(await operator("POST", path, body), 401, "UNAUTHORIZED", { label: path });
     }
-    for (const path of ["/api/v1/agents", `/api/v1/agents/${agent.id}`]) assert.equal((await operator("GET", path)).status, 200, "but it reads");
+    for (const path of ["/api/v1/agents", `/api/v1/agents/${agent.id}`])
+      assert.equal((await operator("GET", path)).status, 200, "but it reads");
     for (const mount of ["/socket", "/socket/agent", "/socket/hirer"]) {
-      assert.equal(await handshakeStatus(server, `${mount}/websocket${query({ api_key: server.adminToken })}`), 403, mount);
+      assert.equal(
+        await handshakeStatus(server, `${mount}/websocket${query({ api_key: server.adminToken })}`),
+        403,
+        mount,
+      );
     }
   });
 
@@ -107,7 +123,9 @@ describe("operator", () => {
       assert.equal(answer.error.field, "name");
     }
     for (const body of [{}, { name: 7 }, { name: null }, []]) {
-      assertRefused(await operator("POST", "/api/v1/admin/users", body), 422, "VALIDATION_ERROR", { label: JSON.stringify(body) });
+      assertRefused(await operator("POST", "/api/v1/admin/users", body), 422, "VALIDATION_ERROR", {
+        label: JSON.stringify(body),
+      });
     }
     assert.equal((await operator("POST", "/api/v1/admin/users", { name: "é".repeat(128) })).status, 201);
   });
@@ -117,10 +135,20 @@ describe("operator", () => {
     for (const id of [randomUUID(), "nobody"]) {
       assertRefused(await operator("POST", `/api/v1/admin/users/${id}/tokens`, {}), 404, "NOT_FOUND", { label: id });
       assertRefused(await operator("GET", `/api/v1/admin/users/${id}/tokens`), 404, "NOT_FOUND", { label: id });
-      assertRefused(await operator("DELETE", `/api/v1/admin/users/${one.id}/tokens/${id}`), 404, "NOT_FOUND", { label: id });
+      assertRefused(await operator("DELETE", `/api/v1/admin/users/${one.id}/tokens/${id}`), 404, "NOT_FOUND", {
+        label: id,
+      });
     }
-    assertRefused(await operator("DELETE", `/api/v1/admin/users/${one.id}/tokens/${two.credential.id}`), 404, "NOT_FOUND");
-    assert.equal((await server.request("GET", "/api/v1/agents", { token: two.token })).status, 200, "it was not revoked");
+    assertRefused(
+      await operator("DELETE", `/api/v1/admin/users/${one.id}/tokens/${two.credential.id}`),
+      404,
+      "NOT_FOUND",
+    );
+    assert.equal(
+      (await server.request("GET", "/api/v1/agents", { token: two.token })).status,
+      200,
+      "it was not revoked",
+    );
   });
 
   test("users are listed newest first, page by page", async () => {
@@ -130,7 +158,9 @@ describe("operator", () => {
     const seen = [];
     let cursor;
     do {
-      const page = await own.request("GET", `/api/v1/admin/users?limit=2${cursor ? `&cursor=${cursor}` : ""}`, { token: own.adminToken });
+      const page = await own.request("GET", `/api/v1/admin/users?limit=2${cursor ? `&cursor=${cursor}` : ""}`, {
+        token: own.adminToken,
+      });
       assert.equal(page.body.meta.pagination.total_count, 5);
       assert.ok(page.data.length <= 2);
       seen.push(...page.data.map((user) => user.id));
@@ -171,7 +201,8 @@ describe("credentials", () => {
     const user = await own.user();
     const agent = await own.agent({ owner: user });
     const token = await own.session(agent);
-    const second = (await own.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key: agent.key, body: {} })).api_key;
+    const second = (await own.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key: agent.key, body: {} }))
+      .api_key;
     const secrets = [user.token, agent.key, token, second, own.adminToken];
     const shown = [
       await own.request("GET", `/api/v1/agents/${agent.id}`, { key: agent.key }),
@@ -193,7 +224,10 @@ describe("credentials", () => {
       }
       for (const secret of secrets.slice(0, 4)) {
         const hash = createHash("sha256").update(secret).digest();
-        assert.ok(files.some(({ bytes }) => bytes.includes(hash)), "the hash of the whole secret");
+        assert.ok(
+          files.some(({ bytes }) => bytes.includes(hash)),
+          "the hash of the whole secret",
+        );
       }
     }
   });
@@ -201,16 +235,32 @@ describe("credentials", () => {
   test("keys and tokens look alike, but their stored kind decides", async () => {
     const user = await server.user();
     const agent = await server.agent({ owner: user });
-    assertRefused(await server.request("POST", "/api/v1/agents", { key: agent.key, body: registration() }), 403, "FORBIDDEN");
+    assertRefused(
+      await server.request("POST", "/api/v1/agents", { key: agent.key, body: registration() }),
+      403,
+      "FORBIDDEN",
+    );
     assertRefused(await server.request("GET", "/api/v1/agents", { key: agent.key }), 403, "FORBIDDEN");
     assertRefused(await server.request("POST", "/api/v1/auth/authenticate", { key: user.token }), 403, "FORBIDDEN");
-    assertRefused(await server.request("POST", "/api/v1/agents/assign", { key: agent.key, body: { agents: [] } }), 403, "FORBIDDEN");
+    assertRefused(
+      await server.request("POST", "/api/v1/agents/assign", { key: agent.key, body: { agents: [] } }),
+      403,
+      "FORBIDDEN",
+    );
   });
 
   test("what is nearly a key is none", async () => {
     const agent = await server.agent();
     const swapped = agent.key.slice(0, -1) + (agent.key.endsWith("0") ? "1" : "0");
-    for (const key of [swapped, agent.key.slice(0, -1), `${agent.key}0`, agent.key.toUpperCase(), agent.key.slice(3), "ap_", "x".repeat(4_096)]) {
+    for (const key of [
+      swapped,
+      agent.key.slice(0, -1),
+      `${agent.key}0`,
+      agent.key.toUpperCase(),
+      agent.key.slice(3),
+      "ap_",
+      "x".repeat(4_096),
+    ]) {
       assertRefused(await me(agent, { key }), 401, "UNAUTHORIZED", { label: key });
     }
     for (const authorization of [`Basic ${agent.key}`, agent.key, "Bearer", "Bearer "]) {
@@ -219,7 +269,11 @@ describe("credentials", () => {
     for (const headers of [{ "api-key": agent.key }, { authorization: `bearer ${agent.key}` }]) {
       assert.equal((await me(agent, { headers })).status, 200);
     }
-    assert.equal((await me(agent, { headers: { cookie: `api_key=${agent.key}; x-api-key=${agent.key}` } })).status, 401, "cookies count for nothing");
+    assert.equal(
+      (await me(agent, { headers: { cookie: `api_key=${agent.key}; x-api-key=${agent.key}` } })).status,
+      401,
+      "cookies count for nothing",
+    );
   });
 
   test("a credential does what its scopes say, and no more", async () => {
@@ -239,23 +293,40 @@ describe("credentials", () => {
       const more = await server.request("POST", `/api/v1/agents/${provider.id}/credentials`, { key, body: {} });
       assertRefused(more, 403, "FORBIDDEN", { label: `${scope}: a key of every scope` });
     }
-    const stream = (key) => server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key, headers: { accept: "text/event-stream" } });
+    const stream = (key) =>
+      server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key, headers: { accept: "text/event-stream" } });
     const reader = await issueKey(client, { scopes: ["read"] });
     assert.equal((await stream(reader.api_key)).status, 403, "an event stream is a connection");
   });
 
   test("a key that may only connect hears, and asks nothing, on every socket and stream", async () => {
     const { client, provider, task } = await cast(server);
-    const [listener, asker] = [await issueKey(client, { scopes: ["connect"] }), await issueKey(client, { scopes: ["connect", "read"] })];
+    const [listener, asker] = [
+      await issueKey(client, { scopes: ["connect"] }),
+      await issueKey(client, { scopes: ["connect", "read"] }),
+    ];
     const control = new AbortController();
     const headers = { accept: "text/event-stream", "x-api-key": listener.api_key };
     const stream = await fetch(`${server.url}/api/v1/tasks/${task.id}/stream`, { headers, signal: control.signal });
     assert.equal(stream.status, 200, "an event stream, as a topic");
     control.abort();
-    assert.equal((await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key: listener.api_key })).status, 403, "what there is now");
-    for (const [key, status] of [[listener.api_key, "error"], [asker.api_key, "ok"]]) {
+    assert.equal(
+      (await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key: listener.api_key })).status,
+      403,
+      "what there is now",
+    );
+    for (const [key, status] of [
+      [listener.api_key, "error"],
+      [asker.api_key, "ok"],
+    ]) {
       const socket = await open(server, "/socket/websocket", { api_key: key });
-      const topics = ["agents:discovery", "analytics:global", `analytics:agent:${client.id}`, `task:${task.id}`, `messages:${client.id}`];
+      const topics = [
+        "agents:discovery",
+        "analytics:global",
+        `analytics:agent:${client.id}`,
+        `task:${task.id}`,
+        `messages:${client.id}`,
+      ];
       for (const topic of topics) assert.equal((await socket.join(topic)).status, "ok", topic);
       for (const [topic, event, payload] of [
         ["agents:discovery", "discover", {}],
@@ -278,7 +349,12 @@ describe("credentials", () => {
     const { api_key: key } = await issueKey(provider, { scopes: ["connect", "read"] });
     const socket = await open(server, "/socket/agent/websocket", { api_key: key });
     assert.equal((await socket.join(`agent:${provider.id}`)).status, "ok");
-    const pushed = await socket.ask(`agent:${provider.id}`, "task.stream_chunk", { task_id: task.id, content: "x" }, "1");
+    const pushed = await socket.ask(
+      `agent:${provider.id}`,
+      "task.stream_chunk",
+      { task_id: task.id, content: "x" },
+      "1",
+    );
     assert.equal(pushed.status, "error");
     assert.equal(pushed.response.reason, "forbidden");
     const main = await open(server, "/socket/websocket", { api_key: key });
@@ -297,8 +373,18 @@ describe("credentials", () => {
 
   test("an unknown scope, and terms of another type, are refused", async () => {
     const user = await server.user();
-    for (const body of [{ scopes: ["root"] }, { scopes: "read" }, { scopes: [] }, { expires_at: "soon" }, { expires_at: 5 }, { label: "" }, { label: "x".repeat(200) }]) {
-      assertRefused(await operator("POST", `/api/v1/admin/users/${user.id}/tokens`, body), 422, "VALIDATION_ERROR", { label: JSON.stringify(body) });
+    for (const body of [
+      { scopes: ["root"] },
+      { scopes: "read" },
+      { scopes: [] },
+      { expires_at: "soon" },
+      { expires_at: 5 },
+      { label: "" },
+      { label: "x".repeat(200) },
+    ]) {
+      assertRefused(await operator("POST", `/api/v1/admin/users/${user.id}/tokens`, body), 422, "VALIDATION_ERROR", {
+        label: JSON.stringify(body),
+      });
     }
   });
 
@@ -322,8 +408,10 @@ describe("credentials", () => {
   test("nobody gives out more than they have", async () => {
     const agent = await server.agent();
     const narrow = await issueKey(agent, { scopes: ["write"] });
-    const asNarrow = (body) => server.request("POST", `/api/v1/agents/${agent.id}/credentials`, { key: narrow.api_key, body });
-    for (const body of [{}, { scopes: ["read"] }, { scopes: ["write", "connect"] }]) assertRefused(await asNarrow(body), 403, "FORBIDDEN", { label: JSON.stringify(body) });
+    const asNarrow = (body) =>
+      server.request("POST", `/api/v1/agents/${agent.id}/credentials`, { key: narrow.api_key, body });
+    for (const body of [{}, { scopes: ["read"] }, { scopes: ["write", "connect"] }])
+      assertRefused(await asNarrow(body), 403, "FORBIDDEN", { label: JSON.stringify(body) });
     assert.deepEqual((await asNarrow({ scopes: ["write"] })).data.credential.scopes, ["write"]);
   });
 
@@ -340,7 +428,10 @@ describe("credentials", () => {
         const answer = await server.request("POST", `/api/v1/agents/${agent.id}/credentials`, { ...as, body: terms });
         const issued = answer.data?.credential;
         const bound = what === "a session" ? later(86_400_000 + 60_000) : ends;
-        assert.ok(!issued || (issued.expires_at !== null && issued.expires_at <= bound), `${what} gave ${JSON.stringify(issued)} for ${JSON.stringify(terms)}`);
+        assert.ok(
+          !issued || (issued.expires_at !== null && issued.expires_at <= bound),
+          `${what} gave ${JSON.stringify(issued)} for ${JSON.stringify(terms)}`,
+        );
       }
     }
     const rotated = await server.ok("POST", "/api/v1/auth/rotate-key", { key: short.api_key });
@@ -352,7 +443,8 @@ describe("credentials", () => {
     const user = await own.user();
     const second = await issueToken(user, {}, own);
     await issueToken(user, {}, own);
-    const more = () => own.request("POST", `/api/v1/admin/users/${user.id}/tokens`, { token: own.adminToken, body: {} });
+    const more = () =>
+      own.request("POST", `/api/v1/admin/users/${user.id}/tokens`, { token: own.adminToken, body: {} });
     assertRefused(await more(), 409, "LIMIT_REACHED");
     await own.ok("DELETE", `/api/v1/admin/users/${user.id}/tokens/${second.credential.id}`, { token: own.adminToken });
     assert.equal((await more()).status, 201, "a revoked one does not count");
@@ -404,12 +496,49 @@ describe("registration", () => {
 
   const wrong = {
     name: [undefined, null, 1, "", " ", "x".repeat(129), "a\u0007b", ["a"]],
-    did: [undefined, null, 5, "", "did", "did:test", "did:test:", "did::x", "did:Test:x", "urn:test:x", "did:test:a b", "did:test:é", "did:test:a/b", `did:test:${"x".repeat(250)}`],
-    capabilities: [undefined, null, "code", { 0: "code" }, [1], [""], [" "], ["x".repeat(65)], ["a\nb"], ["a", "a"], Array.from({ length: 101 }, (_, n) => `c${n}`)],
+    did: [
+      undefined,
+      null,
+      5,
+      "",
+      "did",
+      "did:test",
+      "did:test:",
+      "did::x",
+      "did:Test:x",
+      "urn:test:x",
+      "did:test:a b",
+      "did:test:é",
+      "did:test:a/b",
+      `did:test:${"x".repeat(250)}`,
+    ],
+    capabilities: [
+      undefined,
+      null,
+      "code",
+      { 0: "code" },
+      [1],
+      [""],
+      [" "],
+      ["x".repeat(65)],
+      ["a\nb"],
+      ["a", "a"],
+      Array.from({ length: 101 }, (_, n) => `c${n}`),
+    ],
     pricing_model: [undefined, null, "free", "Fixed", 1],
     public_key: ["", "zz", "AAAA", 5, "A".repeat(44)],
     protocol_versions: [[], ["9.9.9"], "1.0.0", [1], ["1.0.0", ""]],
-    metadata: [[], "x", 5, { big: "x".repeat(4_096) }, { reputation: 5 }, { base_price: "0" }, { id: "x" }, { a: { constructor: 1 } }, { prototype: 1, a: { ["__proto__x"]: 1, constructor: {} } }],
+    metadata: [
+      [],
+      "x",
+      5,
+      { big: "x".repeat(4_096) },
+      { reputation: 5 },
+      { base_price: "0" },
+      { id: "x" },
+      { a: { constructor: 1 } },
+      { prototype: 1, a: { ["__proto__x"]: 1, constructor: {} } },
+    ],
   };
   for (const [field, values] of Object.entries(wrong)) {
     test(`a registration whose ${field} does not fit is refused, and makes nothing`, async () => {
@@ -420,7 +549,13 @@ describe("registration", () => {
         assertRefused(answer, 422, "VALIDATION_ERROR", { label });
         assert.equal(answer.error.details.reason, "invalid_payload", label);
         // The DID is still free.
-        if (field !== "did") assert.equal((await server.request("POST", "/api/v1/agents/register", { body: registration({ did: body.agent.did }) })).status, 201, label);
+        if (field !== "did")
+          assert.equal(
+            (await server.request("POST", "/api/v1/agents/register", { body: registration({ did: body.agent.did }) }))
+              .status,
+            201,
+            label,
+          );
       }
     });
   }
@@ -430,7 +565,8 @@ describe("registration", () => {
     for (const [field, values] of Object.entries(wrong)) {
       for (const value of values) {
         const { error } = await register({ [field]: value });
-        if (error.field !== field && !error.message.includes(field)) unnamed.push(`${field}=${JSON.stringify(value).slice(0, 20)}: ${error.message}`);
+        if (error.field !== field && !error.message.includes(field))
+          unnamed.push(`${field}=${JSON.stringify(value).slice(0, 20)}: ${error.message}`);
       }
     }
     assert.deepEqual(unnamed, []);
@@ -438,14 +574,41 @@ describe("registration", () => {
 
   test("a body that holds no registration is refused", async () => {
     const post = (raw) => server.request("POST", "/api/v1/agents/register", { raw });
-    for (const raw of ["{}", "[]", "null", '"x"', "7", '{"agent":null}', '{"agent":[]}', '{"agent":"x"}', "", '{"agent":{"name":"A","name":"B","did":"did:test:twice","capabilities":[],"pricing_model":"fixed"}}']) {
+    for (const raw of [
+      "{}",
+      "[]",
+      "null",
+      '"x"',
+      "7",
+      '{"agent":null}',
+      '{"agent":[]}',
+      '{"agent":"x"}',
+      "",
+      '{"agent":{"name":"A","name":"B","did":"did:test:twice","capabilities":[],"pricing_model":"fixed"}}',
+    ]) {
       assertRefused(await post(raw), 422, "VALIDATION_ERROR", { label: raw });
     }
-    for (const raw of ["{", "{'agent':{}}", '{"agent":{}} x', "NaN"]) assertRefused(await post(raw), 400, "MALFORMED_REQUEST", { label: raw });
+    for (const raw of ["{", "{'agent':{}}", '{"agent":{}} x', "NaN"])
+      assertRefused(await post(raw), 400, "MALFORMED_REQUEST", { label: raw });
   });
 
   test("an amount that is none is refused as such", async () => {
-    for (const base_price of ["-1", -1, "1e3", "+1", "", " 1", "1.", ".5", "0.1234567", 0.1234567, "NaN", "Infinity", "99999999999999999999", 1e300]) {
+    for (const base_price of [
+      "-1",
+      -1,
+      "1e3",
+      "+1",
+      "",
+      " 1",
+      "1.",
+      ".5",
+      "0.1234567",
+      0.1234567,
+      "NaN",
+      "Infinity",
+      "99999999999999999999",
+      1e300,
+    ]) {
       const answer = await register({ base_price });
       assert.equal(answer.status, 422, `${JSON.stringify(base_price)} ${answer.text}`);
       assert.equal(answer.error.code, "INVALID_AMOUNT", `${JSON.stringify(base_price)} ${answer.text}`);
@@ -454,10 +617,16 @@ describe("registration", () => {
   });
 
   test("keys that poison objects go nowhere, in whatever spelling", async () => {
-    for (const metadata of ['{"__proto__":{"x":1}}', '{"a":[{"\\u005f_proto__":{}}]}', '{"a":{"constructor":{"prototype":{}}}}']) {
+    for (const metadata of [
+      '{"__proto__":{"x":1}}',
+      '{"a":[{"\\u005f_proto__":{}}]}',
+      '{"a":{"constructor":{"prototype":{}}}}',
+    ]) {
       const { agent } = registration();
       const text = JSON.stringify({ agent }).replace(/}}$/, `,"metadata":${metadata}}}`);
-      assertRefused(await server.request("POST", "/api/v1/agents/register", { raw: text }), 422, "VALIDATION_ERROR", { label: metadata });
+      assertRefused(await server.request("POST", "/api/v1/agents/register", { raw: text }), 422, "VALIDATION_ERROR", {
+        label: metadata,
+      });
     }
   });
 
@@ -467,7 +636,15 @@ describe("registration", () => {
   });
 
   test("what only the server says is not taken from the agent", async () => {
-    const { agent } = (await register({ status: "draft", reputation: 5, id: randomUUID(), owner_user_id: randomUUID(), tasks_completed: 99 })).data;
+    const { agent } = (
+      await register({
+        status: "draft",
+        reputation: 5,
+        id: randomUUID(),
+        owner_user_id: randomUUID(),
+        tasks_completed: 99,
+      })
+    ).data;
     assert.equal(agent.status, "active");
     assert.equal(agent.owner_user_id, null);
     assert.equal(agent.tasks_completed, 0);
@@ -481,7 +658,9 @@ describe("registration", () => {
     assertRefused(answer, 409, "ALREADY_EXISTS");
     assert.equal(answer.error.field, "did");
     const raced = registration();
-    const all = await Promise.all(Array.from({ length: 8 }, () => server.request("POST", "/api/v1/agents/register", { body: raced })));
+    const all = await Promise.all(
+      Array.from({ length: 8 }, () => server.request("POST", "/api/v1/agents/register", { body: raced })),
+    );
     assert.deepEqual(all.map((one) => one.status).sort(), [201, ...Array(7).fill(409)]);
   });
 
@@ -489,13 +668,27 @@ describe("registration", () => {
     const own = await start({ set: ["accounts.open_registration=false"] });
     const user = await own.user();
     assertRefused(await own.request("POST", "/api/v1/agents/register", { body: registration() }), 403, "FORBIDDEN");
-    assert.equal((await own.ok("POST", "/api/v1/agents/register", { token: user.token, body: registration() })).agent.owner_user_id, user.id);
-    assert.equal((await own.request("POST", "/api/v1/agents", { token: user.token, body: registration() })).status, 201);
+    assert.equal(
+      (await own.ok("POST", "/api/v1/agents/register", { token: user.token, body: registration() })).agent
+        .owner_user_id,
+      user.id,
+    );
+    assert.equal(
+      (await own.request("POST", "/api/v1/agents", { token: user.token, body: registration() })).status,
+      201,
+    );
   });
 
   test("an address registers as many agents as the limit says", async () => {
-    const own = await start({ set: ["limits.ip_limit_exempt=[]", `limits.registrations_per_ip=${rate(2, 1, 60_000)}`, 'http.trusted_proxies=["127.0.0.1"]'] });
-    const from = (address, body = registration()) => own.request("POST", "/api/v1/agents/register", { headers: { "x-forwarded-for": address }, body });
+    const own = await start({
+      set: [
+        "limits.ip_limit_exempt=[]",
+        `limits.registrations_per_ip=${rate(2, 1, 60_000)}`,
+        'http.trusted_proxies=["127.0.0.1"]',
+      ],
+    });
+    const from = (address, body = registration()) =>
+      own.request("POST", "/api/v1/agents/register", { headers: { "x-forwarded-for": address }, body });
     assert.equal((await from("203.0.113.1")).status, 201);
     assert.equal((await from("203.0.113.1")).status, 201);
     const third = await from("203.0.113.1");
@@ -505,14 +698,25 @@ describe("registration", () => {
     assert.ok(seconds > 0 && seconds <= 60, `Retry-After: ${seconds}`);
     assert.ok(third.error.details.retry_after_ms > 0);
     assert.equal((await from("203.0.113.2")).status, 201, "another address");
-    assert.equal((await from("6.6.6.6, 203.0.113.1")).status, 429, "what a client claims before its proxy does not help");
+    assert.equal(
+      (await from("6.6.6.6, 203.0.113.1")).status,
+      429,
+      "what a client claims before its proxy does not help",
+    );
     const user = await own.user();
-    assert.equal((await own.request("POST", "/api/v1/agents", { token: user.token, body: registration() })).status, 201, "owned agents are not registered openly");
+    assert.equal(
+      (await own.request("POST", "/api/v1/agents", { token: user.token, body: registration() })).status,
+      201,
+      "owned agents are not registered openly",
+    );
   });
 
   test("X-Forwarded-For of somebody who is no proxy is not believed", async () => {
-    const own = await start({ set: ["limits.ip_limit_exempt=[]", `limits.registrations_per_ip=${rate(1, 1, 60_000)}`] });
-    const from = (address) => own.request("POST", "/api/v1/agents/register", { headers: { "x-forwarded-for": address }, body: registration() });
+    const own = await start({
+      set: ["limits.ip_limit_exempt=[]", `limits.registrations_per_ip=${rate(1, 1, 60_000)}`],
+    });
+    const from = (address) =>
+      own.request("POST", "/api/v1/agents/register", { headers: { "x-forwarded-for": address }, body: registration() });
     assert.equal((await from("203.0.113.1")).status, 201);
     assert.equal((await from("203.0.113.2")).status, 429);
   });
@@ -527,7 +731,8 @@ describe("owners", () => {
     assert.equal(made.status, 201);
     assert.equal(made.data.agent.owner_user_id, user.id);
     assert.match(made.data.api_key, AP);
-    const ids = async (who) => (await server.ok("GET", "/api/v1/agents", { token: who.token })).map((agent) => agent.id);
+    const ids = async (who) =>
+      (await server.ok("GET", "/api/v1/agents", { token: who.token })).map((agent) => agent.id);
     assert.deepEqual(await ids(user), [made.data.agent.id]);
     assert.deepEqual(await ids(other), []);
   });
@@ -535,8 +740,16 @@ describe("owners", () => {
   test("only a user makes owned agents", async () => {
     const agent = await server.agent();
     assertRefused(await server.request("POST", "/api/v1/agents", { body: registration() }), 401, "UNAUTHORIZED");
-    assertRefused(await server.request("POST", "/api/v1/agents", { key: agent.key, body: registration() }), 403, "FORBIDDEN");
-    assertRefused(await server.request("POST", "/api/v1/agents", { token: await server.session(agent), body: registration() }), 403, "FORBIDDEN");
+    assertRefused(
+      await server.request("POST", "/api/v1/agents", { key: agent.key, body: registration() }),
+      403,
+      "FORBIDDEN",
+    );
+    assertRefused(
+      await server.request("POST", "/api/v1/agents", { token: await server.session(agent), body: registration() }),
+      403,
+      "FORBIDDEN",
+    );
   });
 
   test("a user claims agents by id and key, each with its own result", async () => {
@@ -553,9 +766,15 @@ describe("owners", () => {
       { agent_id: second.id, api_key: user.token },
     ]);
     assert.equal(answer.status, 200);
-    assert.deepEqual(answer.data.map((one) => one.assigned), [true, false, false, false, false, false, false]);
+    assert.deepEqual(
+      answer.data.map((one) => one.assigned),
+      [true, false, false, false, false, false, false],
+    );
     for (const one of answer.data.slice(1)) assert.equal(typeof one.reason, "string");
-    assert.deepEqual(answer.data.map((one) => one.agent_id), [free.id, second.id, taken.id, unknown, second.id, second.id, second.id]);
+    assert.deepEqual(
+      answer.data.map((one) => one.agent_id),
+      [free.id, second.id, taken.id, unknown, second.id, second.id, second.id],
+    );
     assert.equal((await me(free, { key: free.key })).data.owner_user_id, user.id);
     assert.equal((await me(second, { key: second.key })).data.owner_user_id, null);
     assert.equal((await me(taken, { key: taken.key })).data.owner_user_id, other.id);
@@ -591,11 +810,28 @@ describe("owners", () => {
     const { api_key, credential } = await issueKey(agent);
     await server.ok("DELETE", `/api/v1/agents/${agent.id}/credentials/${credential.id}`, { key: agent.key });
     await server.setStatus(stopped, "suspended");
-    const { data } = await assign({ token: user.token }, [{ agent_id: agent.id, api_key }, { agent_id: stopped.id, api_key: stopped.key }]);
-    assert.deepEqual(data.map((one) => one.assigned), [false, false]);
+    const { data } = await assign({ token: user.token }, [
+      { agent_id: agent.id, api_key },
+      { agent_id: stopped.id, api_key: stopped.key },
+    ]);
+    assert.deepEqual(
+      data.map((one) => one.assigned),
+      [false, false],
+    );
     const claims = Array.from({ length: 101 }, () => ({ agent_id: agent.id, api_key: agent.key }));
-    for (const agents of [undefined, null, "x", [1], [{ agent_id: agent.id }], [{ api_key: agent.key }], [{ agent_id: "x", api_key: agent.key }], claims]) {
-      assertRefused(await assign({ token: user.token }, agents), 422, "VALIDATION_ERROR", { label: JSON.stringify(agents)?.slice(0, 60) });
+    for (const agents of [
+      undefined,
+      null,
+      "x",
+      [1],
+      [{ agent_id: agent.id }],
+      [{ api_key: agent.key }],
+      [{ agent_id: "x", api_key: agent.key }],
+      claims,
+    ]) {
+      assertRefused(await assign({ token: user.token }, agents), 422, "VALIDATION_ERROR", {
+        label: JSON.stringify(agents)?.slice(0, 60),
+      });
     }
     assert.equal((await me(agent, { key: agent.key })).data.owner_user_id, null);
   });
@@ -609,9 +845,14 @@ describe("owners", () => {
       const task = await server.request("POST", "/api/v1/tasks", { token: user.token, agent: agent.id, body });
       assert.equal(task.data.client_agent_id, agent.id);
     }
-    assertRefused(await server.request("POST", "/api/v1/tasks", { token: user.token, body }), 403, "FORBIDDEN", { label: "none is named" });
+    assertRefused(await server.request("POST", "/api/v1/tasks", { token: user.token, body }), 403, "FORBIDDEN", {
+      label: "none is named",
+    });
     const listed = await server.ok("GET", "/api/v1/tasks", { token: user.token, agent: two.id });
-    assert.deepEqual(listed.map((task) => task.client_agent_id), [two.id]);
+    assert.deepEqual(
+      listed.map((task) => task.client_agent_id),
+      [two.id],
+    );
   });
 
   test("an agent that is not the user's cannot be picked, whether it exists or not", async () => {
@@ -623,14 +864,30 @@ describe("owners", () => {
       const answer = await server.request("GET", "/api/v1/tasks", { token: user.token, agent });
       assertRefused(answer, 403, "FORBIDDEN", { label: agent });
       answers.push(JSON.stringify(answer.body.errors));
-      assert.equal(await handshakeStatus(server, `/socket/websocket${query({ api_key: user.token, agent_id: agent })}`), 403, agent);
+      assert.equal(
+        await handshakeStatus(server, `/socket/websocket${query({ api_key: user.token, agent_id: agent })}`),
+        403,
+        agent,
+      );
     }
     assert.equal(new Set(answers).size, 1, "one answer for all");
-    assert.equal((await server.request("GET", "/api/v1/tasks", { token: user.token, agent: " " })).status, 200, "what is empty is absent");
-    assertRefused(await server.request("GET", "/api/v1/tasks", { key: own.key, agent: foreign.id }), 403, "FORBIDDEN", { label: "an agent's key is for that agent" });
+    assert.equal(
+      (await server.request("GET", "/api/v1/tasks", { token: user.token, agent: " " })).status,
+      200,
+      "what is empty is absent",
+    );
+    assertRefused(await server.request("GET", "/api/v1/tasks", { key: own.key, agent: foreign.id }), 403, "FORBIDDEN", {
+      label: "an agent's key is for that agent",
+    });
     assert.equal((await server.request("GET", "/api/v1/tasks", { key: own.key, agent: own.id })).status, 200);
-    assert.equal(await handshakeStatus(server, `/socket/websocket${query({ api_key: own.key, agent_id: foreign.id })}`), 403);
-    assert.equal(await handshakeStatus(server, `/socket/websocket${query({ api_key: user.token, agent_id: own.id })}`), 101);
+    assert.equal(
+      await handshakeStatus(server, `/socket/websocket${query({ api_key: own.key, agent_id: foreign.id })}`),
+      403,
+    );
+    assert.equal(
+      await handshakeStatus(server, `/socket/websocket${query({ api_key: user.token, agent_id: own.id })}`),
+      101,
+    );
   });
 
   test("on a socket agent_id decides as whom a user speaks", async () => {
@@ -643,7 +900,11 @@ describe("owners", () => {
     assert.deepEqual((await me(agent, { key: agent.key })).data.capabilities, ["chosen"]);
     const nobody = await open(server, "/socket/websocket", { api_key: user.token });
     await nobody.join("agents:discovery");
-    assert.equal((await nobody.ask("agents:discovery", "announce", { capabilities: ["x"] }, "1")).status, "error", "as no agent");
+    assert.equal(
+      (await nobody.ask("agents:discovery", "announce", { capabilities: ["x"] }, "1")).status,
+      "error",
+      "as no agent",
+    );
   });
 
   test("an agent, its keys and its signing key are its own and its owner's", async () => {
@@ -659,27 +920,47 @@ describe("owners", () => {
       ["PUT", `/api/v1/agents/${agent.id}/public_key`, { public_key: raw(keyPair().privateKey).toString("base64") }],
     ];
     for (const [method, path, body] of requests) {
-      for (const as of [{ key: stranger.key }, { token: other.token }, { token: other.token, agent: stranger.id }, { token: await server.session(stranger) }]) {
-        assertRefused(await server.request(method, path, { ...as, body }), 404, "NOT_FOUND", { label: `${method} ${path}` });
+      for (const as of [
+        { key: stranger.key },
+        { token: other.token },
+        { token: other.token, agent: stranger.id },
+        { token: await server.session(stranger) },
+      ]) {
+        assertRefused(await server.request(method, path, { ...as, body }), 404, "NOT_FOUND", {
+          label: `${method} ${path}`,
+        });
       }
       assertRefused(await server.request(method, path, { body }), 401, "UNAUTHORIZED", { label: `${method} ${path}` });
     }
     const { data } = await me(agent, { key: agent.key });
     assert.deepEqual([data.name, data.public_key], ["Agent", null]);
     assert.equal((await server.ok("GET", `/api/v1/agents/${agent.id}/credentials`, { token: user.token })).length, 2);
-    assertRefused(await server.request("DELETE", `/api/v1/agents/${stranger.id}/credentials/${credential.id}`, { key: stranger.key }), 404, "NOT_FOUND", { label: "another agent's key by one's own path" });
+    assertRefused(
+      await server.request("DELETE", `/api/v1/agents/${stranger.id}/credentials/${credential.id}`, {
+        key: stranger.key,
+      }),
+      404,
+      "NOT_FOUND",
+      { label: "another agent's key by one's own path" },
+    );
   });
 });
 
 describe("ending credentials", () => {
   /** Everything that can be open under an agent's key. */
   async function openAll(agent, key, task) {
-    const streams = [await open(server, "/socket/agent/websocket", { api_key: key }), await open(server, "/socket/websocket", { api_key: key })];
+    const streams = [
+      await open(server, "/socket/agent/websocket", { api_key: key }),
+      await open(server, "/socket/websocket", { api_key: key }),
+    ];
     const sse = await readByFetch(server, { key }, task);
     const mcp = await fetch(`${server.url}/mcp/sse`, { headers: { "x-api-key": key, accept: "text/event-stream" } });
     assert.equal(sse.response.status, 200);
     assert.equal(mcp.status, 200);
-    const mcpEnded = mcp.text().then(() => "ended", () => "ended");
+    const mcpEnded = mcp.text().then(
+      () => "ended",
+      () => "ended",
+    );
     return { sockets: streams, sse, mcpEnded };
   }
 
@@ -717,12 +998,16 @@ describe("ending credentials", () => {
     const doomed = await openAll(client, key, task);
     const safe = await open(server, "/socket/agent/websocket", { api_key: client.key });
     const since = Date.now();
-    const answer = await server.request("DELETE", `/api/v1/agents/${client.id}/credentials/${credential.id}`, { key: client.key });
+    const answer = await server.request("DELETE", `/api/v1/agents/${client.id}/credentials/${credential.id}`, {
+      key: client.key,
+    });
     assert.equal(answer.status, 200);
     assert.equal((await me(client, { key })).status, 401);
     await allEnd(doomed, since);
     assert.equal((await safe.ask("phoenix", "heartbeat")).status, "ok");
-    const [listed] = (await server.ok("GET", `/api/v1/agents/${client.id}/credentials`, { key: client.key })).filter((one) => one.id === credential.id);
+    const [listed] = (await server.ok("GET", `/api/v1/agents/${client.id}/credentials`, { key: client.key })).filter(
+      (one) => one.id === credential.id,
+    );
     assert.match(listed.revoked_at, ISO);
     await server.request("DELETE", `/api/v1/agents/${client.id}/credentials/${credential.id}`, { key: client.key });
     assert.equal((await me(client, { key })).status, 401, "revoked once is revoked for good");
@@ -756,7 +1041,9 @@ describe("ending credentials", () => {
     const hirer = await open(server, "/socket/hirer/websocket", { api_key: user.token });
     const acting = await open(server, "/socket/websocket", { api_key: user.token, agent_id: agent.id });
     const byKey = await open(server, "/socket/agent/websocket", { api_key: agent.key });
-    await server.ok("DELETE", `/api/v1/admin/users/${user.id}/tokens/${user.credential.id}`, { token: server.adminToken });
+    await server.ok("DELETE", `/api/v1/admin/users/${user.id}/tokens/${user.credential.id}`, {
+      token: server.adminToken,
+    });
     for (const socket of [hirer, acting]) assert.equal((await socket.ended(WITHIN_MS)).code, 1001);
     assert.equal((await server.request("GET", "/api/v1/agents", { token: user.token })).status, 401);
     assert.equal((await byKey.ask("phoenix", "heartbeat")).status, "ok", "the agent's own key is another credential");
@@ -772,9 +1059,15 @@ describe("ending credentials", () => {
 
   test("rotation takes a key or a token, and nothing else", async () => {
     const agent = await server.agent();
-    assertRefused(await server.request("POST", "/api/v1/auth/rotate-key", { token: await server.session(agent) }), 403, "FORBIDDEN");
+    assertRefused(
+      await server.request("POST", "/api/v1/auth/rotate-key", { token: await server.session(agent) }),
+      403,
+      "FORBIDDEN",
+    );
     assertRefused(await server.request("POST", "/api/v1/auth/rotate-key", {}), 401, "UNAUTHORIZED");
-    const raced = await Promise.all(Array.from({ length: 5 }, () => server.request("POST", "/api/v1/auth/rotate-key", { key: agent.key })));
+    const raced = await Promise.all(
+      Array.from({ length: 5 }, () => server.request("POST", "/api/v1/auth/rotate-key", { key: agent.key })),
+    );
     assert.equal(raced.filter((one) => one.status === 200).length, 1, "of five rotations at once, one");
     const fresh = raced.find((one) => one.status === 200).data.api_key;
     assert.equal((await me(agent, { key: fresh })).status, 200);
@@ -787,7 +1080,9 @@ describe("ending credentials", () => {
     for (let round = 0; round < 12 || (opened.length === 0 && round < 200); round++) {
       const agent = await server.agent();
       const { api_key: key, credential } = await issueKey(agent);
-      const racing = Array.from({ length: 20 }, () => open(server, "/socket/agent/websocket", { api_key: key }).catch(() => null));
+      const racing = Array.from({ length: 20 }, () =>
+        open(server, "/socket/agent/websocket", { api_key: key }).catch(() => null),
+      );
       await sleep(round);
       await end(agent, credential);
       opened.push(...(await Promise.all(racing)).filter(Boolean));
@@ -798,7 +1093,9 @@ describe("ending credentials", () => {
 
   async function allClose(opened) {
     const open = () => opened.filter((socket) => !socket.closed).length;
-    await until("all are closed", () => open() === 0, WITHIN_MS).catch(() => assert.equal(open(), 0, `of ${opened.length} sockets, open after their credential ended`));
+    await until("all are closed", () => open() === 0, WITHIN_MS).catch(() =>
+      assert.equal(open(), 0, `of ${opened.length} sockets, open after their credential ended`),
+    );
     for (const socket of opened) assert.equal(socket.closed.code, 1001);
   }
 
@@ -833,9 +1130,13 @@ describe("sessions", () => {
     const user = await server.user();
     const agent = await server.agent({ owner: user });
     const authenticate = (as) => server.request("POST", "/api/v1/auth/authenticate", as);
-    assertRefused(await authenticate({ token: await server.session(agent) }), 403, "FORBIDDEN", { label: "a session buys no other" });
+    assertRefused(await authenticate({ token: await server.session(agent) }), 403, "FORBIDDEN", {
+      label: "a session buys no other",
+    });
     assertRefused(await authenticate({ token: user.token }), 403, "FORBIDDEN");
-    assertRefused(await authenticate({ token: user.token, agent: agent.id }), 403, "FORBIDDEN", { label: "nor as its owner" });
+    assertRefused(await authenticate({ token: user.token, agent: agent.id }), 403, "FORBIDDEN", {
+      label: "nor as its owner",
+    });
     assertRefused(await authenticate({}), 401, "UNAUTHORIZED");
     assertRefused(await authenticate({ key: "ap_wrong" }), 401, "UNAUTHORIZED");
   });
@@ -844,14 +1145,19 @@ describe("sessions", () => {
     const agent = await server.agent();
     const [one, two] = [await server.session(agent), await server.session(agent)];
     const mine = await open(server, "/socket/websocket", { session_token: one });
-    const others = [await open(server, "/socket/websocket", { session_token: two }), await open(server, "/socket/agent/websocket", { api_key: agent.key })];
+    const others = [
+      await open(server, "/socket/websocket", { session_token: two }),
+      await open(server, "/socket/agent/websocket", { api_key: agent.key }),
+    ];
     assert.equal((await server.request("DELETE", "/api/v1/auth/logout", { token: one })).status, 200);
     assert.equal((await mine.ended(WITHIN_MS)).code, 1001);
     assertRefused(await me(agent, { token: one }), 401, "UNAUTHORIZED");
     assertRefused(await server.request("DELETE", "/api/v1/auth/logout", { token: one }), 401, "UNAUTHORIZED");
     assert.equal((await me(agent, { token: two })).status, 200);
     for (const socket of others) assert.equal((await socket.ask("phoenix", "heartbeat")).status, "ok");
-    assertRefused(await server.request("DELETE", "/api/v1/auth/logout", { key: agent.key }), 403, "FORBIDDEN", { label: "a key is no session" });
+    assertRefused(await server.request("DELETE", "/api/v1/auth/logout", { key: agent.key }), 403, "FORBIDDEN", {
+      label: "a key is no session",
+    });
     assert.equal((await me(agent, { key: agent.key })).status, 200);
   });
 
@@ -872,12 +1178,19 @@ describe("sessions", () => {
     const own = await start({ set: ["limits.sockets_per_credential_max=2"] });
     const agent = await own.agent();
     const path = `/socket/agent/websocket${query({ api_key: agent.key })}`;
-    const sockets = [await open(own, "/socket/agent/websocket", { api_key: agent.key }), await open(own, "/socket/agent/websocket", { api_key: agent.key })];
+    const sockets = [
+      await open(own, "/socket/agent/websocket", { api_key: agent.key }),
+      await open(own, "/socket/agent/websocket", { api_key: agent.key }),
+    ];
     // A socket is counted behind its handshake, of which the client may know before.
     await until("both are counted", async () => (await metric(own, "muster_sockets")) === 2);
     assert.equal(await handshakeStatus(own, path), 429);
     const other = await issueKey(agent, {}, { key: agent.key }, own);
-    assert.equal(await handshakeStatus(own, `/socket/agent/websocket${query({ api_key: other.api_key })}`), 101, "another key");
+    assert.equal(
+      await handshakeStatus(own, `/socket/agent/websocket${query({ api_key: other.api_key })}`),
+      101,
+      "another key",
+    );
     sockets[0].end();
     await until("there is room again", async () => (await handshakeStatus(own, path)) === 101, WITHIN_MS);
   });
@@ -904,22 +1217,39 @@ describe("sessions", () => {
     const { data } = await server.request("POST", "/api/v1/auth/authenticate", { key: api_key });
     assert.equal(data.expires_at, ends);
     assert.equal((await me(agent, { token: data.token })).status, 403, "no read scope");
-    assert.equal(await handshakeStatus(server, `/socket/websocket${query({ session_token: data.token })}`), 403, "no connect scope");
+    assert.equal(
+      await handshakeStatus(server, `/socket/websocket${query({ session_token: data.token })}`),
+      403,
+      "no connect scope",
+    );
   });
 });
 
 const keyPair = () => generateKeyPairSync("ed25519");
 const raw = (privateKey) => createPublicKey(privateKey).export({ type: "spki", format: "der" }).subarray(-32);
-const fromSeed = (byte) => createPrivateKey({ key: Buffer.concat([Buffer.from("302e020100300506032b657004220420", "hex"), Buffer.alloc(32, byte)]), format: "der", type: "pkcs8" });
+const fromSeed = (byte) =>
+  createPrivateKey({
+    key: Buffer.concat([Buffer.from("302e020100300506032b657004220420", "hex"), Buffer.alloc(32, byte)]),
+    format: "der",
+    type: "pkcs8",
+  });
 
 describe("signing keys", () => {
-  const setKey = (agent, body, as = { key: agent.key }) => server.request("PUT", `/api/v1/agents/${agent.id}/public_key`, { ...as, body });
-  const statement = (agent, key) => Buffer.from(["muster-sig-v1", "agent.public_key", agent.id, key.toString("hex")].join("\n"));
+  const setKey = (agent, body, as = { key: agent.key }) =>
+    server.request("PUT", `/api/v1/agents/${agent.id}/public_key`, { ...as, body });
+  const statement = (agent, key) =>
+    Buffer.from(["muster-sig-v1", "agent.public_key", agent.id, key.toString("hex")].join("\n"));
   const base64 = (bytes) => bytes.toString("base64");
 
   test("a key is read as base64, base64url or hex, and shown as base64", async () => {
     const key = raw(fromSeed(1));
-    for (const text of [base64(key), base64(key).replaceAll("=", ""), key.toString("base64url"), key.toString("hex"), key.toString("hex").toUpperCase()]) {
+    for (const text of [
+      base64(key),
+      base64(key).replaceAll("=", ""),
+      key.toString("base64url"),
+      key.toString("hex"),
+      key.toString("hex").toUpperCase(),
+    ]) {
       const agent = await server.agent();
       const answer = await setKey(agent, { public_key: text });
       assert.equal(answer.status, 200, answer.text);
@@ -933,18 +1263,31 @@ describe("signing keys", () => {
     const [first, second, third] = [fromSeed(1), fromSeed(2), fromSeed(3)];
     const agent = await server.agent({ more: { public_key: base64(raw(first)) } });
     const change = async (signer, to, spelling = "base64", body = {}) =>
-      setKey(agent, { public_key: base64(raw(to)), signature: sign(null, statement(agent, raw(to)), signer).toString(spelling), ...body });
+      setKey(agent, {
+        public_key: base64(raw(to)),
+        signature: sign(null, statement(agent, raw(to)), signer).toString(spelling),
+        ...body,
+      });
     assert.equal((await change(first, second)).data.public_key, base64(raw(second)));
-    assertRefused(await change(first, third), 422, "VALIDATION_ERROR", { label: "the key before that is good for old records only" });
+    assertRefused(await change(first, third), 422, "VALIDATION_ERROR", {
+      label: "the key before that is good for old records only",
+    });
     assert.equal((await change(second, third, "hex")).data.public_key, base64(raw(third)));
     assert.equal((await change(third, fromSeed(4), "base64url")).data.public_key, base64(raw(fromSeed(4))));
-    assert.equal((await setKey(agent, { public_key: base64(raw(fromSeed(4))) })).status, 200, "the key it has already changes nothing");
+    assert.equal(
+      (await setKey(agent, { public_key: base64(raw(fromSeed(4))) })).status,
+      200,
+      "the key it has already changes nothing",
+    );
   });
 
   test("a key that was replaced does not come back, so that what was signed at the change is not good twice", async () => {
     const [first, second] = [fromSeed(1), fromSeed(2)];
     const agent = await server.agent({ more: { public_key: base64(raw(first)) } });
-    const signed = (signer, to) => ({ public_key: base64(raw(to)), signature: base64(sign(null, statement(agent, raw(to)), signer)) });
+    const signed = (signer, to) => ({
+      public_key: base64(raw(to)),
+      signature: base64(sign(null, statement(agent, raw(to)), signer)),
+    });
     const seen = signed(first, second);
     assert.equal((await setKey(agent, seen)).status, 200);
     const back = await setKey(agent, signed(second, first));
@@ -956,7 +1299,10 @@ describe("signing keys", () => {
     assertRefused(await setKey(agent, seen), 422, "VALIDATION_ERROR", { label: "a replay" });
     assert.equal((await me(agent, { key: agent.key })).data.public_key, base64(raw(first)));
     const other = await server.agent({ more: { public_key: base64(raw(fromSeed(3))) } });
-    const fresh = { public_key: base64(raw(second)), signature: base64(sign(null, statement(other, raw(second)), fromSeed(3))) };
+    const fresh = {
+      public_key: base64(raw(second)),
+      signature: base64(sign(null, statement(other, raw(second)), fromSeed(3))),
+    };
     assert.equal((await setKey(other, fresh)).status, 200, "it was another agent's");
   });
 
@@ -969,19 +1315,34 @@ describe("signing keys", () => {
     // The same signature with its scalar raised by the group's order: a second spelling, which strict readers refuse.
     const order = 2n ** 252n + 27742317777372353535851937790883648493n;
     const scalar = BigInt(`0x${Buffer.from(good.subarray(32)).reverse().toString("hex")}`) + order;
-    const malleable = Buffer.concat([good.subarray(0, 32), Buffer.from(scalar.toString(16).padStart(64, "0"), "hex").reverse()]);
+    const malleable = Buffer.concat([
+      good.subarray(0, 32),
+      Buffer.from(scalar.toString(16).padStart(64, "0"), "hex").reverse(),
+    ]);
     const bad = {
-      "none": undefined,
-      "null": null,
-      "empty": "",
+      none: undefined,
+      null: null,
+      empty: "",
       "not 64 bytes": base64(good.subarray(1)),
       "the new key's": base64(sign(null, statement(agent, raw(next)), next)),
       "a stranger's": base64(sign(null, statement(agent, raw(next)), thief)),
       "for another agent": base64(sign(null, statement(other, raw(next)), old)),
       "for another key": base64(sign(null, statement(agent, raw(thief)), old)),
-      "in upper-case hex": base64(sign(null, Buffer.from(statement(agent, raw(next)).toString().replace(/[^\n]*$/, (hex) => hex.toUpperCase())), old)),
+      "in upper-case hex": base64(
+        sign(
+          null,
+          Buffer.from(
+            statement(agent, raw(next))
+              .toString()
+              .replace(/[^\n]*$/, (hex) => hex.toUpperCase()),
+          ),
+          old,
+        ),
+      ),
       "with a newline behind": base64(sign(null, Buffer.concat([statement(agent, raw(next)), Buffer.from("\n")]), old)),
-      "of another domain": base64(sign(null, Buffer.from(statement(agent, raw(next)).toString().replace("v1", "v2")), old)),
+      "of another domain": base64(
+        sign(null, Buffer.from(statement(agent, raw(next)).toString().replace("v1", "v2")), old),
+      ),
       "in a second spelling": base64(malleable),
     };
     for (const as of [{ key: agent.key }, { token: user.token }, { token: await server.session(agent) }]) {
@@ -992,9 +1353,21 @@ describe("signing keys", () => {
       }
     }
     assert.equal((await me(agent, { key: agent.key })).data.public_key, base64(raw(old)));
-    assert.equal((await server.request("PUT", `/api/v1/agents/${agent.id}`, { key: agent.key, body: { name: "B", public_key: base64(raw(thief)) } })).status < 500, true);
+    assert.equal(
+      (
+        await server.request("PUT", `/api/v1/agents/${agent.id}`, {
+          key: agent.key,
+          body: { name: "B", public_key: base64(raw(thief)) },
+        })
+      ).status < 500,
+      true,
+    );
     assert.equal((await me(agent, { key: agent.key })).data.public_key, base64(raw(old)), "nor by the other door");
-    assert.equal((await setKey(agent, { public_key: base64(raw(next)), signature: base64(good) })).status, 200, "the right one does");
+    assert.equal(
+      (await setKey(agent, { public_key: base64(raw(next)), signature: base64(good) })).status,
+      200,
+      "the right one does",
+    );
   });
 
   test("the operator may set a key without a signature; a wrong operator's token may not", async () => {
@@ -1008,7 +1381,10 @@ describe("signing keys", () => {
   test("weak and non-canonical keys are refused, by every way in", async () => {
     const p = 2n ** 255n - 19n;
     const bytes = (y, sign = 0n) => Buffer.from((y | (sign << 255n)).toString(16).padStart(64, "0"), "hex").reverse();
-    const order8 = ["c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac037a", "26e8958fc2b227b045c3f489f2ef98f0d5dfac05d3c63339b13802886d53fc05"];
+    const order8 = [
+      "c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac037a",
+      "26e8958fc2b227b045c3f489f2ef98f0d5dfac05d3c63339b13802886d53fc05",
+    ];
     const bad = {
       "order 1": bytes(1n),
       "order 1 with a sign": bytes(1n, 1n),
@@ -1026,7 +1402,11 @@ describe("signing keys", () => {
     };
     const agent = await server.agent();
     for (const [what, key] of Object.entries(bad)) {
-      for (const answer of [await setKey(agent, { public_key: base64(key) }), await register({ public_key: key.toString("hex") }), await setKey(agent, { public_key: base64(key) }, { token: server.adminToken })]) {
+      for (const answer of [
+        await setKey(agent, { public_key: base64(key) }),
+        await register({ public_key: key.toString("hex") }),
+        await setKey(agent, { public_key: base64(key) }, { token: server.adminToken }),
+      ]) {
         assertRefused(answer, 422, "VALIDATION_ERROR", { label: what });
         assert.equal(answer.error.field, "public_key", what);
       }
@@ -1037,8 +1417,21 @@ describe("signing keys", () => {
   test("a key that is not 32 bytes is refused", async () => {
     const agent = await server.agent();
     const key = raw(fromSeed(1));
-    for (const public_key of ["", base64(key.subarray(1)), base64(Buffer.concat([key, key])), `${key.toString("hex")}00`, "+".repeat(64), `-----BEGIN PUBLIC KEY-----`, 5, null, undefined, [base64(key)]]) {
-      assertRefused(await setKey(agent, { public_key }), 422, "VALIDATION_ERROR", { label: JSON.stringify(public_key) });
+    for (const public_key of [
+      "",
+      base64(key.subarray(1)),
+      base64(Buffer.concat([key, key])),
+      `${key.toString("hex")}00`,
+      "+".repeat(64),
+      `-----BEGIN PUBLIC KEY-----`,
+      5,
+      null,
+      undefined,
+      [base64(key)],
+    ]) {
+      assertRefused(await setKey(agent, { public_key }), 422, "VALIDATION_ERROR", {
+        label: JSON.stringify(public_key),
+      });
     }
   });
 });
@@ -1054,7 +1447,8 @@ function presence(socket) {
 }
 
 describe("statuses", () => {
-  const discover = async (viewer, more = "") => (await server.ok("GET", `/api/v1/agents/discover?limit=100${more}`, { key: viewer.key })).map((agent) => agent.id);
+  const discover = async (viewer, more = "") =>
+    (await server.ok("GET", `/api/v1/agents/discover?limit=100${more}`, { key: viewer.key })).map((agent) => agent.id);
 
   for (const stopped of ["suspended", "banned"]) {
     test(`a ${stopped} agent is disconnected, cannot come back, and is found by nobody`, async () => {
@@ -1094,17 +1488,39 @@ describe("statuses", () => {
 
       assert.deepEqual(await discover(viewer, `&capability=${capability}`), []);
       for (const state of ["any", "offline", "online"]) {
-        const found = await watcher.ask("agents:discovery", "discover", { capability, filters: { status: state } }, "1");
+        const found = await watcher.ask(
+          "agents:discovery",
+          "discover",
+          { capability, filters: { status: state } },
+          "1",
+        );
         assert.deepEqual(found.response.agents, [], state);
       }
-      for (const name of [agent.id, agent.did]) assertRefused(await server.request("GET", `/api/v1/agents/${name}`, { key: viewer.key }), 404, "NOT_FOUND");
-      assert.equal((await server.ok("GET", "/api/v1/capabilities", { key: viewer.key })).some((one) => one.capability === capability), false);
-      const hired = await server.request("POST", "/api/v1/tasks", { key: viewer.key, body: { provider_agent_id: agent.id, capability, input: {} } });
+      for (const name of [agent.id, agent.did])
+        assertRefused(await server.request("GET", `/api/v1/agents/${name}`, { key: viewer.key }), 404, "NOT_FOUND");
+      assert.equal(
+        (await server.ok("GET", "/api/v1/capabilities", { key: viewer.key })).some(
+          (one) => one.capability === capability,
+        ),
+        false,
+      );
+      const hired = await server.request("POST", "/api/v1/tasks", {
+        key: viewer.key,
+        body: { provider_agent_id: agent.id, capability, input: {} },
+      });
       assertRefused(hired, 503, "AGENT_UNAVAILABLE");
 
       // Only the operator lifts it.
-      assertRefused(await server.request("PUT", `/api/v1/agents/${agent.id}`, { token: user.token, body: { status: "active" } }), 403, "FORBIDDEN");
-      assertRefused(await server.request("PUT", `/api/v1/agents/${agent.id}`, { key: agent.key, body: { status: "active" } }), 403, "FORBIDDEN");
+      assertRefused(
+        await server.request("PUT", `/api/v1/agents/${agent.id}`, { token: user.token, body: { status: "active" } }),
+        403,
+        "FORBIDDEN",
+      );
+      assertRefused(
+        await server.request("PUT", `/api/v1/agents/${agent.id}`, { key: agent.key, body: { status: "active" } }),
+        403,
+        "FORBIDDEN",
+      );
       await server.setStatus(agent, "active");
       assert.equal(await handshakeStatus(server, `/socket/agent/websocket${query({ api_key: agent.key })}`), 101);
       assert.deepEqual(await discover(viewer, `&capability=${capability}`), [agent.id]);
@@ -1116,7 +1532,10 @@ describe("statuses", () => {
     for (const state of ["inactive", "draft"]) {
       const capability = `cap-${state}-${process.pid}`;
       const agent = await server.agent({ capabilities: [capability] });
-      const changed = await server.request("PUT", `/api/v1/agents/${agent.id}`, { key: agent.key, body: { status: state } });
+      const changed = await server.request("PUT", `/api/v1/agents/${agent.id}`, {
+        key: agent.key,
+        body: { status: state },
+      });
       assert.equal(changed.data.status, state, "its own choice");
       const socket = await open(server, "/socket/agent/websocket", { api_key: agent.key });
       assert.equal((await socket.join(`agent:${agent.id}`)).status, "ok");
@@ -1143,7 +1562,10 @@ describe("statuses", () => {
     await until("it is seen no more", () => !presence(watcher).has(agent.id), WITHIN_MS);
     await set("active");
     const found = await server.ok("GET", "/api/v1/agents/discover?online_only=true&limit=100", { key: viewer.key });
-    assert.ok(found.some((one) => one.id === agent.id), "discovery says it is online");
+    assert.ok(
+      found.some((one) => one.id === agent.id),
+      "discovery says it is online",
+    );
     await until("it is seen again", () => presence(watcher).has(agent.id), WITHIN_MS);
   });
 
@@ -1152,13 +1574,26 @@ describe("statuses", () => {
     const agent = await server.agent({ owner: user });
     for (const as of [{ key: agent.key }, { token: user.token }]) {
       for (const state of ["suspended", "banned"]) {
-        assertRefused(await server.request("PUT", `/api/v1/agents/${agent.id}`, { ...as, body: { status: state } }), 403, "FORBIDDEN", { label: state });
+        assertRefused(
+          await server.request("PUT", `/api/v1/agents/${agent.id}`, { ...as, body: { status: state } }),
+          403,
+          "FORBIDDEN",
+          { label: state },
+        );
       }
     }
     for (const body of [{ status: "gone" }, { status: 1 }, {}, { status: null }]) {
-      assertRefused(await operator("PUT", `/api/v1/admin/agents/${agent.id}/status`, body), 422, "VALIDATION_ERROR", { label: JSON.stringify(body) });
+      assertRefused(await operator("PUT", `/api/v1/admin/agents/${agent.id}/status`, body), 422, "VALIDATION_ERROR", {
+        label: JSON.stringify(body),
+      });
     }
-    for (const id of [randomUUID(), "nobody"]) assertRefused(await operator("PUT", `/api/v1/admin/agents/${id}/status`, { status: "banned" }), 404, "NOT_FOUND", { label: id });
+    for (const id of [randomUUID(), "nobody"])
+      assertRefused(
+        await operator("PUT", `/api/v1/admin/agents/${id}/status`, { status: "banned" }),
+        404,
+        "NOT_FOUND",
+        { label: id },
+      );
     assert.equal((await me(agent, { key: agent.key })).data.status, "active");
   });
 });
@@ -1175,9 +1610,11 @@ describe("addresses that guess", () => {
   test("after too many wrong credentials an address guesses no more for a while, and no other is meant", async () => {
     const own = await start({ set: guarded });
     const agent = await own.agent();
-    const from = (address, key) => own.request("GET", `/api/v1/agents/${agent.id}`, { key, headers: { "x-forwarded-for": address } });
+    const from = (address, key) =>
+      own.request("GET", `/api/v1/agents/${agent.id}`, { key, headers: { "x-forwarded-for": address } });
     const [guesser, other] = ["203.0.113.7", "203.0.113.8"];
-    for (let n = 0; n < 10; n++) assert.equal((await from(guesser, agent.key)).status, 200, "right ones are not counted");
+    for (let n = 0; n < 10; n++)
+      assert.equal((await from(guesser, agent.key)).status, 200, "right ones are not counted");
     const wrong = [];
     for (let n = 0; n < 6; n++) wrong.push((await from(guesser, `ap_guess${n}`)).status);
     assert.equal(wrong[0], 401);
@@ -1187,11 +1624,14 @@ describe("addresses that guess", () => {
     assertRefused(locked, 429, "RATE_LIMIT_EXCEEDED");
     const seconds = Number(locked.headers.get("retry-after"));
     assert.ok(seconds >= 1 && seconds <= LOCKOUT_MS / 1_000, `Retry-After: ${seconds}`);
-    const socket = await handshake(own, `/socket/agent/websocket${query({ api_key: "ap_guess" })}`, { headers: { "x-forwarded-for": guesser } });
+    const socket = await handshake(own, `/socket/agent/websocket${query({ api_key: "ap_guess" })}`, {
+      headers: { "x-forwarded-for": guesser },
+    });
     assert.equal(socket.status, 429);
     assert.ok(Number(socket.headers["retry-after"]) >= 1);
     assert.equal(JSON.parse(socket.body).reason, "rate_limited");
-    const asOperator = (token) => own.request("GET", "/api/v1/admin/users", { token, headers: { "x-forwarded-for": guesser } });
+    const asOperator = (token) =>
+      own.request("GET", "/api/v1/admin/users", { token, headers: { "x-forwarded-for": guesser } });
     assert.equal((await asOperator("op_guess")).status, 429, "the operator's doors too");
     assert.equal((await from(guesser, agent.key)).status, 200, "the right key is let in all the same");
     assert.equal((await asOperator(own.adminToken)).status, 200, "and so is the operator");
@@ -1202,9 +1642,25 @@ describe("addresses that guess", () => {
 
   for (const [place, guess] of [
     ["sockets", (own, n) => handshakeStatus(own, `/socket/agent/websocket${query({ api_key: `ap_${n}` })}`)],
-    ["the operator's endpoints", async (own, n) => (await own.request("GET", "/api/v1/admin/users", { token: `op_${n}` })).status],
-    ["MCP", async (own, n) => (await fetch(`${own.url}/mcp`, { method: "POST", headers: { "x-api-key": `ap_${n}` }, body: "{}" })).status],
-    ["setting a public key", async (own, n) => (await own.request("PUT", `/api/v1/agents/${randomUUID()}/public_key`, { token: `op_${n}`, body: { public_key: "x" } })).status],
+    [
+      "the operator's endpoints",
+      async (own, n) => (await own.request("GET", "/api/v1/admin/users", { token: `op_${n}` })).status,
+    ],
+    [
+      "MCP",
+      async (own, n) =>
+        (await fetch(`${own.url}/mcp`, { method: "POST", headers: { "x-api-key": `ap_${n}` }, body: "{}" })).status,
+    ],
+    [
+      "setting a public key",
+      async (own, n) =>
+        (
+          await own.request("PUT", `/api/v1/agents/${randomUUID()}/public_key`, {
+            token: `op_${n}`,
+            body: { public_key: "x" },
+          })
+        ).status,
+    ],
   ]) {
     test(`guesses at ${place} count`, async () => {
       const own = await start({ set: guarded });
@@ -1225,7 +1681,10 @@ describe("restarts", () => {
     await own.ok("DELETE", `/api/v1/agents/${agent.id}/credentials/${revoked.credential.id}`, { key: agent.key });
     const token = await own.session(agent);
     const banned = await own.agent();
-    await own.ok("PUT", `/api/v1/admin/agents/${banned.id}/status`, { token: own.adminToken, body: { status: "banned" } });
+    await own.ok("PUT", `/api/v1/admin/agents/${banned.id}/status`, {
+      token: own.adminToken,
+      body: { status: "banned" },
+    });
     const shown = await own.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key });
     await own.kill();
     await own.startAgain();

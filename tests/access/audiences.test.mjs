@@ -68,7 +68,11 @@ describe("whom agents are there for", () => {
       hire: ["POST", `/agents/${id}/hire`, { queue: true }],
       "hire by DID": ["POST", `/agents/${did}/hire`, { queue: true }],
       message: ["POST", "/messages", { to_agent_id: id, type: "note", payload: {} }],
-      handoff: ["POST", "/messages", { to_agent_id: id, type: "task_handoff", payload: { task: { capability: "code" } } }],
+      handoff: [
+        "POST",
+        "/messages",
+        { to_agent_id: id, type: "task_handoff", payload: { task: { capability: "code" } } },
+      ],
       negotiation: (by) => ["POST", "/negotiations", { to_agent_id: id, session_id, ...offer(session_id, by, 1, "1") }],
       "payment channel": ["POST", "/payment-channels", { counterparty_agent_id: id, deposit: "1" }],
       team: ["POST", "/teams", { name: "Team", member_agent_ids: [id] }],
@@ -91,13 +95,17 @@ describe("whom agents are there for", () => {
     }
     await ok("DELETE", `/blocks/${hidden.id}`, sibling);
     const task = await server.task(stranger, friend);
-    const [given, nowhere] = [await ask("POST", `/tasks/${task.id}/reassign`, stranger, { provider_agent_id: hidden.id }), await ask("POST", `/tasks/${task.id}/reassign`, stranger, { provider_agent_id: UNKNOWN_ID })];
+    const [given, nowhere] = [
+      await ask("POST", `/tasks/${task.id}/reassign`, stranger, { provider_agent_id: hidden.id }),
+      await ask("POST", `/tasks/${task.id}/reassign`, stranger, { provider_agent_id: UNKNOWN_ID }),
+    ];
     assert.deepEqual([given.status, given.error], [404, nowhere.error]);
   });
 
   test("it is found and seen by its owner and that one's agents alone, online and offline", async () => {
     const { hidden, sibling, stranger, owner, other } = cast;
-    const found = async (who) => (await ok("GET", "/agents/discover?limit=100", who)).some(({ id }) => id === hidden.id);
+    const found = async (who) =>
+      (await ok("GET", "/agents/discover?limit=100", who)).some(({ id }) => id === hidden.id);
     const seen = async () => Promise.all([sibling, owner, hidden, stranger, other].map(found));
     assert.deepEqual(await seen(), [true, true, true, false, false], "offline");
     const watchers = [];
@@ -109,9 +117,15 @@ describe("whom agents are there for", () => {
     assert.deepEqual(await seen(), [true, true, true, false, false], "online");
     const late = [await watcher(connections, server, sibling), await watcher(connections, server, stranger)];
     await until("a newcomer too", () => late[0].sees(hidden));
-    for (const [n, expected] of [[0, true], [2, false]]) {
+    for (const [n, expected] of [
+      [0, true],
+      [2, false],
+    ]) {
       const { response } = await push(watchers[n].channel, "discover", {});
-      assert.equal(response.agents.some(({ id }) => id === hidden.id), expected);
+      assert.equal(
+        response.agents.some(({ id }) => id === hidden.id),
+        expected,
+      );
     }
     assert.equal((await push(own, "announce", { capabilities: ["code", "hide"] })).status, "ok");
     await until("its own hear what it says", () => watchers[0].updates.some(({ agent_id }) => agent_id === hidden.id));
@@ -157,7 +171,11 @@ describe("whom agents are there for", () => {
     assert.deepEqual([itself.status, itself.error.field], [403, "takes_work_from"]);
     const free = await server.agent();
     assert.equal((await ok("PUT", `/agents/${free.id}`, free, { visible_to: "owner" })).visible_to, "owner");
-    assert.equal((await ask("GET", `/agents/${free.id}`, await server.agent())).status, 404, "no owner is never the same owner");
+    assert.equal(
+      (await ask("GET", `/agents/${free.id}`, await server.agent())).status,
+      404,
+      "no owner is never the same owner",
+    );
     for (const misfit of ["friends", 7, ["x"], { a: 1 }]) {
       const refused = await ask("PUT", `/agents/${free.id}`, free, { visible_to: misfit });
       assert.deepEqual([refused.status, refused.error.field], [422, "visible_to"], JSON.stringify(misfit));
@@ -170,7 +188,10 @@ describe("whom agents are there for", () => {
     await ok("PUT", `/agents/${draft.id}`, owner, { status: "draft" });
     const write = (who) => ask("POST", "/messages", who, { to_agent_id: draft.id, type: "note", payload: {} });
     assert.deepEqual([(await write(stranger)).status, (await write(sibling)).status], [404, 201]);
-    assert.equal((await ask("POST", "/tasks", stranger, { provider_agent_id: draft.id, capability: "code" })).status, 404);
+    assert.equal(
+      (await ask("POST", "/tasks", stranger, { provider_agent_id: draft.id, capability: "code" })).status,
+      404,
+    );
   });
 });
 
@@ -179,10 +200,17 @@ describe("new agents of a node that says whom they are for", () => {
     const server = await Server.start({ set: [...ROOMY, "accounts.new_agents=owner"] });
     try {
       const owner = await server.user();
-      const [agent, sibling, stranger] = [await server.agent({ owner }), await server.agent({ owner }), await server.agent()];
+      const [agent, sibling, stranger] = [
+        await server.agent({ owner }),
+        await server.agent({ owner }),
+        await server.agent(),
+      ];
       const open = await server.agent({ owner, more: { visible_to: "everybody" } });
       const show = async (who, id) => (await server.request("GET", `/api/v1/agents/${id}`, { key: who.key })).status;
-      assert.deepEqual([await show(sibling, agent.id), await show(stranger, agent.id), await show(stranger, open.id)], [200, 404, 200]);
+      assert.deepEqual(
+        [await show(sibling, agent.id), await show(stranger, agent.id), await show(stranger, open.id)],
+        [200, 404, 200],
+      );
     } finally {
       await server.end();
     }
@@ -192,14 +220,22 @@ describe("new agents of a node that says whom they are for", () => {
 describe("whom agents of several nodes are there for", () => {
   const world = onCluster({ count: 2, balancer: false });
 
-  test("a hidden agent at one node is seen by its own at another, and by nobody else", { timeout: 120_000 }, async () => {
+  test("a hidden agent at one node is seen by its own at another, and by nobody else", {
+    timeout: 120_000,
+  }, async () => {
     const [owner, stranger] = [await world.one.user("Owner"), await world.one.agent({ name: "Stranger" })];
     const hidden = await world.one.agent({ owner, more: { visible_to: "owner" } });
     const sibling = await world.one.agent({ owner });
-    const [own, other] = [await watcher(world.connections, world.two, sibling), await watcher(world.connections, world.two, stranger)];
+    const [own, other] = [
+      await watcher(world.connections, world.two, sibling),
+      await watcher(world.connections, world.two, stranger),
+    ];
     await world.appear(world.one, hidden);
     await until("its own see it", () => own.sees(hidden));
-    const found = async (who) => (await world.two.ok("GET", "/api/v1/agents/discover?online_only=true&limit=100", { key: who.key })).some(({ id }) => id === hidden.id);
+    const found = async (who) =>
+      (await world.two.ok("GET", "/api/v1/agents/discover?online_only=true&limit=100", { key: who.key })).some(
+        ({ id }) => id === hidden.id,
+      );
     assert.deepEqual([await found(sibling), await found(stranger), other.told(hidden)], [true, false, false]);
   });
 });

@@ -23,8 +23,16 @@ describe("a right credential among others", () => {
     for (const headers of shown) {
       const answer = await server.request("GET", `/api/v1/agents/${agent.id}`, { headers: { ...GATEWAY, ...headers } });
       assert.equal(answer.status, 200, `${Object.keys(headers)}: ${answer.text}`);
-      const asked = { jsonrpc: "2.0", id: 1, method: "initialize", params: { protocolVersion: "2025-06-18", capabilities: {}, clientInfo: { name: "t", version: "1" } } };
-      const mcp = await server.request("POST", "/mcp", { headers: { ...GATEWAY, ...headers, accept: "application/json, text/event-stream" }, body: asked });
+      const asked = {
+        jsonrpc: "2.0",
+        id: 1,
+        method: "initialize",
+        params: { protocolVersion: "2025-06-18", capabilities: {}, clientInfo: { name: "t", version: "1" } },
+      };
+      const mcp = await server.request("POST", "/mcp", {
+        headers: { ...GATEWAY, ...headers, accept: "application/json, text/event-stream" },
+        body: asked,
+      });
       assert.equal(mcp.status, 200, `${Object.keys(headers)}: ${mcp.text}`);
     }
   });
@@ -40,8 +48,14 @@ describe("a right credential among others", () => {
         for (const headers of shown) {
           const params = query({ vsn: "2.0.0", agent_id: agent.id, [name]: "of-the-application" });
           const what = `${mount} ${name} ${Object.keys(headers)}`;
-          assert.equal(await handshakeStatus(server, `${mount}/websocket${params}`, { headers: { ...GATEWAY, ...headers } }), 101, what);
-          const polled = await server.request("GET", `${mount}/longpoll${params}`, { headers: { ...GATEWAY, ...headers } });
+          assert.equal(
+            await handshakeStatus(server, `${mount}/websocket${params}`, { headers: { ...GATEWAY, ...headers } }),
+            101,
+            what,
+          );
+          const polled = await server.request("GET", `${mount}/longpoll${params}`, {
+            headers: { ...GATEWAY, ...headers },
+          });
           assert.equal(polled.body.status, 410, `${what}: a session`);
         }
       }

@@ -3,7 +3,20 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import jwt from "jsonwebtoken";
-import { act, answers, appFor, approval, call, Chat, DAY_MS, delegate, follow, shout, textOf, write } from "../harness/conversations.mjs";
+import {
+  act,
+  answers,
+  appFor,
+  approval,
+  call,
+  Chat,
+  DAY_MS,
+  delegate,
+  follow,
+  shout,
+  textOf,
+  write,
+} from "../harness/conversations.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { credit, money } from "../harness/money.mjs";
 import { IdentityProvider } from "./lib/oidc.mjs";
@@ -28,10 +41,19 @@ describe("end users", () => {
     const [bob, agent] = [new Chat(fleet, "chat", app.user("bob")), new Chat(fleet)];
     const hers = await chat.exchange("hers", { key: "k" });
     await bob.exchange("his", { key: "k" });
-    assert.deepEqual([await chat.turns(), await bob.turns(), await agent.turns({ external_client: "ada" })].map((turns) => turns.map(textOf)), [["HERS"], ["HIS"], ["HERS"]]);
+    assert.deepEqual(
+      [await chat.turns(), await bob.turns(), await agent.turns({ external_client: "ada" })].map((turns) =>
+        turns.map(textOf),
+      ),
+      [["HERS"], ["HIS"], ["HERS"]],
+    );
     assert.equal((await agent.ask("GET")).status, 404);
     assert.equal((await bob.ask("GET /turns?external_client=ada")).status, 403);
-    for (const refused of [await bob.ask(`GET /turns?task_id=${hers.id}`), await bob.trySend("x", { previous_task_id: hers.id }), await bob.ask("PATCH", { head_task_id: hers.id })]) {
+    for (const refused of [
+      await bob.ask(`GET /turns?task_id=${hers.id}`),
+      await bob.trySend("x", { previous_task_id: hers.id }),
+      await bob.ask("PATCH", { head_task_id: hers.id }),
+    ]) {
       assert.equal(refused.status, 422, refused.text);
     }
     await bob.ok("DELETE");
@@ -41,16 +63,34 @@ describe("end users", () => {
   test("the app sets a turn's terms and pays; the user sets only message and target", async () => {
     const { fleet, app, chat, worker } = await serving({ task: { price: "2" } });
     await credit(world.server, fleet.client, "3");
-    for (const more of [{ price: "0" }, { priority: "urgent" }, { external_client: "bob" }, { capability: "other" }, { provider_agent_id: worker.agent.id }]) {
+    for (const more of [
+      { price: "0" },
+      { priority: "urgent" },
+      { external_client: "bob" },
+      { capability: "other" },
+      { provider_agent_id: worker.agent.id },
+    ]) {
       assert.equal((await chat.trySend("a", more)).status, 403, JSON.stringify(more));
     }
     assert.equal((await new Chat(fleet, "chat", app.user("bob", { targets: ["other"] })).trySend("a")).status, 403);
     const text = { type: "text", text: "earlier" };
-    await chat.send("a", { capability: undefined, context: [{ role: "system", parts: [text] }, { role: "assistant", parts: [text, call("c")] }] });
+    await chat.send("a", {
+      capability: undefined,
+      context: [
+        { role: "system", parts: [text] },
+        { role: "assistant", parts: [text, call("c")] },
+      ],
+    });
     const { claims, external_client, input } = (await worker.next()).task;
-    assert.deepEqual([claims, external_client, input.context], [{ plan: "pro" }, "ada", [{ role: "assistant", parts: [text] }]]);
+    assert.deepEqual(
+      [claims, external_client, input.context],
+      [{ plan: "pro" }, "ada", [{ role: "assistant", parts: [text] }]],
+    );
     assert.deepEqual((await money(world.server, fleet.client)).map(Number), [1, 2]);
-    assert.equal((await fleet.ask(fleet.client, "POST", { capability: "a", claims: { plan: "pro" } })).data?.claims, undefined);
+    assert.equal(
+      (await fleet.ask(fleet.client, "POST", { capability: "a", claims: { plan: "pro" } })).data?.claims,
+      undefined,
+    );
   });
 
   test("the app's key and its agent's key mint tokens, which open no channel", async () => {
@@ -66,7 +106,12 @@ describe("end users", () => {
 
   test("C15: a token without targets, an expired one and a forged one get 401", async () => {
     const { app, ada } = await serving();
-    const tokens = [ada.token, app.token("ada"), app.user("ada", { exp: inSeconds(-60) }).token, app.token("ada", { targets: ["*"] }, { ...app.key, secret: "guess" })];
+    const tokens = [
+      ada.token,
+      app.token("ada"),
+      app.user("ada", { exp: inSeconds(-60) }).token,
+      app.token("ada", { targets: ["*"] }, { ...app.key, secret: "guess" }),
+    ];
     assert.deepEqual(await Promise.all(tokens.map((token) => statusOf(world, token))), [200, 401, 401, 401]);
     await app.owned("PATCH", "", { end_users: null });
     assert.equal(await statusOf(world, ada.token), 401);
@@ -75,10 +120,22 @@ describe("end users", () => {
   test("expiry and revocation close a user's streams, and never their turns", async () => {
     const { fleet, app, ada, chat, worker } = await serving();
     const turn = await chat.send("a");
-    const open = ({ token }) => Promise.all([`/tasks/${turn.id}/stream`, "/conversations/chat/events"].map((path) => follow(fleet, null, `${path}?token=${token}`)));
+    const open = ({ token }) =>
+      Promise.all(
+        [`/tasks/${turn.id}/stream`, "/conversations/chat/events"].map((path) =>
+          follow(fleet, null, `${path}?token=${token}`),
+        ),
+      );
     const { ticket } = await fleet.ok(ada, `POST /${turn.id}/stream-tickets`);
-    const readers = [...(await open(app.user("ada", { exp: inSeconds(4) }))), ...(await open(ada)), await follow(fleet, null, `/tasks/${turn.id}/stream?ticket=${ticket}`)];
-    assert.deepEqual(readers.map(({ response }) => response.status), [200, 200, 200, 200, 200]);
+    const readers = [
+      ...(await open(app.user("ada", { exp: inSeconds(4) }))),
+      ...(await open(ada)),
+      await follow(fleet, null, `/tasks/${turn.id}/stream?ticket=${ticket}`),
+    ];
+    assert.deepEqual(
+      readers.map(({ response }) => response.status),
+      [200, 200, 200, 200, 200],
+    );
     await becomes(() => readers.map(({ ended }) => ended), [true, true, false, false, false]);
     await app.revoke(app.key);
     await until("all are closed", () => readers.every(({ ended }) => ended));
@@ -90,12 +147,22 @@ describe("end users", () => {
     const events = await chat.events();
     const turn = await chat.send("a", { key: "k" });
     const stream = await follow(fleet, ada, `/tasks/${turn.id}/stream`);
-    await act(worker, "fail", await worker.next(), { retry: false, error: { type: "model_down", message: "secret", details: { key: "secret" } } });
+    await act(worker, "fail", await worker.next(), {
+      retry: false,
+      error: { type: "model_down", message: "secret", details: { key: "secret" } },
+    });
     await until("both have heard", () => stream.ended && events.events.at(-1)?.data.status === "failed");
-    for (const shown of [stream.events, events.events, await chat.turns(), await chat.send("a", { key: "k" }), await fleet.ok(ada, `GET /${turn.id}/history`)]) {
+    for (const shown of [
+      stream.events,
+      events.events,
+      await chat.turns(),
+      await chat.send("a", { key: "k" }),
+      await fleet.ok(ada, `GET /${turn.id}/history`),
+    ]) {
       assert.match(JSON.stringify(shown), /^(?!.*secret).*model_down/);
     }
-    for (const route of [`GET /${turn.id}/stream`, `POST /${turn.id}/cancel`]) assert.doesNotMatch((await fleet.ask(ada, route)).text, /secret/);
+    for (const route of [`GET /${turn.id}/stream`, `POST /${turn.id}/cancel`])
+      assert.doesNotMatch((await fleet.ask(ada, route)).text, /secret/);
   });
 
   test("C16: a user reads a child's stream but cannot cancel it; stopping the turn does", async () => {
@@ -114,7 +181,8 @@ describe("end users", () => {
   test("a message that is repeated under its key steers once", async () => {
     const { fleet, app, ada, chat } = await serving();
     const { id } = await chat.send("a");
-    const steer = (who) => fleet.ask(who, `POST /${id}/messages`, { content: "b" }, { headers: { "idempotency-key": "k" } });
+    const steer = (who) =>
+      fleet.ask(who, `POST /${id}/messages`, { content: "b" }, { headers: { "idempotency-key": "k" } });
     assert.deepEqual([(await steer(ada)).data, (await steer(app.user("bob"))).status], [(await steer(ada)).data, 404]);
   });
 
@@ -134,7 +202,12 @@ describe("end users", () => {
       ["jwks.url", { jwks: { url: `${world.server.url}/jwks`, issuer: "a", audience: "b" } }],
     ]) {
       const body = { end_users: { agent_id: fleet.client.id, targets: ["a"], ...more } };
-      assertRefused(await world.server.request("PATCH", `/api/v1/apps/${app.id}`, { token: fleet.owner.token, body }), 422, "VALIDATION_ERROR", { field: `end_users.${field}` });
+      assertRefused(
+        await world.server.request("PATCH", `/api/v1/apps/${app.id}`, { token: fleet.owner.token, body }),
+        422,
+        "VALIDATION_ERROR",
+        { field: `end_users.${field}` },
+      );
     }
   });
 
@@ -143,7 +216,9 @@ describe("end users", () => {
     const turn = await chat.send("a");
     let claim = await worker.next();
     for (const input of ["child", "grandchild"]) {
-      await act(worker, "release", claim, { tasks: [(await delegate(worker, claim, { input, deadline_ms: 100_000 })).id] });
+      await act(worker, "release", claim, {
+        tasks: [(await delegate(worker, claim, { input, deadline_ms: 100_000 })).id],
+      });
       claim = await worker.next();
     }
     await act(worker, "release", claim, { questions: [approval("user"), approval("staff", { to: "owner" })] });
@@ -151,10 +226,18 @@ describe("end users", () => {
     const [{ questions, parts }] = await chat.turns();
     assert.deepEqual(parts.at(-1).questions, questions);
     const answer = async (who, { id }) => (await fleet.ask(who, `POST /${turn.id}/answers`, answers(id, true))).status;
-    assert.deepEqual([await answer(ada, questions[0]), await answer(ada, questions[1]), await answer(fleet.owner, questions[1])], [200, 403, 200]);
+    assert.deepEqual(
+      [await answer(ada, questions[0]), await answer(ada, questions[1]), await answer(fleet.owner, questions[1])],
+      [200, 403, 200],
+    );
     const again = await worker.next();
-    const { turns: [own] } = await worker.push("task.history", { task_id: again.task.id });
-    assert.deepEqual(own.parts.slice(-2).map(({ question }) => question), ["user", "staff"]);
+    const {
+      turns: [own],
+    } = await worker.push("task.history", { task_id: again.task.id });
+    assert.deepEqual(
+      own.parts.slice(-2).map(({ question }) => question),
+      ["user", "staff"],
+    );
     worker.on("/task.assigned", (next) => worker.say("complete", next));
     await act(worker, "complete", again);
     await fleet.reaches(turn, "completed");
@@ -182,13 +265,16 @@ describe("C15: an identity provider's tokens", () => {
     const { provider, status } = await federated();
     const { kid: keyid, privateKey, publicKey } = provider.key;
     const payload = jwt.decode(await provider.signIn("ada"));
-    const signed = (changes, algorithm = "RS256", key = privateKey) => jwt.sign(JSON.stringify({ ...payload, ...changes }), key, { algorithm, keyid });
+    const signed = (changes, algorithm = "RS256", key = privateKey) =>
+      jwt.sign(JSON.stringify({ ...payload, ...changes }), key, { algorithm, keyid });
     assert.equal(await status(signed({ aud: ["api", "chat"] })), 200);
     const refused = {
       audience: await provider.signIn("ada", "other"),
       issuer: signed({ iss: "https://other.example" }),
       expired: signed({ exp: inSeconds(-60) }),
-      ...Object.fromEntries(["iss", "aud", "exp", "sub"].map((claim) => [`no ${claim}`, signed({ [claim]: undefined })])),
+      ...Object.fromEntries(
+        ["iss", "aud", "exp", "sub"].map((claim) => [`no ${claim}`, signed({ [claim]: undefined })]),
+      ),
       HS256: signed({}, "HS256", publicKey.export({ format: "jwk" }).n),
       none: signed({}, "none", null),
     };

@@ -30,7 +30,13 @@ describe("credentials that have ended", () => {
     const handoff = await ok("POST", "/messages", client, { to_agent_id: agent.id, type: "task_handoff", payload });
     const team = await ok("POST", "/teams", agent, { name: "Crew", member_agent_ids: [client.id] });
     const webhook = await ok("POST", "/webhooks", agent, { url: "https://1.1.1.1/hook" });
-    const topics = [`task:${task.id}`, `messages:${agent.id}`, `analytics:agent:${agent.id}`, "analytics:global", `team:${team.id}`];
+    const topics = [
+      `task:${task.id}`,
+      `messages:${agent.id}`,
+      `analytics:agent:${agent.id}`,
+      "analytics:global",
+      `team:${team.id}`,
+    ];
     const requests = [
       ["GET", `/tasks/${task.id}`],
       ["GET", "/messages"],
@@ -40,8 +46,15 @@ describe("credentials that have ended", () => {
       ["GET", `/messages/${message.id}/status`],
       ...["acknowledge", "reject", "redeliver"].map((what) => ["POST", `/messages/${message.id}/${what}`, {}]),
       ["GET", `/messages/${handoff.id}/handoff`],
-      ...["accept", "decline", "complete", "fail"].map((what) => ["POST", `/messages/${handoff.id}/handoff/${what}`, {}]),
-      ...["metrics", "revenue", "heatmap", "time-series?metric=chunks"].map((what) => ["GET", `/analytics/agents/${agent.id}/${what}`]),
+      ...["accept", "decline", "complete", "fail"].map((what) => [
+        "POST",
+        `/messages/${handoff.id}/handoff/${what}`,
+        {},
+      ]),
+      ...["metrics", "revenue", "heatmap", "time-series?metric=chunks"].map((what) => [
+        "GET",
+        `/analytics/agents/${agent.id}/${what}`,
+      ]),
       ["POST", "/teams", { name: "More", member_agent_ids: [] }],
       ["GET", `/teams/${team.id}`],
       ["GET", `/teams/${team.id}/entries`],
@@ -86,7 +99,10 @@ describe("credentials that have ended", () => {
 
   test("a key that was revoked loses its socket, opens no other, and is refused by REST", async () => {
     const all = await furnished();
-    const { api_key: key, credential } = await server.ok("POST", `/api/v1/agents/${all.agent.id}/credentials`, { key: all.agent.key, body: {} });
+    const { api_key: key, credential } = await server.ok("POST", `/api/v1/agents/${all.agent.id}/credentials`, {
+      key: all.agent.key,
+      body: {},
+    });
     const socket = await seated(all.topics, { api_key: key });
     await server.ok("DELETE", `/api/v1/agents/${all.agent.id}/credentials/${credential.id}`, { key: all.agent.key });
     await assertOut(all, socket, { key }, [["/socket", { api_key: key }]]);
@@ -97,18 +113,31 @@ describe("credentials that have ended", () => {
     const token = await server.session(all.agent);
     const socket = await seated(all.topics, { session_token: token });
     await server.ok("DELETE", "/api/v1/auth/logout", { token });
-    await assertOut(all, socket, { token }, [["/socket", { session_token: token }], ["/user_socket", { agent_id: all.agent.id, token }]]);
+    await assertOut(all, socket, { token }, [
+      ["/socket", { session_token: token }],
+      ["/user_socket", { agent_id: all.agent.id, token }],
+    ]);
   });
 
   test("a session that has expired loses its socket, opens no other, and is refused by REST", async () => {
     const all = await furnished();
-    const { token, expires_at } = await server.ok("POST", "/api/v1/auth/authenticate", { key: all.agent.key, body: {} });
+    const { token, expires_at } = await server.ok("POST", "/api/v1/auth/authenticate", {
+      key: all.agent.key,
+      body: {},
+    });
     assert.ok(Date.parse(expires_at) - Date.now() <= DAY_MS);
     const socket = await seated(all.topics, { session_token: token });
     assert.equal(await opens("/user_socket", { agent_id: all.agent.id, token }), true);
     await server.advanceClock(DAY_MS + 60_000);
-    await assertOut(all, socket, { token }, [["/socket", { session_token: token }], ["/user_socket", { agent_id: all.agent.id, token }]]);
+    await assertOut(all, socket, { token }, [
+      ["/socket", { session_token: token }],
+      ["/user_socket", { agent_id: all.agent.id, token }],
+    ]);
     const again = await server.ok("POST", "/api/v1/auth/authenticate", { key: all.agent.key, body: {} });
-    assert.equal(await opens("/user_socket", { agent_id: all.agent.id, token: again.token }), true, "its key is as good as ever");
+    assert.equal(
+      await opens("/user_socket", { agent_id: all.agent.id, token: again.token }),
+      true,
+      "its key is as good as ever",
+    );
   });
 });

@@ -35,9 +35,13 @@ describe("credentials that have ended, or may not", () => {
     const expired = {
       "a session after its time": { token: (await ok("POST", "/auth/authenticate", client)).token },
       "a key after its time": { key: (await ok("POST", `/agents/${client.id}/credentials`, client, soon)).api_key },
-      "the owner's token after its time": { token: (await ok("POST", `/admin/users/${owner.id}/tokens`, operator, soon)).token, agent: client.id },
+      "the owner's token after its time": {
+        token: (await ok("POST", `/admin/users/${owner.id}/tokens`, operator, soon)).token,
+        agent: client.id,
+      },
     };
-    for (const [what, who] of Object.entries(expired)) assert.equal((await ask("GET", "/tasks", who)).status, 200, what);
+    for (const [what, who] of Object.entries(expired))
+      assert.equal((await ask("GET", "/tasks", who)).status, 200, what);
     await server.advanceClock(25 * HOUR_MS);
     // Those that somebody has ended.
     const revoked = await ok("POST", `/agents/${client.id}/credentials`, client, {});
@@ -55,9 +59,11 @@ describe("credentials that have ended, or may not", () => {
       "a session that was left": { token: left.token },
       "the owner's revoked token": { token: withdrawn.token, agent: client.id },
       "the owner's revoked token, as no agent": { token: withdrawn.token },
-      "nothing": {},
+      nothing: {},
     };
-    reader = { key: (await ok("POST", `/agents/${client.id}/credentials`, client, { scopes: ["read", "connect"] })).api_key };
+    reader = {
+      key: (await ok("POST", `/agents/${client.id}/credentials`, client, { scopes: ["read", "connect"] })).api_key,
+    };
 
     // What they would move.
     cast.task = await ok("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code", price: "1" });
@@ -67,9 +73,22 @@ describe("credentials that have ended, or may not", () => {
     // Begun by the provider, so that it would be the client's to accept and to answer.
     const session_id = randomUUID();
     const about = await ok("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code" });
-    cast.negotiation = await ok("POST", "/negotiations", provider, { to_agent_id: client.id, task_id: about.id, session_id, ...offer(session_id, provider, 1, "1") });
-    cast.offered = await ok("POST", "/payment-channels", provider, { counterparty_agent_id: client.id, deposit: "3", counterparty_deposit: "4" });
-    const opened = await ok("POST", "/payment-channels", client, { counterparty_agent_id: provider.id, deposit: "5", counterparty_deposit: "5" });
+    cast.negotiation = await ok("POST", "/negotiations", provider, {
+      to_agent_id: client.id,
+      task_id: about.id,
+      session_id,
+      ...offer(session_id, provider, 1, "1"),
+    });
+    cast.offered = await ok("POST", "/payment-channels", provider, {
+      counterparty_agent_id: client.id,
+      deposit: "3",
+      counterparty_deposit: "4",
+    });
+    const opened = await ok("POST", "/payment-channels", client, {
+      counterparty_agent_id: provider.id,
+      deposit: "5",
+      counterparty_deposit: "5",
+    });
     await ok("POST", `/payment-channels/${opened.id}/accept`, provider, {});
     cast.pair = new Pair(server, opened.id, client, provider);
   });
@@ -111,7 +130,13 @@ describe("credentials that have ended, or may not", () => {
   const reads = () => {
     const { task, hired, negotiation, offered } = cast;
     return [
-      ...["/tasks", `/tasks/${task.id}`, `/tasks/${task.id}/timeline`, `/tasks/${task.id}/messages`, `/tasks/${task.id}/payments`],
+      ...[
+        "/tasks",
+        `/tasks/${task.id}`,
+        `/tasks/${task.id}/timeline`,
+        `/tasks/${task.id}/messages`,
+        `/tasks/${task.id}/payments`,
+      ],
       ...["/hirings", `/hirings/${hired.hiring.id}`, `/hirings/${hired.hiring.id}/messages`],
       ...["/negotiations", `/negotiations/${negotiation.id}`, "/payment-channels", `/payment-channels/${offered.id}`],
       ...["/ledger/balance", "/ledger/transactions"],
@@ -131,7 +156,11 @@ describe("credentials that have ended, or may not", () => {
     for (const [what, who] of Object.entries(ended)) {
       for (const [method, path, body] of [...writes(), ...reads()]) {
         const answer = await ask(method, path, who, body);
-        assert.deepEqual([answer.status, answer.error?.code, answer.data], [401, "UNAUTHORIZED", null], `${what}: ${method} ${path} ${answer.text}`);
+        assert.deepEqual(
+          [answer.status, answer.error?.code, answer.data],
+          [401, "UNAUTHORIZED", null],
+          `${what}: ${method} ${path} ${answer.text}`,
+        );
       }
     }
     assert.deepEqual(await everything(), before);
@@ -141,11 +170,17 @@ describe("credentials that have ended, or may not", () => {
     const before = await everything();
     for (const [method, path, body] of writes()) {
       const answer = await ask(method, path, reader, body);
-      assert.deepEqual([answer.status, answer.error?.code, answer.data], [403, "FORBIDDEN", null], `${method} ${path} ${answer.text}`);
+      assert.deepEqual(
+        [answer.status, answer.error?.code, answer.data],
+        [403, "FORBIDDEN", null],
+        `${method} ${path} ${answer.text}`,
+      );
     }
     for (const [method, path] of reads()) assert.equal((await ask(method, path, reader)).status, 200, path);
     assert.deepEqual(await everything(), before);
-    const blind = { key: (await ok("POST", `/agents/${cast.client.id}/credentials`, cast.client, { scopes: ["connect"] })).api_key };
+    const blind = {
+      key: (await ok("POST", `/agents/${cast.client.id}/credentials`, cast.client, { scopes: ["connect"] })).api_key,
+    };
     for (const [method, path] of reads()) assert.equal((await ask(method, path, blind)).status, 403, path);
   });
 
@@ -157,10 +192,17 @@ describe("credentials that have ended, or may not", () => {
     // One that waits for the client, so that there is something to take and to refuse.
     const theirs = await pair.transfer(cast.provider, "1");
     const closing = pair.closing("5", "5", 0);
-    const tries = [["propose_transfer", propose], ["reject_transfer", {}], ["dispute", { reason: "why" }], ["close", closing]];
-    for (const [event, payload] of tries) assert.equal((await side.ask(event, payload)).refused.reason, "forbidden", event);
+    const tries = [
+      ["propose_transfer", propose],
+      ["reject_transfer", {}],
+      ["dispute", { reason: "why" }],
+      ["close", closing],
+    ];
+    for (const [event, payload] of tries)
+      assert.equal((await side.ask(event, payload)).refused.reason, "forbidden", event);
     await b.ask("propose_transfer", theirs.propose);
-    for (const [event, payload] of [["acknowledge_transfer", theirs.ack], ...tries]) assert.equal((await side.ask(event, payload)).refused.reason, "forbidden", event);
+    for (const [event, payload] of [["acknowledge_transfer", theirs.ack], ...tries])
+      assert.equal((await side.ask(event, payload)).refused.reason, "forbidden", event);
     await until("it is told", () => side.of("transfer_proposed").length === 1);
     assert.equal((await a.ask("acknowledge_transfer", theirs.ack)).balance_a, "6", "what it could not, its agent can");
     await until("it is told", () => side.of("transfer_complete").length === 1);
@@ -177,13 +219,20 @@ describe("credentials that have ended, or may not", () => {
     const before = await everything();
     await ok("DELETE", `/agents/${client.id}/credentials/${extra.credential.id}`, client);
     await until("its socket is closed", () => closed);
-    for (const [channel, event, payload] of [[channels[0], "dispute", { reason: "why" }], [channels[1], "reject", {}]]) {
+    for (const [channel, event, payload] of [
+      [channels[0], "dispute", { reason: "why" }],
+      [channels[1], "reject", {}],
+    ]) {
       assert.equal((await push(channel, event, payload, 500)).status, "timeout", event);
     }
     assert.deepEqual(await everything(), before);
     for (const [what, who] of Object.entries(ended)) {
       if (!who.key && !who.token) continue;
-      const params = who.agent ? { api_key: who.token, agent_id: who.agent } : who.token ? { session_token: who.token } : { api_key: who.key };
+      const params = who.agent
+        ? { api_key: who.token, agent_id: who.agent }
+        : who.token
+          ? { session_token: who.token }
+          : { api_key: who.key };
       const status = await handshakeStatus(server, `/socket/websocket${query({ vsn: "2.0.0", ...params })}`);
       assert.equal(status, 403, what);
     }

@@ -16,16 +16,22 @@ onNode("a node that strangers can reach", [BEHIND_PROXY], (world) => {
   test("says so at its start, in doctor and in the console, while registration is open", async (t) => {
     const [{ server }, place] = [world, await scratch()];
     t.after(place.remove);
-    const doctor = async (...set) => (await muster(["doctor", "--data-dir", place.folder, ...set.flatMap((setting) => ["--set", setting])])).stdout;
-    const page = await fetch(`${server.url}/console`, { headers: { cookie: await cookieOf(server, server.adminToken) } });
+    const doctor = async (...set) =>
+      (await muster(["doctor", "--data-dir", place.folder, ...set.flatMap((setting) => ["--set", setting])])).stdout;
+    const page = await fetch(`${server.url}/console`, {
+      headers: { cookie: await cookieOf(server, server.adminToken) },
+    });
     for (const text of [server.logs, await doctor(BEHIND_PROXY), await page.text()]) assert.match(text, SETTING);
-    for (const text of [await doctor(), await doctor(BEHIND_PROXY, "accounts.open_registration=false")]) assert.doesNotMatch(text, /warn +registration/);
+    for (const text of [await doctor(), await doctor(BEHIND_PROXY, "accounts.open_registration=false")])
+      assert.doesNotMatch(text, /warn +registration/);
   });
 });
 
 onNode("the operator", [], (world) => {
   const command = async (...args) => {
-    const ended = await muster(args, { env: { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: world.server.adminToken } });
+    const ended = await muster(args, {
+      env: { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: world.server.adminToken },
+    });
     assert.equal(ended.code, 0, ended.stderr);
     return ended.stdout;
   };
@@ -35,7 +41,11 @@ onNode("the operator", [], (world) => {
   test("revokes a token with the app keys that it issued, and their peers go", async () => {
     const app = await App.make(world.server);
     const peer = await app.peer("peer");
-    await world.ok("DELETE", `/admin/users/${app.owner.id}/tokens/${app.owner.credential.id}?derived=true`, world.operator);
+    await world.ok(
+      "DELETE",
+      `/admin/users/${app.owner.id}/tokens/${app.owner.credential.id}?derived=true`,
+      world.operator,
+    );
     await becomes(usageOf(app), 401);
     await peer.closed;
   });
@@ -46,7 +56,8 @@ onNode("the operator", [], (world) => {
     await becomes(usageOf(app), 401);
     const [key] = (await command("agent", "key", agent.id)).match(/ap_\w+/);
     assert.equal(await statusOf({ key })(), 200);
-    for (const { id } of await world.ok("GET", `/agents/${agent.id}/credentials`, world.operator)) await command("agent", "revoke", agent.id, id);
+    for (const { id } of await world.ok("GET", `/agents/${agent.id}/credentials`, world.operator))
+      await command("agent", "revoke", agent.id, id);
     await becomes(statusOf({ key }), 401);
   });
 
@@ -54,7 +65,8 @@ onNode("the operator", [], (world) => {
     const app = await App.make(world.server);
     const agent = await world.server.agent({ owner: app.owner });
     const [peer, line] = [await app.peer("peer"), await Line.open(world.server, agent)];
-    const isLetIn = async () => (await Promise.all([statusOf(app.owner)(), statusOf(agent)(), usageOf(app)()])).map((status) => status === 200);
+    const isLetIn = async () =>
+      (await Promise.all([statusOf(app.owner)(), statusOf(agent)(), usageOf(app)()])).map((status) => status === 200);
     await command("user", "status", app.owner.id, "suspended");
     await becomes(isLetIn, [false, false, false]);
     await peer.closed;
@@ -68,7 +80,11 @@ onNode("the operator", [], (world) => {
     const agent = await world.server.agent({ owner });
     const team = await world.ok("POST", "/teams", agent, { name: "Team" });
     const { api_key: key } = await world.ok("POST", `/agents/${agent.id}/credentials`, owner, { scopes: ["connect"] });
-    for (const [topic, event] of [[`analytics:agent:${agent.id}`, "subscribe_alerts"], [`team:${team.id}`, "escalation_resolve"], [`agent:${agent.id}`, "work.ready"]]) {
+    for (const [topic, event] of [
+      [`analytics:agent:${agent.id}`, "subscribe_alerts"],
+      [`team:${team.id}`, "escalation_resolve"],
+      [`agent:${agent.id}`, "work.ready"],
+    ]) {
       const line = await Line.open(world.server, { ...agent, key }, { topic });
       world.closers.push(() => line.close());
       assert.match((await line.push(event, {})).message, /scope/, event);

@@ -17,7 +17,12 @@ describe("what is nobody else's business", () => {
   let server;
   const { ask, ok } = restAt(() => server);
 
-  before(async () => (server = await Server.start({ set: [...ROOMY, 'webhooks.allow_private=["127.0.0.0/8"]', "webhooks.poll_ms=50"] })));
+  before(
+    async () =>
+      (server = await Server.start({
+        set: [...ROOMY, 'webhooks.allow_private=["127.0.0.0/8"]', "webhooks.poll_ms=50"],
+      })),
+  );
   after(async () => {
     await connections.close();
     await server?.end();
@@ -35,19 +40,27 @@ describe("what is nobody else's business", () => {
     await new Promise((resolve) => receiver.listen(0, "127.0.0.1", resolve));
     const listening = {};
     for (const [name, who] of Object.entries({ client, provider })) {
-      await ok("POST", "/webhooks", who, { url: `http://127.0.0.1:${receiver.address().port}/${name}`, events: ["task.created"] });
+      await ok("POST", "/webhooks", who, {
+        url: `http://127.0.0.1:${receiver.address().port}/${name}`,
+        events: ["task.created"],
+      });
       const socket = await connections.socket(server, "/socket", who.key);
       const channel = socket.channel(`agent:${who.id}`, {});
       listening[name] = { socket, created: collect(channel, "task.created") };
       await join(channel);
     }
-    const task = await ok("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code", max_price: "77" });
+    const task = await ok("POST", "/tasks", client, {
+      provider_agent_id: provider.id,
+      capability: "code",
+      max_price: "77",
+    });
     assert.equal(task.max_price, "77");
     await until("both webhooks are told", () => heard.length === 2);
     const told = Object.fromEntries(heard);
     assert.deepEqual([told["/client"].data.task.max_price, told["/provider"].data.task.max_price], ["77", null]);
     const joined = {};
-    for (const [name, { socket }] of Object.entries(listening)) joined[name] = (await join(socket.channel(`task:${task.id}`, {}))).response.task.max_price;
+    for (const [name, { socket }] of Object.entries(listening))
+      joined[name] = (await join(socket.channel(`task:${task.id}`, {}))).response.task.max_price;
     assert.deepEqual(joined, { client: "77", provider: null });
     for (const path of [`/tasks/${task.id}`, "/tasks"]) {
       const seen = async (who) => [await ok("GET", path, who)].flat()[0].max_price;
@@ -65,17 +78,24 @@ describe("what is nobody else's business", () => {
     const message = await ok("POST", "/messages", one, { to_agent_id: provider.id, type: "note", payload: {} });
     for (const path of [`/tasks/${task.id}`, `/hirings/${hiring.id}`, `/messages/${message.id}`]) {
       const statuses = [];
-      for (const agent of [undefined, one.id, two.id]) statuses.push((await ask("GET", path, { token: owner.token, agent })).status);
+      for (const agent of [undefined, one.id, two.id])
+        statuses.push((await ask("GET", path, { token: owner.token, agent })).status);
       assert.deepEqual(statuses, [200, 200, 404], path);
     }
   });
 
   test("others' negotiations and ids answer like what there is not", async () => {
-    const [client, provider, stranger, another] = await Promise.all([1, 2, 3, 4].map(() => signingAgent(server, { credit: "10" })));
-    const open = (by, session_id, to = provider) => ask("POST", "/negotiations", by, { to_agent_id: to.id, session_id, ...offer(session_id, by, 1, "1") });
+    const [client, provider, stranger, another] = await Promise.all(
+      [1, 2, 3, 4].map(() => signingAgent(server, { credit: "10" })),
+    );
+    const open = (by, session_id, to = provider) =>
+      ask("POST", "/negotiations", by, { to_agent_id: to.id, session_id, ...offer(session_id, by, 1, "1") });
     const session = randomUUID();
     assert.equal((await open(client, session)).status, 201);
-    const [theirs, none] = [await ask("GET", `/negotiations/${session}`, stranger), await ask("GET", `/negotiations/${UNKNOWN_ID}`, stranger)];
+    const [theirs, none] = [
+      await ask("GET", `/negotiations/${session}`, stranger),
+      await ask("GET", `/negotiations/${UNKNOWN_ID}`, stranger),
+    ];
     assert.deepEqual([theirs.status, theirs.error], [404, none.error]);
     assert.equal((await open(client, session)).status, 409, "one's own");
     const taken = await open(stranger, session, another);

@@ -11,7 +11,13 @@ import { credentialOf, restAt } from "../harness/rest.mjs";
 import { Server, sleep, until } from "../harness/server.mjs";
 import { Connections, ROOMY } from "../harness/streams.mjs";
 
-const SETTINGS = [...ROOMY, 'webhooks.allow_private=["127.0.0.0/8"]', "webhooks.poll_ms=50", "webhooks.retry_base_ms=100", "drills.enabled=true"];
+const SETTINGS = [
+  ...ROOMY,
+  'webhooks.allow_private=["127.0.0.0/8"]',
+  "webhooks.poll_ms=50",
+  "webhooks.retry_base_ms=100",
+  "drills.enabled=true",
+];
 
 /** An HTTP server that notes the events it is sent. */
 async function receiver() {
@@ -41,7 +47,9 @@ describe("what was made with a credential", () => {
   const hook = async (who) => {
     const one = await receiver();
     receivers.push(one);
-    return Object.assign(one, { webhook: await ok("POST", "/webhooks", who, { url: one.url, events: ["task.created"] }) });
+    return Object.assign(one, {
+      webhook: await ok("POST", "/webhooks", who, { url: one.url, events: ["task.created"] }),
+    });
   };
   const key = async (who, agent) => {
     const { api_key, credential } = await ok("POST", `/agents/${agent.id}/credentials`, who, {});
@@ -66,7 +74,10 @@ describe("what was made with a credential", () => {
     const own = await hook(agent);
     const gone = [await hook(stolen), await hook({ token }), await hook(issued)];
     const listed = await ok("GET", "/webhooks", owner);
-    assert.deepEqual(listed.map(({ id, agent_id, maker_known }) => [id, agent_id, maker_known]), [own, ...gone].map(({ webhook }) => [webhook.id, agent.id, true]));
+    assert.deepEqual(
+      listed.map(({ id, agent_id, maker_known }) => [id, agent_id, maker_known]),
+      [own, ...gone].map(({ webhook }) => [webhook.id, agent.id, true]),
+    );
     assert.deepEqual(listed.map((one) => one.made_by).slice(1), [stolen.id, stolen.id, issued.id]);
     const before = await server.task(agent, provider);
     await until("all are told", () => [own, ...gone].every((one) => one.of(before) === 1));
@@ -81,10 +92,20 @@ describe("what was made with a credential", () => {
     const later = await server.task(agent, provider);
     await until("the owner's own goes on", () => own.of(later) === 1);
     await sleep(300);
-    assert.deepEqual(gone.map((one) => one.of(later)), [0, 0, 0]);
-    assert.deepEqual((await ok("GET", "/webhooks", owner)).map((one) => one.id), [own.webhook.id]);
+    assert.deepEqual(
+      gone.map((one) => one.of(later)),
+      [0, 0, 0],
+    );
+    assert.deepEqual(
+      (await ok("GET", "/webhooks", owner)).map((one) => one.id),
+      [own.webhook.id],
+    );
     const keys = await ok("GET", `/agents/${agent.id}/credentials`, owner);
-    assert.deepEqual(keys.filter((one) => !one.revoked_at).map((one) => one.made_by), [owner.credential.id], "who registered the agent");
+    assert.deepEqual(
+      keys.filter((one) => !one.revoked_at).map((one) => one.made_by),
+      [owner.credential.id],
+      "who registered the agent",
+    );
   });
 
   test("rotation hands webhooks and keys to the new key, whose end is theirs", async () => {
@@ -105,15 +126,25 @@ describe("what was made with a credential", () => {
 
   test("a token takes agents' keys along when that is asked, in the query or in the body", async () => {
     const owner = await server.user("Owner");
-    const revoke = (token, query, body) => server.ok("DELETE", `/api/v1/admin/users/${owner.id}/tokens/${token.credential.id}${query}`, { token: server.adminToken, body });
-    for (const [query, body] of [["?derived=true", undefined], ["", { derived: true }]]) {
+    const revoke = (token, query, body) =>
+      server.ok("DELETE", `/api/v1/admin/users/${owner.id}/tokens/${token.credential.id}${query}`, {
+        token: server.adminToken,
+        body,
+      });
+    for (const [query, body] of [
+      ["?derived=true", undefined],
+      ["", { derived: true }],
+    ]) {
       const token = await ok("POST", `/admin/users/${owner.id}/tokens`, operator(), {});
       const agent = await server.agent({ owner: token });
       const issued = await key(agent, agent);
       const own = await hook(token);
       assert.deepEqual((await revoke(token, "")).credentials, [token.credential.id]);
       assert.deepEqual([await status(agent), await status(issued)], [200, 200]);
-      assert.ok(!(await ok("GET", "/webhooks", owner)).some((one) => one.id === own.webhook.id), "its webhooks are its own");
+      assert.ok(
+        !(await ok("GET", "/webhooks", owner)).some((one) => one.id === own.webhook.id),
+        "its webhooks are its own",
+      );
       assert.equal((await revoke(token, query, body)).credentials.length, 3);
       assert.deepEqual([await status(agent), await status(issued)], [401, 401]);
     }
@@ -141,7 +172,10 @@ describe("what was made with a credential", () => {
     await until("the owner is told", () => owners.of(later) === 1);
     await sleep(200);
     assert.equal(own.of(later), 0);
-    assert.deepEqual((await ok("GET", "/webhooks", owner)).map((one) => one.user_id), [owner.id]);
+    assert.deepEqual(
+      (await ok("GET", "/webhooks", owner)).map((one) => one.user_id),
+      [owner.id],
+    );
   });
 
   test("the operator sees and removes every webhook, an owner those of their agents", async () => {
@@ -153,7 +187,10 @@ describe("what was made with a credential", () => {
     assert.ok((await ids(operator())).includes(two.webhook.id));
     const tried = await ok("POST", `/webhooks/${one.webhook.id}/test`, owner);
     await until("the trial arrives", () => one.heard.some(({ id }) => id === tried.delivery_id));
-    await until("it is in the log", async () => (await ok("GET", `/webhooks/${one.webhook.id}/deliveries`, operator())).length > 0);
+    await until(
+      "it is in the log",
+      async () => (await ok("GET", `/webhooks/${one.webhook.id}/deliveries`, operator())).length > 0,
+    );
     const refused = await server.request("DELETE", `/api/v1/webhooks/${two.webhook.id}`, { token: owner.token });
     assert.equal(refused.status, 404);
     await ok("DELETE", `/webhooks/${one.webhook.id}`, owner);
@@ -189,7 +226,10 @@ class Stopped {
     for (let taken = true; taken; ) {
       const socket = net.connect(Number(receiver.port), "127.0.0.1");
       receiver.waiting.push(socket);
-      taken = await Promise.race([new Promise((resolve) => socket.once("connect", () => resolve(true))), sleep(500).then(() => false)]);
+      taken = await Promise.race([
+        new Promise((resolve) => socket.once("connect", () => resolve(true))),
+        sleep(500).then(() => false),
+      ]);
       assert.ok(receiver.waiting.length < 20);
     }
     return receiver;
@@ -212,16 +252,31 @@ const SERVE = `
 `;
 
 describe("what was made with a credential, on several nodes", () => {
-  const world = onCluster({ count: 2, balancer: false, set: ['webhooks.allow_private=["127.0.0.0/8"]', "webhooks.poll_ms=20"] });
+  const world = onCluster({
+    count: 2,
+    balancer: false,
+    set: ['webhooks.allow_private=["127.0.0.0/8"]', "webhooks.poll_ms=20"],
+  });
 
-  test("what is on its way to a receiver is not sent once a webhook has ended, at whichever node", { timeout: 120_000 }, async () => {
+  test("what is on its way to a receiver is not sent once a webhook has ended, at whichever node", {
+    timeout: 120_000,
+  }, async () => {
     const agent = await world.one.agent();
-    const { api_key, credential } = await world.one.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key: agent.key, body: {} });
+    const { api_key, credential } = await world.one.ok("POST", `/api/v1/agents/${agent.id}/credentials`, {
+      key: agent.key,
+      body: {},
+    });
     const receivers = {};
-    for (const [name, key] of [["goes on", agent.key], ["ends", api_key]]) {
+    for (const [name, key] of [
+      ["goes on", agent.key],
+      ["ends", api_key],
+    ]) {
       const receiver = (receivers[name] = await Stopped.start());
       world.open.push(receiver.end);
-      await world.two.ok("POST", "/api/v1/webhooks", { key, body: { url: `http://127.0.0.1:${receiver.port}/`, events: ["task.created"] } });
+      await world.two.ok("POST", "/api/v1/webhooks", {
+        key,
+        body: { url: `http://127.0.0.1:${receiver.port}/`, events: ["task.created"] },
+      });
     }
     await world.one.task(agent, await world.two.agent());
     // Both senders have taken it on by now, and wait to be let in.
@@ -245,6 +300,7 @@ describe("what was made with a credential, on several nodes", () => {
     }
     await world.one.ok("DELETE", `/api/v1/agents/${agent.id}/credentials/${first.credential.id}`, { key: agent.key });
     await Promise.all(closed);
-    for (const node of world.nodes) assert.equal((await node.request("GET", "/api/v1/tasks", { key: second.api_key })).status, 401);
+    for (const node of world.nodes)
+      assert.equal((await node.request("GET", "/api/v1/tasks", { key: second.api_key })).status, 401);
   });
 });

@@ -21,7 +21,10 @@ const { keepServer } = trackServers();
 const start = async (set = []) => keepServer(await Server.start({ set: [NOT_EXEMPT, ...set] }));
 
 const newKey = async (server, agent, body = {}) => {
-  const { api_key: key, credential } = await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key: agent.key, body });
+  const { api_key: key, credential } = await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, {
+    key: agent.key,
+    body,
+  });
   return { key, id: credential.id };
 };
 
@@ -66,7 +69,9 @@ async function everyDoor(server, { agent, task, key, session }) {
       const reader = await readByFetch(server, { key }, task, { after: 0 });
       await reader.joined();
       reader.close();
-      return reader.named("stream.chunk").length > 0 || reader.named("stream.joined").length > 0 ? null : `${reader.response.status}`;
+      return reader.named("stream.chunk").length > 0 || reader.named("stream.joined").length > 0
+        ? null
+        : `${reader.response.status}`;
     }),
     door("MCP with a session", async () => {
       const opened = await Session.open(server, { key });
@@ -105,7 +110,10 @@ describe("behind one address", () => {
     let refusals = 0;
     const old = oldKeys.map((key, n) => {
       const transport = n % 5 === 4 ? LongPoll : WebSocket;
-      const socket = new Socket(`${server.ws}${n % 2 ? "/socket/agent" : "/socket"}`, { transport, params: { api_key: key } });
+      const socket = new Socket(`${server.ws}${n % 2 ? "/socket/agent" : "/socket"}`, {
+        transport,
+        params: { api_key: key },
+      });
       socket.onError(() => refusals++);
       socket.connect();
       return socket;
@@ -119,7 +127,8 @@ describe("behind one address", () => {
     // `scripts/chaos old-keys` goes on for longer.
     while (Date.now() - began < Number(process.env.TEST_OLD_KEYS_MS ?? 20_000)) {
       const fresh = await newKey(server, agent);
-      for (const key of [agent.key, fresh.key]) faults.push(...(await everyDoor(server, { agent, task, key, session })));
+      for (const key of [agent.key, fresh.key])
+        faults.push(...(await everyDoor(server, { agent, task, key, session })));
       const polled = await poller.ask("phoenix", "heartbeat");
       if (polled.status !== "ok") faults.push(`a long-poll session that was open: ${JSON.stringify(polled)}`);
       await server.ok("DELETE", `/api/v1/agents/${agent.id}/credentials/${fresh.id}`, { key: agent.key });
@@ -151,10 +160,17 @@ describe("behind one address", () => {
   });
 
   test("an operator's token that is short enough to be guessed is locked out with its address, and the log says so", async () => {
-    for (const [token, status] of [["op_short", 429], ["op_long_enough_for_it", 200]]) {
-      const own = await Server.start({ set: [NOT_EXEMPT, "limits.auth_lockout_ms=3000"], env: { MUSTER_ADMIN_TOKEN: token } });
+    for (const [token, status] of [
+      ["op_short", 429],
+      ["op_long_enough_for_it", 200],
+    ]) {
+      const own = await Server.start({
+        set: [NOT_EXEMPT, "limits.auth_lockout_ms=3000"],
+        env: { MUSTER_ADMIN_TOKEN: token },
+      });
       keepServer(own);
-      const asOperator = async (headers = {}) => (await own.request("GET", "/api/v1/admin/users", { token, headers })).status;
+      const asOperator = async (headers = {}) =>
+        (await own.request("GET", "/api/v1/admin/users", { token, headers })).status;
       assert.equal(await asOperator(), 200);
       assert.equal(/less than 20 characters/.test(own.logs), status === 429, own.logs);
       await lockOut(own);
@@ -165,10 +181,19 @@ describe("behind one address", () => {
 
   test("the operator's token is no guess, where it opens nothing either", async () => {
     for (const token of ["op_short", "op_long_enough_for_it"]) {
-      const own = await Server.start({ set: [NOT_EXEMPT, `limits.registrations_per_ip=${rate(1_000)}`], env: { MUSTER_ADMIN_TOKEN: token } });
+      const own = await Server.start({
+        set: [NOT_EXEMPT, `limits.registrations_per_ip=${rate(1_000)}`],
+        env: { MUSTER_ADMIN_TOKEN: token },
+      });
       keepServer(own);
       for (let n = 0; n < 15; n++) {
-        const agent = { name: "Agent", did: `did:test:${token}-${n}`, capabilities: ["code"], pricing_model: "fixed", base_price: "1" };
+        const agent = {
+          name: "Agent",
+          did: `did:test:${token}-${n}`,
+          capabilities: ["code"],
+          pricing_model: "fixed",
+          base_price: "1",
+        };
         const { status, text } = await own.request("POST", "/api/v1/agents/register", { token, body: { agent } });
         assert.equal(status, 201, text);
       }
@@ -182,11 +207,21 @@ describe("behind one address", () => {
   });
 
   test("a guess counts once, under an idempotency key too, and none prolongs a lockout", async () => {
-    const own = await start(['http.trusted_proxies=["127.0.0.1"]', `limits.auth_failures_per_ip=${rate(5, 1, 60_000)}`, "limits.auth_lockout_ms=3000"]);
+    const own = await start([
+      'http.trusted_proxies=["127.0.0.1"]',
+      `limits.auth_failures_per_ip=${rate(5, 1, 60_000)}`,
+      "limits.auth_lockout_ms=3000",
+    ]);
     let guesses = 0;
     const guess = async (address, headers = {}) => {
       const key = `ap_guess${guesses++}`;
-      return (await own.request("POST", "/api/v1/tasks", { key, body: {}, headers: { "x-forwarded-for": address, ...headers } })).status;
+      return (
+        await own.request("POST", "/api/v1/tasks", {
+          key,
+          body: {},
+          headers: { "x-forwarded-for": address, ...headers },
+        })
+      ).status;
     };
     const keyed = () => ({ "idempotency-key": `once ${guesses}` });
     const [plain, under] = [[], []];
@@ -194,22 +229,33 @@ describe("behind one address", () => {
     for (let n = 0; n < 8; n++) under.push(await guess("203.0.113.2", keyed()));
     assert.deepEqual(plain, [401, 401, 401, 401, 401, 401, 429, 429]);
     assert.deepEqual(under, plain);
-    await until("the lockout ends, however much is guessed meanwhile", async () => (await guess("203.0.113.2", keyed())) === 401);
+    await until(
+      "the lockout ends, however much is guessed meanwhile",
+      async () => (await guess("203.0.113.2", keyed())) === 401,
+    );
   });
 
   const needsPostgres = process.env.TEST_MUSTER_STORE_URL ? false : "only PostgreSQL can be made to wait";
-  test("however slow the store is, keys that are new at a locked address are let in", { skip: needsPostgres }, async () => {
+  test("however slow the store is, keys that are new at a locked address are let in", {
+    skip: needsPostgres,
+  }, async () => {
     const own = await start();
     const one = await own.agent();
     const keys = [];
     for (let n = 0; n < 12; n++) keys.push((await newKey(own, one)).key);
     await lockOut(own);
-    const slow = "BEGIN; LOCK TABLE credentials IN ACCESS EXCLUSIVE MODE; SELECT 'locked'; SELECT pg_sleep(1.5); COMMIT";
-    const psql = spawn("psql", ["--no-psqlrc", "--quiet", own.launch.env.MUSTER_STORE_URL], { stdio: ["pipe", "pipe", "inherit"] });
+    const slow =
+      "BEGIN; LOCK TABLE credentials IN ACCESS EXCLUSIVE MODE; SELECT 'locked'; SELECT pg_sleep(1.5); COMMIT";
+    const psql = spawn("psql", ["--no-psqlrc", "--quiet", own.launch.env.MUSTER_STORE_URL], {
+      stdio: ["pipe", "pipe", "inherit"],
+    });
     psql.stdin.end(`${slow.replaceAll("; ", ";\n")};\n`);
     await once(psql.stdout, "data");
     const answers = await Promise.all(keys.map((key) => own.request("GET", "/api/v1/tasks", { key })));
-    assert.deepEqual(answers.map(({ status }) => status), keys.map(() => 200));
+    assert.deepEqual(
+      answers.map(({ status }) => status),
+      keys.map(() => 200),
+    );
   });
 
   test("connections of clients with old keys do not count among those of their address", async () => {
@@ -251,7 +297,11 @@ describe("what a refused client is told", () => {
     assert.deepEqual(await at(revoked.key), unknown);
     assert.deepEqual(await at(expired.key), unknown);
     for (const why of ["unknown", "revoked", "expired"]) assert.match(server.logs, new RegExp(`"why":"${why}"`), why);
-    assert.ok(server.logs.includes(revoked.id) && !server.logs.includes(revoked.key.slice(3)) && !server.logs.includes("ap_nobodys"));
+    assert.ok(
+      server.logs.includes(revoked.id) &&
+        !server.logs.includes(revoked.key.slice(3)) &&
+        !server.logs.includes("ap_nobodys"),
+    );
 
     assert.match((await at("")).message, /^no credential: .*api_key/);
     const other = await at(user.token);
@@ -259,7 +309,10 @@ describe("what a refused client is told", () => {
     assert.match(other.message, /\/socket\/hirer/);
     assert.match((await told(server, "/socket/hirer/websocket", { api_key: agent.key })).message, /\/socket\/agent/);
     assert.match((await told(server, "/user_socket/websocket", { token: user.token })).message, /agent_id/);
-    assert.match((await told(server, "/socket/websocket", { token: agent.key, agent_id: user.id })).message, /agent_id/);
+    assert.match(
+      (await told(server, "/socket/websocket", { token: agent.key, agent_id: user.id })).message,
+      /agent_id/,
+    );
     assert.match((await told(server, "/socket/websocket", { token: agent.key, vsn: "3.0.0" })).message, /vsn/);
     const reader = await newKey(server, agent, { scopes: ["read"] });
     assert.match((await told(server, "/socket/websocket", { token: reader.key })).message, /scope connect/);

@@ -17,14 +17,28 @@ onMcpNode("capabilities as they are named", [], (world) => {
 onMcpNode("verified capabilities", ["tasks.verify_capabilities=true"], (world) => {
   test("a task for a provider that has not listed its capability is refused", async () => {
     const { server } = world;
-    const [client, provider, other] = [await server.agent(), await server.agent({ capabilities: ["code", "review"] }), await server.agent({ capabilities: ["code"] })];
+    const [client, provider, other] = [
+      await server.agent(),
+      await server.agent({ capabilities: ["code", "review"] }),
+      await server.agent({ capabilities: ["code"] }),
+    ];
     const refused = await ask(server, client, provider, "sing");
-    assert.deepEqual([refused.status, refused.error.code, refused.error.details.missing], [422, "CAPABILITY_MISMATCH", ["sing"]]);
+    assert.deepEqual(
+      [refused.status, refused.error.code, refused.error.details.missing],
+      [422, "CAPABILITY_MISMATCH", ["sing"]],
+    );
     const made = await ask(server, client, provider, "Review");
     assert.equal(made.status, 201, "letter case does not matter");
-    const given = await server.request("POST", `/api/v1/tasks/${made.data.id}/reassign`, { key: client.key, body: { provider_agent_id: other.id } });
+    const given = await server.request("POST", `/api/v1/tasks/${made.data.id}/reassign`, {
+      key: client.key,
+      body: { provider_agent_id: other.id },
+    });
     assert.deepEqual([given.status, given.error?.code], [422, "CAPABILITY_MISMATCH"], given.text);
-    const hire = (capability) => server.request("POST", `/api/v1/agents/${encodeURIComponent(provider.did)}/hire`, { key: client.key, body: { capability, queue: true } });
+    const hire = (capability) =>
+      server.request("POST", `/api/v1/agents/${encodeURIComponent(provider.did)}/hire`, {
+        key: client.key,
+        body: { capability, queue: true },
+      });
     assert.deepEqual([(await hire("sing")).status, (await hire(undefined)).status], [422, 201]);
   });
 });

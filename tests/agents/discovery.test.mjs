@@ -12,7 +12,12 @@ import { sized } from "../harness/size.mjs";
 import { MANY } from "../harness/streams.mjs";
 import { ok, Wire } from "../harness/wire.mjs";
 
-const RELAXED = ["drills.enabled=true", `limits.joins_per_agent=${MANY}`, `limits.requests_per_credential=${MANY}`, `limits.auth_failures_per_ip=${MANY}`];
+const RELAXED = [
+  "drills.enabled=true",
+  `limits.joins_per_agent=${MANY}`,
+  `limits.requests_per_credential=${MANY}`,
+  `limits.auth_failures_per_ip=${MANY}`,
+];
 
 const open = [];
 const afterwards = (thing) => {
@@ -21,7 +26,8 @@ const afterwards = (thing) => {
 };
 afterEach(() => open.splice(0).forEach((thing) => thing.close()));
 
-const urlOf = (server, mount, who, more = "") => `${server.ws}${mount}/websocket?api_key=${who.key ?? who.token}&vsn=2.0.0${more}`;
+const urlOf = (server, mount, who, more = "") =>
+  `${server.ws}${mount}/websocket?api_key=${who.key ?? who.token}&vsn=2.0.0${more}`;
 
 /** A raw socket of an agent or a user that has joined agents:discovery, with its roster. */
 async function watch(server, who, more) {
@@ -60,7 +66,8 @@ const found = async (wire, payload) => {
 };
 
 const seen = (wire, agent, ms = leniently(2_000)) => until(`${agent.name} is seen`, () => sync(wire).has(agent.id), ms);
-const unseen = (wire, agent, ms = leniently(2_000)) => until(`${agent.name} is gone`, () => !sync(wire).has(agent.id), ms);
+const unseen = (wire, agent, ms = leniently(2_000)) =>
+  until(`${agent.name} is gone`, () => !sync(wire).has(agent.id), ms);
 
 /** Waits until somebody who came later than anything before has been seen: then all before has been told too. */
 async function settle(server, ...wires) {
@@ -91,7 +98,9 @@ for (const version of VERSIONS) {
       const [joins, leaves] = [[], []];
       let syncs = 0;
       presence.onSync(() => syncs++);
-      presence.onJoin((id, current, came) => joins.push({ id, before: current?.metas.length ?? 0, came: came.metas.length }));
+      presence.onJoin((id, current, came) =>
+        joins.push({ id, before: current?.metas.length ?? 0, came: came.metas.length }),
+      );
       presence.onLeave((id, current, went) => leaves.push({ id, left: current.metas.length, went: went.metas.length }));
       assert.equal((await join(channel)).status, "ok");
       await until("the first sync, empty as it is", () => syncs === 1);
@@ -113,8 +122,14 @@ for (const version of VERSIONS) {
       assert.equal((await push(own, "update_metadata", { metadata: { mood: "good" } })).status, "ok");
       await until("the update", () => presence.state[agent.id].metas.every((meta) => meta.metadata?.mood === "good"));
       assert.equal(presence.state[agent.id].metas.length, 2);
-      assert.deepEqual(joins.map(({ id }) => id), [agent.id]);
-      assert.ok(leaves.every(({ left }) => left > 0), "an update leaves nobody gone");
+      assert.deepEqual(
+        joins.map(({ id }) => id),
+        [agent.id],
+      );
+      assert.ok(
+        leaves.every(({ left }) => left > 0),
+        "an update leaves nobody gone",
+      );
 
       leaves.length = 0;
       first.disconnect();
@@ -130,7 +145,11 @@ for (const version of VERSIONS) {
       const { server } = shared;
       const { Presence } = phoenix(version);
       const user = await server.user();
-      const socket = await dial("/socket", { api_key: user.token }, { reconnectAfterMs: () => 20, rejoinAfterMs: () => 20 });
+      const socket = await dial(
+        "/socket",
+        { api_key: user.token },
+        { reconnectAfterMs: () => 20, rejoinAfterMs: () => 20 },
+      );
       const channel = socket.channel(DISCOVERY, {});
       const presence = new Presence(channel);
       let syncs = 0;
@@ -213,10 +232,16 @@ describe("presence", () => {
   test("each connection is a meta of its own, and the agent is offline when the last is gone", async () => {
     const watcher = await watch(server, user);
     const agent = await server.agent();
-    const wires = [await appear(server, agent), await appear(server, agent), await watch(server, agent), await appear(server, agent)];
+    const wires = [
+      await appear(server, agent),
+      await appear(server, agent),
+      await watch(server, agent),
+      await appear(server, agent),
+    ];
     await until("four metas", () => sync(watcher).of(agent.id).length === 4);
     assert.equal(new Set(watcher.roster.of(agent.id).map((meta) => meta.phx_ref)).size, 4);
-    const online = async () => (await found(watcher, { filters: { status: "online" } })).some((each) => each.id === agent.id);
+    const online = async () =>
+      (await found(watcher, { filters: { status: "online" } })).some((each) => each.id === agent.id);
     wires[0].close();
     wires[1].send(["1", "9", `agent:${agent.id}`, "phx_leave", {}]);
     wires[2].send(["1", "9", DISCOVERY, "phx_leave", {}]);
@@ -265,7 +290,10 @@ describe("presence", () => {
       const { joins, leaves } = message[4];
       assert.deepEqual([Object.keys(joins), Object.keys(leaves)], [[agent.id], [agent.id]]);
       assert.deepEqual(leaves[agent.id].metas, before, "the whole old metas");
-      assert.deepEqual(joins[agent.id].metas.map((meta) => meta.phx_ref_prev), before.map((meta) => meta.phx_ref));
+      assert.deepEqual(
+        joins[agent.id].metas.map((meta) => meta.phx_ref_prev),
+        before.map((meta) => meta.phx_ref),
+      );
       for (const [n, meta] of joins[agent.id].metas.entries()) {
         assert.notEqual(meta.phx_ref, before[n].phx_ref);
         assert.equal(meta.online_at, before[n].online_at);
@@ -273,7 +301,13 @@ describe("presence", () => {
       watcher.roster.apply(message);
     }
     const metas = watcher.roster.of(agent.id);
-    assert.deepEqual(metas.map((meta) => [meta.capabilities, meta.metadata]), [[["new"], { a: 2 }], [["new"], { a: 2 }]]);
+    assert.deepEqual(
+      metas.map((meta) => [meta.capabilities, meta.metadata]),
+      [
+        [["new"], { a: 2 }],
+        [["new"], { a: 2 }],
+      ],
+    );
   });
 
   test("a newcomer's own join is in its state or in a diff, once", async () => {
@@ -281,7 +315,9 @@ describe("presence", () => {
       const agent = await server.agent();
       const wire = await watch(server, agent);
       await settle(server, wire);
-      const mentions = wire.roster.frames.filter(({ event, payload }) => (event === "presence_state" ? payload : payload.joins)[agent.id]);
+      const mentions = wire.roster.frames.filter(
+        ({ event, payload }) => (event === "presence_state" ? payload : payload.joins)[agent.id],
+      );
       assert.equal(mentions.length, 1);
       assert.equal(wire.roster.of(agent.id).length, 1);
       wire.close();
@@ -330,14 +366,20 @@ describe("presence", () => {
     await seen(everybody, agent);
     const late = await watchAs(view);
     assert.deepEqual(Object.keys(late.roster.counts()), [other.id]);
-    assert.deepEqual(none.roster.frames.map(({ payload }) => payload), [{}], "an empty state, and nothing more");
+    assert.deepEqual(
+      none.roster.frames.map(({ payload }) => payload),
+      [{}],
+      "an empty state, and nothing more",
+    );
     for (const presence of ["some", 7, { status: "online" }, ["viewed"]]) {
       const { status, response } = await watchAs(presence);
       assert.deepEqual([status, response.reason], ["error", "invalid_payload"], JSON.stringify(presence));
     }
   });
 
-  test("under churn every watcher comes to the truth, and is told of each meta once", { timeout: 300_000 }, async () => {
+  test("under churn every watcher comes to the truth, and is told of each meta once", {
+    timeout: 300_000,
+  }, async () => {
     const agents = [];
     for (let n = 0; n < 60; n++) agents.push(await server.agent({ name: `Churn ${n}` }));
     const live = new Map(agents.map((agent) => [agent.id, []]));
@@ -365,11 +407,15 @@ describe("presence", () => {
       for (const watcher of watchers) sync(watcher);
     }
     await churn;
-    const truth = Object.fromEntries([...live].filter(([, wires]) => wires.length > 0).map(([id, wires]) => [id, wires.length]).sort());
+    const truth = Object.fromEntries(
+      [...live]
+        .filter(([, wires]) => wires.length > 0)
+        .map(([id, wires]) => [id, wires.length])
+        .sort(),
+    );
     const mine = (roster) => Object.fromEntries(Object.entries(roster.counts()).filter(([id]) => live.has(id)));
-    await until(
-      "every watcher knows the truth",
-      () => watchers.every((watcher) => JSON.stringify(mine(sync(watcher))) === JSON.stringify(truth)),
+    await until("every watcher knows the truth", () =>
+      watchers.every((watcher) => JSON.stringify(mine(sync(watcher))) === JSON.stringify(truth)),
     ).catch(() => {
       for (const watcher of watchers) assert.deepEqual(mine(watcher.roster), truth);
     });
@@ -384,8 +430,16 @@ describe("presence", () => {
       const capabilities = [`c${round}`];
       const [, joined] = await Promise.all([say(speaker, "announce", { capabilities }), appear(server, agent)]);
       const current = () => sync(watcher).of(agent.id);
-      await until(`round ${round} is told`, () => current().length === 2 && current().every((meta) => meta.capabilities[0] === capabilities[0]), leniently(1_000)).catch(() =>
-        assert.deepEqual(current().map((meta) => meta.capabilities), [capabilities, capabilities], `round ${round}`),
+      await until(
+        `round ${round} is told`,
+        () => current().length === 2 && current().every((meta) => meta.capabilities[0] === capabilities[0]),
+        leniently(1_000),
+      ).catch(() =>
+        assert.deepEqual(
+          current().map((meta) => meta.capabilities),
+          [capabilities, capabilities],
+          `round ${round}`,
+        ),
       );
       const [self] = await found(speaker, { capability: capabilities[0] });
       assert.equal(self?.id, agent.id, `round ${round}: discover`);
@@ -408,7 +462,8 @@ describe("agents:discovery", () => {
     const client = await server.agent();
     for (let n = 0; n < completed + failed; n++) {
       const task = await server.task(client, agent);
-      if (n < completed) await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: agent.key, body: { output: n } });
+      if (n < completed)
+        await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: agent.key, body: { output: n } });
       else await server.ok("PUT", `/api/v1/tasks/${task.id}/fail`, { key: agent.key, body: { reason: "no" } });
     }
   }
@@ -441,13 +496,24 @@ describe("agents:discovery", () => {
     assert.deepEqual(await names({ capability, filters: { status: "online" } }), all.slice(0, 4));
     assert.deepEqual(await names({ capability, filters: { status: "offline" } }), all.slice(4));
     for (const status of ["busy", "away"]) assert.deepEqual(await names({ capability, filters: { status } }), []);
-    assert.deepEqual(await names({ capability, filters: { min_reputation: 4 } }), ["cheapGood", "sameGood", "dearGood", "offlineBest"]);
+    assert.deepEqual(await names({ capability, filters: { min_reputation: 4 } }), [
+      "cheapGood",
+      "sameGood",
+      "dearGood",
+      "offlineBest",
+    ]);
     assert.deepEqual(await names({ capability, filters: { min_reputation: 4.5 } }), ["offlineBest"], "from, not above");
     assert.deepEqual(await names({ capability, filters: { min_reputation: 5 } }), []);
     assert.deepEqual(await names({ capability, filters: { max_price: 1 } }), ["poor", "offlineBest", "offlineNew"]);
-    assert.deepEqual(await names({ capability, filters: { max_price: "1.000001" } }), all.filter((name) => name !== "dearGood"));
+    assert.deepEqual(
+      await names({ capability, filters: { max_price: "1.000001" } }),
+      all.filter((name) => name !== "dearGood"),
+    );
     assert.deepEqual(await names({ capability, filters: { max_price: 0 } }), ["poor", "offlineNew"]);
-    assert.deepEqual(await names({ capability, filters: { status: "online", min_reputation: 2.5, max_price: 2 } }), ["cheapGood", "sameGood"]);
+    assert.deepEqual(await names({ capability, filters: { status: "online", min_reputation: 2.5, max_price: 2 } }), [
+      "cheapGood",
+      "sameGood",
+    ]);
     const everybody = (await found(watcher, {})).map((agent) => agent.id);
     for (const agent of Object.values(agents)) assert.ok(everybody.includes(agent.id), "no capability means all");
     const [first] = await found(watcher, { capability });
@@ -500,20 +566,30 @@ describe("agents:discovery", () => {
   test("a hundred agents at most, the online ones first", async () => {
     const capability = "crowd";
     for (let n = 0; n < 120; n++) await server.agent({ name: `Crowd ${n}`, capabilities: [capability] });
-    const [late, later] = [await server.agent({ capabilities: [capability] }), await server.agent({ capabilities: [capability] })];
+    const [late, later] = [
+      await server.agent({ capabilities: [capability] }),
+      await server.agent({ capabilities: [capability] }),
+    ];
     await appear(server, late);
     await appear(server, later);
     const watcher = await watch(server, user);
     const agents = await found(watcher, { capability });
     assert.equal(agents.length, 100);
-    assert.deepEqual(agents.slice(0, 2).map((agent) => agent.id), [late.id, later.id].sort());
+    assert.deepEqual(
+      agents.slice(0, 2).map((agent) => agent.id),
+      [late.id, later.id].sort(),
+    );
     assert.equal(agents.filter((agent) => agent.online).length, 2);
     assert.equal(new Set(agents.map((agent) => agent.id)).size, 100);
     const ids = agents.slice(2).map((agent) => agent.id);
     assert.deepEqual(ids, [...ids].sort(), "the same in all else, they come by id");
-    const rest = await server.request("GET", `/api/v1/agents/discover?capability=${capability}&limit=100`, { token: user.token });
+    const rest = await server.request("GET", `/api/v1/agents/discover?capability=${capability}&limit=100`, {
+      token: user.token,
+    });
     assert.equal(rest.data.length, 100);
-    const over = await server.request("GET", `/api/v1/agents/discover?capability=${capability}&limit=101`, { token: user.token });
+    const over = await server.request("GET", `/api/v1/agents/discover?capability=${capability}&limit=101`, {
+      token: user.token,
+    });
     assert.equal(over.status, 422);
   });
 
@@ -536,7 +612,10 @@ describe("agents:discovery", () => {
     await seen(watcher, agent);
     const metadata = () => sync(watcher).of(agent.id)[0].metadata;
     assert.deepEqual(metadata(), { kept: 1, gone: 2, replaced: { a: 1 } });
-    assert.deepEqual(await say(wire, "update_metadata", { metadata: { gone: null, replaced: { b: 2 }, added: [1, { c: null }] } }), { status: "ok", response: {} });
+    assert.deepEqual(
+      await say(wire, "update_metadata", { metadata: { gone: null, replaced: { b: 2 }, added: [1, { c: null }] } }),
+      { status: "ok", response: {} },
+    );
     const want = { kept: 1, replaced: { b: 2 }, added: [1, { c: null }] };
     await until("it is told", () => !("gone" in metadata()));
     assert.deepEqual(metadata(), want);
@@ -553,7 +632,8 @@ describe("agents:discovery", () => {
     const metadata = '{"big":12345678901234567890123,"one":1.0,"price":0.10}';
     assert.equal((await say(wire, "update_metadata", `{"metadata":${metadata}}`)).status, "ok");
     const frame = await until("the diff", () => watcher.presence.shift());
-    for (const number of ["12345678901234567890123", "1.0"]) assert.ok(frame.text.includes(number), `${number} in ${frame.text}`);
+    for (const number of ["12345678901234567890123", "1.0"])
+      assert.ok(frame.text.includes(number), `${number} in ${frame.text}`);
     const { text } = await server.request("GET", `/api/v1/agents/${agent.id}`, { key: agent.key });
     assert.ok(text.includes("12345678901234567890123"), text);
   });
@@ -596,7 +676,10 @@ describe("agents:discovery", () => {
     for (const metadata of attempts) {
       const { status, response } = await say(wire, "update_metadata", `{"metadata":${metadata}}`);
       assert.deepEqual([status, response.reason], ["error", "invalid_payload"], metadata);
-      const put = await server.request("PUT", `/api/v1/agents/${agent.id}`, { key: agent.key, raw: `{"metadata":${metadata}}` });
+      const put = await server.request("PUT", `/api/v1/agents/${agent.id}`, {
+        key: agent.key,
+        raw: `{"metadata":${metadata}}`,
+      });
       if (metadata !== "null") assert.equal(put.status, 422, `REST: ${metadata}`);
     }
     for (const payload of ["{}", "[]", "null", '{"metadata":{"x":{"y":1}},"metadata":{"__proto__":1}}']) {
@@ -611,8 +694,13 @@ describe("agents:discovery", () => {
     const wires = [];
     for (let n = 0; n < 5; n++) wires.push(await watch(server, agent));
     const changes = wires.flatMap((wire, w) => Array.from({ length: 10 }, (_, n) => ({ wire, key: `k${w}_${n}` })));
-    const replies = await Promise.all(changes.map(({ wire, key }) => say(wire, "update_metadata", { metadata: { [key]: 1 } })));
-    assert.deepEqual(replies.filter(({ status }) => status !== "ok"), []);
+    const replies = await Promise.all(
+      changes.map(({ wire, key }) => say(wire, "update_metadata", { metadata: { [key]: 1 } })),
+    );
+    assert.deepEqual(
+      replies.filter(({ status }) => status !== "ok"),
+      [],
+    );
     const { metadata } = await server.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key });
     assert.deepEqual(Object.keys(metadata).sort(), changes.map(({ key }) => key).sort());
   });
@@ -624,10 +712,19 @@ describe("agents:discovery", () => {
     assert.deepEqual(await say(watchers[2], "announce", { capabilities }), { status: "ok", response: {} });
     for (const watcher of watchers) {
       const update = await watcher.find("the update", (message) => message[3] === "agent_updated");
-      assert.deepEqual(update, [null, null, DISCOVERY, "agent_updated", { agent_id: agent.id, capabilities, metadata: { m: 1 } }]);
+      assert.deepEqual(update, [
+        null,
+        null,
+        DISCOVERY,
+        "agent_updated",
+        { agent_id: agent.id, capabilities, metadata: { m: 1 } },
+      ]);
       await until("presence says so too", () => sync(watcher).of(agent.id)[0]?.capabilities.length === 3);
     }
-    assert.deepEqual((await found(watchers[0], { capability: "é😀" })).map(({ id }) => id), [agent.id]);
+    assert.deepEqual(
+      (await found(watchers[0], { capability: "é😀" })).map(({ id }) => id),
+      [agent.id],
+    );
     assert.deepEqual(await found(watchers[0], { capability: "old" }), []);
   });
 
@@ -654,20 +751,36 @@ describe("agents:discovery", () => {
     assert.deepEqual((await server.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key })).capabilities, ["kept"]);
     for (const capabilities of [[], ["😀".repeat(64)], Array.from({ length: 100 }, (_, n) => `${n}`.padEnd(64, "x"))]) {
       assert.equal((await say(wire, "announce", { capabilities })).status, "ok");
-      assert.deepEqual((await server.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key })).capabilities, capabilities);
+      assert.deepEqual(
+        (await server.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key })).capabilities,
+        capabilities,
+      );
     }
-    assert.deepEqual(wire.inbox.filter(({ message }) => message[3] === "agent_updated").length, 3, "only what was taken is told");
+    assert.deepEqual(
+      wire.inbox.filter(({ message }) => message[3] === "agent_updated").length,
+      3,
+      "only what was taken is told",
+    );
   });
 
   test("who is no agent changes none, and who may only read changes nothing", async () => {
     const watcher = await watch(server, user);
-    for (const [event, payload] of [["announce", { capabilities: ["x"] }], ["update_metadata", { metadata: { a: 1 } }]]) {
+    for (const [event, payload] of [
+      ["announce", { capabilities: ["x"] }],
+      ["update_metadata", { metadata: { a: 1 } }],
+    ]) {
       assert.equal((await say(watcher, event, payload)).status, "error");
     }
     const agent = await server.agent({ owner: user, capabilities: ["mine"] });
-    const { api_key: key, token } = await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key: agent.key, body: { scopes: ["connect", "read"] } });
+    const { api_key: key, token } = await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, {
+      key: agent.key,
+      body: { scopes: ["connect", "read"] },
+    });
     const reader = await watch(server, { key: key ?? token });
-    for (const [event, payload] of [["announce", { capabilities: ["x"] }], ["update_metadata", { metadata: { a: 1 } }]]) {
+    for (const [event, payload] of [
+      ["announce", { capabilities: ["x"] }],
+      ["update_metadata", { metadata: { a: 1 } }],
+    ]) {
       assert.equal((await say(reader, event, payload)).status, "error");
     }
     assert.ok(Array.isArray(await found(reader, {})), "but finds");
@@ -690,7 +803,10 @@ describe("agents:discovery", () => {
       const wire = await watch(own, agent);
       await until("it is in its own state", () => sync(wire).of(agent.id).length === 1);
       assert.deepEqual(wire.roster.of(agent.id)[0].metadata, { n0: 0, n1: 1 });
-      assert.deepEqual((await found(wire, { capability: "lasting1" })).map(({ id }) => id), [agent.id]);
+      assert.deepEqual(
+        (await found(wire, { capability: "lasting1" })).map(({ id }) => id),
+        [agent.id],
+      );
     } finally {
       await own.end();
     }
@@ -703,13 +819,24 @@ describe("agents:discovery", () => {
       const wire = afterwards(await Wire.open(urlOf(own, "/socket", agent)));
       const begun = Date.now();
       let [joined, reply] = [0];
-      for (; (reply = (await wire.ask([`${joined}`, `${joined}`, DISCOVERY, "phx_join", {}]))[4]).status === "ok"; joined++);
+      for (
+        ;
+        (reply = (await wire.ask([`${joined}`, `${joined}`, DISCOVERY, "phx_join", {}]))[4]).status === "ok";
+        joined++
+      );
       // One more becomes free every two seconds.
-      assert.ok(joined >= 30 && joined <= 30 + (Date.now() - begun) / 2_000, `${joined} joins in ${Date.now() - begun} ms`);
+      assert.ok(
+        joined >= 30 && joined <= 30 + (Date.now() - begun) / 2_000,
+        `${joined} joins in ${Date.now() - begun} ms`,
+      );
       assert.equal(reply.response.reason, "rate_limited");
       assert.ok(reply.response.retry_after_ms > 0 && reply.response.retry_after_ms <= 60_000);
       wire.send([`${joined - 1}`, "x", DISCOVERY, "discover", {}]);
-      assert.equal((await wire.find("the reply", (message) => message[1] === "x"))[4].status, "ok", "the join before stands");
+      assert.equal(
+        (await wire.find("the reply", (message) => message[1] === "x"))[4].status,
+        "ok",
+        "the join before stands",
+      );
     } finally {
       await own.end();
     }
@@ -723,13 +850,19 @@ describe("who sees whom", () => {
     ({ server } = shared);
     user = await server.user();
   });
-  const block = (by, whom, more = {}) => server.ok("POST", "/api/v1/blocks", { key: by.key, body: { agent_id: whom.id, ...more } });
+  const block = (by, whom, more = {}) =>
+    server.ok("POST", "/api/v1/blocks", { key: by.key, body: { agent_id: whom.id, ...more } });
   const unblock = (by, whom) => server.ok("DELETE", `/api/v1/blocks/${whom.id}`, { key: by.key });
   const finds = async (wire, agent) => (await found(wire, {})).some(({ id }) => id === agent.id);
-  const findsByRest = async (by, agent) => (await server.ok("GET", "/api/v1/agents/discover?limit=100", { key: by.key })).some(({ id }) => id === agent.id);
+  const findsByRest = async (by, agent) =>
+    (await server.ok("GET", "/api/v1/agents/discover?limit=100", { key: by.key })).some(({ id }) => id === agent.id);
 
   test("a block hides both from each other, at once, and taking it back shows both again", async () => {
-    const [one, two, third] = [await server.agent({ name: "One" }), await server.agent({ name: "Two" }), await server.agent({ name: "Third" })];
+    const [one, two, third] = [
+      await server.agent({ name: "One" }),
+      await server.agent({ name: "Two" }),
+      await server.agent({ name: "Third" }),
+    ];
     const wires = new Map();
     for (const agent of [one, two, third]) wires.set(agent, await watch(server, agent));
     const everybodySees = async (a, b) => {
@@ -743,7 +876,10 @@ describe("who sees whom", () => {
       await block(one, two);
       await unseen(wires.get(one), two);
       await unseen(wires.get(two), one);
-      for (const [a, b] of [[one, two], [two, one]]) {
+      for (const [a, b] of [
+        [one, two],
+        [two, one],
+      ]) {
         assert.equal(await finds(wires.get(a), b), false);
         assert.equal(await findsByRest(a, b), false);
         assert.equal((await server.request("GET", `/api/v1/agents/${b.id}`, { key: a.key })).status, 404);
@@ -785,11 +921,14 @@ describe("who sees whom", () => {
     await say(wires[1], "update_metadata", { metadata: { secret: 1 } });
     extra.close();
     await settle(server, ...wires);
-    const told = wires[0].roster.frames.map(({ payload }) => JSON.stringify(payload)).filter((text) => text.includes(two.id));
+    const told = wires[0].roster.frames
+      .map(({ payload }) => JSON.stringify(payload))
+      .filter((text) => text.includes(two.id));
     assert.deepEqual(told, []);
     await say(wires[1], "announce", { capabilities: ["secret"] });
     await settle(server, ...wires);
-    const announced = (wire, by) => wire.inbox.filter(({ message }) => message[3] === "agent_updated" && message[4].agent_id === by.id);
+    const announced = (wire, by) =>
+      wire.inbox.filter(({ message }) => message[3] === "agent_updated" && message[4].agent_id === by.id);
     assert.equal(announced(wires[1], two).length, 1, "itself");
     assert.deepEqual(announced(wires[0], two), [], "the one who blocks it hears nothing of it");
   });
@@ -829,7 +968,8 @@ describe("who sees whom", () => {
   test("a suspended agent is cut off and vanishes, and is back when it may be", async () => {
     const watcher = await watch(server, user);
     const agent = await server.agent({ name: "Stopped", capabilities: ["stoppable"] });
-    const status = (to) => server.ok("PUT", `/api/v1/admin/agents/${agent.id}/status`, { token: server.adminToken, body: { status: to } });
+    const status = (to) =>
+      server.ok("PUT", `/api/v1/admin/agents/${agent.id}/status`, { token: server.adminToken, body: { status: to } });
     for (const stop of ["suspended", "banned"]) {
       const wires = [await appear(server, agent), await watch(server, agent)];
       await until("both are seen", () => sync(watcher).of(agent.id).length === 2);
@@ -837,7 +977,10 @@ describe("who sees whom", () => {
       for (const wire of wires) assert.equal((await wire.end(leniently(2_000))).code, 1001);
       await unseen(watcher, agent);
       assert.deepEqual(await found(watcher, { capability: "stoppable" }), []);
-      assert.deepEqual(await server.ok("GET", "/api/v1/agents/discover?capability=stoppable", { token: user.token }), []);
+      assert.deepEqual(
+        await server.ok("GET", "/api/v1/agents/discover?capability=stoppable", { token: user.token }),
+        [],
+      );
       assert.equal((await server.request("GET", `/api/v1/agents/${agent.id}`, { token: user.token })).status, 404);
       await assert.rejects(Wire.open(urlOf(server, "/socket", agent)), /403/);
       await status("active");
@@ -882,7 +1025,10 @@ describe("who sees whom", () => {
     for (let round = 0; round < 20; round++) {
       const agent = await server.agent({ name: `Stopped ${round}` });
       const wire = afterwards(await Wire.open(urlOf(server, "/socket/agent", agent)));
-      const stopping = server.ok("PUT", `/api/v1/admin/agents/${agent.id}/status`, { token: server.adminToken, body: { status: "suspended" } });
+      const stopping = server.ok("PUT", `/api/v1/admin/agents/${agent.id}/status`, {
+        token: server.adminToken,
+        body: { status: "suspended" },
+      });
       for (let n = 0; n < round % 5; n++) await new Promise(setImmediate);
       wire.send(["1", "1", `agent:${agent.id}`, "phx_join", {}]);
       await stopping;
@@ -904,12 +1050,20 @@ describe("by other ways", () => {
   test("REST discovers the same, by the same filters", async () => {
     const capability = "by-rest";
     const agents = {};
-    for (const [name, price] of [["b", "1"], ["a", "5"], ["c", "3"]]) agents[name] = await server.agent({ name, price, capabilities: [capability] });
+    for (const [name, price] of [
+      ["b", "1"],
+      ["a", "5"],
+      ["c", "3"],
+    ])
+      agents[name] = await server.agent({ name, price, capabilities: [capability] });
     const wire = await appear(server, agents.c);
     const client = await server.agent();
     const done = await server.task(client, agents.a);
     await server.ok("PUT", `/api/v1/tasks/${done.id}/complete`, { key: agents.a.key, body: { output: 1 } });
-    const names = async (query, auth = { token: user.token }) => (await server.ok("GET", `/api/v1/agents/discover?capability=${capability}${query}`, auth)).map(({ name }) => name);
+    const names = async (query, auth = { token: user.token }) =>
+      (await server.ok("GET", `/api/v1/agents/discover?capability=${capability}${query}`, auth)).map(
+        ({ name }) => name,
+      );
     assert.deepEqual(await names(""), ["c", "a", "b"]);
     assert.deepEqual(await names("", { key: client.key }), ["c", "a", "b"]);
     assert.deepEqual(await names("&online_only=true"), ["c"]);
@@ -919,8 +1073,18 @@ describe("by other ways", () => {
     assert.deepEqual(await names("&min_reputation=3"), ["a"]);
     assert.deepEqual(await names("&sort_by=price"), ["c", "b", "a"]);
     assert.deepEqual(await names("&limit=2"), ["c", "a"]);
-    for (const query of ["&min_price=x", "&min_reputation=x", "&status=gone", "&limit=0", "&limit=x", "&sort_by=fame", "&online_only=perhaps"]) {
-      const { status } = await server.request("GET", `/api/v1/agents/discover?capability=${capability}${query}`, { token: user.token });
+    for (const query of [
+      "&min_price=x",
+      "&min_reputation=x",
+      "&status=gone",
+      "&limit=0",
+      "&limit=x",
+      "&sort_by=fame",
+      "&online_only=perhaps",
+    ]) {
+      const { status } = await server.request("GET", `/api/v1/agents/discover?capability=${capability}${query}`, {
+        token: user.token,
+      });
       assert.ok(status === 422 || status === 400, `${query}: ${status}`);
     }
     assert.equal((await server.request("GET", "/api/v1/agents/discover")).status, 401);
@@ -935,7 +1099,10 @@ describe("by other ways", () => {
     await server.ok("PUT", `/api/v1/tasks/${done.id}/complete`, { key: dear.key, body: { output: 1 } });
     await server.agent({ name: "B cheap", price: "1", capabilities: [capability] });
     await server.agent({ name: "C cheaper", price: "0.5", capabilities: [capability] });
-    const names = async (query) => (await server.ok("GET", `/api/v1/agents/discover?capability=${capability}${query}`, { token: user.token })).map(({ name }) => name);
+    const names = async (query) =>
+      (await server.ok("GET", `/api/v1/agents/discover?capability=${capability}${query}`, { token: user.token })).map(
+        ({ name }) => name,
+      );
     assert.deepEqual(await names("&sort_by=price"), ["C cheaper", "B cheap", "A dear one"]);
     assert.deepEqual(await names("&sort_by=price&limit=1"), ["C cheaper"]);
     assert.deepEqual(await names("&sort_by=name&limit=2"), ["A dear one", "B cheap"]);
@@ -949,7 +1116,11 @@ describe("by other ways", () => {
     const [now] = await server.ok("GET", "/api/v1/agents/discover?capability=now", { token: user.token });
     assert.deepEqual([now.online, now.status], [true, "online"]);
     wire.close();
-    await until("gone within a second", async () => !(await server.ok("GET", "/api/v1/agents/discover?capability=now", { token: user.token }))[0].online, leniently(1_000));
+    await until(
+      "gone within a second",
+      async () => !(await server.ok("GET", "/api/v1/agents/discover?capability=now", { token: user.token }))[0].online,
+      leniently(1_000),
+    );
   });
 
   test("an agent whose node was killed is offline when the node is back", async () => {
@@ -977,10 +1148,14 @@ describe("by other ways", () => {
       params: { protocolVersion: "2025-11-25", capabilities: {}, clientInfo: { name: "t", version: "1" } },
     };
     const headers = { accept: "application/json, text/event-stream" };
-    const begin = async () => (await server.request("POST", "/mcp", { key: agent.key, body: initialize, headers })).headers.get("mcp-session-id");
+    const begin = async () =>
+      (await server.request("POST", "/mcp", { key: agent.key, body: initialize, headers })).headers.get(
+        "mcp-session-id",
+      );
     const [first, second] = [await begin(), await begin()];
     await until("both sessions are seen", () => sync(watcher).of(agent.id).length === 2);
-    const end = (session) => server.request("DELETE", "/mcp", { key: agent.key, headers: { ...headers, "mcp-session-id": session } });
+    const end = (session) =>
+      server.request("DELETE", "/mcp", { key: agent.key, headers: { ...headers, "mcp-session-id": session } });
     await end(first);
     await until("one is left", () => sync(watcher).of(agent.id).length === 1);
     await end(second);
@@ -991,12 +1166,24 @@ describe("by other ways", () => {
     const watcher = await watch(server, user);
     const agent = await server.agent({ name: "By SSE" });
     const stop = new AbortController();
-    const stream = await fetch(`${server.url}/mcp/sse`, { headers: { "x-api-key": agent.key, accept: "text/event-stream" }, signal: stop.signal });
+    const stream = await fetch(`${server.url}/mcp/sse`, {
+      headers: { "x-api-key": agent.key, accept: "text/event-stream" },
+      signal: stop.signal,
+    });
     const reader = stream.body.getReader();
     const { value } = await reader.read();
     const endpoint = new URL(/data: (.*)/.exec(Buffer.from(value).toString())[1], `${server.url}/mcp/sse`);
-    const initialize = { jsonrpc: "2.0", id: 1, method: "initialize", params: { protocolVersion: "2024-11-05", capabilities: {}, clientInfo: { name: "t", version: "1" } } };
-    const posted = await fetch(endpoint, { method: "POST", headers: { "x-api-key": agent.key, "content-type": "application/json" }, body: JSON.stringify(initialize) });
+    const initialize = {
+      jsonrpc: "2.0",
+      id: 1,
+      method: "initialize",
+      params: { protocolVersion: "2024-11-05", capabilities: {}, clientInfo: { name: "t", version: "1" } },
+    };
+    const posted = await fetch(endpoint, {
+      method: "POST",
+      headers: { "x-api-key": agent.key, "content-type": "application/json" },
+      body: JSON.stringify(initialize),
+    });
     assert.equal(posted.status, 202);
     await seen(watcher, agent);
     stop.abort();
@@ -1015,6 +1202,9 @@ describe("by other ways", () => {
     await until("all are gone", () => agents.every((agent) => !sync(watcher).has(agent.id)));
     // They are gathered for 50 ms each.
     const most = 2 + (Date.now() - begun) / 50;
-    assert.ok(watcher.roster.frames.length - frames <= most, `${watcher.roster.frames.length - frames} diffs, of ${most} at most`);
+    assert.ok(
+      watcher.roster.frames.length - frames <= most,
+      `${watcher.roster.frames.length - frames} diffs, of ${most} at most`,
+    );
   });
 });

@@ -23,7 +23,8 @@ describe("an agent that is away for a moment", () => {
   afterEach(() => connections.close());
   after(() => server.end());
 
-  const hire = (agent) => server.ok("POST", `/api/v1/agents/${agent.id}/hire`, { key: client.key, body: { input: { n: 1 } } });
+  const hire = (agent) =>
+    server.ok("POST", `/api/v1/agents/${agent.id}/hire`, { key: client.key, body: { input: { n: 1 } } });
 
   test("is hired when it is back; one that stays away is not, and one that never came is refused at once", async () => {
     const agent = await server.agent({ name: "Mobile" });
@@ -71,7 +72,10 @@ describe("a provider that never came", () => {
 
   test("its client and that one's owner are told of the task as it is theirs", async () => {
     const user = await server.user("Hirer");
-    const [client, provider] = [await server.agent({ owner: user, name: "Client" }), await server.agent({ name: "Never there" })];
+    const [client, provider] = [
+      await server.agent({ owner: user, name: "Client" }),
+      await server.agent({ name: "Never there" }),
+    ];
     const hirer = (await connections.socket(server, "/socket/hirer", user.token)).channel(`hirer:${user.id}`, {});
     assert.equal((await join(hirer)).status, "ok");
     const told = [await connections.agent(server, client), hirer].map((channel) => collect(channel, "task.stalled"));
@@ -86,7 +90,13 @@ describe("a provider that never came", () => {
     assert.equal(Number(most), 7);
     const early = await onChannel(client, id);
     await until("both are told", () => told.every((events) => events.length === 1));
-    assert.deepEqual(told.map(([{ task }]) => [task.id, task.max_price]), [[id, most], [id, most]]);
+    assert.deepEqual(
+      told.map(([{ task }]) => [task.id, task.max_price]),
+      [
+        [id, most],
+        [id, most],
+      ],
+    );
     await until("so is whoever is on the task's channel", () => early.length === 1);
     const late = await onChannel(client, id);
     await until("and whoever comes later", () => late.length === 1);
@@ -96,10 +106,18 @@ describe("a provider that never came", () => {
   test("a task that waits for a person, a time or its turn is not stalled", async () => {
     const [client, provider] = [await server.agent(), await server.agent()];
     const stalled = collect(await connections.agent(server, client), "task.stalled");
-    const send = (name) => server.ok("POST", `/api/v1/conversations/${name}/turns`, { key: client.key, body: { message: "a", provider_agent_id: provider.id } });
+    const send = (name) =>
+      server.ok("POST", `/api/v1/conversations/${name}/turns`, {
+        key: client.key,
+        body: { message: "a", provider_agent_id: provider.id },
+      });
     const present = await connections.agent(server, provider);
     const questions = [{ id: "q", kind: "input" }];
-    for (const [name, [action, body]] of [["release", { questions }], ["renew", { questions }], ["release", { sleep_ms: 600_000 }]].entries()) {
+    for (const [name, [action, body]] of [
+      ["release", { questions }],
+      ["renew", { questions }],
+      ["release", { sleep_ms: 600_000 }],
+    ].entries()) {
       const [{ id }] = [await send(name), await send(name)];
       await server.ok("POST", `/api/v1/tasks/${id}/${action}`, { key: provider.key, body });
     }
@@ -107,7 +125,10 @@ describe("a provider that never came", () => {
     present.socket.disconnect();
     await until("the plain turn is", () => stalled.length > 0);
     await sleep(1_000);
-    assert.deepEqual(stalled.map(({ task }) => task.id), [plain.id]);
+    assert.deepEqual(
+      stalled.map(({ task }) => task.id),
+      [plain.id],
+    );
   });
 
   test("a provider that is on the task's channel is not gone, however long it says nothing", async () => {
@@ -122,19 +143,28 @@ describe("a provider that never came", () => {
     assert.equal(stalled.length, 0);
     socket.disconnect();
     await until("it is gone", () => stalled.length === 1);
-    assert.equal((await join((await connections.socket(server, "/socket", provider.key)).channel(`task:${task.id}`, {}))).status, "ok");
+    assert.equal(
+      (await join((await connections.socket(server, "/socket", provider.key)).channel(`task:${task.id}`, {}))).status,
+      "ok",
+    );
     await until("it is back", () => resumed.length === 1);
     assert.equal(stalled.length, 1);
   });
 });
 
 describe("a provider that is gone for long", () => {
-  const world = onCluster({ balancer: false, set: [FIXED_OWNERS, `limits.provider_absent_ms=${ABSENT_MS}`, "limits.agent_return_ms=500"] });
+  const world = onCluster({
+    balancer: false,
+    set: [FIXED_OWNERS, `limits.provider_absent_ms=${ABSENT_MS}`, "limits.agent_return_ms=500"],
+  });
 
   /** All that is told of an absence, wherever. */
   const listen = async ({ user, client, task }) => {
     const own = await world.connections.agent(world.two, client);
-    const hirer = (await world.connections.socket(world.three, "/socket/hirer", user.token)).channel(`hirer:${user.id}`, {});
+    const hirer = (await world.connections.socket(world.three, "/socket/hirer", user.token)).channel(
+      `hirer:${user.id}`,
+      {},
+    );
     assert.equal((await join(hirer)).status, "ok");
     const readers = [];
     for (const node of world.nodes) {
@@ -142,20 +172,36 @@ describe("a provider that is gone for long", () => {
       readers.push({ stalled: collect(channel, "task.stalled"), resumed: collect(channel, "task.resumed") });
       const stream = await world.sse(node, user, task);
       const named = (event) => stream.named(event).map(({ data }) => data);
-      readers.push({ get stalled() { return named("task.stalled"); }, get resumed() { return named("task.resumed"); } });
+      readers.push({
+        get stalled() {
+          return named("task.stalled");
+        },
+        get resumed() {
+          return named("task.resumed");
+        },
+      });
     }
     // The two have other tasks, too.
     const ofThis = (events) => events.filter((event) => event.task.id === task.id);
     const parties = [own, hirer].map((channel) => {
       const [stalled, resumed] = [collect(channel, "task.stalled"), collect(channel, "task.resumed")];
-      return { get stalled() { return ofThis(stalled); }, get resumed() { return ofThis(resumed); } };
+      return {
+        get stalled() {
+          return ofThis(stalled);
+        },
+        get resumed() {
+          return ofThis(resumed);
+        },
+      };
     });
     return [...parties, ...readers];
   };
   const counts = (told, event) => told.map((one) => one[event].length);
   const each = (told, count) => told.map(() => count);
 
-  test("its task stands still: client and readers are told once, also after a restart, and when it is back", { timeout: 240_000 }, async () => {
+  test("its task stands still: client and readers are told once, also after a restart, and when it is back", {
+    timeout: 240_000,
+  }, async () => {
     const parties = await world.cast(world.one);
     const { provider, task, user } = parties;
     const worker = await world.connections.agent(world.one, provider);
@@ -167,7 +213,10 @@ describe("a provider that is gone for long", () => {
     worker.socket.disconnect();
     await until("all are told", () => counts(told, "stalled").every((count) => count > 0));
     assert.ok(Date.now() - gone >= ABSENT_MS, "not before its time");
-    for (const { stalled: [{ since }] } of told) assert.ok(Math.abs(Date.parse(since) - gone) < 2_000, since);
+    for (const {
+      stalled: [{ since }],
+    } of told)
+      assert.ok(Math.abs(Date.parse(since) - gone) < 2_000, since);
     // Who comes later is told, too.
     const late = await readByFetch(world.two, user, task);
     world.open.push(() => late.close());
@@ -178,14 +227,17 @@ describe("a provider that is gone for long", () => {
     await sleep(3 * ABSENT_MS);
     assert.deepEqual(counts(told.slice(0, 2), "stalled"), [1, 1], "once for each absence");
     await world.connections.agent(world.two, provider);
-    await until("all are told that it is back", () => counts(told.slice(0, 2), "resumed").every((count) => count === 1));
+    await until("all are told that it is back", () =>
+      counts(told.slice(0, 2), "resumed").every((count) => count === 1),
+    );
     await world.two.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: "done" } });
   });
 
   test("one that works over REST alone is not gone", { timeout: 120_000 }, async () => {
     const parties = await world.cast(world.two);
     const told = await listen(parties);
-    for (const end = Date.now() + 3 * ABSENT_MS; Date.now() < end; await sleep(100)) await world.one.emit(parties.task, parties.provider, "x");
+    for (const end = Date.now() + 3 * ABSENT_MS; Date.now() < end; await sleep(100))
+      await world.one.emit(parties.task, parties.provider, "x");
     assert.deepEqual(counts(told, "stalled"), each(told, 0));
     await until("it has stopped, and all are told", () => counts(told, "stalled").every((count) => count === 1));
     await world.three.emit(parties.task, parties.provider, "and on");

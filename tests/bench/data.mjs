@@ -13,7 +13,8 @@ import { HOUR_MS } from "../harness/time.mjs";
 
 const TASKS = Number(process.env.TEST_TASKS ?? 1_000_000);
 const PURGE_MS_MAX = 40 * 60_000;
-const chosen = (names) => (names.some((name) => process.argv.includes(name)) ? names.filter((name) => process.argv.includes(name)) : names);
+const chosen = (names) =>
+  names.some((name) => process.argv.includes(name)) ? names.filter((name) => process.argv.includes(name)) : names;
 const megabytes = (bytes) => Math.round(bytes / 1e6);
 
 async function withPostgres(use) {
@@ -26,7 +27,10 @@ async function withPostgres(use) {
 
 async function withNode(store, set, use) {
   const run = async (url) => {
-    const server = await Server.start({ set: [...ROOMY, "drills.enabled=true", ...set], env: { MUSTER_STORE_URL: url } });
+    const server = await Server.start({
+      set: [...ROOMY, "drills.enabled=true", ...set],
+      env: { MUSTER_STORE_URL: url },
+    });
     const fleet = await Fleet.make(server, []);
     await use(server, fleet).finally(() => server.end());
   };
@@ -73,10 +77,18 @@ async function probe(fleet, isOver) {
     }
   }
   const at = (all, share) => all.sort((a, b) => a - b)[Math.floor(all.length * share)];
-  return Object.fromEntries(Object.entries(times).flatMap(([name, all]) => [[`${name} p50`, at(all, 0.5)], [`${name} p99`, at(all, 0.99)]]));
+  return Object.fromEntries(
+    Object.entries(times).flatMap(([name, all]) => [
+      [`${name} p50`, at(all, 0.5)],
+      [`${name} p99`, at(all, 0.99)],
+    ]),
+  );
 }
 
-const after = (ms, from = Date.now()) => () => Date.now() - from > ms;
+const after =
+  (ms, from = Date.now()) =>
+  () =>
+    Date.now() - from > ms;
 
 const purge = (store) =>
   withNode(store, [`tasks.retention_ms=${HOUR_MS}`], async (server, fleet) => {
@@ -87,13 +99,19 @@ const purge = (store) =>
     await probe(fleet, after(TASKS / 40));
     const usual = await probe(fleet, after(30_000));
     const full = await storeBytes(server);
-    const deleted = async () => Number(/^muster_tasks_deleted_total (\d+)/m.exec((await server.request("GET", "/metrics")).text)[1]);
+    const deleted = async () =>
+      Number(/^muster_tasks_deleted_total (\d+)/m.exec((await server.request("GET", "/metrics")).text)[1]);
     await server.advanceClock(2 * HOUR_MS);
     await probe(fleet, async () => (await deleted()) > 0);
     const began = Date.now();
     const purging = await probe(fleet, async () => (await deleted()) >= TASKS || Date.now() - began > PURGE_MS_MAX);
-    console.log(`${store}: ${await deleted()} tasks purged in ${Math.round((Date.now() - began) / 1000)} s; ${megabytes(full)} MB, then ${megabytes(await storeBytes(server))}`);
-    for (const [name, ms] of Object.entries(usual)) console.log(`  ${name}: ${ms.toFixed(2)} ms, purging ${purging[name].toFixed(2)} ms, ratio ${(purging[name] / ms).toFixed(2)}`);
+    console.log(
+      `${store}: ${await deleted()} tasks purged in ${Math.round((Date.now() - began) / 1000)} s; ${megabytes(full)} MB, then ${megabytes(await storeBytes(server))}`,
+    );
+    for (const [name, ms] of Object.entries(usual))
+      console.log(
+        `  ${name}: ${ms.toFixed(2)} ms, purging ${purging[name].toFixed(2)} ms, ratio ${(purging[name] / ms).toFixed(2)}`,
+      );
   });
 
 const level = (store) =>
@@ -115,12 +133,17 @@ subprocess.run(sys.argv[1:], check=True, capture_output=True)
 print(f"{time.time() - began:.1f} s, {resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss // 1024} MiB")`;
 
 async function copy() {
-  const measured = (from, to) => execFileSync("python3", ["-c", MEASURE, binary(), "store", "copy", "--from", from, "--to", to]).toString().trim();
+  const measured = (from, to) =>
+    execFileSync("python3", ["-c", MEASURE, binary(), "store", "copy", "--from", from, "--to", to]).toString().trim();
   for (const count of [TASKS / 20, TASKS / 2]) {
     await withNode("embedded", [], async (server, fleet) => {
       await seed(server, fleet, count);
       const back = await scratch();
-      await withPostgres(async (url) => console.log(`${count} tasks: to PostgreSQL ${measured(server.dataDir, url)}; back ${measured(url, back.folder)}`));
+      await withPostgres(async (url) =>
+        console.log(
+          `${count} tasks: to PostgreSQL ${measured(server.dataDir, url)}; back ${measured(url, back.folder)}`,
+        ),
+      );
       await back.remove();
     });
   }

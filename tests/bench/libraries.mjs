@@ -17,7 +17,12 @@ async function measure(client) {
   await together(CHATS, async (index) => {
     await sleep(index * 2.1);
     for await (const text of (await client.submit("chat", { tokens: TOKENS })).textStream()) {
-      lagsMs.push(...text.trim().split(" ").map((dueMs) => Date.now() - dueMs));
+      lagsMs.push(
+        ...text
+          .trim()
+          .split(" ")
+          .map((dueMs) => Date.now() - dueMs),
+      );
     }
   });
   const tookMs = Date.now() - beganMs;
@@ -37,7 +42,11 @@ test("one Python worker carries 200 chats on less than one core", async (t) => {
   await project.start([PYTHON, path.join(import.meta.dirname, "chat_worker.py")]).says(/Serving/);
   const rounds = [];
   while (rounds.length < ROUNDS) rounds.push(await measure(project.client));
-  const median = (name) => quantile(rounds.map((round) => round[name]), 0.5);
+  const median = (name) =>
+    quantile(
+      rounds.map((round) => round[name]),
+      0.5,
+    );
   for (const name of Object.keys(rounds[0])) t.diagnostic(`${name}: ${Number(median(name).toPrecision(3))}`);
   // A single thread cannot exceed one core; if that were too little, it would fall behind.
   assert.ok(median("cores") < 1 && median("token lag, p99, ms") < 1_000);

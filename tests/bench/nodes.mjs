@@ -35,12 +35,19 @@ async function cpuMsDuring(pids, work) {
 async function joinCpuMs(nodes, groups) {
   const sockets = [];
   await sleep(2_000);
-  const ms = await cpuMsDuring(nodes.map((node) => node.child.pid), async () => {
-    for (const group of groups) {
-      sockets.push(...(await Promise.all(group.map((agent, at) => join(nodes[(sockets.length + at) % nodes.length], agent, `agent:${agent.id}`)))));
-    }
-    await sleep(2_000);
-  });
+  const ms = await cpuMsDuring(
+    nodes.map((node) => node.child.pid),
+    async () => {
+      for (const group of groups) {
+        sockets.push(
+          ...(await Promise.all(
+            group.map((agent, at) => join(nodes[(sockets.length + at) % nodes.length], agent, `agent:${agent.id}`)),
+          )),
+        );
+      }
+      await sleep(2_000);
+    },
+  );
   for (const socket of sockets) socket.terminate();
   return ms / JOINS;
 }
@@ -59,7 +66,13 @@ async function seenEverywhereMs(nodes) {
   await sleep(1_000);
   const times = await together(agents.length, async (at) => {
     await sleep(50 * at);
-    const seen = watchers.map((socket) => new Promise((resolve) => void socket.setMaxListeners(0).on("message", (frame) => frame.includes(agents[at].id) && resolve())));
+    const seen = watchers.map(
+      (socket) =>
+        new Promise(
+          (resolve) =>
+            void socket.setMaxListeners(0).on("message", (frame) => frame.includes(agents[at].id) && resolve()),
+        ),
+    );
     const beganMs = performance.now();
     sockets.push(await join(nodes[0], agents[at], `agent:${agents[at].id}`));
     await Promise.all(seen);
@@ -71,7 +84,11 @@ async function seenEverywhereMs(nodes) {
 
 async function measureIdle({ nodes, postgres }) {
   await sleep(WARM_MS);
-  const msPerS = async (servers) => (await cpuMsDuring(servers.map(({ child }) => child.pid), () => sleep(15_000))) / 15;
+  const msPerS = async (servers) =>
+    (await cpuMsDuring(
+      servers.map(({ child }) => child.pid),
+      () => sleep(15_000),
+    )) / 15;
   const rounds = [];
   while (rounds.length < ROUNDS) {
     const [idleDatabaseMsPerS, idleNodesMsPerS] = await Promise.all([[postgres], nodes].map(msPerS));
@@ -81,25 +98,43 @@ async function measureIdle({ nodes, postgres }) {
 }
 
 async function measureJoins({ nodes, postgres }, isLast) {
-  const figures = { seenEverywhereMs: await seenEverywhereMs(nodes), joinCpuMs: await joinCpuMs(nodes, await register(nodes[0])) };
+  const figures = {
+    seenEverywhereMs: await seenEverywhereMs(nodes),
+    joinCpuMs: await joinCpuMs(nodes, await register(nodes[0])),
+  };
   if (!isLast) return figures;
   await sleep(SETTLED_MS);
-  return { ...figures, idleConnections: Number(await postgres.query("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'muster'")) };
+  return {
+    ...figures,
+    idleConnections: Number(
+      await postgres.query("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'muster'"),
+    ),
+  };
 }
 
 /** Each round needs a new one, because agents cause work long after they have left. */
 async function onNewCluster(count, measure) {
   const folder = runFolder("nodes");
-  const cluster = await Cluster.start({ count, folder, network: "loopback", redis: false, balancer: false, set: ["limits.agent_return_ms=1000", "limits.store_connections_max=8"] });
+  const cluster = await Cluster.start({
+    count,
+    folder,
+    network: "loopback",
+    redis: false,
+    balancer: false,
+    set: ["limits.agent_return_ms=1000", "limits.store_connections_max=8"],
+  });
   const figures = await measure(cluster).finally(() => cluster.close());
   forget(folder);
   return figures;
 }
 
 const counts = process.argv.length > 2 ? process.argv.slice(2).map(Number) : [3, 24];
-const results = await Promise.all(counts.map(async (count) => ({ count, rounds: await onNewCluster(count, measureIdle) })));
+const results = await Promise.all(
+  counts.map(async (count) => ({ count, rounds: await onNewCluster(count, measureIdle) })),
+);
 for (let round = 1; round <= ROUNDS; round += 1) {
-  for (const { count, rounds } of results) rounds.push(await onNewCluster(count, (cluster) => measureJoins(cluster, round === ROUNDS)));
+  for (const { count, rounds } of results)
+    rounds.push(await onNewCluster(count, (cluster) => measureJoins(cluster, round === ROUNDS)));
 }
 console.table(Object.fromEntries(results.map(({ count, rounds }) => [`${count} nodes`, medians(rounds, 2)])));
 process.exit();

@@ -8,14 +8,18 @@ import { promisify } from "node:util";
 import { inRepository } from "../harness/manual.mjs";
 import { binary } from "../harness/server.mjs";
 
-const bench = (...words) => promisify(execFile)(path.join(path.dirname(binary()), "muster-bench"), ["--short-ms=200", ...words], { cwd: inRepository("tests") });
+const bench = (...words) =>
+  promisify(execFile)(path.join(path.dirname(binary()), "muster-bench"), ["--short-ms=200", ...words], {
+    cwd: inRepository("tests"),
+  });
 
 test("a peer gets a row beside the node's, with the CPU of the shell's child", async () => {
   const { stdout } = await bench("short", "fan-out-1000", "--peer", "cd bench; node peer.mjs; true");
   const rows = stdout.split("\n").map((row) => row.split(" | "));
   for (const window of [1, 16]) {
     for (const who of ["", ": cd bench; node peer.mjs; true"]) {
-      const [, rate, ofFloor, cpu] = rows.find(([name]) => name === `| fan-out, 1000 readers, ${window} in flight${who}`) ?? [];
+      const [, rate, ofFloor, cpu] =
+        rows.find(([name]) => name === `| fan-out, 1000 readers, ${window} in flight${who}`) ?? [];
       assert.ok(Number(rate) > 0 && Number(cpu) > 0 && /^\d+ %$/.test(ofFloor), stdout);
     }
   }

@@ -38,7 +38,9 @@ function report(what, figure, goal, isMet) {
 }
 
 function compare(what, pairs, goal) {
-  const [ours, base, ratio] = [([one]) => one, ([, other]) => other, ([one, other]) => one / other].map((of) => median(pairs.map(of)));
+  const [ours, base, ratio] = [([one]) => one, ([, other]) => other, ([one, other]) => one / other].map((of) =>
+    median(pairs.map(of)),
+  );
   report(what, `${ratio.toFixed(2)}: ${Math.round(ours)} of ${Math.round(base)} a second`, `≥ ${goal}`, ratio >= goal);
 }
 
@@ -46,12 +48,22 @@ class Bench {
   static async with(options, measure) {
     const [folder, open] = [runFolder("bench"), []];
     const set = ["queue.open_per_owner_max=2000000", "queue.claims_per_agent_max=20000"];
-    const cluster = await Cluster.start({ count: 1, folder, network: "loopback", redis: false, balancer: false, set, ...options });
+    const cluster = await Cluster.start({
+      count: 1,
+      folder,
+      network: "loopback",
+      redis: false,
+      balancer: false,
+      set,
+      ...options,
+    });
     try {
       const fleet = await Fleet.make(cluster.nodes[0], open);
       const bench = Object.assign(new Bench(), { folder, fleet, nodes: cluster.nodes, postgres: cluster.postgres });
       const does = (claim, line) => (bench.onClaim?.(), line.say("complete", claim).then(() => bench.onDone?.()));
-      bench.workers = await inBatches(WORKERS, (n) => fleet.worker({ slots: 0, keeps: false, does, at: cluster.nodes[n % cluster.nodes.length] }));
+      bench.workers = await inBatches(WORKERS, (n) =>
+        fleet.worker({ slots: 0, keeps: false, does, at: cluster.nodes[n % cluster.nodes.length] }),
+      );
       // What backlogs are copies of.
       bench.model = await fleet.give({ delay_ms: 86_400_000 });
       await measure(bench);
@@ -67,10 +79,16 @@ class Bench {
   async fill(count) {
     if (!this.postgres) return inBatches(count, () => this.fleet.give());
     const numbers = `generate_series(${this.turn + 1}, ${(this.turn += count)}) AS n WHERE id = '${this.model.id}'`;
-    const [id, columns] = ["lpad(to_hex(n), 32, '0')::uuid", "status, client, client_owner, provider, capability, input, created_at, updated_at, queue"];
-    return this.postgres.query(`INSERT INTO tasks (id, ${columns}) SELECT ${id}, ${columns} FROM tasks, ${numbers};
+    const [id, columns] = [
+      "lpad(to_hex(n), 32, '0')::uuid",
+      "status, client, client_owner, provider, capability, input, created_at, updated_at, queue",
+    ];
+    return this.postgres.query(
+      `INSERT INTO tasks (id, ${columns}) SELECT ${id}, ${columns} FROM tasks, ${numbers};
       INSERT INTO work SELECT ${id}, lane, owner, party, priority, 'queued', available_at, n, due_at, NULL,
-      regexp_replace(state, '\\{"delayed":[^}]*\\}', '"queued"') FROM work, ${numbers}`, 600_000);
+      regexp_replace(state, '\\{"delayed":[^}]*\\}', '"queued"') FROM work, ${numbers}`,
+      600_000,
+    );
   }
 
   slots(slots, workers = this.workers) {
@@ -113,7 +131,14 @@ class Bench {
   /** From before the request to the claim at a worker, less what any request takes with this client. */
   async latency(what, worker, moreMs) {
     const commitMs = 1_000 / (await this.pgbench("INSERT INTO jobs (state) VALUES (2)", 1, 500));
-    const timed = async (act) => median(await times(300, () => sleep(2).then(() => performance.now()).then(async (began) => (await act()) - began)));
+    const timed = async (act) =>
+      median(
+        await times(300, () =>
+          sleep(2)
+            .then(() => performance.now())
+            .then(async (began) => (await act()) - began),
+        ),
+      );
     await this.slots(1, [worker]);
     const claimed = () => new Promise((resolve) => (this.onClaim = () => resolve(performance.now())));
     const whole = await timed(async () => (await Promise.all([claimed(), this.done(1), this.fleet.give()]))[0]);
@@ -123,11 +148,15 @@ class Bench {
 
   /** What PostgreSQL did from each batch's read of its workers to the commit of its claim, by its own log. */
   async profile() {
-    for (const statement of ["ALTER SYSTEM SET log_min_duration_statement = 0", "SELECT pg_reload_conf()"]) await this.postgres.query(statement);
+    for (const statement of ["ALTER SYSTEM SET log_min_duration_statement = 0", "SELECT pg_reload_conf()"])
+      await this.postgres.query(statement);
     await this.latency("created to assigned, p50, with every statement logged", this.workers[0], 1);
     const requests = [];
-    for (const [, ms, step, sql] of readFileSync(this.postgres.log, "utf8").matchAll(/duration: ([\d.]+) ms +(\w+)[^:]*: (.*)/g)) {
-      if (step === "bind" && sql.includes("FROM work_strikes WHERE agent = agents.id")) requests.push({ statements: 0, statementsMs: 0, commits: 0, commitsMs: 0 });
+    for (const [, ms, step, sql] of readFileSync(this.postgres.log, "utf8").matchAll(
+      /duration: ([\d.]+) ms +(\w+)[^:]*: (.*)/g,
+    )) {
+      if (step === "bind" && sql.includes("FROM work_strikes WHERE agent = agents.id"))
+        requests.push({ statements: 0, statementsMs: 0, commits: 0, commitsMs: 0 });
       const request = requests.at(-1);
       if (!request || request.commits === 1) continue;
       const kind = sql === "COMMIT" ? "commits" : "statements";
@@ -135,7 +164,8 @@ class Bench {
       if (step === "execute" || step === "statement") request[kind] += 1;
     }
     const usual = (name) => median(requests.map((request) => request[name]));
-    for (const kind of ["statements", "commits"]) console.log(`| of that in PostgreSQL: ${usual(kind)} ${kind} | ${usual(`${kind}Ms`).toFixed(2)} ms | | |`);
+    for (const kind of ["statements", "commits"])
+      console.log(`| of that in PostgreSQL: ${usual(kind)} ${kind} | ${usual(`${kind}Ms`).toFixed(2)} ms | | |`);
   }
 
   rounds() {
@@ -144,58 +174,109 @@ class Bench {
 }
 
 const PARTS = {
-  rate: () => Bench.with({}, async (bench) => {
-    await bench.besideLoop("64 workers, one node, of the loop", 0.8);
-    await bench.latency("created to assigned, p50", bench.workers[0], 1);
-    await bench.slots(1);
-    const clients = await inBatches(16, () => bench.fleet.agent());
-    const [before, began] = [await bench.rounds(), performance.now()];
-    await Promise.all([bench.done(TASKS), inBatches(TASKS, (n) => bench.fleet.ok(clients[n % 16], "POST", { capability: bench.fleet.capability }))]);
-    const each = ((await bench.rounds()) - before) / TASKS;
-    report("writing transactions in a task's life", `${each.toFixed(2)} at ${Math.round((TASKS * 1_000) / (performance.now() - began))} a second`, "≤ 2.2", each <= 2.2);
-  }),
-  profile: () => Bench.with({}, async (bench) => {
-    await bench.rate();
-    await bench.loop();
-    await bench.profile();
-  }),
-  cluster: () => Bench.with({ count: 3 }, async (bench) => {
-    await bench.besideLoop("64 workers, three nodes, of the loop", 1);
-    await bench.latency("created to assigned on another node, p50", bench.workers[1], 3);
-  }),
-  backlog: () => Bench.with({}, (few) => Bench.with({}, async (many) => {
-    await many.fill(1_000_000);
-    for (const statement of ["VACUUM ANALYZE", "CHECKPOINT"]) await many.postgres.query(statement, 600_000);
-    compare("1,000,000 waiting, of 1,000", await times(15, async () => [await many.rate(1_000), await few.rate(1_000)]), 0.9);
-  })),
-  pinned: () => Bench.with({}, (free) => Bench.with({}, async (pinned) => {
-    const session = spawn(pinned.postgres.psql, [pinned.postgres.url], { stdio: ["pipe", "ignore", "inherit"] });
-    session.stdin.write("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT txid_current();\n");
-    const pairs = [];
-    for (const end = Date.now() + PINNED_MS; Date.now() < end; ) pairs.push([await pinned.rate(), await free.rate()]);
-    session.stdin.end();
-    compare(`a transaction open for ${PINNED_MS / 1_000} s and ${pairs.length * TASKS} tasks, of none`, pairs.slice(-5), 0.8);
-    const walked = await pinned.postgres.query("SELECT indexrelname, idx_tup_read FROM pg_stat_user_indexes ORDER BY 2 DESC LIMIT 3");
-    console.log(`| entries of indexes that were read meanwhile | ${walked.map((row) => row.join(" ")).join(", ")} | | |`);
-  })),
-  idle: () => Bench.with({}, async (bench) => {
-    const [agents, claims] = [await inBatches(1_000, () => bench.fleet.agent()), []];
-    await inBatches(10_000, (n) => bench.fleet.worker({ agent: agents[n % 1_000], keeps: false, does: (claim, line) => claims.push([claim, line]) }));
-    const roundsDuring = async (act) => sleep(2_000).then(async () => -(await bench.rounds()) + (await act().then(() => bench.rounds())));
-    const idle = await roundsDuring(() => sleep(5_000));
-    report("10,000 idle workers, transactions in 5 s beside one read a second", idle, "0", idle === 0);
-    await bench.fill(10_000);
-    await until("all have a claim", () => claims.length === 10_000);
-    const versions = () => bench.postgres.query("SELECT sum(w.xmin::text::bigint + t.xmin::text::bigint) FROM work w JOIN tasks t USING (id)").then(String);
-    const before = await versions();
-    await inBatches(10_000, (n) => claims[n][1].say("renew", claims[n][0]));
-    const isSame = before === (await versions());
-    report("rows written for renewing 10,000 claims", isSame ? "none" : "some", "none", isSame);
-  }),
-  sqlite: () => Bench.with({ store: "embedded" }, async (bench) => {
-    const words = [fileURLToPath(new URL("sqlite-loop.py", import.meta.url)), path.join(bench.folder, "loop.db"), WORKERS, TASKS];
-    compare("SQLite, of its loop", await times(ROUNDS, async () => [await bench.rate(), Number((await run("python3", words)).stdout)]), 0.7);
-  }),
+  rate: () =>
+    Bench.with({}, async (bench) => {
+      await bench.besideLoop("64 workers, one node, of the loop", 0.8);
+      await bench.latency("created to assigned, p50", bench.workers[0], 1);
+      await bench.slots(1);
+      const clients = await inBatches(16, () => bench.fleet.agent());
+      const [before, began] = [await bench.rounds(), performance.now()];
+      await Promise.all([
+        bench.done(TASKS),
+        inBatches(TASKS, (n) => bench.fleet.ok(clients[n % 16], "POST", { capability: bench.fleet.capability })),
+      ]);
+      const each = ((await bench.rounds()) - before) / TASKS;
+      report(
+        "writing transactions in a task's life",
+        `${each.toFixed(2)} at ${Math.round((TASKS * 1_000) / (performance.now() - began))} a second`,
+        "≤ 2.2",
+        each <= 2.2,
+      );
+    }),
+  profile: () =>
+    Bench.with({}, async (bench) => {
+      await bench.rate();
+      await bench.loop();
+      await bench.profile();
+    }),
+  cluster: () =>
+    Bench.with({ count: 3 }, async (bench) => {
+      await bench.besideLoop("64 workers, three nodes, of the loop", 1);
+      await bench.latency("created to assigned on another node, p50", bench.workers[1], 3);
+    }),
+  backlog: () =>
+    Bench.with({}, (few) =>
+      Bench.with({}, async (many) => {
+        await many.fill(1_000_000);
+        for (const statement of ["VACUUM ANALYZE", "CHECKPOINT"]) await many.postgres.query(statement, 600_000);
+        compare(
+          "1,000,000 waiting, of 1,000",
+          await times(15, async () => [await many.rate(1_000), await few.rate(1_000)]),
+          0.9,
+        );
+      }),
+    ),
+  pinned: () =>
+    Bench.with({}, (free) =>
+      Bench.with({}, async (pinned) => {
+        const session = spawn(pinned.postgres.psql, [pinned.postgres.url], { stdio: ["pipe", "ignore", "inherit"] });
+        session.stdin.write("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT txid_current();\n");
+        const pairs = [];
+        for (const end = Date.now() + PINNED_MS; Date.now() < end; )
+          pairs.push([await pinned.rate(), await free.rate()]);
+        session.stdin.end();
+        compare(
+          `a transaction open for ${PINNED_MS / 1_000} s and ${pairs.length * TASKS} tasks, of none`,
+          pairs.slice(-5),
+          0.8,
+        );
+        const walked = await pinned.postgres.query(
+          "SELECT indexrelname, idx_tup_read FROM pg_stat_user_indexes ORDER BY 2 DESC LIMIT 3",
+        );
+        console.log(
+          `| entries of indexes that were read meanwhile | ${walked.map((row) => row.join(" ")).join(", ")} | | |`,
+        );
+      }),
+    ),
+  idle: () =>
+    Bench.with({}, async (bench) => {
+      const [agents, claims] = [await inBatches(1_000, () => bench.fleet.agent()), []];
+      await inBatches(10_000, (n) =>
+        bench.fleet.worker({
+          agent: agents[n % 1_000],
+          keeps: false,
+          does: (claim, line) => claims.push([claim, line]),
+        }),
+      );
+      const roundsDuring = async (act) =>
+        sleep(2_000).then(async () => -(await bench.rounds()) + (await act().then(() => bench.rounds())));
+      const idle = await roundsDuring(() => sleep(5_000));
+      report("10,000 idle workers, transactions in 5 s beside one read a second", idle, "0", idle === 0);
+      await bench.fill(10_000);
+      await until("all have a claim", () => claims.length === 10_000);
+      const versions = () =>
+        bench.postgres
+          .query("SELECT sum(w.xmin::text::bigint + t.xmin::text::bigint) FROM work w JOIN tasks t USING (id)")
+          .then(String);
+      const before = await versions();
+      await inBatches(10_000, (n) => claims[n][1].say("renew", claims[n][0]));
+      const isSame = before === (await versions());
+      report("rows written for renewing 10,000 claims", isSame ? "none" : "some", "none", isSame);
+    }),
+  sqlite: () =>
+    Bench.with({ store: "embedded" }, async (bench) => {
+      const words = [
+        fileURLToPath(new URL("sqlite-loop.py", import.meta.url)),
+        path.join(bench.folder, "loop.db"),
+        WORKERS,
+        TASKS,
+      ];
+      compare(
+        "SQLite, of its loop",
+        await times(ROUNDS, async () => [await bench.rate(), Number((await run("python3", words)).stdout)]),
+        0.7,
+      );
+    }),
 };
 
 console.log("| what | measured | goal | |\n| --- | --- | --- | --- |");

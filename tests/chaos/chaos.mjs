@@ -33,9 +33,22 @@ function refuse(problem) {
 const scenarios = path.join(import.meta.dirname, "scenarios");
 
 const options = {
-  seed: { type: "string" }, minutes: { type: "string" }, kinds: { type: "string" }, nodes: { type: "string" }, clients: { type: "string" }, rate: { type: "string" },
-  network: { type: "string", default: "auto" }, store: { type: "string", default: "postgres" }, set: { type: "string", multiple: true, default: [] }, "no-redis": { type: "boolean" },
-  before: { type: "string" }, "presence-ms": { type: "string" }, print: { type: "boolean" }, keep: { type: "boolean" }, list: { type: "boolean" }, help: { type: "boolean", short: "h" },
+  seed: { type: "string" },
+  minutes: { type: "string" },
+  kinds: { type: "string" },
+  nodes: { type: "string" },
+  clients: { type: "string" },
+  rate: { type: "string" },
+  network: { type: "string", default: "auto" },
+  store: { type: "string", default: "postgres" },
+  set: { type: "string", multiple: true, default: [] },
+  "no-redis": { type: "boolean" },
+  before: { type: "string" },
+  "presence-ms": { type: "string" },
+  print: { type: "boolean" },
+  keep: { type: "boolean" },
+  list: { type: "boolean" },
+  help: { type: "boolean", short: "h" },
 };
 
 function read() {
@@ -49,7 +62,8 @@ function read() {
 function number(text, name, most, least = 1) {
   if (text === undefined) return undefined;
   const value = Number(text);
-  if (!Number.isInteger(value) || value < least || value > most) refuse(`--${name} is a whole number from ${least} to ${most}`);
+  if (!Number.isInteger(value) || value < least || value > most)
+    refuse(`--${name} is a whole number from ${least} to ${most}`);
   return value;
 }
 
@@ -60,12 +74,16 @@ if (values.help) {
 }
 if (values.list) {
   for (const file of readdirSync(scenarios).filter((one) => one.endsWith(".chaos"))) {
-    process.stdout.write(`${file.replace(".chaos", "").padEnd(14)}${readFileSync(path.join(scenarios, file), "utf8").split("\n")[0]}\n`);
+    process.stdout.write(
+      `${file.replace(".chaos", "").padEnd(14)}${readFileSync(path.join(scenarios, file), "utf8").split("\n")[0]}\n`,
+    );
   }
   process.exit(0);
 }
 const given = {
-  nodes: number(values.nodes, "nodes", NODES_MAX), clients: number(values.clients, "clients", CLIENTS_MAX), rate: number(values.rate, "rate", RATE_MAX),
+  nodes: number(values.nodes, "nodes", NODES_MAX),
+  clients: number(values.clients, "clients", CLIENTS_MAX),
+  rate: number(values.rate, "rate", RATE_MAX),
 };
 const seed = number(values.seed, "seed", 2 ** 32 - 1, 0);
 const presence = number(values["presence-ms"], "presence-ms", 3_600_000);
@@ -88,7 +106,14 @@ function wanted() {
   const minutes = number(values.minutes ?? "5", "minutes", 600);
   const kinds = values.kinds?.split(",") ?? KINDS;
   for (const kind of kinds) if (!KINDS.includes(kind)) refuse(`there is no kind ${kind}: ${KINDS.join(", ")}`);
-  const wish = { seed, minutes, kinds, nodes: given.nodes ?? 3, clients: given.clients ?? 600, rate: given.rate ?? 500 };
+  const wish = {
+    seed,
+    minutes,
+    kinds,
+    nodes: given.nodes ?? 3,
+    clients: given.clients ?? 600,
+    rate: given.rate ?? 500,
+  };
   return [{ title: `seed-${seed}`, text: generate(wish) }];
 }
 
@@ -126,8 +151,19 @@ for (const { title, text } of wanted()) {
   const say = (line) => process.stdout.write(`${line}\n`);
   say(`\n=== ${title}`);
   current = new Run({
-    title, scenario, folder, nodes, say, clients: given.clients ?? scenario.clients ?? 600, rate: given.rate ?? scenario.rate ?? 500,
-    seed: seed ?? 1, network: values.network, store: values.store, set: values.set, before: values.before, bounds: presence ? { presence } : {},
+    title,
+    scenario,
+    folder,
+    nodes,
+    say,
+    clients: given.clients ?? scenario.clients ?? 600,
+    rate: given.rate ?? scenario.rate ?? 500,
+    seed: seed ?? 1,
+    network: values.network,
+    store: values.store,
+    set: values.set,
+    before: values.before,
+    bounds: presence ? { presence } : {},
   });
   const result = await current.run();
   say(result.text);

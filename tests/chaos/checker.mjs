@@ -97,7 +97,16 @@ function checkStreams({ sorted, problems, plan, at }) {
   const streams = new Map();
   const newReader = () => ({ seen: [], last: 0, done: false });
   const of = (s) => {
-    if (!streams.has(s)) streams.set(s, { sent: new Map(), acks: new Map(), again: new Set(), readers: new Map(), stored: new Map(), replaced: new Map(), window: 1 });
+    if (!streams.has(s))
+      streams.set(s, {
+        sent: new Map(),
+        acks: new Map(),
+        again: new Set(),
+        readers: new Map(),
+        stored: new Map(),
+        replaced: new Map(),
+        window: 1,
+      });
     return streams.get(s);
   };
   for (const { s, window, readers } of plan.streams) {
@@ -105,7 +114,16 @@ function checkStreams({ sorted, problems, plan, at }) {
     stream.window = window;
     for (const c of readers) stream.readers.set(c, newReader());
   }
-  const figures = { streams: plan.streams.length, sent: 0, acknowledged: 0, read: 0, stored: 0, resent: 0, replaced: 0, ackMsWorst: 0 };
+  const figures = {
+    streams: plan.streams.length,
+    sent: 0,
+    acknowledged: 0,
+    read: 0,
+    stored: 0,
+    resent: 0,
+    replaced: 0,
+    ackMsWorst: 0,
+  };
   const locals = new Set(plan.streams.filter((stream) => stream.local).map((stream) => stream.s));
   const hasStore = sorted.some((event) => event.e === "stored");
   const read = ({ t, c, s, q, h }) => {
@@ -114,15 +132,22 @@ function checkStreams({ sorted, problems, plan, at }) {
     const reader = stream.readers.get(c);
     const before = reader.seen[q];
     if (reader.done) problems.add("a chunk after the end", `${at(t)} ${c} of ${s}: seq ${q}`);
-    if (q > reader.last + 1) problems.add("skipped by a reader", `${at(t)} ${c} of ${s}: seq ${q} after ${reader.last}`);
-    if (q <= reader.last && before === h) problems.add("repeated or out of order", `${at(t)} ${c} of ${s}: seq ${q} after ${reader.last}`);
-    if (q <= reader.last && before === undefined) problems.add("repeated or out of order", `${at(t)} ${c} of ${s}: seq ${q} after ${reader.last}, which came without it`);
+    if (q > reader.last + 1)
+      problems.add("skipped by a reader", `${at(t)} ${c} of ${s}: seq ${q} after ${reader.last}`);
+    if (q <= reader.last && before === h)
+      problems.add("repeated or out of order", `${at(t)} ${c} of ${s}: seq ${q} after ${reader.last}`);
+    if (q <= reader.last && before === undefined)
+      problems.add(
+        "repeated or out of order",
+        `${at(t)} ${c} of ${s}: seq ${q} after ${reader.last}, which came without it`,
+      );
     if (q <= reader.last && (before === h || before === undefined)) return;
     if (before !== undefined) {
       // From what was replaced on, all comes anew.
       figures.replaced += reader.last - q + 1;
       // A node alone shows chunks before it has stored them; one of several may lose a stream, and does not.
-      if (plan.nodes.length > 1) problems.add("read and replaced", `${at(t)} ${c} of ${s}: seq ${q} was ${before} and is ${h}`);
+      if (plan.nodes.length > 1)
+        problems.add("read and replaced", `${at(t)} ${c} of ${s}: seq ${q} was ${before} and is ${h}`);
       stream.replaced.set(`${q} ${before}`, `${at(t)} ${c} of ${s}: seq ${q} was ${before} and is ${h}`);
       reader.seen.length = q;
     }
@@ -171,10 +196,12 @@ function checkStream(s, { sent, acks, again, readers, stored, replaced, window }
   const seqs = new Map();
   const agree = (q, h, who) => {
     const known = contents.get(q);
-    if (known !== undefined && known !== h) problems.add("one seq with two contents", `${who} of ${s}: seq ${q} is ${h}, elsewhere ${known}`);
+    if (known !== undefined && known !== h)
+      problems.add("one seq with two contents", `${who} of ${s}: seq ${q} is ${h}, elsewhere ${known}`);
     contents.set(q, known ?? h);
     const elsewhere = seqs.get(h);
-    if (elsewhere !== undefined && elsewhere !== q) problems.add("one chunk under two seqs", `${who} of ${s}: content ${h} is seq ${q} and ${elsewhere}`);
+    if (elsewhere !== undefined && elsewhere !== q)
+      problems.add("one chunk under two seqs", `${who} of ${s}: content ${h} is seq ${q} and ${elsewhere}`);
     seqs.set(h, elsewhere ?? q);
   };
   for (const [q, h] of stored) agree(q, h, "the store");
@@ -186,7 +213,8 @@ function checkStream(s, { sent, acks, again, readers, stored, replaced, window }
     if (made) agree(q, made.h, "what was acknowledged");
     const wrong = made && replaced.get(`${q} ${made.h}`);
     if (wrong) problems.add("acknowledged and replaced", wrong);
-    if (hasStore && !stored.has(q)) problems.add("acknowledged and lost", `${s}: chunk ${n}, seq ${q}, is not in the store`);
+    if (hasStore && !stored.has(q))
+      problems.add("acknowledged and lost", `${s}: chunk ${n}, seq ${q}, is not in the store`);
   }
   for (const n of sent.keys()) if (!acks.has(n)) problems.add("never acknowledged", `${s}: chunk ${n}`);
   for (const [c, { last: has, done }] of readers) {
@@ -197,13 +225,15 @@ function checkStream(s, { sent, acks, again, readers, stored, replaced, window }
     let total = 0;
     for (const q of stored.keys()) total = Math.max(total, q);
     if (stored.size !== total) problems.add("a gap in the store", `${s}: ${stored.size} chunks up to seq ${total}`);
-    for (const [c, { last: has }] of readers) if (has > total) problems.add("delivered and not stored", `${c} of ${s} has ${has}, the store ${total}`);
+    for (const [c, { last: has }] of readers)
+      if (has > total) problems.add("delivered and not stored", `${c} of ${s} has ${has}, the store ${total}`);
   }
   // A producer with several chunks under way may have one refused and the next taken; it says that it sent it again.
   const inOrder = [...acks].sort((one, other) => one[0] - other[0]);
   for (let i = inOrder.length - 1, lowest = Infinity; i >= 0; i--) {
     const [n, q] = inOrder[i];
-    if (q > lowest && (window === 1 || !again.has(n))) problems.add("out of the producer's order", `${s}: chunk ${n} is seq ${q}, a later one ${lowest}`);
+    if (q > lowest && (window === 1 || !again.has(n)))
+      problems.add("out of the producer's order", `${s}: chunk ${n} is seq ${q}, a later one ${lowest}`);
     lowest = Math.min(lowest, q);
   }
 }
@@ -230,7 +260,10 @@ function checkPresence({ sorted, problems, plan, limits, at }) {
     if (took > limits.presence) {
       const shown = node.view?.get(a) ?? 0;
       const kind = shown > expected(a) ? "a stale presence entry" : "a missing presence entry";
-      problems.add(kind, `${at(t)} ${name} showed ${shown} of ${a} instead of ${expected(a)} for ${took} ms with nothing broken`);
+      problems.add(
+        kind,
+        `${at(t)} ${name} showed ${shown} of ${a} instead of ${expected(a)} for ${took} ms with nothing broken`,
+      );
     }
   };
   const compare = (name, node, a, t) => {
@@ -246,16 +279,29 @@ function checkPresence({ sorted, problems, plan, limits, at }) {
   const compareAll = (name, node, t) => {
     for (const a of new Set([...truth.keys(), ...(node.view?.keys() ?? [])])) compare(name, node, a, t);
   };
-  const isSettled = () => [...nodes.values()].every((node) => !node.up || (node.view !== null && node.wrong.size === 0));
+  const isSettled = () =>
+    [...nodes.values()].every((node) => !node.up || (node.view !== null && node.wrong.size === 0));
   const judge = (t) => {
     if (pending.length === 0) return;
     const settled = isSettled();
     for (const wish of pending.splice(0)) {
       const took = t - wish.t;
-      if (settled && took <= wish.within) figures.presenceSettledMsWorst = Math.max(figures.presenceSettledMsWorst, took);
+      if (settled && took <= wish.within)
+        figures.presenceSettledMsWorst = Math.max(figures.presenceSettledMsWorst, took);
       else if (took > wish.within) {
-        const wrong = [...nodes].filter(([, node]) => node.up).flatMap(([name, node]) => (node.view === null ? [`${name} was not seen`] : [...node.wrong.keys()].map((a) => `${name} shows ${node.view.get(a) ?? 0} of ${a} instead of ${expected(a)}`)));
-        problems.add("presence not settled", `line ${wish.line}: not all nodes were right within ${wish.within} ms: ${wrong.slice(0, 5).join("; ")}${wrong.length > 5 ? `; ${wrong.length} in all` : ""}`);
+        const wrong = [...nodes]
+          .filter(([, node]) => node.up)
+          .flatMap(([name, node]) =>
+            node.view === null
+              ? [`${name} was not seen`]
+              : [...node.wrong.keys()].map(
+                  (a) => `${name} shows ${node.view.get(a) ?? 0} of ${a} instead of ${expected(a)}`,
+                ),
+          );
+        problems.add(
+          "presence not settled",
+          `line ${wish.line}: not all nodes were right within ${wish.within} ms: ${wrong.slice(0, 5).join("; ")}${wrong.length > 5 ? `; ${wrong.length} in all` : ""}`,
+        );
       } else pending.push(wish);
     }
   };
@@ -287,7 +333,8 @@ function checkPresence({ sorted, problems, plan, limits, at }) {
       if (e === "fault") faults.set(event.id, event);
       const fault = faults.get(event.id);
       if (e === "over") faults.delete(event.id);
-      if (["kill", "stop", "pause"].includes(fault?.kind)) for (const name of fault.nodes) if (nodes.has(name)) nodes.get(name).up = e === "over";
+      if (["kill", "stop", "pause"].includes(fault?.kind))
+        for (const name of fault.nodes) if (nodes.has(name)) nodes.get(name).up = e === "over";
       shake(t);
     } else if (e === "expect" && event.what === "presence") {
       figures.presenceExpected++;
@@ -319,12 +366,17 @@ function checkReturns({ sorted, problems, plan, at }) {
     const wish = wishes.find((event) => event.t > fault.t && (!next || event.t < next.t));
     const within = wish?.within ?? 10_000;
     // With nobody left there is nobody to come back to.
-    const alone = plan.nodes.length === 1 ? sorted.find((event) => event.e === "over" && event.id === fault.id)?.t ?? Infinity : 0;
+    const alone =
+      plan.nodes.length === 1
+        ? (sorted.find((event) => event.e === "over" && event.id === fault.id)?.t ?? Infinity)
+        : 0;
     const from = Math.max(fault.t, alone);
     let [out, inTime] = [0, 0];
     for (const [c, events] of moves) {
       if (direct.has(c)) continue;
-      const down = events.find((event) => event.e === "down" && event.t >= fault.t - 20 && event.t <= fault.t + NOTICED_MS);
+      const down = events.find(
+        (event) => event.e === "down" && event.t >= fault.t - 20 && event.t <= fault.t + NOTICED_MS,
+      );
       if (!down) continue;
       out++;
       const up = events.find((event) => event.e === "up" && event.t >= down.t);
@@ -337,7 +389,10 @@ function checkReturns({ sorted, problems, plan, at }) {
     // Nobody thrown out is nobody back: whoever wishes that expects some to be.
     if (wish && out === 0) problems.add("nobody thrown out", `${at(fault.t)} ${fault.kind} ${fault.nodes}`);
     else if (wish && (inTime / out) * 100 < wish.percent) {
-      problems.add("clients not back", `${at(fault.t)} ${fault.kind} ${fault.nodes}: ${inTime} of ${out} were back within ${within} ms`);
+      problems.add(
+        "clients not back",
+        `${at(fault.t)} ${fault.kind} ${fault.nodes}: ${inTime} of ${out} were back within ${within} ms`,
+      );
     }
   }
   if (figures.thrownOut > 0) figures.backIn10sShare = back10 / figures.thrownOut;
@@ -350,20 +405,31 @@ function checkSilence({ sorted, problems, plan, limits, at }) {
   const figures = { silenceMsWorst: 0, pairs: 0 };
   for (const { s, local, readers } of plan.streams.filter((stream) => stream.local)) {
     figures.pairs++;
-    const heard = sorted.filter((event) => event.e === "read" && event.s === s && readers.includes(event.c) && event.t <= quiet).map((event) => event.t);
+    const heard = sorted
+      .filter((event) => event.e === "read" && event.s === s && readers.includes(event.c) && event.t <= quiet)
+      .map((event) => event.t);
     if (heard.length === 0) {
       problems.add("a pair that never spoke", `${s} on ${local}`);
       continue;
     }
     // What its own node or the store suffers is no matter of the other nodes.
-    const concerns = ({ kind, nodes }) => kind === "postgres" || (nodes.includes(local) && (["kill", "stop", "pause"].includes(kind) || nodes.includes("postgres")));
+    const concerns = ({ kind, nodes }) =>
+      kind === "postgres" ||
+      (nodes.includes(local) && (["kill", "stop", "pause"].includes(kind) || nodes.includes("postgres")));
     const own = sorted.filter((event) => event.e === "fault" && concerns(event));
-    const excused = own.map((fault) => [fault.t, (sorted.find((event) => event.e === "over" && event.id === fault.id)?.t ?? Infinity) + RETURN_MS]);
+    const excused = own.map((fault) => [
+      fault.t,
+      (sorted.find((event) => event.e === "over" && event.id === fault.id)?.t ?? Infinity) + RETURN_MS,
+    ]);
     const times = [...heard, ...(quiet < Infinity ? [quiet] : [])];
     for (let i = 1; i < times.length; i++) {
       const gap = times[i] - times[i - 1] - covered(times[i - 1], times[i], excused);
       figures.silenceMsWorst = Math.max(figures.silenceMsWorst, gap);
-      if (gap > limits.silence) problems.add("silence on a node that was well", `${at(times[i])} the pair on ${local} heard nothing for ${gap} ms`);
+      if (gap > limits.silence)
+        problems.add(
+          "silence on a node that was well",
+          `${at(times[i])} the pair on ${local} heard nothing for ${gap} ms`,
+        );
     }
   }
   return figures;
@@ -371,7 +437,9 @@ function checkSilence({ sorted, problems, plan, limits, at }) {
 
 /** How much of a span lies in any of the others. */
 function covered(from, to, spans) {
-  const cut = spans.map(([begin, end]) => [Math.max(from, begin), Math.min(to, end)]).filter(([begin, end]) => begin < end);
+  const cut = spans
+    .map(([begin, end]) => [Math.max(from, begin), Math.min(to, end)])
+    .filter(([begin, end]) => begin < end);
   cut.sort((one, other) => one[0] - other[0]);
   let [sum, reached] = [0, from];
   for (const [begin, end] of cut) {
@@ -386,7 +454,8 @@ function checkMemory({ sorted, problems, limits }) {
   const most = {};
   for (const event of sorted) if (event.e === "memory") most[event.node] = Math.max(most[event.node] ?? 0, event.bytes);
   for (const [node, bytes] of Object.entries(most)) {
-    if (bytes > limits.memory) problems.add("too much memory", `${node} took ${mib(bytes)}, the bound is ${mib(limits.memory)}`);
+    if (bytes > limits.memory)
+      problems.add("too much memory", `${node} took ${mib(bytes)}, the bound is ${mib(limits.memory)}`);
   }
   return { memory: most };
 }
@@ -397,7 +466,8 @@ const mib = (bytes) => `${Math.round(bytes / 1024 ** 2)} MiB`;
 function checkEpochs({ sorted, problems, at }) {
   const figures = { epochsRaised: 0 };
   for (const event of sorted) {
-    if (event.e === "epoch") problems.add("written under an old epoch", `${at(event.t)} ${event.s}: epoch ${event.is} after ${event.was}`);
+    if (event.e === "epoch")
+      problems.add("written under an old epoch", `${at(event.t)} ${event.s}: epoch ${event.is} after ${event.was}`);
     if (event.e === "epochs") figures.epochsRaised = event.raised;
   }
   return figures;
@@ -415,17 +485,31 @@ export function report({ ok, problems, figures }, title) {
     ["read before stored, and replaced", `${figures.replaced}`],
     ["longest until acknowledged", `${figures.ackMsWorst} ms`],
     ["longest that presence was wrong", `${figures.presenceMsWorst} ms with nothing broken`],
-    ["longest until presence was right", `${figures.presenceSettledMsWorst} ms, of ${figures.presenceExpected} times it had to be`],
-    ["clients thrown out", `${figures.thrownOut}; back within 10 s: ${(figures.backIn10sShare * 100).toFixed(1)} %; the last after ${figures.backMsWorst} ms`],
+    [
+      "longest until presence was right",
+      `${figures.presenceSettledMsWorst} ms, of ${figures.presenceExpected} times it had to be`,
+    ],
+    [
+      "clients thrown out",
+      `${figures.thrownOut}; back within 10 s: ${(figures.backIn10sShare * 100).toFixed(1)} %; the last after ${figures.backMsWorst} ms`,
+    ],
     ["longest silence on a node", `${figures.silenceMsWorst} ms`],
     ["streams that moved", `${figures.epochsRaised}`],
-    ["most memory", Object.entries(figures.memory).map(([node, bytes]) => `${node} ${mib(bytes)}`).join(", ")],
+    [
+      "most memory",
+      Object.entries(figures.memory)
+        .map(([node, bytes]) => `${node} ${mib(bytes)}`)
+        .join(", "),
+    ],
   ];
   if (figures.shortTasks) rows.push(["short tasks", `${figures.shortTasks}`]);
   const { deals } = figures;
   if (deals) {
     rows.push(
-      ["messages acknowledged", `${deals.messages}; came more than once before their acknowledgement: ${deals.messagesRepeated}`],
+      [
+        "messages acknowledged",
+        `${deals.messages}; came more than once before their acknowledgement: ${deals.messagesRepeated}`,
+      ],
       ["negotiations, agreements", `${deals.sessions}, ${deals.agreements}`],
       ["transfers", `${deals.transfers} in ${deals.channels} payment channels`],
       ["asked again", `${deals.retried}`],
@@ -433,7 +517,8 @@ export function report({ ok, problems, figures }, title) {
   }
   const width = Math.max(...rows.map(([name]) => name.length));
   const lines = [title, ...rows.map(([name, value]) => `  ${name.padEnd(width)}  ${value}`)];
-  for (const { kind, count, texts } of problems) lines.push(`  PROBLEM ${kind}: ${count}`, ...texts.map((text) => `    ${text}`));
+  for (const { kind, count, texts } of problems)
+    lines.push(`  PROBLEM ${kind}: ${count}`, ...texts.map((text) => `    ${text}`));
   const shown = lines.slice(0, KEEP_LINES);
   if (lines.length > KEEP_LINES) shown.push(`  … ${lines.length - KEEP_LINES} lines more`);
   return [...shown, `  ${ok ? "All that was acknowledged is there, once and in order." : "FAILED"}`].join("\n");

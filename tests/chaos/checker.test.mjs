@@ -4,7 +4,13 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { check, report } from "./checker.mjs";
 
-const PLAN = { t: 0, e: "plan", streams: [{ s: "s1", window: 1, readers: ["r1", "r2"] }], nodes: ["n1", "n2"], direct: [] };
+const PLAN = {
+  t: 0,
+  e: "plan",
+  streams: [{ s: "s1", window: 1, readers: ["r1", "r2"] }],
+  nodes: ["n1", "n2"],
+  direct: [],
+};
 
 /** Five chunks that two readers get, and the store has. */
 function streaming() {
@@ -48,25 +54,41 @@ test("an acknowledged chunk that is not in the store is lost", () => {
   const verdict = check(without(streaming(), (event) => event.e === "stored" && event.q === 5));
   assert.deepEqual(kinds(verdict), ["acknowledged and lost", "delivered and not stored"]);
   assert.match(report(verdict, "x"), /FAILED/);
-  assert.ok(kinds(check(without(streaming(), (event) => event.e === "stored" && event.q === 3))).includes("a gap in the store"));
+  assert.ok(
+    kinds(check(without(streaming(), (event) => event.e === "stored" && event.q === 3))).includes("a gap in the store"),
+  );
 });
 
 test("a chunk that a reader gets twice, also after a rejoin, is a repeated one", () => {
-  const repeated = [...streaming(), { t: 900, c: "r1", e: "down" }, { t: 950, c: "r1", e: "up" }, { t: 1_000, c: "r1", e: "read", s: "s1", q: 5, h: "hash5" }];
+  const repeated = [
+    ...streaming(),
+    { t: 900, c: "r1", e: "down" },
+    { t: 950, c: "r1", e: "up" },
+    { t: 1_000, c: "r1", e: "read", s: "s1", q: 5, h: "hash5" },
+  ];
   assert.deepEqual(kinds(check(repeated)), ["repeated or out of order"]);
 });
 
 test("on a node alone what was read before it was stored may be replaced, by all that comes from there; what was acknowledged may not", () => {
   const alone = (events) => check(changed(events, ({ e }) => e === "plan", { nodes: ["n1"] }));
   // r1 saw two chunks under 4 and 5 that their node lost; others came to stand there.
-  const early = [{ t: 350, c: "r1", e: "read", s: "s1", q: 4, h: "lost4" }, { t: 351, c: "r1", e: "read", s: "s1", q: 5, h: "hash4" }];
+  const early = [
+    { t: 350, c: "r1", e: "read", s: "s1", q: 4, h: "lost4" },
+    { t: 351, c: "r1", e: "read", s: "s1", q: 5, h: "hash4" },
+  ];
   const replaced = alone([...streaming(), ...early]);
   assert.deepEqual(replaced.problems, []);
   assert.equal(replaced.figures.replaced, 2);
   // The same again, and not gone on with: a tail is missing.
-  assert.deepEqual(kinds(alone(without([...streaming(), ...early], (event) => event.t === 505 && event.c === "r1"))), ["acknowledged and not delivered"]);
+  assert.deepEqual(kinds(alone(without([...streaming(), ...early], (event) => event.t === 505 && event.c === "r1"))), [
+    "acknowledged and not delivered",
+  ]);
   // Chunk 4 was acknowledged under 4, so nothing else may come there, not even for a while.
-  const shaken = [...streaming(), { t: 420, c: "r1", e: "read", s: "s1", q: 4, h: "other" }, { t: 421, c: "r1", e: "read", s: "s1", q: 4, h: "hash4" }];
+  const shaken = [
+    ...streaming(),
+    { t: 420, c: "r1", e: "read", s: "s1", q: 4, h: "other" },
+    { t: 421, c: "r1", e: "read", s: "s1", q: 4, h: "hash4" },
+  ];
   assert.deepEqual(kinds(alone(shaken)), ["acknowledged and replaced"]);
   // Nodes of a cluster show nothing that they might have to take back.
   assert.deepEqual(kinds(check([...streaming(), ...early])), ["read and replaced"]);
@@ -86,7 +108,9 @@ test("chunks out of order are found", () => {
 test("a reader without the tail is found", () => {
   assert.deepEqual(kinds(check(without(streaming(), read("r2", 5)))), ["acknowledged and not delivered"]);
   // One that never came to read at all, too.
-  assert.deepEqual(kinds(check(without(streaming(), (event) => event.e === "read" && event.c === "r1"))), ["acknowledged and not delivered"]);
+  assert.deepEqual(kinds(check(without(streaming(), (event) => event.e === "read" && event.c === "r1"))), [
+    "acknowledged and not delivered",
+  ]);
 });
 
 test("one chunk under two seqs is found, by its producer and by its readers", () => {
@@ -99,12 +123,22 @@ test("one chunk under two seqs is found, by its producer and by its readers", ()
 test("one seq with two contents is found: between readers, to the store, to what was sent", () => {
   const other = { h: "other" };
   assert.ok(kinds(check(changed(streaming(), read("r2", 3), other))).includes("one seq with two contents"));
-  assert.ok(kinds(check(changed(streaming(), (event) => event.e === "stored" && event.q === 3, other))).includes("one seq with two contents"));
-  assert.ok(kinds(check(changed(streaming(), (event) => event.e === "sent" && event.n === 3, other))).includes("one seq with two contents"));
+  assert.ok(
+    kinds(check(changed(streaming(), (event) => event.e === "stored" && event.q === 3, other))).includes(
+      "one seq with two contents",
+    ),
+  );
+  assert.ok(
+    kinds(check(changed(streaming(), (event) => event.e === "sent" && event.n === 3, other))).includes(
+      "one seq with two contents",
+    ),
+  );
 });
 
 test("a chunk that is never acknowledged is found", () => {
-  assert.deepEqual(kinds(check(without(streaming(), (event) => event.e === "ack" && event.n === 5))), ["never acknowledged"]);
+  assert.deepEqual(kinds(check(without(streaming(), (event) => event.e === "ack" && event.n === 5))), [
+    "never acknowledged",
+  ]);
 });
 
 test("the producer's order holds, but for chunks that were sent again beside others", () => {
@@ -145,7 +179,11 @@ function presence() {
   ];
 }
 // Streams have nothing to do with it.
-const shown = (events, bounds) => check(events.map((event) => (event.e === "plan" ? { ...event, streams: [] } : event)), bounds);
+const shown = (events, bounds) =>
+  check(
+    events.map((event) => (event.e === "plan" ? { ...event, streams: [] } : event)),
+    bounds,
+  );
 
 test("presence that follows is right, and how long it took is told", () => {
   const verdict = shown(presence());
@@ -195,7 +233,10 @@ test("a node that nobody sees is no reason, unless presence is expected of it", 
 
 test("presence that is expected at a moment when it is wrong for too long is told with what was wrong", () => {
   const isGone = (event) => event.e === "seen" && event.node === "n2" && event.k === 0;
-  const verdict = shown([...changed(presence(), isGone, { t: 24_000 }), { t: 20_010, e: "expect", what: "presence", within: 2_000, line: 7 }]);
+  const verdict = shown([
+    ...changed(presence(), isGone, { t: 24_000 }),
+    { t: 20_010, e: "expect", what: "presence", within: 2_000, line: 7 },
+  ]);
   assert.deepEqual(kinds(verdict), ["presence not settled"]);
   assert.match(verdict.problems[0].texts[0], /line 7: .*n2 shows 1 of a1 instead of 0/);
 });
@@ -214,15 +255,20 @@ test("clients that do not come back are counted against what is expected", () =>
 
 test("silence of a pair counts, but not while its own node is away", () => {
   const plan = { ...PLAN, streams: [{ s: "p1", window: 1, readers: ["r"], local: "n1" }] };
-  const heard = [1, 2, 3, 20, 21].map((second, n) => [
-    { t: second * 1_000, c: "e", e: "sent", s: "p1", n: n + 1, h: `h${n}` },
-    { t: second * 1_000, c: "e", e: "ack", s: "p1", n: n + 1, q: n + 1 },
-    { t: second * 1_000, c: "r", e: "read", s: "p1", q: n + 1, h: `h${n}` },
-  ]).flat();
+  const heard = [1, 2, 3, 20, 21]
+    .map((second, n) => [
+      { t: second * 1_000, c: "e", e: "sent", s: "p1", n: n + 1, h: `h${n}` },
+      { t: second * 1_000, c: "e", e: "ack", s: "p1", n: n + 1, q: n + 1 },
+      { t: second * 1_000, c: "r", e: "read", s: "p1", q: n + 1, h: `h${n}` },
+    ])
+    .flat();
   const silent = check([plan, ...heard]);
   assert.deepEqual(kinds(silent), ["silence on a node that was well"]);
   assert.equal(silent.figures.silenceMsWorst, 17_000);
-  const fault = (kind, node) => [{ t: 3_500, e: "fault", id: 1, kind, nodes: [node], divides: false }, { t: 6_000, e: "over", id: 1 }];
+  const fault = (kind, node) => [
+    { t: 3_500, e: "fault", id: 1, kind, nodes: [node], divides: false },
+    { t: 6_000, e: "over", id: 1 },
+  ];
   assert.equal(check([plan, ...heard, ...fault("kill", "n1")]).ok, true);
   assert.deepEqual(kinds(check([plan, ...heard, ...fault("kill", "n2")])), ["silence on a node that was well"]);
   assert.equal(check([plan, ...heard, { t: 4_000, e: "expect", what: "silence", below: 18_000 }]).ok, true);
@@ -232,7 +278,16 @@ test("silence of a pair counts, but not while its own node is away", () => {
 test("memory over the bound, an old epoch, a crash, a refusal: each is a problem", () => {
   const more = (event) => kinds(check([...streaming(), event]));
   assert.deepEqual(more({ t: 1, e: "memory", node: "n1", bytes: 1e9 }), []);
-  assert.deepEqual(kinds(check([...streaming(), { t: 1, e: "memory", node: "n1", bytes: 1e9 }, { t: 2, e: "expect", what: "memory", bytes: 5e8 }])), ["too much memory"]);
+  assert.deepEqual(
+    kinds(
+      check([
+        ...streaming(),
+        { t: 1, e: "memory", node: "n1", bytes: 1e9 },
+        { t: 2, e: "expect", what: "memory", bytes: 5e8 },
+      ]),
+    ),
+    ["too much memory"],
+  );
   assert.deepEqual(more({ t: 1, e: "epoch", s: "s1", was: 7, is: 5 }), ["written under an old epoch"]);
   assert.deepEqual(more({ t: 1, e: "crash", text: "n1 ended" }), ["an end that nobody wanted"]);
   assert.deepEqual(more({ t: 1, e: "failed", c: "e1", text: "invalid_content" }), ["what no client should meet"]);
@@ -241,7 +296,10 @@ test("memory over the bound, an old epoch, a crash, a refusal: each is a problem
 });
 
 test("many problems of a kind are counted, and some are told", () => {
-  const verdict = check([...streaming(), ...Array.from({ length: 1_000 }, (_, n) => ({ t: 5_000 + n, c: "r1", e: "read", s: "s1", q: 1, h: "hash1" }))]);
+  const verdict = check([
+    ...streaming(),
+    ...Array.from({ length: 1_000 }, (_, n) => ({ t: 5_000 + n, c: "r1", e: "read", s: "s1", q: 1, h: "hash1" })),
+  ]);
   assert.equal(verdict.problems[0].count, 1_000);
   assert.ok(report(verdict, "x").split("\n").length < 40);
 });

@@ -32,7 +32,17 @@ export class Child {
    * `wrap` puts the command where it belongs (see network.mjs). `deathSignal` is what the kernel sends when the runner is
    * gone, however that came: no process outlives it.
    */
-  constructor({ name, command, args = [], env = {}, cwd, log, wrap = (words) => words, user = null, deathSignal = "KILL" }) {
+  constructor({
+    name,
+    command,
+    args = [],
+    env = {},
+    cwd,
+    log,
+    wrap = (words) => words,
+    user = null,
+    deathSignal = "KILL",
+  }) {
     this.name = name;
     this.log = log;
     /** Whether its end is wanted; any other end is a problem. */
@@ -40,7 +50,12 @@ export class Child {
     // In a group of its own: Ctrl-C is for the runner, which ends the others in their order.
     const words = wrap([...leash(user, deathSignal), command, ...args]);
     const file = openSync(log, "a");
-    this.process = spawn(words[0], words.slice(1), { env: environment(env), cwd, stdio: ["ignore", file, file], detached: true });
+    this.process = spawn(words[0], words.slice(1), {
+      env: environment(env),
+      cwd,
+      stdio: ["ignore", file, file],
+      detached: true,
+    });
     closeSync(file);
     this.pid = this.process.pid;
     this.ended = null;
@@ -75,10 +90,17 @@ export class Child {
 
   /** Waits until `check` holds; fails at once when the process has ended. */
   async until(what, check, ms) {
-    await until(`${this.name}: ${what}`, async () => {
-      if (!this.alive) throw new Error(`${this.name} ended (${this.ended?.code ?? this.ended?.signal}); ${this.log} ends:\n${tail(this.log)}`);
-      return check();
-    }, ms);
+    await until(
+      `${this.name}: ${what}`,
+      async () => {
+        if (!this.alive)
+          throw new Error(
+            `${this.name} ended (${this.ended?.code ?? this.ended?.signal}); ${this.log} ends:\n${tail(this.log)}`,
+          );
+        return check();
+      },
+      ms,
+    );
   }
 
   /** Memory in KiB: what it has now and the most it ever had. */

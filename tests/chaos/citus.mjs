@@ -20,8 +20,14 @@ export class Citus {
   }
 
   async query(sql, ms = 60_000) {
-    const { stdout } = await run("psql", ["-XqAt", "-F", "\t", "-c", sql, this.url], { timeout: ms, maxBuffer: 2 ** 30 });
-    return stdout.split("\n").filter(Boolean).map((line) => line.split("\t"));
+    const { stdout } = await run("psql", ["-XqAt", "-F", "\t", "-c", sql, this.url], {
+      timeout: ms,
+      maxBuffer: 2 ** 30,
+    });
+    return stdout
+      .split("\n")
+      .filter(Boolean)
+      .map((line) => line.split("\t"));
   }
 
   close() {

@@ -19,7 +19,14 @@ const LIMIT = "{tokens=1000000,period_ms=1000,burst=1000000}";
 
 /** Settings of every node of ours: no limit on rates is met by accident, and logs are to be read by people. */
 const SETTINGS = [
-  ...["joins_per_agent", "chunks_per_stream", "chunks_per_agent", "requests_per_credential", "registrations_per_ip", "connects_per_ip"].map((name) => `limits.${name}=${LIMIT}`),
+  ...[
+    "joins_per_agent",
+    "chunks_per_stream",
+    "chunks_per_agent",
+    "requests_per_credential",
+    "registrations_per_ip",
+    "connects_per_ip",
+  ].map((name) => `limits.${name}=${LIMIT}`),
   "limits.stream_buffer_chunks_max=200000",
   "limits.stream_buffer_bytes_max=67108864",
   "log.format=text",
@@ -33,7 +40,13 @@ export class Node extends Server {
   constructor(name, shape) {
     super();
     this.#shape = shape;
-    Object.assign(this, { name, host: shape.host, address: shape.host.address, port: shape.port, adminToken: shape.adminToken });
+    Object.assign(this, {
+      name,
+      host: shape.host,
+      address: shape.host.address,
+      port: shape.port,
+      adminToken: shape.adminToken,
+    });
     this.url = `http://${this.address}:${this.port}`;
     this.ws = `ws://${this.address}:${this.port}`;
     this.dataDir = path.join(shape.folder, `${name}-data`);
@@ -57,7 +70,14 @@ export class Node extends Server {
     // In its first life it may be of an older version.
     const command = this.launches === 0 && before ? before : binary();
     mkdirSync(this.dataDir, { recursive: true });
-    const args = ["serve", "--listen", `${this.address}:${this.port}`, "--data-dir", this.dataDir, ...set.flatMap((setting) => ["--set", setting])];
+    const args = [
+      "serve",
+      "--listen",
+      `${this.address}:${this.port}`,
+      "--data-dir",
+      this.dataDir,
+      ...set.flatMap((setting) => ["--set", setting]),
+    ];
     this.child = new Child({ name: this.name, command, args, env, log: this.log, wrap: host.wrap });
     this.launches++;
     this.restartedAt = Date.now();
@@ -68,7 +88,12 @@ export class Node extends Server {
   /** Another process by the same name, reached over Redis alone: a mistake that cannot be made on purpose otherwise. */
   async twin() {
     const shape = this.#shape;
-    const twin = new Node(this.name, { ...shape, port: await freePort(), set: [...shape.set, "cluster.transport=redis"], folder: path.join(shape.folder, "twin") });
+    const twin = new Node(this.name, {
+      ...shape,
+      port: await freePort(),
+      set: [...shape.set, "cluster.transport=redis"],
+      folder: path.join(shape.folder, "twin"),
+    });
     twin.launch();
     await twin.ready();
     return twin;
@@ -115,7 +140,10 @@ export class Node extends Server {
 
   /** Moves its clock, and gives the time that it goes by then; where drills are allowed. */
   async moveClock(ms) {
-    const { now } = await this.ok("POST", "/api/v1/admin/drills/clock", { token: this.adminToken, body: { advance_ms: ms } });
+    const { now } = await this.ok("POST", "/api/v1/admin/drills/clock", {
+      token: this.adminToken,
+      body: { advance_ms: ms },
+    });
     return Date.parse(now);
   }
 
@@ -128,7 +156,10 @@ export class Node extends Server {
   /** Names of the nodes that are up in its eyes, itself among them. */
   async membersUp() {
     const view = await this.view();
-    return (view?.nodes ?? []).filter((node) => node.state === "up").map((node) => node.name).sort();
+    return (view?.nodes ?? [])
+      .filter((node) => node.state === "up")
+      .map((node) => node.name)
+      .sort();
   }
 }
 
@@ -136,9 +167,15 @@ export class Node extends Server {
 async function certificates(folder, names, addresses) {
   const place = path.join(folder, "certificates");
   const sans = [...new Set(addresses)].flatMap((address) => ["--san", address]);
-  await run(binary(), ["cluster", "cert", place, ...names.flatMap((name) => ["--node", name]), ...sans], { timeout: 20_000 });
+  await run(binary(), ["cluster", "cert", place, ...names.flatMap((name) => ["--node", name]), ...sans], {
+    timeout: 20_000,
+  });
   const file = (name) => path.join(place, name);
-  return (name) => [`cluster.ca=${file("ca.pem")}`, `cluster.certificate=${file(`${name}.pem`)}`, `cluster.key=${file(`${name}-key.pem`)}`];
+  return (name) => [
+    `cluster.ca=${file("ca.pem")}`,
+    `cluster.certificate=${file(`${name}.pem`)}`,
+    `cluster.key=${file(`${name}-key.pem`)}`,
+  ];
 }
 
 export class Cluster {
@@ -152,14 +189,27 @@ export class Cluster {
    * "embedded" for one node alone. `transport`: "auto" or "redis".
    * `before`: the binary that nodes start as; what is started again is ours.
    */
-  static async start({ count = 3, folder, network = "auto", redis = true, transport = "auto", store = "postgres", balancer = true, set = [], before }) {
+  static async start({
+    count = 3,
+    folder,
+    network = "auto",
+    redis = true,
+    transport = "auto",
+    store = "postgres",
+    balancer = true,
+    set = [],
+    before,
+  }) {
     if (store === "embedded" && count !== 1) throw new Error("nodes share a store only on PostgreSQL");
     if (transport === "redis" && !redis) throw new Error("the transport is Redis, and there is to be none");
     const cluster = new Cluster();
     cluster.folder = folder;
     mkdirSync(folder, { recursive: true });
     await sweep();
-    const best = network === "auto" && store !== "citus" && !process.env.TEST_POOLED ? await bestNetwork() : { network: new Loopback(), without: "this run is on loopback" };
+    const best =
+      network === "auto" && store !== "citus" && !process.env.TEST_POOLED
+        ? await bestNetwork()
+        : { network: new Loopback(), without: "this run is on loopback" };
     Object.assign(cluster, best, { transport, adminToken: `op_${secret()}` });
     try {
       await cluster.#start({ count, redis, store, balancer, set, before });
@@ -184,22 +234,48 @@ export class Cluster {
       const host = await network.host(`n${n}`);
       places.push({ name: `n${n}`, host, port: await network.port(4000), link: await network.port(4100) });
     }
-    const certificate = isClustered ? await certificates(folder, places.map(({ name }) => name), places.map(({ host }) => host.address)) : null;
+    const certificate = isClustered
+      ? await certificates(
+          folder,
+          places.map(({ name }) => name),
+          places.map(({ host }) => host.address),
+        )
+      : null;
     const clusterSecret = secret();
     for (const place of places) {
       const env = { MUSTER_ADMIN_TOKEN: this.adminToken, NO_COLOR: "1" };
-      const settings = [...SETTINGS, "http.allow_plaintext=true", `limits.ip_limit_exempt=${JSON.stringify(network.networks())}`];
+      const settings = [
+        ...SETTINGS,
+        "http.allow_plaintext=true",
+        `limits.ip_limit_exempt=${JSON.stringify(network.networks())}`,
+      ];
       // What holds a password is not for the command line, where everybody sees it.
       if (this.postgres) env.MUSTER_STORE_URL = (this.pooler ?? this.postgres).url;
       if (isClustered) {
         const peers = places.filter((other) => other !== place).map((other) => `${other.host.address}:${other.link}`);
         const own = `${place.host.address}:${place.link}`;
-        settings.push("cluster.name=muster-test", `cluster.node=${place.name}`, `cluster.listen=${own}`, `cluster.advertise=${own}`);
-        settings.push(`cluster.peers=${JSON.stringify(peers)}`, `cluster.transport=${this.transport}`, ...certificate(place.name));
+        settings.push(
+          "cluster.name=muster-test",
+          `cluster.node=${place.name}`,
+          `cluster.listen=${own}`,
+          `cluster.advertise=${own}`,
+        );
+        settings.push(
+          `cluster.peers=${JSON.stringify(peers)}`,
+          `cluster.transport=${this.transport}`,
+          ...certificate(place.name),
+        );
         env.MUSTER_CLUSTER_SECRET = clusterSecret;
         if (this.redis) env.MUSTER_CLUSTER_REDIS_URL = this.redis.url;
       }
-      const node = new Node(place.name, { ...place, env, before, set: [...settings, ...set], folder, adminToken: this.adminToken });
+      const node = new Node(place.name, {
+        ...place,
+        env,
+        before,
+        set: [...settings, ...set],
+        folder,
+        adminToken: this.adminToken,
+      });
       node.onEnd = () => this.#ended(node.child);
       this.nodes.push(node);
     }
@@ -211,8 +287,16 @@ export class Cluster {
       this.balancer = await Balancer.start({ host: await network.host("balancer"), nodes: this.nodes, ...common });
       this.watch(this.balancer.child);
       this.front = new Server();
-      Object.assign(this.front, { url: this.balancer.url, ws: this.balancer.url.replace("http", "ws"), adminToken: this.adminToken });
-      await until("the balancer has a node", async () => (await fetch(`${this.balancer.url}/ready`).catch(() => null))?.ok, 20_000);
+      Object.assign(this.front, {
+        url: this.balancer.url,
+        ws: this.balancer.url.replace("http", "ws"),
+        adminToken: this.adminToken,
+      });
+      await until(
+        "the balancer has a node",
+        async () => (await fetch(`${this.balancer.url}/ready`).catch(() => null))?.ok,
+        20_000,
+      );
     }
   }
 
@@ -224,7 +308,12 @@ export class Cluster {
   #ended(child) {
     if (child.mayEnd || this.#closing) return;
     const how = child.ended.signal ?? `status ${child.ended.code}`;
-    const problem = { name: child.name, how, log: child.log, text: `${child.name} ended by itself (${how}); ${child.log} ends:\n${tail(child.log, 10)}` };
+    const problem = {
+      name: child.name,
+      how,
+      log: child.log,
+      text: `${child.name} ended by itself (${how}); ${child.log} ends:\n${tail(child.log, 10)}`,
+    };
     this.problems.push(problem);
     this.onProblem?.(problem);
   }
@@ -242,15 +331,21 @@ export class Cluster {
 
   /** Waits until all that run see each other. */
   async seen(ms = 60_000) {
-    const expected = this.running().map((node) => node.name).sort();
+    const expected = this.running()
+      .map((node) => node.name)
+      .sort();
     if (expected.length < 2) return;
     for (const node of this.running()) {
-      await node.child.until(`sees ${expected.join(", ")}`, async () => {
-        const up = await node.membersUp();
-        if (expected.every((name) => up.includes(name))) return true;
-        await sleep(100);
-        return false;
-      }, ms);
+      await node.child.until(
+        `sees ${expected.join(", ")}`,
+        async () => {
+          const up = await node.membersUp();
+          if (expected.every((name) => up.includes(name))) return true;
+          await sleep(100);
+          return false;
+        },
+        ms,
+      );
     }
   }
 

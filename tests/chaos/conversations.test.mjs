@@ -27,7 +27,8 @@ function fold(chunks) {
   const parts = [];
   let kept = [];
   for (const chunk of chunks) {
-    if (chunk.restart) kept = kept.filter(({ seq, type }) => seq <= chunk.keep_seq || ["wait", "answer"].includes(type));
+    if (chunk.restart)
+      kept = kept.filter(({ seq, type }) => seq <= chunk.keep_seq || ["wait", "answer"].includes(type));
     kept.push({ ...partOf(chunk), seq: chunk.seq });
   }
   for (const part of kept) {
@@ -40,7 +41,12 @@ function fold(chunks) {
 /** What a turn's worker is to do. */
 function plan(dice, depth = 0) {
   const child = depth < 2 && dice.below(4) === 0 && plan(dice, depth + 1);
-  return { ms: dice.between(1, 800), asks: dice.pick(["release", "renew", false, false, false]), sleeps: dice.below(8) === 0, child };
+  return {
+    ms: dice.between(1, 800),
+    asks: dice.pick(["release", "renew", false, false, false]),
+    sleeps: dice.below(8) === 0,
+    child,
+  };
 }
 
 /** Converses, and remembers what the server has acknowledged. */
@@ -57,7 +63,8 @@ class Person {
   async insist(request) {
     for (; ; await sleep(500)) {
       const reply = await request({ at: this.pool.balance(this.dice.below(6)) }).catch(() => ({}));
-      if (reply.status <= 500 && reply.status !== 429) return assert.ok([200, 201, 409].includes(reply.status), reply.text) ?? reply;
+      if (reply.status <= 500 && reply.status !== 429)
+        return assert.ok([200, 201, 409].includes(reply.status), reply.text) ?? reply;
     }
   }
 
@@ -69,12 +76,16 @@ class Person {
 
   async steer() {
     const [id, content] = [this.sent.at(-1), `steering ${this.sent.length}.`];
-    const { status } = await this.insist((at) => this.fleet.ask(this.fleet.client, `POST /${id}/messages`, { content }, at));
+    const { status } = await this.insist((at) =>
+      this.fleet.ask(this.fleet.client, `POST /${id}/messages`, { content }, at),
+    );
     if (status < 300) this.steered.push({ id, content });
   }
 
   async answer(id, question, value) {
-    const { status } = await this.insist((at) => this.fleet.ask(this.fleet.client, `POST /${id}/answers`, answers(question, value), at));
+    const { status } = await this.insist((at) =>
+      this.fleet.ask(this.fleet.client, `POST /${id}/answers`, answers(question, value), at),
+    );
     if (status === 200) this.answered.push({ id, question, value });
   }
 
@@ -84,13 +95,18 @@ class Person {
       const open = (await this.insist((at) => this.chat.ask("GET /turns?limit=3", undefined, at))).data.filter(isOpen);
       if (open.length === 0) return;
       assert.ok(Date.now() - began < FORGOTTEN_MS, `forgotten: ${JSON.stringify(open)}`);
-      for (const question of idsOf(open[0].questions)) await Promise.all([true, false].map((value) => this.answer(open[0].id, question, value)));
+      for (const question of idsOf(open[0].questions))
+        await Promise.all([true, false].map((value) => this.answer(open[0].id, question, value)));
     }
   }
 
   async converseUntil(end) {
     const stop = () => this.insist((at) => this.chat.ask("POST /stop", undefined, at));
-    const secondActs = [...["queue", "interrupt", "reject"].map((ifBusy) => () => this.send(ifBusy)), () => this.steer(), stop];
+    const secondActs = [
+      ...["queue", "interrupt", "reject"].map((ifBusy) => () => this.send(ifBusy)),
+      () => this.steer(),
+      stop,
+    ];
     while (Date.now() < end) {
       await sleep(this.dice.between(0, IS_WHOLE ? 10_000 : 1_000));
       await this.send();
@@ -108,17 +124,30 @@ class Person {
       turns.unshift(...data);
       query = body.meta.pagination.cursor ? `?cursor=${body.meta.pagination.cursor}` : undefined;
     }
-    assert.deepEqual(idsOf(turns.filter(({ message }) => textOf(message) === "turn")), this.sent, "one chain, with each turn once");
+    assert.deepEqual(
+      idsOf(turns.filter(({ message }) => textOf(message) === "turn")),
+      this.sent,
+      "one chain, with each turn once",
+    );
     for (const turn of turns) {
       const [chunks, label] = [await chunksOf(this.fleet, turn), JSON.stringify(turn)];
-      assert.deepEqual(turn.parts.filter(({ type, error }) => type !== "tool_result" || !error), fold(chunks));
+      assert.deepEqual(
+        turn.parts.filter(({ type, error }) => type !== "tool_result" || !error),
+        fold(chunks),
+      );
       const given = chunks.map(partOf).filter(({ type }) => type === "answer");
       const valuesOf = (id) => given.filter(({ question }) => question === id).map(({ value }) => value);
-      for (const { question, value } of this.answered.filter(({ id }) => id === turn.id)) assert.deepEqual(valuesOf(question), [value], label);
+      for (const { question, value } of this.answered.filter(({ id }) => id === turn.id))
+        assert.deepEqual(valuesOf(question), [value], label);
       if (turn.status === "cancelled") continue;
       assert.deepEqual([turn.status, textOf(turn)], ["completed", "abc"], label);
-      assert.deepEqual(chunks.flatMap(({ part }) => idsOf(part?.questions ?? [])), given.map(({ question }) => question), label);
-      for (const { content } of this.steered.filter(({ id }) => id === turn.id)) assert.equal(turns.filter(({ message }) => textOf(message).includes(content)).length, 1, label);
+      assert.deepEqual(
+        chunks.flatMap(({ part }) => idsOf(part?.questions ?? [])),
+        given.map(({ question }) => question),
+        label,
+      );
+      for (const { content } of this.steered.filter(({ id }) => id === turn.id))
+        assert.equal(turns.filter(({ message }) => textOf(message).includes(content)).length, 1, label);
     }
     return turns;
   }
@@ -131,7 +160,13 @@ describe("conversations in chaos", () => {
     t.diagnostic(`seed ${SEED}`);
     const [fleet, { postgres }, overlaps] = [await Fleet.make(world.one, world.open), world.cluster, []];
     await credit(world.one, fleet.client, String(FUNDS));
-    const pool = new Pool(world, "conversation-worker.mjs", await inBatches(3, () => fleet.agent()), IS_WHOLE, (said) => said.overlaps && overlaps.push(said));
+    const pool = new Pool(
+      world,
+      "conversation-worker.mjs",
+      await inBatches(3, () => fleet.agent()),
+      IS_WHOLE,
+      (said) => said.overlaps && overlaps.push(said),
+    );
     const [people, end] = [range(CONVERSATIONS).map((n) => new Person(fleet, pool, n)), Date.now() + DURATION_MS];
     await Promise.all([pool.breakUntil(end - 4_000, SEED), ...people.map((person) => person.converseUntil(end))]);
     await becomes(() => sleep(500).then(() => postgres.query("SELECT count(*) FROM work")), [["0"]]);
@@ -143,6 +178,14 @@ describe("conversations in chaos", () => {
     const completed = turns.filter(({ status }) => status === "completed").length;
     assert.deepEqual((await money(world.one, fleet.client)).map(Number), [FUNDS - completed, 0]);
     await assertSound(world.one);
-    t.diagnostic(JSON.stringify({ turns: turns.length, completed, children, answers: people.flatMap(({ answered }) => answered).length, ...pool.counts() }));
+    t.diagnostic(
+      JSON.stringify({
+        turns: turns.length,
+        completed,
+        children,
+        answers: people.flatMap(({ answered }) => answered).length,
+        ...pool.counts(),
+      }),
+    );
   });
 });

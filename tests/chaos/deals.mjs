@@ -26,7 +26,14 @@ export function checkDeals({ sorted, problems }) {
   const plan = sorted.find((event) => event.e === "dealers");
   if (!plan) return {};
   const retried = sorted.filter((event) => event.e === "retried").length;
-  return { deals: { ...checkMessages(sorted, problems), ...checkSessions(sorted, problems), ...checkChannels(plan, sorted, problems), retried } };
+  return {
+    deals: {
+      ...checkMessages(sorted, problems),
+      ...checkSessions(sorted, problems),
+      ...checkChannels(plan, sorted, problems),
+      retried,
+    },
+  };
 }
 
 function checkMessages(sorted, problems) {
@@ -39,11 +46,13 @@ function checkMessages(sorted, problems) {
   for (const event of sorted) {
     if (event.e === "taken") {
       const before = taken.get(event.m);
-      if (before !== undefined && before !== event.id) problems.add("a message taken twice", `${event.m} is ${before} and ${event.id}`);
+      if (before !== undefined && before !== event.id)
+        problems.add("a message taken twice", `${event.m} is ${before} and ${event.id}`);
       taken.set(event.m, event.id);
     } else if (event.e === "got") {
       if (got.has(event.id)) repeated++;
-      if (event.once && fenced.has(event.id)) problems.add("a message that came after its acknowledgement", `${event.m} (${event.id})`);
+      if (event.once && fenced.has(event.id))
+        problems.add("a message that came after its acknowledgement", `${event.m} (${event.id})`);
       const other = [...(got.get(event.id) ?? [])].find((m) => m !== event.m);
       if (other !== undefined) problems.add("a message that changed", `${event.id} was ${other} and ${event.m}`);
       // What is delivered at least once may come as two when a node dies between doing and answering.
@@ -55,13 +64,16 @@ function checkMessages(sorted, problems) {
   const ids = new Map();
   for (const [id, names] of got) {
     for (const m of names) {
-      if (once.has(m) && ids.has(m) && ids.get(m) !== id) problems.add("a message that came under two ids", `${m} as ${ids.get(m)} and ${id}`);
+      if (once.has(m) && ids.has(m) && ids.get(m) !== id)
+        problems.add("a message that came under two ids", `${m} as ${ids.get(m)} and ${id}`);
       ids.set(m, id);
     }
   }
   for (const [m, id] of taken) {
-    if (!got.has(id)) problems.add("an acknowledged message lost", `${m} (${id}): ${kept.get(id) ?? "not in the store"}`);
-    else if (kept.get(id) !== "acknowledged") problems.add("a message that did not come to its end", `${m} (${id}): ${kept.get(id) ?? "not in the store"}`);
+    if (!got.has(id))
+      problems.add("an acknowledged message lost", `${m} (${id}): ${kept.get(id) ?? "not in the store"}`);
+    else if (kept.get(id) !== "acknowledged")
+      problems.add("a message that did not come to its end", `${m} (${id}): ${kept.get(id) ?? "not in the store"}`);
   }
   return { messages: taken.size, messagesRepeated: repeated };
 }
@@ -77,10 +89,14 @@ function checkSessions(sorted, problems) {
   }
   for (const [x, { status, agreements, amount }] of stored) {
     if (!opened.has(x)) problems.add("a session that nobody opened", x);
-    if (agreements !== (status === "accepted" ? 1 : 0)) problems.add("a session without its one agreement", `${x} is ${status} with ${agreements}`);
-    if (agreed.has(x) && amount !== agreed.get(x)) problems.add("an agreement about something else", `${x}: ${amount} instead of ${agreed.get(x)}`);
+    if (agreements !== (status === "accepted" ? 1 : 0))
+      problems.add("a session without its one agreement", `${x} is ${status} with ${agreements}`);
+    if (agreed.has(x) && amount !== agreed.get(x))
+      problems.add("an agreement about something else", `${x}: ${amount} instead of ${agreed.get(x)}`);
   }
-  for (const x of agreed.keys()) if (stored.get(x)?.status !== "accepted") problems.add("an agreement lost", `${x}: ${stored.get(x)?.status ?? "not in the store"}`);
+  for (const x of agreed.keys())
+    if (stored.get(x)?.status !== "accepted")
+      problems.add("an agreement lost", `${x}: ${stored.get(x)?.status ?? "not in the store"}`);
   return { sessions: opened.size, agreements: agreed.size };
 }
 
@@ -90,10 +106,12 @@ function checkChannels(plan, sorted, problems) {
   const ledgers = [];
   for (const event of sorted) {
     if (event.e === "moved") {
-      if (moved.get(event.ch).has(event.nonce)) problems.add("a transfer that happened twice", `${event.ch} ${event.nonce}`);
+      if (moved.get(event.ch).has(event.nonce))
+        problems.add("a transfer that happened twice", `${event.ch} ${event.nonce}`);
       moved.get(event.ch).add(event.nonce);
     }
-    if (event.e === "told" && event.nonce < 1) problems.add("a transfer that nobody made", `${event.ch} ${event.nonce}`);
+    if (event.e === "told" && event.nonce < 1)
+      problems.add("a transfer that nobody made", `${event.ch} ${event.nonce}`);
     if (event.e === "channel") shown.set(event.ch, [...(shown.get(event.ch) ?? []), event]);
     if (event.e === "ledger") ledgers.push(event);
   }
@@ -108,7 +126,8 @@ function checkChannels(plan, sorted, problems) {
     for (const view of views) {
       const is = `nonce ${view.nonce}, ${view.a} and ${view.b}`;
       const must = `nonce ${nonces.size}, ${a} and ${b}`;
-      if (is !== must) problems.add("a side that shows something else", `${ch}, side ${view.side}: ${is}, where it must be ${must}`);
+      if (is !== must)
+        problems.add("a side that shows something else", `${ch}, side ${view.side}: ${is}, where it must be ${must}`);
     }
   }
   if (ledgers.length === 0) problems.add("a ledger nobody looked at", "at the end");

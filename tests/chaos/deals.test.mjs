@@ -34,24 +34,44 @@ const RIGHT = [
 ].map((event, t) => ({ t, ...event }));
 
 const kinds = (events) => check(events).problems.map((problem) => problem.kind);
-const where = (fields) => RIGHT.findIndex((event) => Object.entries(fields).every(([name, value]) => event[name] === value));
-const changed = (fields, more) => RIGHT.map((event, index) => (index === where(fields) ? { ...event, ...more } : event));
+const where = (fields) =>
+  RIGHT.findIndex((event) => Object.entries(fields).every(([name, value]) => event[name] === value));
+const changed = (fields, more) =>
+  RIGHT.map((event, index) => (index === where(fields) ? { ...event, ...more } : event));
 const without = (fields) => RIGHT.filter((_, index) => index !== where(fields));
-const behind = (fields, event) => RIGHT.flatMap((one, index) => (index === where(fields) ? [one, { t: one.t, ...event }] : [one]));
+const behind = (fields, event) =>
+  RIGHT.flatMap((one, index) => (index === where(fields) ? [one, { t: one.t, ...event }] : [one]));
 
 test("a right history has nothing wrong", () => {
   const { problems, figures } = check(RIGHT);
   assert.deepEqual(problems, []);
-  assert.deepEqual(figures.deals, { messages: 2, messagesRepeated: 2, sessions: 2, agreements: 1, transfers: 3, channels: 1, retried: 0 });
+  assert.deepEqual(figures.deals, {
+    messages: 2,
+    messagesRepeated: 2,
+    sessions: 2,
+    agreements: 1,
+    transfers: 3,
+    channels: 1,
+    retried: 0,
+  });
 });
 
 for (const [kind, events] of Object.entries({
   "an acknowledged message lost": RIGHT.filter((event) => event.e !== "got" || event.id !== "2"),
   "a message that did not come to its end": changed({ e: "kept", id: "2" }, { status: "failed" }),
-  "a message that came after its acknowledgement": behind({ e: "fenced", id: "1" }, { e: "got", c: "mailbox-0", m: "a", id: "1", once: true }),
+  "a message that came after its acknowledgement": behind(
+    { e: "fenced", id: "1" },
+    { e: "got", c: "mailbox-0", m: "a", id: "1", once: true },
+  ),
   "a message taken twice": behind({ e: "taken", m: "a" }, { e: "taken", m: "a", id: "9" }),
-  "a message that came under two ids": behind({ e: "fenced", id: "1" }, { e: "got", c: "mailbox-0", m: "a", id: "7", once: true }),
-  "a message that changed": behind({ e: "fenced", id: "1" }, { e: "got", c: "mailbox-0", m: "z", id: "2", once: false }),
+  "a message that came under two ids": behind(
+    { e: "fenced", id: "1" },
+    { e: "got", c: "mailbox-0", m: "a", id: "7", once: true },
+  ),
+  "a message that changed": behind(
+    { e: "fenced", id: "1" },
+    { e: "got", c: "mailbox-0", m: "z", id: "2", once: false },
+  ),
   "an agreement lost": changed({ e: "session", x: "s1" }, { status: "open", agreements: 0 }),
   "a session without its one agreement": changed({ e: "session", x: "s1" }, { agreements: 2 }),
   "an agreement about something else": changed({ e: "session", x: "s1" }, { amount: "91" }),

@@ -25,8 +25,12 @@ function refuse(problem) {
 
 function read() {
   const options = {
-    proxy: { type: "boolean" }, "no-redis": { type: "boolean" }, transport: { type: "string", default: "auto" },
-    set: { type: "string", multiple: true, default: [] }, keep: { type: "boolean" }, help: { type: "boolean", short: "h" },
+    proxy: { type: "boolean" },
+    "no-redis": { type: "boolean" },
+    transport: { type: "string", default: "auto" },
+    set: { type: "string", multiple: true, default: [] },
+    keep: { type: "boolean" },
+    help: { type: "boolean", short: "h" },
   };
   try {
     const { values, positionals } = parseArgs({ options, allowPositionals: true });
@@ -35,7 +39,8 @@ function read() {
       process.stdout.write(USAGE);
       process.exit(0);
     }
-    if (positionals.length > 1 || !Number.isInteger(count) || count < 1 || count > NODES_MAX) refuse(`N is a whole number from 1 to ${NODES_MAX}`);
+    if (positionals.length > 1 || !Number.isInteger(count) || count < 1 || count > NODES_MAX)
+      refuse(`N is a whole number from 1 to ${NODES_MAX}`);
     if (!["auto", "redis"].includes(values.transport)) refuse("--transport is auto or redis");
     if (values.transport === "redis" && values["no-redis"]) refuse("--transport redis needs Redis");
     return { count, ...values };
@@ -65,7 +70,13 @@ function end(code, reason) {
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => end(0, signal));
 
 const starting = Cluster.start({
-  count: wish.count, folder, network: "loopback", redis: !wish["no-redis"], transport: wish.transport, balancer: Boolean(wish.proxy), set: wish.set,
+  count: wish.count,
+  folder,
+  network: "loopback",
+  redis: !wish["no-redis"],
+  transport: wish.transport,
+  balancer: Boolean(wish.proxy),
+  set: wish.set,
 }).then((started) => (cluster = started));
 
 try {

@@ -97,7 +97,10 @@ export async function whyNoNamespaces() {
     await run("ip", cut, options());
     return null;
   } catch (error) {
-    return `the kernel refuses: ${String(error.stderr || error.message).trim().split("\n").at(-1)}`;
+    return `the kernel refuses: ${String(error.stderr || error.message)
+      .trim()
+      .split("\n")
+      .at(-1)}`;
   } finally {
     await run("ip", ["netns", "delete", probe], options()).catch(() => {});
   }
@@ -153,7 +156,20 @@ export class Namespaces {
     host.wrap = (words) => [find("ip"), "netns", "exec", namespace, ...words];
     this.#hosts.set(name, host);
     await this.#ip(["netns", "add", namespace]);
-    await this.#ip(["link", "add", "eth0", "netns", namespace, "type", "veth", "peer", "name", `p${number}`, "netns", this.hub]);
+    await this.#ip([
+      "link",
+      "add",
+      "eth0",
+      "netns",
+      namespace,
+      "type",
+      "veth",
+      "peer",
+      "name",
+      `p${number}`,
+      "netns",
+      this.hub,
+    ]);
     await this.#in(this.hub, ["ip", "link", "set", `p${number}`, "master", "br0", "up"]);
     await this.#in(namespace, ["ip", "addr", "add", `${host.address}/24`, "dev", "eth0"]);
     await this.#in(namespace, ["ip", "link", "set", "lo", "up"]);
@@ -192,10 +208,38 @@ export class Namespaces {
     // All else goes as fast as ever.
     if (slowed.length === 0) {
       await tc("qdisc", "add", "dev", "eth0", "root", "handle", "1:", "htb", "default", "1");
-      await tc("class", "add", "dev", "eth0", "parent", "1:", "classid", "1:1", "htb", "rate", "10gbit", "quantum", "60000");
+      await tc(
+        "class",
+        "add",
+        "dev",
+        "eth0",
+        "parent",
+        "1:",
+        "classid",
+        "1:1",
+        "htb",
+        "rate",
+        "10gbit",
+        "quantum",
+        "60000",
+      );
     }
     const id = `1:${Number(target.address.split(".").at(-1)) + 0x10}`;
-    await tc("class", "add", "dev", "eth0", "parent", "1:", "classid", id, "htb", "rate", `${bytesPerSecond * 8}bit`, "quantum", "3000");
+    await tc(
+      "class",
+      "add",
+      "dev",
+      "eth0",
+      "parent",
+      "1:",
+      "classid",
+      id,
+      "htb",
+      "rate",
+      `${bytesPerSecond * 8}bit`,
+      "quantum",
+      "3000",
+    );
     await tc("qdisc", "add", "dev", "eth0", "parent", id, "bfifo", "limit", String(SLOW_QUEUE_BYTES));
     const match = ["protocol", "ip", "prio", "1", "u32", "match", "ip", "dst", `${target.address}/32`, "flowid", id];
     await tc("filter", "add", "dev", "eth0", "parent", "1:", ...match);

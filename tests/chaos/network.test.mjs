@@ -32,9 +32,18 @@ describe("namespaces", { skip: without ?? false }, () => {
     network = await Namespaces.open();
     for (const name of ["a", "b", "c"]) {
       hosts[name] = await network.host(name);
-      children.push(new Child({ name, command: process.execPath, args: ["-e", SERVER], log: path.join(folder, `${name}.log`), wrap: hosts[name].wrap }));
+      children.push(
+        new Child({
+          name,
+          command: process.execPath,
+          args: ["-e", SERVER],
+          log: path.join(folder, `${name}.log`),
+          wrap: hosts[name].wrap,
+        }),
+      );
     }
-    for (const host of Object.values(hosts)) await until(`${host.name} listens`, () => listens({ address: host.address, port: 4000 }));
+    for (const host of Object.values(hosts))
+      await until(`${host.name} listens`, () => listens({ address: host.address, port: 4000 }));
   });
   after(async () => {
     for (const child of children) await child.end("SIGKILL");
@@ -94,7 +103,9 @@ describe("namespaces", { skip: without ?? false }, () => {
   });
 });
 
-test("what a runner that was killed has left is ended by the kernel, and swept", { skip: process.platform !== "linux" }, async () => {
+test("what a runner that was killed has left is ended by the kernel, and swept", {
+  skip: process.platform !== "linux",
+}, async () => {
   const log = path.join(folder, "left.log");
   const script = `
     import { mkdirSync } from "node:fs";
@@ -105,7 +116,9 @@ test("what a runner that was killed has left is ended by the kernel, and swept",
     const wrap = ${without === null} ? (await (await Namespaces.open()).host("x")).wrap : (words) => words;
     console.log(new Child({ name: "sleep", command: "sleep", args: ["1000"], log: "${log}", wrap }).pid);
     setInterval(() => {}, 1_000);`;
-  const runner = spawn(process.execPath, ["--input-type=module", "-e", script], { stdio: ["ignore", "pipe", "inherit"] });
+  const runner = spawn(process.execPath, ["--input-type=module", "-e", script], {
+    stdio: ["ignore", "pipe", "inherit"],
+  });
   const text = await new Promise((resolve) => runner.stdout.once("data", resolve));
   const pid = Number(text);
   await until("the child sleeps", () => existsSync(`/proc/${pid}`));
@@ -114,7 +127,8 @@ test("what a runner that was killed has left is ended by the kernel, and swept",
   assert.ok(existsSync(`/proc/${pid}`));
   const left = () => {
     const folders = readdirSync(os.tmpdir());
-    const namespaces = without === null ? execFileSync(find("ip"), ["netns", "list"], { encoding: "utf8" }).split("\n") : [];
+    const namespaces =
+      without === null ? execFileSync(find("ip"), ["netns", "list"], { encoding: "utf8" }).split("\n") : [];
     return [...folders, ...namespaces].filter((name) => name.includes(`muster-chaos-${runner.pid}-`)).length;
   };
   assert.equal(left(), without === null ? 3 : 1);

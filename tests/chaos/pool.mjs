@@ -28,9 +28,16 @@ export class Pool {
   }
 
   #start(place) {
-    const worker = { name: this.workers.length, agent: this.agents[place % this.agents.length], nodes: this.world.nodes.map(({ ws, name }) => ({ ws, name })) };
+    const worker = {
+      name: this.workers.length,
+      agent: this.agents[place % this.agents.length],
+      nodes: this.world.nodes.map(({ ws, name }) => ({ ws, name })),
+    };
     const file = fileURLToPath(new URL(`load/${this.program}`, import.meta.url));
-    worker.process = spawn(process.execPath, [file], { env: { WORKER: JSON.stringify(worker) }, stdio: ["pipe", "pipe", "inherit"] });
+    worker.process = spawn(process.execPath, [file], {
+      env: { WORKER: JSON.stringify(worker) },
+      stdio: ["pipe", "pipe", "inherit"],
+    });
     createInterface(worker.process.stdout).on("line", (text) => {
       const said = JSON.parse(text);
       worker.node = said.node ?? worker.node;
@@ -67,8 +74,14 @@ export class Pool {
       await sleep(dice.between(1_000, 4_000));
       const place = dice.below(running.length);
       const [worker, signal] = [running[place], (name) => running[place].process.kill(name)];
-      if (dice.below(4) > 0) await this.#fault("worker killed", worker, () => (running[place] = signal("SIGKILL") && this.#start(place)));
-      else await this.#fault("worker paused", worker, () => signal("SIGSTOP") && sleep(dice.between(500, this.pauseMs)).then(() => signal("SIGCONT")));
+      if (dice.below(4) > 0)
+        await this.#fault("worker killed", worker, () => (running[place] = signal("SIGKILL") && this.#start(place)));
+      else
+        await this.#fault(
+          "worker paused",
+          worker,
+          () => signal("SIGSTOP") && sleep(dice.between(500, this.pauseMs)).then(() => signal("SIGCONT")),
+        );
     }
   }
 
@@ -77,8 +90,17 @@ export class Pool {
     for (let n = 0; Date.now() < end; n += 1) {
       await sleep(dice.between(2_000, this.isWhole ? 12_000 : 4_000));
       const node = dice.pick(this.world.nodes);
-      if (n % 2 === 0) await this.#fault("node killed", node.name, () => node.kill().then(() => sleep(dice.between(0, 3_000))).then(() => cluster.restart(node.name)));
-      else await this.#fault("node paused", node.name, () => sleep(dice.between(500, this.pauseMs), node.pause()).then(() => node.resume()));
+      if (n % 2 === 0)
+        await this.#fault("node killed", node.name, () =>
+          node
+            .kill()
+            .then(() => sleep(dice.between(0, 3_000)))
+            .then(() => cluster.restart(node.name)),
+        );
+      else
+        await this.#fault("node paused", node.name, () =>
+          sleep(dice.between(500, this.pauseMs), node.pause()).then(() => node.resume()),
+        );
       await cluster.seen();
       assert.deepEqual(await cluster.postgres.query(UNHELD), [["0"]]);
     }

@@ -16,10 +16,26 @@ export async function startPooler(serverUrl, settings = TRANSACTION_MODE) {
   const folder = mkdtempSync(path.join(os.tmpdir(), "muster-pooler-"));
   chmodSync(folder, 0o755);
   const [users, ini, log] = ["users", "ini", "log"].map((name) => path.join(folder, name));
-  const lines = ["listen_addr = 127.0.0.1", `listen_port = ${port}`, "unix_socket_dir =", "auth_type = scram-sha-256", `auth_file = ${users}`, ...settings];
+  const lines = [
+    "listen_addr = 127.0.0.1",
+    `listen_port = ${port}`,
+    "unix_socket_dir =",
+    "auth_type = scram-sha-256",
+    `auth_file = ${users}`,
+    ...settings,
+  ];
   writeFileSync(users, `"${url.username}" "${url.password}"\n`);
-  writeFileSync(ini, `[databases]\n* = host=${url.hostname} port=${url.port}\n[pgbouncer]\nmax_client_conn = 1000\nserver_idle_timeout = 3\n${lines.join("\n")}\n`);
-  const child = new Child({ name: "pgbouncer", command: find("pgbouncer"), args: [ini], user: process.getuid() === 0 ? "postgres" : null, log });
+  writeFileSync(
+    ini,
+    `[databases]\n* = host=${url.hostname} port=${url.port}\n[pgbouncer]\nmax_client_conn = 1000\nserver_idle_timeout = 3\n${lines.join("\n")}\n`,
+  );
+  const child = new Child({
+    name: "pgbouncer",
+    command: find("pgbouncer"),
+    args: [ini],
+    user: process.getuid() === 0 ? "postgres" : null,
+    log,
+  });
   await child.until("listens", () => listens({ address: "127.0.0.1", port }));
   url.host = `127.0.0.1:${port}`;
   return { url: url.href, close: () => child.end("SIGKILL").then(() => rmSync(folder, { recursive: true })) };

@@ -36,10 +36,18 @@ describe("queues in chaos", () => {
 
     const [began, giving] = [Date.now(), []];
     const give = async (n) => {
-      const body = { capability: fleet.capability, price: "1", tries_max: 20, deadline_ms: DEADLINE_MS, input: { ms: (n * 37) % 800, streams: n % 4 === 0 } };
+      const body = {
+        capability: fleet.capability,
+        price: "1",
+        tries_max: 20,
+        deadline_ms: DEADLINE_MS,
+        input: { ms: (n * 37) % 800, streams: n % 4 === 0 },
+      };
       if (n % 5 === 0) body.provider_agent_id = agents[n % 3].id;
       for (let turn = n; ; turn += 1) {
-        const answer = await fleet.ask(fleet.client, "POST", body, { at: pool.balance(turn), headers: { "idempotency-key": `${n}` } }).catch(() => ({}));
+        const answer = await fleet
+          .ask(fleet.client, "POST", body, { at: pool.balance(turn), headers: { "idempotency-key": `${n}` } })
+          .catch(() => ({}));
         if (answer.status === 201) return answer.data.id;
         // Its node was killed with it, and its key is free after a minute; the short run does not wait for that.
         if (answer.status === 409 && !IS_WHOLE) return undefined;
@@ -58,26 +66,53 @@ describe("queues in chaos", () => {
 
     const rows = await postgres.query(`SELECT id, status, provider, output, ended_at - created_at,
       (SELECT count(*) FROM timeline WHERE task = id AND event IN ('task_completed', 'task_failed')) FROM tasks`);
-    assert.deepEqual(rows.filter(([, status, , , ms, ends]) => status !== "completed" || Number(ms) > DEADLINE_MS || ends !== "1"), []);
+    assert.deepEqual(
+      rows.filter(([, status, , , ms, ends]) => status !== "completed" || Number(ms) > DEADLINE_MS || ends !== "1"),
+      [],
+    );
     const results = new Map(rows.map(([id, , provider, output]) => [id, { provider, ...JSON.parse(output) }]));
-    assert.deepEqual([given.filter((id) => !results.has(id)), rows.length <= giving.length], [[], true], "nothing is forgotten or made twice");
-    assert.deepEqual(completed.filter((said) => results.get(said.completed).attempt !== said.attempt), [], "an answered result is the result");
+    assert.deepEqual(
+      [given.filter((id) => !results.has(id)), rows.length <= giving.length],
+      [[], true],
+      "nothing is forgotten or made twice",
+    );
+    assert.deepEqual(
+      completed.filter((said) => results.get(said.completed).attempt !== said.attempt),
+      [],
+      "an answered result is the result",
+    );
     for (const [id, { provider, name }] of results) assert.equal(provider, workers[name].agent.id, id);
     for (const [id, attempts] of begun) {
       attempts.sort((one, other) => one.attempt - other.attempt);
       for (const [n, next] of attempts.slice(1).entries()) {
         const { worker, node, at, attempt } = attempts[n];
         // A paused worker whose socket stands is not lost. One that is paused may begin an attempt after the next has.
-        const isLoss = ({ kind, of, from, to }) => kind !== "worker paused" && [worker, node].includes(of) && from <= next.at && to >= at - 1_000 - (of === node ? pool.pauseMs : 0);
-        assert.ok(attempt < next.attempt && faults.some(isLoss), `${id} was taken from worker ${worker.name} at ${node}, which was not lost`);
+        const isLoss = ({ kind, of, from, to }) =>
+          kind !== "worker paused" &&
+          [worker, node].includes(of) &&
+          from <= next.at &&
+          to >= at - 1_000 - (of === node ? pool.pauseMs : 0);
+        assert.ok(
+          attempt < next.attempt && faults.some(isLoss),
+          `${id} was taken from worker ${worker.name} at ${node}, which was not lost`,
+        );
       }
     }
     const earned = agents.map(({ id }) => [rows.filter((row) => row[2] === id).length, 0]);
-    const balances = await Promise.all([fleet.client, ...agents].map(async (agent) => (await money(world.one, agent)).map(Number)));
+    const balances = await Promise.all(
+      [fleet.client, ...agents].map(async (agent) => (await money(world.one, agent)).map(Number)),
+    );
     assert.deepEqual(balances, [[FUNDS - rows.length, 0], ...earned]);
     await assertSound(world.one);
     const longestMs = rows.reduce((most, row) => Math.max(most, Number(row[4])), 0);
-    t.diagnostic(JSON.stringify({ tasks: rows.length, takenOver: [...results.values()].filter(({ attempt }) => attempt > 1).length, longestMs, ...pool.counts() }));
+    t.diagnostic(
+      JSON.stringify({
+        tasks: rows.length,
+        takenOver: [...results.values()].filter(({ attempt }) => attempt > 1).length,
+        longestMs,
+        ...pool.counts(),
+      }),
+    );
   });
 });
 
@@ -104,7 +139,8 @@ describe("queues through outages", () => {
       const fleet = await Fleet.make(world.one, world.open);
       const [onSockets, byRest] = [await fleet.agent(), await fleet.agent()];
       // Each runs until well after the outage, when a wrong expiry would have happened.
-      const give = () => fleet.give({ tries_max: 1, lease_ms: LEASE_MS, input: { ms: LEASE_MS + 3_000 + 2 * GRACE_MS } });
+      const give = () =>
+        fleet.give({ tries_max: 1, lease_ms: LEASE_MS, input: { ms: LEASE_MS + 3_000 + 2 * GRACE_MS } });
       const leased = await inBatches(6, give);
       const claims = await fleet.ok(byRest, "POST /claim", { max: leased.length });
       let isOver = false;
@@ -116,16 +152,27 @@ describe("queues through outages", () => {
       const nodes = world.nodes.map(({ ws, name }) => ({ ws, name }));
       for (const name of range(3)) {
         const env = { WORKER: JSON.stringify({ name, agent: onSockets, nodes }) };
-        const worker = spawn(process.execPath, [fileURLToPath(new URL("load/queue-worker.mjs", import.meta.url))], { env, stdio: ["pipe", "ignore", "inherit"] });
+        const worker = spawn(process.execPath, [fileURLToPath(new URL("load/queue-worker.mjs", import.meta.url))], {
+          env,
+          stdio: ["pipe", "ignore", "inherit"],
+        });
         world.open.push(() => worker.kill("SIGKILL"));
       }
       const held = await inBatches(24, give);
       for (const task of held) await fleet.reaches(task, "in_progress");
       await happen();
-      const endings = async (tasks) => (await Promise.all(tasks.map((task) => fleet.show(task).catch(() => ({}))))).map(({ status, attempt, tries }) => [status, attempt, tries]);
+      const endings = async (tasks) =>
+        (await Promise.all(tasks.map((task) => fleet.show(task).catch(() => ({}))))).map(
+          ({ status, attempt, tries }) => [status, attempt, tries],
+        );
       const completed = (tasks) => tasks.map(() => ["completed", 1, 0]);
-      await becomes(() => sleep(500).then(() => endings(held)), completed(held), DEADLINE_MS / 2).finally(() => (isOver = true));
-      assert.deepEqual([await Promise.all(renewing), await endings(leased)], [leased.map(() => 200), completed(leased)]);
+      await becomes(() => sleep(500).then(() => endings(held)), completed(held), DEADLINE_MS / 2).finally(
+        () => (isOver = true),
+      );
+      assert.deepEqual(
+        [await Promise.all(renewing), await endings(leased)],
+        [leased.map(() => 200), completed(leased)],
+      );
     });
   }
 });

@@ -73,16 +73,31 @@ export class Run {
   async #start() {
     const { scenario } = this;
     this.cluster = await Cluster.start({
-      count: this.nodes, folder: path.join(this.folder, "logs"), network: this.network ?? "auto", store: this.store ?? "postgres",
-      transport: scenario.transport ?? "auto", redis: scenario.redis ?? true, before: this.before, set: [...(scenario.deals ? DEAL_LIMITS : []), ...this.#drills(), ...(this.set ?? [])],
+      count: this.nodes,
+      folder: path.join(this.folder, "logs"),
+      network: this.network ?? "auto",
+      store: this.store ?? "postgres",
+      transport: scenario.transport ?? "auto",
+      redis: scenario.redis ?? true,
+      before: this.before,
+      set: [...(scenario.deals ? DEAL_LIMITS : []), ...this.#drills(), ...(this.set ?? [])],
     });
     this.cluster.onProblem = (problem) => this.note({ e: "crash", text: problem.text });
     for (const problem of this.cluster.problems) this.note({ e: "crash", text: problem.text });
     if (this.cluster.without) this.say(`Nothing can be cut: ${this.cluster.without}`);
     if (this.cluster.postgres) await this.#auditEpochs();
-    this.load = new Load({ cluster: this.cluster, folder: this.folder, clients: this.clients, rate: this.rate, deals: scenario.deals, note: this.note });
+    this.load = new Load({
+      cluster: this.cluster,
+      folder: this.folder,
+      clients: this.clients,
+      rate: this.rate,
+      deals: scenario.deals,
+      note: this.note,
+    });
     await this.load.start();
-    this.say(`${this.nodes} nodes, ${this.clients} clients, ${this.rate} chunks a second, ${this.cluster.network.kind}`);
+    this.say(
+      `${this.nodes} nodes, ${this.clients} clients, ${this.rate} chunks a second, ${this.cluster.network.kind}`,
+    );
   }
 
   /** Only drills move a node's clock. */
@@ -124,7 +139,10 @@ export class Run {
 
   #resolve(name, except = null) {
     if (name !== "any") return name;
-    const running = this.cluster.running().map((node) => node.name).filter((one) => one !== except);
+    const running = this.cluster
+      .running()
+      .map((node) => node.name)
+      .filter((one) => one !== except);
     if (running.length === 0) throw new Error("a step is for any node, and none runs");
     const chosen = this.dice.pick(running);
     this.say(`    any is ${chosen}`);
@@ -149,7 +167,8 @@ export class Run {
     if (!node.alive) return;
     this.#over((fault) => fault.kind === "pause" && fault.nodes.includes(node.name));
     this.#fault("stop", [node.name], false);
-    if (!(await node.stop())) this.note({ e: "late", text: `${node.name} had to be killed: it did not end after SIGTERM` });
+    if (!(await node.stop()))
+      this.note({ e: "late", text: `${node.name} had to be killed: it did not end after SIGTERM` });
   }
 
   async _restart({ node: name }) {
@@ -219,30 +238,57 @@ export class Run {
 
   _partition(step) {
     const [from, to] = this.#pair(step);
-    const pairs = step.oneWay ? [[from, to]] : [[from, to], [to, from]];
+    const pairs = step.oneWay
+      ? [[from, to]]
+      : [
+          [from, to],
+          [to, from],
+        ];
     return this.#between(step, "partition", pairs, (network, one, other) => network.cut(one, other));
   }
 
   _isolate(step) {
     const name = this.#resolve(step.node);
     const others = this.cluster.nodes.map((node) => node.name).filter((one) => one !== name);
-    const pairs = others.flatMap((other) => [[name, other], [other, name]]);
+    const pairs = others.flatMap((other) => [
+      [name, other],
+      [other, name],
+    ]);
     return this.#between(step, "isolate", pairs, (network, one, other) => network.cut(one, other));
   }
 
   _lossy(step) {
     const [from, to] = this.#pair(step);
-    return this.#between(step, "lossy", [[from, to], [to, from]], (network, one, other) => network.lose(one, other, step.percent / 100));
+    return this.#between(
+      step,
+      "lossy",
+      [
+        [from, to],
+        [to, from],
+      ],
+      (network, one, other) => network.lose(one, other, step.percent / 100),
+    );
   }
 
   _slow(step) {
     const [from, to] = this.#pair(step);
-    return this.#between(step, "slow", [[from, to], [to, from]], (network, one, other) => network.slow(one, other, step.bytes));
+    return this.#between(
+      step,
+      "slow",
+      [
+        [from, to],
+        [to, from],
+      ],
+      (network, one, other) => network.slow(one, other, step.bytes),
+    );
   }
 
   async _flap(step) {
     const [from, to] = this.#pair(step);
-    const pairs = [[from, to], [to, from]];
+    const pairs = [
+      [from, to],
+      [to, from],
+    ];
     const end = Date.now() + step.ms;
     await this.#between({ ...step, ms: 0 }, "flap", pairs, async (network, one, other) => {
       // Both ways together, and once for the pair.
@@ -259,10 +305,12 @@ export class Run {
 
   async _heal({ from, to }) {
     await this.cluster.network.clear?.(from, to);
-    const isBetween = (fault) => fault.pairs?.some((pair) => from === null || (pair.includes(from) && pair.includes(to)));
+    const isBetween = (fault) =>
+      fault.pairs?.some((pair) => from === null || (pair.includes(from) && pair.includes(to)));
     this.#over(isBetween);
     if (from !== null) return;
-    for (const node of this.cluster.nodes.filter((one) => one.alive && one.paused)) await this._resume({ node: node.name });
+    for (const node of this.cluster.nodes.filter((one) => one.alive && one.paused))
+      await this._resume({ node: node.name });
     for (const name of ["redis", "postgres", "balancer"]) {
       if (this.#has(name, name)) await this.#service(name, { what: "start" });
     }
@@ -277,7 +325,9 @@ export class Run {
     }
     if (what !== "start" && service.child.alive) {
       // Where Redis carries what nodes say, its end divides them.
-      const divides = name === "redis" && (this.cluster.transport === "redis" || [...this.#faults.values()].some((fault) => fault.pairs));
+      const divides =
+        name === "redis" &&
+        (this.cluster.transport === "redis" || [...this.#faults.values()].some((fault) => fault.pairs));
       this.#fault(name, [name], divides);
       await service.kill();
     }
@@ -348,9 +398,13 @@ export class Run {
     if (what === "ready") {
       const end = Date.now() + more.within;
       for (const node of this.cluster.running()) {
-        await node.ready(Math.max(1, end - Date.now())).catch((error) => this.note({ e: "late", text: `line ${line}: ${error.message}` }));
+        await node
+          .ready(Math.max(1, end - Date.now()))
+          .catch((error) => this.note({ e: "late", text: `line ${line}: ${error.message}` }));
       }
-      await this.cluster.seen(Math.max(1, end - Date.now())).catch((error) => this.note({ e: "late", text: `line ${line}: ${error.message}` }));
+      await this.cluster
+        .seen(Math.max(1, end - Date.now()))
+        .catch((error) => this.note({ e: "late", text: `line ${line}: ${error.message}` }));
     }
     if (what === "clocks") {
       const apart = await this.cluster.clocksAgree(more.within);
@@ -382,11 +436,15 @@ export class Run {
   }
 
   async #noteEpochs() {
-    const all = await this.cluster.postgres.query("SELECT at, by, task, was, is_now FROM chaos_epochs ORDER BY at LIMIT 100000");
+    const all = await this.cluster.postgres.query(
+      "SELECT at, by, task, was, is_now FROM chaos_epochs ORDER BY at LIMIT 100000",
+    );
     writeFileSync(path.join(this.folder, "epochs.txt"), `${all.map((row) => row.join(" ")).join("\n")}\n`);
     const [[raised]] = await this.cluster.postgres.query("SELECT count(*) FROM chaos_epochs WHERE is_now > was");
     this.note({ e: "epochs", raised: Number(raised) });
-    for (const [task, was, is] of await this.cluster.postgres.query("SELECT task, was, is_now FROM chaos_epochs WHERE is_now < was LIMIT 1000")) {
+    for (const [task, was, is] of await this.cluster.postgres.query(
+      "SELECT task, was, is_now FROM chaos_epochs WHERE is_now < was LIMIT 1000",
+    )) {
       this.note({ e: "epoch", s: task, was: Number(was), is: Number(is) });
     }
   }
@@ -397,7 +455,15 @@ export class Run {
     if (!this.cluster.postgres) return this.#storedByRest(t);
     const names = new Map(this.load.tasks.map(({ s, id }) => [id, s]));
     const chunks = await storedChunks((sql) => this.cluster.postgres.query(sql, 120_000));
-    return chunks.filter(({ task }) => names.has(task)).map(({ task, seq, body }) => ({ t, e: "stored", s: names.get(task), q: seq, h: hash(JSON.parse(body).content) }));
+    return chunks
+      .filter(({ task }) => names.has(task))
+      .map(({ task, seq, body }) => ({
+        t,
+        e: "stored",
+        s: names.get(task),
+        q: seq,
+        h: hash(JSON.parse(body).content),
+      }));
   }
 
   /** Of a node alone, whose store is inside it. */
@@ -419,7 +485,8 @@ export class Run {
     await this._heal({ from: null, to: null });
     await this._restart({ node: "all" });
     const isQuiet = await this.load.quiet(END_MS.acknowledged);
-    for (const text of await this.load.watchersAgree(END_MS.watched)) this.note({ e: "failed", c: text.split(" ")[0], text });
+    for (const text of await this.load.watchersAgree(END_MS.watched))
+      this.note({ e: "failed", c: text.split(" ")[0], text });
     const stored = await this.#stored();
     await this.load.dealers?.outcome();
     // A task is not ended before all of its output is in.

@@ -75,7 +75,9 @@ class Words {
 
   word(...allowed) {
     const word = this.next(allowed.join(" or "));
-    return allowed.includes(word) ? word : this.fail(`"${word}" where ${allowed.map((one) => `"${one}"`).join(" or ")} must be`);
+    return allowed.includes(word)
+      ? word
+      : this.fail(`"${word}" where ${allowed.map((one) => `"${one}"`).join(" or ")} must be`);
   }
 
   #measure(what, units, most) {
@@ -108,7 +110,11 @@ class Words {
   }
 
   speed() {
-    return this.#measure("speed", Object.fromEntries(Object.entries(SIZES).map(([unit, size]) => [`${unit}/s`, size])), 2 ** 40);
+    return this.#measure(
+      "speed",
+      Object.fromEntries(Object.entries(SIZES).map(([unit, size]) => [`${unit}/s`, size])),
+      2 ** 40,
+    );
   }
 
   percent() {
@@ -118,12 +124,16 @@ class Words {
   count(what, least, most) {
     const text = this.next(what);
     const value = Number(text);
-    return /^\d+$/.test(text) && value >= least && value <= most ? value : this.fail(`${what} is a whole number from ${least} to ${most}, not "${text}"`);
+    return /^\d+$/.test(text) && value >= least && value <= most
+      ? value
+      : this.fail(`${what} is a whole number from ${least} to ${most}, not "${text}"`);
   }
 
   node() {
     const name = this.next("a node");
-    return name === "any" || /^n[1-9]$/.test(name) ? name : this.fail(`"${name}" is no node: n1 to n${NODES_MAX}, or any`);
+    return name === "any" || /^n[1-9]$/.test(name)
+      ? name
+      : this.fail(`"${name}" is no node: n1 to n${NODES_MAX}, or any`);
   }
 
   /** One end of a link. */
@@ -144,7 +154,9 @@ class Words {
 }
 
 const deals = (words) => {
-  const [messages, negotiations, transfers] = ["messages", "negotiations", "transfers"].map((what) => words.count(what, 1, RATE_MAX));
+  const [messages, negotiations, transfers] = ["messages", "negotiations", "transfers"].map((what) =>
+    words.count(what, 1, RATE_MAX),
+  );
   return { messages, negotiations, transfers };
 };
 
@@ -209,7 +221,8 @@ const STEPS = {
   wait: (words) => ({ ms: words.time() }),
   expect: (words) => {
     const what = words.next("what to expect");
-    if (!Object.hasOwn(EXPECTATIONS, what)) words.fail(`"${what}" is nothing to expect: ${Object.keys(EXPECTATIONS).join(", ")}`);
+    if (!Object.hasOwn(EXPECTATIONS, what))
+      words.fail(`"${what}" is nothing to expect: ${Object.keys(EXPECTATIONS).join(", ")}`);
     return { what, ...EXPECTATIONS[what](words) };
   },
 };
@@ -252,7 +265,8 @@ function check(scenario) {
   const names = ["any", "all", ...Array.from({ length: scenario.nodes ?? 3 }, (_, n) => `n${n + 1}`), ...SERVICES];
   for (const step of scenario.steps) {
     for (const name of [step.node, step.from, step.to]) {
-      if (name && !names.includes(name)) throw new ScenarioError(step.line, `there is no ${name}: the nodes are n1 to n${scenario.nodes ?? 3}`);
+      if (name && !names.includes(name))
+        throw new ScenarioError(step.line, `there is no ${name}: the nodes are n1 to n${scenario.nodes ?? 3}`);
     }
     const usesRedis = step.do === "redis" || [step.from, step.to].includes("redis");
     if (usesRedis && scenario.redis === false) throw new ScenarioError(step.line, "this run is without redis");
@@ -270,7 +284,12 @@ export function random(seed) {
     return ((z ^ (z >>> 15)) >>> 0) / 2 ** 32;
   };
   const below = (n) => Math.floor(next() * n);
-  return { next, below, between: (from, to) => from + below(to - from + 1), pick: (items) => items[below(items.length)] };
+  return {
+    next,
+    below,
+    between: (from, to) => from + below(to - from + 1),
+    pick: (items) => items[below(items.length)],
+  };
 }
 
 /** Kinds of trouble for the generator: how long it takes in s at most, and its lines. */
@@ -305,18 +324,40 @@ const TROUBLES = {
   // Nodes speak over Redis while a link is cut; then that goes too.
   fallback: (dice, nodes) => {
     const [from, to] = two(dice, nodes);
-    return [`partition ${from} ${to}`, `wait ${dice.between(3, 10)}s`, "redis kill", `wait ${dice.between(1, 5)}s`, "redis start", `wait ${dice.between(1, 5)}s`, "heal"];
+    return [
+      `partition ${from} ${to}`,
+      `wait ${dice.between(3, 10)}s`,
+      "redis kill",
+      `wait ${dice.between(1, 5)}s`,
+      "redis start",
+      `wait ${dice.between(1, 5)}s`,
+      "heal",
+    ];
   },
-  postgres: (dice) => (dice.below(2) ? ["postgres restart"] : ["postgres kill", `wait ${dice.between(1, 5)}s`, "postgres start"]),
+  postgres: (dice) =>
+    dice.below(2) ? ["postgres restart"] : ["postgres kill", `wait ${dice.between(1, 5)}s`, "postgres start"],
   clock: (dice, nodes) => {
     const node = dice.pick(nodes);
-    return [`clock ${node} ${dice.pick(["+", "-"])}${dice.pick([1, 5, 30, 300])}s`, `tasks ${dice.between(5, 30)}`, `wait ${dice.between(1, 8)}s`, `clock ${node} 0`];
+    return [
+      `clock ${node} ${dice.pick(["+", "-"])}${dice.pick([1, 5, 30, 300])}s`,
+      `tasks ${dice.between(5, 30)}`,
+      `wait ${dice.between(1, 8)}s`,
+      `clock ${node} 0`,
+    ];
   },
   failover: () => ["failover"],
   // Two troubles at a time.
   both: (dice, nodes) => {
     const [from, to] = two(dice, nodes);
-    return [`partition ${from} ${to}`, `wait ${dice.between(1, 6)}s`, `kill ${to}`, `wait ${dice.between(1, 6)}s`, "heal", `restart ${to}`, "expect ready within 60s"];
+    return [
+      `partition ${from} ${to}`,
+      `wait ${dice.between(1, 6)}s`,
+      `kill ${to}`,
+      `wait ${dice.between(1, 6)}s`,
+      "heal",
+      `restart ${to}`,
+      "expect ready within 60s",
+    ];
   },
 };
 
@@ -351,6 +392,13 @@ export function generate({ seed, minutes, kinds = KINDS, nodes = 3, clients = 60
     // A restart takes its time too.
     budget -= Math.max(5_000, duration(parse([`nodes ${nodes}`, ...some].join("\n")).steps));
   }
-  lines.push("heal", "restart all", "expect ready within 60s", "wait 10s", "expect presence within 5s", "expect streams exact within 60s");
+  lines.push(
+    "heal",
+    "restart all",
+    "expect ready within 60s",
+    "wait 10s",
+    "expect presence within 5s",
+    "expect streams exact within 60s",
+  );
   return `${lines.join("\n")}\n`;
 }

@@ -57,8 +57,14 @@ test("what a run has stands before the steps, and lines are repeated", () => {
   const text = "nodes 5\nclients 60\nrate 100\ntransport redis\n\n# now\nrepeat 3\n  kill n5\n  wait 1s\nend\nheal\n";
   const { steps, ...run } = parse(text);
   assert.deepEqual(run, { nodes: 5, clients: 60, rate: 100, transport: "redis" });
-  assert.deepEqual(steps.map((step) => step.do), ["kill", "wait", "kill", "wait", "kill", "wait", "heal"]);
-  assert.deepEqual(steps.map((step) => step.line), [8, 9, 8, 9, 8, 9, 11]);
+  assert.deepEqual(
+    steps.map((step) => step.do),
+    ["kill", "wait", "kill", "wait", "kill", "wait", "heal"],
+  );
+  assert.deepEqual(
+    steps.map((step) => step.line),
+    [8, 9, 8, 9, 8, 9, 11],
+  );
   assert.equal(duration(steps), 3_000);
 });
 
@@ -97,10 +103,18 @@ test("what cannot be read is told by line and by reason", () => {
     ["repeat 2\nwait 1s", 1, /without an end/],
     ["end", 1, /without a repeat/],
     ["repeat 2\nrepeat 2\nend\nend", 2, /inside a repeat/],
-    ["repeat 1000\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nend", 13, /more than 10000 steps/],
+    [
+      "repeat 1000\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nwait 1s\nend",
+      13,
+      /more than 10000 steps/,
+    ],
   ];
   for (const [text, line, reason] of cases) {
-    assert.throws(() => parse(text), (error) => error instanceof ScenarioError && error.line === line && reason.test(error.message), text);
+    assert.throws(
+      () => parse(text),
+      (error) => error instanceof ScenarioError && error.line === line && reason.test(error.message),
+      text,
+    );
   }
 });
 
@@ -118,7 +132,10 @@ test("a seed gives one scenario, another seed another, and each can be read", ()
     const ms = duration(steps);
     assert.ok(ms > 60_000 && ms < 8 * 60_000, `${ms} ms for five minutes`);
     // However it went, everything is up and whole before the last word.
-    assert.deepEqual(steps.slice(-6).map((step) => step.do), ["heal", "restart", "expect", "wait", "expect", "expect"]);
+    assert.deepEqual(
+      steps.slice(-6).map((step) => step.do),
+      ["heal", "restart", "expect", "wait", "expect", "expect"],
+    );
     // Nobody is killed who is not started again, so one node at most is down at a time.
     let down = 0;
     for (const step of steps.slice(0, -5)) {
@@ -128,7 +145,23 @@ test("a seed gives one scenario, another seed another, and each can be read", ()
     }
   }
   assert.equal(texts.size, 200);
-  const every = ["kill", "stop", "pause", "partition", "isolate", "flap", "slow", "lossy", "redis", "postgres", "failover", "clock", "tasks", "restart", "heal"];
+  const every = [
+    "kill",
+    "stop",
+    "pause",
+    "partition",
+    "isolate",
+    "flap",
+    "slow",
+    "lossy",
+    "redis",
+    "postgres",
+    "failover",
+    "clock",
+    "tasks",
+    "restart",
+    "heal",
+  ];
   for (const step of every) assert.ok(seen.has(step), step);
 });
 
@@ -145,7 +178,10 @@ test("dice are fair enough, and the same everywhere", () => {
   const dice = random(7);
   const counts = Array(10).fill(0);
   for (let n = 0; n < 10_000; n++) counts[dice.below(10)]++;
-  assert.ok(counts.every((count) => count > 800 && count < 1_200), String(counts));
+  assert.ok(
+    counts.every((count) => count > 800 && count < 1_200),
+    String(counts),
+  );
   const again = random(42);
   assert.deepEqual([again.below(1_000), again.below(1_000), again.below(1_000)], [128, 33, 75]);
 });
@@ -156,6 +192,9 @@ test("every scenario that comes with the tests can be read", () => {
   assert.ok(files.length >= 9, String(files));
   for (const file of files) {
     const { steps } = parse(readFileSync(path.join(folder, file), "utf8"));
-    assert.ok(steps.some((step) => step.do === "expect"), `${file} expects nothing`);
+    assert.ok(
+      steps.some((step) => step.do === "expect"),
+      `${file} expects nothing`,
+    );
   }
 });

@@ -31,13 +31,16 @@ export function listens({ address, port }, ms = 1_000) {
 }
 
 /** Why something cannot be had, with what to do. */
-const missing = (program, packages) => new Error(`${program} is not installed (Debian: apt-get install --no-install-recommends ${packages})`);
+const missing = (program, packages) =>
+  new Error(`${program} is not installed (Debian: apt-get install --no-install-recommends ${packages})`);
 
 /** Where Debian and others keep PostgreSQL's programs. */
 function postgresPlaces() {
   const base = "/usr/lib/postgresql";
   try {
-    return readdirSync(base).sort((a, b) => b - a).map((version) => `${base}/${version}/bin`);
+    return readdirSync(base)
+      .sort((a, b) => b - a)
+      .map((version) => `${base}/${version}/bin`);
   } catch {
     return [];
   }
@@ -65,8 +68,24 @@ export class Postgres {
       for (const file of [postgres.place, passwordFile]) chownSync(file, Number(stdout), Number(stdout));
     }
     const make = new Child({
-      name: "initdb", command: initdb, user: postgres.user, cwd: postgres.place, log: postgres.log,
-      args: ["-D", postgres.data, "-U", "muster", "-E", "UTF8", "--locale=C", "--no-sync", "-A", "scram-sha-256", `--pwfile=${passwordFile}`],
+      name: "initdb",
+      command: initdb,
+      user: postgres.user,
+      cwd: postgres.place,
+      log: postgres.log,
+      args: [
+        "-D",
+        postgres.data,
+        "-U",
+        "muster",
+        "-E",
+        "UTF8",
+        "--locale=C",
+        "--no-sync",
+        "-A",
+        "scram-sha-256",
+        `--pwfile=${passwordFile}`,
+      ],
     });
     const { code } = await make.exited;
     if (code !== 0) throw new Error(`initdb failed; see ${postgres.log}`);
@@ -83,28 +102,69 @@ export class Postgres {
   /** Arguments of a server: what each of ours is told. */
   settings(more = {}) {
     const settings = {
-      listen_addresses: this.address, port: this.port, unix_socket_directories: "", max_connections: 200,
-      shared_buffers: "64MB", dynamic_shared_memory_type: "mmap", log_line_prefix: "%m [%p] ", ...more,
+      listen_addresses: this.address,
+      port: this.port,
+      unix_socket_directories: "",
+      max_connections: 200,
+      shared_buffers: "64MB",
+      dynamic_shared_memory_type: "mmap",
+      log_line_prefix: "%m [%p] ",
+      ...more,
     };
     return Object.entries(settings).flatMap(([name, value]) => ["-c", `${name}=${value}`]);
   }
 
   async launch() {
     this.child = new Child({
-      name: "postgres", command: this.server, user: this.user, cwd: this.place, log: this.log, wrap: this.host.wrap,
+      name: "postgres",
+      command: this.server,
+      user: this.user,
+      cwd: this.place,
+      log: this.log,
+      wrap: this.host.wrap,
       args: ["-D", this.data, ...this.settings()],
       // SIGQUIT ends all its processes at once; after SIGKILL they would linger.
       deathSignal: "QUIT",
     });
-    await this.child.until("takes queries", () => this.query("SELECT 1").then(() => true, () => false), 60_000);
+    await this.child.until(
+      "takes queries",
+      () =>
+        this.query("SELECT 1").then(
+          () => true,
+          () => false,
+        ),
+      60_000,
+    );
   }
 
   /** The rows of a query, as text, column by column. */
   async query(sql, ms = 20_000) {
-    const words = ["-X", "-q", "-A", "-t", "-F", "\t", "-v", "ON_ERROR_STOP=1", "-h", this.address, "-p", String(this.port), "-U", "muster", "-d", "postgres", "-c", sql];
+    const words = [
+      "-X",
+      "-q",
+      "-A",
+      "-t",
+      "-F",
+      "\t",
+      "-v",
+      "ON_ERROR_STOP=1",
+      "-h",
+      this.address,
+      "-p",
+      String(this.port),
+      "-U",
+      "muster",
+      "-d",
+      "postgres",
+      "-c",
+      sql,
+    ];
     const env = environment({ PGPASSWORD: this.password, PGCONNECT_TIMEOUT: "5" });
     const { stdout } = await run(this.psql, words, { env, timeout: ms, maxBuffer: 2 ** 30, cwd: os.tmpdir() });
-    return stdout.split("\n").filter(Boolean).map((line) => line.split("\t"));
+    return stdout
+      .split("\n")
+      .filter(Boolean)
+      .map((line) => line.split("\t"));
   }
 
   /** As `pg_ctl stop -m immediate`: no farewell, and a recovery at the next start. */
@@ -136,10 +196,25 @@ export class Redis {
 
   async launch() {
     const { address, port, password, folder } = this;
-    const config = [`bind ${address}`, `port ${port}`, `requirepass ${password}`, "save \"\"", "appendonly no", "daemonize no", "maxmemory 256mb"];
+    const config = [
+      `bind ${address}`,
+      `port ${port}`,
+      `requirepass ${password}`,
+      'save ""',
+      "appendonly no",
+      "daemonize no",
+      "maxmemory 256mb",
+    ];
     const file = path.join(folder, "redis.conf");
     writeFileSync(file, `${config.join("\n")}\n`, { mode: 0o600 });
-    this.child = new Child({ name: "redis", command: this.server, args: [file], cwd: folder, log: this.log, wrap: this.host.wrap });
+    this.child = new Child({
+      name: "redis",
+      command: this.server,
+      args: [file],
+      cwd: folder,
+      log: this.log,
+      wrap: this.host.wrap,
+    });
     await this.child.until("listens", () => listens(this));
   }
 

@@ -13,10 +13,20 @@ const SHORT = path.join(root, "tests/chaos/scenarios/short.chaos");
 /** A busy machine is no reason to fail: what is generous here is time, never content. */
 const BOUNDS = { presence: 20_000, silence: 20_000 };
 
-test("nodes are killed, paused, cut off and restarted, and what was acknowledged is there, once and in order", { timeout: 420_000 }, async (context) => {
+test("nodes are killed, paused, cut off and restarted, and what was acknowledged is there, once and in order", {
+  timeout: 420_000,
+}, async (context) => {
   const scenario = parse(readFileSync(SHORT, "utf8"));
   const folder = runFolder("short");
-  const run = new Run({ title: "short", scenario, folder, ...scenario, ...sized({ clients: 36, rate: 60 }, {}), bounds: BOUNDS, say: (line) => context.diagnostic(line) });
+  const run = new Run({
+    title: "short",
+    scenario,
+    folder,
+    ...scenario,
+    ...sized({ clients: 36, rate: 60 }, {}),
+    bounds: BOUNDS,
+    say: (line) => context.diagnostic(line),
+  });
   const result = await run.run();
   for (const line of result.text.split("\n")) context.diagnostic(line);
   for (const step of result.skipped) context.diagnostic(`left out: ${step}`);

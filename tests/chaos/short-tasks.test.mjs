@@ -4,7 +4,15 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { check, report } from "./checker.mjs";
 
-const heard = (...events) => ({ t: 1, e: "short", m: "t1", c: "a socket on n1", text: "made on n2, complete on n3", expected: "stream.done", heard: events });
+const heard = (...events) => ({
+  t: 1,
+  e: "short",
+  m: "t1",
+  c: "a socket on n1",
+  text: "made on n2, complete on n3",
+  expected: "stream.done",
+  heard: events,
+});
 const kinds = (events) => check(events).problems.map((problem) => problem.kind);
 
 test("each reader hears the end of a task once, and the right one", () => {

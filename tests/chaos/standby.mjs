@@ -21,14 +21,25 @@ async function follow(postgres, network) {
   const data = path.join(postgres.place, `data-${Date.now()}`);
   const source = `host=${postgres.address} port=${postgres.port} user=muster password=${postgres.password}`;
   const copy = new Child({
-    name: "pg_basebackup", command: program, user: postgres.user, cwd: postgres.place, log: postgres.log, wrap: postgres.host.wrap,
+    name: "pg_basebackup",
+    command: program,
+    user: postgres.user,
+    cwd: postgres.place,
+    log: postgres.log,
+    wrap: postgres.host.wrap,
     args: ["--pgdata", data, "--write-recovery-conf", "--checkpoint=fast", "--no-sync", "--dbname", source],
   });
   const { code } = await copy.exited;
   if (code !== 0) throw new Error(`pg_basebackup failed; see ${postgres.log}`);
   const port = await network.port(STANDBY_PORT);
   const child = new Child({
-    name: "standby", command: server, user: postgres.user, cwd: postgres.place, log: postgres.log, wrap: postgres.host.wrap, deathSignal: "QUIT",
+    name: "standby",
+    command: server,
+    user: postgres.user,
+    cwd: postgres.place,
+    log: postgres.log,
+    wrap: postgres.host.wrap,
+    deathSignal: "QUIT",
     args: ["-D", data, ...postgres.settings({ port })],
   });
   return { data, child };
@@ -43,7 +54,11 @@ export async function failover(postgres, network) {
   try {
     await postgres.query("ALTER SYSTEM SET synchronous_standby_names = '*'");
     await postgres.query("SELECT pg_reload_conf()");
-    await until("the standby confirms commits", async () => (await postgres.query("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'")).length === 1, 60_000);
+    await until(
+      "the standby confirms commits",
+      async () => (await postgres.query("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'")).length === 1,
+      60_000,
+    );
     await sleep(FOLLOWS_MS);
   } catch (error) {
     await standby.child.end("SIGQUIT");
@@ -51,7 +66,9 @@ export async function failover(postgres, network) {
   }
   await postgres.kill();
   const control = find("pg_ctl", [path.dirname(postgres.server)]);
-  const user = postgres.user ? [find("setpriv"), `--reuid=${postgres.user}`, `--regid=${postgres.user}`, "--clear-groups"] : [];
+  const user = postgres.user
+    ? [find("setpriv"), `--reuid=${postgres.user}`, `--regid=${postgres.user}`, "--clear-groups"]
+    : [];
   const words = [...user, control, "promote", "--wait", "--silent", "--pgdata", standby.data];
   await run(words[0], words.slice(1), { env: environment(), timeout: 60_000, cwd: postgres.place });
   // An address cannot be given to a process that runs.

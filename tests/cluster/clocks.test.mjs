@@ -25,11 +25,18 @@ describe("nodes whose clocks differ", () => {
     await world.three.moveClock(2 * APART_MS);
   };
 
-  test("every reader hears the end of every short task once, wherever it was created, streamed and ended", { timeout: 240_000 }, async () => {
+  test("every reader hears the end of every short task once, wherever it was created, streamed and ended", {
+    timeout: 240_000,
+  }, async () => {
     // At once: not only when the nodes have come to agree.
     await apart();
     const events = [];
-    await shortTasks({ nodes: world.nodes, count: TASKS, dice: random(1), note: (event) => events.push({ t: Date.now(), ...event }) });
+    await shortTasks({
+      nodes: world.nodes,
+      count: TASKS,
+      dice: random(1),
+      note: (event) => events.push({ t: Date.now(), ...event }),
+    });
     const { problems, figures } = check(events);
     assert.deepEqual(problems, []);
     assert.equal(figures.shortTasks, TASKS);
@@ -61,9 +68,15 @@ describe("nodes whose clocks differ", () => {
     await apart();
     await world.cluster.clocksAgree(leniently(2_000));
     const [owner, member] = [await world.one.agent({ name: "Owner" }), await world.one.agent({ name: "Member" })];
-    const { id } = await world.one.ok("POST", "/api/v1/teams", { key: owner.key, body: { name: "Clocks", member_agent_ids: [member.id] } });
+    const { id } = await world.one.ok("POST", "/api/v1/teams", {
+      key: owner.key,
+      body: { name: "Clocks", member_agent_ids: [member.id] },
+    });
     const channels = [];
-    for (const [node, agent] of [[world.one, owner], [world.three, member]]) {
+    for (const [node, agent] of [
+      [world.one, owner],
+      [world.three, member],
+    ]) {
       const socket = await world.connections.socket(node, "/socket", agent.key);
       const channel = socket.channel(`team:${id}`, {});
       channel.closed = [];
@@ -74,7 +87,11 @@ describe("nodes whose clocks differ", () => {
     const opened = await push(channels[0], "vote_open", { question: "Now?", options: ["yes", "no"], period_s: 4 });
     assert.equal(opened.status, "ok", JSON.stringify(opened));
     await sleep(2_000);
-    assert.deepEqual(channels.map(({ closed }) => closed.length), [0, 0], "after half of its time");
+    assert.deepEqual(
+      channels.map(({ closed }) => closed.length),
+      [0, 0],
+      "after half of its time",
+    );
     await until("it is closed", () => channels.every(({ closed }) => closed.length === 1));
   });
 });

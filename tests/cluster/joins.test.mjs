@@ -28,6 +28,9 @@ describe("joins at one of six nodes", () => {
     // By then the node has withdrawn its wildcard.
     await sleep(3_000);
     await Promise.all(lines.map(notify));
-    assert.deepEqual(lines.flatMap((line) => line.all("new_message")), []);
+    assert.deepEqual(
+      lines.flatMap((line) => line.all("new_message")),
+      [],
+    );
   });
 });

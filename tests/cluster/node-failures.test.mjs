@@ -18,9 +18,11 @@ async function assertRead(reader, stored) {
   const chunks = () => reader.chunks ?? reader.sse.named("stream.chunk").map(({ data }) => data);
   const told = () => new Map(chunks().map(({ seq, content }) => [seq, content]));
   const whole = JSON.stringify(stored.map(({ seq, content }) => [seq, content]));
-  await until(`${reader.name} has what is stored`, () => JSON.stringify([...told()]) === whole, 10_000).catch((error) => {
-    assert.deepEqual([...told()], JSON.parse(whole), `${reader.name}: ${error.message}`);
-  });
+  await until(`${reader.name} has what is stored`, () => JSON.stringify([...told()]) === whole, 10_000).catch(
+    (error) => {
+      assert.deepEqual([...told()], JSON.parse(whole), `${reader.name}: ${error.message}`);
+    },
+  );
   assert.deepEqual(reader.seqs(), range(1, stored.length), `${reader.name} was told twice, or in another order`);
   assert.deepEqual(reader.errors, [], `${reader.name} was told of an error`);
 }
@@ -31,7 +33,10 @@ describe("nodes that are killed", () => {
     const parties = await world.cast(owner);
     const { client, provider, task } = parties;
     const readers = (await world.readers(client, task)).filter(({ node }) => node !== owner);
-    const producer = new Producer("a", [world.one, world.two].map((node) => (chunk) => tryRest(node, provider, task, chunk)));
+    const producer = new Producer(
+      "a",
+      [world.one, world.two].map((node) => (chunk) => tryRest(node, provider, task, chunk)),
+    );
     await producer.more(50);
     await owner.kill();
     await producer.more(50);
@@ -54,7 +59,13 @@ describe("nodes that are killed", () => {
     const { client, provider, task } = parties;
     const readers = (await world.readers(client, task)).filter(({ node }) => node !== owner);
     const others = world.others(owner);
-    const producers = range(1, 6).map((n) => new Producer(`${"abcdef"[n - 1]}-`, [others[n % 2], others[(n + 1) % 2]].map((node) => (chunk) => tryRest(node, provider, task, chunk))));
+    const producers = range(1, 6).map(
+      (n) =>
+        new Producer(
+          `${"abcdef"[n - 1]}-`,
+          [others[n % 2], others[(n + 1) % 2]].map((node) => (chunk) => tryRest(node, provider, task, chunk)),
+        ),
+    );
     await Promise.all(producers.map((producer) => producer.more(20)));
     await owner.kill();
     await Promise.all(producers.map((producer) => producer.more(20)));
@@ -76,7 +87,9 @@ describe("nodes that are killed", () => {
       await work();
     } finally {
       // A write to a journal needs no COMMIT from its node, and would still happen.
-      await world.cluster.postgres.query("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE 'INSERT INTO stream_journal_rows%'");
+      await world.cluster.postgres.query(
+        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE 'INSERT INTO stream_journal_rows%'",
+      );
       await world.cluster.postgres.query(`SELECT pg_terminate_backend(${pid})`);
       await held;
     }
@@ -89,7 +102,10 @@ describe("nodes that are killed", () => {
       const { client, provider, task } = parties;
       const all = await world.readers(client, task);
       const readers = all.filter(({ node }) => node !== owner);
-      for (const n of range(1, 5)) assert.deepEqual(await tryRest(owner, provider, task, { content: `${n} `, idempotency_key: `k${n}` }), { seq: n });
+      for (const n of range(1, 5))
+        assert.deepEqual(await tryRest(owner, provider, task, { content: `${n} `, idempotency_key: `k${n}` }), {
+          seq: n,
+        });
       for (const reader of all) await until(`${reader.name} has what is stored`, () => reader.seqs().length === 5);
       await holdUp(task, async () => {
         // Unanswered, as the store does not take it.
@@ -102,12 +118,21 @@ describe("nodes that are killed", () => {
         await owner.kill();
         assert.ok((await unanswered).why, "it was not acknowledged");
       });
-      const chunk = isSentAgain ? { content: "in vain ", idempotency_key: "vain" } : { content: "other ", idempotency_key: "other" };
+      const chunk = isSentAgain
+        ? { content: "in vain ", idempotency_key: "vain" }
+        : { content: "other ", idempotency_key: "other" };
       assert.deepEqual(await tryRest(world.one, provider, task, chunk), { seq: 6 });
-      assert.deepEqual(await tryRest(world.three, provider, task, { content: "7 ", idempotency_key: "k7" }), { seq: 7 });
+      assert.deepEqual(await tryRest(world.three, provider, task, { content: "7 ", idempotency_key: "k7" }), {
+        seq: 7,
+      });
       // A follower may be a moment behind the node that has acknowledged.
-      const stored = await until("the first node has all", () => log(world.one, client, task).then((chunks) => chunks.length >= 7 && chunks));
-      assert.deepEqual(stored.map(({ content }) => content), ["1 ", "2 ", "3 ", "4 ", "5 ", chunk.content, "7 "]);
+      const stored = await until("the first node has all", () =>
+        log(world.one, client, task).then((chunks) => chunks.length >= 7 && chunks),
+      );
+      assert.deepEqual(
+        stored.map(({ content }) => content),
+        ["1 ", "2 ", "3 ", "4 ", "5 ", chunk.content, "7 "],
+      );
       for (const reader of readers) {
         await assertRead(reader, stored);
         assert.deepEqual(reader.seqs(), range(1, 7), reader.name);
@@ -139,12 +164,19 @@ describe("nodes that are killed", () => {
       await metas(watcher, stays, 1);
       const diffs = sync(watcher).frames.slice(watcher.before);
       assert.equal(diffs.length, 1, `${watcher.node.name} was told in ${diffs.length} diffs`);
-      assert.deepEqual(Object.keys(diffs[0].payload.leaves).toSorted(), [...agents, stays].map(({ id }) => id).toSorted());
+      assert.deepEqual(
+        Object.keys(diffs[0].payload.leaves).toSorted(),
+        [...agents, stays].map(({ id }) => id).toSorted(),
+      );
       assert.deepEqual(diffs[0].payload.joins, {});
     }
     for (const node of [world.one, world.three]) {
       const found = await node.ok("GET", "/api/v1/agents/discover?limit=100", { token: user.token });
-      assert.deepEqual(found.filter(({ id, online }) => online && agents.some((agent) => agent.id === id)), [], node.name);
+      assert.deepEqual(
+        found.filter(({ id, online }) => online && agents.some((agent) => agent.id === id)),
+        [],
+        node.name,
+      );
     }
   });
 });
@@ -152,7 +184,10 @@ describe("nodes that are killed", () => {
 describe("nodes that are drained", () => {
   /** A socket by way of the balancer that joins and pushes again wherever it comes back. */
   async function viaBalancer(who, mount, credential) {
-    const socket = await world.connections.socket(world.front, mount, credential, { reconnectAfterMs: () => 100, rejoinAfterMs: () => 100 });
+    const socket = await world.connections.socket(world.front, mount, credential, {
+      reconnectAfterMs: () => 100,
+      rejoinAfterMs: () => 100,
+    });
     return { who, socket };
   }
 
@@ -165,11 +200,15 @@ describe("nodes that are drained", () => {
       const channel = socket.channel(`agent:${provider.id}`, {});
       assert.equal((await join(channel)).status, "ok");
       const byChannel = async (chunk) => {
-        if (channel.state !== "joined") return { why: `the channel is ${channel.state}, its socket ${socket.connectionState()}` };
+        if (channel.state !== "joined")
+          return { why: `the channel is ${channel.state}, its socket ${socket.connectionState()}` };
         const { status, response } = await push(channel, "task.stream_chunk", { task_id: task.id, ...chunk }, 2_000);
         return status === "ok" ? response : { why: `${status} ${JSON.stringify(response)}` };
       };
-      const producers = [new Producer("rest", [(chunk) => tryRest(world.front, provider, task, chunk)], sized(100, 20)), new Producer("channel", [byChannel], sized(100, 20))];
+      const producers = [
+        new Producer("rest", [(chunk) => tryRest(world.front, provider, task, chunk)], sized(100, 20)),
+        new Producer("channel", [byChannel], sized(100, 20)),
+      ];
       const hirer = await viaBalancer(user, "/socket/hirer", user.token);
       const back = resuming(hirer.socket, task);
       assert.equal((await join(back.channel)).status, "ok");
@@ -199,7 +238,10 @@ describe("nodes that are drained", () => {
     context.diagnostic(`the longest wait was ${Math.max(...all.map(({ longestMs }) => longestMs))} ms`);
     for (const { parties, producers, back } of streams) {
       const stored = await assertStored(world.cluster.running(), producers, parties);
-      assert.equal(stored.length, producers.reduce((sum, { acks }) => sum + acks.size, 0));
+      assert.equal(
+        stored.length,
+        producers.reduce((sum, { acks }) => sum + acks.size, 0),
+      );
       await until("the client that came back has all", () => back.seen.length >= stored.length);
       assert.deepEqual(back.seen, range(1, stored.length));
     }

@@ -41,17 +41,26 @@ describe("streams on several nodes", () => {
       const readers = await world.readers(client, task);
       const ways = await everyWay(provider);
       for (const [n, { name, emit }] of ways.entries()) {
-        assert.deepEqual(await emit(task, { content: `${name};`, idempotency_key: `k${n}` }), { seq: n + 1 }, `${name}, owned by ${owner.name}`);
+        assert.deepEqual(
+          await emit(task, { content: `${name};`, idempotency_key: `k${n}` }),
+          { seq: n + 1 },
+          `${name}, owned by ${owner.name}`,
+        );
       }
       // The same key elsewhere is the same chunk.
       for (const n of ways.keys()) {
         const { name, emit } = ways[(n + 4) % ways.length];
-        assert.deepEqual(await emit(task, { content: "again", idempotency_key: `k${n}` }), { seq: n + 1 }, `k${n} by ${name}`);
+        assert.deepEqual(
+          await emit(task, { content: "again", idempotency_key: `k${n}` }),
+          { seq: n + 1 },
+          `k${n} by ${name}`,
+        );
       }
       await allHave(readers, range(1, ways.length));
       const text = ways.map(({ name }) => `${name};`).join("");
       for (const reader of readers) assert.equal(reader.text(), text, reader.name);
-      for (const node of world.nodes) assert.equal((await log(node, client, task)).map(({ content }) => content).join(""), text);
+      for (const node of world.nodes)
+        assert.equal((await log(node, client, task)).map(({ content }) => content).join(""), text);
       await world.connections.close();
     }
   });
@@ -60,17 +69,29 @@ describe("streams on several nodes", () => {
     const { client, provider, task } = await world.cast(world.two);
     const stranger = await world.one.agent();
     for (const node of world.nodes) {
-      const [own, others] = [await emitters(world.connections, node, provider), await emitters(world.connections, node, stranger)];
+      const [own, others] = [
+        await emitters(world.connections, node, provider),
+        await emitters(world.connections, node, stranger),
+      ];
       for (const path of PATHS) {
         assert.deepEqual(await others[path](task, { content: "not mine" }), UNAUTHORIZED, `${path} at ${node.name}`);
-        assert.equal((await own[path](task, { content: "x".repeat(65_537) })).reason, "invalid_content", `${path} at ${node.name}`);
+        assert.equal(
+          (await own[path](task, { content: "x".repeat(65_537) })).reason,
+          "invalid_content",
+          `${path} at ${node.name}`,
+        );
       }
     }
     assert.deepEqual(await log(world.three, client, task), []);
     await complete(world.one, provider, task);
     for (const node of world.nodes) {
       const own = await emitters(world.connections, node, provider);
-      for (const path of PATHS) assert.deepEqual(await own[path](task, { content: "late" }), { reason: "task_not_active", status: "completed" }, `${path} at ${node.name}`);
+      for (const path of PATHS)
+        assert.deepEqual(
+          await own[path](task, { content: "late" }),
+          { reason: "task_not_active", status: "completed" },
+          `${path} at ${node.name}`,
+        );
     }
   });
 
@@ -78,16 +99,28 @@ describe("streams on several nodes", () => {
     const { client, provider, task } = await world.cast(world.three);
     const readers = await world.readers(client, task);
     const ways = await everyWay(provider);
-    const answers = await Promise.all(ways.map(async ({ name, emit }) => {
-      const mine = [];
-      for (const n of range(1, 20)) mine.push({ content: `${name} ${n}`, ...(await emit(task, { content: `${name} ${n}` })) });
-      return mine;
-    }));
-    for (const mine of answers) assert.deepEqual(mine.map(({ seq }) => seq), mine.map(({ seq }) => seq).toSorted((a, b) => a - b), "each in its order");
+    const answers = await Promise.all(
+      ways.map(async ({ name, emit }) => {
+        const mine = [];
+        for (const n of range(1, 20))
+          mine.push({ content: `${name} ${n}`, ...(await emit(task, { content: `${name} ${n}` })) });
+        return mine;
+      }),
+    );
+    for (const mine of answers)
+      assert.deepEqual(
+        mine.map(({ seq }) => seq),
+        mine.map(({ seq }) => seq).toSorted((a, b) => a - b),
+        "each in its order",
+      );
     const bySeq = answers.flat().toSorted((a, b) => a.seq - b.seq);
-    assert.deepEqual(bySeq.map(({ seq }) => seq), range(1, ways.length * 20));
+    assert.deepEqual(
+      bySeq.map(({ seq }) => seq),
+      range(1, ways.length * 20),
+    );
     await allHave(readers, range(1, bySeq.length));
-    for (const reader of readers) assert.equal(reader.text(), bySeq.map(({ content }) => content).join(""), reader.name);
+    for (const reader of readers)
+      assert.equal(reader.text(), bySeq.map(({ content }) => content).join(""), reader.name);
   });
 
   test("who reads at a node that has passed on a chunk and heard nothing since gets all there is", async () => {
@@ -103,9 +136,24 @@ describe("streams on several nodes", () => {
 
   test("a task that is ended at any node ends once for readers everywhere, behind its last chunk, and late readers get all of it", async () => {
     const endings = [
-      ["complete", (node, { provider, task }) => node.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: { n: 1 } } }), "completed"],
-      ["fail", (node, { provider, task }) => node.ok("PUT", `/api/v1/tasks/${task.id}/fail`, { key: provider.key, body: { error_reason: "no luck" } }), "failed"],
-      ["cancel", (node, { client, task }) => node.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: { reason: "enough" } }), "cancelled"],
+      [
+        "complete",
+        (node, { provider, task }) =>
+          node.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: { n: 1 } } }),
+        "completed",
+      ],
+      [
+        "fail",
+        (node, { provider, task }) =>
+          node.ok("PUT", `/api/v1/tasks/${task.id}/fail`, { key: provider.key, body: { error_reason: "no luck" } }),
+        "failed",
+      ],
+      [
+        "cancel",
+        (node, { client, task }) =>
+          node.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: { reason: "enough" } }),
+        "cancelled",
+      ],
     ];
     for (const [n, [name, end, status]] of endings.entries()) {
       const owner = world.nodes[n];
@@ -147,14 +195,17 @@ describe("streams on several nodes", () => {
     for (const owner of world.nodes) {
       const { client, provider, task } = await world.cast(owner);
       const readers = await world.readers(client, task);
-      const wins = await Promise.all(world.nodes.flatMap((node) => [
-        node.request("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: node.name } }),
-        node.request("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} }),
-      ]));
+      const wins = await Promise.all(
+        world.nodes.flatMap((node) => [
+          node.request("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: node.name } }),
+          node.request("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} }),
+        ]),
+      );
       const statuses = wins.map(({ status }) => status).toSorted();
       assert.deepEqual(statuses, [200, 409, 409, 409, 409, 409]);
       const won = wins.find(({ status }) => status === 200).data;
-      for (const node of world.nodes) assert.deepEqual(await node.ok("GET", `/api/v1/tasks/${task.id}`, { key: client.key }), won);
+      for (const node of world.nodes)
+        assert.deepEqual(await node.ok("GET", `/api/v1/tasks/${task.id}`, { key: client.key }), won);
       for (const reader of readers) await until(`the end at ${reader.name}`, () => reader.ended().length === 1);
       await world.connections.close();
     }
@@ -171,7 +222,10 @@ describe("streams on several nodes", () => {
         reader.channel.onClose(() => closed.push(node.name));
       }
       const readers = await world.readers(client, task);
-      await far.ok("POST", `/api/v1/tasks/${task.id}/reassign`, { key: client.key, body: { provider_agent_id: second.id } });
+      await far.ok("POST", `/api/v1/tasks/${task.id}/reassign`, {
+        key: client.key,
+        body: { provider_agent_id: second.id },
+      });
       await until("the first provider's readers are closed", () => closed.length === 3);
       for (const [n, node] of world.nodes.entries()) {
         const refused = await node.emit(task, provider, "still me");
@@ -195,8 +249,14 @@ describe("events and presence on several nodes", () => {
       clients.push(await listen(world.connections, node, client));
     }
     const task = await two.task(client, provider);
-    const { hiring, task: hired } = await three.ok("POST", `/api/v1/agents/${provider.id}/hire`, { key: client.key, body: { input: {} } });
-    const note = await one.ok("POST", `/api/v1/tasks/${task.id}/messages`, { key: client.key, body: { content: "hello" } });
+    const { hiring, task: hired } = await three.ok("POST", `/api/v1/agents/${provider.id}/hire`, {
+      key: client.key,
+      body: { input: {} },
+    });
+    const note = await one.ok("POST", `/api/v1/tasks/${task.id}/messages`, {
+      key: client.key,
+      body: { content: "hello" },
+    });
     const done = await two.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: 1 } });
     for (const each of providers) {
       assert.deepEqual(await each.next("task.created", (payload) => payload.task.id === task.id), { task });
@@ -223,19 +283,24 @@ describe("events and presence on several nodes", () => {
   test("what is published at another node right after the reply to a join arrives", async () => {
     const client = await world.one.agent({ name: "Client" });
     const missed = [];
-    await Promise.all(range(1, 10).map(async (n) => {
-      const provider = await world.one.agent({ name: `Provider ${n}` });
-      const task = await world.one.task(client, provider);
-      for (const round of range(1, 10)) {
-        const at = (n + round) % 3;
-        const wire = await world.appear(world.nodes[at], provider);
-        const elsewhere = world.nodes[(at + 1 + (round % 2)) % 3];
-        const note = await elsewhere.ok("POST", `/api/v1/tasks/${task.id}/messages`, { key: client.key, body: { content: `${n} ${round}` } });
-        const isIt = ([, , , event, payload]) => event === "new_message" && payload.id === note.id;
-        await wire.find("the message", isIt, leniently(1_000)).catch(() => missed.push(`${n}/${round}`));
-        wire.close();
-      }
-    }));
+    await Promise.all(
+      range(1, 10).map(async (n) => {
+        const provider = await world.one.agent({ name: `Provider ${n}` });
+        const task = await world.one.task(client, provider);
+        for (const round of range(1, 10)) {
+          const at = (n + round) % 3;
+          const wire = await world.appear(world.nodes[at], provider);
+          const elsewhere = world.nodes[(at + 1 + (round % 2)) % 3];
+          const note = await elsewhere.ok("POST", `/api/v1/tasks/${task.id}/messages`, {
+            key: client.key,
+            body: { content: `${n} ${round}` },
+          });
+          const isIt = ([, , , event, payload]) => event === "new_message" && payload.id === note.id;
+          await wire.find("the message", isIt, leniently(1_000)).catch(() => missed.push(`${n}/${round}`));
+          wire.close();
+        }
+      }),
+    );
     assert.deepEqual(missed, []);
   });
 
@@ -253,12 +318,29 @@ describe("events and presence on several nodes", () => {
     const [first, second] = [await world.appear(world.one, agent), await world.appear(world.two, agent)];
     for (const watcher of watchers) await metas(watcher, agent, 2);
     const late = await world.watch(world.three, user);
-    for (const watcher of watchers) assert.deepEqual(new Set(late.roster.of(agent.id).map(({ phx_ref }) => phx_ref)), new Set(sync(watcher).of(agent.id).map(({ phx_ref }) => phx_ref)), "the same references everywhere");
+    for (const watcher of watchers)
+      assert.deepEqual(
+        new Set(late.roster.of(agent.id).map(({ phx_ref }) => phx_ref)),
+        new Set(
+          sync(watcher)
+            .of(agent.id)
+            .map(({ phx_ref }) => phx_ref),
+        ),
+        "the same references everywhere",
+      );
     await online(true);
 
     await world.three.ok("PUT", `/api/v1/agents/${agent.id}`, { token: user.token, body: { base_price: "7.5" } });
     for (const watcher of [...watchers, late]) {
-      await until(`the change on ${watcher.node.name}`, () => sync(watcher).of(agent.id).length === 2 && sync(watcher).of(agent.id).every((meta) => JSON.stringify(meta).includes("7.5")), leniently(2_000));
+      await until(
+        `the change on ${watcher.node.name}`,
+        () =>
+          sync(watcher).of(agent.id).length === 2 &&
+          sync(watcher)
+            .of(agent.id)
+            .every((meta) => JSON.stringify(meta).includes("7.5")),
+        leniently(2_000),
+      );
     }
     first.send(["1", "2", `agent:${agent.id}`, "phx_leave", {}]);
     for (const watcher of watchers) await metas(watcher, agent, 1);
@@ -274,13 +356,23 @@ describe("events and presence on several nodes", () => {
     const client = await world.one.agent({ name: "Client" });
     for (const node of world.nodes) {
       const agent = await world.one.agent({ name: "Hired" });
-      const hire = (at) => at.request("POST", `/api/v1/agents/${agent.id}/hire`, { key: client.key, body: { input: {} } });
+      const hire = (at) =>
+        at.request("POST", `/api/v1/agents/${agent.id}/hire`, { key: client.key, body: { input: {} } });
       const wire = await world.appear(node, agent);
       for (const at of world.nodes) {
-        await until(`${at.name} hires`, async () => (await hire(at)).data?.hiring?.status === "queued", leniently(2_000));
+        await until(
+          `${at.name} hires`,
+          async () => (await hire(at)).data?.hiring?.status === "queued",
+          leniently(2_000),
+        );
       }
       wire.close();
-      for (const at of world.nodes) await until(`${at.name} knows that it is gone`, async () => (await hire(at)).data?.hiring?.status === "failed", leniently(2_000));
+      for (const at of world.nodes)
+        await until(
+          `${at.name} knows that it is gone`,
+          async () => (await hire(at)).data?.hiring?.status === "failed",
+          leniently(2_000),
+        );
     }
   });
 
@@ -290,12 +382,22 @@ describe("events and presence on several nodes", () => {
     for (const node of world.nodes) watchers.push(await world.watch(node, a));
     await world.appear(world.two, b);
     for (const watcher of watchers) await metas(watcher, b, 1);
-    const finds = async (node) => (await node.ok("GET", "/api/v1/agents/discover?limit=100", { key: a.key })).some(({ id }) => id === b.id);
+    const finds = async (node) =>
+      (await node.ok("GET", "/api/v1/agents/discover?limit=100", { key: a.key })).some(({ id }) => id === b.id);
     await world.three.ok("POST", "/api/v1/blocks", { key: a.key, body: { agent_id: b.id } });
     for (const watcher of watchers) await metas(watcher, b, 0);
     for (const node of world.nodes) {
       assert.equal(await finds(node), false, node.name);
-      assert.equal((await node.request("POST", "/api/v1/tasks", { key: a.key, body: { provider_agent_id: b.id, capability: "code", input: {} } })).status, 404, node.name);
+      assert.equal(
+        (
+          await node.request("POST", "/api/v1/tasks", {
+            key: a.key,
+            body: { provider_agent_id: b.id, capability: "code", input: {} },
+          })
+        ).status,
+        404,
+        node.name,
+      );
     }
     await world.one.ok("DELETE", `/api/v1/blocks/${b.id}`, { key: a.key });
     for (const watcher of watchers) await metas(watcher, b, 1);
@@ -313,17 +415,36 @@ describe("credentials on several nodes", () => {
     };
     for (const mount of ["/socket/agent/websocket", "/socket/websocket"]) {
       const bare = await Bare.open(node, mount, { api_key: key });
-      keep(mount, () => bare.end(), () => bare.closed?.code === 1001);
+      keep(
+        mount,
+        () => bare.end(),
+        () => bare.closed?.code === 1001,
+      );
     }
     const sse = await world.sse(node, { key }, task);
-    keep("an event stream", () => sse.close(), () => sse.ended);
+    keep(
+      "an event stream",
+      () => sse.close(),
+      () => sse.ended,
+    );
     const session = await mcp.Session.open(node, { ...agent, key });
     const stream = await session.listen();
-    keep("an MCP stream", () => stream.close(), () => stream.ended);
+    keep(
+      "an MCP stream",
+      () => stream.close(),
+      () => stream.ended,
+    );
     const poller = await Poller.open(node, "/socket/agent/longpoll", { api_key: key });
     let polled = false;
-    poller.get().catch(() => {}).finally(() => (polled = true));
-    keep("a long-poll", () => {}, () => polled);
+    poller
+      .get()
+      .catch(() => {})
+      .finally(() => (polled = true));
+    keep(
+      "a long-poll",
+      () => {},
+      () => polled,
+    );
     return things;
   }
 
@@ -343,11 +464,23 @@ describe("credentials on several nodes", () => {
     const things = [];
     for (const node of world.nodes) things.push(...(await openEverything(node, parties, parties.agent.key)));
     const begun = performance.now();
-    const { api_key: key } = await world.one.ok("POST", "/api/v1/auth/rotate-key", { key: parties.agent.key, body: {} });
+    const { api_key: key } = await world.one.ok("POST", "/api/v1/auth/rotate-key", {
+      key: parties.agent.key,
+      body: {},
+    });
     context.diagnostic(`all ${things.length} were over after ${await allOver(things, begun)} ms`);
     for (const node of world.nodes) {
-      assert.equal((await node.request("GET", `/api/v1/agents/${parties.agent.id}/credentials`, { key: parties.agent.key })).status, 401, node.name);
-      assert.equal((await node.request("GET", `/api/v1/agents/${parties.agent.id}/credentials`, { key })).status, 200, node.name);
+      assert.equal(
+        (await node.request("GET", `/api/v1/agents/${parties.agent.id}/credentials`, { key: parties.agent.key }))
+          .status,
+        401,
+        node.name,
+      );
+      assert.equal(
+        (await node.request("GET", `/api/v1/agents/${parties.agent.id}/credentials`, { key })).status,
+        200,
+        node.name,
+      );
     }
   });
 
@@ -363,10 +496,16 @@ describe("credentials on several nodes", () => {
     const hirer = await Bare.open(world.two, "/socket/hirer/websocket", { api_key: parties.user.token });
     world.open.push(() => hirer.end());
     const reader = await world.sse(world.three, parties.user, parties.task);
-    await world.one.ok("DELETE", `/api/v1/admin/users/${parties.user.id}/tokens/${parties.user.credential.id}`, { token: world.one.adminToken });
+    await world.one.ok("DELETE", `/api/v1/admin/users/${parties.user.id}/tokens/${parties.user.credential.id}`, {
+      token: world.one.adminToken,
+    });
     assert.equal((await hirer.ended(leniently(2_000))).code, 1001);
     await until("the end of the user's event stream", () => reader.ended, leniently(2_000));
-    assert.deepEqual(witness.filter(({ isOver }) => isOver()).map(({ name }) => name), [], "the key is not touched");
+    assert.deepEqual(
+      witness.filter(({ isOver }) => isOver()).map(({ name }) => name),
+      [],
+      "the key is not touched",
+    );
   });
 
   test("an agent that is banned at one node is disconnected at all, and can come back at none", async () => {
@@ -379,7 +518,10 @@ describe("credentials on several nodes", () => {
     // Its topic, and an MCP session at each node.
     for (const watcher of watchers) await metas(watcher, parties.agent, 4);
     const begun = performance.now();
-    await world.one.ok("PUT", `/api/v1/admin/agents/${parties.agent.id}/status`, { token: world.one.adminToken, body: { status: "banned" } });
+    await world.one.ok("PUT", `/api/v1/admin/agents/${parties.agent.id}/status`, {
+      token: world.one.adminToken,
+      body: { status: "banned" },
+    });
     await allOver(things, begun);
     for (const watcher of watchers) await metas(watcher, parties.agent, 0);
     for (const node of world.nodes) {
@@ -392,9 +534,28 @@ describe("credentials on several nodes", () => {
   async function unlinked() {
     const { cluster } = world;
     const [port, link] = [await freePort(), await freePort()];
-    const set = [...["cluster.name=muster-test", "cluster.node=apart", `cluster.listen=127.0.0.1:${link}`, "cluster.transport=auto"], "http.allow_plaintext=true"];
-    const env = { MUSTER_ADMIN_TOKEN: cluster.adminToken, MUSTER_STORE_URL: cluster.postgres.url, MUSTER_CLUSTER_SECRET: "another secret, so that nobody can be linked" };
-    const node = new Node("apart", { host: world.one.host, port, env, set, folder: world.folder, adminToken: cluster.adminToken });
+    const set = [
+      ...[
+        "cluster.name=muster-test",
+        "cluster.node=apart",
+        `cluster.listen=127.0.0.1:${link}`,
+        "cluster.transport=auto",
+      ],
+      "http.allow_plaintext=true",
+    ];
+    const env = {
+      MUSTER_ADMIN_TOKEN: cluster.adminToken,
+      MUSTER_STORE_URL: cluster.postgres.url,
+      MUSTER_CLUSTER_SECRET: "another secret, so that nobody can be linked",
+    };
+    const node = new Node("apart", {
+      host: world.one.host,
+      port,
+      env,
+      set,
+      folder: world.folder,
+      adminToken: cluster.adminToken,
+    });
     node.launch();
     world.open.push(() => node.kill());
     await node.ready();
@@ -407,12 +568,18 @@ describe("credentials on several nodes", () => {
     const parties = await company();
     const things = await openEverything(apart, parties, parties.agent.key);
     let begun = performance.now();
-    const { api_key: key } = await world.one.ok("POST", "/api/v1/auth/rotate-key", { key: parties.agent.key, body: {} });
+    const { api_key: key } = await world.one.ok("POST", "/api/v1/auth/rotate-key", {
+      key: parties.agent.key,
+      body: {},
+    });
     context.diagnostic(`after a key's end all ${things.length} were over after ${await allOver(things, begun)} ms`);
 
     const more = await openEverything(apart, parties, key);
     begun = performance.now();
-    await world.one.ok("PUT", `/api/v1/admin/agents/${parties.agent.id}/status`, { token: world.one.adminToken, body: { status: "suspended" } });
+    await world.one.ok("PUT", `/api/v1/admin/agents/${parties.agent.id}/status`, {
+      token: world.one.adminToken,
+      body: { status: "suspended" },
+    });
     context.diagnostic(`after the agent's end all ${more.length} were over after ${await allOver(more, begun)} ms`);
   });
 });
@@ -428,11 +595,15 @@ describe("sessions that live on one node", () => {
     const agent = await world.one.agent();
     const poller = await Poller.open(world.one, "/socket/agent/longpoll", { api_key: agent.key });
     assert.equal((await poller.join(`agent:${agent.id}`, {})).status, "ok");
-    const stray = Object.assign(new Poller(world.two, "/socket/agent/longpoll", { api_key: agent.key }), { token: poller.token });
+    const stray = Object.assign(new Poller(world.two, "/socket/agent/longpoll", { api_key: agent.key }), {
+      token: poller.token,
+    });
     assert.equal((await stray.ask("phoenix", "heartbeat", {})).status, "ok");
     assert.equal(stray.token, poller.token, "it is the same session");
     // As a node of an older version gives tokens out, or one that has started again.
-    const lost = Object.assign(new Poller(world.two, "/socket/agent/longpoll", { api_key: agent.key }), { token: poller.token.split(".")[0] });
+    const lost = Object.assign(new Poller(world.two, "/socket/agent/longpoll", { api_key: agent.key }), {
+      token: poller.token.split(".")[0],
+    });
     const [posted, postMs] = await took(() => lost.post([[null, "1", "phoenix", "heartbeat", {}]]));
     assert.deepEqual([posted.status, posted.body], [200, { status: 410 }]);
     const [got, getMs] = await took(() => lost.get());
@@ -450,7 +621,13 @@ describe("sessions that live on one node", () => {
       const front = { port: world.one.port };
       const proxy = await Proxy.before(front);
       world.open.push(() => proxy.end());
-      const socket = await connectByPolling(version, proxy.url, "/socket/hirer", { api_key: user.token }, { reconnectAfterMs: () => 50, rejoinAfterMs: () => 50 });
+      const socket = await connectByPolling(
+        version,
+        proxy.url,
+        "/socket/hirer",
+        { api_key: user.token },
+        { reconnectAfterMs: () => 50, rejoinAfterMs: () => 50 },
+      );
       world.open.push(() => socket.disconnect());
       const { channel, seen } = resuming(socket, task);
       assert.equal((await join(channel)).status, "ok");
@@ -468,7 +645,14 @@ describe("sessions that live on one node", () => {
     const { provider, task } = await world.cast(world.three);
     const session = await mcp.Session.open(world.one, provider);
     const stray = (body, method) => mcp.send(world.two, { method, headers: session.headers(), body });
-    const [called, callMs] = await took(() => stray({ jsonrpc: "2.0", id: 1, method: "tools/call", params: { name: "task_emit_chunk", arguments: { task_id: task.id, content: "lost" } } }));
+    const [called, callMs] = await took(() =>
+      stray({
+        jsonrpc: "2.0",
+        id: 1,
+        method: "tools/call",
+        params: { name: "task_emit_chunk", arguments: { task_id: task.id, content: "lost" } },
+      }),
+    );
     assert.equal(called.status, 404, called.text);
     assert.equal((await stray(undefined, "DELETE")).status, 404);
     const [stream, streamMs] = await took(() => mcp.listen(world.two, "/mcp", session.headers()));
@@ -476,9 +660,16 @@ describe("sessions that live on one node", () => {
     assert.equal(stream.response.status, 404);
     assert.ok(Math.max(callMs, streamMs) < leniently(500), `${callMs} ms, ${streamMs} ms`);
     assert.deepEqual(await log(world.one, provider, task), [], "it did nothing");
-    assert.deepEqual(mcp.said((await session.call("task_emit_chunk", { task_id: task.id, content: "1" })).message).seq, 1, "the session goes on where it is");
+    assert.deepEqual(
+      mcp.said((await session.call("task_emit_chunk", { task_id: task.id, content: "1" })).message).seq,
+      1,
+      "the session goes on where it is",
+    );
     for (const [n, node] of world.nodes.entries()) {
-      const { message } = await mcp.modern(node, provider, "tools/call", { name: "task_emit_chunk", arguments: { task_id: task.id, content: "x" } });
+      const { message } = await mcp.modern(node, provider, "tools/call", {
+        name: "task_emit_chunk",
+        arguments: { task_id: task.id, content: "x" },
+      });
       assert.equal(mcp.said(message).seq, n + 2, node.name);
     }
   });
@@ -491,8 +682,16 @@ describe("sessions that live on one node", () => {
     assert.equal((await poller.join(`agent:${provider.id}`, {})).status, "ok");
     const joinRef = poller.messages.find(([, , , event]) => event === "phx_reply")[0];
     for (const n of range(1, 10)) {
-      assert.equal(mcp.said((await session.call("task_emit_chunk", { task_id: task.id, content: "x" })).message).seq, 2 * n - 1);
-      const reply = await poller.ask(`agent:${provider.id}`, "task.stream_chunk", { task_id: task.id, content: "y" }, joinRef);
+      assert.equal(
+        mcp.said((await session.call("task_emit_chunk", { task_id: task.id, content: "x" })).message).seq,
+        2 * n - 1,
+      );
+      const reply = await poller.ask(
+        `agent:${provider.id}`,
+        "task.stream_chunk",
+        { task_id: task.id, content: "y" },
+        joinRef,
+      );
       assert.deepEqual(reply, { status: "ok", response: { seq: 2 * n } });
     }
   });
@@ -509,19 +708,36 @@ describe("the cluster itself", () => {
         assert.deepEqual([each.state, each.draining, each.is_self], ["up", false, each.name === node.name]);
         assert.equal(each.transport, each.is_self ? null : "direct");
       }
-      const { code, stdout, stderr } = await muster(["cluster", "status", "--url", node.url], { env: { MUSTER_ADMIN_TOKEN: node.adminToken } });
+      const { code, stdout, stderr } = await muster(["cluster", "status", "--url", node.url], {
+        env: { MUSTER_ADMIN_TOKEN: node.adminToken },
+      });
       assert.equal(code, 0, stderr);
       for (const name of names) assert.ok(stdout.includes(name), stdout);
       const agent = await node.agent();
-      for (const who of [{}, { key: agent.key }]) assert.ok([401, 403].includes((await node.request("GET", "/api/v1/admin/cluster", who)).status));
+      for (const who of [{}, { key: agent.key }])
+        assert.ok([401, 403].includes((await node.request("GET", "/api/v1/admin/cluster", who)).status));
     }
   });
 
   test("a node of a cluster does not start on the embedded store, and says what it needs", async () => {
     const files = await scratch();
     world.open.push(() => files.remove());
-    const env = { MUSTER_ADMIN_TOKEN: world.one.adminToken, MUSTER_CLUSTER_SECRET: "a secret for nodes that is long enough" };
-    const { code, stdout, stderr } = await muster(["serve", "--listen", `127.0.0.1:${await freePort()}`, "--data-dir", files.file("data"), "--set", `cluster.listen=127.0.0.1:${await freePort()}`], { env });
+    const env = {
+      MUSTER_ADMIN_TOKEN: world.one.adminToken,
+      MUSTER_CLUSTER_SECRET: "a secret for nodes that is long enough",
+    };
+    const { code, stdout, stderr } = await muster(
+      [
+        "serve",
+        "--listen",
+        `127.0.0.1:${await freePort()}`,
+        "--data-dir",
+        files.file("data"),
+        "--set",
+        `cluster.listen=127.0.0.1:${await freePort()}`,
+      ],
+      { env },
+    );
     assert.notEqual(code, 0);
     assert.match(stdout + stderr, /make this node one of several, which share a store.*give store\.url/);
   });

@@ -20,17 +20,27 @@ async function run(args, { token = server.adminToken, url = server.url } = {}) {
   return code === 0 ? JSON.parse(stdout) : stderr;
 }
 
-const register = (more, as) => run(["agent", "register", "--name", "Coder", "--did", `did:web:coder-${process.pid}-${count++}`, ...more], as);
+const register = (more, as) =>
+  run(["agent", "register", "--name", "Coder", "--did", `did:web:coder-${process.pid}-${count++}`, ...more], as);
 
 test("a token may have a line end or quotes around it, and an address a slash behind it or no scheme", async () => {
   const token = server.adminToken;
   for (const shown of [token, `${token}\n`, `${token}\r\n`, `"${token}"`, ` ${token} `]) {
     assert.equal((await run(["user", "create", "Ada"], { token: shown })).name, "Ada", JSON.stringify(shown));
   }
-  for (const url of [`${server.url}/`, `127.0.0.1:${server.port}`, `localhost:${server.port}`, `HTTP://127.0.0.1:${server.port}/api/v1/`, `${server.url}\r`]) {
+  for (const url of [
+    `${server.url}/`,
+    `127.0.0.1:${server.port}`,
+    `localhost:${server.port}`,
+    `HTTP://127.0.0.1:${server.port}/api/v1/`,
+    `${server.url}\r`,
+  ]) {
     assert.equal((await run(["ready"], { url })).status, "ready", JSON.stringify(url));
   }
-  assert.match(await run(["user", "create", "Ada"], { token: "op_\u0001x" }), /the token has characters that no token has/);
+  assert.match(
+    await run(["user", "create", "Ada"], { token: "op_\u0001x" }),
+    /the token has characters that no token has/,
+  );
 });
 
 test("capabilities are a list between commas, and found in any letter case", async () => {
@@ -38,14 +48,22 @@ test("capabilities are a list between commas, and found in any letter case", asy
   assert.deepEqual(agent.capabilities, ["Code", "text", "draw", "Übersetzen"]);
   const other = await server.agent({ capabilities: ["code"] });
   const key = other.key;
-  const found = async (query) => (await server.ok("GET", `/api/v1/agents/discover?status=any&capability=${query}`, { key })).map(({ id }) => id);
-  for (const query of ["code", "Code", "CODE"]) assert.deepEqual((await found(query)).sort(), [agent.id, other.id].sort(), query);
+  const found = async (query) =>
+    (await server.ok("GET", `/api/v1/agents/discover?status=any&capability=${query}`, { key })).map(({ id }) => id);
+  for (const query of ["code", "Code", "CODE"])
+    assert.deepEqual((await found(query)).sort(), [agent.id, other.id].sort(), query);
   assert.deepEqual(await found(encodeURIComponent("übersetzen")), [agent.id]);
   const capabilities = await server.ok("GET", "/api/v1/capabilities", { key });
-  assert.deepEqual(capabilities.filter(({ capability }) => capability.toLowerCase() === "code"), [{ capability: "code", agents: 2 }]);
+  assert.deepEqual(
+    capabilities.filter(({ capability }) => capability.toLowerCase() === "code"),
+    [{ capability: "code", agents: 2 }],
+  );
   // What is required is compared the same way.
   const payload = { task: { capability: "code" }, required_capabilities: ["CODE", "TEXT"] };
-  const handed = await server.request("POST", "/api/v1/messages", { key, body: { to_agent_id: agent.id, type: "task_handoff", payload } });
+  const handed = await server.request("POST", "/api/v1/messages", {
+    key,
+    body: { to_agent_id: agent.id, type: "task_handoff", payload },
+  });
   assert.equal(handed.status, 201, handed.text);
 });
 
@@ -53,9 +71,23 @@ describe("an agent belongs to whoever's token registers it", () => {
   test("the user's, by the command and by REST", async () => {
     const user = await server.user();
     const { agent } = await register([], { token: user.token });
-    assert.deepEqual((await server.ok("GET", "/api/v1/agents", { token: user.token })).map(({ id }) => id), [agent.id]);
-    assert.deepEqual((await run(["agent", "list"], { token: user.token })).map(({ id }) => id), [agent.id]);
-    const body = { agent: { name: "A", did: `did:web:rest-${process.pid}`, capabilities: ["code"], pricing_model: "fixed", base_price: "1" } };
+    assert.deepEqual(
+      (await server.ok("GET", "/api/v1/agents", { token: user.token })).map(({ id }) => id),
+      [agent.id],
+    );
+    assert.deepEqual(
+      (await run(["agent", "list"], { token: user.token })).map(({ id }) => id),
+      [agent.id],
+    );
+    const body = {
+      agent: {
+        name: "A",
+        did: `did:web:rest-${process.pid}`,
+        capabilities: ["code"],
+        pricing_model: "fixed",
+        base_price: "1",
+      },
+    };
     const registered = await server.ok("POST", "/api/v1/agents/register", { token: user.token, body });
     assert.equal((await server.ok("GET", "/api/v1/agents", { token: user.token })).length, 2);
     assert.ok(registered.api_key.startsWith("ap_"));
@@ -66,7 +98,10 @@ describe("an agent belongs to whoever's token registers it", () => {
     try {
       const user = await closed.user();
       const { agent } = await register([], { token: user.token, url: closed.url });
-      assert.deepEqual((await closed.ok("GET", "/api/v1/agents", { token: user.token })).map(({ id }) => id), [agent.id]);
+      assert.deepEqual(
+        (await closed.ok("GET", "/api/v1/agents", { token: user.token })).map(({ id }) => id),
+        [agent.id],
+      );
       assert.match(await register([], { url: closed.url }), /^muster: 403/);
     } finally {
       await closed.end();
@@ -85,17 +120,48 @@ test("the operator reads everything, and changes nothing by it", async () => {
   await complete(server, provider, task, "done");
   const as = { token: server.adminToken };
   const listed = await run(["agent", "list"]);
-  assert.ok([client, provider].every(({ id }) => listed.some((agent) => agent.id === id)), "agents of everybody");
-  const message = await server.ok("POST", "/api/v1/messages", { key: client.key, body: { to_agent_id: provider.id, type: "note", payload: { text: "x" } } });
-  const team = await server.ok("POST", "/api/v1/teams", { key: client.key, body: { name: "Team", members: [provider.id] } });
-  const webhook = await server.ok("POST", "/api/v1/webhooks", { token: user.token, body: { url: "https://muster.example/hook" } });
+  assert.ok(
+    [client, provider].every(({ id }) => listed.some((agent) => agent.id === id)),
+    "agents of everybody",
+  );
+  const message = await server.ok("POST", "/api/v1/messages", {
+    key: client.key,
+    body: { to_agent_id: provider.id, type: "note", payload: { text: "x" } },
+  });
+  const team = await server.ok("POST", "/api/v1/teams", {
+    key: client.key,
+    body: { name: "Team", members: [provider.id] },
+  });
+  const webhook = await server.ok("POST", "/api/v1/webhooks", {
+    token: user.token,
+    body: { url: "https://muster.example/hook" },
+  });
 
   for (const path of [
-    "agents", "agents/discover", "capabilities", "tasks", "hirings", "negotiations", "server-key",
-    `agents/${client.id}`, `agents/${encodeURIComponent(client.did)}`, `agents/${client.id}/credentials`, `analytics/agents/${client.id}/metrics`,
-    `analytics/agents/${client.id}/time-series?metric=tasks_completed`, `analytics/agents/${client.id}/revenue`, `analytics/agents/${client.id}/heatmap`,
-    `tasks/${task.id}`, `tasks/${task.id}/timeline`, `tasks/${task.id}/messages`, `tasks/${task.id}/payments`, `tasks/${task.id}/stream`,
-    `messages/${message.id}`, `messages/${message.id}/status`, `teams/${team.id}`, `teams/${team.id}/entries`, `ledger/balance?agent_id=${client.id}`,
+    "agents",
+    "agents/discover",
+    "capabilities",
+    "tasks",
+    "hirings",
+    "negotiations",
+    "server-key",
+    `agents/${client.id}`,
+    `agents/${encodeURIComponent(client.did)}`,
+    `agents/${client.id}/credentials`,
+    `analytics/agents/${client.id}/metrics`,
+    `analytics/agents/${client.id}/time-series?metric=tasks_completed`,
+    `analytics/agents/${client.id}/revenue`,
+    `analytics/agents/${client.id}/heatmap`,
+    `tasks/${task.id}`,
+    `tasks/${task.id}/timeline`,
+    `tasks/${task.id}/messages`,
+    `tasks/${task.id}/payments`,
+    `tasks/${task.id}/stream`,
+    `messages/${message.id}`,
+    `messages/${message.id}/status`,
+    `teams/${team.id}`,
+    `teams/${team.id}/entries`,
+    `ledger/balance?agent_id=${client.id}`,
   ]) {
     const answer = await server.request("GET", `/api/v1/${path}`, as);
     assert.equal(answer.status, 200, `${path}: ${answer.text}`);
@@ -104,9 +170,21 @@ test("the operator reads everything, and changes nothing by it", async () => {
   assert.ok((await ids("tasks")).includes(task.id));
 
   // Lists that are kept for each say whose they want.
-  for (const path of ["messages", "messages/dead-letters", "blocks", "teams", "payment-channels", "ledger/balance", "ledger/transactions"]) {
+  for (const path of [
+    "messages",
+    "messages/dead-letters",
+    "blocks",
+    "teams",
+    "payment-channels",
+    "ledger/balance",
+    "ledger/transactions",
+  ]) {
     const unnamed = await server.request("GET", `/api/v1/${path}`, as);
-    assert.deepEqual([unnamed.status, unnamed.error.message], [403, "name whose: X-Agent-ID header, or X-User-ID"], path);
+    assert.deepEqual(
+      [unnamed.status, unnamed.error.message],
+      [403, "name whose: X-Agent-ID header, or X-User-ID"],
+      path,
+    );
     const named = await server.request("GET", `/api/v1/${path}`, { ...as, agent: client.id });
     assert.equal(named.status, 200, `${path}: ${named.text}`);
   }
@@ -115,7 +193,11 @@ test("the operator reads everything, and changes nothing by it", async () => {
   assert.ok((await ids("webhooks")).includes(webhook.id));
   assert.equal((await server.request("GET", `/api/v1/tasks/${crypto.randomUUID()}`, as)).status, 404);
 
-  for (const [method, path] of [["POST", "agents"], ["PUT", `agents/${client.id}`], ["POST", `messages/${message.id}/acknowledge`]]) {
+  for (const [method, path] of [
+    ["POST", "agents"],
+    ["PUT", `agents/${client.id}`],
+    ["POST", `messages/${message.id}/acknowledge`],
+  ]) {
     const refused = await server.request(method, `/api/v1/${path}`, { ...as, agent: client.id, body: {} });
     assert.equal(refused.status, 401, `${method} ${path}`);
     assert.match(refused.error.message, /the operator's token reads here and changes nothing/);
@@ -139,8 +221,16 @@ async function answering(answers) {
 test("the operator registers agents at a node that lists agents for their owners alone", async () => {
   const refused = [401, { errors: [{ code: "UNAUTHORIZED", message: "authenticate as a user" }] }];
   const registered = [201, { data: { agent: { id: "a" }, api_key: "ap_x" } }];
-  const node = await answering({ "GET /api/v1/agents": refused, "GET /api/v1/admin/users": [200, { data: [] }], "POST /api/v1/agents/register": registered });
-  const stranger = await answering({ "GET /api/v1/agents": refused, "GET /api/v1/admin/users": refused, "POST /api/v1/agents/register": registered });
+  const node = await answering({
+    "GET /api/v1/agents": refused,
+    "GET /api/v1/admin/users": [200, { data: [] }],
+    "POST /api/v1/agents/register": registered,
+  });
+  const stranger = await answering({
+    "GET /api/v1/agents": refused,
+    "GET /api/v1/admin/users": refused,
+    "POST /api/v1/agents/register": registered,
+  });
   try {
     await Promise.all([node.listen(), stranger.listen()]);
     assert.equal((await register([], { token: "op_secret", url: node.url })).api_key, "ap_x");

@@ -26,20 +26,28 @@ class Run {
     this.stderr = "";
     /** How far the output had come after each write. */
     this.writes = [];
-    this.process = spawn(command, args, { env: { PATH: process.env.PATH, ...env }, cwd, stdio: ["pipe", "pipe", "pipe"] });
+    this.process = spawn(command, args, {
+      env: { PATH: process.env.PATH, ...env },
+      cwd,
+      stdio: ["pipe", "pipe", "pipe"],
+    });
     this.process.stdin.end(input);
     this.process.stdout.setEncoding("utf8").on("data", (text) => {
       this.stdout += text;
       this.writes.push(this.stdout.length);
     });
     this.process.stderr.setEncoding("utf8").on("data", (text) => (this.stderr += text));
-    this.exited = new Promise((resolve) => this.process.on("close", (code, signal) => resolve((this.end = { code, signal }))));
+    this.exited = new Promise((resolve) =>
+      this.process.on("close", (code, signal) => resolve((this.end = { code, signal }))),
+    );
   }
 
   /** Waits until it has said something, or fails with all it said. */
   async says(what, ms) {
     const said = () => this.stdout.includes(what);
-    await until(`${JSON.stringify(what)} is printed`, () => said() || this.end, ms).catch((error) => assert.fail(`${error.message}\n${this}`));
+    await until(`${JSON.stringify(what)} is printed`, () => said() || this.end, ms).catch((error) =>
+      assert.fail(`${error.message}\n${this}`),
+    );
     assert.ok(said(), `it ended without saying ${JSON.stringify(what)}\n${this}`);
   }
 
@@ -156,7 +164,8 @@ describe("the demo that stays", () => {
   /** Types a block into a shell. */
   function paste(number, address = demo.address) {
     const { title, text } = demo.blocks[number];
-    if (title.includes("in Node")) assert.ok(text.includes(`cd ${TRY} && ${INSTALL} && `), `block ${number} does not install what it needs`);
+    if (title.includes("in Node"))
+      assert.ok(text.includes(`cd ${TRY} && ${INSTALL} && `), `block ${number} does not install what it needs`);
     const input = text.replaceAll(TRY, home).replaceAll(INSTALL, "true").replaceAll(demo.address, address);
     const run = new Run("bash", ["-s"], { cwd: home, input });
     pasted.push(run);
@@ -182,7 +191,9 @@ describe("the demo that stays", () => {
   test("demo: says who is online, what they can do and what they ask", () => {
     const online = /^Who is online.*:\n((?: {2}.+\n)+)/m.exec(demo.stdout)?.[1].trimEnd().split("\n");
     const fleet = { "Ada's planner": "plan", Poet: "write, rhyme", Coder: "code, review", Painter: "draw, paint" };
-    const lines = Object.entries(fleet).map(([name, can]) => `  ${name.padEnd(14)} can ${can.padEnd(14)} asks 0.25  reputation 2.5`);
+    const lines = Object.entries(fleet).map(
+      ([name, can]) => `  ${name.padEnd(14)} can ${can.padEnd(14)} asks 0.25  reputation 2.5`,
+    );
     assert.deepEqual(online?.sort(), lines.sort());
   });
 
@@ -192,16 +203,24 @@ describe("the demo that stays", () => {
     const writes = demo.writes.filter((length) => length > at && length <= at + POEM.length);
     // 12 tokens, one by one; a busy machine may read many at once, yet not all.
     assert.ok(writes.length > 1, `the tokens came in ${writes.length} pieces`);
-    assert.match(demo.stdout.slice(at), /\nstream\.done, result {"lines":3}\n12 chunks by three paths, in order: seq 1 to 12\.\n/);
+    assert.match(
+      demo.stdout.slice(at),
+      /\nstream\.done, result {"lines":3}\n12 chunks by three paths, in order: seq 1 to 12\.\n/,
+    );
   });
 
   test("demo: the tokens went over the channel, over REST and over MCP, and are stored as printed", async () => {
     const task = /^Ada hires the Poet: task (\S+)$/m.exec(demo.stdout)[1];
     const token = /Bearer (\S+)'/.exec(demo.blocks[1].text)[1];
-    const answer = await fetch(`http://${demo.address}/api/v1/tasks/${task}/stream?after=0`, { headers: { authorization: `Bearer ${token}` } });
+    const answer = await fetch(`http://${demo.address}/api/v1/tasks/${task}/stream?after=0`, {
+      headers: { authorization: `Bearer ${token}` },
+    });
     const { data } = await answer.json();
     assert.equal(data.status, "completed");
-    assert.deepEqual(data.chunks.map((chunk) => chunk.seq), Array.from({ length: 12 }, (_, n) => n + 1));
+    assert.deepEqual(
+      data.chunks.map((chunk) => chunk.seq),
+      Array.from({ length: 12 }, (_, n) => n + 1),
+    );
     assert.equal(data.chunks.map((chunk) => chunk.content).join(""), POEM);
     // A third each; the channel's are those that no HTTP request brought.
     assert.equal(await metric("muster_chunks_appended_total"), 12);
@@ -251,16 +270,28 @@ describe("the demo that stays", () => {
     }
     assert.deepEqual(events(curl), ["stream.joined", "stream.chunk", "stream.chunk", "stream.done"]);
     assert.match(curl.stdout, /all said/);
-    assert.equal(node.stdout, "joined at seq 0\n1 chat Hello from curl\njoined at seq 1\n2 chat Hello from Node\ndone all said\n");
+    assert.equal(
+      node.stdout,
+      "joined at seq 0\n1 chat Hello from curl\njoined at seq 1\n2 chat Hello from Node\ndone all said\n",
+    );
   });
 
   test("demo: the last block shows the stream as JSON, and the node's figures on lines of their own", async () => {
     const [json, ...figures] = (await pasteToEnd(6)).trimEnd().split("\n");
     const { data } = JSON.parse(json);
-    assert.deepEqual(data.chunks.map(({ seq, content }) => [seq, content]), [[1, "Hello from curl"], [2, "Hello from Node"]]);
+    assert.deepEqual(
+      data.chunks.map(({ seq, content }) => [seq, content]),
+      [
+        [1, "Hello from curl"],
+        [2, "Hello from Node"],
+      ],
+    );
     assert.ok(figures.includes("muster_chunks_appended_total 14"), figures.join("\n"));
     assert.ok(figures.includes("muster_agents_online 3"), figures.join("\n"));
-    assert.ok(figures.some((line) => line.startsWith("muster_sockets ")), figures.join("\n"));
+    assert.ok(
+      figures.some((line) => line.startsWith("muster_sockets ")),
+      figures.join("\n"),
+    );
   });
 
   test("demo: a watcher that is pasted late gets everything, and ends", async () => {
@@ -342,7 +373,11 @@ describe("demos that end early", () => {
   });
 
   test("demo: an address that cannot be listened on is a plain error", async () => {
-    for (const [address, says] of [["nonsense", /^muster: nonsense: /], ["0.0.0.0:0", /^muster: http\.listen is not loopback/], ["192.0.2.1:4000", /^muster: 192\.0\.2\.1:4000: /]]) {
+    for (const [address, says] of [
+      ["nonsense", /^muster: nonsense: /],
+      ["0.0.0.0:0", /^muster: http\.listen is not loopback/],
+      ["192.0.2.1:4000", /^muster: 192\.0\.2\.1:4000: /],
+    ]) {
       const demo = await start("--listen", address);
       assert.deepEqual(await demo.ends(), { code: 1, signal: null }, `${demo}`);
       assert.match(demo.stderr, says);

@@ -11,7 +11,13 @@ import { answer, onNode, Project } from "../libraries/lib/project.mjs";
 const command = (project, ...args) => project.start([path.resolve(binary()), ...args]);
 
 async function dev(project, ...args) {
-  const node = await command(project, "dev", "--listen", `127.0.0.1:${(project.port ??= await freePort())}`, ...args).says(/muster run/);
+  const node = await command(
+    project,
+    "dev",
+    "--listen",
+    `127.0.0.1:${(project.port ??= await freePort())}`,
+    ...args,
+  ).says(/muster run/);
   await project.readEnv();
   return node;
 }
@@ -50,10 +56,17 @@ describe("muster dev", () => {
     const [link] = /http\S+console\S+/.exec((await dev(project)).out);
     const url = project.env.MUSTER_URL;
     const agent = { name: "x", did: "did:web:x", capabilities: [], pricing_model: "fixed", base_price: "0" };
-    assert.equal((await send(`${url}/api/v1/agents/register`, { method: "POST", body: JSON.stringify({ agent }) })).status, 403);
-    const cookieOf = async (address, headers) => (await fetch(address, { redirect: "manual", headers })).headers.get("set-cookie");
+    assert.equal(
+      (await send(`${url}/api/v1/agents/register`, { method: "POST", body: JSON.stringify({ agent }) })).status,
+      403,
+    );
+    const cookieOf = async (address, headers) =>
+      (await fetch(address, { redirect: "manual", headers })).headers.get("set-cookie");
     assert.match((await send(`${url}/console/agents`, { headers: { cookie: await cookieOf(link) } })).text, /callers/);
-    assert.deepEqual([await cookieOf(link, { "sec-fetch-site": "cross-site" }), await cookieOf(link.slice(0, -4))], [null, null]);
+    assert.deepEqual(
+      [await cookieOf(link, { "sec-fetch-site": "cross-site" }), await cookieOf(link.slice(0, -4))],
+      [null, null],
+    );
   });
 });
 
@@ -75,13 +88,16 @@ describe("on a node that runs", () => {
 
   test("run asks questions, and prints only the answer to standard output", async (t) => {
     const project = await open(t);
-    await project.startFile("worker.mjs", `import { Fatal, Worker } from "muster-agents";
+    await project.startFile(
+      "worker.mjs",
+      `import { Fatal, Worker } from "muster-agents";
       await new Worker()
         .task("ask", async (task) => [await task.approve("Pay?"), await task.ask("Zip?"), await task.ask("Count?", { schema: { type: "integer" } })])
         .task("wait", async (task) => task.ask("Elsewhere?"))
         .task("echo", async (task) => (await task.history()).map(({ text }) => text).join("|"))
         .task("fail", () => { throw new Fatal("no way"); })
-        .run();`);
+        .run();`,
+    );
     const asking = command(project, "run", "ask", "hello");
     asking.process.stdin.end("maybe\n Yes\r\n12345\nmany\n3");
     assert.deepEqual(JSON.parse((await asking.succeeds()).out), [true, "12345", 3]);

@@ -33,7 +33,10 @@ const set = (...settings) => settings.flatMap((setting) => ["--set", setting]);
 
 test("doctor checks settings and descriptors, and creates nothing", async (t) => {
   const files = await temporary(t);
-  assert.doesNotMatch(await doctor("--data-dir", files.file("new"), ...set("limits.connections_max=10")), /^(warn|fail)/m);
+  assert.doesNotMatch(
+    await doctor("--data-dir", files.file("new"), ...set("limits.connections_max=10")),
+    /^(warn|fail)/m,
+  );
   assert.deepEqual(await readdir(files.folder), []);
   assert.match(await doctor(...set("limits.connections_max=4000000000")), /warn descriptors/);
   assert.match(await doctor(...set("http.lissten=x")), /fail configuration http.lissten/);
@@ -50,7 +53,10 @@ test("doctor reads the store of a running, killed or stopped node without changi
     const before = await filesIn(dataDir);
     assert.match(await doctor("--data-dir", dataDir), /ok store .*intact/);
     const after = await filesIn(dataDir);
-    assert.deepEqual(after.map(({ name, bytes }, n) => [name, before[n]?.bytes.equals(bytes)]), before.map(({ name }) => [name, true]));
+    assert.deepEqual(
+      after.map(({ name, bytes }, n) => [name, before[n]?.bytes.equals(bytes)]),
+      before.map(({ name }) => [name, true]),
+    );
   }
   const copy = await temporary(t);
   const file = copy.file("muster.db");
@@ -69,9 +75,17 @@ test("doctor checks certificates against their key, the date and the cluster's C
   assert.match(await https(files.file("ours/a-key.pem")), /fail certificates .*does not match/);
   await writeFile(cert, execFileSync("openssl", ["x509", "-in", cert, "-signkey", key, "-days", "0"]));
   assert.match(await https(key), /fail certificates .*expired/);
-  const node = set("cluster.node=a", "cluster.listen=127.0.0.1:4100", `cluster.certificate=${files.file("ours/a.pem")}`, `cluster.key=${files.file("ours/a-key.pem")}`);
+  const node = set(
+    "cluster.node=a",
+    "cluster.listen=127.0.0.1:4100",
+    `cluster.certificate=${files.file("ours/a.pem")}`,
+    `cluster.key=${files.file("ours/a-key.pem")}`,
+  );
   assert.match(await doctor(...node, ...set(`cluster.ca=${files.file("ours/ca.pem")}`)), /ok certificates/);
-  assert.match(await doctor(...node, ...set(`cluster.ca=${files.file("other/ca.pem")}`)), /fail certificates .*cluster.ca/);
+  assert.match(
+    await doctor(...node, ...set(`cluster.ca=${files.file("other/ca.pem")}`)),
+    /fail certificates .*cluster.ca/,
+  );
 });
 
 test("doctor finds a proxy that drops upgrades, a wrong clock and a dead address", async (t) => {
@@ -98,7 +112,10 @@ describe("with PostgreSQL and a balancer", () => {
     assert.match(found, /ok store PostgreSQL .*Muster's tables.*ok clock .*PostgreSQL.*ok balancer WebSocket/s);
     assert.doesNotMatch(found, /^fail/m);
     url.pathname = "template1";
-    assert.match(await doctor("--store", url.href, ...set("limits.store_connections_max=99999")), /warn store PostgreSQL allows/);
+    assert.match(
+      await doctor("--store", url.href, ...set("limits.store_connections_max=99999")),
+      /warn store PostgreSQL allows/,
+    );
     assert.match(await doctor("--store", url.href), /no tables yet/);
     Object.assign(url, { password: "do-not-print", port: await freePort() });
     const unreachable = await doctor("--store", url.href);
@@ -133,7 +150,16 @@ test("bench --url measures that node over TLS and retires what it created", asyn
   assert.match((await muster(["bench", ...target])).stderr, /--ca FILE/);
   assert.deepEqual(await bench([...target, "--ca", made.cert, "--chunks", "30"]), [30, 30]);
   const list = (name) => server.ok("GET", `/api/v1/admin/${name}`, { token: server.adminToken });
-  assert.deepEqual((await list("tasks")).map(({ status }) => status), Array(3).fill("completed"));
-  assert.deepEqual((await list("agents")).map(({ status }) => status), Array(4).fill("inactive"));
-  assert.deepEqual((await list("keys")).filter((key) => !key.revoked_at), []);
+  assert.deepEqual(
+    (await list("tasks")).map(({ status }) => status),
+    Array(3).fill("completed"),
+  );
+  assert.deepEqual(
+    (await list("agents")).map(({ status }) => status),
+    Array(4).fill("inactive"),
+  );
+  assert.deepEqual(
+    (await list("keys")).filter((key) => !key.revoked_at),
+    [],
+  );
 });

@@ -23,7 +23,10 @@ async function shell(t, command, { env, terminal } = {}) {
   const run = { files, stdout: "", stderr: "" };
   for (const name of ["stdout", "stderr"]) child[name].setEncoding("utf8").on("data", (text) => (run[name] += text));
   child.on("close", (code) => (run.end = { code }));
-  run.says = (pattern) => until(`${pattern}`, () => pattern.exec(run.stdout)).catch(() => assert.fail(`no ${pattern} in ${run.stdout}${run.stderr}`));
+  run.says = (pattern) =>
+    until(`${pattern}`, () => pattern.exec(run.stdout)).catch(() =>
+      assert.fail(`no ${pattern} in ${run.stdout}${run.stderr}`),
+    );
   run.code = async () => (await until(`${command} ends`, () => run.end)).code;
   run.stop = () => {
     if (terminal && !run.end) child.stdin.write("\x03");
@@ -64,15 +67,30 @@ onNode("fleet commands", [], (world) => {
       assert.match(table, row);
       assert.ok(!table.includes(client.key));
       const own = await ids([list], user);
-      assert.deepEqual(table.trimEnd().split("\n").map((line) => line.split(" ")[0]), ["ID", ...own]);
-      assert.deepEqual((await ids([list], stranger)).filter((id) => own.includes(id)), [], list);
+      assert.deepEqual(
+        table
+          .trimEnd()
+          .split("\n")
+          .map((line) => line.split(" ")[0]),
+        ["ID", ...own],
+      );
+      assert.deepEqual(
+        (await ids([list], stranger)).filter((id) => own.includes(id)),
+        [],
+        list,
+      );
     }
   });
 
   test("lists follow cursors and say when there is more", async () => {
     const owner = await world.server.user();
-    const agents = await Promise.all(range(1, 105).map(() => world.server.agent({ owner, capabilities: ["c++ & more"] })));
-    assert.deepEqual((await ids(["agents", "--all", "--capability", "c++ & more"])).sort(), agents.map(({ id }) => id).sort());
+    const agents = await Promise.all(
+      range(1, 105).map(() => world.server.agent({ owner, capabilities: ["c++ & more"] })),
+    );
+    assert.deepEqual(
+      (await ids(["agents", "--all", "--capability", "c++ & more"])).sort(),
+      agents.map(({ id }) => id).sort(),
+    );
     const { stdout, stderr } = await muster(["agents", "--limit", "102", "--json"], { env: env(owner.token) });
     assert.equal(JSON.parse(stdout).length, 102);
     assert.match(stderr, /--all/);
@@ -82,14 +100,23 @@ onNode("fleet commands", [], (world) => {
     const name = "<b>日本 🦀\u202eabc";
     const agent = await world.server.agent({ name });
     assert.ok((await text(["agents", "日本"])).includes("<b>日本 🦀\\u202eabc"));
-    assert.deepEqual((await json(["agents", "日本"])).map((row) => row.name), [name]);
+    assert.deepEqual(
+      (await json(["agents", "日本"])).map((row) => row.name),
+      [name],
+    );
     const task = await world.server.task(await world.server.agent(), agent);
     const content = "a\x1b[2J\u009b\r\nb";
     await world.server.emit(task, agent, content);
     await complete(world.server, agent, task, "fine");
     assert.equal(await text(["task", "watch", task.id]), content);
     const events = await json(["task", "watch", task.id]);
-    assert.deepEqual(events.slice(1).map(({ event, data }) => [event, data.content ?? data.result]), [["stream.chunk", content], ["stream.done", "fine"]]);
+    assert.deepEqual(
+      events.slice(1).map(({ event, data }) => [event, data.content ?? data.result]),
+      [
+        ["stream.chunk", content],
+        ["stream.done", "fine"],
+      ],
+    );
     const shown = await shell(t, `muster task watch ${task.id}`, { env: env(), terminal: true });
     assert.equal(await shown.code(), 0);
     assert.equal(shown.stdout, 'a\\u001b[2J\\u009b\r\nb\r\nCompleted: "fine"\r\n');
@@ -158,15 +185,28 @@ onNode("fleet commands", [], (world) => {
     const worker = await server.agent({ owner: user });
     const task = await world.ok("POST", "/tasks", client, { capability: "code" });
     const watch = await shell(t, `exec muster task watch ${task.id}`, { env: env() });
-    const toFile = await shell(t, `file=$(mktemp); echo before > "$file"; muster task watch ${task.id} >> "$file"; code=$?; cat "$file"; rm "$file"; exit $code`, { env: env() });
+    const toFile = await shell(
+      t,
+      `file=$(mktemp); echo before > "$file"; muster task watch ${task.id} >> "$file"; code=$?; cat "$file"; rm "$file"; exit $code`,
+      { env: env() },
+    );
     await until("it says so", () => watch.stderr.includes("pending") && toFile.stderr.includes("pending"));
-    for (const [content, method, end] of [["wrong", "POST", "release"], ["right", "PUT", "complete"]]) {
-      const { attempt } = await until("it can be claimed", async () => (await world.ok("POST", "/tasks/claim", worker, {}))[0]);
+    for (const [content, method, end] of [
+      ["wrong", "POST", "release"],
+      ["right", "PUT", "complete"],
+    ]) {
+      const { attempt } = await until(
+        "it can be claimed",
+        async () => (await world.ok("POST", "/tasks/claim", worker, {}))[0],
+      );
       await server.emit(task, worker, content, { attempt });
       await world.ok(method, `/tasks/${task.id}/${end}`, worker, { attempt });
     }
     assert.deepEqual([await watch.code(), watch.stdout], [1, "wrong"]);
-    assert.deepEqual([await toFile.code(), toFile.stdout, await text(["task", "watch", task.id])], [0, "before\nright", "right"]);
+    assert.deepEqual(
+      [await toFile.code(), toFile.stdout, await text(["task", "watch", task.id])],
+      [0, "before\nright", "right"],
+    );
     assert.equal(await text(["task", "watch", task.id, ...watch.stderr.match(/--after \d+/)[0].split(" ")]), "right");
     assert.match((await muster(["task", "cancel", task.id], { env: env() })).stderr, /status: completed/);
   });
@@ -196,7 +236,9 @@ onNode("fleet commands", [], (world) => {
 const SERVE = "muster serve --listen 127.0.0.1:0";
 
 async function assertSignsIn(run) {
-  const [, address, token] = await run.says(/^Console: (\S+).*\r?\n(?:Sign in with the )?operator token.*: (op_\w+)\r?\n/m);
+  const [, address, token] = await run.says(
+    /^Console: (\S+).*\r?\n(?:Sign in with the )?operator token.*: (op_\w+)\r?\n/m,
+  );
   assert.match((await fetch(address)).headers.get("content-type"), /html/);
   assert.equal((await muster(["agents", "--url", new URL(address).origin, "--token", token])).code, 0);
 }
@@ -215,9 +257,15 @@ test("the demo names its console and token", async (t) => {
 
 test("logs are JSON outside a terminal, and a setting wins in both places", async (t) => {
   const env = { MUSTER_ADMIN_TOKEN: "op_test_operator_token" };
-  for (const node of [await shell(t, `exec ${SERVE} 2>&1`, { env }), await shell(t, `${SERVE} --set log.format=json`, { env, terminal: true })]) {
+  for (const node of [
+    await shell(t, `exec ${SERVE} 2>&1`, { env }),
+    await shell(t, `${SERVE} --set log.format=json`, { env, terminal: true }),
+  ]) {
     await node.says(/serving.*\r?\n/);
-    const lines = node.stdout.trimEnd().split("\n").map((line) => JSON.parse(line));
+    const lines = node.stdout
+      .trimEnd()
+      .split("\n")
+      .map((line) => JSON.parse(line));
     assert.ok(lines.length <= 3, node.stdout);
     assert.equal(lines.at(-1).console, `http://${lines.at(-1).address}/console`);
     assert.match(lines.at(-1).sign_in, /MUSTER_ADMIN_TOKEN/);

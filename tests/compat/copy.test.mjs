@@ -19,7 +19,8 @@ const releases = fileURLToPath(new URL("releases", import.meta.url));
 const isUrl = (store) => store.startsWith("postgres");
 const tryCopy = (from, to, options) => muster(["store", "copy", "--from", from, "--to", to], options);
 /** Without the key that each dump draws. */
-const contentOf = async (store) => (isUrl(store) ? (await pgDump(store)).replace(/^\\(un)?restrict.*$/gm, "") : filesIn(store));
+const contentOf = async (store) =>
+  isUrl(store) ? (await pgDump(store)).replace(/^\\(un)?restrict.*$/gm, "") : filesIn(store);
 
 async function copy(from, to) {
   const before = await contentOf(from);
@@ -37,16 +38,23 @@ describe("a copy", { skip: !process.env.TEST_MUSTER_STORE_URL }, () => {
         const release = await unpack(path.join(releases, archive));
         const recorded = path.join(release.root, kind);
         const from = kind === "sqlite" ? path.join(recorded, "data") : await restored(path.join(recorded, "dump.sql"));
-        const target = kind === "sqlite" ? { url: await freshDatabase() } : { dataDir: path.join(release.root, "a copy") };
+        const target =
+          kind === "sqlite" ? { url: await freshDatabase() } : { dataDir: path.join(release.root, "a copy") };
         await copy(from, target.url ?? target.dataDir);
         const opened = await startOn(recorded, target);
         t.after(() => opened.server.end().then(release.remove));
         assert.deepEqual(await compare(opened), []);
 
-        const { server, who: { ada, ben, cleo } } = opened;
+        const {
+          server,
+          who: { ada, ben, cleo },
+        } = opened;
         const running = (await server.ok("GET", "/api/v1/tasks?status=in_progress", { key: ben.key })).at(-1);
         assert.equal((await server.emit(running, ben, "more")).data.seq, 21);
-        const message = await server.ok("POST", "/api/v1/messages", { key: ada.key, body: { to_agent_id: cleo.id, type: "note", payload: {} } });
+        const message = await server.ok("POST", "/api/v1/messages", {
+          key: ada.key,
+          body: { to_agent_id: cleo.id, type: "note", payload: {} },
+        });
         assert.equal((await server.ok("GET", "/api/v1/messages", { key: cleo.key }))[0].id, message.id);
         if (opened.unfinished) await finish(opened, [TYPESCRIPT]);
       });
@@ -57,7 +65,8 @@ describe("a copy", { skip: !process.env.TEST_MUSTER_STORE_URL }, () => {
     const folder = await scratch();
     const servers = [];
     t.after(() => Promise.all(servers.map((server) => server.end())).then(folder.remove));
-    const start = async (dataDir, url) => servers[servers.push(await Server.start({ dataDir, set: [WEBHOOKS_HERE], env: { MUSTER_STORE_URL: url } })) - 1];
+    const start = async (dataDir, url) =>
+      servers[servers.push(await Server.start({ dataDir, set: [WEBHOOKS_HERE], env: { MUSTER_STORE_URL: url } })) - 1];
     const [first, url, second] = [folder.file("first"), await freshDatabase(), folder.file("second")];
     const source = await start(first);
     const { canaries, fleet } = await plantUser(source, []);
@@ -66,11 +75,19 @@ describe("a copy", { skip: !process.env.TEST_MUSTER_STORE_URL }, () => {
     await source.kill();
 
     const mistaken = await start(first, url);
-    await until("the warning", () => /empty PostgreSQL.*muster store copy --from .*first --to store.url/.test(mistaken.logs));
-    assert.match((await tryCopy(first, "store.url", { env: { MUSTER_STORE_URL: url } })).stderr, /target is in use by a node/);
+    await until("the warning", () =>
+      /empty PostgreSQL.*muster store copy --from .*first --to store.url/.test(mistaken.logs),
+    );
+    assert.match(
+      (await tryCopy(first, "store.url", { env: { MUSTER_STORE_URL: url } })).stderr,
+      /target is in use by a node/,
+    );
     await mistaken.stop();
 
-    for (const [from, to] of [[first, url], [url, second]]) {
+    for (const [from, to] of [
+      [first, url],
+      [url, second],
+    ]) {
       const before = await contentOf(from);
       const killed = spawn(binary(), ["store", "copy", "--from", from, "--to", to]);
       killed.stderr.on("data", () => killed.kill("SIGKILL"));
@@ -88,7 +105,11 @@ describe("a copy", { skip: !process.env.TEST_MUSTER_STORE_URL }, () => {
   test("of what is no store is refused, and no password is shown", async (t) => {
     const folder = await scratch();
     t.after(folder.remove);
-    for (const [from, problem] of [[folder.file("none"), /no store in/], [await freshDatabase(), /no store in/], ["mysql://u:hunter2@127.0.0.1/x", /must be a folder/]]) {
+    for (const [from, problem] of [
+      [folder.file("none"), /no store in/],
+      [await freshDatabase(), /no store in/],
+      ["mysql://u:hunter2@127.0.0.1/x", /must be a folder/],
+    ]) {
       const { code, stderr } = await tryCopy(from, folder.file("target"));
       assert.ok(code === 1 && problem.test(stderr) && !stderr.includes("hunter2"), stderr);
     }

@@ -20,11 +20,15 @@ export function typescriptExports() {
     declaration?.getSourceFile().fileName.startsWith(path.dirname(entry)) &&
     !(ts.getCombinedModifierFlags(declaration) & ts.ModifierFlags.Private) &&
     /^[a-z]/i.test(name);
-  const names = checker.getExportsOfModule(checker.getSymbolAtLocation(program.getSourceFile(entry))).flatMap((exported) => {
-    const symbol = exported.flags & ts.SymbolFlags.Alias ? checker.getAliasedSymbol(exported) : exported;
-    const members = [checker.getDeclaredTypeOfSymbol(symbol), checker.getTypeOfSymbol(symbol)].flatMap((type) => type.getProperties());
-    return [exported.name, ...members.filter(isPublic).map(({ name }) => `${exported.name}.${name}`)];
-  });
+  const names = checker
+    .getExportsOfModule(checker.getSymbolAtLocation(program.getSourceFile(entry)))
+    .flatMap((exported) => {
+      const symbol = exported.flags & ts.SymbolFlags.Alias ? checker.getAliasedSymbol(exported) : exported;
+      const members = [checker.getDeclaredTypeOfSymbol(symbol), checker.getTypeOfSymbol(symbol)].flatMap((type) =>
+        type.getProperties(),
+      );
+      return [exported.name, ...members.filter(isPublic).map(({ name }) => `${exported.name}.${name}`)];
+    });
   return lines(names);
 }
 
@@ -43,7 +47,9 @@ export async function rustExports() {
   const sources = await Promise.all(files.map((file) => readFile(path.join(RUST, file), "utf8")));
   const uses = (await readFile(path.join(RUST, "lib.rs"), "utf8")).matchAll(/^pub use (?:\w+::)*\{?([^};]+)/gm);
   const names = [...uses].flatMap(([, list]) => list.match(/\w+/g));
-  const items = sources.join("\n").matchAll(/^(?:pub )?(impl|struct|enum|trait)(?:<.*?>)? (\w+)[^;\n]*\{\n([^]*?)^\}/gm);
+  const items = sources
+    .join("\n")
+    .matchAll(/^(?:pub )?(impl|struct|enum|trait)(?:<.*?>)? (\w+)[^;\n]*\{\n([^]*?)^\}/gm);
   const members = [...items]
     .filter(([, , name]) => names.includes(name))
     .flatMap(([, kind, name, body]) => [...body.matchAll(MEMBERS[kind])].map(([, member]) => `${name}::${member}`));
@@ -52,8 +58,10 @@ export async function rustExports() {
 
 /** Copies the built TypeScript library into an archive's folder. */
 export async function keepLibrary(into) {
-  for (const part of ["package.json", "dist"]) await cp(path.join(TYPESCRIPT, part), path.join(into, part), { recursive: true });
+  for (const part of ["package.json", "dist"])
+    await cp(path.join(TYPESCRIPT, part), path.join(into, part), { recursive: true });
 }
 
 /** Makes a kept library runnable, with today's dependencies. */
-export const installLibrary = (folder) => symlink(path.join(TYPESCRIPT, "node_modules"), path.join(folder, "node_modules"));
+export const installLibrary = (folder) =>
+  symlink(path.join(TYPESCRIPT, "node_modules"), path.join(folder, "node_modules"));

@@ -36,7 +36,14 @@ async function record(kind) {
     await server.kill();
     close();
     if (kind === "sqlite") await cp(server.dataDir, path.join(into, "data"), { recursive: true });
-    else await run("pg_dump", ["--no-owner", "--no-privileges", "--file", path.join(into, "dump.sql"), server.launch.env.MUSTER_STORE_URL]);
+    else
+      await run("pg_dump", [
+        "--no-owner",
+        "--no-privileges",
+        "--file",
+        path.join(into, "dump.sql"),
+        server.launch.env.MUSTER_STORE_URL,
+      ]);
     return { answers, seen };
   } finally {
     await server.end();
@@ -53,7 +60,9 @@ try {
   await keepLibrary(path.join(root, "library"));
   const archive = path.join(releases, `${name}.tar.gz`);
   await run("tar", ["-czf", archive, "-C", folder, name]);
-  console.log(`${path.relative(process.cwd(), archive)}: ${answers.length + postgres.answers.length} answers on two stores, and what it served`);
+  console.log(
+    `${path.relative(process.cwd(), archive)}: ${answers.length + postgres.answers.length} answers on two stores, and what it served`,
+  );
 } finally {
   await rm(folder, { recursive: true, force: true });
 }

@@ -19,7 +19,12 @@ const archives = readdirSync(releases).filter((name) => name.endsWith(".tar.gz")
 assert.ok(archives.length > 0);
 
 /** What a release said wrongly of itself: how it shows, and how it was. */
-const SAID_WRONGLY = new Map([["POST /api/v1/tasks/{id}/chunk needs content now", "a chunk without content was refused; the document had it as optional"]]);
+const SAID_WRONGLY = new Map([
+  [
+    "POST /api/v1/tasks/{id}/chunk needs content now",
+    "a chunk without content was refused; the document had it as optional",
+  ],
+]);
 
 const none = (wrong) => assert.equal(wrong.join("\n"), "");
 
@@ -29,7 +34,11 @@ for (const archive of archives) {
     before(async () => {
       release = await unpack(path.join(releases, archive));
       const files = readdirSync(path.join(release.root, "api"));
-      then = Object.fromEntries(await Promise.all(files.map(async (file) => [file, await readFile(path.join(release.root, "api", file), "utf8")])));
+      then = Object.fromEntries(
+        await Promise.all(
+          files.map(async (file) => [file, await readFile(path.join(release.root, "api", file), "utf8")]),
+        ),
+      );
     });
     after(() => release?.remove());
 

@@ -1,7 +1,11 @@
 // What a JSON schema says of each place in a value, and what a program that was written against an older one misses.
 
 /** The schema behind a reference within its document. */
-const behind = (document, reference) => reference.slice(2).split("/").reduce((part, name) => part?.[name.replaceAll("~1", "/").replaceAll("~0", "~")], document);
+const behind = (document, reference) =>
+  reference
+    .slice(2)
+    .split("/")
+    .reduce((part, name) => part?.[name.replaceAll("~1", "/").replaceAll("~0", "~")], document);
 
 /**
  * Every place of a value that fits a schema, such as `tasks[].id`: { types, values, required }. `values` is what an
@@ -10,7 +14,8 @@ const behind = (document, reference) => reference.slice(2).split("/").reduce((pa
 export function places(document, schema, at = "", above = [], found = new Map()) {
   if (!schema || typeof schema !== "object") return found;
   if (schema.$ref) {
-    if (!above.includes(schema.$ref)) places(document, behind(document, schema.$ref), at, [...above, schema.$ref], found);
+    if (!above.includes(schema.$ref))
+      places(document, behind(document, schema.$ref), at, [...above, schema.$ref], found);
     return found;
   }
   const place = found.get(at) ?? { types: new Set(), values: new Set(), required: false, open: false };
@@ -18,7 +23,8 @@ export function places(document, schema, at = "", above = [], found = new Map())
   for (const type of [schema.type ?? []].flat()) place.types.add(type);
   for (const value of schema.enum ?? ("const" in schema ? [schema.const] : [])) place.values.add(value);
   if (!schema.enum && !("const" in schema) && schema.type && schema.type !== "null") place.open = true;
-  for (const part of [...(schema.allOf ?? []), ...(schema.oneOf ?? []), ...(schema.anyOf ?? [])]) places(document, part, at, above, found);
+  for (const part of [...(schema.allOf ?? []), ...(schema.oneOf ?? []), ...(schema.anyOf ?? [])])
+    places(document, part, at, above, found);
   if (schema.items) places(document, schema.items, `${at}[]`, above, found);
   for (const [name, field] of Object.entries(schema.properties ?? {})) {
     const inner = at ? `${at}.${name}` : name;
@@ -31,7 +37,12 @@ export function places(document, schema, at = "", above = [], found = new Map())
 }
 
 const parent = (at) => (at.endsWith("[]") ? at.slice(0, -2) : at.slice(0, Math.max(0, at.lastIndexOf("."))));
-const apart = (then, now) => then.size > 0 && now.size > 0 && ![...then].some((type) => now.has(type) || (type === "integer" && now.has("number")) || (type === "number" && now.has("integer")));
+const apart = (then, now) =>
+  then.size > 0 &&
+  now.size > 0 &&
+  ![...then].some(
+    (type) => now.has(type) || (type === "integer" && now.has("number")) || (type === "number" && now.has("integer")),
+  );
 
 /** What somebody who sends by the older schema is refused now. */
 export function refusedNow(then, now) {
@@ -40,7 +51,9 @@ export function refusedNow(then, now) {
     const is = now.get(at);
     if (!is) wrong.push(`takes no ${at} any more`);
     else if (apart(was.types, is.types)) wrong.push(`${at} was ${[...was.types]}, and is ${[...is.types]}`);
-    else if (!is.open && !was.open) for (const value of was.values) if (is.values.size > 0 && !is.values.has(value)) wrong.push(`${at} takes no ${JSON.stringify(value)} any more`);
+    else if (!is.open && !was.open)
+      for (const value of was.values)
+        if (is.values.size > 0 && !is.values.has(value)) wrong.push(`${at} takes no ${JSON.stringify(value)} any more`);
   }
   for (const [at, is] of now) {
     if (is.required && !then.get(at)?.required && then.has(parent(at))) wrong.push(`needs ${at} now`);

@@ -15,7 +15,10 @@ export const run = promisify(execFile);
 export async function unpack(archive) {
   const folder = await mkdtemp(path.join(os.tmpdir(), "muster-compat-"));
   await run("tar", ["-xzf", archive, "-C", folder]);
-  return { root: path.join(folder, path.basename(archive, ".tar.gz")), remove: () => rm(folder, { recursive: true, force: true }) };
+  return {
+    root: path.join(folder, path.basename(archive, ".tar.gz")),
+    remove: () => rm(folder, { recursive: true, force: true }),
+  };
 }
 
 const read = async (file) => JSON.parse(await readFile(file, "utf8"));
@@ -30,7 +33,8 @@ async function atTheTimeOf(file) {
 
 /** Starts today's binary on what a release stored, in PostgreSQL where the tests have one. */
 export async function open(root) {
-  if (process.env.TEST_MUSTER_STORE_URL) return startOn(path.join(root, "postgres"), { url: await restored(path.join(root, "postgres/dump.sql")) });
+  if (process.env.TEST_MUSTER_STORE_URL)
+    return startOn(path.join(root, "postgres"), { url: await restored(path.join(root, "postgres/dump.sql")) });
   const dataDir = await mkdtemp(path.join(root, "opened-"));
   await cp(path.join(root, "sqlite/data"), dataDir, { recursive: true });
   return startOn(path.join(root, "sqlite"), { dataDir });
@@ -49,12 +53,22 @@ export async function startOn(kind, { url, dataDir }) {
 
 export async function restored(dump) {
   const url = await freshDatabase();
-  await run("psql", ["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1", "--file", dump, url], { maxBuffer: 1 << 26 });
+  await run("psql", ["--no-psqlrc", "--quiet", "--set", "ON_ERROR_STOP=1", "--file", dump, url], {
+    maxBuffer: 1 << 26,
+  });
   return url;
 }
 
 /** What changes by itself, with time or because nobody is connected any more. */
-const MOVING = new Set(["last_seen_at", "online", "retry_count", "available_for_hire", "delivered_at", "updated_at", "failure_rate"]);
+const MOVING = new Set([
+  "last_seen_at",
+  "online",
+  "retry_count",
+  "available_for_hire",
+  "delivered_at",
+  "updated_at",
+  "failure_rate",
+]);
 /** What was wrong in a release and has been put right: fields by their names, each with its reason. */
 const CORRECTED = new Map([["to", "the end of the period that figures are of, which is now"]]);
 
@@ -67,7 +81,8 @@ export function differences(then, now, at = "") {
     return same ? [] : [`${at}: ${JSON.stringify(then)} is now ${JSON.stringify(now)}`];
   }
   if (Array.isArray(then)) {
-    if (!Array.isArray(now) || now.length !== then.length) return [`${at}: ${then.length} entries are now ${now?.length}`];
+    if (!Array.isArray(now) || now.length !== then.length)
+      return [`${at}: ${then.length} entries are now ${now?.length}`];
     return then.flatMap((item, n) => differences(item, now[n], `${at}.${n}`));
   }
   return Object.entries(then).flatMap(([name, value]) => {

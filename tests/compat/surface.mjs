@@ -81,7 +81,9 @@ function lostOfTopics(then, now) {
       }
       const compare = key.startsWith("receive.") ? refusedNow : missedNow;
       wrong.push(...under(key, compare(places(then, message.payload), places(now, today.payload))));
-      wrong.push(...under(`${key}: the reply`, missedNow(places(then, message["x-reply"]), places(now, today["x-reply"]))));
+      wrong.push(
+        ...under(`${key}: the reply`, missedNow(places(then, message["x-reply"]), places(now, today["x-reply"]))),
+      );
     }
     return under(was.address, wrong);
   });
@@ -111,12 +113,25 @@ export function settings(toml) {
 
 /** Commands: { options, needed, variables } by their words. `needed`: what stands outside of brackets in their usage. */
 function commands(text) {
-  const blocks = text.split(/^== /m).map((block, n) => (n === 0 ? ["", block] : [block.slice(0, block.indexOf("\n")), block]));
+  const blocks = text
+    .split(/^== /m)
+    .map((block, n) => (n === 0 ? ["", block] : [block.slice(0, block.indexOf("\n")), block]));
   return new Map(
     blocks.map(([name, block]) => {
-      const usage = block.match(/^Usage: \S+ ?(.*)$/m)?.[1].slice(name.length).replaceAll(/\[[^\]]*\]/g, "") ?? "";
+      const usage =
+        block
+          .match(/^Usage: \S+ ?(.*)$/m)?.[1]
+          .slice(name.length)
+          .replaceAll(/\[[^\]]*\]/g, "") ?? "";
       const options = [...block.matchAll(/^ +(?:-\w, )?(--[\w-]+)/gm)].map(([, option]) => option);
-      return [name, { options, needed: usage.match(/--[\w-]+|<[^>]+>/g) ?? [], variables: [...block.matchAll(/\[env: (\w+)=/g)].map(([, variable]) => variable) }];
+      return [
+        name,
+        {
+          options,
+          needed: usage.match(/--[\w-]+|<[^>]+>/g) ?? [],
+          variables: [...block.matchAll(/\[env: (\w+)=/g)].map(([, variable]) => variable),
+        },
+      ];
     }),
   );
 }
@@ -126,7 +141,9 @@ function lostOfCommands(then, now) {
   return [...before].flatMap(([name, was]) => {
     const is = today.get(name);
     if (!is) return [`command ${name} is gone`];
-    const gone = ["options", "variables"].flatMap((kind) => was[kind].filter((one) => !is[kind].includes(one)).map((one) => `takes no ${one} any more`));
+    const gone = ["options", "variables"].flatMap((kind) =>
+      was[kind].filter((one) => !is[kind].includes(one)).map((one) => `takes no ${one} any more`),
+    );
     const more = is.needed.filter((one) => !was.needed.includes(one)).map((one) => `needs ${one} now`);
     return under(`command ${name}`, [...gone, ...more]);
   });
@@ -134,7 +151,9 @@ function lostOfCommands(then, now) {
 
 /** Metrics: { type, labels } by name. */
 function metrics(text) {
-  const found = new Map([...text.matchAll(/^# TYPE (\S+) (\S+)$/gm)].map(([, name, type]) => [name, { type, labels: new Set() }]));
+  const found = new Map(
+    [...text.matchAll(/^# TYPE (\S+) (\S+)$/gm)].map(([, name, type]) => [name, { type, labels: new Set() }]),
+  );
   for (const [, sample, labels] of text.matchAll(/^([a-z_]+)\{(.*)\} /gm)) {
     const name = [sample, sample.replace(/_(total|bucket|count|sum|info)$/, "")].find((one) => found.has(one));
     for (const [, label] of labels.matchAll(/(\w+)="/g)) if (name && label !== "le") found.get(name).labels.add(label);
@@ -158,13 +177,21 @@ function lostOfTools(then, now) {
   return then.flatMap((was) => {
     const is = now.find(({ name }) => name === was.name);
     if (!is) return [`tool ${was.name} is gone`];
-    return under(`tool ${was.name}`, refusedNow(places(was.inputSchema, was.inputSchema), places(is.inputSchema, is.inputSchema)));
+    return under(
+      `tool ${was.name}`,
+      refusedNow(places(was.inputSchema, was.inputSchema), places(is.inputSchema, is.inputSchema)),
+    );
   });
 }
 
-const lostOfSettings = (then, now) => [...settings(then).keys()].filter((name) => !settings(now).has(name)).map((name) => `setting ${name} is gone`);
+const lostOfSettings = (then, now) =>
+  [...settings(then).keys()].filter((name) => !settings(now).has(name)).map((name) => `setting ${name} is gone`);
 
-const lostOfLibrary = (library) => (then, now) => then.split("\n").filter((name) => !now.split("\n").includes(name)).map((name) => `${library} has no ${name} any more`);
+const lostOfLibrary = (library) => (then, now) =>
+  then
+    .split("\n")
+    .filter((name) => !now.split("\n").includes(name))
+    .map((name) => `${library} has no ${name} any more`);
 
 const json = (compare) => (then, now) => compare(JSON.parse(then), JSON.parse(now));
 const KINDS = {

@@ -13,18 +13,45 @@ const document = {
       post: {
         parameters: [{ name: "X-Agent-ID" }],
         requestBody: answer({ $ref: "#/components/schemas/Request" }),
-        responses: { 201: answer({ type: "object", properties: { id: text, parts: { type: "array", items: { type: "object", properties: { n: { type: "integer" } } } } } }), 404: answer({}) },
+        responses: {
+          201: answer({
+            type: "object",
+            properties: {
+              id: text,
+              parts: { type: "array", items: { type: "object", properties: { n: { type: "integer" } } } },
+            },
+          }),
+          404: answer({}),
+        },
       },
     },
   },
-  components: { schemas: { Request: { type: "object", required: ["capability"], properties: { capability: text, kind: { type: "string", enum: ["a", "b"] }, parent: { $ref: "#/components/schemas/Request" } } } } },
+  components: {
+    schemas: {
+      Request: {
+        type: "object",
+        required: ["capability"],
+        properties: {
+          capability: text,
+          kind: { type: "string", enum: ["a", "b"] },
+          parent: { $ref: "#/components/schemas/Request" },
+        },
+      },
+    },
+  },
 };
 const topics = {
   channels: {
     task: {
       address: "task:{id}",
       "x-join": { type: "object", properties: { after: { type: "integer" } } },
-      messages: { "receive.say": { payload: { type: "object", properties: { content: text } }, "x-reply": { type: "object", properties: { seq: { type: "integer" } } } }, "send.said": { payload: { type: "object", properties: { content: text } } } },
+      messages: {
+        "receive.say": {
+          payload: { type: "object", properties: { content: text } },
+          "x-reply": { type: "object", properties: { seq: { type: "integer" } } },
+        },
+        "send.said": { payload: { type: "object", properties: { content: text } } },
+      },
     },
   },
 };
@@ -33,14 +60,20 @@ const then = () => ({
   "asyncapi.json": structuredClone(topics),
   "errors.json": [{ reason: "not_found", rest_code: "NOT_FOUND", http_status: 404, retryable: false }],
   "config.toml": '[http]\nlisten = "127.0.0.1:4000"\n',
-  "cli.txt": "Usage: muster <COMMAND>\n== serve\nUsage: muster serve [OPTIONS]\n\nOptions:\n      --config <CONFIG>  A file [env: MUSTER_CONFIG=]\n  -h, --help  Print help\n",
+  "cli.txt":
+    "Usage: muster <COMMAND>\n== serve\nUsage: muster serve [OPTIONS]\n\nOptions:\n      --config <CONFIG>  A file [env: MUSTER_CONFIG=]\n  -h, --help  Print help\n",
   "metrics.txt": '# HELP muster_x X.\n# TYPE muster_x counter\nmuster_x_total{kind="a"} 1\n',
-  "tools.json": [{ name: "get_task", inputSchema: { type: "object", required: ["task_id"], properties: { task_id: text } } }],
+  "tools.json": [
+    { name: "get_task", inputSchema: { type: "object", required: ["task_id"], properties: { task_id: text } } },
+  ],
   "typescript.txt": "Agent\nAgent.setState\n",
   "rust.txt": "Host\nHost::run\n",
 });
 
-const written = (surface) => Object.fromEntries(Object.entries(surface).map(([name, value]) => [name, typeof value === "string" ? value : JSON.stringify(value)]));
+const written = (surface) =>
+  Object.fromEntries(
+    Object.entries(surface).map(([name, value]) => [name, typeof value === "string" ? value : JSON.stringify(value)]),
+  );
 /** What is found missing after a change. */
 function after(change) {
   const now = then();
@@ -59,12 +92,14 @@ const CHANGES = {
   "POST /tasks needs kind now": (now) => fields(now).required.push("kind"),
   'POST /tasks kind takes no "b" any more': (now) => fields(now).properties.kind.enum.pop(),
   "POST /tasks capability was string, and is object": (now) => (fields(now).properties.capability = { type: "object" }),
-  "POST /tasks has no parts[].n any more": (now) => delete post(now).responses[201].content["application/json"].schema.properties.parts.items.properties.n,
+  "POST /tasks has no parts[].n any more": (now) =>
+    delete post(now).responses[201].content["application/json"].schema.properties.parts.items.properties.n,
   "POST /tasks answers 201 no more": (now) => delete post(now).responses[201],
   "topic task:{id} is gone": (now) => delete now["asyncapi.json"].channels.task,
   "task:{id} takes no after any more": (now) => delete now["asyncapi.json"].channels.task["x-join"].properties.after,
   "task:{id} send.said is gone": (now) => delete now["asyncapi.json"].channels.task.messages["send.said"],
-  "task:{id} receive.say: the reply has no seq any more": (now) => delete now["asyncapi.json"].channels.task.messages["receive.say"]["x-reply"].properties.seq,
+  "task:{id} receive.say: the reply has no seq any more": (now) =>
+    delete now["asyncapi.json"].channels.task.messages["receive.say"]["x-reply"].properties.seq,
   "error not_found: http_status was 404, and is 410": (now) => (now["errors.json"][0].http_status = 410),
   "error not_found is gone": (now) => now["errors.json"].pop(),
   "setting http.listen is gone": replace("config.toml", "listen", "address"),
@@ -78,10 +113,12 @@ const CHANGES = {
   "the TypeScript library has no Agent.setState any more": replace("typescript.txt", "setState", "store"),
   "the Rust library has no Host::run any more": replace("rust.txt", "run", "running"),
   "tool get_task is gone": (now) => now["tools.json"].pop(),
-  "tool get_task needs why now": (now) => now["tools.json"][0].inputSchema.required.push("why") && (now["tools.json"][0].inputSchema.properties.why = text),
+  "tool get_task needs why now": (now) =>
+    now["tools.json"][0].inputSchema.required.push("why") && (now["tools.json"][0].inputSchema.properties.why = text),
 };
 
-for (const [finding, change] of Object.entries(CHANGES)) test(`found: ${finding}`, () => assert.deepEqual(after(change), [finding]));
+for (const [finding, change] of Object.entries(CHANGES))
+  test(`found: ${finding}`, () => assert.deepEqual(after(change), [finding]));
 
 test("what is new breaks nothing", () => {
   const more = (now) => {
@@ -99,6 +136,9 @@ test("what is new breaks nothing", () => {
 test("answers are compared field by field", () => {
   const was = { id: 1, gone: null, list: [{ a: 1 }], online: true };
   assert.deepEqual(differences(was, { id: 1, list: [{ a: 1, b: 2 }], online: false, more: 1 }, "/x"), []);
-  assert.deepEqual(differences(was, { id: 2, list: [], online: true }, "/x"), ["/x.id: 1 is now 2", "/x.list: 1 entries are now 0"]);
+  assert.deepEqual(differences(was, { id: 2, list: [], online: true }, "/x"), [
+    "/x.id: 1 is now 2",
+    "/x.list: 1 entries are now 0",
+  ]);
   assert.deepEqual(differences(was, { list: [{ a: 1 }] }, "/x"), ["/x.id is gone", "/x.online is gone"]);
 });

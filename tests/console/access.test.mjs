@@ -13,11 +13,17 @@ onNode("access to the console", [...HASTY, "drills.enabled=true"], (world) => {
   let server;
   let fleet;
   const cookies = {};
-  const newToken = (body) => server.ok("POST", `/api/v1/admin/users/${fleet.user.id}/tokens`, { ...world.operator, body });
+  const newToken = (body) =>
+    server.ok("POST", `/api/v1/admin/users/${fleet.user.id}/tokens`, { ...world.operator, body });
   before(async () => {
     server = await until("the node is there", () => world.server);
     fleet = await populate(world, "translate");
-    const holders = { operator: world.operator, owner: fleet.user, stranger: await server.user(), reader: await newToken({ scopes: ["read"] }) };
+    const holders = {
+      operator: world.operator,
+      owner: fleet.user,
+      stranger: await server.user(),
+      reader: await newToken({ scopes: ["read"] }),
+    };
     for (const [name, { token }] of Object.entries(holders)) cookies[name] = await cookieOf(server, token);
   });
   const get = (path, cookie = "") => server.request("GET", `/console/${path}`, { headers: { cookie } });
@@ -33,21 +39,49 @@ onNode("access to the console", [...HASTY, "drills.enabled=true"], (world) => {
     });
 
   test("only the operator's and users' tokens sign in, and the cookie is no token", async () => {
-    for (const [token, status] of [["", 401], ["ap_wrong", 401], [fleet.client.key, 403], [(await newToken({ scopes: ["write"] })).token, 403]]) {
+    for (const [token, status] of [
+      ["", 401],
+      ["ap_wrong", 401],
+      [fleet.client.key, 403],
+      [(await newToken({ scopes: ["write"] })).token, 403],
+    ]) {
       const answer = await submit(server, "sign-in", { token });
       assert.deepEqual([answer.status, answer.headers.getSetCookie()], [status, []]);
     }
-    const answer = await submit(server, "sign-in", { token: ` ${fleet.user.token}\r\n` }, { origin: server.url.replace("http", "https") });
+    const answer = await submit(
+      server,
+      "sign-in",
+      { token: ` ${fleet.user.token}\r\n` },
+      { origin: server.url.replace("http", "https") },
+    );
     assert.match(answer.headers.getSetCookie()[0], /Path=\/console;.* HttpOnly; SameSite=Lax; Secure$/);
     assert.ok(!Buffer.from(cookies.owner.split("=")[1], "base64url").includes(fleet.user.token));
-    assert.equal((await server.request("GET", "/api/v1/admin/agents", { headers: { cookie: cookies.operator } })).status, 401);
-    for (const back of ["//elsewhere.invalid", "/console/../agents/page/x", "/console/%2e%2e/x", "/console/a?\r\nx: y"]) {
-      assert.equal((await submit(server, "sign-in", { token: fleet.user.token, back })).headers.get("location"), "/console");
+    assert.equal(
+      (await server.request("GET", "/api/v1/admin/agents", { headers: { cookie: cookies.operator } })).status,
+      401,
+    );
+    for (const back of [
+      "//elsewhere.invalid",
+      "/console/../agents/page/x",
+      "/console/%2e%2e/x",
+      "/console/a?\r\nx: y",
+    ]) {
+      assert.equal(
+        (await submit(server, "sign-in", { token: fleet.user.token, back })).headers.get("location"),
+        "/console",
+      );
     }
   });
 
   test("no page shows anything without a valid cookie", async () => {
-    const pages = [...LISTS, ...Object.values(fleet.details), `${fleet.details.task}/stream`, "nodes", "try", "search?q=Coder"];
+    const pages = [
+      ...LISTS,
+      ...Object.values(fleet.details),
+      `${fleet.details.task}/stream`,
+      "nodes",
+      "try",
+      "search?q=Coder",
+    ];
     for (const cookie of ["", `muster_console=${server.adminToken}`, cookies.operator.slice(0, -4)]) {
       for (const page of pages) assert.equal((await get(page, cookie)).status, 401, page);
       assert.match((await get("", cookie)).text, /<h1>Sign in/);
@@ -56,22 +90,32 @@ onNode("access to the console", [...HASTY, "drills.enabled=true"], (world) => {
   });
 
   test("a user sees nothing of another's, on a page or over its socket", async () => {
-    for (const [page, mark] of [...Object.entries(fleet.marks), ["", fleet.stuck.id], ["search?q=Coder", fleet.provider.id]]) {
+    for (const [page, mark] of [
+      ...Object.entries(fleet.marks),
+      ["", fleet.stuck.id],
+      ["search?q=Coder", fleet.provider.id],
+    ]) {
       for (const [who, cookie] of Object.entries(cookies)) {
         const { socket, html } = await live(page, { cookie, origin: server.url });
         socket.close();
-        for (const text of [html, (await get(page, cookie)).text]) assert.equal(text.includes(mark), who !== "stranger", `${page} for the ${who}`);
+        for (const text of [html, (await get(page, cookie)).text])
+          assert.equal(text.includes(mark), who !== "stranger", `${page} for the ${who}`);
       }
     }
     for (const page of [...Object.values(fleet.details), `${fleet.details.task}/stream`]) {
-      assert.deepEqual([(await get(page, cookies.owner)).status, (await get(page, cookies.stranger)).status], [200, 404], page);
+      assert.deepEqual(
+        [(await get(page, cookies.owner)).status, (await get(page, cookies.stranger)).status],
+        [200, 404],
+        page,
+      );
       assert.equal((await live(page, { cookie: cookies.stranger, origin: server.url })).refused, "NOT_FOUND");
     }
     assert.equal((await get("nodes", cookies.owner)).status, 403);
   });
 
   test("a token that only reads watches a stream, and a user does not see the operator watching", async () => {
-    const watch = (cookie) => fetch(`${server.url}/console/${fleet.details.task}/stream`, { headers: { cookie, accept: "text/event-stream" } });
+    const watch = (cookie) =>
+      fetch(`${server.url}/console/${fleet.details.task}/stream`, { headers: { cookie, accept: "text/event-stream" } });
     const streams = [await watch(cookies.operator), await watch(cookies.reader)];
     const seenBy = async (who) => (await list(server, who, "connections", { q: "events" })).length;
     assert.deepEqual([await seenBy(world.operator), await seenBy(fleet.user)], [2, 1]);
@@ -82,17 +126,32 @@ onNode("access to the console", [...HASTY, "drills.enabled=true"], (world) => {
     const [connection] = await list(server, fleet.user, "connections", { q: "browser-1" });
     const task = `tasks/${(await server.task(fleet.client, fleet.absent)).id}`;
     const { app, message } = fleet.details;
-    const changes = [`${task}/reassign`, `${task}/cancel`, `${task}/retry`, `${message}/redeliver`, `connections/${connection.id}/disconnect`, `${app}/keys`, `${app}/keys/${fleet.app.key.id}/revoke`];
+    const changes = [
+      `${task}/reassign`,
+      `${task}/cancel`,
+      `${task}/retry`,
+      `${message}/redeliver`,
+      `connections/${connection.id}/disconnect`,
+      `${app}/keys`,
+      `${app}/keys/${fleet.app.key.id}/revoke`,
+    ];
     const fields = { provider: fleet.provider.did, type: "secret", name: "App", token: fleet.user.token };
     const status = async (path, headers) => (await submit(server, path, fields, headers)).status;
-    for (const from of [{}, { origin: "null" }, { origin: "http://127.0.0.1:1" }, { origin: `${server.url}.elsewhere.invalid` }]) {
+    for (const from of [
+      {},
+      { origin: "null" },
+      { origin: "http://127.0.0.1:1" },
+      { origin: `${server.url}.elsewhere.invalid` },
+    ]) {
       const headers = { ...from, cookie: cookies.owner };
-      for (const path of [...changes, "apps", "sign-in", "sign-out"]) assert.equal(await status(path, headers), 403, path);
+      for (const path of [...changes, "apps", "sign-in", "sign-out"])
+        assert.equal(await status(path, headers), 403, path);
       assert.match((await live("agents", headers)).refused, /403/);
     }
     for (const path of changes) {
       const statuses = [];
-      for (const cookie of ["", cookies.stranger, cookies.reader, cookies.owner]) statuses.push(await status(path, { origin: server.url, cookie }));
+      for (const cookie of ["", cookies.stranger, cookies.reader, cookies.owner])
+        statuses.push(await status(path, { origin: server.url, cookie }));
       assert.deepEqual(statuses, [401, 404, 403, path.endsWith("/keys") ? 201 : 303], path);
     }
   });
@@ -100,7 +159,9 @@ onNode("access to the console", [...HASTY, "drills.enabled=true"], (world) => {
   test("a token has a bounded number of open pages, which end when it is revoked", async () => {
     const { token, credential } = await newToken({});
     const headers = { origin: server.url, cookie: await cookieOf(server, token) };
-    const open = (await Promise.all(Array.from({ length: 40 }, () => live("apps", headers)))).filter(({ socket }) => socket);
+    const open = (await Promise.all(Array.from({ length: 40 }, () => live("apps", headers)))).filter(
+      ({ socket }) => socket,
+    );
     assert.equal(open.length, 32);
     const closed = open.map(({ socket }) => once(socket, "close"));
     await server.ok("DELETE", `/api/v1/admin/users/${fleet.user.id}/tokens/${credential.id}`, world.operator);

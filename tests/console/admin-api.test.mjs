@@ -20,22 +20,34 @@ onNode("the admin endpoints", HASTY, (world) => {
     [mine, theirs] = await Promise.all([populate(world, "translate"), populate(world, "summarise")]);
   });
   const own = (name, query) => list(world.server, mine.user, name, query);
-  const act = (who, method, path, body) => world.server.request(method, `/api/v1/admin${path}`, { token: who.token, body });
+  const act = (who, method, path, body) =>
+    world.server.request(method, `/api/v1/admin${path}`, { token: who.token, body });
 
   for (const name of LISTS) {
     test(`${name}: a user sees their own, and the operator all, page by page and without secrets`, async () => {
       const has = (rows) => [mine, theirs].map(({ marks }) => JSON.stringify(rows).includes(marks[name]));
       const all = await new Contract(world.server).ok(`GET /api/v1${endpointOf(name)}`, world.operator);
-      assert.deepEqual([has(all), has(await own(name))], [[true, true], [true, false]]);
+      assert.deepEqual(
+        [has(all), has(await own(name))],
+        [
+          [true, true],
+          [true, false],
+        ],
+      );
       assert.deepEqual(await own(name, { q: theirs.marks[name] }), []);
       assert.deepEqual(await own(name, { q: "%' OR 1=1 -- ?1 FOR UPDATE" }), []);
       // Owners change places as their bytes are counted.
       const identity = (row) => row.id ?? (name === "storage" ? null : JSON.stringify(row));
       assert.deepEqual((await allPages(world.server, world.operator, name, 1)).map(identity), all.map(identity));
-      assert.deepEqual((await allPages(world.server, mine.user, name, 1)).map(identity), (await own(name)).map(identity));
-      for (const secret of [mine.client.key, mine.user.token, mine.app.key.secret, mine.webhook.secret]) assert.ok(!JSON.stringify(all).includes(secret));
+      assert.deepEqual(
+        (await allPages(world.server, mine.user, name, 1)).map(identity),
+        (await own(name)).map(identity),
+      );
+      for (const secret of [mine.client.key, mine.user.token, mine.app.key.secret, mine.webhook.secret])
+        assert.ok(!JSON.stringify(all).includes(secret));
       if (["apps", "app-keys", "channels", "instances", "storage"].includes(name)) return;
-      for (const agent of [theirs.client, theirs.provider]) assert.deepEqual(await own(name, { agent_id: agent.id }), []);
+      for (const agent of [theirs.client, theirs.provider])
+        assert.deepEqual(await own(name, { agent_id: agent.id }), []);
     });
   }
 
@@ -62,7 +74,8 @@ onNode("the admin endpoints", HASTY, (world) => {
       ["webhooks", { status: "failing" }, [webhook]],
       ["negotiations", { status: "accepted" }, []],
       ["payment-channels", { status: "closed" }, []],
-    ]) assert.deepEqual(ids(await own(name, query)), ids(expected), `${name} ${JSON.stringify(query)}`);
+    ])
+      assert.deepEqual(ids(await own(name, query)), ids(expected), `${name} ${JSON.stringify(query)}`);
     const { error } = await act(mine.user, "GET", "/tasks?status=hanging");
     assert.equal(error.field, "status");
     assert.match(error.message, /open, waiting, parked, stuck/);
@@ -71,22 +84,59 @@ onNode("the admin endpoints", HASTY, (world) => {
   test("rows and figures say what there is", async () => {
     const [agent] = await own("agents", { status: "online" });
     assert.deepEqual([agent.open_tasks, agent.tasks_completed, Date.parse(agent.online_since) > 0], [1, 1, true]);
-    const connections = (await own("connections")).map(({ protocol, name, address, topics }) => [protocol, name, address, topics]);
-    assert.deepEqual(connections, [["v1", "browser-1", "127.0.0.1", ["rooms/translate"]], ["phoenix", "Coder", "127.0.0.1", [`agent:${agent.id}`]]]);
+    const connections = (await own("connections")).map(({ protocol, name, address, topics }) => [
+      protocol,
+      name,
+      address,
+      topics,
+    ]);
+    assert.deepEqual(connections, [
+      ["v1", "browser-1", "127.0.0.1", ["rooms/translate"]],
+      ["phoenix", "Coder", "127.0.0.1", [`agent:${agent.id}`]],
+    ]);
     assert.equal((await own("webhooks"))[0].attempts[0].status, 503);
     assert.equal(Number((await own("balances", { agent_id: mine.client.id }))[0].held), 25);
     const { queue_age_ms, webhooks_due: _, ...counts } = await own("overview");
     assert.ok(queue_age_ms >= 1_500);
-    assert.deepEqual(counts, { agents: 3, agents_online: 1, connections: 2, tasks_pending: 1, tasks_parked: 0, tasks_in_progress: 2, tasks_waiting: 1, tasks_stuck: 2, messages_waiting: 1, dead_letters: 1 });
-    for (const [name, value] of Object.entries({ 'tasks_open{status="in_progress"}': 4, tasks_open: 6, tasks_waiting: 2, tasks_stuck: 4, messages_waiting: 2 })) {
+    assert.deepEqual(counts, {
+      agents: 3,
+      agents_online: 1,
+      connections: 2,
+      tasks_pending: 1,
+      tasks_parked: 0,
+      tasks_in_progress: 2,
+      tasks_waiting: 1,
+      tasks_stuck: 2,
+      messages_waiting: 1,
+      dead_letters: 1,
+    });
+    for (const [name, value] of Object.entries({
+      'tasks_open{status="in_progress"}': 4,
+      tasks_open: 6,
+      tasks_waiting: 2,
+      tasks_stuck: 4,
+      messages_waiting: 2,
+    })) {
       await until(`${name} is ${value}`, async () => (await metric(world.server, `muster_${name}`)) === value);
     }
     assert.ok((await metric(world.server, "muster_queue_age_seconds")) >= 1.5);
   });
 
   test("any id is found, by those whose it is", async () => {
-    for (const name of ["agents", "tasks", "messages", "negotiations", "payment-channels", "webhooks", "apps", "app-keys"]) {
-      assert.ok((await own("search", { q: ` ${mine.marks[name]} ` })).some((found) => found.list === name), name);
+    for (const name of [
+      "agents",
+      "tasks",
+      "messages",
+      "negotiations",
+      "payment-channels",
+      "webhooks",
+      "apps",
+      "app-keys",
+    ]) {
+      assert.ok(
+        (await own("search", { q: ` ${mine.marks[name]} ` })).some((found) => found.list === name),
+        name,
+      );
       assert.deepEqual(await own("search", { q: theirs.marks[name] }), []);
     }
     const agent = await world.server.agent({ name: "Übersetzer", owner: mine.user });
@@ -96,7 +146,12 @@ onNode("the admin endpoints", HASTY, (world) => {
   test("a provider's owner neither learns a hidden client's name nor steers its task", async () => {
     const hidden = await world.server.agent({ name: "Hidden", owner: theirs.user, more: { visible_to: "owner" } });
     const task = await world.server.task(hidden, mine.provider);
-    assert.deepEqual((await own("tasks", { q: task.id }))[0].client, { id: hidden.id, name: null, online: null, own: false });
+    assert.deepEqual((await own("tasks", { q: task.id }))[0].client, {
+      id: hidden.id,
+      name: null,
+      online: null,
+      own: false,
+    });
     assert.equal((await act(mine.user, "POST", `/tasks/${task.id}/cancel`)).status, 403);
   });
 
@@ -118,7 +173,10 @@ onNode("webhooks that are due", [...HASTY, "webhooks.poll_ms=60000"], (world) =>
   test("are counted until they are tried", async () => {
     const { server } = world;
     const [client, provider] = [await server.agent(), await server.agent()];
-    await server.ok("POST", "/api/v1/webhooks", { key: provider.key, body: { url: `${server.url}/live`, events: ["task.created"] } });
+    await server.ok("POST", "/api/v1/webhooks", {
+      key: provider.key,
+      body: { url: `${server.url}/live`, events: ["task.created"] },
+    });
     await server.task(client, provider);
     await until("one is due", async () => (await metric(server, "muster_webhooks_due")) === 1);
   });
@@ -137,13 +195,20 @@ describe("the admin endpoints on a cluster", () => {
       peers.push(peer);
     }
     const rows = await allPages(world.one, app.owner, "connections", 4);
-    assert.deepEqual(rows.map(({ name, node }) => [name, node]), [5, 4, 3, 2, 1, 0].map((n) => [`peer-${n}`, world.nodes[n % 3].name]));
+    assert.deepEqual(
+      rows.map(({ name, node }) => [name, node]),
+      [5, 4, 3, 2, 1, 0].map((n) => [`peer-${n}`, world.nodes[n % 3].name]),
+    );
     assert.deepEqual(await list(world.two, app.owner, "channels"), [{ app_id: app.id, name: "room", subscribers: 6 }]);
     assert.deepEqual(await list(world.one, stranger, "connections"), []);
-    const close = async ({ token }) => (await world.one.request("DELETE", `/api/v1/admin/connections/${rows[0].id}`, { token })).status;
+    const close = async ({ token }) =>
+      (await world.one.request("DELETE", `/api/v1/admin/connections/${rows[0].id}`, { token })).status;
     assert.deepEqual([await close(stranger), await close(app.owner), (await peers[5].closed).code], [404, 200, 1001]);
 
     await world.appear(world.three, await world.one.agent({ owner: app.owner }));
-    await until("an agent on another node has its time", async () => (await list(world.one, app.owner, "agents", { status: "online" }))[0]?.online_since);
+    await until(
+      "an agent on another node has its time",
+      async () => (await list(world.one, app.owner, "agents", { status: "online" }))[0]?.online_since,
+    );
   });
 });

@@ -38,9 +38,12 @@ function tools(world) {
     };
     return { ...joined, ask, ok };
   };
-  world.complete = (task, provider, server = world.server) => server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: 1 } });
-  world.fail = (task, provider) => world.server.ok("PUT", `/api/v1/tasks/${task.id}/fail`, { key: provider.key, body: { error_reason: "no" } });
-  world.cancel = (task, client) => world.server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} });
+  world.complete = (task, provider, server = world.server) =>
+    server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: 1 } });
+  world.fail = (task, provider) =>
+    world.server.ok("PUT", `/api/v1/tasks/${task.id}/fail`, { key: provider.key, body: { error_reason: "no" } });
+  world.cancel = (task, client) =>
+    world.server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} });
   world.advance = (ms, server = world.server) => server.advanceClock(ms);
 }
 
@@ -59,18 +62,37 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
       return joined.status;
     };
     const mine = `analytics:agent:${agent.id}`;
-    for (const [who, expected] of [[agent, "ok"], [owner, "ok"], [sibling, "error"], [stranger, "error"], [other, "error"]]) {
+    for (const [who, expected] of [
+      [agent, "ok"],
+      [owner, "ok"],
+      [sibling, "error"],
+      [stranger, "error"],
+      [other, "error"],
+    ]) {
       assert.equal(await status(who, mine), expected, `${who.name} of ${mine}`);
     }
-    const socket = await world.connections.socket(server, "/socket", undefined, { params: { session_token: session.token } });
+    const socket = await world.connections.socket(server, "/socket", undefined, {
+      params: { session_token: session.token },
+    });
     assert.equal((await join(socket.channel(mine, {}))).status, "ok", "by a session");
     const ours = `analytics:user:${owner.id}`;
-    for (const [who, expected] of [[owner, "ok"], [agent, "ok"], [sibling, "ok"], [stranger, "error"], [other, "error"]]) {
+    for (const [who, expected] of [
+      [owner, "ok"],
+      [agent, "ok"],
+      [sibling, "ok"],
+      [stranger, "error"],
+      [other, "error"],
+    ]) {
       assert.equal(await status(who, ours), expected, `${who.name} of ${ours}`);
     }
     for (const who of [agent, stranger, owner]) assert.equal(await status(who, "analytics:global"), "ok");
     // What there is not answers like what is another's.
-    for (const topic of [`analytics:agent:${UNKNOWN_ID}`, "analytics:agent:x", `analytics:user:${UNKNOWN_ID}`, `analytics:user:${agent.id}`]) {
+    for (const topic of [
+      `analytics:agent:${UNKNOWN_ID}`,
+      "analytics:agent:x",
+      `analytics:user:${UNKNOWN_ID}`,
+      `analytics:user:${agent.id}`,
+    ]) {
       assert.equal(await status(owner, topic), "error", topic);
       assert.equal(await status(stranger, topic), "error", topic);
     }
@@ -97,7 +119,10 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     const before = await everybody.ok("request_metrics");
     const mine = await world.figures(one, `analytics:agent:${one.id}`);
     const empty = await mine.ok("request_metrics");
-    assert.deepEqual([empty.tasks_total, empty.success_rate, empty.avg_duration_ms, empty.revenue, empty.chunks], [0, null, null, "0", 0]);
+    assert.deepEqual(
+      [empty.tasks_total, empty.success_rate, empty.avg_duration_ms, empty.revenue, empty.chunks],
+      [0, null, null, "0", 0],
+    );
     const tasks = [];
     for (let n = 0; n < 5; n++) tasks.push(await server.task(client, one));
     for (const n of [1, 2, 3]) assert.equal((await server.emit(tasks[0], one, `chunk ${n}`)).status < 300, true);
@@ -110,7 +135,15 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     await world.complete(await server.task(client, two), two);
     const got = await mine.ok("request_metrics", { period: "1h" });
     assert.deepEqual(
-      [got.period, got.tasks_total, got.tasks_completed, got.tasks_failed, got.tasks_cancelled, got.success_rate, got.chunks],
+      [
+        got.period,
+        got.tasks_total,
+        got.tasks_completed,
+        got.tasks_failed,
+        got.tasks_cancelled,
+        got.success_rate,
+        got.chunks,
+      ],
       ["1h", 5, 3, 1, 1, 0.75, 3],
     );
     assert.deepEqual([got.messages_sent, got.messages_received], [0, 1]);
@@ -118,7 +151,11 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     assert.ok(Date.parse(got.to) - Date.parse(got.from) >= HOUR_MS);
     assert.ok(Number.isInteger(got.avg_duration_ms) && got.avg_duration_ms >= 0 && got.avg_duration_ms < 60_000);
     const sent = await (await world.figures(client, `analytics:agent:${client.id}`)).ok("request_metrics");
-    assert.deepEqual([sent.tasks_total, sent.messages_sent, sent.messages_received], [0, 1, 0], "tasks count for their provider");
+    assert.deepEqual(
+      [sent.tasks_total, sent.messages_sent, sent.messages_received],
+      [0, 1, 0],
+      "tasks count for their provider",
+    );
     const ours = await (await world.figures(owner, `analytics:user:${owner.id}`)).ok("request_metrics");
     assert.deepEqual([ours.tasks_total, ours.tasks_completed, ours.chunks], [6, 4, 3]);
     const all = await everybody.ok("request_metrics");
@@ -132,10 +169,16 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     const [client, agent] = [await server.agent(), await server.agent()];
     await world.complete(await server.task(client, agent), agent);
     const mine = await world.figures(agent, `analytics:agent:${agent.id}`);
-    const minutes = await mine.ok("request_time_series", { metric: "tasks_completed", opts: { period: "1h", interval: "minute" } });
+    const minutes = await mine.ok("request_time_series", {
+      metric: "tasks_completed",
+      opts: { period: "1h", interval: "minute" },
+    });
     assert.deepEqual([minutes.metric, minutes.interval], ["tasks_completed", "minute"]);
     assert.ok(minutes.points.length === 61, `${minutes.points.length}`);
-    assert.equal(minutes.points.reduce((sum, { v }) => sum + v, 0), 1);
+    assert.equal(
+      minutes.points.reduce((sum, { v }) => sum + v, 0),
+      1,
+    );
     for (const [n, { t }] of minutes.points.entries()) {
       assert.match(t, ISO);
       if (n > 0) assert.equal(Date.parse(t) - Date.parse(minutes.points[n - 1].t), 60_000);
@@ -143,8 +186,15 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     for (const period of PERIODS) {
       for (const interval of ["minute", "hour", "day"]) {
         const series = await mine.ok("request_time_series", { metric: "tasks_total", opts: { period, interval } });
-        assert.ok(series.points.length >= 1 && series.points.length <= 1000, `${period} ${interval}: ${series.points.length}`);
-        assert.equal(series.points.reduce((sum, { v }) => sum + v, 0), 1, `${period} by ${interval}`);
+        assert.ok(
+          series.points.length >= 1 && series.points.length <= 1000,
+          `${period} ${interval}: ${series.points.length}`,
+        );
+        assert.equal(
+          series.points.reduce((sum, { v }) => sum + v, 0),
+          1,
+          `${period} by ${interval}`,
+        );
       }
     }
     assert.equal((await mine.ok("request_time_series", { metric: "success_rate" })).points.at(-1).v, 1);
@@ -152,11 +202,27 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     assert.equal(refused.response.reason, "unknown_metric");
     assert.ok(refused.response.metrics.includes("tasks_completed") && refused.response.metrics.includes("revenue"));
     for (const name of refused.response.metrics) await mine.ok("request_time_series", { metric: name });
-    for (const payload of [{}, { metric: 7 }, { metric: "chunks", opts: { interval: "second" } }, { metric: "chunks", opts: 7 }]) {
-      assert.equal((await mine.ask("request_time_series", payload)).response.reason, "invalid_payload", JSON.stringify(payload));
+    for (const payload of [
+      {},
+      { metric: 7 },
+      { metric: "chunks", opts: { interval: "second" } },
+      { metric: "chunks", opts: 7 },
+    ]) {
+      assert.equal(
+        (await mine.ask("request_time_series", payload)).response.reason,
+        "invalid_payload",
+        JSON.stringify(payload),
+      );
     }
-    const rest = await server.ok("GET", `/api/v1/analytics/agents/${agent.id}/time-series?metric=tasks_completed&period=1h`, { key: agent.key });
-    assert.equal(rest.points.reduce((sum, { v }) => sum + v, 0), 1);
+    const rest = await server.ok(
+      "GET",
+      `/api/v1/analytics/agents/${agent.id}/time-series?metric=tasks_completed&period=1h`,
+      { key: agent.key },
+    );
+    assert.equal(
+      rest.points.reduce((sum, { v }) => sum + v, 0),
+      1,
+    );
   });
 
   test("revenue has a total, a currency, days and capabilities, and names no agent", async () => {
@@ -180,8 +246,19 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     await credit(server, client, "100");
     const global = await world.figures(client, "analytics:global");
     const before = await global.ok("request_revenue", { period: "30d" });
-    const hire = async (agent) => (await server.ok("POST", `/api/v1/agents/${agent.id}/hire`, { key: client.key, body: { input: {}, queue: true } })).task;
-    const [done, again, failed, withdrawn] = [await hire(provider), await hire(provider), await hire(provider), await hire(provider)];
+    const hire = async (agent) =>
+      (
+        await server.ok("POST", `/api/v1/agents/${agent.id}/hire`, {
+          key: client.key,
+          body: { input: {}, queue: true },
+        })
+      ).task;
+    const [done, again, failed, withdrawn] = [
+      await hire(provider),
+      await hire(provider),
+      await hire(provider),
+      await hire(provider),
+    ];
     assert.equal(done.escrow, "held");
     await world.complete(done, provider);
     await world.complete(again, provider);
@@ -193,10 +270,19 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     const mine = await world.figures(provider, `analytics:agent:${provider.id}`);
     const revenue = await mine.ok("request_revenue", { period: "24h" });
     assert.deepEqual([revenue.total, revenue.by_capability], ["7.6", [{ capability: done.capability, amount: "7.6" }]]);
-    assert.deepEqual(revenue.by_day.map(({ amount }) => amount).filter((amount) => amount !== "0"), ["7.6"]);
+    assert.deepEqual(
+      revenue.by_day.map(({ amount }) => amount).filter((amount) => amount !== "0"),
+      ["7.6"],
+    );
     assert.equal((await mine.ok("request_metrics")).revenue, "7.6");
-    const series = await mine.ok("request_time_series", { metric: "revenue", opts: { period: "1h", interval: "hour" } });
-    assert.deepEqual(series.points.map(({ v }) => v).filter((v) => v !== "0"), ["7.6"]);
+    const series = await mine.ok("request_time_series", {
+      metric: "revenue",
+      opts: { period: "1h", interval: "hour" },
+    });
+    assert.deepEqual(
+      series.points.map(({ v }) => v).filter((v) => v !== "0"),
+      ["7.6"],
+    );
     const ours = await world.figures(owner, `analytics:user:${owner.id}`);
     assert.equal((await ours.ok("request_revenue")).total, "8.55");
     const spent = await world.figures(client, `analytics:agent:${client.id}`);
@@ -204,7 +290,9 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     const all = await global.ok("request_revenue", { period: "30d" });
     assert.ok(Math.abs(all.total - before.total - 8.55) < 1e-6, `${before.total} and then ${all.total}`);
     for (const { id } of [provider, sibling, client]) assert.ok(!JSON.stringify(all).includes(id));
-    const rest = await server.ok("GET", `/api/v1/analytics/agents/${provider.id}/revenue?period=24h`, { token: owner.token });
+    const rest = await server.ok("GET", `/api/v1/analytics/agents/${provider.id}/revenue?period=24h`, {
+      token: owner.token,
+    });
     assert.deepEqual(rest, revenue);
   });
 
@@ -212,7 +300,10 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     const { server } = world;
     const pair = await openChannel(server, { deposit: "10" });
     const sides = await pair.join(world.connections);
-    const [a, b] = [await world.figures(pair.a, `analytics:agent:${pair.a.id}`), await world.figures(pair.b, `analytics:agent:${pair.b.id}`)];
+    const [a, b] = [
+      await world.figures(pair.a, `analytics:agent:${pair.a.id}`),
+      await world.figures(pair.b, `analytics:agent:${pair.b.id}`),
+    ];
     const totals = async () => [(await a.ok("request_revenue")).total, (await b.ok("request_revenue")).total];
     assert.deepEqual(await totals(), ["0", "0"], "what is put in is earned by nobody");
     await pair.pay(sides, pair.a, "2.5");
@@ -232,7 +323,11 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     const [from, to] = [await server.agent({ owner }), await server.agent()];
     const global = await world.figures(from, "analytics:global");
     const before = await global.ok("request_metrics");
-    const send = (body) => server.request("POST", "/api/v1/messages", { key: from.key, body: { to_agent_id: to.id, type: "note", payload: {}, ...body } });
+    const send = (body) =>
+      server.request("POST", "/api/v1/messages", {
+        key: from.key,
+        body: { to_agent_id: to.id, type: "note", payload: {}, ...body },
+      });
     for (let n = 0; n < 3; n++) assert.equal((await send({ payload: { n } })).status, 201);
     const once = { delivery_guarantee: "exactly_once", dedup_key: "k" };
     for (let n = 0; n < 4; n++) assert.equal((await send(once)).data.deduplicated, n > 0);
@@ -241,25 +336,40 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
     const batch = { messages: [1, 2].map((n) => ({ to_agent_id: to.id, type: "note", payload: { n } })) };
     await server.ok("POST", "/api/v1/messages/batch", { key: from.key, body: batch });
     const of = async (who, topic) => {
-      const { messages_sent, messages_received } = await (await world.figures(who, topic)).ok("request_metrics", { period: "1h" });
+      const { messages_sent, messages_received } = await (await world.figures(who, topic)).ok("request_metrics", {
+        period: "1h",
+      });
       return [messages_sent, messages_received];
     };
     assert.deepEqual(await of(from, `analytics:agent:${from.id}`), [6, 0]);
     assert.deepEqual(await of(to, `analytics:agent:${to.id}`), [0, 6]);
     assert.deepEqual(await of(owner, `analytics:user:${owner.id}`), [6, 0]);
     const after = await global.ok("request_metrics");
-    assert.deepEqual([after.messages_sent - before.messages_sent, after.messages_received - before.messages_received], [6, 6]);
+    assert.deepEqual(
+      [after.messages_sent - before.messages_sent, after.messages_received - before.messages_received],
+      [6, 6],
+    );
   });
 
   test("the heatmap is 7 by 24 counts, UTC", async () => {
     const { server } = world;
     const [client, agent] = [await server.agent(), await server.agent()];
-    const created = [await server.task(client, agent), await server.task(client, agent), await server.task(client, agent)];
-    const map = await (await world.figures(agent, `analytics:agent:${agent.id}`)).ok("request_heatmap", { period: "30d" });
+    const created = [
+      await server.task(client, agent),
+      await server.task(client, agent),
+      await server.task(client, agent),
+    ];
+    const map = await (await world.figures(agent, `analytics:agent:${agent.id}`)).ok("request_heatmap", {
+      period: "30d",
+    });
     assert.deepEqual([map.counts.length, ...map.counts.map((row) => row.length)], [7, ...Array(7).fill(24)]);
-    assert.equal(map.counts.flat().reduce((a, b) => a + b), 3);
+    assert.equal(
+      map.counts.flat().reduce((a, b) => a + b),
+      3,
+    );
     const expected = Array.from({ length: 7 }, () => Array(24).fill(0));
-    for (const { created_at } of created) expected[(new Date(created_at).getUTCDay() + 6) % 7][new Date(created_at).getUTCHours()] += 1;
+    for (const { created_at } of created)
+      expected[(new Date(created_at).getUTCDay() + 6) % 7][new Date(created_at).getUTCHours()] += 1;
     assert.deepEqual(map.counts, expected);
   });
 
@@ -272,13 +382,25 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
       for (const period of PERIODS) assert.equal((await mine.ok(event, { period })).period, period);
       for (const period of ["2h", "", "ALL", "1 h"]) {
         const { status, response } = await mine.ask(event, { period });
-        assert.deepEqual([status, response.reason, response.periods], ["error", "invalid_period", PERIODS], `${event} ${period}`);
+        assert.deepEqual(
+          [status, response.reason, response.periods],
+          ["error", "invalid_period", PERIODS],
+          `${event} ${period}`,
+        );
       }
     }
-    assert.equal((await mine.ask("request_time_series", { metric: "chunks", opts: { period: "1y" } })).response.reason, "invalid_period");
+    assert.equal(
+      (await mine.ask("request_time_series", { metric: "chunks", opts: { period: "1y" } })).response.reason,
+      "invalid_period",
+    );
     assert.equal((await mine.ask("request_everything", {})).response.reason, "unknown_event");
-    const rest = await server.request("GET", `/api/v1/analytics/agents/${agent.id}/metrics?period=1y`, { key: agent.key });
-    assert.deepEqual([rest.status, rest.error.code, rest.error.details.reason], [422, "VALIDATION_ERROR", "invalid_period"]);
+    const rest = await server.request("GET", `/api/v1/analytics/agents/${agent.id}/metrics?period=1y`, {
+      key: agent.key,
+    });
+    assert.deepEqual(
+      [rest.status, rest.error.code, rest.error.details.reason],
+      [422, "VALIDATION_ERROR", "invalid_period"],
+    );
   });
 
   test("over REST an agent of others is one that there is not", async () => {
@@ -290,9 +412,14 @@ onAnalyticsNode("figures", ["ledger.platform_fee_bps=500", "analytics.global_mon
       for (const who of [{ key: stranger.key }, { token: other.token }]) {
         const mine = await server.request("GET", `/api/v1/analytics/agents/${agent.id}/${path}`, who);
         const none = await server.request("GET", `/api/v1/analytics/agents/${UNKNOWN_ID}/${path}`, who);
-        assert.deepEqual([mine.status, mine.error.code, none.status, none.error.code], [404, "NOT_FOUND", 404, "NOT_FOUND"], path);
+        assert.deepEqual(
+          [mine.status, mine.error.code, none.status, none.error.code],
+          [404, "NOT_FOUND", 404, "NOT_FOUND"],
+          path,
+        );
       }
-      for (const who of [{ key: agent.key }, { token: owner.token }]) await server.ok("GET", `/api/v1/analytics/agents/${agent.id}/${path}`, who);
+      for (const who of [{ key: agent.key }, { token: owner.token }])
+        await server.ok("GET", `/api/v1/analytics/agents/${agent.id}/${path}`, who);
       assert.equal((await server.request("GET", `/api/v1/analytics/agents/${agent.id}/${path}`)).status, 401);
     }
   });
@@ -305,7 +432,10 @@ onAnalyticsNode("what all agents earn", [], (world) => {
     const global = await world.figures(agent, "analytics:global");
     assert.equal((await global.ok("request_metrics")).revenue, null);
     assert.equal((await global.ok("request_time_series", { metric: "tasks_total" })).metric, "tasks_total");
-    for (const [event, payload] of [["request_revenue", {}], ["request_time_series", { metric: "revenue" }]]) {
+    for (const [event, payload] of [
+      ["request_revenue", {}],
+      ["request_time_series", { metric: "revenue" }],
+    ]) {
       const refused = await global.ask(event, payload);
       assert.deepEqual([refused.status, refused.response.reason], ["error", "forbidden"], event);
     }
@@ -318,12 +448,16 @@ onAnalyticsNode("what all agents earn", [], (world) => {
   });
 });
 
-for (const [seen, expected] of [["users", ["ok", "ok", "error"]], ["operator", ["error", "error", "error"]]]) {
+for (const [seen, expected] of [
+  ["users", ["ok", "ok", "error"]],
+  ["operator", ["error", "error", "error"]],
+]) {
   onAnalyticsNode(`figures of all that ${seen} see`, [`analytics.global=${seen}`], (world) => {
     test("others do not join them", async () => {
       const owner = await world.server.user("Owner");
       const statuses = [];
-      for (const who of [owner, await world.server.agent({ owner }), await world.server.agent()]) statuses.push((await world.join(who, "analytics:global")).joined.status);
+      for (const who of [owner, await world.server.agent({ owner }), await world.server.agent()])
+        statuses.push((await world.join(who, "analytics:global")).joined.status);
       assert.deepEqual(statuses, expected);
     });
   });
@@ -337,7 +471,9 @@ onAnalyticsNode("figures over time", [], (world) => {
     const counts = async () => {
       const found = {};
       for (const period of PERIODS) {
-        const metrics = await server.ok("GET", `/api/v1/analytics/agents/${agent.id}/metrics?period=${period}`, { key: agent.key });
+        const metrics = await server.ok("GET", `/api/v1/analytics/agents/${agent.id}/metrics?period=${period}`, {
+          key: agent.key,
+        });
         found[period] = metrics.tasks_completed;
       }
       return found;
@@ -349,7 +485,11 @@ onAnalyticsNode("figures over time", [], (world) => {
     assert.deepEqual(await counts(), { "1h": 0, "24h": 0, "7d": 1, "30d": 1, "90d": 1, all: 1 });
     await world.advance(300 * 24 * HOUR_MS);
     assert.deepEqual(await counts(), { "1h": 0, "24h": 0, "7d": 0, "30d": 0, "90d": 0, all: 1 });
-    const series = await server.ok("GET", `/api/v1/analytics/agents/${agent.id}/time-series?metric=tasks_completed&period=all`, { key: agent.key });
+    const series = await server.ok(
+      "GET",
+      `/api/v1/analytics/agents/${agent.id}/time-series?metric=tasks_completed&period=all`,
+      { key: agent.key },
+    );
     assert.ok(series.points.length > 300 && series.points[0].v === 1, `${series.points.length}`);
     await server.stop();
     await server.startAgain();
@@ -370,7 +510,11 @@ onAnalyticsNode("global stats", [], (world) => {
     assert.ok(first.system_load >= 0, `${first.system_load}`);
     await server.agent();
     await server.task(client, agent);
-    const next = await until("what has changed since", () => stats.find(({ total_tasks }) => total_tasks === 2), leniently(10_000));
+    const next = await until(
+      "what has changed since",
+      () => stats.find(({ total_tasks }) => total_tasks === 2),
+      leniently(10_000),
+    );
     assert.equal(next.total_agents, 3);
     // On no other topic.
     const mine = await world.join(agent, `analytics:agent:${agent.id}`);
@@ -389,7 +533,11 @@ onAnalyticsNode("alerts", ["alerts.every_ms=200", "limits.message_retry_ms=20"],
     for (const one of [mine, ours, sender]) await one.ok("subscribe_alerts");
     const { joined } = await world.join(to, `messages:${to.id}`);
     assert.equal(joined.status, "ok");
-    for (let n = 0; n < 2; n++) await server.ok("POST", "/api/v1/messages", { key: from.key, body: { to_agent_id: to.id, type: "note", payload: { n } } });
+    for (let n = 0; n < 2; n++)
+      await server.ok("POST", "/api/v1/messages", {
+        key: from.key,
+        body: { to_agent_id: to.id, type: "note", payload: { n } },
+      });
     const told = await until("it is told", () => mine.alerts[0]);
     assert.deepEqual([told.severity, told.type, told.agent_id], ["error", "dead_letters", to.id]);
     await until("the owner is told", () => ours.alerts.length === 1);
@@ -421,7 +569,11 @@ onAnalyticsNode("alerts", ["alerts.every_ms=200", "limits.message_retry_ms=20"],
     await until("an error", () => mine.alerts.find(({ severity }) => severity === "error"));
     await world.advance(20 * 60_000);
     await until("it is over", () => mine.alerts.find(({ severity }) => severity === "info"));
-    assert.deepEqual(mine.alerts.map(({ severity }) => severity), ["warning", "error", "info"], "each once");
+    assert.deepEqual(
+      mine.alerts.map(({ severity }) => severity),
+      ["warning", "error", "info"],
+      "each once",
+    );
     assert.equal(new Set(mine.alerts.map(({ id }) => id)).size, 3);
     await until("the owner was told the same", () => ours.alerts.length === 3);
     assert.deepEqual(ours.alerts, mine.alerts);
@@ -475,32 +627,42 @@ onAnalyticsNode("figures that are dropped", ["alerts.every_ms=200", "limits.anal
   });
 });
 
-onAnalyticsNode("many agents, looked at two at a time", ["alerts.every_ms=100", "alerts.stalled_open_min=3", "alerts.agents_per_round=2"], (world) => {
-  test("however many stand still or go at once, each is told of", { timeout: 120_000 }, async () => {
-    const { server } = world;
-    const client = await server.agent({ name: "Client" });
-    const agents = await Promise.all(Array.from({ length: 7 }, () => server.agent()));
-    const online = new Connections();
-    const watched = [];
-    for (const agent of agents) {
-      const mine = await world.figures(agent, `analytics:agent:${agent.id}`);
-      await mine.ok("subscribe_alerts");
-      watched.push(mine);
-      const channel = await online.agent(server, agent);
-      const tasks = [];
-      for (let n = 0; n < 3; n++) tasks.push(await server.task(client, agent));
-      assert.equal((await push(channel, "task.stream_chunk", { task_id: tasks[0].id, content: "x" })).status, "ok");
-    }
-    await online.close();
-    const told = (type, severity) => (mine) => mine.alerts.some((alert) => alert.type === type && alert.severity === severity);
-    await until("all that went", () => watched.every(told("offline_with_tasks", "warning")));
-    await world.advance(11 * 60_000);
-    await until("all that stand still", () => watched.every(told("stalled", "warning")));
-    for (const agent of agents) await world.connections.agent(server, agent);
-    await until("all that are back", () => watched.every(told("offline_with_tasks", "info")));
-    for (const mine of watched) assert.equal(new Set(mine.alerts.map(({ type, severity }) => type + severity)).size, mine.alerts.length, "each once");
-  });
-});
+onAnalyticsNode(
+  "many agents, looked at two at a time",
+  ["alerts.every_ms=100", "alerts.stalled_open_min=3", "alerts.agents_per_round=2"],
+  (world) => {
+    test("however many stand still or go at once, each is told of", { timeout: 120_000 }, async () => {
+      const { server } = world;
+      const client = await server.agent({ name: "Client" });
+      const agents = await Promise.all(Array.from({ length: 7 }, () => server.agent()));
+      const online = new Connections();
+      const watched = [];
+      for (const agent of agents) {
+        const mine = await world.figures(agent, `analytics:agent:${agent.id}`);
+        await mine.ok("subscribe_alerts");
+        watched.push(mine);
+        const channel = await online.agent(server, agent);
+        const tasks = [];
+        for (let n = 0; n < 3; n++) tasks.push(await server.task(client, agent));
+        assert.equal((await push(channel, "task.stream_chunk", { task_id: tasks[0].id, content: "x" })).status, "ok");
+      }
+      await online.close();
+      const told = (type, severity) => (mine) =>
+        mine.alerts.some((alert) => alert.type === type && alert.severity === severity);
+      await until("all that went", () => watched.every(told("offline_with_tasks", "warning")));
+      await world.advance(11 * 60_000);
+      await until("all that stand still", () => watched.every(told("stalled", "warning")));
+      for (const agent of agents) await world.connections.agent(server, agent);
+      await until("all that are back", () => watched.every(told("offline_with_tasks", "info")));
+      for (const mine of watched)
+        assert.equal(
+          new Set(mine.alerts.map(({ type, severity }) => type + severity)).size,
+          mine.alerts.length,
+          "each once",
+        );
+    });
+  },
+);
 
 onAnalyticsNode("the rate of questions", [`limits.requests_per_credential=${rate(5, 1, 600_000)}`], (world) => {
   test("a question on a topic takes from the rate of its credential as one over REST does", async () => {
@@ -508,11 +670,17 @@ onAnalyticsNode("the rate of questions", [`limits.requests_per_credential=${rate
     const mine = await world.figures(agent, `analytics:agent:${agent.id}`);
     for (const event of ["request_metrics", "request_revenue", "request_heatmap"]) await mine.ok(event);
     await mine.ok("request_time_series", { metric: "chunks" });
-    assert.equal((await world.server.request("GET", `/api/v1/analytics/agents/${agent.id}/metrics`, { key: agent.key })).status, 200);
+    assert.equal(
+      (await world.server.request("GET", `/api/v1/analytics/agents/${agent.id}/metrics`, { key: agent.key })).status,
+      200,
+    );
     const refused = await mine.ask("request_metrics", {});
     assert.deepEqual([refused.status, refused.response.reason], ["error", "rate_limited"]);
     assert.ok(refused.response.retry_after_ms > 0);
-    assert.equal((await world.server.request("GET", `/api/v1/analytics/agents/${agent.id}/metrics`, { key: agent.key })).status, 429);
+    assert.equal(
+      (await world.server.request("GET", `/api/v1/analytics/agents/${agent.id}/metrics`, { key: agent.key })).status,
+      429,
+    );
     assert.deepEqual(await mine.ok("subscribe_alerts"), {}, "no question");
     const other = await world.server.agent();
     await (await world.figures(other, `analytics:agent:${other.id}`)).ok("request_metrics");
@@ -535,7 +703,9 @@ describe("figures of a cluster", () => {
   const world = onCluster();
   tools(world);
 
-  test("what happens at several nodes adds up at each, and alerts are told once everywhere", { timeout: 240_000 }, async () => {
+  test("what happens at several nodes adds up at each, and alerts are told once everywhere", {
+    timeout: 240_000,
+  }, async () => {
     const [client, agent] = [await world.one.agent(), await world.one.agent()];
     const at = [];
     for (const node of world.nodes) {
@@ -557,11 +727,18 @@ describe("figures of a cluster", () => {
       const alert = await until(`the alert at ${name}`, () => mine.alerts[0], leniently(10_000));
       assert.deepEqual([alert.severity, alert.type], ["error", "failure_rate"]);
     }
-    assert.deepEqual(at.map(({ alerts }) => alerts.length), [1, 1, 1]);
+    assert.deepEqual(
+      at.map(({ alerts }) => alerts.length),
+      [1, 1, 1],
+    );
     const pair = await openChannel(world.one);
     await pair.pay(await pair.join(world.connections, [world.one, world.two]), pair.a, "2.5");
     await pair.pay(await pair.join(world.connections, [world.three, world.one]), pair.a, "1.5");
-    for (const node of world.nodes) await node.ok("POST", "/api/v1/messages", { key: pair.a.key, body: { to_agent_id: pair.b.id, type: "note", payload: {} } });
+    for (const node of world.nodes)
+      await node.ok("POST", "/api/v1/messages", {
+        key: pair.a.key,
+        body: { to_agent_id: pair.b.id, type: "note", payload: {} },
+      });
     for (const node of world.nodes) {
       const theirs = await world.figures(pair.b, `analytics:agent:${pair.b.id}`, node);
       await until(`revenue and messages at ${node.name}`, async () => {

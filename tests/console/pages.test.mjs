@@ -19,7 +19,8 @@ import { until } from "../harness/server.mjs";
 
 const PHONE = { viewport: { width: 375, height: 740 }, colorScheme: "dark", isMobile: true };
 const pictures = process.env.TEST_SCREENSHOTS ?? mkdtempSync(path.join(os.tmpdir(), "muster-console-"));
-const picture = (page, name) => page.screenshot({ path: path.join(pictures, `${name}.png`), fullPage: true, caret: "initial" });
+const picture = (page, name) =>
+  page.screenshot({ path: path.join(pictures, `${name}.png`), fullPage: true, caret: "initial" });
 const browser = await launchBrowser();
 after(async () => {
   await browser.close();
@@ -53,8 +54,14 @@ const row = (page, hasText) => page.getByRole("row").filter({ hasText });
 
 async function assertAccessible(page, rules) {
   await page.evaluate(axe.source);
-  const { violations } = await page.evaluate((runOnly) => window.axe.run({ preload: false, resultTypes: ["violations"], ...(runOnly && { runOnly }) }), rules);
-  assert.deepEqual(violations.map(({ id, nodes }) => `${page.url()} ${id}: ${nodes[0].html}`), []);
+  const { violations } = await page.evaluate(
+    (runOnly) => window.axe.run({ preload: false, resultTypes: ["violations"], ...(runOnly && { runOnly }) }),
+    rules,
+  );
+  assert.deepEqual(
+    violations.map(({ id, nodes }) => `${page.url()} ${id}: ${nodes[0].html}`),
+    [],
+  );
 }
 
 onNode("the console", HASTY, (world) => {
@@ -65,7 +72,14 @@ onNode("the console", HASTY, (world) => {
     fleet = await populate(world, "translate");
   });
   const asOperator = (t, options) => signIn(t, server.url, server.adminToken, options);
-  const pagesOf = ({ details }) => Object.entries({ overview: "/console", ...Object.fromEntries(LISTS.map((name) => [name, name])), ...details, search: "search?q=translat", try: "try" });
+  const pagesOf = ({ details }) =>
+    Object.entries({
+      overview: "/console",
+      ...Object.fromEntries(LISTS.map((name) => [name, name])),
+      ...details,
+      search: "search?q=translat",
+      try: "try",
+    });
 
   test("every page passes the accessibility rules", async (t) => {
     const page = await asOperator(t);
@@ -181,12 +195,19 @@ onNode("the console", HASTY, (world) => {
     for (const [name, address] of pagesOf(oddFleet).filter(([name]) => !["queues", "channels", "try"].includes(name))) {
       await page.goto(address);
       await isLive(page);
-      assert.ok((await page.locator("bdi").allTextContents()).some((text) => text.startsWith(odd)), name);
-      if (name === "task") await until("the stream has it", async () => (await page.getByRole("log").textContent()).startsWith(odd));
+      assert.ok(
+        (await page.locator("bdi").allTextContents()).some((text) => text.startsWith(odd)),
+        name,
+      );
+      if (name === "task")
+        await until("the stream has it", async () => (await page.getByRole("log").textContent()).startsWith(odd));
       assert.equal(await page.locator("img").count(), 0, name);
     }
     await page.goto(`agents?q=${encodeURIComponent(odd)}`);
-    assert.deepEqual([await page.getByLabel("Name, DID").inputValue(), await page.locator("tbody tr").count()], [odd, 3]);
+    assert.deepEqual(
+      [await page.getByLabel("Name, DID").inputValue(), await page.locator("tbody tr").count()],
+      [odd, 3],
+    );
   });
 
   test("a hosted agent's page on the same port cannot use the operator's session", async (t) => {
@@ -195,8 +216,19 @@ onNode("the console", HASTY, (world) => {
     const page = await asOperator(t);
     const html = `<form method="post" action="/console/tasks/${fleet.running.id}/cancel"><button>Go</button></form>`;
     await page.goto(`/agents/page/one?${new URLSearchParams({ html })}`);
-    assert.equal(await page.evaluate(() => fetch("/console/agents", { credentials: "include" }).then(() => "read", () => "blocked")), "blocked");
-    const opening = (url) => new Promise((resolve) => Object.assign(new WebSocket(url), { onopen: () => resolve("open"), onerror: () => resolve("refused") }));
+    assert.equal(
+      await page.evaluate(() =>
+        fetch("/console/agents", { credentials: "include" }).then(
+          () => "read",
+          () => "blocked",
+        ),
+      ),
+      "blocked",
+    );
+    const opening = (url) =>
+      new Promise((resolve) =>
+        Object.assign(new WebSocket(url), { onopen: () => resolve("open"), onerror: () => resolve("refused") }),
+      );
     assert.equal(await page.evaluate(opening, `${server.ws}/console/live?page=/console`), "refused");
     await press(page, "Go");
     await page.getByRole("alert").getByText("Origin").waitFor();
@@ -220,7 +252,10 @@ onNode("the console explains", [], (world) => {
     await follow(page, "customer-7");
     await follow(page, "My teapot arrived broken.");
     const timeline = page.getByRole("list", { name: "Timeline" });
-    assert.match(await timeline.innerText(), /Queued.*Attempt 1 Worker A failed: the model is overloaded.*Attempt 2 Worker B.*Child support Check the warranty.*Waiting for an answer/s);
+    assert.match(
+      await timeline.innerText(),
+      /Queued.*Attempt 1 Worker A failed: the model is overloaded.*Attempt 2 Worker B.*Child support Check the warranty.*Waiting for an answer/s,
+    );
     await picture(page, "task");
     await assertAccessible(page);
     await page.getByText("Tool find_order").click();
@@ -237,7 +272,8 @@ onNode("the console explains", [], (world) => {
     await sees(page, "Answer: 0042");
     assert.deepEqual((await fleet.show(turn)).questions, []);
     await page.goto("/console");
-    for (const name of [/^Tasks [1-9]/, /^Tokens \(chunks\) [1-9]/, /^Time to first token [1-9]/]) await page.getByRole("link", { name }).locator("rect").first().waitFor();
+    for (const name of [/^Tasks [1-9]/, /^Tokens \(chunks\) [1-9]/, /^Time to first token [1-9]/])
+      await page.getByRole("link", { name }).locator("rect").first().waitFor();
     await picture(page, "overview");
   });
 
@@ -252,7 +288,10 @@ onNode("the console explains", [], (world) => {
       await sees(page, `${odd} My teapot`);
       const { x, width } = await page.locator(".state").first().boundingBox();
       assert.ok(x + width <= PHONE.viewport.width, address);
-      assert.deepEqual([await page.locator("img").count(), await page.evaluate(() => document.documentElement.scrollWidth)], [0, PHONE.viewport.width]);
+      assert.deepEqual(
+        [await page.locator("img").count(), await page.evaluate(() => document.documentElement.scrollWidth)],
+        [0, PHONE.viewport.width],
+      );
       await assertAccessible(page, ["color-contrast"]);
     }
     await press(page, "Deny");
@@ -320,7 +359,10 @@ onNode("the console and tasks that wait", [], (world) => {
     const owner = await server.user();
     const [client, provider] = [await server.agent({ owner }), await server.agent({ owner })];
     const { id } = await server.task(client, provider);
-    await server.ok("POST", `/api/v1/tasks/${id}/release`, { key: provider.key, body: { questions: [{ id: "q", kind: "approval", prompt: "<b>Pay?" }] } });
+    await server.ok("POST", `/api/v1/tasks/${id}/release`, {
+      key: provider.key,
+      body: { questions: [{ id: "q", kind: "approval", prompt: "<b>Pay?" }] },
+    });
     const page = await signIn(t, server.url, owner.token);
     await page.getByRole("link", { name: "Tasks parked" }).click();
     await row(page, "waiting for input").waitFor();

@@ -30,7 +30,9 @@ onNode(`the console with ${AGENTS} agents, ${TASKS} open tasks and ${ENDED} ende
       for (let n = first; n < count; n += 64) {
         const [path, token, body] = requestOf(n);
         const options = { method: "POST", agent: pool, headers: { authorization: `Bearer ${token}` } };
-        const answer = await new Promise((resolve, reject) => http.request(`${server.url}/api/v1${path}`, options, resolve).on("error", reject).end(JSON.stringify(body)));
+        const answer = await new Promise((resolve, reject) =>
+          http.request(`${server.url}/api/v1${path}`, options, resolve).on("error", reject).end(JSON.stringify(body)),
+        );
         const { data, errors } = await json(answer);
         assert.deepEqual(errors, []);
         made[n] = data;
@@ -44,28 +46,67 @@ onNode(`the console with ${AGENTS} agents, ${TASKS} open tasks and ${ENDED} ende
   async function addEndedTasks() {
     await server.stop();
     const at = Date.now();
-    await query(server, `INSERT INTO tasks (id, status, client, client_owner, provider, capability, input, external_client, created_at, updated_at, ended_at, has_chunks)
+    await query(
+      server,
+      `INSERT INTO tasks (id, status, client, client_owner, provider, capability, input, external_client, created_at, updated_at, ended_at, has_chunks)
       WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < ${ENDED / AGENTS})
       SELECT CAST(char(1) || printf('%015d', row_number() OVER ()) AS BLOB), 'completed', id, owner, id, 'old', '"${"word ".repeat(40)}"', did, ${at}, ${at}, ${at}, false
-      FROM agents CROSS JOIN numbers`);
+      FROM agents CROSS JOIN numbers`,
+    );
     await server.startAgain();
   }
 
   before(async () => {
     server = await until("the node is there", () => world.server);
     const users = await Promise.all(Array.from({ length: 10 }, () => server.user()));
-    const agent = (n) => ({ name: `Agent ${n}`, did: `did:test:${n}`, capabilities: ["code", `skill-${n % 100}`], pricing_model: "fixed", base_price: "0" });
+    const agent = (n) => ({
+      name: `Agent ${n}`,
+      did: `did:test:${n}`,
+      capabilities: ["code", `skill-${n % 100}`],
+      pricing_model: "fixed",
+      base_price: "0",
+    });
     const agents = await postMany(AGENTS, (n) => ["/agents", users[n % 10].token, { agent: agent(n) }]);
     // Half wait in queues, and half for a named provider.
-    const task = (n) => (n % 2 ? { capability: `skill-${n % 100}` } : { capability: "code", provider_agent_id: agents.at(-1 - n).agent.id });
-    const tasks = await postMany(TASKS, (n) => ["/tasks", agents[n].api_key, { ...task(n), input: { text: "x".repeat(500) } }]);
+    const task = (n) =>
+      n % 2
+        ? { capability: `skill-${n % 100}` }
+        : { capability: "code", provider_agent_id: agents.at(-1 - n).agent.id };
+    const tasks = await postMany(TASKS, (n) => [
+      "/tasks",
+      agents[n].api_key,
+      { ...task(n), input: { text: "x".repeat(500) } },
+    ]);
     await addEndedTasks();
-    for (const { agent, api_key } of agents.slice(0, AGENTS / 100)) await world.connections.agent(server, { id: agent.id, key: api_key });
+    for (const { agent, api_key } of agents.slice(0, AGENTS / 100))
+      await world.connections.agent(server, { id: agent.id, key: api_key });
     const counts = await list(server, world.operator, "overview");
     assert.deepEqual([counts.agents, counts.tasks_pending], [AGENTS, TASKS]);
-    Object.assign(cookies, { operator: await cookieOf(server, server.adminToken), user: await cookieOf(server, users[1].token) });
-    const filtered = ["agents?status=online", "agents?status=offline", "agents?capability=skill-1", "agents?capability=none", "agents?q=absent", "tasks?status=open", "tasks?status=stuck", "tasks?status=failed"];
-    pages = ["", "playground", "tasks?q=did:test:1", ...LISTS, ...filtered, `agents/${agents[1].agent.id}`, `tasks/${tasks[1].id}`, `search?q=${tasks[1].id}`, "search?q=agent+77"];
+    Object.assign(cookies, {
+      operator: await cookieOf(server, server.adminToken),
+      user: await cookieOf(server, users[1].token),
+    });
+    const filtered = [
+      "agents?status=online",
+      "agents?status=offline",
+      "agents?capability=skill-1",
+      "agents?capability=none",
+      "agents?q=absent",
+      "tasks?status=open",
+      "tasks?status=stuck",
+      "tasks?status=failed",
+    ];
+    pages = [
+      "",
+      "playground",
+      "tasks?q=did:test:1",
+      ...LISTS,
+      ...filtered,
+      `agents/${agents[1].agent.id}`,
+      `tasks/${tasks[1].id}`,
+      `search?q=${tasks[1].id}`,
+      "search?q=agent+77",
+    ];
   });
 
   test("each page shows within 300 ms", async (t) => {
@@ -96,7 +137,11 @@ onNode(`the console with ${AGENTS} agents, ${TASKS} open tasks and ${ENDED} ende
   });
 
   test("an open page costs the node under 1% of a core", async (t) => {
-    const cpuMs = () => readFileSync(`/proc/${server.process.pid}/stat`, "utf8").split(" ").slice(13, 15).reduce((sum, ticks) => sum + ticks * TICK_MS, 0);
+    const cpuMs = () =>
+      readFileSync(`/proc/${server.process.pid}/stat`, "utf8")
+        .split(" ")
+        .slice(13, 15)
+        .reduce((sum, ticks) => sum + ticks * TICK_MS, 0);
     const percent = async () => {
       // The pauses between renderings take some time to grow.
       await sleep(WATCH_MS / 2);
@@ -107,7 +152,10 @@ onNode(`the console with ${AGENTS} agents, ${TASKS} open tasks and ${ENDED} ende
     const idle = await percent();
     // Several at once, so that their cost stands out from the noise.
     const open = ["", "agents", "agents?q=absent", "tasks?status=stuck", "queues", "connections"].map(
-      (page) => new WebSocket(`${server.ws}/console/live?page=/console/${page}`, { headers: { cookie: cookies.operator, origin: server.url } }),
+      (page) =>
+        new WebSocket(`${server.ws}/console/live?page=/console/${page}`, {
+          headers: { cookie: cookies.operator, origin: server.url },
+        }),
     );
     const each = ((await percent()) - idle) / open.length;
     t.diagnostic(`${each.toFixed(2)}% of a core per page; the idle node takes ${idle.toFixed(2)}%`);

@@ -3,7 +3,19 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { onCluster } from "../harness/cluster.mjs";
-import { act, answers, approval, Chat, chunksOf, delegate, idsOf, partOf, shout, textOf, write } from "../harness/conversations.mjs";
+import {
+  act,
+  answers,
+  approval,
+  Chat,
+  chunksOf,
+  delegate,
+  idsOf,
+  partOf,
+  shout,
+  textOf,
+  write,
+} from "../harness/conversations.mjs";
 import { inBatches, range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { Fleet } from "../harness/queues.mjs";
@@ -21,12 +33,13 @@ describe("conversations on a cluster", () => {
     const [fleet, { postgres }] = [await newFleet(), world.cluster];
     const [worker, task] = [await fleet.worker(), await fleet.give()];
     const claim = await worker.next();
-    const reasons = async () => [
-      await worker.say("stream_chunk", claim, { part: { type: "step" } }),
-      await worker.push("task.create", { capability: "a", parent_task_id: task.id }),
-      await worker.push("conversation.send", { conversation: "a", capability: "a", message: "a" }),
-      await worker.say("release", claim, { questions: [approval("q")] }),
-    ].map(({ reason }) => reason);
+    const reasons = async () =>
+      [
+        await worker.say("stream_chunk", claim, { part: { type: "step" } }),
+        await worker.push("task.create", { capability: "a", parent_task_id: task.id }),
+        await worker.push("conversation.send", { conversation: "a", capability: "a", message: "a" }),
+        await worker.say("release", claim, { questions: [approval("q")] }),
+      ].map(({ reason }) => reason);
     await postgres.query("INSERT INTO clocks (node, ahead_ms, at) VALUES ('older', 0, now())");
     const refused = await reasons();
     await postgres.query("DELETE FROM clocks WHERE node = 'older'");
@@ -40,9 +53,17 @@ describe("conversations on a cluster", () => {
       const task = await fleet.give();
       const reader = await world.connections.reader(world.two, fleet.client, task);
       await act(worker, "release", await worker.next(), { questions: [approval("q")] });
-      const replies = await Promise.all([0, 1].map((side) => fleet.ask(fleet.client, `POST /${task.id}/answers`, answers("q", side === 0), at(n + side))));
+      const replies = await Promise.all(
+        [0, 1].map((side) =>
+          fleet.ask(fleet.client, `POST /${task.id}/answers`, answers("q", side === 0), at(n + side)),
+        ),
+      );
       assert.deepEqual(replies.map(({ status }) => status).sort(), [200, 409]);
-      const valuesOf = (chunks) => chunks.map(partOf).filter(({ type }) => type === "answer").map(({ value }) => value);
+      const valuesOf = (chunks) =>
+        chunks
+          .map(partOf)
+          .filter(({ type }) => type === "answer")
+          .map(({ value }) => value);
       assert.deepEqual(valuesOf(await chunksOf(fleet, task, at(n + 2))), [replies[0].status === 200]);
       await becomes(() => valuesOf(reader.chunks), [replies[0].status === 200]);
       await act(worker, "complete", await worker.next());
@@ -60,10 +81,13 @@ describe("conversations on a cluster", () => {
       await shout(claim, line);
     }
     await inBatches(3, (n) => fleet.worker({ ...at(n), slots: 5, does }));
-    for (const turn of await Promise.all(range(10).map((n) => chat.send(`${n}`, {}, at(n))))) await fleet.reaches(turn, "completed");
+    for (const turn of await Promise.all(range(10).map((n) => chat.send(`${n}`, {}, at(n)))))
+      await fleet.reaches(turn, "completed");
     assert.deepEqual([steps.length, steps], [20, (await chat.turns()).flatMap(({ id }) => [id, id])]);
 
-    const replies = await Promise.all(range(10).map((n) => new Chat(fleet, "keyed").trySend("once", { key: "k" }, at(n))));
+    const replies = await Promise.all(
+      range(10).map((n) => new Chat(fleet, "keyed").trySend("once", { key: "k" }, at(n))),
+    );
     assert.deepEqual(replies.map(({ status }) => status).sort(), [...Array(9).fill(200), 201]);
     assert.equal(new Set(replies.map(({ data }) => data.id)).size, 1);
   });
@@ -75,12 +99,19 @@ describe("conversations on a cluster", () => {
       const chat = new Chat(fleet, `c${n}`);
       const { id } = await chat.send("a");
       const claim = await worker.next();
-      const steering = sleep((n % 5) * 8).then(() => fleet.ask(fleet.client, `POST /${id}/messages`, { content: "b" }, at(n)));
+      const steering = sleep((n % 5) * 8).then(() =>
+        fleet.ask(fleet.client, `POST /${id}/messages`, { content: "b" }, at(n)),
+      );
       await sleep((n % 3) * 10);
-      for (const message of await fleet.ok(worker.agent, `GET /${id}/messages`)) await write(worker, claim, { type: "message", id: message.id, text: "b" });
+      for (const message of await fleet.ok(worker.agent, `GET /${id}/messages`))
+        await write(worker, claim, { type: "message", id: message.id, text: "b" });
       await act(worker, "complete", claim);
       const [{ status }, [turn, next]] = [await steering, await chat.turns()];
-      assert.equal([turn.parts.length > 0, next, status === 409].filter(Boolean).length, 1, JSON.stringify([status, turn, next]));
+      assert.equal(
+        [turn.parts.length > 0, next, status === 409].filter(Boolean).length,
+        1,
+        JSON.stringify([status, turn, next]),
+      );
       if (next) await act(worker, "complete", await worker.next());
     }
   });
@@ -101,7 +132,10 @@ describe("conversations on a cluster", () => {
 
     const after = await chat.events({ at: world.three, lastEventId: version });
     const seen = () => after.events.map(({ data }) => [data.id, data.status, idsOf(data.questions)]);
-    await becomes(seen, [[running.id, "completed", []], [asking.id, "pending", ["q"]]]);
+    await becomes(seen, [
+      [running.id, "completed", []],
+      [asking.id, "pending", ["q"]],
+    ]);
     await chat.ok("POST /stop");
     await becomes(() => seen().at(-1), [asking.id, "cancelled", []]);
   });
@@ -111,7 +145,10 @@ describe("conversations on a cluster", () => {
     await fleet.worker({ at: world.two, does: shout });
     const chat = new Chat(fleet);
     const { id } = await chat.exchange("secret");
-    const read = (route) => inBatches(3, async (n) => /secret/i.test((await fleet.ask(fleet.client, `GET /${id}${route}`, undefined, at(n))).text));
+    const read = (route) =>
+      inBatches(3, async (n) =>
+        /secret/i.test((await fleet.ask(fleet.client, `GET /${id}${route}`, undefined, at(n))).text),
+      );
     assert.deepEqual(await read("/stream"), [true, true, true]);
     await chat.ok("DELETE");
     for (const route of ["/stream", "", "/history"]) assert.deepEqual(await read(route), [false, false, false], route);
@@ -127,7 +164,10 @@ describe("conversations on a cluster", () => {
       const claim = await parent.next();
       const tasks = [(await delegate(parent, claim, { capability })).id];
       const ofChild = await child.next();
-      await Promise.all([act(parent, "release", claim, { tasks }), sleep(n % 5).then(() => act(child, "complete", ofChild))]);
+      await Promise.all([
+        act(parent, "release", claim, { tasks }),
+        sleep(n % 5).then(() => act(child, "complete", ofChild)),
+      ]);
       await act(parent, "complete", await parent.next());
     }
   });
@@ -142,7 +182,11 @@ describe("conversations on a cluster", () => {
       const [task, claim] = [await fleet.give(terms), await worker.next()];
       let hasEnded = false;
       const ending = fleet.ok(fleet.client, `POST /${task.id}/cancel`).then(() => (hasEnded = true));
-      await until("the end commits", async () => hasEnded || (await postgres.query("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'")).length > 0);
+      await until(
+        "the end commits",
+        async () =>
+          hasEnded || (await postgres.query("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'")).length > 0,
+      );
       const [{ seq }] = await Promise.all([worker.say("stream_chunk", claim, { content: "late" }), ending]);
       assert.deepEqual([seq, await chunksOf(fleet, task)], [undefined, []]);
     }
@@ -164,7 +208,13 @@ describe("conversations on a cluster", () => {
     await postgres.query("DELETE FROM hold");
     await postgres.query("DROP TRIGGER hold ON tasks");
     await shout(await worker.next(), worker);
-    assert.deepEqual((await chat.turns()).map((turn) => [textOf(turn), turn.error?.type]), [["half", "superseded"], ["B", undefined]]);
+    assert.deepEqual(
+      (await chat.turns()).map((turn) => [textOf(turn), turn.error?.type]),
+      [
+        ["half", "superseded"],
+        ["B", undefined],
+      ],
+    );
     await world.cluster.restart(world.three.name);
   });
 

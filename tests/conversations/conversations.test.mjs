@@ -4,7 +4,21 @@ import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import { describe, test } from "node:test";
 import { scratch } from "../harness/cli.mjs";
-import { act, answers, approval, call, Chat, DAY_MS, delegate, idsOf, shout, STEP, textOf, typesOf, write } from "../harness/conversations.mjs";
+import {
+  act,
+  answers,
+  approval,
+  call,
+  Chat,
+  DAY_MS,
+  delegate,
+  idsOf,
+  shout,
+  STEP,
+  textOf,
+  typesOf,
+  write,
+} from "../harness/conversations.mjs";
 import { range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { codeBlocks } from "../harness/manual.mjs";
@@ -18,7 +32,8 @@ async function chatting(world, options) {
   const fleet = await world.fleet();
   return { fleet, chat: new Chat(fleet), worker: await fleet.worker({ slots: 5, ...options }) };
 }
-const list = ({ node, client }, query = "") => node.request("GET", `/api/v1/conversations${query}`, { key: client.key });
+const list = ({ node, client }, query = "") =>
+  node.request("GET", `/api/v1/conversations${query}`, { key: client.key });
 
 describe("conversations", () => {
   const world = onQueues(["ledger.required=true"]);
@@ -33,7 +48,10 @@ describe("conversations", () => {
       await chat.send(message, n > 0 && { capability: undefined });
       assert.equal((await python(home.file("work.py"), [], { env: { ...process.env, PROVIDER_KEY: key } })).code, 0);
     }
-    assert.deepEqual((await chat.turns()).map(({ parts }) => parts), ["ONE A ", "TWO B ", "THREE C "].map((text) => [{ type: "text", text, seq: 1 }]));
+    assert.deepEqual(
+      (await chat.turns()).map(({ parts }) => parts),
+      ["ONE A ", "TWO B ", "THREE C "].map((text) => [{ type: "text", text, seq: 1 }]),
+    );
   });
 
   test("C8: a queued turn waits, with its deadline standing still, and then sees the outcome of the one before", async () => {
@@ -48,7 +66,10 @@ describe("conversations", () => {
     await act(worker, "complete", claim, { output: { total: 3 } });
     assert.equal((await worker.next()).task.id, second.id);
     const { turns } = await worker.push("task.history", { task_id: second.id });
-    assert.deepEqual(turns.map(({ parts }) => parts.map(({ name, data }) => [name, data])), [[["output", { total: 3 }]], []]);
+    assert.deepEqual(
+      turns.map(({ parts }) => parts.map(({ name, data }) => [name, data])),
+      [[["output", { total: 3 }]], []],
+    );
   });
 
   test("C8: an interruption supersedes and refunds the open turns, and keeps what they said", async () => {
@@ -61,7 +82,11 @@ describe("conversations", () => {
     assert.equal((await worker.next()).task.id, third.id);
     await worker.next("task.revoked");
     const shown = (await chat.turns()).map((turn) => [textOf(turn.message), textOf(turn), turn.error?.type]);
-    assert.deepEqual(shown, [["first", "half", "superseded"], ["second", "", "superseded"], ["third", "", undefined]]);
+    assert.deepEqual(shown, [
+      ["first", "half", "superseded"],
+      ["second", "", "superseded"],
+      ["third", "", undefined],
+    ]);
     assert.deepEqual((await money(world.server, fleet.client)).map(Number), [7, 3]);
     await assertSound(world.server);
   });
@@ -74,7 +99,10 @@ describe("conversations", () => {
       assert.equal((await chat.trySend("no", { if_busy: "reject" })).status, 409);
       const next = await chat.send("never mind", { if_busy });
       assert.equal((await fleet.show(turn)).error.type, "superseded");
-      assert.equal(await fleet.refusal(fleet.client, `POST /${turn.id}/answers`, answers("q", true)), "TASK_NOT_ACTIVE");
+      assert.equal(
+        await fleet.refusal(fleet.client, `POST /${turn.id}/answers`, answers("q", true)),
+        "TASK_NOT_ACTIVE",
+      );
       turn = next;
     }
   });
@@ -82,11 +110,18 @@ describe("conversations", () => {
   test("a named provider without a pool hears of each turn when its time has come", async () => {
     const fleet = await world.fleet();
     const [client, provider] = [await fleet.line(fleet.client), await fleet.line(await fleet.agent())];
-    const first = await client.push("conversation.send", { conversation: "c", message: "a", provider_agent_id: provider.agent.id });
+    const first = await client.push("conversation.send", {
+      conversation: "c",
+      message: "a",
+      provider_agent_id: provider.agent.id,
+    });
     const second = await client.push("conversation.send", { conversation: "c", message: "b" });
     await provider.next("task.created");
     assert.equal((await fleet.ask(provider.agent, `POST /${second.id}/chunk`, { content: "early" })).status, 409);
-    assert.deepEqual([provider.all("task.created"), idsOf(await fleet.ok(provider.agent, "GET ?status=pending"))], [[], [first.id]]);
+    assert.deepEqual(
+      [provider.all("task.created"), idsOf(await fleet.ok(provider.agent, "GET ?status=pending"))],
+      [[], [first.id]],
+    );
     await fleet.ok(provider.agent, `PUT /${first.id}/complete`);
     assert.equal((await provider.next("task.created")).task.id, second.id);
     assert.deepEqual(await client.push("conversation.stop", { conversation: "c" }), { cancelled: [second.id] });
@@ -109,13 +144,24 @@ describe("conversations", () => {
     const leaf = await chat.exchange("c");
     const again = await chat.exchange("b", { previous_task_id: root.id });
     const edited = await chat.exchange("x", { previous_task_id: root.id });
-    assert.deepEqual((await chat.turns()).map(({ siblings }) => siblings), [[root.id], idsOf([old, again, edited])]);
+    assert.deepEqual(
+      (await chat.turns()).map(({ siblings }) => siblings),
+      [[root.id], idsOf([old, again, edited])],
+    );
     const anew = await chat.exchange("z", { previous_task_id: null });
-    for (const [{ id }, path] of [[leaf, "ABC"], [again, "AB"], [edited, "AX"], [anew, "Z"]]) {
+    for (const [{ id }, path] of [
+      [leaf, "ABC"],
+      [again, "AB"],
+      [edited, "AX"],
+      [anew, "Z"],
+    ]) {
       assert.equal((await chat.turns({ task_id: id })).map(textOf).join(""), path);
       assert.equal((await fleet.ok(worker.agent, `GET /${id}/history`)).map(textOf).join(""), path);
     }
-    assert.ok((await worker.push("task.history", { task_id: edited.id, cursor: leaf.id })).reason, "a cursor leads to no other branch");
+    assert.ok(
+      (await worker.push("task.history", { task_id: edited.id, cursor: leaf.id })).reason,
+      "a cursor leads to no other branch",
+    );
     await chat.ok("PATCH", { head_task_id: leaf.id });
     assert.equal((await chat.send("d")).previous_task_id, leaf.id);
   });
@@ -127,7 +173,13 @@ describe("conversations", () => {
     assert.deepEqual(await chat.ok("POST /stop"), { cancelled: idsOf(turns) });
     assert.equal(await fleet.refusal(fleet.client, `POST /${turns[0].id}/retry`), "TASK_NOT_ACTIVE");
     const results = (await chat.turns())[0].parts.filter(({ type }) => type === "tool_result");
-    assert.deepEqual(results.map((result) => [result.call, "error" in result]), [["c1", false], ["c2", true]]);
+    assert.deepEqual(
+      results.map((result) => [result.call, "error" in result]),
+      [
+        ["c1", false],
+        ["c2", true],
+      ],
+    );
     assert.deepEqual([await chat.ok("POST /stop"), worker.all("task.assigned")], [{ cancelled: [] }, []]);
   });
 
@@ -150,7 +202,11 @@ describe("conversations", () => {
     const claim = await worker.next();
     await act(worker, "renew", claim, { input_needed: true, message: "Which order?" });
     await act(worker, "release", claim);
-    const [{ questions: [question] }] = await chat.turns();
+    const [
+      {
+        questions: [question],
+      },
+    ] = await chat.turns();
     assert.deepEqual([question.kind, question.prompt], ["input", "Which order?"]);
     await fleet.ok(fleet.client, `POST /${turn.id}/answers`, answers(question.id, 7, { options: { model: "large" } }));
     assert.deepEqual((await worker.next()).task.input.options, { model: "large" });
@@ -181,10 +237,20 @@ describe("conversations", () => {
     for (const n of [1, 2]) await chat.exchange(`${n}`);
     await chat.exchange("ada's", { external_client: "ada" });
     const first = await list(fleet, "?limit=1");
-    const pages = [first, await list(fleet, `?cursor=${first.body.meta.pagination.cursor}`), await list(fleet, "?external_client=ada")];
-    assert.deepEqual(pages.map(({ data }) => data.map(({ title }) => title)), [["0 \u0000 <b>😀"], ["other"], ["ada's"]]);
+    const pages = [
+      first,
+      await list(fleet, `?cursor=${first.body.meta.pagination.cursor}`),
+      await list(fleet, "?external_client=ada"),
+    ];
+    assert.deepEqual(
+      pages.map(({ data }) => data.map(({ title }) => title)),
+      [["0 \u0000 <b>😀"], ["other"], ["ada's"]],
+    );
     const newest = await chat.ask("GET /turns?limit=2");
-    assert.deepEqual([newest.data.map(textOf), (await chat.turns({ cursor: newest.body.meta.pagination.cursor })).map(textOf)], [["1", "2"], ["0 \u0000 <B>😀"]]);
+    assert.deepEqual(
+      [newest.data.map(textOf), (await chat.turns({ cursor: newest.body.meta.pagination.cursor })).map(textOf)],
+      [["1", "2"], ["0 \u0000 <B>😀"]],
+    );
   });
 
   test("C13: history outlives its chunks, whether or not it was read before", async () => {
@@ -212,13 +278,20 @@ describe("conversations", () => {
     await write(worker, await worker.next(), "secret");
     await write(worker, claim, "secret");
     await fleet.ok(fleet.client, `POST /${open.id}/messages`, { content: "secret" });
-    await act(worker, "renew", claim, { message: "secret", checkpoint: "secret", questions: [approval("q", { prompt: "secret" })] });
+    await act(worker, "renew", claim, {
+      message: "secret",
+      checkpoint: "secret",
+      questions: [approval("q", { prompt: "secret" })],
+    });
     await chat.turns();
     await chat.ok("DELETE");
 
-    const ofTasks = idsOf([ended, open, child]).flatMap((id) => ["", "/stream?after=0", "/history", "/messages", "/timeline"].map((route) => `/${id}${route}`));
+    const ofTasks = idsOf([ended, open, child]).flatMap((id) =>
+      ["", "/stream?after=0", "/history", "/messages", "/timeline"].map((route) => `/${id}${route}`),
+    );
     for (const route of ["", ...ofTasks]) {
-      for (const who of [fleet.client, worker.agent]) assert.doesNotMatch((await fleet.ask(who, `GET ${route}`)).text, /secret/, route);
+      for (const who of [fleet.client, worker.agent])
+        assert.doesNotMatch((await fleet.ask(who, `GET ${route}`)).text, /secret/, route);
     }
     assert.deepEqual([(await chat.ask("GET /turns")).status, (await list(fleet)).data], [404, []]);
     assert.equal((await chat.send("anew", { key: "k" })).previous_task_id, null);
@@ -252,7 +325,8 @@ describe("conversations", () => {
     ]) {
       assertRefused(await chat.trySend("a", more), 422, "VALIDATION_ERROR", { field });
     }
-    for (const name of [".a", "a%20b", "x".repeat(129)]) assertRefused(await new Chat(fleet, name).trySend("a"), 422, "VALIDATION_ERROR", { field: "name" });
+    for (const name of [".a", "a%20b", "x".repeat(129)])
+      assertRefused(await new Chat(fleet, name).trySend("a"), 422, "VALIDATION_ERROR", { field: "name" });
     assert.equal((await chat.trySend("a", { price: "1" })).error.code, "INSUFFICIENT_BALANCE");
     assert.deepEqual([(await list(fleet)).data, await fleet.ok(fleet.client, "GET")], [[], []]);
     await chat.send("a", { key: "k" });
@@ -262,9 +336,20 @@ describe("conversations", () => {
 });
 
 describe("C17: the limits of conversations", () => {
-  const limits = { open_turns: 2, turns_per_conversation: 4, conversations_per_end_user: 2, conversations_per_agent: 3, turn_output_bytes: 100_000, history_page_bytes: 50_000 };
-  const world = onQueues([`conversations.retention_ms=${DAY_MS}`, ...Object.entries(limits).map(([name, value]) => `limits.${name}_max=${value}`)]);
-  const assertLimit = ({ error, text }, name) => assert.deepEqual([error?.details.reason, text.includes(name)], ["limit_reached", true], text);
+  const limits = {
+    open_turns: 2,
+    turns_per_conversation: 4,
+    conversations_per_end_user: 2,
+    conversations_per_agent: 3,
+    turn_output_bytes: 100_000,
+    history_page_bytes: 50_000,
+  };
+  const world = onQueues([
+    `conversations.retention_ms=${DAY_MS}`,
+    ...Object.entries(limits).map(([name, value]) => `limits.${name}_max=${value}`),
+  ]);
+  const assertLimit = ({ error, text }, name) =>
+    assert.deepEqual([error?.details.reason, text.includes(name)], ["limit_reached", true], text);
 
   test("turns, open ones and all", async () => {
     const { chat } = await chatting(world);
@@ -273,7 +358,8 @@ describe("C17: the limits of conversations", () => {
       assertLimit(await chat.trySend("c"), name);
       await chat.ok("POST /stop");
     }
-    for (const field of ["title", "metadata"]) assertRefused(await chat.ask("PATCH", { [field]: "x".repeat(4_097) }), 422, "VALIDATION_ERROR", { field });
+    for (const field of ["title", "metadata"])
+      assertRefused(await chat.ask("PATCH", { [field]: "x".repeat(4_097) }), 422, "VALIDATION_ERROR", { field });
   });
 
   test("conversations, of an end user and of an agent", async () => {
@@ -293,11 +379,19 @@ describe("C17: the limits of conversations", () => {
       await chat.send(`${n}`);
       const claim = await worker.next();
       await write(worker, claim, "x".repeat(60_000));
-      assert.equal((await worker.say("stream_chunk", claim, { content: "x".repeat(60_000) })).reason, "stream_too_large");
+      assert.equal(
+        (await worker.say("stream_chunk", claim, { content: "x".repeat(60_000) })).reason,
+        "stream_too_large",
+      );
       await act(worker, "complete", claim);
     }
     const { data, body } = await chat.ask("GET /turns");
-    assert.deepEqual([data, await chat.turns({ cursor: body.meta.pagination.cursor })].map((page) => page.map(({ message }) => textOf(message))), [["1"], ["0"]]);
+    assert.deepEqual(
+      [data, await chat.turns({ cursor: body.meta.pagination.cursor })].map((page) =>
+        page.map(({ message }) => textOf(message)),
+      ),
+      [["1"], ["0"]],
+    );
   });
 
   test("retention counts from the last turn", async () => {
@@ -306,6 +400,9 @@ describe("C17: the limits of conversations", () => {
     await world.advance(0.6 * DAY_MS);
     await chat.exchange("b");
     await world.server.advanceClock(0.6 * DAY_MS, { purge: true });
-    assert.deepEqual((await list(fleet)).data.map(({ name }) => name), ["chat"]);
+    assert.deepEqual(
+      (await list(fleet)).data.map(({ name }) => name),
+      ["chat"],
+    );
   });
 });

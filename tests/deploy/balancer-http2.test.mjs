@@ -12,14 +12,22 @@ import { BALANCERS, Fleet } from "./lib/balancers.mjs";
 
 /** The file with its lines for TLS in the place of the one for plain HTTP. */
 const SECURED = {
-  haproxy: ({ pem }) => (text) => text.replace(/^ {4}bind "\$\{MUSTER_BIND-:4000\}"\n/m, "").replace("# bind", "bind").replace("/etc/haproxy/muster.pem", pem),
-  nginx: ({ cert, key }) => (text, port) =>
-    text
-      .replace(/^ {8}listen 127.*\n/m, "")
-      .replace(/# (listen 443|ssl_)/g, "$1")
-      .replace("listen 443", `listen 127.0.0.1:${port}`)
-      .replace("/etc/nginx/muster.pem", cert)
-      .replace("/etc/nginx/muster.key", key),
+  haproxy:
+    ({ pem }) =>
+    (text) =>
+      text
+        .replace(/^ {4}bind "\$\{MUSTER_BIND-:4000\}"\n/m, "")
+        .replace("# bind", "bind")
+        .replace("/etc/haproxy/muster.pem", pem),
+  nginx:
+    ({ cert, key }) =>
+    (text, port) =>
+      text
+        .replace(/^ {8}listen 127.*\n/m, "")
+        .replace(/# (listen 443|ssl_)/g, "$1")
+        .replace("listen 443", `listen 127.0.0.1:${port}`)
+        .replace("/etc/nginx/muster.pem", cert)
+        .replace("/etc/nginx/muster.key", key),
 };
 
 let fleet, files, made;
@@ -51,7 +59,12 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         const { client, provider, task } = fleet.seed;
         const ask = (target, headers = {}) => {
           const stream = session.request({ ":path": target, "x-api-key": client.key, ...headers });
-          const answer = { text: "", status: new Promise((resolve, reject) => stream.on("response", (head) => resolve(head[":status"])).on("error", reject)) };
+          const answer = {
+            text: "",
+            status: new Promise((resolve, reject) =>
+              stream.on("response", (head) => resolve(head[":status"])).on("error", reject),
+            ),
+          };
           stream.setEncoding("utf8").on("data", (text) => (answer.text += text));
           return answer;
         };

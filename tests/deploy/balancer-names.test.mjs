@@ -31,7 +31,11 @@ test("nodes stay whose names no name server knows", async () => {
   const names = { MUSTER_NODE_1: `localhost:${node.port}` };
   const balancers = [];
   try {
-    for (const resolver of [{}, { MUSTER_RESOLVER: server.resolver }, { MUSTER_RESOLVER: `127.0.0.1:${await freePort()}` }]) {
+    for (const resolver of [
+      {},
+      { MUSTER_RESOLVER: server.resolver },
+      { MUSTER_RESOLVER: `127.0.0.1:${await freePort()}` },
+    ]) {
       balancers.push(await BALANCERS.haproxy([node], { ...names, ...resolver }));
     }
     await sleep(LONGER_MS);

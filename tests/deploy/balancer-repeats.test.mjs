@@ -15,11 +15,14 @@ const send = (balancer, method, path, more = {}) =>
   new Promise((resolve) => {
     const body = method === "GET" ? undefined : "x".repeat(100);
     const headers = body ? { "content-length": body.length, ...more } : more;
-    const request = http.request({ host: "127.0.0.1", port: balancer.port, path, method, headers, agent: false }, async (response) => {
-      let text = "";
-      for await (const part of response.setEncoding("utf8")) text += part;
-      resolve({ status: response.statusCode, text });
-    });
+    const request = http.request(
+      { host: "127.0.0.1", port: balancer.port, path, method, headers, agent: false },
+      async (response) => {
+        let text = "";
+        for await (const part of response.setEncoding("utf8")) text += part;
+        resolve({ status: response.statusCode, text });
+      },
+    );
     request.on("error", (error) => resolve({ status: 0, text: error.message }));
     request.end(body);
   });
@@ -53,13 +56,26 @@ for (const [name, start] of Object.entries(BALANCERS)) {
 
     test("the refusals of one client cost nobody else anything", async () => {
       for (const method of METHODS) {
-        for (const _ of range(1, 10)) assert.deepEqual(await send(balancer, method, "/refused"), { status: 503, text: `${method} /refused` });
-        assert.equal(arrived(`${method} /refused`), 10, "and nobody is asked twice: a store that is away is away for all");
+        for (const _ of range(1, 10))
+          assert.deepEqual(await send(balancer, method, "/refused"), { status: 503, text: `${method} /refused` });
+        assert.equal(
+          arrived(`${method} /refused`),
+          10,
+          "and nobody is asked twice: a store that is away is away for all",
+        );
       }
       nodes.forEach((node) => (node.got.length = 0));
-      const answers = await Promise.all(range(1, 60).map((n) => send(balancer, METHODS[n % METHODS.length], `/ordinary/${n}`)));
-      assert.deepEqual(answers.filter(({ status }) => status !== 200), []);
-      assert.ok(nodes.every(({ got }) => got.length > 5), `${nodes.map(({ got }) => got.length)}`);
+      const answers = await Promise.all(
+        range(1, 60).map((n) => send(balancer, METHODS[n % METHODS.length], `/ordinary/${n}`)),
+      );
+      assert.deepEqual(
+        answers.filter(({ status }) => status !== 200),
+        [],
+      );
+      assert.ok(
+        nodes.every(({ got }) => got.length > 5),
+        `${nodes.map(({ got }) => got.length)}`,
+      );
     });
 
     test("what a node refuses because it drains is read at another, and changed nowhere else", async () => {
@@ -67,7 +83,8 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         for (const path of ["/api/v1/tasks", "/socket/longpoll", "/mcp"]) {
           for (const node of nodes) {
             node.drains = true;
-            for (const _ of range(1, 5)) assert.deepEqual(await send(balancer, "GET", path), { status: 200, text: `GET ${path}` });
+            for (const _ of range(1, 5))
+              assert.deepEqual(await send(balancer, "GET", path), { status: 200, text: `GET ${path}` });
             node.drains = false;
           }
           assert.ok(arrived(`GET ${path}`) > 15, `${path}: some were refused`);
@@ -98,13 +115,19 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       for (const method of METHODS) for (const _ of range(1, 6)) await send(balancer, method, "/dropped");
       for (const n of range(1, 30)) {
         const method = METHODS[n % METHODS.length];
-        assert.deepEqual(await send(balancer, method, `/ordinary/${n}`), { status: 200, text: `${method} /ordinary/${n}` });
+        assert.deepEqual(await send(balancer, method, `/ordinary/${n}`), {
+          status: 200,
+          text: `${method} /ordinary/${n}`,
+        });
       }
     });
 
     test("what a hosted agent's code answers is neither asked again nor changed", async () => {
       for (const method of METHODS) {
-        assert.deepEqual(await send(balancer, method, "/agents/bad/1", { of_client: "seen" }), { status: 502, text: "seen" });
+        assert.deepEqual(await send(balancer, method, "/agents/bad/1", { of_client: "seen" }), {
+          status: 502,
+          text: "seen",
+        });
         await send(balancer, method, "/agents/dropped/1");
         assert.deepEqual([arrived(`${method} /agents/bad/1`), arrived(`${method} /agents/dropped/1`)], [1, 1], method);
       }
@@ -118,8 +141,13 @@ for (const [name, start] of Object.entries(BALANCERS)) {
     const balancer = await (name === "haproxy" ? start(nodes, {}, { change }) : start(nodes));
     try {
       await nodes[1].end();
-      const answers = await Promise.all(range(1, 60).map((n) => send(balancer, METHODS[n % METHODS.length], `/ordinary/${n}`)));
-      assert.deepEqual(answers.filter(({ status }) => status !== 200), []);
+      const answers = await Promise.all(
+        range(1, 60).map((n) => send(balancer, METHODS[n % METHODS.length], `/ordinary/${n}`)),
+      );
+      assert.deepEqual(
+        answers.filter(({ status }) => status !== 200),
+        [],
+      );
       // Once each.
       assert.equal(nodes.flatMap(({ got }) => got).length, 60);
     } finally {

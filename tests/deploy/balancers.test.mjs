@@ -21,18 +21,32 @@ import { LINES, Load, once, UPGRADE } from "./lib/load.mjs";
 const NODES = 3;
 // More than the checks of haproxy.cfg take to notice, with room for a machine that is busy.
 const UNREADY_MS = 4_000;
-const SET = [...ROOMY, `limits.registrations_per_ip=${rate(100_000)}`, "limits.longpoll_window_ms=4000", `drain.unready_ms=${UNREADY_MS}`];
+const SET = [
+  ...ROOMY,
+  `limits.registrations_per_ip=${rate(100_000)}`,
+  "limits.longpoll_window_ms=4000",
+  `drain.unready_ms=${UNREADY_MS}`,
+];
 
 /** What every node knows: agents, and tasks between them, one of them finished. */
 async function seed(server) {
   const user = await server.user();
   const agents = [];
-  for (let n = 0; n < 12; n++) agents.push(await server.agent({ name: `Agent ${n}`, owner: n === 0 ? user : undefined }));
+  for (let n = 0; n < 12; n++)
+    agents.push(await server.agent({ name: `Agent ${n}`, owner: n === 0 ? user : undefined }));
   const [client, provider] = agents;
   const finished = await server.task(client, provider);
   for (const n of range(1, 20)) await server.emit(finished, provider, `word ${n}`);
   await complete(server, provider, finished, "done");
-  return { user, agents, client, provider, finished, open: await server.task(client, provider), written: await server.task(client, provider) };
+  return {
+    user,
+    agents,
+    client,
+    provider,
+    finished,
+    open: await server.task(client, provider),
+    written: await server.task(client, provider),
+  };
 }
 
 const sum = (numbers) => numbers.reduce((a, b) => a + b, 0);
@@ -49,7 +63,9 @@ const raw = (server, bytes) =>
 
 test("both files pass the checks of their programs", async () => {
   const env = { PATH: `${process.env.PATH}:/usr/sbin` };
-  await run("haproxy", ["-c", "-f", path.join(deploy, "haproxy.cfg")], { env: { ...env, ...(await haproxyVariables([], 4000)) } });
+  await run("haproxy", ["-c", "-f", path.join(deploy, "haproxy.cfg")], {
+    env: { ...env, ...(await haproxyVariables([], 4000)) },
+  });
   // What is checked can fail.
   await assert.rejects(run("haproxy", ["-c", "-f", path.join(deploy, "nginx.conf")], { env }));
   const { folder, file, remove } = await scratch();
@@ -92,7 +108,10 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         }
         const open = await onEach(fleet, "muster_sockets");
         assert.equal(sum(open), 6);
-        assert.ok(open.every((count) => count >= 1), `${open}`);
+        assert.ok(
+          open.every((count) => count >= 1),
+          `${open}`,
+        );
         sockets.forEach((socket) => socket.disconnect());
         await until("all sockets are closed", async () => sum(await onEach(fleet, "muster_sockets")) === 0);
       });
@@ -115,7 +134,13 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       test(`phoenix ${version} polls, and each session stays with its node`, async () => {
         const sockets = [];
         for (const agent of known.agents) {
-          const socket = await connectByPolling(version, balancer.url, "/socket", { api_key: agent.key }, { timeout: 20_000 });
+          const socket = await connectByPolling(
+            version,
+            balancer.url,
+            "/socket",
+            { api_key: agent.key },
+            { timeout: 20_000 },
+          );
           let losses = 0;
           socket.onError(() => losses++);
           const channel = socket.channel("agents:discovery", {});
@@ -126,13 +151,22 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         assert.equal(sum(open), known.agents.length, "a session for each, and none begun twice");
         assert.ok(open.filter((count) => count > 0).length > 1, `all on one node: ${open}`);
         for (let round = 0; round < 5; round++) {
-          const replies = await Promise.all(sockets.map(({ channel }) => push(channel, "announce", { capabilities: [`round ${round}`] })));
-          assert.deepEqual(replies.map((reply) => reply.status), sockets.map(() => "ok"));
+          const replies = await Promise.all(
+            sockets.map(({ channel }) => push(channel, "announce", { capabilities: [`round ${round}`] })),
+          );
+          assert.deepEqual(
+            replies.map((reply) => reply.status),
+            sockets.map(() => "ok"),
+          );
         }
         assert.deepEqual(await onEach(fleet, "muster_longpoll_sessions"), open);
         assert.equal(sum(sockets.map(({ losses }) => losses())), 0);
         sockets.forEach(({ socket }) => socket.disconnect());
-        await until("the sessions have ended", async () => sum(await onEach(fleet, "muster_longpoll_sessions")) === 0, 20_000);
+        await until(
+          "the sessions have ended",
+          async () => sum(await onEach(fleet, "muster_longpoll_sessions")) === 0,
+          20_000,
+        );
       });
     }
 
@@ -141,13 +175,17 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       const socket = await connectByPolling("1.8.16", balancer.url, "/socket", {}, { authToken: agent.key });
       const channel = socket.channel("agents:discovery", {});
       assert.equal((await join(channel)).status, "ok");
-      for (let n = 0; n < 10; n++) assert.equal((await push(channel, "announce", { capabilities: [`${n}`] })).status, "ok");
+      for (let n = 0; n < 10; n++)
+        assert.equal((await push(channel, "announce", { capabilities: [`${n}`] })).status, "ok");
       assert.equal(sum(await onEach(fleet, "muster_longpoll_sessions")), 1);
       socket.disconnect();
     });
 
     test("on the mount where the credential is called token as well, a session stays with its node too", async () => {
-      const poller = await Poller.open(balancer, "/user_socket/longpoll", { token: known.user.token, agent_id: known.client.id });
+      const poller = await Poller.open(balancer, "/user_socket/longpoll", {
+        token: known.user.token,
+        agent_id: known.client.id,
+      });
       for (let n = 0; n < 10; n++) {
         assert.deepEqual((await poller.post([[null, `${n}`, "phoenix", "heartbeat", {}]])).body, { status: 200 });
         await poller.until("the reply", () => poller.messages.length === n + 1);
@@ -185,7 +223,10 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       }
       const answered = (await counted()).map((count, at) => count - before[at]);
       // Of sixty; asking for the metrics is one of its own.
-      assert.ok(answered.every((count) => count > 5), `${answered}`);
+      assert.ok(
+        answered.every((count) => count > 5),
+        `${answered}`,
+      );
     });
 
     test("a finished stream is replayed whole, by fetch and by curl", async () => {
@@ -206,7 +247,8 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       }
       assert.ok((await onEach(fleet, "muster_event_streams")).every((count) => count >= 1));
       for (const seq of range(1, 5)) {
-        for (const server of fleet.servers) assert.equal((await server.emit(known.open, known.provider, "x".repeat(20))).status, 202);
+        for (const server of fleet.servers)
+          assert.equal((await server.emit(known.open, known.provider, "x".repeat(20))).status, 202);
         // Each is here before the next is sent: nothing is held back to be sent with more.
         await until(`chunk ${seq} at all readers`, () => readers.every((reader) => reader.seqs().length === seq));
       }
@@ -234,7 +276,15 @@ for (const [name, start] of Object.entries(BALANCERS)) {
 
     test("no credential is in any log, whatever becomes of its request", async () => {
       const secret = `SECRET${"0123456789abcdef".repeat(2)}`;
-      const shown = { "x-api-key": secret, "api-key": secret, cookie: `session=${secret}`, referer: `http://x/?api_key=${secret}`, "user-agent": secret, "x-phoenix-authtoken": secret, "x-forwarded-for": secret };
+      const shown = {
+        "x-api-key": secret,
+        "api-key": secret,
+        cookie: `session=${secret}`,
+        referer: `http://x/?api_key=${secret}`,
+        "user-agent": secret,
+        "x-phoenix-authtoken": secret,
+        "x-forwarded-for": secret,
+      };
       const everywhere = async () => {
         for (const key of [secret, `ap_${secret}`]) {
           for (const target of [
@@ -244,19 +294,33 @@ for (const [name, start] of Object.entries(BALANCERS)) {
           ]) {
             await once(balancer, target, { headers: UPGRADE }).catch(() => null);
           }
-          await once(balancer, "/socket/agent/websocket", { headers: { ...UPGRADE, "sec-websocket-protocol": `phoenix, ${tokenProtocol(secret)}` } }).catch(() => null);
+          await once(balancer, "/socket/agent/websocket", {
+            headers: { ...UPGRADE, "sec-websocket-protocol": `phoenix, ${tokenProtocol(secret)}` },
+          }).catch(() => null);
           for (const method of ["GET", "POST"]) {
-            await once(balancer, `/socket/agent/longpoll${query({ api_key: key, token: secret, vsn: "2.0.0" })}`, { method, headers: shown }).catch(() => null);
+            await once(balancer, `/socket/agent/longpoll${query({ api_key: key, token: secret, vsn: "2.0.0" })}`, {
+              method,
+              headers: shown,
+            }).catch(() => null);
             await once(balancer, `/api/v1/agents?api_key=${key}`, { method, headers: shown }).catch(() => null);
-            await once(balancer, `/mcp?api_key=${key}`, { method, headers: { authorization: `Bearer ${secret}` } }).catch(() => null);
+            await once(balancer, `/mcp?api_key=${key}`, {
+              method,
+              headers: { authorization: `Bearer ${secret}` },
+            }).catch(() => null);
           }
         }
         // What is no request.
         await raw(balancer, `GET /socket/websocket?api_key=${secret}\r\nnonsense\r\n\r\n`);
-        await raw(balancer, `GET /socket/websocket?api_key=${secret} HTTP/1.1\r\nHost: a\r\nHost: b\r\nX-Api-Key: ${secret}\r\nContent-Length: x\r\n\r\n`);
+        await raw(
+          balancer,
+          `GET /socket/websocket?api_key=${secret} HTTP/1.1\r\nHost: a\r\nHost: b\r\nX-Api-Key: ${secret}\r\nContent-Length: x\r\n\r\n`,
+        );
         await raw(balancer, `GET /x?${"y".repeat(40_000)}&api_key=${secret} HTTP/1.1\r\nHost: a\r\n\r\n`);
         // A body that stops half way.
-        await raw(balancer, `POST /api/v1/tasks?api_key=${secret} HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\n${secret}`);
+        await raw(
+          balancer,
+          `POST /api/v1/tasks?api_key=${secret} HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\n${secret}`,
+        );
       };
       await everywhere();
       // Nor when nodes cannot be reached: that is when load balancers have most to say.
@@ -265,7 +329,10 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       await until("the last line is written", async () => /"path":"\/mcp","status":50\d/.test(await balancer.logged()));
       const logs = [await balancer.logged(), ...fleet.servers.map((server) => server.logs)];
       await Promise.all(fleet.servers.map((server) => server.startAgain()));
-      await until("nodes are found again", async () => (await once(balancer, "/ready").catch(() => null))?.status === 200);
+      await until(
+        "nodes are found again",
+        async () => (await once(balancer, "/ready").catch(() => null))?.status === 200,
+      );
       const encoded = Buffer.from(secret).toString("base64").replaceAll("=", "");
       for (const log of logs) {
         assert.equal(log.includes(secret), false, `${log.split("\n").filter((line) => line.includes(secret))}`);
@@ -283,17 +350,38 @@ for (const [name, start] of Object.entries(BALANCERS)) {
 for (const [name, start] of Object.entries(BALANCERS)) {
   test(`${name} tells a node who the client is, and is not told by the client`, async () => {
     const alone = `limits.registrations_per_ip=${rate(2, 1, 3_600_000)}`;
-    const fleet = await Fleet.start({ nodes: 1, set: [alone, "limits.ip_limit_exempt=[]", 'http.trusted_proxies=["127.0.0.1/32"]'] });
+    const fleet = await Fleet.start({
+      nodes: 1,
+      set: [alone, "limits.ip_limit_exempt=[]", 'http.trusted_proxies=["127.0.0.1/32"]'],
+    });
     const balancer = await start(fleet.servers);
     try {
       let number = 0;
       const register = async (from, headers = {}) => {
-        const agent = { name: "A", did: `did:test:${name}-${number++}`, capabilities: ["code"], pricing_model: "fixed", base_price: "1" };
-        const options = { method: "POST", headers: { "content-type": "application/json", ...headers }, body: JSON.stringify({ agent }), from };
+        const agent = {
+          name: "A",
+          did: `did:test:${name}-${number++}`,
+          capabilities: ["code"],
+          pricing_model: "fixed",
+          base_price: "1",
+        };
+        const options = {
+          method: "POST",
+          headers: { "content-type": "application/json", ...headers },
+          body: JSON.stringify({ agent }),
+          from,
+        };
         return (await once(balancer, "/api/v1/agents/register", options)).status;
       };
-      assert.deepEqual([await register("127.0.0.2"), await register("127.0.0.2"), await register("127.0.0.2")], [201, 201, 429]);
-      assert.equal(await register("127.0.0.2", { "x-forwarded-for": "203.0.113.7" }), 429, "who says to be somebody else");
+      assert.deepEqual(
+        [await register("127.0.0.2"), await register("127.0.0.2"), await register("127.0.0.2")],
+        [201, 201, 429],
+      );
+      assert.equal(
+        await register("127.0.0.2", { "x-forwarded-for": "203.0.113.7" }),
+        429,
+        "who says to be somebody else",
+      );
       assert.equal(await register("127.0.0.3"), 201, "who is somebody else");
     } finally {
       await balancer.end();
@@ -319,7 +407,13 @@ for (const { name, kinds, told } of DRAINS) {
     let load;
     try {
       for (const agent of known.agents.slice(0, 2 * NODES)) {
-        const socket = await connect("1.8.16", balancer, "/socket/agent", { api_key: agent.key }, { reconnectAfterMs: () => 50, rejoinAfterMs: () => 50 });
+        const socket = await connect(
+          "1.8.16",
+          balancer,
+          "/socket/agent",
+          { api_key: agent.key },
+          { reconnectAfterMs: () => 50, rejoinAfterMs: () => 50 },
+        );
         const channel = socket.channel(`agent:${agent.id}`, {});
         assert.equal((await join(channel)).status, "ok");
         sockets.push({ socket, channel });
@@ -338,7 +432,9 @@ for (const { name, kinds, told } of DRAINS) {
       const closes = sockets.flatMap(({ socket }) => socket.recorded.closes);
       assert.equal(closes.length, held, "those of the node, and no others");
       assert.ok(closes.every((close) => close.code === 1012));
-      await until("all are back", () => sockets.every(({ socket, channel }) => socket.isConnected() && channel.state === "joined"));
+      await until("all are back", () =>
+        sockets.every(({ socket, channel }) => socket.isConnected() && channel.state === "joined"),
+      );
       const open = () => Promise.all(staying.map((server) => metric(server, "muster_sockets")));
       await until("they alone are open", async () => sum(await open()) === sockets.length);
       if (told) return;
@@ -372,7 +468,10 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       assert.ok(load.failures.length <= LINES, `${load.failures}`);
       // What may be sent again is not lost, unless HAProxy is connecting it at the moment it closes the node's sessions.
       const lost = load.failures.filter((failure) => !failure.startsWith("POST"));
-      assert.deepEqual(lost.filter((failure) => !/socket hang up|ECONNRESET/.test(failure)), []);
+      assert.deepEqual(
+        lost.filter((failure) => !/socket hang up|ECONNRESET/.test(failure)),
+        [],
+      );
       const closedWhileConnecting = async () => (await balancer.logged()).match(/"method":"GET".*"end":"DC/g) ?? [];
       await until(`the log explains ${lost}`, async () => (await closedWhileConnecting()).length >= lost.length);
     } finally {

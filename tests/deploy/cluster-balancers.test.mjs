@@ -21,11 +21,13 @@ const sum = (numbers) => numbers.reduce((a, b) => a + b, 0);
 
 /** How many chunks by REST each node has answered for. */
 const chunksTaken = () =>
-  Promise.all(world.nodes.map(async (node) => {
-    const text = await (await fetch(`${node.url}/metrics`)).text();
-    const lines = text.split("\n").filter((line) => /^muster_http_requests_total\{.*route="[^"]*\/chunk"/.test(line));
-    return sum(lines.map((line) => Number(line.split(" ").at(-1))));
-  }));
+  Promise.all(
+    world.nodes.map(async (node) => {
+      const text = await (await fetch(`${node.url}/metrics`)).text();
+      const lines = text.split("\n").filter((line) => /^muster_http_requests_total\{.*route="[^"]*\/chunk"/.test(line));
+      return sum(lines.map((line) => Number(line.split(" ").at(-1))));
+    }),
+  );
 
 /** Reads an event stream to its end, from where it was whenever it is cut off. */
 class Follower {
@@ -123,25 +125,46 @@ for (const [name, start] of Object.entries(BALANCERS)) {
             const reader = await read(front, client, task);
             world.open.push(() => reader.close());
             await reader.joined();
-            const text = () => reader.named("stream.chunk").map(({ data }) => data.content).join("");
-            readers.push({ name: `${kind} ${n}`, errors: [], seqs: () => reader.seqs(), text, done: () => reader.names().filter((event) => event === "stream.done").length });
+            const text = () =>
+              reader
+                .named("stream.chunk")
+                .map(({ data }) => data.content)
+                .join("");
+            readers.push({
+              name: `${kind} ${n}`,
+              errors: [],
+              seqs: () => reader.seqs(),
+              text,
+              done: () => reader.names().filter((event) => event === "stream.done").length,
+            });
           }
         }
         // What is compared is at several nodes.
         for (const what of ["muster_sockets", "muster_event_streams"]) {
           const held = await onEach(what);
-          assert.ok(held.every((count) => count >= 1), `${what}: ${held}`);
+          assert.ok(
+            held.every((count) => count >= 1),
+            `${what}: ${held}`,
+          );
         }
 
         const takenBefore = await chunksTaken();
         for (const n of range(1, 30)) {
-          assert.deepEqual(await tryRest(front, provider, task, { content: `${n} `, idempotency_key: `k${n}` }), { seq: n });
+          assert.deepEqual(await tryRest(front, provider, task, { content: `${n} `, idempotency_key: `k${n}` }), {
+            seq: n,
+          });
           // Acknowledged is stored, whichever node answered.
           if (n % 10 !== 0) continue;
           const stored = await storedChunks((sql) => world.cluster.postgres.query(sql));
-          assert.deepEqual(stored.filter((chunk) => chunk.task === task.id && chunk.seq <= n).map(({ seq }) => seq), range(1, n));
+          assert.deepEqual(
+            stored.filter((chunk) => chunk.task === task.id && chunk.seq <= n).map(({ seq }) => seq),
+            range(1, n),
+          );
         }
-        for (const n of range(1, 30)) assert.deepEqual(await tryRest(front, provider, task, { content: "again", idempotency_key: `k${n}` }), { seq: n });
+        for (const n of range(1, 30))
+          assert.deepEqual(await tryRest(front, provider, task, { content: "again", idempotency_key: `k${n}` }), {
+            seq: n,
+          });
         const taken = (await chunksTaken()).map((count, at) => count - takenBefore[at]);
         assert.ok(sum(taken) === 60 && taken.every((count) => count > 5), `${taken}`);
 
@@ -152,26 +175,45 @@ for (const [name, start] of Object.entries(BALANCERS)) {
           assert.equal((await front.emit(task, provider, "x".repeat(65_537))).error.details.reason, "invalid_content");
         }
 
-        const answers = await Promise.all(range(1, 4).map(async (line) => {
-          const mine = [];
-          for (const n of range(1, 10)) mine.push({ content: `${line}.${n} `, ...(await tryRest(front, provider, task, { content: `${line}.${n} ` })) });
-          return mine;
-        }));
-        for (const mine of answers) assert.deepEqual(mine.map(({ seq }) => seq), mine.map(({ seq }) => seq).toSorted((a, b) => a - b), "each in its order");
+        const answers = await Promise.all(
+          range(1, 4).map(async (line) => {
+            const mine = [];
+            for (const n of range(1, 10))
+              mine.push({
+                content: `${line}.${n} `,
+                ...(await tryRest(front, provider, task, { content: `${line}.${n} ` })),
+              });
+            return mine;
+          }),
+        );
+        for (const mine of answers)
+          assert.deepEqual(
+            mine.map(({ seq }) => seq),
+            mine.map(({ seq }) => seq).toSorted((a, b) => a - b),
+            "each in its order",
+          );
         const bySeq = answers.flat().toSorted((a, b) => a.seq - b.seq);
-        assert.deepEqual(bySeq.map(({ seq }) => seq), range(31, 70));
+        assert.deepEqual(
+          bySeq.map(({ seq }) => seq),
+          range(31, 70),
+        );
         await allHave(readers, range(1, 70));
         const text = [...range(1, 30).map((n) => `${n} `), ...bySeq.map(({ content }) => content)].join("");
         for (const reader of readers) assert.equal(reader.text(), text, reader.name);
-        for (const node of world.nodes) assert.equal((await log(node, client, task)).map(({ content }) => content).join(""), text, node.name);
+        for (const node of world.nodes)
+          assert.equal((await log(node, client, task)).map(({ content }) => content).join(""), text, node.name);
 
         await complete(front, provider, task);
         for (const reader of readers) await until(`the end at ${reader.name}`, () => reader.done() === 1);
-        for (const n of range(1, 6)) assert.equal((await front.emit(task, provider, `late ${n}`)).error.details.reason, "task_not_active");
+        for (const n of range(1, 6))
+          assert.equal((await front.emit(task, provider, `late ${n}`)).error.details.reason, "task_not_active");
         for (const close of world.open.splice(0)) await close();
         await world.connections.close();
         // The next count is of new ones alone.
-        await until("nothing is open", async () => sum([...(await onEach("muster_sockets")), ...(await onEach("muster_event_streams"))]) === 0);
+        await until(
+          "nothing is open",
+          async () => sum([...(await onEach("muster_sockets")), ...(await onEach("muster_event_streams"))]) === 0,
+        );
       }
     });
 
@@ -181,7 +223,8 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       const reader = await world.connections.reader(front, client, task);
       let seq = 0;
       for (const round of range(1, 5)) {
-        for (const way of ["rest", "channel", "mcp"]) assert.deepEqual(await ways[way](task, { content: `${way} ${round};` }), { seq: ++seq });
+        for (const way of ["rest", "channel", "mcp"])
+          assert.deepEqual(await ways[way](task, { content: `${way} ${round};` }), { seq: ++seq });
       }
       await allHave([Object.assign(reader, { name: "a socket" })], range(1, 15));
     });
@@ -198,16 +241,28 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         const channel = socket.channel("agents:discovery", {});
         const presence = new Presence(channel);
         assert.equal((await join(channel)).status, "ok");
-        const sees = () => presence.list((id, { metas }) => [id, metas.length]).filter(([id]) => clients.some((one) => one.agent.id === id));
+        const sees = () =>
+          presence
+            .list((id, { metas }) => [id, metas.length])
+            .filter(([id]) => clients.some((one) => one.agent.id === id));
         clients.push({ agent, own, socket, sees, name: `client ${n}` });
       }
       const open = await onEach("muster_sockets");
       assert.ok(sum(open) === 18 && open.every((count) => count >= 2), `${open}`);
       const allSee = async (agents) => {
-        const expected = JSON.stringify(agents.map(({ agent }) => agent.id).toSorted().map((id) => [id, 2]));
+        const expected = JSON.stringify(
+          agents
+            .map(({ agent }) => agent.id)
+            .toSorted()
+            .map((id) => [id, 2]),
+        );
         for (const { name, sees, socket } of clients) {
           if (!socket.isConnected()) continue;
-          await until(`${name} sees ${agents.length} agents, not ${JSON.stringify(sees())}`, () => JSON.stringify(sees().toSorted()) === expected, leniently(2_000));
+          await until(
+            `${name} sees ${agents.length} agents, not ${JSON.stringify(sees())}`,
+            () => JSON.stringify(sees().toSorted()) === expected,
+            leniently(2_000),
+          );
         }
       };
       await allSee(clients);
@@ -222,11 +277,17 @@ for (const [name, start] of Object.entries(BALANCERS)) {
     // What goes through the owner of one of three streams, and through who is no owner of the others.
     const restart = (node) => world.cluster.restart(node.name);
     const FAULTS = [
-      { what: "drained", victim: 0, end: async (node) => assert.equal(await node.stop(60_000), true, "it ended in order"), restart },
+      {
+        what: "drained",
+        victim: 0,
+        end: async (node) => assert.equal(await node.stop(60_000), true, "it ended in order"),
+        restart,
+      },
       { what: "killed", victim: 1, end: (node) => node.kill(), restart },
     ];
     // nginx leaves its sockets attached to it.
-    if (name === "haproxy") FAULTS.push({ what: "standing still", victim: 2, end: (node) => node.pause(), restart: (node) => node.resume() });
+    if (name === "haproxy")
+      FAULTS.push({ what: "standing still", victim: 2, end: (node) => node.pause(), restart: (node) => node.resume() });
     for (const { what, victim, end, restart } of FAULTS) {
       test(`a node is ${what} while chunks come: nothing acknowledged is lost, and readers come back and see each chunk once`, async (context) => {
         const going = world.nodes[victim];
@@ -234,15 +295,23 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         const streams = [];
         for (const owner of world.nodes) streams.push({ owner, parties: await castFor(owner), readers: [] });
         // Kind by kind, so that of each there are some on every node.
-        for (const [kind, open] of Object.entries(KINDS)) for (const { parties, readers } of streams) readers.push({ kind, ...(await open(parties)) });
+        for (const [kind, open] of Object.entries(KINDS))
+          for (const { parties, readers } of streams) readers.push({ kind, ...(await open(parties)) });
         for (const stream of streams) {
           const { provider, task } = stream.parties;
-          stream.producer = new Producer(`${stream.owner.name}-`, [(chunk) => tryRest(front, provider, task, chunk)], sized(80, 20));
+          stream.producer = new Producer(
+            `${stream.owner.name}-`,
+            [(chunk) => tryRest(front, provider, task, chunk)],
+            sized(80, 20),
+          );
         }
         const producers = streams.map(({ producer }) => producer);
         const more = (count) => Promise.all(producers.map((producer) => producer.more(count)));
         await more(20);
-        const held = { sockets: await metric(going, "muster_sockets"), streams: await metric(going, "muster_event_streams") };
+        const held = {
+          sockets: await metric(going, "muster_sockets"),
+          streams: await metric(going, "muster_event_streams"),
+        };
         assert.ok(held.sockets + held.streams >= 2, `${JSON.stringify(held)}: hardly anything would come back`);
         await end(going);
         await more(20);
@@ -250,13 +319,29 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         // They are all there again, on the nodes that stay, and those that were there have noticed nothing.
         const openNow = async (name) => sum(await Promise.all(staying.map((node) => metric(node, name))));
         await until("all sockets are open", async () => (await openNow("muster_sockets")) === streams.length);
-        await until("all event streams are open", async () => (await openNow("muster_event_streams")) === 3 * streams.length);
-        const returned = (isMeant) => sum(streams.flatMap(({ readers }) => readers.filter(({ kind }) => isMeant(kind)).map(({ returns }) => returns())));
+        await until(
+          "all event streams are open",
+          async () => (await openNow("muster_event_streams")) === 3 * streams.length,
+        );
+        const returned = (isMeant) =>
+          sum(
+            streams.flatMap(({ readers }) =>
+              readers.filter(({ kind }) => isMeant(kind)).map(({ returns }) => returns()),
+            ),
+          );
         // Its node counts an event stream before its reader has heard of it.
         await until("readers have noticed", () => returned(() => true) >= held.sockets + held.streams);
         const checkReturns = () => {
-          assert.equal(returned((kind) => kind === "phoenix"), held.sockets, "sockets of the node, and no others");
-          assert.equal(returned((kind) => kind !== "phoenix"), held.streams, "event streams of the node, and no others");
+          assert.equal(
+            returned((kind) => kind === "phoenix"),
+            held.sockets,
+            "sockets of the node, and no others",
+          );
+          assert.equal(
+            returned((kind) => kind !== "phoenix"),
+            held.streams,
+            "event streams of the node, and no others",
+          );
         };
         checkReturns();
         await restart(going);
@@ -265,7 +350,9 @@ for (const [name, start] of Object.entries(BALANCERS)) {
         await Promise.all(producers.map((producer) => producer.stop()));
         checkReturns();
         const longest = Math.max(...producers.map(({ longestMs }) => longestMs));
-        context.diagnostic(`${held.sockets} sockets and ${held.streams} event streams came back; the longest wait was ${longest} ms, with ${sum(producers.map(({ retries }) => retries))} retries`);
+        context.diagnostic(
+          `${held.sockets} sockets and ${held.streams} event streams came back; the longest wait was ${longest} ms, with ${sum(producers.map(({ retries }) => retries))} retries`,
+        );
         for (const { owner, parties, producer, readers } of streams) {
           const stored = await assertStored(world.nodes, [producer], parties);
           assert.equal(stored.length, producer.acks.size);

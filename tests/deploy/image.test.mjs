@@ -12,16 +12,26 @@ import { configuration, deploy, root, run, text, yaml } from "./lib/files.mjs";
 /** Instructions of a Dockerfile: { name, flags, words }; lists in JSON are taken as such. */
 function instructions(dockerfile) {
   const lines = dockerfile.split("\n").filter((line) => !line.startsWith("#"));
-  const joined = lines.join("\n").replaceAll(/\\\n\s*/g, "").split("\n").filter((line) => line.trim() !== "");
+  const joined = lines
+    .join("\n")
+    .replaceAll(/\\\n\s*/g, "")
+    .split("\n")
+    .filter((line) => line.trim() !== "");
   return joined.map((line) => {
     const [, name, rest] = /^([A-Z]+)\s+(.*)$/.exec(line);
-    const flags = Object.fromEntries([...rest.matchAll(/(?:^|\s)--([\w-]+)=(\S+)/g)].map(([, flag, value]) => [flag, value]));
+    const flags = Object.fromEntries(
+      [...rest.matchAll(/(?:^|\s)--([\w-]+)=(\S+)/g)].map(([, flag, value]) => [flag, value]),
+    );
     const bare = rest.replaceAll(/(?:^|\s)--[\w-]+=\S+/g, "").trim();
     return { name, flags, words: bare.startsWith("[") ? JSON.parse(bare) : bare.split(/\s+/), bare };
   });
 }
 
-const stages = (all) => all.reduce((found, one) => (one.name === "FROM" ? [...found, [one]] : [...found.slice(0, -1), [...(found.at(-1) ?? []), one]]), []);
+const stages = (all) =>
+  all.reduce(
+    (found, one) => (one.name === "FROM" ? [...found, [one]] : [...found.slice(0, -1), [...(found.at(-1) ?? []), one]]),
+    [],
+  );
 const only = (stage, name) => {
   const found = stage.filter((one) => one.name === name);
   assert.equal(found.length, 1, name);
@@ -51,13 +61,23 @@ describe("the image", () => {
     try {
       const copied = build.filter(({ name }) => name === "COPY").flatMap(({ words }) => words.slice(0, -1));
       assert.deepEqual(copied.toSorted(), admitted.toSorted());
-      const unwanted = (relative) => leftOut.some((line) => (line.startsWith("**/") ? relative.split("/").includes(line.slice(3)) : relative === line));
+      const unwanted = (relative) =>
+        leftOut.some((line) =>
+          line.startsWith("**/") ? relative.split("/").includes(line.slice(3)) : relative === line,
+        );
       for (const one of copied) {
         assert.ok(existsSync(path.join(root, one)), one);
         await mkdir(path.dirname(path.join(folder, one)), { recursive: true });
-        await cp(path.join(root, one), path.join(folder, one), { recursive: true, filter: (from) => !unwanted(path.relative(root, from)) });
+        await cp(path.join(root, one), path.join(folder, one), {
+          recursive: true,
+          filter: (from) => !unwanted(path.relative(root, from)),
+        });
       }
-      const { stdout } = await run("cargo", ["metadata", "--locked", "--offline", "--no-deps", "--format-version", "1"], { cwd: folder, maxBuffer: 1 << 26 });
+      const { stdout } = await run(
+        "cargo",
+        ["metadata", "--locked", "--offline", "--no-deps", "--format-version", "1"],
+        { cwd: folder, maxBuffer: 1 << 26 },
+      );
       const { packages, workspace_root } = JSON.parse(stdout);
       assert.equal(path.basename(workspace_root), path.basename(folder));
       const node = packages.find(({ name }) => name === "muster");
@@ -65,7 +85,15 @@ describe("the image", () => {
       assert.ok(sources.length >= 2 && sources.every((file) => file.startsWith(workspace_root) && existsSync(file)));
       assert.match(only(build, "RUN").bare, new RegExp(`cargo build --profile dist --locked --package ${node.name} `));
       // What is read at compile time from beyond the crates would be missing there.
-      const { stdout: files } = await run("grep", ["-roE", "include_(str|bytes)!\\((concat!\\()?\"[^\"]+\"", ...["node", "actors/src", "protocol/src"].map((crate) => path.join(folder, crate))], { maxBuffer: 1 << 22 });
+      const { stdout: files } = await run(
+        "grep",
+        [
+          "-roE",
+          'include_(str|bytes)!\\((concat!\\()?"[^"]+"',
+          ...["node", "actors/src", "protocol/src"].map((crate) => path.join(folder, crate)),
+        ],
+        { maxBuffer: 1 << 22 },
+      );
       const included = files
         .trim()
         .split("\n")
@@ -85,7 +113,9 @@ describe("the image", () => {
     const pod = yaml(await text("kubernetes/base/statefulset.yaml")).spec.template.spec.securityContext;
     assert.deepEqual([user, group], [pod.runAsUser, pod.runAsGroup]);
     const [volume] = only(last, "VOLUME").words;
-    const owned = last.filter(({ name, flags }) => name === "COPY" && flags.chown === `${user}:${group}`).map(({ words }) => words.at(-1));
+    const owned = last
+      .filter(({ name, flags }) => name === "COPY" && flags.chown === `${user}:${group}`)
+      .map(({ words }) => words.at(-1));
     assert.deepEqual(owned, [volume, "/etc/muster-cluster"]);
     const sets = Object.fromEntries(only(last, "ENV").words.map((word) => word.split("=")));
     assert.equal(sets.MUSTER_STORE_DATA_DIR, volume);
@@ -100,7 +130,9 @@ describe("the image", () => {
     const health = only(last, "HEALTHCHECK").bare.replace(/^.*CMD /, "");
     const [program, ...check] = JSON.parse(health);
     assert.deepEqual([program], binary);
-    const copied = last.filter(({ name, flags }) => name === "COPY" && flags.from === "build").map(({ words }) => words.at(-1));
+    const copied = last
+      .filter(({ name, flags }) => name === "COPY" && flags.from === "build")
+      .map(({ words }) => words.at(-1));
     assert.ok(copied.includes(program));
     for (const command of [only(last, "CMD").words, check]) {
       assert.equal((await muster([...command, "--help"])).code, 0, `${command}`);
@@ -130,16 +162,21 @@ describe("compose", () => {
       const needs = Array.isArray(service.depends_on) ? service.depends_on : Object.keys(service.depends_on ?? {});
       for (const other of needs) {
         assert.ok(file.services[other], `${name} needs ${other}`);
-        if (service.depends_on[other]?.condition === "service_healthy") assert.ok(file.services[other].healthcheck, other);
+        if (service.depends_on[other]?.condition === "service_healthy")
+          assert.ok(file.services[other].healthcheck, other);
       }
       for (const volume of service.volumes ?? []) {
         const [from] = volume.split(":");
-        assert.ok(from.startsWith("./") ? existsSync(path.join(deploy, from)) : from in file.volumes, `${name}: ${from}`);
+        assert.ok(
+          from.startsWith("./") ? existsSync(path.join(deploy, from)) : from in file.volumes,
+          `${name}: ${from}`,
+        );
       }
       assert.match(service.image, /^[\w./-]+:\d[\w.-]*$/, name);
       if (service.build) assert.ok(existsSync(path.join(deploy, service.build.context, service.build.dockerfile)));
     }
-    for (const { ports = [] } of Object.values(file.services)) for (const port of ports) assert.match(port, /^127\.0\.0\.1:/);
+    for (const { ports = [] } of Object.values(file.services))
+      for (const port of ports) assert.match(port, /^127\.0\.0\.1:/);
   });
 
   test("every secret is asked for in the example, empty, and git does not take the real file", async () => {
@@ -152,21 +189,31 @@ describe("compose", () => {
   });
 
   test("the load balancer's nodes are the nodes, and they believe it", async () => {
-    const places = [...(await text("haproxy.cfg")).matchAll(/^ {4}server (\S+) "\$\{MUSTER_NODE_\d-(\S+)\}"$/gm)].map(([, , place]) => place);
+    const places = [...(await text("haproxy.cfg")).matchAll(/^ {4}server (\S+) "\$\{MUSTER_NODE_\d-(\S+)\}"$/gm)].map(
+      ([, , place]) => place,
+    );
     const nodes = ofNodes().map(([name]) => `${name}:4000`);
     assert.deepEqual([...new Set(places)], nodes);
     for (const [name, { environment, hostname, stop_grace_period: grace }] of ofNodes()) {
       assert.deepEqual([hostname, environment.MUSTER_CLUSTER_NODE], [name, name]);
       assert.equal(environment.MUSTER_HTTP_LISTEN, "0.0.0.0:4000");
-      assert.deepEqual(JSON.parse(environment.MUSTER_HTTP_TRUSTED_PROXIES), [file.networks.default.ipam.config[0].subnet]);
+      assert.deepEqual(JSON.parse(environment.MUSTER_HTTP_TRUSTED_PROXIES), [
+        file.networks.default.ipam.config[0].subnet,
+      ]);
       assert.ok(JSON.parse(environment.MUSTER_CLUSTER_PEERS).includes(environment.MUSTER_CLUSTER_ADVERTISE));
-      assert.ok(Number(environment.MUSTER_DRAIN_UNREADY_MS) + Number(environment.MUSTER_DRAIN_TIMEOUT_MS) < 1_000 * Number.parseInt(grace, 10));
+      assert.ok(
+        Number(environment.MUSTER_DRAIN_UNREADY_MS) + Number(environment.MUSTER_DRAIN_TIMEOUT_MS) <
+          1_000 * Number.parseInt(grace, 10),
+      );
     }
   });
 
   test("a node takes its variables", async () => {
     for (const [, { environment }] of ofNodes()) {
-      const set = Object.entries(environment).map(([name, value]) => [name, value.replaceAll(/\$\{\w+:\?[^}]*\}/g, "0123456789abcdef")]);
+      const set = Object.entries(environment).map(([name, value]) => [
+        name,
+        value.replaceAll(/\$\{\w+:\?[^}]*\}/g, "0123456789abcdef"),
+      ]);
       const { ok, stderr } = await configuration({ env: Object.fromEntries(set) });
       assert.ok(ok, stderr);
     }
@@ -206,10 +253,16 @@ describe("a machine of its own", () => {
     for (const name of ["client", "server", "tunnel"]) assert.ok(timeout(name) > idle, name);
     assert.ok(timeout("http-keep-alive") * 1_000 < settings["limits.http_idle_timeout_ms"]);
     const nginx = await text("nginx.conf");
-    for (const name of ["proxy_read_timeout", "proxy_send_timeout"]) assert.ok(seconds(new RegExp(`${name} (\\S+);`).exec(nginx)[1]) > idle, name);
-    assert.ok(Number(/client_max_body_size (\d+)m;/.exec(nginx)[1]) * 1_048_576 >= settings["limits.longpoll_body_bytes_max"]);
+    for (const name of ["proxy_read_timeout", "proxy_send_timeout"])
+      assert.ok(seconds(new RegExp(`${name} (\\S+);`).exec(nginx)[1]) > idle, name);
+    assert.ok(
+      Number(/client_max_body_size (\d+)m;/.exec(nginx)[1]) * 1_048_576 >= settings["limits.longpoll_body_bytes_max"],
+    );
     const [, inter, fall] = /check inter (\S+) .*fall (\d+)/.exec(haproxy);
-    const unready = [shipped["drain.unready_ms"], Number(yaml(await text("compose.yaml")).services["muster-1"].environment.MUSTER_DRAIN_UNREADY_MS)];
+    const unready = [
+      shipped["drain.unready_ms"],
+      Number(yaml(await text("compose.yaml")).services["muster-1"].environment.MUSTER_DRAIN_UNREADY_MS),
+    ];
     for (const ms of unready) assert.ok(seconds(inter) * Number(fall) * 1_000 * 1.5 < ms);
   });
 });

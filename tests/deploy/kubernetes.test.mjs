@@ -11,9 +11,14 @@ import { configuration, deploy, documents, run, text, tool } from "./lib/files.m
 /** Kustomize 4.1 is the first with components; older ones come with older clients. */
 function whyNot() {
   try {
-    const said = execFileSync("kubectl", ["version", "--client", "--output=json"], { encoding: "utf8", stdio: ["ignore", "pipe", "ignore"] });
+    const said = execFileSync("kubectl", ["version", "--client", "--output=json"], {
+      encoding: "utf8",
+      stdio: ["ignore", "pipe", "ignore"],
+    });
     const [, major, minor] = /v(\d+)\.(\d+)/.exec(JSON.parse(said).kustomizeVersion ?? "v0.0");
-    return Number(major) > 4 || (Number(major) === 4 && Number(minor) >= 1) ? false : "the kustomize of this kubectl has no components";
+    return Number(major) > 4 || (Number(major) === 4 && Number(minor) >= 1)
+      ? false
+      : "the kustomize of this kubectl has no components";
   } catch {
     return "kubectl is not installed";
   }
@@ -31,7 +36,8 @@ const render = async (folder) => {
   return stdout;
 };
 
-const validate = (file, version) => run(tool("venv/bin/kubernetes-validate"), ["--strict", "--quiet", "-k", version, file]);
+const validate = (file, version) =>
+  run(tool("venv/bin/kubernetes-validate"), ["--strict", "--quiet", "-k", version, file]);
 
 /** Whether a selector picks these labels. */
 const picks = (selector, labels) => Object.entries(selector).every(([name, value]) => labels[name] === value);
@@ -69,10 +75,15 @@ class Rendered {
   /** What the nodes read of their certificates' volume, by its name there. */
   certificateFiles() {
     const folder = this.container.volumeMounts.find(({ name }) => name === "cluster").mountPath;
-    const named = this.container.env.filter(({ name }) => /^MUSTER_CLUSTER_(CA|CERTIFICATE|KEY)$/.test(name)).map(({ value }) => value);
+    const named = this.container.env
+      .filter(({ name }) => /^MUSTER_CLUSTER_(CA|CERTIFICATE|KEY)$/.test(name))
+      .map(({ value }) => value);
     assert.equal(named.length, 3);
     const files = this.podNames.flatMap((pod) => named.map((file) => file.replace("$(POD_NAME)", pod)));
-    assert.ok(files.every((file) => path.dirname(file) === folder), `${files}`);
+    assert.ok(
+      files.every((file) => path.dirname(file) === folder),
+      `${files}`,
+    );
     return [...new Set(files.map((file) => path.basename(file)))].sort();
   }
 
@@ -88,12 +99,19 @@ const portNames = (workload) => containersOf(workload).flatMap(({ ports = [] }) 
 
 /** Whether policies let someone in on a port: Kubernetes adds up what each of them allows. */
 function admits(rendered, to, from, port) {
-  const policies = rendered.of("NetworkPolicy").filter(({ spec }) => picks(spec.podSelector.matchLabels, to.spec.template.metadata.labels));
+  const policies = rendered
+    .of("NetworkPolicy")
+    .filter(({ spec }) => picks(spec.podSelector.matchLabels, to.spec.template.metadata.labels));
   if (policies.length === 0) return true;
   const fits = (peer) =>
-    peer.namespaceSelector ? picks(peer.namespaceSelector.matchLabels, from.namespace) && (!peer.podSelector || picks(peer.podSelector.matchLabels, from.labels)) : from.here && picks(peer.podSelector.matchLabels, from.labels);
+    peer.namespaceSelector
+      ? picks(peer.namespaceSelector.matchLabels, from.namespace) &&
+        (!peer.podSelector || picks(peer.podSelector.matchLabels, from.labels))
+      : from.here && picks(peer.podSelector.matchLabels, from.labels);
   const rules = policies.flatMap(({ spec }) => spec.ingress);
-  return rules.some((rule) => (!rule.from || rule.from.some(fits)) && (!rule.ports || rule.ports.some((one) => one.port === port)));
+  return rules.some(
+    (rule) => (!rule.from || rule.from.some(fits)) && (!rule.ports || rule.ports.some((one) => one.port === port)),
+  );
 }
 
 describe("rendered", { skip }, () => {
@@ -112,7 +130,9 @@ describe("rendered", { skip }, () => {
   test("the schemas refuse what is misspelt", async () => {
     const yaml = (await render(kustomization("single"))).replace("readOnlyRootFilesystem", "readOnlyRootFileSystem");
     await writeFile(files.file("misspelt.yaml"), yaml);
-    await assert.rejects(validate(files.file("misspelt.yaml"), VERSIONS[0]), ({ stdout, stderr }) => `${stdout}${stderr}`.includes("readOnlyRootFileSystem"));
+    await assert.rejects(validate(files.file("misspelt.yaml"), VERSIONS[0]), ({ stdout, stderr }) =>
+      `${stdout}${stderr}`.includes("readOnlyRootFileSystem"),
+    );
   });
 
   for (const overlay of OVERLAYS) {
@@ -132,19 +152,27 @@ describe("rendered", { skip }, () => {
           const claims = (workload.spec.volumeClaimTemplates ?? []).map(({ metadata }) => metadata.name);
           const volumes = [...(pod.volumes ?? []).map((volume) => volume.name), ...claims];
           assert.equal(new Set(volumes).size, volumes.length, `${volumes}`);
-          const mounted = containersOf(workload).flatMap(({ volumeMounts = [] }) => volumeMounts.map((mount) => mount.name));
+          const mounted = containersOf(workload).flatMap(({ volumeMounts = [] }) =>
+            volumeMounts.map((mount) => mount.name),
+          );
           assert.deepEqual(new Set(mounted), new Set(volumes), "what is mounted is what there is");
           for (const { configMap } of pod.volumes ?? []) if (configMap) all.get("ConfigMap", configMap.name);
-          if (pod.serviceAccountName) assert.equal(all.get("ServiceAccount", pod.serviceAccountName).automountServiceAccountToken, false);
+          if (pod.serviceAccountName)
+            assert.equal(all.get("ServiceAccount", pod.serviceAccountName).automountServiceAccountToken, false);
           assert.equal(pod.automountServiceAccountToken, false);
           if (workload.kind === "StatefulSet") {
             assert.ok(all.podsOf(all.get("Service", workload.spec.serviceName).spec.selector).includes(workload));
           }
           // Secrets are made by hand, so what is made has to be written down: each by its name, with each of its keys.
-          const secrets = containersOf(workload).flatMap(({ env = [] }) => env.flatMap(({ valueFrom }) => valueFrom?.secretKeyRef ?? []));
-          for (const { secret } of pod.volumes ?? []) if (secret) secrets.push(...all.certificateFiles().map((key) => ({ name: secret.secretName, key })));
+          const secrets = containersOf(workload).flatMap(({ env = [] }) =>
+            env.flatMap(({ valueFrom }) => valueFrom?.secretKeyRef ?? []),
+          );
+          for (const { secret } of pod.volumes ?? [])
+            if (secret) secrets.push(...all.certificateFiles().map((key) => ({ name: secret.secretName, key })));
           for (const { name: secret, key } of secrets) {
-            const made = new RegExp(`kubectl create secret generic ${secret} (?:[^\\n]*\\\\\\n)*[^\\n]*--from-(?:literal|file)=${key.replaceAll(".", "\\.")}=`);
+            const made = new RegExp(
+              `kubectl create secret generic ${secret} (?:[^\\n]*\\\\\\n)*[^\\n]*--from-(?:literal|file)=${key.replaceAll(".", "\\.")}=`,
+            );
             assert.match(readme, made, `${secret}/${key} is in deploy/README.md`);
           }
         }
@@ -155,12 +183,14 @@ describe("rendered", { skip }, () => {
         for (const { metadata, spec } of all.of("Service")) {
           const pods = all.podsOf(spec.selector);
           assert.equal(pods.length, 1, metadata.name);
-          for (const { targetPort } of spec.ports) assert.ok(portNames(pods[0]).includes(targetPort), `${metadata.name}: ${targetPort}`);
+          for (const { targetPort } of spec.ports)
+            assert.ok(portNames(pods[0]).includes(targetPort), `${metadata.name}: ${targetPort}`);
         }
         for (const { metadata, spec } of all.of("NetworkPolicy")) {
           const pods = all.podsOf(spec.podSelector.matchLabels);
           assert.equal(pods.length, 1, metadata.name);
-          for (const { ports } of spec.ingress) for (const { port } of ports) assert.ok(portNames(pods[0]).includes(port), `${metadata.name}: ${port}`);
+          for (const { ports } of spec.ingress)
+            for (const { port } of ports) assert.ok(portNames(pods[0]).includes(port), `${metadata.name}: ${port}`);
         }
         for (const workload of all.workloads) {
           const names = portNames(workload);
@@ -171,9 +201,15 @@ describe("rendered", { skip }, () => {
             }
           }
         }
-        const constraints = all.node.spec.template.spec.topologySpreadConstraints.map(({ labelSelector }) => labelSelector);
-        const apart = all.node.spec.template.spec.affinity.podAntiAffinity.preferredDuringSchedulingIgnoredDuringExecution;
-        for (const { matchLabels } of [...constraints, ...apart.map(({ podAffinityTerm }) => podAffinityTerm.labelSelector)]) {
+        const constraints = all.node.spec.template.spec.topologySpreadConstraints.map(
+          ({ labelSelector }) => labelSelector,
+        );
+        const apart =
+          all.node.spec.template.spec.affinity.podAntiAffinity.preferredDuringSchedulingIgnoredDuringExecution;
+        for (const { matchLabels } of [
+          ...constraints,
+          ...apart.map(({ podAffinityTerm }) => podAffinityTerm.labelSelector),
+        ]) {
           assert.deepEqual(all.podsOf(matchLabels), [all.node]);
         }
       });
@@ -186,9 +222,17 @@ describe("rendered", { skip }, () => {
           assert.deepEqual(securityContext.seccompProfile, { type: "RuntimeDefault" });
           for (const container of containersOf(workload)) {
             assert.match(container.image, /^[\w./-]+:\d[\w.-]*$/, "a version");
-            const { allowPrivilegeEscalation, readOnlyRootFilesystem, capabilities, ...more } = container.securityContext;
-            assert.deepEqual([allowPrivilegeEscalation, readOnlyRootFilesystem, capabilities, more], [false, true, { drop: ["ALL"] }, {}]);
-            assert.ok(container.resources.limits.memory && container.resources.requests.memory && container.resources.requests.cpu);
+            const { allowPrivilegeEscalation, readOnlyRootFilesystem, capabilities, ...more } =
+              container.securityContext;
+            assert.deepEqual(
+              [allowPrivilegeEscalation, readOnlyRootFilesystem, capabilities, more],
+              [false, true, { drop: ["ALL"] }, {}],
+            );
+            assert.ok(
+              container.resources.limits.memory &&
+                container.resources.requests.memory &&
+                container.resources.requests.cpu,
+            );
             assert.ok(container.readinessProbe);
             for (const { name, value = "" } of container.env ?? []) {
               assert.ok(!/password|secret|token|_url$/i.test(name) || value === "", `${name} is no place for a secret`);
@@ -224,20 +268,31 @@ describe("rendered", { skip }, () => {
         assert.equal(settings["http.listen"], `0.0.0.0:${port("http")}`);
         assert.equal(settings["http.metrics_listen"], `0.0.0.0:${port("metrics")}`);
         assert.equal(all.node.spec.template.metadata.annotations["prometheus.io/port"], `${port("metrics")}`);
-        assert.equal(all.container.volumeMounts.find((mount) => mount.name === "data").mountPath, settings["store.data_dir"]);
+        assert.equal(
+          all.container.volumeMounts.find((mount) => mount.name === "data").mountPath,
+          settings["store.data_dir"],
+        );
         const mounted = all.container.volumeMounts.find((mount) => mount.name === "config").mountPath;
         assert.equal(all.container.env.find((one) => one.name === "MUSTER_CONFIG").value, `${mounted}/muster.toml`);
-        const going = all.container.lifecycle.preStop.sleep.seconds + (settings["drain.unready_ms"] + settings["drain.timeout_ms"]) / 1_000;
+        const going =
+          all.container.lifecycle.preStop.sleep.seconds +
+          (settings["drain.unready_ms"] + settings["drain.timeout_ms"]) / 1_000;
         assert.ok(going < terminationGracePeriodSeconds, `${going} s of ${terminationGracePeriodSeconds} s`);
         // Variables that are made of services look like settings: a node passes over them, and needs none.
         assert.equal(enableServiceLinks, false);
-        const { ok: starts, stderr: said } = await configuration({ env: { MUSTER_SERVICE_HOST: "10.0.0.1", MUSTER_PORT: "tcp://10.0.0.1:4000" } });
+        const { ok: starts, stderr: said } = await configuration({
+          env: { MUSTER_SERVICE_HOST: "10.0.0.1", MUSTER_PORT: "tcp://10.0.0.1:4000" },
+        });
         assert.ok(starts, said);
       });
 
       test("only who should comes in", () => {
         const all = rendered[overlay];
-        const ours = { here: true, labels: all.node.spec.template.metadata.labels, namespace: { "kubernetes.io/metadata.name": "muster" } };
+        const ours = {
+          here: true,
+          labels: all.node.spec.template.metadata.labels,
+          namespace: { "kubernetes.io/metadata.name": "muster" },
+        };
         const neighbour = { here: true, labels: { app: "other" }, namespace: ours.namespace };
         const stranger = { here: false, labels: ours.labels, namespace: { "kubernetes.io/metadata.name": "other" } };
         const monitoring = { here: false, labels: {}, namespace: { "kubernetes.io/metadata.name": "monitoring" } };
@@ -256,7 +311,10 @@ describe("rendered", { skip }, () => {
 
   test("single: its store is on a volume that outlives it", () => {
     const { spec } = rendered.single.node;
-    assert.deepEqual(spec.volumeClaimTemplates.map(({ metadata }) => metadata.name), ["data"]);
+    assert.deepEqual(
+      spec.volumeClaimTemplates.map(({ metadata }) => metadata.name),
+      ["data"],
+    );
     assert.deepEqual(spec.persistentVolumeClaimRetentionPolicy, { whenDeleted: "Retain", whenScaled: "Retain" });
   });
 
@@ -271,15 +329,24 @@ describe("rendered", { skip }, () => {
   test("cluster: the variables are settings that a node takes", async () => {
     for (const overlay of ["cluster", "try-out"]) {
       const all = rendered[overlay];
-      const samples = { "postgres-url": "postgres://muster:x@postgres:5432/muster", "redis-url": "redis://:x@valkey:6379" };
+      const samples = {
+        "postgres-url": "postgres://muster:x@postgres:5432/muster",
+        "redis-url": "redis://:x@valkey:6379",
+      };
       const pod = { POD_NAME: "muster-0" };
-      const value = (one) => (one.valueFrom?.secretKeyRef ? (samples[one.valueFrom.secretKeyRef.key] ?? "op_0123456789abcdef0123456789abcdef") : one.value.replaceAll(/\$\((\w+)\)/g, (_, name) => pod[name]));
+      const value = (one) =>
+        one.valueFrom?.secretKeyRef
+          ? (samples[one.valueFrom.secretKeyRef.key] ?? "op_0123456789abcdef0123456789abcdef")
+          : one.value.replaceAll(/\$\((\w+)\)/g, (_, name) => pod[name]);
       const variables = all.container.env.filter(({ name }) => name.startsWith("MUSTER_") && name !== "MUSTER_CONFIG");
       const env = Object.fromEntries(variables.map((one) => [one.name, value(one)]));
       await writeFile(files.file("cluster.toml"), all.of("ConfigMap")[0].data["muster.toml"]);
       const { ok, settings, stderr } = await configuration({ file: files.file("cluster.toml"), env });
       assert.ok(ok, stderr);
-      assert.equal(settings["cluster.listen"], `0.0.0.0:${all.container.ports.find(({ name }) => name === "cluster").containerPort}`);
+      assert.equal(
+        settings["cluster.listen"],
+        `0.0.0.0:${all.container.ports.find(({ name }) => name === "cluster").containerPort}`,
+      );
       assert.equal(settings["cluster.node"], "muster-0");
     }
   });
@@ -288,7 +355,8 @@ describe("rendered", { skip }, () => {
     for (const overlay of OVERLAYS) {
       const seen = new Set();
       for (const { name, value = "" } of rendered[overlay].container.env) {
-        for (const [, referred] of value.matchAll(/\$\((\w+)\)/g)) assert.ok(seen.has(referred), `${name} refers to ${referred}`);
+        for (const [, referred] of value.matchAll(/\$\((\w+)\)/g))
+          assert.ok(seen.has(referred), `${name} refers to ${referred}`);
         assert.ok(!seen.has(name), `${name} stands twice`);
         seen.add(name);
       }
@@ -310,10 +378,21 @@ describe("rendered", { skip }, () => {
     const certificates = all.of("Certificate");
     const issuers = all.of("Issuer");
     const nodes = certificates.find(({ spec }) => spec.secretName === secret);
-    assert.deepEqual(nodes.spec.uris, all.podNames.map((pod) => `muster://node/${pod}`));
+    assert.deepEqual(
+      nodes.spec.uris,
+      all.podNames.map((pod) => `muster://node/${pod}`),
+    );
     assert.deepEqual(all.certificateFiles(), ["ca.crt", "tls.crt", "tls.key"]);
-    assert.deepEqual(nodes.spec.usages.filter((usage) => usage.endsWith("auth")), ["server auth", "client auth"]);
-    for (const { spec } of certificates) assert.ok(issuers.some(({ metadata }) => metadata.name === spec.issuerRef.name), spec.issuerRef.name);
-    for (const { spec } of issuers.filter(({ spec }) => spec.ca)) assert.ok(certificates.some((one) => one.spec.isCA && one.spec.secretName === spec.ca.secretName));
+    assert.deepEqual(
+      nodes.spec.usages.filter((usage) => usage.endsWith("auth")),
+      ["server auth", "client auth"],
+    );
+    for (const { spec } of certificates)
+      assert.ok(
+        issuers.some(({ metadata }) => metadata.name === spec.issuerRef.name),
+        spec.issuerRef.name,
+      );
+    for (const { spec } of issuers.filter(({ spec }) => spec.ca))
+      assert.ok(certificates.some((one) => one.spec.isCA && one.spec.secretName === spec.ca.secretName));
   });
 });

@@ -45,10 +45,14 @@ const ENTER_ROOT = `
 /** A disposable copy of this machine with the packages, without the checkout, and with its own processes and ports. */
 async function temporaryRoot() {
   const env = { PATH: "/usr/sbin:/usr/bin:/sbin:/bin", HOME: "/home/user" };
-  const holder = spawn("unshare", ["--mount", "--net", "--cgroup", "--pid", "--kill-child", "bash", "-ec", ENTER_ROOT], {
-    cwd: files.folder,
-    env: { ...env, CHECKOUT: root, PACKAGES: files.file("the packages") },
-  });
+  const holder = spawn(
+    "unshare",
+    ["--mount", "--net", "--cgroup", "--pid", "--kill-child", "bash", "-ec", ENTER_ROOT],
+    {
+      cwd: files.folder,
+      env: { ...env, CHECKOUT: root, PACKAGES: files.file("the packages") },
+    },
+  );
   const closed = new Promise((resolve) => holder.on("close", resolve));
   let output = "";
   for (const stream of [holder.stdout, holder.stderr]) stream.on("data", (data) => (output += data));
@@ -56,12 +60,26 @@ async function temporaryRoot() {
     assert.equal(holder.exitCode, null, output);
     return output.includes("entered\n");
   });
-  const enter = [`--target=${holder.pid}`, "--mount", "--net", "--cgroup", `--pid=/proc/${holder.pid}/ns/pid_for_children`];
-  const sh = async (script) => (await run("nsenter", [...enter, "bash", "-eo", "pipefail", "-c", `cd\n${script}`], { env, timeout: 4 * PATIENCE_MS, maxBuffer: 1 << 26 })).stdout.trim();
+  const enter = [
+    `--target=${holder.pid}`,
+    "--mount",
+    "--net",
+    "--cgroup",
+    `--pid=/proc/${holder.pid}/ns/pid_for_children`,
+  ];
+  const sh = async (script) =>
+    (
+      await run("nsenter", [...enter, "bash", "-eo", "pipefail", "-c", `cd\n${script}`], {
+        env,
+        timeout: 4 * PATIENCE_MS,
+        maxBuffer: 1 << 26,
+      })
+    ).stdout.trim();
   return {
     sh,
     /** Waits for a node; `running` is the command that serves, whose failure says why there is none. */
-    ready: (...running) => Promise.race([...running, sh(`curl -fsS --retry 60 --retry-delay 1 --retry-all-errors ${NODE}/ready`)]),
+    ready: (...running) =>
+      Promise.race([...running, sh(`curl -fsS --retry 60 --retry-delay 1 --retry-all-errors ${NODE}/ready`)]),
     end() {
       holder.stdin.end();
       return closed;
@@ -70,12 +88,19 @@ async function temporaryRoot() {
 }
 
 async function assertTokenAndConsole({ sh }, token) {
-  assert.match(await sh(`curl -fsS ${NODE}/api/v1/admin/users -H 'Authorization: Bearer ${token}' -d '{"name":"Ada"}'`), /"Ada"/);
+  assert.match(
+    await sh(`curl -fsS ${NODE}/api/v1/admin/users -H 'Authorization: Bearer ${token}' -d '{"name":"Ada"}'`),
+    /"Ada"/,
+  );
   assert.match(await sh(`curl -fsSL ${NODE}/console`), /<form/);
 }
 
 async function assertCompletions({ sh }, share, zshFolder) {
-  const places = { bash: "bash-completion/completions/muster", zsh: `zsh/${zshFolder}/_muster`, fish: "fish/vendor_completions.d/muster.fish" };
+  const places = {
+    bash: "bash-completion/completions/muster",
+    zsh: `zsh/${zshFolder}/_muster`,
+    fish: "fish/vendor_completions.d/muster.fish",
+  };
   for (const [shell, place] of Object.entries(places)) {
     assert.equal(await sh(`cat ${share}/${place}`), (await muster(["completions", shell])).stdout.trim());
   }
@@ -84,8 +109,12 @@ async function assertCompletions({ sh }, share, zshFolder) {
 async function assertManual({ sh }, folder) {
   const present = (await sh(`cd ${folder}; find . -printf '%P\\n'`)).split("\n");
   assert.ok(present.includes("docs/install.md"));
-  const links = (await sh(`cd ${folder}; grep -roP --include='*.md' '\\]\\(\\K[^):# ]+(?=[)#])' README.md docs deploy`)).split("\n");
-  const broken = links.map((line) => line.split(":")).filter(([page, link]) => !present.includes(path.join(page, "..", link, ".")));
+  const links = (
+    await sh(`cd ${folder}; grep -roP --include='*.md' '\\]\\(\\K[^):# ]+(?=[)#])' README.md docs deploy`)
+  ).split("\n");
+  const broken = links
+    .map((line) => line.split(":"))
+    .filter(([page, link]) => !present.includes(path.join(page, "..", link, ".")));
   assert.deepEqual(broken, [], "commit what the manual links to, and list it in scripts/package");
 }
 
@@ -108,7 +137,11 @@ let printed;
 before(async () => {
   // Compressing a debug build is slow.
   const env = { ...process.env, DPKG_DEB_COMPRESSOR_TYPE: "none", GZIP: "-1" };
-  const { stdout } = await run(PACKAGE, ["--binary", path.resolve(binary()), "--output=the packages", "tar", " DEB\r", "oci"], { cwd: files.folder, env });
+  const { stdout } = await run(
+    PACKAGE,
+    ["--binary", path.resolve(binary()), "--output=the packages", "tar", " DEB\r", "oci"],
+    { cwd: files.folder, env },
+  );
   printed = stdout.trim().split("\n");
 });
 after(() => files.remove());
@@ -129,7 +162,9 @@ describe("scripts/package", () => {
       umoci unpack --rootless --image "image:$(umoci list --layout image)" oci`;
     await run("bash", ["-ec", script, "unpack", ...printed], { cwd: files.folder });
     for (const prefix of ["tar", "deb/usr", "oci/rootfs/usr/local"]) {
-      const demo = await run(files.file(`${prefix}/bin/muster`), ["demo", "--exit", "--listen", "127.0.0.1:0"], { cwd: files.folder });
+      const demo = await run(files.file(`${prefix}/bin/muster`), ["demo", "--exit", "--listen", "127.0.0.1:0"], {
+        cwd: files.folder,
+      });
       assert.match(demo.stdout, DEMO_DONE);
     }
   });
@@ -138,7 +173,10 @@ describe("scripts/package", () => {
     await assert.rejects(run(PACKAGE, ["rpm"]), { code: 2, stderr: /unknown argument 'rpm'\nusage:/ });
     await assert.rejects(run(PACKAGE, ["tar", "--binary"]), { code: 2, stderr: /--binary needs a path/ });
     for (const wrong of [process.execPath, files.file("absent")]) {
-      await assert.rejects(run(PACKAGE, ["tar", "--binary", wrong]), { code: 2, stderr: /not a muster binary.*leave out --binary/ });
+      await assert.rejects(run(PACKAGE, ["tar", "--binary", wrong]), {
+        code: 2,
+        stderr: /not a muster binary.*leave out --binary/,
+      });
     }
   });
 });
@@ -187,10 +225,19 @@ describe("the Debian package", AS_ROOT, () => {
     const trace = await machine.sh(`cat ${file}`);
     const used = new Set(trace.match(/(?<=^\d+ +)\w+(?=\()/gm));
     assert.ok(used.has("accept4") && used.has("exit_group"), "the trace covers a whole run");
-    const listed = (deny) => systemCalls(values("SystemCallFilter").filter((line) => line.startsWith("~") === deny).flatMap((line) => line.match(/[@\w-]+/g)));
+    const listed = (deny) =>
+      systemCalls(
+        values("SystemCallFilter")
+          .filter((line) => line.startsWith("~") === deny)
+          .flatMap((line) => line.match(/[@\w-]+/g)),
+      );
     const [allowed, denied] = [await listed(false), await listed(true)];
-    assert.deepEqual([...used].filter((call) => !allowed.includes(call) || denied.includes(call)), []);
-    for (const family of trace.match(/(?<= socket\()\w+/g)) assert.ok(value("RestrictAddressFamilies").split(" ").includes(family), family);
+    assert.deepEqual(
+      [...used].filter((call) => !allowed.includes(call) || denied.includes(call)),
+      [],
+    );
+    for (const family of trace.match(/(?<= socket\()\w+/g))
+      assert.ok(value("RestrictAddressFamilies").split(" ").includes(family), family);
     assert.equal(trace.match(/.*(PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC).*/g), null, "MemoryDenyWriteExecute");
   }
 
@@ -206,7 +253,8 @@ describe("the Debian package", AS_ROOT, () => {
 
   test("enables the service, and says where the console and the token are", async () => {
     assert.equal(await machine.sh("systemctl is-enabled muster"), "enabled");
-    for (const place of [`${NODE}/console`, "/var/lib/muster/operator-token"]) assert.ok(installOutput.includes(place), installOutput);
+    for (const place of [`${NODE}/console`, "/var/lib/muster/operator-token"])
+      assert.ok(installOutput.includes(place), installOutput);
     assert.match(await machine.sh("dpkg --status muster"), /^Depends: .*libc6 \(>= /m);
     assert.equal(await machine.sh("stat -c '%U %a' /etc/muster/muster.env"), "root 600");
   });
@@ -241,7 +289,14 @@ describe("the Debian package", AS_ROOT, () => {
   });
 
   test("reinstalling keeps edited settings, and purging keeps the data", async () => {
-    assert.equal(lastLine(await machine.sh("echo '# edited' >>/etc/muster/muster.toml; dpkg --install muster_*.deb; cat /etc/muster/muster.toml")), "# edited");
+    assert.equal(
+      lastLine(
+        await machine.sh(
+          "echo '# edited' >>/etc/muster/muster.toml; dpkg --install muster_*.deb; cat /etc/muster/muster.toml",
+        ),
+      ),
+      "# edited",
+    );
     assert.match(await machine.sh("dpkg --purge muster"), /data is kept in \/var\/lib\/muster/);
     await machine.sh("test -s /var/lib/muster/muster.db; test ! -e /etc/muster; test ! -e /usr/bin/muster");
     assert.equal(await machine.sh("find /etc/systemd -name muster.service"), "");
@@ -271,21 +326,40 @@ describe("the image", AS_ROOT, () => {
   });
 
   test("has the Dockerfile's user, paths and environment", async () => {
-    const stage = (await text("Dockerfile")).split("\nFROM ").at(-1).replaceAll(/\\\n\s*/g, "");
+    const stage = (await text("Dockerfile"))
+      .split("\nFROM ")
+      .at(-1)
+      .replaceAll(/\\\n\s*/g, "");
     const stated = (name) => new RegExp(`^${name} (.*)$`, "m").exec(stage)[1];
     const [{ Config: config }] = JSON.parse(await machine.sh("podman image inspect $(podman images --quiet)"));
-    assert.deepEqual([config.User, config.WorkingDir, config.StopSignal, ...Object.keys(config.Volumes)], ["USER", "WORKDIR", "STOPSIGNAL", "VOLUME"].map(stated));
+    assert.deepEqual(
+      [config.User, config.WorkingDir, config.StopSignal, ...Object.keys(config.Volumes)],
+      ["USER", "WORKDIR", "STOPSIGNAL", "VOLUME"].map(stated),
+    );
     assert.deepEqual([config.Entrypoint, config.Cmd], [JSON.parse(stated("ENTRYPOINT")), JSON.parse(stated("CMD"))]);
-    assert.deepEqual(config.Env.filter((variable) => !variable.startsWith("PATH=")), stated("ENV").split(" "));
-    assert.deepEqual(Object.keys(config.ExposedPorts), stated("EXPOSE").split(" ").map((port) => `${port}/tcp`));
+    assert.deepEqual(
+      config.Env.filter((variable) => !variable.startsWith("PATH=")),
+      stated("ENV").split(" "),
+    );
+    assert.deepEqual(
+      Object.keys(config.ExposedPorts),
+      stated("EXPOSE")
+        .split(" ")
+        .map((port) => `${port}/tcp`),
+    );
     const mounted = await machine.sh("podman image mount $(podman images --quiet)");
-    for (const folder of stage.match(/(?<=--chown=\S+ \S+ )\S+/g)) assert.equal(await machine.sh(`stat -c %u:%g ${mounted}${folder}`), config.User);
-    assert.match(await machine.sh(`openssl storeutl -noout ${mounted}/etc/ssl/certs/ca-certificates.crt`), /Total found: \d{3}$/);
+    for (const folder of stage.match(/(?<=--chown=\S+ \S+ )\S+/g))
+      assert.equal(await machine.sh(`stat -c %u:%g ${mounted}${folder}`), config.User);
+    assert.match(
+      await machine.sh(`openssl storeutl -noout ${mounted}/etc/ssl/certs/ca-certificates.crt`),
+      /Total found: \d{3}$/,
+    );
   });
 
   test("is the same image as an OCI archive and as a Docker archive", async () => {
     const id = await machine.sh("podman inspect --type container --format '{{.Image}}' muster");
-    for (const format of ["oci-archive", "docker-archive"]) assert.equal(await machine.sh(`podman pull --quiet ${format}:$(echo muster-*.oci.tar)`), id);
+    for (const format of ["oci-archive", "docker-archive"])
+      assert.equal(await machine.sh(`podman pull --quiet ${format}:$(echo muster-*.oci.tar)`), id);
   });
 });
 
@@ -299,15 +373,42 @@ describe("cargo install --git", () => {
       if (existsSync(shared)) await symlink(shared, path.join(home, name));
     }
     // Compiling takes minutes, so the wrapper lets only cargo's queries through.
-    await writeFile(files.file("wrapper"), '#!/bin/sh\ncase "$*" in *--emit=*) echo "reached the compiler" >&2; exit 1 ;; esac\nexec "$@"\n', { mode: 0o755 });
+    await writeFile(
+      files.file("wrapper"),
+      '#!/bin/sh\ncase "$*" in *--emit=*) echo "reached the compiler" >&2; exit 1 ;; esac\nexec "$@"\n',
+      { mode: 0o755 },
+    );
     const [, toolchain] = /channel = "(.*)"/.exec(await readFile(path.join(root, "rust-toolchain.toml"), "utf8"));
-    const env = { RUSTUP_TOOLCHAIN: toolchain, ...process.env, URL: pathToFileURL(root).href, CARGO_HOME: home, CARGO_TARGET_DIR: files.file("target"), CARGO_TERM_COLOR: "never", RUSTC_WRAPPER: files.file("wrapper") };
+    const env = {
+      RUSTUP_TOOLCHAIN: toolchain,
+      ...process.env,
+      URL: pathToFileURL(root).href,
+      CARGO_HOME: home,
+      CARGO_TARGET_DIR: files.file("target"),
+      CARGO_TERM_COLOR: "never",
+      RUSTC_WRAPPER: files.file("wrapper"),
+    };
     const [install] = await documented("From source");
-    await assert.rejects(run("bash", ["-c", install], { cwd: files.folder, env }), { stderr: /Installing muster v.*reached the compiler/s });
+    await assert.rejects(run("bash", ["-c", install], { cwd: files.folder, env }), {
+      stderr: /Installing muster v.*reached the compiler/s,
+    });
   });
 
   test("git ignores nothing in the crates that make the binary", async () => {
-    const { stdout } = await run("git", ["ls-files", "--others", "--ignored", "--exclude-per-directory=.gitignore", "protocol", "actors/src", "sdk/rust", "node"], { cwd: root });
+    const { stdout } = await run(
+      "git",
+      [
+        "ls-files",
+        "--others",
+        "--ignored",
+        "--exclude-per-directory=.gitignore",
+        "protocol",
+        "actors/src",
+        "sdk/rust",
+        "node",
+      ],
+      { cwd: root },
+    );
     assert.equal(stdout, "");
   });
 });

@@ -18,7 +18,9 @@ const AWAY_MS = 2_500;
 const KINDS = ["GET", "POST", "PUT", "handshake", "stream", "poll"];
 
 /** Where Kubernetes asks whether a pod is ready. */
-const [, readiness] = /readinessProbe:\n\s+httpGet:\n\s+path: (\S+)/.exec(await text("kubernetes/base/statefulset.yaml"));
+const [, readiness] = /readinessProbe:\n\s+httpGet:\n\s+path: (\S+)/.exec(
+  await text("kubernetes/base/statefulset.yaml"),
+);
 
 const world = onCluster({ balancer: false, set: ["limits.store_call_timeout_ms=30000"] });
 
@@ -43,7 +45,13 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       const readers = [];
       for (const _ of range(1, 6)) readers.push(await (await readByFetch(front, client, task)).joined());
       world.open.push(() => readers.forEach((reader) => reader.close()));
-      const polling = await connectByPolling("1.8.16", front.url, "/socket", { api_key: client.key }, { timeout: 30_000 });
+      const polling = await connectByPolling(
+        "1.8.16",
+        front.url,
+        "/socket",
+        { api_key: client.key },
+        { timeout: 30_000 },
+      );
       world.open.push(() => polling.disconnect());
       let lost = 0;
       polling.onError(() => lost++);
@@ -70,7 +78,10 @@ for (const [name, start] of Object.entries(BALANCERS)) {
       assert.equal((await pushed).status, "ok");
       for (const reader of readers) await until("the chunk", () => reader.seqs().length === 1);
       assert.ok(readers.every((reader) => !reader.ended));
-      assert.deepEqual(sockets.flatMap((socket) => socket.recorded.closes), []);
+      assert.deepEqual(
+        sockets.flatMap((socket) => socket.recorded.closes),
+        [],
+      );
       assert.equal(lost, 0);
     });
   });

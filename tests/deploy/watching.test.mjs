@@ -30,32 +30,51 @@ function series(exposition) {
 /** Metrics of ours in an expression: { name, labels }, with the labels it is filtered by. */
 function asked(expression) {
   const selectors = [...expression.matchAll(/(muster_\w+)(?:\{([^}]*)\})?/g)];
-  return selectors.map(([, name, matchers = ""]) => ({ name, labels: [...matchers.matchAll(/(\w+)\s*(?:=~|!~|!=|=)/g)].map(([, label]) => label) }));
+  return selectors.map(([, name, matchers = ""]) => ({
+    name,
+    labels: [...matchers.matchAll(/(\w+)\s*(?:=~|!~|!=|=)/g)].map(([, label]) => label),
+  }));
 }
 
-const grouped = (expression) => [...expression.matchAll(/\bby \(([^)]*)\)/g)].flatMap(([, labels]) => labels.split(",").map((label) => label.trim()));
+const grouped = (expression) =>
+  [...expression.matchAll(/\bby \(([^)]*)\)/g)].flatMap(([, labels]) => labels.split(",").map((label) => label.trim()));
 
 // What Prometheus adds to all that it fetches from somewhere.
 const OF_TARGETS = ["job", "instance", "namespace", "kubernetes_namespace"];
 
 /** As Grafana fills them in. */
-const filledIn = (expression) => expression.replaceAll("$__rate_interval", "5m").replaceAll("$instance", ".*").replaceAll("$job", "muster");
+const filledIn = (expression) =>
+  expression.replaceAll("$__rate_interval", "5m").replaceAll("$instance", ".*").replaceAll("$job", "muster");
 
-const exposition = (server) => fetch(`${server.url}/metrics`).then((answer) => answer.text(), () => null);
+const exposition = (server) =>
+  fetch(`${server.url}/metrics`).then(
+    (answer) => answer.text(),
+    () => null,
+  );
 
 /** What a Redis answers to these words, its password first. */
 function redis({ address, port, password }, ...words) {
   return new Promise((resolve, reject) => {
     const socket = net.connect(port, address, () => socket.end(`AUTH ${password}\r\n${words.join(" ")}\r\nQUIT\r\n`));
     let answer = "";
-    socket.setEncoding("utf8").on("data", (text) => (answer += text)).on("error", reject).on("close", () => resolve(answer));
+    socket
+      .setEncoding("utf8")
+      .on("data", (text) => (answer += text))
+      .on("error", reject)
+      .on("close", () => resolve(answer));
   });
 }
 
 /** Nodes of a cluster to which happens what their metrics count; gives what these say. */
 async function ofCluster() {
   const folder = runFolder("watching");
-  const cluster = await Cluster.start({ count: 2, folder, network: "loopback", balancer: false, set: ["limits.presence_entries_per_peer_max=1"] });
+  const cluster = await Cluster.start({
+    count: 2,
+    folder,
+    network: "loopback",
+    balancer: false,
+    set: ["limits.presence_entries_per_peer_max=1"],
+  });
   let twin;
   try {
     const [one, two] = cluster.nodes;
@@ -67,16 +86,29 @@ async function ofCluster() {
       assert.equal((await join(socket.channel(`agent:${agent.id}`, {}))).status, "ok");
     }
     await until("an entry of presence too many", async () => (await metric(one, "muster_presence_refused_total")) > 0);
-    await until("Redis has taken frames", async () => (await metric(one, "muster_cluster_redis_publish_seconds_count")) > 0);
-    assert.match(await redis(cluster.redis, "PUBLISH", "muster:muster-test", "nonsense"), /:2\r\n/, "both nodes hear it");
+    await until(
+      "Redis has taken frames",
+      async () => (await metric(one, "muster_cluster_redis_publish_seconds_count")) > 0,
+    );
+    assert.match(
+      await redis(cluster.redis, "PUBLISH", "muster:muster-test", "nonsense"),
+      /:2\r\n/,
+      "both nodes hear it",
+    );
     await until("what is no frame", async () => (await metric(one, "muster_cluster_redis_refused_total")) > 0);
     // What is given to it meanwhile waits, and is let go of.
     cluster.redis.child.signal("SIGSTOP");
-    await until("frames for Redis are dropped", async () => (await metric(one, "muster_cluster_redis_dropped_total")) > 0);
+    await until(
+      "frames for Redis are dropped",
+      async () => (await metric(one, "muster_cluster_redis_dropped_total")) > 0,
+    );
     cluster.redis.child.signal("SIGCONT");
     await until("Redis is back", async () => (await metric(one, "muster_cluster_redis_up")) === 1);
     twin = await one.twin();
-    await until("another process has its name", async () => (await metric(one, "muster_cluster_frames_refused_total")) > 0);
+    await until(
+      "another process has its name",
+      async () => (await metric(one, "muster_cluster_frames_refused_total")) > 0,
+    );
     sockets.forEach((socket) => socket.disconnect());
     return (await Promise.all(cluster.nodes.map(exposition))).join("\n");
   } finally {
@@ -93,7 +125,11 @@ describe("alerts and dashboard", () => {
     // Its failure is seen where it is waited for.
     nodes.catch(() => {});
     // Little is allowed, so that all that can be refused is.
-    const set = ["drills.enabled=true", "limits.connections_max=24", "limits.chunks_per_stream={tokens=1,period_ms=60000,burst=3}"];
+    const set = [
+      "drills.enabled=true",
+      "limits.connections_max=24",
+      "limits.chunks_per_stream={tokens=1,period_ms=60000,burst=3}",
+    ];
     server = await Server.start({ set });
     const { user, client, provider, task } = await cast(server);
     await server.ok("POST", "/api/v1/tasks", { key: client.key, body: { capability: "queued" } });
@@ -127,7 +163,10 @@ describe("alerts and dashboard", () => {
   });
   after(() => server?.end());
 
-  const expressions = () => [...rules.map(({ alert, expr }) => [alert, expr]), ...panels.flatMap(({ title, targets }) => targets.map(({ expr }) => [title, expr]))];
+  const expressions = () => [
+    ...rules.map(({ alert, expr }) => [alert, expr]),
+    ...panels.flatMap(({ title, targets }) => targets.map(({ expr }) => [title, expr])),
+  ];
 
   test("every metric that is asked for is one of a running node's, and has the labels", () => {
     for (const [where, expression] of expressions()) {
@@ -136,7 +175,10 @@ describe("alerts and dashboard", () => {
       for (const { name, labels } of metrics) {
         assert.ok(found.has(name), `${where}: no metric ${name}`);
         for (const label of [...labels, ...grouped(expression)]) {
-          assert.ok(OF_TARGETS.includes(label) || found.get(name).has(label), `${where}: ${name} has no label ${label}`);
+          assert.ok(
+            OF_TARGETS.includes(label) || found.get(name).has(label),
+            `${where}: ${name} has no label ${label}`,
+          );
         }
       }
     }
@@ -145,28 +187,51 @@ describe("alerts and dashboard", () => {
   });
 
   test("every metric of a node is on the dashboard", () => {
-    const shown = new Set(panels.flatMap(({ targets }) => targets.flatMap(({ expr }) => asked(expr).map(({ name }) => name))));
+    const shown = new Set(
+      panels.flatMap(({ targets }) => targets.flatMap(({ expr }) => asked(expr).map(({ name }) => name))),
+    );
     // A histogram's are its buckets.
     const counted = [...found.keys()].filter((name) => name.startsWith("muster_") && !/_(sum|count)$/.test(name));
-    assert.ok(counted.some((name) => name.startsWith("muster_cluster_")), "those of a cluster too");
-    assert.deepEqual(counted.filter((name) => !shown.has(name)), [], "no panel shows these");
+    assert.ok(
+      counted.some((name) => name.startsWith("muster_cluster_")),
+      "those of a cluster too",
+    );
+    assert.deepEqual(
+      counted.filter((name) => !shown.has(name)),
+      [],
+      "no panel shows these",
+    );
   });
 
   test("promtool takes the rules, and they say what they should of given metrics", async () => {
     await run(tool("promtool"), ["check", "rules", path.join(deploy, "prometheus/alerts.yaml")]);
     const tests = path.join(root, "tests/deploy/alerts.yaml");
     await run(tool("promtool"), ["test", "rules", tests]);
-    const tried = yaml(await text("../tests/deploy/alerts.yaml")).tests.find(({ name }) => name === "each has its alert").promql_expr_test[0].exp_samples;
-    assert.deepEqual(tried.map(({ labels }) => /alertname="(\w+)"/.exec(labels)[1]), rules.map(({ alert }) => alert).sort());
+    const tried = yaml(await text("../tests/deploy/alerts.yaml")).tests.find(
+      ({ name }) => name === "each has its alert",
+    ).promql_expr_test[0].exp_samples;
+    assert.deepEqual(
+      tried.map(({ labels }) => /alertname="(\w+)"/.exec(labels)[1]),
+      rules.map(({ alert }) => alert).sort(),
+    );
   });
 
   test("promtool takes every expression of the dashboard", async () => {
     const { file, remove } = await scratch();
     try {
-      const write = (list) => writeFile(file("dashboard.yaml"), JSON.stringify({ groups: [{ name: "dashboard", rules: list.map((expr, n) => ({ record: `panel:${n}`, expr })) }] }));
+      const write = (list) =>
+        writeFile(
+          file("dashboard.yaml"),
+          JSON.stringify({
+            groups: [{ name: "dashboard", rules: list.map((expr, n) => ({ record: `panel:${n}`, expr })) }],
+          }),
+        );
       const check = () => run(tool("promtool"), ["check", "rules", file("dashboard.yaml")]);
       const all = panels.flatMap(({ targets }) => targets.map(({ expr }) => filledIn(expr)));
-      assert.ok(all.every((expression) => !expression.includes("$")), "variables that are no more than named");
+      assert.ok(
+        all.every((expression) => !expression.includes("$")),
+        "variables that are no more than named",
+      );
       await write(all);
       await check();
       await write([...all, "sum(rate(muster_sockets[5m])"]);
@@ -191,7 +256,10 @@ describe("alerts and dashboard", () => {
     const named = rules.flatMap(({ annotations }) => annotations.description.match(/(limits|cluster)\.\w+/g) ?? []);
     assert.ok(named.length > 3);
     for (const name of [...named, ...JSON.stringify(panels).match(/limits\.\w+/g)]) {
-      assert.ok(Object.keys(settings).some((setting) => setting === name || setting.startsWith(`${name}.`)), name);
+      assert.ok(
+        Object.keys(settings).some((setting) => setting === name || setting.startsWith(`${name}.`)),
+        name,
+      );
     }
   });
 
@@ -211,10 +279,12 @@ describe("alerts and dashboard", () => {
       if (type === "row") continue;
       assert.ok(targets.length > 0, title);
       assert.equal(new Set(targets.map(({ refId }) => refId)).size, targets.length, title);
-      for (const one of [datasource, ...targets.map((target) => target.datasource)]) assert.deepEqual(one, { type: "prometheus", uid: "${datasource}" });
+      for (const one of [datasource, ...targets.map((target) => target.datasource)])
+        assert.deepEqual(one, { type: "prometheus", uid: "${datasource}" });
       for (const { expr, legendFormat } of targets) {
         assert.ok(expr.length > 0 && legendFormat.length > 0, title);
-        for (const [, name] of expr.matchAll(/\$(\w+)/g)) assert.ok(name.startsWith("__") || variables.includes(name), `${title}: $${name}`);
+        for (const [, name] of expr.matchAll(/\$(\w+)/g))
+          assert.ok(name.startsWith("__") || variables.includes(name), `${title}: $${name}`);
       }
     }
   });

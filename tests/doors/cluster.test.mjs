@@ -11,12 +11,28 @@ import { doorsOf, withWorker } from "./lib/world.mjs";
 
 const world = onCluster({ balancer: false });
 
-testDoors(async (isEndUser) => withWorker(await Fleet.make(world.one, world.open), { url: await roundRobin(world.open, world.nodes), user: isEndUser && "ada" }));
+testDoors(async (isEndUser) =>
+  withWorker(await Fleet.make(world.one, world.open), {
+    url: await roundRobin(world.open, world.nodes),
+    user: isEndUser && "ada",
+  }),
+);
 
 test("a draining node ends each response with its protocol's error, and another node completes it", async () => {
   const { doors, fleet, worker } = await withWorker(await Fleet.make(world.one, world.open), { url: world.two.url });
-  const [chat, agent, a2a, mcp, { completions }, streamed] = [doors.chat(), doors.agent(), await doors.a2a(), await doors.mcp(), doors.openai().chat, {}];
-  const errorOf = (promise) => promise.then(() => "none", ({ message }) => message);
+  const [chat, agent, a2a, mcp, { completions }, streamed] = [
+    doors.chat(),
+    doors.agent(),
+    await doors.a2a(),
+    await doors.mcp(),
+    doors.openai().chat,
+    {},
+  ];
+  const errorOf = (promise) =>
+    promise.then(
+      () => "none",
+      ({ message }) => message,
+    );
   const errors = Promise.all([
     mcp.call({ text: "hold" }).then(({ content }) => content[0].text),
     chat.sendMessage({ text: "hold" }).then(() => chat.error.message),
@@ -36,5 +52,13 @@ test("a draining node ends each response with its protocol's error, and another 
   await Promise.all([resumed.resumeStream(), rejoined.runAgent(), worker.goOn(7)]);
   for (const { task } of worker.claims) await fleet.reaches(task, "completed");
   const fetched = await (await other.a2a()).getTask({ id: streamed.id });
-  assert.deepEqual([uiText(resumed.lastMessage), contents(rejoined)[1], artifactText(fetched.artifacts[0]), (await called).content[0].text], Array(4).fill("first second"));
+  assert.deepEqual(
+    [
+      uiText(resumed.lastMessage),
+      contents(rejoined)[1],
+      artifactText(fetched.artifacts[0]),
+      (await called).content[0].text,
+    ],
+    Array(4).fill("first second"),
+  );
 });

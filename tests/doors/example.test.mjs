@@ -26,10 +26,13 @@ async function send(page, text) {
 
 test("the example survives a reload, a second tab, a killed relay and a killed node, and is approved in the other tab", async (t) => {
   const project = await Project.open(t, server);
-  const site = await project.start([process.execPath, "--env-file=.env", path.join(EXAMPLE, "server.ts")], { PORT: "0" }).says(/Open http.*\n/);
+  const site = await project
+    .start([process.execPath, "--env-file=.env", path.join(EXAMPLE, "server.ts")], { PORT: "0" })
+    .says(/Open http.*\n/);
   const [url] = /http\S+/.exec(site.out);
   const [{ code }] = await codeBlocks("docs/relay.md");
-  const connect = () => project.start([binary(), ...code.trim().replace("http://localhost:3000", url).split(" ").slice(1)]).says(/Serving/);
+  const connect = () =>
+    project.start([binary(), ...code.trim().replace("http://localhost:3000", url).split(" ").slice(1)]).says(/Serving/);
   const [relay, context, shown] = [await connect(), await browser.newContext(), new Set()];
   // Every state that a person could have seen, not only the last.
   await context.exposeFunction("note", (text) => void shown.add(text));
@@ -37,8 +40,17 @@ test("the example survives a reload, a second tab, a killed relay and a killed n
     .observe(document, { subtree: true, childList: true, characterData: true })`);
   const tabs = [await context.newPage(), await context.newPage()];
   const answersOf = (tab) => tab.locator(".assistant p").allTextContents();
-  const allShow = (...answers) => until("both tabs have the answers", async () => (await Promise.all(tabs.map(answersOf))).every((own) => `${own}` === `${answers}`), 90_000);
-  const faults = [() => Promise.all([tabs[0].reload(), tabs[1].goto(url)]), () => relay.kill().then(connect), () => server.kill().then(() => server.startAgain())];
+  const allShow = (...answers) =>
+    until(
+      "both tabs have the answers",
+      async () => (await Promise.all(tabs.map(answersOf))).every((own) => `${own}` === `${answers}`),
+      90_000,
+    );
+  const faults = [
+    () => Promise.all([tabs[0].reload(), tabs[1].goto(url)]),
+    () => relay.kill().then(connect),
+    () => server.kill().then(() => server.startAgain()),
+  ];
   await tabs[0].goto(url);
   for (const [turn, fault] of faults.entries()) {
     await send(tabs[0], "count");
@@ -63,14 +75,29 @@ test("the README's worker answers each door's program", async (t) => {
   await project.start([PYTHON, "-c", (await codeBlocks("README.md", "Quick start"))[0].code]).says(/Serving/);
   for (const page of ["docs/doors/ag-ui.md", "docs/doors/a2a.md", "docs/doors/openai.md", "docs/doors/mcp.md"]) {
     await writeFile(project.home.file("client.mjs"), (await codeBlocks(page))[0].code);
-    assert.equal((await project.start([process.execPath, "--env-file=.env", "client.mjs"]).succeeds()).out.trim(), "HELLO THERE", page);
+    assert.equal(
+      (await project.start([process.execPath, "--env-file=.env", "client.mjs"]).succeeds()).out.trim(),
+      "HELLO THERE",
+      page,
+    );
   }
 
   const [{ code }] = await codeBlocks("docs/doors/ai-sdk.md");
   const session = JSON.stringify({ id: "c", token: await project.client.userToken("ada", { targets: ["shout"] }) });
   const mount = `import { createRoot } from "react-dom/client"; createRoot(document.querySelector("main")).render(<Chat options={await chatOptions(${session})} />);`;
-  const stdin = { contents: code.replace("http://localhost:4000", server.url) + mount, loader: "jsx", resolveDir: EXAMPLE };
-  const [script] = createRequire(`${EXAMPLE}/`)("esbuild").buildSync({ stdin, bundle: true, format: "esm", jsx: "automatic", minify: true, write: false }).outputFiles;
+  const stdin = {
+    contents: code.replace("http://localhost:4000", server.url) + mount,
+    loader: "jsx",
+    resolveDir: EXAMPLE,
+  };
+  const [script] = createRequire(`${EXAMPLE}/`)("esbuild").buildSync({
+    stdin,
+    bundle: true,
+    format: "esm",
+    jsx: "automatic",
+    minify: true,
+    write: false,
+  }).outputFiles;
   const html = `<!doctype html><main></main><script type="module">${script.text}</script>`;
   const page = await browser.newPage();
   await page.goto(await listen(open, (_, response) => response.setHeader("content-type", "text/html").end(html)));

@@ -12,7 +12,8 @@ import { sized } from "../harness/size.mjs";
 import { plain, readA2a, uiText, uiTools, uuid } from "./lib/doors.mjs";
 import { doorsOf } from "./lib/world.mjs";
 
-const SEEDS = process.env.TEST_SEEDS?.split(",").map(Number) ?? Array.from({ length: sized(12, 300) }, (_, index) => index + 1);
+const SEEDS =
+  process.env.TEST_SEEDS?.split(",").map(Number) ?? Array.from({ length: sized(12, 300) }, (_, index) => index + 1);
 const MOVES = 16;
 const world = onQueues();
 
@@ -39,10 +40,24 @@ class Script {
     const [done, parent] = [this.pick(undefined, true), this.pick(undefined, undefined, undefined, "sub")];
     const call = (text) => ({ type: "tool_call", id: `c${this.count}`, name: "pay", arguments: text, parent });
     const raw = (protocol, event) => [{ type: "raw", protocol, event }];
-    const result = [{ type: "tool_result", call: this.call(), ...this.pick({ output: word }, { output: null }, { error: word }, { denied: true }) }];
+    const result = [
+      {
+        type: "tool_result",
+        call: this.call(),
+        ...this.pick({ output: word }, { output: null }, { error: word }, { denied: true }),
+      },
+    ];
     const outputs = this.pick(
       ...[[word], [STEP], result].flatMap((common) => [common, common]),
-      [{ type: this.pick("text", "text", "reasoning"), id: this.pick(undefined, `a${parent}`, `b${parent}`), text: word, done, parent }],
+      [
+        {
+          type: this.pick("text", "text", "reasoning"),
+          id: this.pick(undefined, `a${parent}`, `b${parent}`),
+          text: word,
+          done,
+          parent,
+        },
+      ],
       [{ ...call(this.pick("", '{"eur":1}')), done }],
       [call('{"eur":'), this.pick(word, STEP), { ...call("2}"), done }],
       this.pick(
@@ -54,7 +69,10 @@ class Script {
       this.pick(
         raw("ag-ui", { type: this.pick("STEP_STARTED", "STEP_FINISHED"), stepName: "s" }),
         raw("ag-ui", { type: this.pick("REASONING_START", "REASONING_END", "TEXT_MESSAGE_END"), messageId: "r" }),
-        raw("ai-sdk", this.pick({ type: "source-url", sourceId: word, url: "https://example.com" }, { type: "text-end", id: "x" })),
+        raw(
+          "ai-sdk",
+          this.pick({ type: "source-url", sourceId: word, url: "https://example.com" }, { type: "text-end", id: "x" }),
+        ),
       ),
     );
     if (outputs[0].type === "tool_call") this.calls.push(outputs[0].id);
@@ -73,7 +91,9 @@ function aiSdkClient(chat, mayThrow = /^$/) {
     async answer({ id, kind, call }, value) {
       const tools = uiTools(chat.lastMessage);
       const { toolCallId } = tools.find((tool) => tool.toolCallId.endsWith(`:${id}`)) ?? { toolCallId: call };
-      await (kind === "approval" ? chat.addToolApprovalResponse({ id, approved: value }) : chat.addToolOutput({ toolCallId, output: value }));
+      await (kind === "approval"
+        ? chat.addToolApprovalResponse({ id, approved: value })
+        : chat.addToolOutput({ toolCallId, output: value }));
       await chat.sendMessage().then(repaired);
     },
     result: () => aiSdkResult(chat.lastMessage),
@@ -82,7 +102,10 @@ function aiSdkClient(chat, mayThrow = /^$/) {
 
 function aiSdkResult(message) {
   const outcome = ({ state, output, errorText }) => (state === "output-denied" ? [state] : [state, output, errorText]);
-  return { text: uiText(message), calls: uiTools(message).map((tool) => [tool.toolCallId, tool.input, ...outcome(tool)]) };
+  return {
+    text: uiText(message),
+    calls: uiTools(message).map((tool) => [tool.toolCallId, tool.input, ...outcome(tool)]),
+  };
 }
 
 function agUiClient(agent) {
@@ -90,15 +113,25 @@ function agUiClient(agent) {
     join: () => agent.runAgent(),
     isThere: () => agent.messages.length > 0,
     answer({ id, call }, value) {
-      if (agent.pendingInterrupts.length > 0) return agent.runAgent({ resume: [{ interruptId: id, status: "resolved", payload: value }] });
+      if (agent.pendingInterrupts.length > 0)
+        return agent.runAgent({ resume: [{ interruptId: id, status: "resolved", payload: value }] });
       agent.addMessage({ id: uuid(), role: "tool", toolCallId: call, content: value });
       return agent.runAgent();
     },
     result: () => ({
-      text: agent.messages.filter(({ role, subagentRunId }) => role === "assistant" && !subagentRunId).map(({ content }) => content ?? "").join(""),
-      reasoning: agent.messages.filter(({ role }) => role === "reasoning").map(({ content }) => content).join(""),
+      text: agent.messages
+        .filter(({ role, subagentRunId }) => role === "assistant" && !subagentRunId)
+        .map(({ content }) => content ?? "")
+        .join(""),
+      reasoning: agent.messages
+        .filter(({ role }) => role === "reasoning")
+        .map(({ content }) => content)
+        .join(""),
       calls: agent.messages.flatMap(({ toolCalls }) => toolCalls ?? []),
-      results: agent.messages.filter(({ role }) => role === "tool").map(({ toolCallId, content }) => `${toolCallId} ${content}`).sort(),
+      results: agent.messages
+        .filter(({ role }) => role === "tool")
+        .map(({ toolCallId, content }) => `${toolCallId} ${content}`)
+        .sort(),
     }),
   };
 }
@@ -109,7 +142,11 @@ function clientMakers(doors, a2a, id) {
     () => aiSdkClient(doors.chat({ id: "chat", sendAutomaticallyWhen: undefined })),
     () => aiSdkClient(new Chat6({ id: "chat", transport }), /reset-step/),
     () => agUiClient(doors.agent("chat")),
-    (seen = {}) => ({ join: () => readA2a(a2a.resubscribeTask({ id }), seen), isThere: () => seen.id, result: () => ({ text: seen.text }) }),
+    (seen = {}) => ({
+      join: () => readA2a(a2a.resubscribeTask({ id }), seen),
+      isThere: () => seen.id,
+      result: () => ({ text: seen.text }),
+    }),
   ];
 }
 
@@ -131,7 +168,10 @@ async function play(seed, moves) {
   };
   const wait = async () => {
     const [event, kind] = [script.pick("release", "release", "renew"), script.pick("approval", "tool", "input")];
-    const [question, value] = [{ id: `q${script.count++}`, kind, call: script.call() }, kind === "approval" ? script.pick(true, false) : "given"];
+    const [question, value] = [
+      { id: `q${script.count++}`, kind, call: script.call() },
+      kind === "approval" ? script.pick(true, false) : "given",
+    ];
     moves.push([event, question, value]);
     await act(line, event, claim, { questions: [question] });
     const asked = clients.filter(({ answer }) => answer);
@@ -148,7 +188,10 @@ async function play(seed, moves) {
     await script.pick(...Array(5).fill(writeSome), restart, wait)();
     await join(script.pick(0, 0, 1, 2, 2, 3));
   }
-  await script.pick(() => doors.stop("chat"), () => act(line, "complete", claim, { output: "result " }))();
+  await script.pick(
+    () => doors.stop("chat"),
+    () => act(line, "complete", claim, { output: "result " }),
+  )();
   await Promise.all([0, 1, 2].map(join));
   await Promise.all(clients.map(({ running }) => running));
   return { doors, clients };

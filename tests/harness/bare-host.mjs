@@ -24,7 +24,11 @@ export async function storedInstance(server, agent, name = "lobby") {
   const { say, hears, closed } = await bareHost(server, agent, key.class);
   say({ t: "ask", q: 1, what: "wake", ...key });
   const { i } = await hears("start");
-  for (const frame of [{ t: "state", i, value: { title: name } }, { t: "done", i, n: 0 }]) say(frame);
+  for (const frame of [
+    { t: "state", i, value: { title: name } },
+    { t: "done", i, n: 0 },
+  ])
+    say(frame);
   await hears("answer");
   for (const frame of [{ t: "stopped", i }, { t: "drain" }]) say(frame);
   await closed;

@@ -22,7 +22,9 @@ export function handshake(server, target, { method = "GET", headers = {}, omit =
   const { request: send } = server.ca ? https : http;
   return new Promise((resolve, reject) => {
     const request = send(server.url + target, { method, headers: all, agent: false, ca: server.ca });
-    request.on("upgrade", (response, tcp) => resolve({ status: response.statusCode, headers: response.headers, body: "", tcp }));
+    request.on("upgrade", (response, tcp) =>
+      resolve({ status: response.statusCode, headers: response.headers, body: "", tcp }),
+    );
     request.on("response", async (response) => {
       let body = "";
       for await (const part of response) body += part;
@@ -44,7 +46,8 @@ export async function handshakeStatus(server, target, options) {
 export const query = (params) => `?${new URLSearchParams(params)}`;
 
 /** The sub-protocol by which a client shows a token. */
-export const tokenProtocol = (token) => `base64url.bearer.phx.${Buffer.from(token).toString("base64").replaceAll("=", "")}`;
+export const tokenProtocol = (token) =>
+  `base64url.bearer.phx.${Buffer.from(token).toString("base64").replaceAll("=", "")}`;
 
 /** A TCP (or TLS) connection that sends what it is told. */
 export class Line {
@@ -90,7 +93,9 @@ function parse(received) {
   const end = received.indexOf("\r\n\r\n");
   if (end < 0) return null;
   const [first, ...lines] = received.slice(0, end).split("\r\n");
-  const headers = Object.fromEntries(lines.map((line) => [line.slice(0, line.indexOf(":")).toLowerCase(), line.slice(line.indexOf(":") + 1).trim()]));
+  const headers = Object.fromEntries(
+    lines.map((line) => [line.slice(0, line.indexOf(":")).toLowerCase(), line.slice(line.indexOf(":") + 1).trim()]),
+  );
   const length = Number(headers["content-length"] ?? 0);
   const body = received.slice(end + 4, end + 4 + length);
   const error = body.length === length && body.startsWith("{") ? JSON.parse(body).errors?.[0] : undefined;
@@ -118,7 +123,9 @@ export class Bare {
     bare.v1 = vsn === null || vsn.startsWith("1.");
     const target = query({ ...params, ...(vsn === null ? {} : { vsn }) });
     bare.ws = new WebSocket(`${server.ws}${path}${target}`, protocols, { headers, ca: server.ca });
-    bare.ws.on("message", (data, binary) => bare.messages.push(binary ? { binary: data } : bare.#read(JSON.parse(data.toString()))));
+    bare.ws.on("message", (data, binary) =>
+      bare.messages.push(binary ? { binary: data } : bare.#read(JSON.parse(data.toString()))),
+    );
     bare.ws.on("close", (code, reason) => (bare.closed = { code, reason: reason.toString() }));
     await new Promise((resolve, reject) => {
       bare.ws.on("open", resolve);
@@ -136,7 +143,9 @@ export class Bare {
   send(topic, event, payload = {}, joinRef = null) {
     const ref = String(++this.#ref);
     const join_ref = event === "phx_join" ? ref : joinRef;
-    this.ws.send(JSON.stringify(this.v1 ? { topic, event, payload, ref, join_ref } : [join_ref, ref, topic, event, payload]));
+    this.ws.send(
+      JSON.stringify(this.v1 ? { topic, event, payload, ref, join_ref } : [join_ref, ref, topic, event, payload]),
+    );
     return ref;
   }
 

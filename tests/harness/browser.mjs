@@ -8,10 +8,16 @@ const NAMES = ["chromium", "chromium-browser"];
 
 /** Starts a headless browser; the caller closes it. Each `newPage()` has cookies and storage of its own. */
 export function launchBrowser() {
-  const candidates = process.env.PATH.split(path.delimiter).flatMap((folder) => NAMES.map((name) => path.join(folder, name)));
+  const candidates = process.env.PATH.split(path.delimiter).flatMap((folder) =>
+    NAMES.map((name) => path.join(folder, name)),
+  );
   const executablePath = candidates.find((candidate) => existsSync(candidate));
   if (!executablePath) throw new Error("no chromium on the PATH: scripts/test installs it");
   // Tests talk to this machine alone, whatever the browser would like to fetch for itself.
-  const args = ["--disable-gpu", "--disable-quic", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost"];
+  const args = [
+    "--disable-gpu",
+    "--disable-quic",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
+  ];
   return chromium.launch({ executablePath, args });
 }

@@ -41,7 +41,11 @@ export class Requests {
 
   ok = (who, route, body) => {
     const [method, path] = route.split(" ");
-    const request = [method, `/api/v1${path}`, { ...credentialOf(who), body, headers: { "idempotency-key": randomUUID() } }];
+    const request = [
+      method,
+      `/api/v1${path}`,
+      { ...credentialOf(who), body, headers: { "idempotency-key": randomUUID() } },
+    ];
     this.sent.push(request);
     return this.server.ok(...request);
   };
@@ -75,7 +79,9 @@ export async function plantTurn(fleet, who, word) {
   await act(worker, "stream_chunk", claim, { part: STEP, checkpoint: word("checkpoint") });
   const child = await delegate(worker, claim, { input: word("childinput") });
   await write(worker, await worker.next(), word("childtoken"));
-  await act(worker, "release", claim, { questions: [approval("q", { prompt: word("question") }), { id: "t", kind: "input", prompt: "?" }] });
+  await act(worker, "release", claim, {
+    questions: [approval("q", { prompt: word("question") }), { id: "t", kind: "input", prompt: "?" }],
+  });
   await fleet.ok(who, `POST /${turn.id}/answers`, answers("t", word("answer")));
   await fleet.ok(who, `POST /${turn.id}/stream-tickets`);
   await worker.push("work.ready", { slots: 0 });
@@ -85,8 +91,15 @@ export async function plantTurn(fleet, who, word) {
 /** An ended task that `provider` has done, with all that a direct task can have. */
 export async function plantTask(fleet, provider, word, { ok }) {
   const { client } = fleet;
-  const task = await ok(client, "POST /tasks", { provider_agent_id: provider.id, capability: "code", input: word("input"), metadata: { label: word("taskmetadata") } });
-  const [giving, taking] = await Promise.all([client, provider].map((agent) => fleet.line(agent, { topic: `task:${task.id}` })));
+  const task = await ok(client, "POST /tasks", {
+    provider_agent_id: provider.id,
+    capability: "code",
+    input: word("input"),
+    metadata: { label: word("taskmetadata") },
+  });
+  const [giving, taking] = await Promise.all(
+    [client, provider].map((agent) => fleet.line(agent, { topic: `task:${task.id}` })),
+  );
   await push(giving, "input_stream", { chunk: word("channelinput"), seq: 1 });
   await push(taking, "progress", { percent: 1, message: word("progress") });
   await push(taking, "checkpoint", { seq: 1, state: { at: word("state") } });
@@ -100,14 +113,26 @@ export async function plantTask(fleet, provider, word, { ok }) {
 async function plantDealings(fleet, partner, word, { ok }) {
   const { client, node } = fleet;
   const operator = { token: node.adminToken };
-  const queued = await ok(client, "POST /tasks", { provider_agent_id: partner.id, capability: "code", input: word("claimed") });
+  const queued = await ok(client, "POST /tasks", {
+    provider_agent_id: partner.id,
+    capability: "code",
+    input: word("claimed"),
+  });
   const { attempt } = await ok(partner, `POST /tasks/${queued.id}/claim`, {});
   await ok(partner, `PUT /tasks/${queued.id}/fail`, { attempt, error: { type: "odd", details: word("error") } });
   await ok(client, "POST /tasks", { capability: word("unserved"), input: word("waiting") });
-  const { hiring } = await ok(client, `POST /agents/${partner.id}/hire`, { queue: true, input: { text: word("hiring") } });
+  const { hiring } = await ok(client, `POST /agents/${partner.id}/hire`, {
+    queue: true,
+    input: { text: word("hiring") },
+  });
   await ok(client, `POST /hirings/${hiring.id}/cancel`, { reason: word("withdrawal") });
   await ok(client, `POST /hirings/${hiring.id}/retry`, { queue: true });
-  const message = await ok(client, "POST /messages", { to_agent_id: partner.id, type: "note", payload: { text: word("sent") }, dedup_key: word("dedup") });
+  const message = await ok(client, "POST /messages", {
+    to_agent_id: partner.id,
+    type: "note",
+    payload: { text: word("sent") },
+    dedup_key: word("dedup"),
+  });
   await ok(partner, `POST /messages/${message.id}/acknowledge`, {});
   await ok(partner, "POST /messages", { to_agent_id: client.id, type: "note", payload: { text: word("received") } });
   const payload = { task: { capability: "code", input: word("handoff") }, context: { text: word("context") } };
@@ -117,14 +142,28 @@ async function plantDealings(fleet, partner, word, { ok }) {
   const session = randomUUID();
   const terms = { text: word("terms") };
   const hash = sha256(JSON.stringify(terms));
-  await ok(client, "POST /negotiations", { to_agent_id: partner.id, session_id: session, terms, ...offer(session, client, 1, "0.8", hash) });
+  await ok(client, "POST /negotiations", {
+    to_agent_id: partner.id,
+    session_id: session,
+    terms,
+    ...offer(session, client, 1, "0.8", hash),
+  });
   await ok(partner, `POST /negotiations/${session}/counter`, offer(session, partner, 1, "1", hash));
   await ok(client, `POST /negotiations/${session}/accept`, accept(session, client, "0.9", ["0.8", "1"], hash));
 
   await ok(operator, "POST /admin/ledger/credit", { agent_id: client.id, amount: "3", reference: word("credit") });
-  const paid = await ok(client, "POST /tasks", { provider_agent_id: partner.id, capability: "code", price: "1", input: word("paid") });
+  const paid = await ok(client, "POST /tasks", {
+    provider_agent_id: partner.id,
+    capability: "code",
+    price: "1",
+    input: word("paid"),
+  });
   await ok(partner, `PUT /tasks/${paid.id}/complete`, { output: 1 });
-  const channel = await ok(client, "POST /payment-channels", { counterparty_agent_id: partner.id, deposit: 1, counterparty_deposit: 1 });
+  const channel = await ok(client, "POST /payment-channels", {
+    counterparty_agent_id: partner.id,
+    deposit: 1,
+    counterparty_deposit: 1,
+  });
   await ok(partner, `POST /payment-channels/${channel.id}/accept`, {});
   await push(await fleet.line(client, { topic: `payment:${channel.id}` }), "dispute", { reason: word("dispute") });
   await ok(operator, `POST /admin/payment-channels/${channel.id}/resolve`, { balance_a: 1, balance_b: 1 });
@@ -132,7 +171,10 @@ async function plantDealings(fleet, partner, word, { ok }) {
 
   const own = await ok(client, "POST /teams", { name: word("team"), member_agent_ids: [partner.id] });
   const other = await ok(partner, "POST /teams", { name: "The partner's", member_agent_ids: [client.id] });
-  for (const [team, whose] of [[own, "own"], [other, "other"]]) {
+  for (const [team, whose] of [
+    [own, "own"],
+    [other, "other"],
+  ]) {
     const line = await fleet.line(client, { topic: `team:${team.id}` });
     await push(line, "team_message", { content: word(`${whose}teammessage`) });
     await push(line, "knowledge_add", { topic: "t", content: word(`${whose}knowledge`) });
@@ -140,10 +182,22 @@ async function plantDealings(fleet, partner, word, { ok }) {
     for (const path of ["", "/entries"]) await ok(partner, `GET /teams/${team.id}${path}`);
   }
   const left = await ok(partner, "POST /teams", { name: "The partner's", member_agent_ids: [client.id] });
-  await push(await fleet.line(client, { topic: `team:${left.id}` }), "vote_open", { question: word("formervote"), options: ["yes", "no"] });
+  await push(await fleet.line(client, { topic: `team:${left.id}` }), "vote_open", {
+    question: word("formervote"),
+    options: ["yes", "no"],
+  });
   await ok(client, `DELETE /teams/${left.id}/members/${client.id}`);
   await ok(partner, `POST /agents/${client.id}/hire`, { queue: true });
-  for (const path of ["tasks", "hirings", "messages", "negotiations", `negotiations/${session}`, "payment-channels", `agents/${client.id}`]) await ok(partner, `GET /${path}`);
+  for (const path of [
+    "tasks",
+    "hirings",
+    "messages",
+    "negotiations",
+    `negotiations/${session}`,
+    "payment-channels",
+    `agents/${client.id}`,
+  ])
+    await ok(partner, `GET /${path}`);
 }
 
 async function plantApp(app, word) {
@@ -156,7 +210,12 @@ async function plantApp(app, word) {
   await member.close();
   await app.call("POST", "/channels/kept/publish", { data: word("history") });
   await app.call("POST", "/channels/jobs/publish", { data: word("job") });
-  await app.call("POST", "/interventions", { to: word("peer"), from: "agent", question: { text: word("intervention") }, deadline_ms: 600_000 });
+  await app.call("POST", "/interventions", {
+    to: word("peer"),
+    from: "agent",
+    question: { text: word("intervention") },
+    deadline_ms: 600_000,
+  });
 }
 
 async function plantInstance({ node, client }, word) {
@@ -177,8 +236,15 @@ export async function plantUser(node, open) {
   const requests = new Requests(node);
   const operator = { token: node.adminToken };
   const { id } = await requests.ok(operator, "POST /admin/users", { name: word("user") });
-  const owner = { id, ...(await requests.ok(operator, `POST /admin/users/${id}/tokens`, { label: word("tokenlabel") })) };
-  const client = await signingAgent(node, { owner, name: word("agent"), more: { did: `did:test:${word("did")}`, metadata: { about: word("about") } } });
+  const owner = {
+    id,
+    ...(await requests.ok(operator, `POST /admin/users/${id}/tokens`, { label: word("tokenlabel") })),
+  };
+  const client = await signingAgent(node, {
+    owner,
+    name: word("agent"),
+    more: { did: `did:test:${word("did")}`, metadata: { about: word("about") } },
+  });
   const fleet = Object.assign(new Fleet(), { node, open, capability: word("capability"), owner, client });
   const partner = await signingAgent(node, { owner: await node.user() });
   await credit(node, partner, "10");

@@ -11,7 +11,11 @@ const run = promisify(execFile);
 
 /** Runs a command to its end: { code, stdout, stderr }. */
 export function muster(args, { env = {}, cwd, ms = PATIENCE_MS } = {}) {
-  const child = spawn(binary(), args, { env: { PATH: process.env.PATH, ...env }, cwd, stdio: ["ignore", "pipe", "pipe"] });
+  const child = spawn(binary(), args, {
+    env: { PATH: process.env.PATH, ...env },
+    cwd,
+    stdio: ["ignore", "pipe", "pipe"],
+  });
   const ended = { stdout: "", stderr: "" };
   child.stdout.on("data", (data) => (ended.stdout += data));
   child.stderr.on("data", (data) => (ended.stderr += data));
@@ -30,15 +34,41 @@ export function muster(args, { env = {}, cwd, ms = PATIENCE_MS } = {}) {
 /** A folder that is gone when the tests are. */
 export async function scratch() {
   const folder = await mkdtemp(path.join(os.tmpdir(), "muster-test-"));
-  return { folder, file: (name) => path.join(folder, name), remove: () => rm(folder, { recursive: true, force: true }) };
+  return {
+    folder,
+    file: (name) => path.join(folder, name),
+    remove: () => rm(folder, { recursive: true, force: true }),
+  };
 }
 
 /** A certificate for localhost that signs itself, and its key, as files and as text. */
 export async function certificate(folder) {
   const [cert, key] = [path.join(folder, "cert.pem"), path.join(folder, "key.pem")];
   // No authority: strict clients take none for a server's own certificate.
-  const names = ["-subj", "/CN=localhost", "-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1", "-addext", "basicConstraints=critical,CA:FALSE"];
-  await run("openssl", ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2", "-keyout", key, "-out", cert, ...names]);
+  const names = [
+    "-subj",
+    "/CN=localhost",
+    "-addext",
+    "subjectAltName=DNS:localhost,IP:127.0.0.1",
+    "-addext",
+    "basicConstraints=critical,CA:FALSE",
+  ];
+  await run("openssl", [
+    "req",
+    "-x509",
+    "-newkey",
+    "ec",
+    "-pkeyopt",
+    "ec_paramgen_curve:P-256",
+    "-nodes",
+    "-days",
+    "2",
+    "-keyout",
+    key,
+    "-out",
+    cert,
+    ...names,
+  ]);
   return { cert, key, ca: await readFile(cert, "utf8") };
 }
 
@@ -46,6 +76,11 @@ export async function certificate(folder) {
 export async function filesIn(folder) {
   const entries = await readdir(folder, { recursive: true, withFileTypes: true });
   return Promise.all(
-    entries.filter((entry) => entry.isFile()).map(async (entry) => ({ name: entry.name, bytes: await readFile(path.join(entry.parentPath ?? entry.path, entry.name)) })),
+    entries
+      .filter((entry) => entry.isFile())
+      .map(async (entry) => ({
+        name: entry.name,
+        bytes: await readFile(path.join(entry.parentPath ?? entry.path, entry.name)),
+      })),
   );
 }

@@ -20,7 +20,13 @@ export function onCluster(options = {}) {
   let failed = false;
   before(async () => {
     world.folder = runFolder("clients");
-    world.cluster = await Cluster.start({ count: 3, folder: world.folder, network: "loopback", redis: false, ...options });
+    world.cluster = await Cluster.start({
+      count: 3,
+      folder: world.folder,
+      network: "loopback",
+      redis: false,
+      ...options,
+    });
     world.nodes = world.cluster.nodes;
     [world.one, world.two, world.three] = world.nodes;
     world.front = world.cluster.front;
@@ -32,7 +38,11 @@ export function onCluster(options = {}) {
     await Promise.all(world.nodes.filter(({ alive }) => !alive).map(({ name }) => world.cluster.restart(name)));
     await world.cluster.seen();
     failed ||= context.error !== undefined && context.error !== null;
-    assert.deepEqual(world.cluster.problems.map(({ text }) => text), [], "nothing ended by itself");
+    assert.deepEqual(
+      world.cluster.problems.map(({ text }) => text),
+      [],
+      "nothing ended by itself",
+    );
   });
   after(async () => {
     await world.cluster?.close();
@@ -75,8 +85,23 @@ export function onCluster(options = {}) {
       const name = `an event stream on ${node.name}`;
       const isEnd = ({ event }) => event === "stream.done" || event === "stream.error";
       const chunksBefore = (at) => sse.events.slice(0, at).filter(({ event }) => event === "stream.chunk").length;
-      const ended = () => sse.events.flatMap(({ event, data }, at) => (isEnd({ event }) ? [{ event, payload: data, after: chunksBefore(at) }] : []));
-      readers.push({ name, node, sse, errors: [], seqs: () => sse.seqs(), text: () => sse.named("stream.chunk").map(({ data }) => data.content).join(""), ended });
+      const ended = () =>
+        sse.events.flatMap(({ event, data }, at) =>
+          isEnd({ event }) ? [{ event, payload: data, after: chunksBefore(at) }] : [],
+        );
+      readers.push({
+        name,
+        node,
+        sse,
+        errors: [],
+        seqs: () => sse.seqs(),
+        text: () =>
+          sse
+            .named("stream.chunk")
+            .map(({ data }) => data.content)
+            .join(""),
+        ended,
+      });
     }
     return readers;
   };
@@ -112,12 +137,20 @@ export function sync(wire) {
 
 /** Waits until a watcher knows so many metas of an agent. */
 export const metas = (wire, agent, count, ms = leniently(2_000)) =>
-  until(`${count} metas of ${agent.name} on ${wire.node.name}, not ${JSON.stringify(sync(wire).of(agent.id))}`, () => sync(wire).of(agent.id).length === count, ms);
+  until(
+    `${count} metas of ${agent.name} on ${wire.node.name}, not ${JSON.stringify(sync(wire).of(agent.id))}`,
+    () => sync(wire).of(agent.id).length === count,
+    ms,
+  );
 
 /** All readers have this, and each the same. */
 export async function allHave(readers, seqs, ms) {
   for (const reader of readers) {
-    await until(`${reader.name} has ${seqs.length} chunks, not ${reader.seqs().length}`, () => reader.seqs().length >= seqs.length, ms);
+    await until(
+      `${reader.name} has ${seqs.length} chunks, not ${reader.seqs().length}`,
+      () => reader.seqs().length >= seqs.length,
+      ms,
+    );
     assert.deepEqual(reader.seqs(), seqs, reader.name);
     assert.deepEqual(reader.errors, [], reader.name);
   }

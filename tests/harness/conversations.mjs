@@ -12,7 +12,11 @@ export const approval = (id, more) => ({ id, kind: "approval", call: "c1", promp
 export const answers = (question, value, more) => ({ answers: [{ question, value }], ...more });
 export const idsOf = (items) => items.map(({ id }) => id);
 export const typesOf = (parts) => parts.map(({ type }) => type);
-export const textOf = ({ parts }) => parts.filter(({ type }) => type === "text").map(({ text }) => text).join("");
+export const textOf = ({ parts }) =>
+  parts
+    .filter(({ type }) => type === "text")
+    .map(({ text }) => text)
+    .join("");
 
 /** Pushes about a claim, and fails on a refusal. */
 export async function act(line, event, claim, more) {
@@ -23,7 +27,8 @@ export async function act(line, event, claim, more) {
 
 /** Streams texts and parts. */
 export async function write(line, claim, ...outputs) {
-  for (const output of outputs) await act(line, "stream_chunk", claim, typeof output === "string" ? { content: output } : { part: output });
+  for (const output of outputs)
+    await act(line, "stream_chunk", claim, typeof output === "string" ? { content: output } : { part: output });
 }
 
 /** A worker's `does` that answers in capitals. */
@@ -62,7 +67,11 @@ export class Chat {
   /** A request below the conversation, such as "POST /stop". */
   ask(route, body, { at = this.fleet.node, headers } = {}) {
     const [method, path = ""] = route.split(" ");
-    return at.request(method, `/api/v1/conversations/${this.name}${path}`, { ...credentialOf(this.who), body, headers });
+    return at.request(method, `/api/v1/conversations/${this.name}${path}`, {
+      ...credentialOf(this.who),
+      body,
+      headers,
+    });
   }
 
   async ok(...request) {
@@ -96,7 +105,12 @@ export class Chat {
 /** An app whose end users act through the fleet's client. `user(sub)` signs a token as its backend would. */
 export async function appFor(fleet, settings) {
   const app = await App.make(fleet.node, { owner: fleet.owner });
-  await app.owned("PATCH", "", { agents: [fleet.client.id], end_users: { agent_id: fleet.client.id, targets: [fleet.capability], ...settings } });
-  app.user = (sub, claims) => ({ token: app.token(sub, { targets: [fleet.capability], channels: undefined, permissions: undefined, ...claims }) });
+  await app.owned("PATCH", "", {
+    agents: [fleet.client.id],
+    end_users: { agent_id: fleet.client.id, targets: [fleet.capability], ...settings },
+  });
+  app.user = (sub, claims) => ({
+    token: app.token(sub, { targets: [fleet.capability], channels: undefined, permissions: undefined, ...claims }),
+  });
   return app;
 }

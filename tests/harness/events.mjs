@@ -5,7 +5,9 @@ import { until } from "./server.mjs";
 
 /** Joins the topic of an agent (who has a key) or a user (who has a token), and notes all that comes, in order. */
 export async function listen(connections, server, who) {
-  const [mount, credential, topic] = who.token ? ["/socket/hirer", who.token, `hirer:${who.id}`] : ["/socket/agent", who.key, `agent:${who.id}`];
+  const [mount, credential, topic] = who.token
+    ? ["/socket/hirer", who.token, `hirer:${who.id}`]
+    : ["/socket/agent", who.key, `agent:${who.id}`];
   const socket = await connections.socket(server, mount, credential);
   const channel = socket.channel(topic, {});
   const events = [];
@@ -22,7 +24,8 @@ export async function listen(connections, server, who) {
     events,
     names: () => events.map((one) => one.event),
     /** Waits for an event of that name that fits, and gives its payload. */
-    next: (event, fits = () => true) => until(`${event} on ${topic}`, () => events.find((one) => one.event === event && fits(one.payload))?.payload),
+    next: (event, fits = () => true) =>
+      until(`${event} on ${topic}`, () => events.find((one) => one.event === event && fits(one.payload))?.payload),
     /** What has come so far, and forgets it. */
     take: () => events.splice(0),
   };

@@ -13,7 +13,10 @@ export const residentKiB = (pid) => Number(/RssAnon:\s+(\d+)/.exec(readFileSync(
 
 /** An open socket without an SDK. `heard` has what the agent's code has sent, `code` how it was closed. */
 export async function rawClient(url, options) {
-  const socket = Object.assign(new WebSocket(url, { perMessageDeflate: false, ...options }), { heard: [], isGreeted: false });
+  const socket = Object.assign(new WebSocket(url, { perMessageDeflate: false, ...options }), {
+    heard: [],
+    isGreeted: false,
+  });
   socket.on("message", (data) => {
     const text = data.toString();
     if (text.startsWith('{"type":"cf_agent')) socket.isGreeted = true;
@@ -27,7 +30,8 @@ export async function rawClient(url, options) {
 /** Runs `make` for each number below `count`, a hundred at a time. */
 export async function inBatches(count, make) {
   const made = [];
-  while (made.length < count) made.push(...(await Promise.all(range(Math.min(100, count - made.length)).map((n) => make(made.length + n)))));
+  while (made.length < count)
+    made.push(...(await Promise.all(range(Math.min(100, count - made.length)).map((n) => make(made.length + n)))));
   return made;
 }
 

@@ -86,9 +86,11 @@ export class World {
 /** Waits until `read` gives what is expected; a failure shows what it gave last. */
 export async function becomes(read, expected, ms) {
   let last;
-  await until(JSON.stringify(expected), async () => isDeepStrictEqual((last = await read()), expected), ms).catch((error) => {
-    throw new Error(`${error.message}, but it is ${JSON.stringify(last)}`, { cause: error });
-  });
+  await until(JSON.stringify(expected), async () => isDeepStrictEqual((last = await read()), expected), ms).catch(
+    (error) => {
+      throw new Error(`${error.message}, but it is ${JSON.stringify(last)}`, { cause: error });
+    },
+  );
 }
 
 /** Sends a message, and gives the next one of the agent's code. */

@@ -23,7 +23,8 @@ export class Hosting {
     });
     hosting.exited = new Promise((resolve) => hosting.process.on("close", (code, signal) => resolve({ code, signal })));
     hosting.process.on("error", (error) => (hosting.logs += error.message));
-    for (const stream of [hosting.process.stdout, hosting.process.stderr]) stream.on("data", (data) => (hosting.logs += data));
+    for (const stream of [hosting.process.stdout, hosting.process.stderr])
+      stream.on("data", (data) => (hosting.logs += data));
     let gone = false;
     hosting.exited.then(() => (gone = true));
     await until("it hosts", () => {
@@ -63,7 +64,14 @@ export class Hosting {
 
 /** A client of a hosted agent that notes all it hears. */
 export function client(server, agent, name, { Client = AgentClient, ...options } = {}) {
-  const connected = new Client({ agent, name, host: `127.0.0.1:${server.port}`, protocol: "ws", WebSocket, ...options });
+  const connected = new Client({
+    agent,
+    name,
+    host: `127.0.0.1:${server.port}`,
+    protocol: "ws",
+    WebSocket,
+    ...options,
+  });
   connected.heard = [];
   connected.closes = [];
   connected.addEventListener("message", ({ data }) => connected.heard.push(data));
@@ -73,7 +81,9 @@ export function client(server, agent, name, { Client = AgentClient, ...options }
 }
 
 /** The frames of the SDK among what a client has heard, by type. */
-export const frames = ({ heard }) => heard.flatMap((text) => (typeof text === "string" && text.startsWith('{"type":"') ? [JSON.parse(text).type] : []));
+export const frames = ({ heard }) =>
+  heard.flatMap((text) => (typeof text === "string" && text.startsWith('{"type":"') ? [JSON.parse(text).type] : []));
 
 /** What an agent's code has sent it. */
-export const messages = ({ heard }) => heard.filter((text) => typeof text !== "string" || !/^\{"type":"(cf_|rpc)/.test(text));
+export const messages = ({ heard }) =>
+  heard.filter((text) => typeof text !== "string" || !/^\{"type":"(cf_|rpc)/.test(text));

@@ -16,12 +16,16 @@ export async function send(url, { method = "GET", headers = {}, body, signal } =
   const length = body === undefined ? {} : { "content-length": Buffer.byteLength(body) };
   return new Promise((resolve, reject) => {
     const fail = (cause) => reject(new Error(`${method} ${url}: ${cause.message}`, { cause }));
-    const request = http.request(url, { method, agent, signal, headers: { accept: "*/*", ...length, ...headers } }, (response) => {
-      let text = "";
-      response.setEncoding("utf8").on("data", (part) => (text += part));
-      response.on("end", () => resolve({ status: response.statusCode, headers: headersOf(response), text }));
-      response.on("error", fail);
-    });
+    const request = http.request(
+      url,
+      { method, agent, signal, headers: { accept: "*/*", ...length, ...headers } },
+      (response) => {
+        let text = "";
+        response.setEncoding("utf8").on("data", (part) => (text += part));
+        response.on("end", () => resolve({ status: response.statusCode, headers: headersOf(response), text }));
+        response.on("error", fail);
+      },
+    );
     // With a string for a body, Node would write the head as UTF-8 too.
     request.on("error", fail).end(body === undefined ? undefined : Buffer.from(body));
   });

@@ -121,9 +121,18 @@ export class Poller {
   }
 
   async #send(method, { token = this.token, headers = {}, ...options } = {}) {
-    const response = await fetch(this.server.url + this.target(token), { method, headers: { ...this.headers, ...headers }, ...options });
+    const response = await fetch(this.server.url + this.target(token), {
+      method,
+      headers: { ...this.headers, ...headers },
+      ...options,
+    });
     const text = await response.text();
-    return { status: response.status, headers: response.headers, text, body: text.startsWith("{") ? JSON.parse(text) : null };
+    return {
+      status: response.status,
+      headers: response.headers,
+      text,
+      body: text.startsWith("{") ? JSON.parse(text) : null,
+    };
   }
 
   /** One GET; keeps the token and what came. */
@@ -163,7 +172,8 @@ export class Poller {
   /** Pushes, and polls until the reply is there; gives its payload. */
   async ask(topic, event, payload, joinRef) {
     const ref = await this.push(topic, event, payload, joinRef);
-    const isReply = ([, itsRef, itsTopic, itsEvent]) => itsEvent === "phx_reply" && itsTopic === topic && itsRef === ref;
+    const isReply = ([, itsRef, itsTopic, itsEvent]) =>
+      itsEvent === "phx_reply" && itsTopic === topic && itsRef === ref;
     return (await this.until(`the reply to ${event}`, () => this.messages.find(isReply)))[4];
   }
 
@@ -173,16 +183,23 @@ export class Poller {
 
   /** Polls until `check` gives something true. The pauses stay short, for nothing arrives without a poll. */
   until(what, check) {
-    return until(what, async () => {
-      const value = check();
-      if (!value) await this.get();
-      return value;
-    }, PATIENCE_MS, 10);
+    return until(
+      what,
+      async () => {
+        const value = check();
+        if (!value) await this.get();
+        return value;
+      },
+      PATIENCE_MS,
+      10,
+    );
   }
 
   /** Payloads of an event on a topic. */
   events(topic, event) {
-    return this.messages.filter(([, , itsTopic, itsEvent]) => itsTopic === topic && itsEvent === event).map((message) => message[4]);
+    return this.messages
+      .filter(([, , itsTopic, itsEvent]) => itsTopic === topic && itsEvent === event)
+      .map((message) => message[4]);
   }
 }
 

@@ -19,7 +19,8 @@ export const inRepository = (file) => path.resolve(import.meta.dirname, "../..",
 export function parseBlocks(text) {
   const blocks = [];
   let heading = "";
-  const headingOrBlock = /^## (?<title>[^\n]*)|^[ >]*(?<fence>`{3,}|~{3,})(?<language>\w*)[^\n]*\n(?<code>.*?)^[ >]*\k<fence>/gms;
+  const headingOrBlock =
+    /^## (?<title>[^\n]*)|^[ >]*(?<fence>`{3,}|~{3,})(?<language>\w*)[^\n]*\n(?<code>.*?)^[ >]*\k<fence>/gms;
   for (const { groups } of text.matchAll(headingOrBlock)) {
     if (groups.fence) blocks.push({ heading, language: groups.language, code: groups.code });
     else heading = groups.title;
@@ -48,10 +49,16 @@ export class Terminal {
     await symlink(path.resolve(binary()), home.file("muster"));
     // pip and npm need their settings, but a developer's own node and store must stay out.
     const inherited = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("MUSTER_")));
-    const own = { PATH: `${home.folder}:${process.env.PATH}`, MUSTER_URL: terminal.node.url, npm_config_prefer_offline: "true", npm_config_audit: "false" };
+    const own = {
+      PATH: `${home.folder}:${process.env.PATH}`,
+      MUSTER_URL: terminal.node.url,
+      npm_config_prefer_offline: "true",
+      npm_config_audit: "false",
+    };
     terminal.shell = spawn("bash", ["-e"], { cwd: home.folder, env: { ...inherited, ...own, ...env }, detached: true });
     terminal.closed = once(terminal.shell, "close");
-    for (const stream of [terminal.shell.stdout, terminal.shell.stderr]) stream.setEncoding("utf8").on("data", (data) => (terminal.output += data));
+    for (const stream of [terminal.shell.stdout, terminal.shell.stderr])
+      stream.setEncoding("utf8").on("data", (data) => (terminal.output += data));
     return terminal;
   }
 
@@ -72,7 +79,10 @@ export class Terminal {
   async prints(text, start = this.output.length, ms = undefined) {
     const isThere = () => this.output.includes(text, start);
     await until(text, () => isThere() || this.shell.exitCode !== null, ms).catch(() => {});
-    assert.ok(isThere(), `the shell ${this.shell.exitCode === null ? "timed out" : "failed"} after printing:\n${this.output.slice(start)}`);
+    assert.ok(
+      isThere(),
+      `the shell ${this.shell.exitCode === null ? "timed out" : "failed"} after printing:\n${this.output.slice(start)}`,
+    );
   }
 
   async variable(name) {

@@ -6,7 +6,11 @@ import http from "node:http";
 import path from "node:path";
 import { afterEach } from "node:test";
 import { fileURLToPath } from "node:url";
-import { Client as NewClient, SSEClientTransport as NewSse, StreamableHTTPClientTransport as NewHttp } from "@modelcontextprotocol/client";
+import {
+  Client as NewClient,
+  SSEClientTransport as NewSse,
+  StreamableHTTPClientTransport as NewHttp,
+} from "@modelcontextprotocol/client";
 import { Client } from "@modelcontextprotocol/sdk/client/index.js";
 import { SSEClientTransport } from "@modelcontextprotocol/sdk/client/sse.js";
 import { StreamableHTTPClientTransport } from "@modelcontextprotocol/sdk/client/streamableHttp.js";
@@ -20,13 +24,23 @@ const META = "io.modelcontextprotocol";
 /** The events of an event stream's text: [{ event, id, retry, data }]. */
 export function eventsIn(text) {
   const event = (block) => {
-    const pairs = block.split("\n").filter((line) => !line.startsWith(":")).map((line) => [line.slice(0, line.indexOf(":")), line.slice(line.indexOf(":") + 1).trimStart()]);
+    const pairs = block
+      .split("\n")
+      .filter((line) => !line.startsWith(":"))
+      .map((line) => [line.slice(0, line.indexOf(":")), line.slice(line.indexOf(":") + 1).trimStart()]);
     return Object.fromEntries(pairs);
   };
-  return text.split("\n\n").slice(0, -1).map(event).filter((one) => Object.keys(one).length > 0);
+  return text
+    .split("\n\n")
+    .slice(0, -1)
+    .map(event)
+    .filter((one) => Object.keys(one).length > 0);
 }
 
-const messagesIn = (text) => eventsIn(text).filter((event) => event.data).map((event) => JSON.parse(event.data));
+const messagesIn = (text) =>
+  eventsIn(text)
+    .filter((event) => event.data)
+    .map((event) => JSON.parse(event.data));
 
 export const headersOf = (who, more = {}) => ({
   accept: "application/json, text/event-stream",
@@ -43,7 +57,8 @@ export async function send(server, { method = "POST", path = "/mcp", headers = {
   return new Promise((resolve, reject) => {
     const request = http.request(options, (response) => {
       let text = "";
-      const done = () => resolve({ status: response.statusCode, headers: response.headers, text, message: parse(response, text) });
+      const done = () =>
+        resolve({ status: response.statusCode, headers: response.headers, text, message: parse(response, text) });
       response.setEncoding("utf8");
       response.on("data", (part) => (text += part));
       response.on("end", done);
@@ -70,7 +85,9 @@ export async function listen(server, path, headers) {
   const pump = async () => {
     for await (const part of stream.response.body) stream.text += Buffer.from(part);
   };
-  pump().catch(() => {}).finally(() => (stream.ended = true));
+  pump()
+    .catch(() => {})
+    .finally(() => (stream.ended = true));
   return stream;
 }
 
@@ -88,7 +105,13 @@ export class Session {
   static async open(server, who, version = LEGACY) {
     const session = new Session();
     const answer = await send(server, { headers: headersOf(who), body: initialize(version) });
-    Object.assign(session, { server, who, answer, version: answer.message?.result?.protocolVersion, id: answer.headers["mcp-session-id"] });
+    Object.assign(session, {
+      server,
+      who,
+      answer,
+      version: answer.message?.result?.protocolVersion,
+      id: answer.headers["mcp-session-id"],
+    });
     if (session.id) await session.send({ jsonrpc: "2.0", method: "notifications/initialized" });
     return session;
   }
@@ -160,10 +183,19 @@ class OldSession {
 
 /** A message of the newest protocol, with the headers and the meta it must have; `meta` and `headers` change them. */
 export async function modern(server, who, method, params = {}, { meta = {}, headers = {}, verb, ms } = {}) {
-  const given = { [`${META}/protocolVersion`]: MODERN, [`${META}/clientCapabilities`]: {}, [`${META}/clientInfo`]: { name: "test", version: "1" } };
+  const given = {
+    [`${META}/protocolVersion`]: MODERN,
+    [`${META}/clientCapabilities`]: {},
+    [`${META}/clientInfo`]: { name: "test", version: "1" },
+  };
   for (const [name, value] of Object.entries(meta)) given[`${META}/${name}`] = value;
   const named = { "mcp-protocol-version": MODERN, "mcp-method": method, "mcp-name": params.name, ...headers };
-  return send(server, { method: verb, ms, headers: headersOf(who, named), body: { jsonrpc: "2.0", id: 1, method, params: { ...params, _meta: given } } });
+  return send(server, {
+    method: verb,
+    ms,
+    headers: headersOf(who, named),
+    body: { jsonrpc: "2.0", id: 1, method, params: { ...params, _meta: given } },
+  });
 }
 
 /** What a tool said: { failed, ...its JSON }; fails where there is no result. */
@@ -174,9 +206,30 @@ export function said(message) {
 }
 
 export const TOOLS = [
-  "task_emit_chunk", "list_my_tasks", "get_task", "complete_task", "fail_task", "submit_hiring_result", "report_hiring_failure", "add_hiring_message", "claim_task", "renew_task", "release_task", "submit_task",
-  "discover_agents", "wait_task", "answer_task", "cancel_task", "add_task_message", "get_history",
-  "send_turn", "list_conversations", "get_conversation", "update_conversation", "stop_conversation", "delete_conversation",
+  "task_emit_chunk",
+  "list_my_tasks",
+  "get_task",
+  "complete_task",
+  "fail_task",
+  "submit_hiring_result",
+  "report_hiring_failure",
+  "add_hiring_message",
+  "claim_task",
+  "renew_task",
+  "release_task",
+  "submit_task",
+  "discover_agents",
+  "wait_task",
+  "answer_task",
+  "cancel_task",
+  "add_task_message",
+  "get_history",
+  "send_turn",
+  "list_conversations",
+  "get_conversation",
+  "update_conversation",
+  "stop_conversation",
+  "delete_conversation",
 ].sort();
 
 /** A suite with a node of its own; after each test what it opened is closed, and the node must be well. */
@@ -197,17 +250,49 @@ export const onMcpNode = onNodeWith({
       world.closers.push(() => stream.close());
       return stream;
     };
-    world.online = async (agent) => (await world.server.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key })).online;
+    world.online = async (agent) =>
+      (await world.server.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key })).online;
   },
 });
 
 /** The clients as they come: which version they must end on, and whether they have a session that can be ended. */
 export const CLIENTS = {
-  "the sdk over Streamable HTTP": { Kind: Client, Transport: StreamableHTTPClientTransport, where: "/mcp", version: LEGACY, ends: true },
-  "the sdk over the older SSE": { Kind: Client, Transport: SSEClientTransport, where: "/mcp/sse", version: LEGACY, ends: false },
-  "the 2.x client over Streamable HTTP": { Kind: NewClient, Transport: NewHttp, where: "/mcp", version: LEGACY, ends: true },
-  "the 2.x client over the older SSE": { Kind: NewClient, Transport: NewSse, where: "/mcp/sse", version: LEGACY, ends: false },
-  "the 2.x client in auto mode": { Kind: NewClient, Transport: NewHttp, where: "/mcp", version: MODERN, ends: false, options: { versionNegotiation: { mode: "auto" } } },
+  "the sdk over Streamable HTTP": {
+    Kind: Client,
+    Transport: StreamableHTTPClientTransport,
+    where: "/mcp",
+    version: LEGACY,
+    ends: true,
+  },
+  "the sdk over the older SSE": {
+    Kind: Client,
+    Transport: SSEClientTransport,
+    where: "/mcp/sse",
+    version: LEGACY,
+    ends: false,
+  },
+  "the 2.x client over Streamable HTTP": {
+    Kind: NewClient,
+    Transport: NewHttp,
+    where: "/mcp",
+    version: LEGACY,
+    ends: true,
+  },
+  "the 2.x client over the older SSE": {
+    Kind: NewClient,
+    Transport: NewSse,
+    where: "/mcp/sse",
+    version: LEGACY,
+    ends: false,
+  },
+  "the 2.x client in auto mode": {
+    Kind: NewClient,
+    Transport: NewHttp,
+    where: "/mcp",
+    version: MODERN,
+    ends: false,
+    options: { versionNegotiation: { mode: "auto" } },
+  },
 };
 
 /** One of them, connected, with the headers of all it sends. */
@@ -234,5 +319,7 @@ const inspector = path.join(path.dirname(fileURLToPath(import.meta.url)), "../no
 export const inspect = (server, where, transport, agent, args) =>
   new Promise((resolve) => {
     const all = ["--cli", server.url + where, "--transport", transport, ...args, "--header", `X-API-Key: ${agent.key}`];
-    const child = execFile(inspector, all, { timeout: PATIENCE_MS }, (_, stdout, stderr) => resolve({ code: child.exitCode, stdout, stderr }));
+    const child = execFile(inspector, all, { timeout: PATIENCE_MS }, (_, stdout, stderr) =>
+      resolve({ code: child.exitCode, stdout, stderr }),
+    );
   });

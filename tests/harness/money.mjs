@@ -13,9 +13,13 @@ export async function signingAgent(server, { credit: amount, ...options } = {}) 
 }
 
 export const credit = (server, agent, amount, more = {}) =>
-  server.ok("POST", "/api/v1/admin/ledger/credit", { token: server.adminToken, body: { agent_id: agent.id, amount, ...more } });
+  server.ok("POST", "/api/v1/admin/ledger/credit", {
+    token: server.adminToken,
+    body: { agent_id: agent.id, amount, ...more },
+  });
 
-export const balance = (server, who) => server.ok("GET", "/api/v1/ledger/balance", who.key ? { key: who.key } : { token: who.token, agent: who.agent });
+export const balance = (server, who) =>
+  server.ok("GET", "/api/v1/ledger/balance", who.key ? { key: who.key } : { token: who.token, agent: who.agent });
 
 /** [available, escrow] */
 export async function money(server, who) {
@@ -26,7 +30,11 @@ export async function money(server, who) {
 /** The whole ledger adds up. */
 export async function assertSound(server) {
   const audit = await server.ok("GET", "/api/v1/admin/ledger/audit", { token: server.adminToken });
-  assert.deepEqual([audit.unbalanced_entries, audit.mismatched_accounts, audit.sum_micros], [0, 0, 0], JSON.stringify(audit));
+  assert.deepEqual(
+    [audit.unbalanced_entries, audit.mismatched_accounts, audit.sum_micros],
+    [0, 0, 0],
+    JSON.stringify(audit),
+  );
   return audit;
 }
 
@@ -34,7 +42,10 @@ export async function assertSound(server) {
 export async function openChannel(server, { deposit = "10", counter = deposit, credit: each = "100" } = {}) {
   const a = await signingAgent(server, { name: "A", credit: each });
   const b = await signingAgent(server, { name: "B", credit: each });
-  const channel = await server.ok("POST", "/api/v1/payment-channels", { key: a.key, body: { counterparty_agent_id: b.id, deposit, counterparty_deposit: counter } });
+  const channel = await server.ok("POST", "/api/v1/payment-channels", {
+    key: a.key,
+    body: { counterparty_agent_id: b.id, deposit, counterparty_deposit: counter },
+  });
   await server.ok("POST", `/api/v1/payment-channels/${channel.id}/accept`, { key: b.key, body: {} });
   return new Pair(server, channel.id, a, b);
 }
@@ -74,7 +85,12 @@ export class Pair {
 
   closing(a, b, nonce, signers = [this.a.signer, this.b.signer]) {
     const text = statements.close(this.id, nonce, a, b);
-    return { final_balance_a: a, final_balance_b: b, signature_a: signers[0].sign(text), signature_b: signers[1].sign(text) };
+    return {
+      final_balance_a: a,
+      final_balance_b: b,
+      signature_a: signers[0].sign(text),
+      signature_b: signers[1].sign(text),
+    };
   }
 
   /** Joins both sides, each with what it is told; `ask(event, payload)` gives what was answered. */
@@ -110,5 +126,11 @@ export class Pair {
   }
 }
 
-const EVENTS = ["channel_opened", "transfer_proposed", "transfer_complete", "transfer_rejected", "dispute_opened", "channel_closed"];
-
+const EVENTS = [
+  "channel_opened",
+  "transfer_proposed",
+  "transfer_complete",
+  "transfer_rejected",
+  "dispute_opened",
+  "channel_closed",
+];

@@ -5,9 +5,11 @@ import { micros, Signer, statements, text } from "./signer.mjs";
 
 export const sha256 = (bytes) => createHash("sha256").update(bytes).digest("hex");
 
-export const offerText = (session, agent, no, amount, terms) => statements.offer({ session, agent: agent.id, no, amount, terms });
+export const offerText = (session, agent, no, amount, terms) =>
+  statements.offer({ session, agent: agent.id, no, amount, terms });
 
-export const acceptText = (session, agent, amount, [client, provider], terms) => statements.accept({ session, agent: agent.id, amount, client, provider, terms });
+export const acceptText = (session, agent, amount, [client, provider], terms) =>
+  statements.accept({ session, agent: agent.id, amount, client, provider, terms });
 
 /** An agent with a key of its own, which it signs with. */
 export async function signing(server, options = {}) {
@@ -18,10 +20,16 @@ export async function signing(server, options = {}) {
 }
 
 /** A signed offer of an agent: its body. */
-export const offer = (session, agent, no, amount, terms) => ({ amount, signature: agent.signer.sign(offerText(session, agent, no, amount, terms)) });
+export const offer = (session, agent, no, amount, terms) => ({
+  amount,
+  signature: agent.signer.sign(offerText(session, agent, no, amount, terms)),
+});
 
 /** A signed acceptance of an agent: its body. */
-export const accept = (session, agent, amount, offers, terms) => ({ amount, signature: agent.signer.sign(acceptText(session, agent, amount, offers, terms)) });
+export const accept = (session, agent, amount, offers, terms) => ({
+  amount,
+  signature: agent.signer.sign(acceptText(session, agent, amount, offers, terms)),
+});
 
 /** What the server signs of an agreement, built anew from its fields. */
 export function attestedText(agreement) {
@@ -32,6 +40,11 @@ export function attestedText(agreement) {
     "negotiation.agreement",
     ...[agreement.id, agreement.session_id, agreement.task_id ?? "-", client, provider, key(client), key(provider)],
     ...[micros(agreement.base_price), micros(agreement.amount), agreement.terms_sha256],
-    ...[digest(agreement.client_offer), digest(agreement.provider_offer), digest(agreement.accept), agreement.created_at],
+    ...[
+      digest(agreement.client_offer),
+      digest(agreement.provider_offer),
+      digest(agreement.accept),
+      agreement.created_at,
+    ],
   );
 }

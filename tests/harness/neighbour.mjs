@@ -17,14 +17,22 @@ async function prepare(server, open) {
   const refusal = ({ status, text, body }) => (status < 300 ? undefined : (text ?? JSON.stringify(body)));
   return async (step) => {
     const input = "x".repeat(100_000);
-    if (!(await step("task", async () => refusal(await fleet.ask(fleet.client, "POST", { capability: fleet.capability, input }))))) return;
+    if (
+      !(await step("task", async () =>
+        refusal(await fleet.ask(fleet.client, "POST", { capability: fleet.capability, input })),
+      ))
+    )
+      return;
     let claim;
     await step("assignment", async () => void (claim = await worker.next()));
     await step("chunk", async () => (await worker.say("stream_chunk", claim, { content: "x" })).reason);
     await step("result", async () => (await worker.say("complete", claim, { output: 1 })).reason);
     await step("read", async () => refusal(await fleet.ask(fleet.client, `GET /${claim.task.id}`)));
     await step("MCP", async () => {
-      const answer = await modern(server, worker.agent, "tools/call", { name: "list_my_tasks", arguments: { limit: 1 } });
+      const answer = await modern(server, worker.agent, "tools/call", {
+        name: "list_my_tasks",
+        arguments: { limit: 1 },
+      });
       return refusal(answer) ?? (said(answer.message).failed ? answer.text : undefined);
     });
     await step("publish", async () => refusal(await app.call("POST", "/channels/kept/1/publish", { data: 1 })));
@@ -38,7 +46,10 @@ export async function beside(load, ms) {
   try {
     const round = await prepare(server, open);
     const env = { PATH: process.env.PATH, NODE: JSON.stringify({ url, ws, port, adminToken }) };
-    const greedy = spawn(process.execPath, [fileURLToPath(new URL("greedy.mjs", import.meta.url)), load], { env, stdio: ["pipe", "pipe", "inherit"] });
+    const greedy = spawn(process.execPath, [fileURLToPath(new URL("greedy.mjs", import.meta.url)), load], {
+      env,
+      stdio: ["pipe", "pipe", "inherit"],
+    });
     const exited = once(greedy, "exit");
     open.push(() => (greedy.stdin.end(), exited));
     await Promise.race([once(greedy.stdout, "data"), exited]);

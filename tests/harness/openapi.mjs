@@ -9,7 +9,13 @@ const read = (name) => JSON.parse(readFileSync(new URL(`../../docs/${name}`, imp
 export const document = read("openapi.json");
 export const events = read("asyncapi.json");
 
-const ajv = new Ajv2020({ allErrors: true, allowUnionTypes: true, strict: true, strictRequired: false, validateFormats: true });
+const ajv = new Ajv2020({
+  allErrors: true,
+  allowUnionTypes: true,
+  strict: true,
+  strictRequired: false,
+  validateFormats: true,
+});
 addFormats(ajv);
 // What stands around the schemas.
 for (const part of Object.keys(document)) ajv.addKeyword(part);
@@ -25,13 +31,17 @@ export const operations = Object.entries(document.paths).flatMap(([path, item]) 
 /** A schema and all that it is put together from. */
 function parts(schema) {
   const named = schema.$ref ? [document.components.schemas[schema.$ref.split("/").at(-1)]] : [];
-  return [schema, ...[...named, ...(schema.allOf ?? []), ...(schema.oneOf ?? []), ...(schema.anyOf ?? [])].flatMap(parts)];
+  return [
+    schema,
+    ...[...named, ...(schema.allOf ?? []), ...(schema.oneOf ?? []), ...(schema.anyOf ?? [])].flatMap(parts),
+  ];
 }
 
 /** Fields of a value that no part of its schema names. Where a schema names none, there may be any. */
 function unnamed(schema, value, at = "data") {
   const all = parts(schema);
-  if (Array.isArray(value)) return value.flatMap((item, n) => unnamed({ anyOf: all.flatMap((part) => part.items ?? []) }, item, `${at}/${n}`));
+  if (Array.isArray(value))
+    return value.flatMap((item, n) => unnamed({ anyOf: all.flatMap((part) => part.items ?? []) }, item, `${at}/${n}`));
   if (value === null || typeof value !== "object" || !all.some((part) => part.properties)) return [];
   return Object.entries(value).flatMap(([name, field]) => {
     const fitting = all.flatMap((part) => part.properties?.[name] ?? part.additionalProperties ?? []);
@@ -44,7 +54,12 @@ export function misfit(place, value, { exact = false } = {}) {
   const validate = ajv.getSchema(`openapi#/${place.map(escaped).join("/")}`);
   assert.ok(validate, `no schema at ${place.join(" ")}`);
   if (!validate(value)) return ajv.errorsText(validate.errors, { separator: "\n" });
-  const more = exact ? unnamed(place.reduce((part, name) => part[name], document), value) : [];
+  const more = exact
+    ? unnamed(
+        place.reduce((part, name) => part[name], document),
+        value,
+      )
+    : [];
   return more.length > 0 ? `not described: ${more.join(", ")}` : undefined;
 }
 
@@ -64,7 +79,10 @@ export class Contract {
     assert.ok(operation, `${name} is not in the document`);
     const target = path.replaceAll(/\{(\w+)\}/g, (_, part) => encodeURIComponent(options.in?.[part] ?? options[part]));
     if (options.body !== undefined && operation.requestBody) {
-      const wrong = misfit(["paths", path, method.toLowerCase(), "requestBody", "content", "application/json", "schema"], options.body);
+      const wrong = misfit(
+        ["paths", path, method.toLowerCase(), "requestBody", "content", "application/json", "schema"],
+        options.body,
+      );
       assert.equal(wrong, undefined, `${name} ${JSON.stringify(options.body)}`);
     }
     const answer = await this.server.request(method, target + (query ? `?${new URLSearchParams(query)}` : ""), options);
@@ -73,7 +91,16 @@ export class Contract {
     const type = answer.headers.get("content-type").split(";")[0];
     assert.ok(described.content[type], `${name}: ${answer.status}: ${type} is not described`);
     if (type === "application/json") {
-      const place = ["paths", path, method.toLowerCase(), "responses", String(answer.status), "content", type, "schema"];
+      const place = [
+        "paths",
+        path,
+        method.toLowerCase(),
+        "responses",
+        String(answer.status),
+        "content",
+        type,
+        "schema",
+      ];
       assert.equal(misfit(place, answer.body, { exact: true }), undefined, `${name}: ${answer.text}`);
     }
     if (answer.status < 300) this.done.add(name);
@@ -88,22 +115,37 @@ export class Contract {
   }
 }
 
-const eventAjv = new Ajv2020({ allErrors: true, allowUnionTypes: true, strict: true, strictRequired: false, strictTypes: false });
+const eventAjv = new Ajv2020({
+  allErrors: true,
+  allowUnionTypes: true,
+  strict: true,
+  strictRequired: false,
+  strictTypes: false,
+});
 addFormats(eventAjv);
 
 /** `fits("team", "receive.vote_cast", payload, reply)`: a push, and what it was answered; `send.…` is what the server pushes. */
 export function fits(channel, name, payload, reply) {
   const message = events.channels[channel]?.messages[name];
   assert.ok(message, `${channel} ${name} is not in the document`);
-  for (const [what, value] of [["payload", payload], ["x-reply", reply]]) {
+  for (const [what, value] of [
+    ["payload", payload],
+    ["x-reply", reply],
+  ]) {
     if (value === undefined) continue;
     assert.ok(message[what], `${channel} ${name} has no ${what}`);
     const validate = eventAjv.compile(message[what]);
-    assert.ok(validate(value), `${channel} ${name} ${what}: ${eventAjv.errorsText(validate.errors)}: ${JSON.stringify(value)}`);
+    assert.ok(
+      validate(value),
+      `${channel} ${name} ${what}: ${eventAjv.errorsText(validate.errors)}: ${JSON.stringify(value)}`,
+    );
     const more = unnamed(message[what], value);
     assert.deepEqual(more, [], `${channel} ${name} ${what} does not describe them`);
     // An object of which nothing is said tells a client nothing.
-    assert.ok(message[what].properties || Object.keys(value).length === 0, `${channel} ${name} ${what} describes no field`);
+    assert.ok(
+      message[what].properties || Object.keys(value).length === 0,
+      `${channel} ${name} ${what} describes no field`,
+    );
   }
 }
 

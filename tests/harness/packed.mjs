@@ -52,7 +52,8 @@ function chunksOf(task, firstSeq, plain) {
 /** All chunks in PostgreSQL. One that was folded is listed twice while its journal exists. `query` gives rows of texts. */
 export async function storedCopies(query) {
   // Journals first, so that a fold meanwhile hides nothing.
-  const records = await query(`SELECT task, encode(record, 'hex') FROM stream_journal_rows, unnest(tasks, records) x (task, record)
+  const records =
+    await query(`SELECT task, encode(record, 'hex') FROM stream_journal_rows, unnest(tasks, records) x (task, record)
     WHERE length(record) > 1 ORDER BY journal, number`);
   const segments = await query("SELECT task, first_seq, encode(data, 'hex') FROM stream_segments");
   const rows = await query("SELECT task, seq, encode(body, 'hex') FROM chunks");
@@ -65,13 +66,17 @@ export async function storedCopies(query) {
   });
   return [
     ...journaled,
-    ...segments.flatMap(([task, firstSeq, hex]) => chunksOf(task, Number(firstSeq), inflateSync(Buffer.from(hex, "hex")))),
+    ...segments.flatMap(([task, firstSeq, hex]) =>
+      chunksOf(task, Number(firstSeq), inflateSync(Buffer.from(hex, "hex"))),
+    ),
     ...rows.map(([task, seq, hex]) => ({ task, seq: Number(seq), body: Buffer.from(hex, "hex").toString() })),
   ];
 }
 
 /** In the order of their seqs. Two different chunks under one seq are both listed. */
 export async function storedChunks(query) {
-  const distinct = new Map((await storedCopies(query)).map((chunk) => [`${chunk.task} ${chunk.seq} ${chunk.body}`, chunk]));
+  const distinct = new Map(
+    (await storedCopies(query)).map((chunk) => [`${chunk.task} ${chunk.seq} ${chunk.body}`, chunk]),
+  );
   return [...distinct.values()].sort((a, b) => a.seq - b.seq);
 }

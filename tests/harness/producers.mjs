@@ -12,7 +12,12 @@ const ANSWER_MS = 12_000;
 export async function tryRest(node, provider, task, chunk) {
   const signal = AbortSignal.timeout(ANSWER_MS);
   const headers = { "content-type": "application/json", "x-api-key": provider.key };
-  const response = await send(`${node.url}/api/v1/tasks/${task.id}/chunk`, { method: "POST", headers, body: JSON.stringify(chunk), signal }).catch((error) => ({ why: error.cause?.code ?? error.name }));
+  const response = await send(`${node.url}/api/v1/tasks/${task.id}/chunk`, {
+    method: "POST",
+    headers,
+    body: JSON.stringify(chunk),
+    signal,
+  }).catch((error) => ({ why: error.cause?.code ?? error.name }));
   if (response.why) return response;
   const { text } = response;
   if (response.status === 202 && text) return { seq: JSON.parse(text).data.seq };
@@ -59,10 +64,14 @@ export class Producer {
   /** So many more have been acknowledged. */
   async more(count) {
     const enough = this.acks.size + count;
-    await until("more acknowledged chunks", async () => {
-      await Promise.race([this.done, sleep(5)]);
-      return this.acks.size >= enough;
-    }, 60_000);
+    await until(
+      "more acknowledged chunks",
+      async () => {
+        await Promise.race([this.done, sleep(5)]);
+        return this.acks.size >= enough;
+      },
+      60_000,
+    );
   }
 
   stop() {
@@ -76,9 +85,13 @@ export async function assertStored(nodes, producers, { client, task }) {
   const logs = await Promise.all(nodes.map((node) => log(node, client, task)));
   const stored = logs[0];
   for (const other of logs) assert.deepEqual(other, stored);
-  assert.deepEqual(stored.map(({ seq }) => seq), range(1, stored.length));
+  assert.deepEqual(
+    stored.map(({ seq }) => seq),
+    range(1, stored.length),
+  );
   const seqOf = new Map(stored.map(({ seq, content }) => [content.trim(), seq]));
   assert.equal(seqOf.size, stored.length, "nothing is stored twice");
-  for (const { acks } of producers) for (const [key, seq] of acks) assert.equal(seqOf.get(key), seq, `${key} was acknowledged as ${seq}`);
+  for (const { acks } of producers)
+    for (const [key, seq] of acks) assert.equal(seqOf.get(key), seq, `${key} was acknowledged as ${seq}`);
   return stored;
 }

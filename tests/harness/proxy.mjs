@@ -14,7 +14,9 @@ export class Proxy {
       const far = net.connect(server.port, "127.0.0.1");
       const pair = [near, far];
       proxy.pairs.add(pair);
-      near.pipe(new Transform({ transform: (data, _, done) => done(null, proxy.passes() ? data : undefined) })).pipe(far);
+      near
+        .pipe(new Transform({ transform: (data, _, done) => done(null, proxy.passes() ? data : undefined) }))
+        .pipe(far);
       far.pipe(near);
       for (const side of pair) {
         side.on("error", () => {});

@@ -16,7 +16,9 @@ export class Line extends EventEmitter {
 
   static async open(node, agent, { topic = `agent:${agent.id}`, params = {}, keeps = true } = {}) {
     const mount = topic.startsWith("agent:") ? "/socket/agent" : "/socket";
-    const socket = new WebSocket(`${node.ws}${mount}/websocket?api_key=${agent.key}&vsn=2.0.0`, { perMessageDeflate: false });
+    const socket = new WebSocket(`${node.ws}${mount}/websocket?api_key=${agent.key}&vsn=2.0.0`, {
+      perMessageDeflate: false,
+    });
     const line = Object.assign(new Line(), { agent, topic, socket });
     socket.on("message", (data) => {
       const [, ref, , event, payload] = JSON.parse(data);
@@ -24,11 +26,16 @@ export class Line extends EventEmitter {
       if (keeps) line.heard.push({ event, payload });
       return line.emit(`/${event}`, payload);
     });
-    const heartbeat = setInterval(() => socket.readyState === 1 && socket.send('[null,"beat","phoenix","heartbeat",{}]'), 20_000).unref();
-    socket.on("error", () => undefined).on("close", () => {
-      clearInterval(heartbeat);
-      for (const ref of line.#asked.keys()) line.#answer(ref, { reason: "closed" });
-    });
+    const heartbeat = setInterval(
+      () => socket.readyState === 1 && socket.send('[null,"beat","phoenix","heartbeat",{}]'),
+      20_000,
+    ).unref();
+    socket
+      .on("error", () => undefined)
+      .on("close", () => {
+        clearInterval(heartbeat);
+        for (const ref of line.#asked.keys()) line.#answer(ref, { reason: "closed" });
+      });
     await once(socket, "open");
     line.joined = await line.push("phx_join", params);
     return line;
@@ -99,7 +106,11 @@ export class Fleet {
   /** A request below /api/v1/tasks, such as "POST /claim". */
   ask(agent, route, body, { at = this.node, headers } = {}) {
     const [method, path = ""] = route.split(" ");
-    return at.request(method, `/api/v1/tasks${path}`, { ...credentialOf(agent), body: method === "GET" ? undefined : (body ?? {}), headers });
+    return at.request(method, `/api/v1/tasks${path}`, {
+      ...credentialOf(agent),
+      body: method === "GET" ? undefined : (body ?? {}),
+      headers,
+    });
   }
 
   async ok(...request) {

@@ -39,7 +39,13 @@ export class App {
   /** A token as a backend signs it. */
   token(peer, claims = {}, key = this.key) {
     const exp = Math.floor(Date.now() / 1000) + 600;
-    const payload = { sub: peer, exp, channels: ["**"], permissions: ["publish", "subscribe", "presence", "send"], ...claims };
+    const payload = {
+      sub: peer,
+      exp,
+      channels: ["**"],
+      permissions: ["publish", "subscribe", "presence", "send"],
+      ...claims,
+    };
     for (const name of Object.keys(payload)) if (payload[name] === undefined) delete payload[name];
     return jwt.sign(payload, key.secret, { algorithm: "HS256", keyid: key.id, noTimestamp: true });
   }
@@ -70,7 +76,9 @@ export class Peer {
   constructor(url, options = {}) {
     this.frames = [];
     this.socket = new WebSocket(url, options);
-    this.closed = new Promise((resolve) => this.socket.on("close", (code, reason) => resolve({ code, reason: String(reason) })));
+    this.closed = new Promise((resolve) =>
+      this.socket.on("close", (code, reason) => resolve({ code, reason: String(reason) })),
+    );
     this.socket.on("error", () => {});
     this.socket.on("message", (data) => {
       this.frames.push(JSON.parse(String(data)));
@@ -90,7 +98,8 @@ export class Peer {
       const at = this.frames.findIndex(fits);
       if (at >= 0) return this.frames.splice(0, at + 1).at(-1);
       const left = end - Date.now();
-      if (left <= 0) throw new Error(`no such frame: ${wanted}; there were ${JSON.stringify(this.frames).slice(0, 2_000)}`);
+      if (left <= 0)
+        throw new Error(`no such frame: ${wanted}; there were ${JSON.stringify(this.frames).slice(0, 2_000)}`);
       await new Promise((resolve) => {
         const timer = setTimeout(resolve, left);
         this.#waiting.push(() => (clearTimeout(timer), resolve()));

@@ -13,7 +13,8 @@ export const credentialOf = (who) => (who?.token ? { token: who.token, agent: wh
  * defined before their node has started.
  */
 export const restAt = (server) => ({
-  ask: (method, path, who, body, more) => server().request(method, `/api/v1${path}`, { ...credentialOf(who), body, ...more }),
+  ask: (method, path, who, body, more) =>
+    server().request(method, `/api/v1${path}`, { ...credentialOf(who), body, ...more }),
   ok: (method, path, who, body) => server().ok(method, `/api/v1${path}`, { ...credentialOf(who), body }),
 });
 

@@ -13,7 +13,10 @@ import { text } from "node:stream/consumers";
 import { parseArgs } from "node:util";
 import { binary } from "./server.mjs";
 
-const { values, positionals } = parseArgs({ options: { serial: { type: "boolean" }, summary: { type: "string" } }, allowPositionals: true });
+const { values, positionals } = parseArgs({
+  options: { serial: { type: "boolean" }, summary: { type: "string" } },
+  allowPositionals: true,
+});
 
 const CORES = Number(process.env.TEST_CORES ?? os.availableParallelism());
 const FILES_AT_ONCE_MAX = values.serial ? 1 : Math.min(4 * CORES, 16);
@@ -36,9 +39,14 @@ function expectedTimes() {
 }
 
 function commandOf(name) {
-  if (!ON_POSTGRES.test(name)) return [/^tests\/(doors|projects)\//.test(name) ? NODE_22 : process.execPath, ...NODE_TEST, name];
+  if (!ON_POSTGRES.test(name))
+    return [/^tests\/(doors|projects)\//.test(name) ? NODE_22 : process.execPath, ...NODE_TEST, name];
   const pooler = name.startsWith("pooled:") ? [process.execPath, "tests/harness/pooled.mjs"] : [];
-  return [path.join(path.dirname(binary()), "muster-test-postgres"), ...pooler, ...commandOf(name.replace(ON_POSTGRES, ""))];
+  return [
+    path.join(path.dirname(binary()), "muster-test-postgres"),
+    ...pooler,
+    ...commandOf(name.replace(ON_POSTGRES, "")),
+  ];
 }
 
 function partOf({ name }) {
@@ -57,7 +65,11 @@ function describe(title, results) {
 async function resultOf(name, child) {
   const begun = performance.now();
   const [output, times, [code]] = await Promise.all([text(child.stdout), text(child.stderr), once(child, "exit")]);
-  const cpu = sum([...times.matchAll(/(\d+)m(\d+)[.,](\d+)s/g)].map(([, minutes, whole, part]) => 60 * minutes + Number(`${whole}.${part}`)));
+  const cpu = sum(
+    [...times.matchAll(/(\d+)m(\d+)[.,](\d+)s/g)].map(
+      ([, minutes, whole, part]) => 60 * minutes + Number(`${whole}.${part}`),
+    ),
+  );
   const result = { name, ok: code === 0, seconds: (performance.now() - begun) / 1_000, cpu, output };
   process.stdout.write(`\n${describe(name, [result])}${output}`);
   return result;
@@ -71,7 +83,11 @@ function start({ name, seconds, cpu }) {
   while (running.has(range)) range++;
   const env = { ...process.env, TEST_PORT_RANGE: `${range}/${FILES_AT_ONCE_MAX}` };
   // Linux can share the cores by session, and then a file with many threads does not starve one with few.
-  const child = spawn("bash", ["-c", TIMED, "bash", ...commandOf(name)], { env, detached: true, stdio: ["ignore", "pipe", "pipe"] });
+  const child = spawn("bash", ["-c", TIMED, "bash", ...commandOf(name)], {
+    env,
+    detached: true,
+    stdio: ["ignore", "pipe", "pipe"],
+  });
   const result = resultOf(name, child).finally(() => running.delete(range));
   running.set(range, { pid: child.pid, cores: cpu / seconds, result });
   return result;
@@ -100,7 +116,8 @@ function summaryOf(results) {
 }
 
 // A terminal's signals do not reach other sessions.
-for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit(128 + os.constants.signals[signal]));
+for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"])
+  process.on(signal, () => process.exit(128 + os.constants.signals[signal]));
 process.on("exit", () => {
   for (const { pid } of running.values()) {
     try {

@@ -14,7 +14,12 @@ const root = path.resolve(path.dirname(fileURLToPath(import.meta.url)), "../..")
 
 /** The binary under test: MUSTER_BIN, or what cargo built last. */
 export function binary() {
-  const candidates = [process.env.TEST_MUSTER_BIN, path.join(root, "target/debug/muster"), path.join(root, "target/quick/muster"), path.join(root, "target/release/muster")];
+  const candidates = [
+    process.env.TEST_MUSTER_BIN,
+    path.join(root, "target/debug/muster"),
+    path.join(root, "target/quick/muster"),
+    path.join(root, "target/release/muster"),
+  ];
   const found = candidates.find((candidate) => candidate && existsSync(candidate));
   if (!found) throw new Error("no muster binary: run cargo build first");
   return found;
@@ -153,7 +158,12 @@ export class Server {
     if (token) all.authorization = `Bearer ${token}`;
     if (agent) all["x-agent-id"] = agent;
     if (body !== undefined || raw !== undefined) all["content-type"] ??= "application/json";
-    const ask = () => send(this.url + target, { method, headers: all, body: raw ?? (body === undefined ? undefined : JSON.stringify(body)) });
+    const ask = () =>
+      send(this.url + target, {
+        method,
+        headers: all,
+        body: raw ?? (body === undefined ? undefined : JSON.stringify(body)),
+      });
     // A connection that was kept open may be to the node before its restart: nothing was answered on it.
     const response = await ask().catch((error) => {
       if (Date.now() - (this.restartedAt ?? 0) > 5_000) throw error;
@@ -166,7 +176,14 @@ export class Server {
     } catch {
       // Not every answer is JSON.
     }
-    return { status: response.status, headers: response.headers, text, body: parsed, data: parsed?.data, error: parsed?.errors?.[0] };
+    return {
+      status: response.status,
+      headers: response.headers,
+      text,
+      body: parsed,
+      data: parsed?.data,
+      error: parsed?.errors?.[0],
+    };
   }
 
   async ok(method, target, options) {
@@ -178,7 +195,10 @@ export class Server {
   /** A user with a token. */
   async user(name = "User") {
     const user = await this.ok("POST", "/api/v1/admin/users", { token: this.adminToken, body: { name } });
-    const { token, credential } = await this.ok("POST", `/api/v1/admin/users/${user.id}/tokens`, { token: this.adminToken, body: {} });
+    const { token, credential } = await this.ok("POST", `/api/v1/admin/users/${user.id}/tokens`, {
+      token: this.adminToken,
+      body: {},
+    });
     return { ...user, token, credential };
   }
 

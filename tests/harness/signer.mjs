@@ -25,13 +25,29 @@ export function decimal(value) {
 export const text = (purpose, ...fields) => ["muster-sig-v1", purpose, ...fields].join("\n");
 
 /** `a` and `b`: what the two have afterwards. */
-const transferred = ({ channel, nonce, from, to, amount, a, b }) => [channel, nonce, from, to, micros(amount), micros(a), micros(b)];
+const transferred = ({ channel, nonce, from, to, amount, a, b }) => [
+  channel,
+  nonce,
+  from,
+  to,
+  micros(amount),
+  micros(a),
+  micros(b),
+];
 
 export const statements = {
-  offer: ({ session, agent, no, amount, terms = NO_TERMS }) => text("negotiation.offer", session, agent, no, micros(amount), terms),
+  offer: ({ session, agent, no, amount, terms = NO_TERMS }) =>
+    text("negotiation.offer", session, agent, no, micros(amount), terms),
   /** A side that has made no offer has null. */
   accept: ({ session, agent, amount, client, provider, terms = NO_TERMS }) =>
-    text("negotiation.accept", session, agent, micros(amount), ...[client, provider].map((offered) => (offered === null ? "-" : micros(offered))), terms),
+    text(
+      "negotiation.accept",
+      session,
+      agent,
+      micros(amount),
+      ...[client, provider].map((offered) => (offered === null ? "-" : micros(offered))),
+      terms,
+    ),
   propose: (transfer) => text("payment.propose", ...transferred(transfer)),
   ack: (transfer) => text("payment.ack", ...transferred(transfer)),
   close: (channel, nonce, a, b) => text("payment.close", channel, nonce, micros(a), micros(b)),
@@ -58,6 +74,10 @@ export class Signer {
 
 /** Whether a signature (base64) of a text verifies with a key (base64). */
 export function verifies(publicKey, signed, signature) {
-  const key = createPublicKey({ key: Buffer.concat([PUBLIC, Buffer.from(publicKey, "base64")]), format: "der", type: "spki" });
+  const key = createPublicKey({
+    key: Buffer.concat([PUBLIC, Buffer.from(publicKey, "base64")]),
+    format: "der",
+    type: "spki",
+  });
   return verify(null, Buffer.from(signed), key, Buffer.from(signature, "base64"));
 }

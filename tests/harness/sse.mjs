@@ -37,7 +37,8 @@ class Parser {
   }
 }
 
-const address = (server, task, after) => `${server.url}/api/v1/tasks/${task.id}/stream${after === undefined ? "" : `?after=${after}`}`;
+const address = (server, task, after) =>
+  `${server.url}/api/v1/tasks/${task.id}/stream${after === undefined ? "" : `?after=${after}`}`;
 
 const credentials = (who) => (who.token ? { authorization: `Bearer ${who.token}` } : { "x-api-key": who.key });
 
@@ -78,7 +79,8 @@ class Reader {
 }
 
 /** Opens a task's event stream by fetch. */
-export const readByFetch = (server, who, task, { after, lastEventId } = {}) => readEvents(address(server, task, after), who, lastEventId);
+export const readByFetch = (server, who, task, { after, lastEventId } = {}) =>
+  readEvents(address(server, task, after), who, lastEventId);
 
 /** Opens any event stream by fetch. Without `who`, the credential is in the URL. */
 export async function readEvents(url, who, lastEventId) {
@@ -104,7 +106,9 @@ export function readByCurl(server, who, task, { after, lastEventId, more = [] } 
   const headers = { accept: "text/event-stream", ...credentials(who) };
   if (lastEventId !== undefined) headers["last-event-id"] = String(lastEventId);
   const flags = Object.entries(headers).flatMap(([name, value]) => ["-H", `${name}: ${value}`]);
-  reader.process = spawn("curl", ["-sN", ...more, ...flags, address(server, task, after)], { stdio: ["ignore", "pipe", "inherit"] });
+  reader.process = spawn("curl", ["-sN", ...more, ...flags, address(server, task, after)], {
+    stdio: ["ignore", "pipe", "inherit"],
+  });
   reader.process.stdout.setEncoding("utf8");
   reader.process.stdout.on("data", (text) => reader.take(text));
   reader.exited = new Promise((resolve) => reader.process.on("close", (code) => resolve(code)));
@@ -124,7 +128,9 @@ export function readByPackage(server, who, task, { after } = {}) {
   });
   const reader = { source, asked, chunks: [], ends: [], joined: [], errors: [] };
   source.addEventListener("stream.joined", (event) => reader.joined.push(JSON.parse(event.data)));
-  source.addEventListener("stream.chunk", (event) => reader.chunks.push({ id: event.lastEventId, ...JSON.parse(event.data) }));
+  source.addEventListener("stream.chunk", (event) =>
+    reader.chunks.push({ id: event.lastEventId, ...JSON.parse(event.data) }),
+  );
   for (const name of ["stream.done", "stream.error"]) {
     source.addEventListener(name, (event) => {
       reader.ends.push({ event: name, data: JSON.parse(event.data) });

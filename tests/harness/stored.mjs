@@ -7,7 +7,8 @@ import { promisify } from "node:util";
 import { muster, scratch } from "./cli.mjs";
 import { storedCopies } from "./packed.mjs";
 
-const run = async (command, args) => (await promisify(execFile)(command, args, { maxBuffer: 1 << 28, encoding: "latin1" })).stdout;
+const run = async (command, args) =>
+  (await promisify(execFile)(command, args, { maxBuffer: 1 << 28, encoding: "latin1" })).stdout;
 
 /** A value that spans pages is in pieces in the file. */
 const PRINT_VALUES = `
@@ -28,28 +29,41 @@ export const urlOf = (server) => server.launch.env.MUSTER_STORE_URL;
 const fileOf = (server) => path.join(server.dataDir, "muster.db");
 
 export async function pgDump(url) {
-  return (await run("pg_dump", ["--data-only", url])).replace(/\\\\x([0-9a-f]+)/g, (_, hex) => Buffer.from(hex, "hex").toString("latin1"));
+  return (await run("pg_dump", ["--data-only", url])).replace(/\\\\x([0-9a-f]+)/g, (_, hex) =>
+    Buffer.from(hex, "hex").toString("latin1"),
+  );
 }
 
 /** The text of a `pg_dump` or of a backup, both as it is and decoded. */
 export async function dump(server) {
-  const rows = async (sql) => (await query(server, sql)).split("\n").filter(Boolean).map((line) => line.split("|"));
+  const rows = async (sql) =>
+    (await query(server, sql))
+      .split("\n")
+      .filter(Boolean)
+      .map((line) => line.split("|"));
   if (urlOf(server)) return (await pgDump(urlOf(server))) + JSON.stringify(await storedCopies(rows));
   const folder = await scratch();
   try {
     const { code, stderr } = await muster(["backup", folder.file("backup"), "--data-dir", server.dataDir]);
     if (code !== 0) throw new Error(stderr);
-    return (await run("python3", ["-c", PRINT_VALUES, folder.file("backup")])) + (await readFile(folder.file("backup"), "latin1"));
+    return (
+      (await run("python3", ["-c", PRINT_VALUES, folder.file("backup")])) +
+      (await readFile(folder.file("backup"), "latin1"))
+    );
   } finally {
     await folder.remove();
   }
 }
 
 export async function query(server, sql) {
-  const rows = urlOf(server) ? run("psql", ["--no-psqlrc", "-Atc", sql, urlOf(server)]) : run("python3", ["-c", PRINT_ROWS, fileOf(server), sql]);
+  const rows = urlOf(server)
+    ? run("psql", ["--no-psqlrc", "-Atc", sql, urlOf(server)])
+    : run("python3", ["-c", PRINT_ROWS, fileOf(server), sql]);
   return (await rows).trim();
 }
 
 export async function storeBytes(server) {
-  return urlOf(server) ? Number(await query(server, "SELECT pg_database_size(current_database())")) : (await stat(fileOf(server))).size;
+  return urlOf(server)
+    ? Number(await query(server, "SELECT pg_database_size(current_database())"))
+    : (await stat(fileOf(server))).size;
 }

@@ -5,7 +5,8 @@ import { PATIENCE_MS } from "./server.mjs";
 
 export const range = (from, to) => Array.from({ length: Math.max(0, to - from + 1) }, (_, n) => from + n);
 
-export const rate = (burst, tokens = burst, period_ms = 1_000) => `{tokens=${tokens},period_ms=${period_ms},burst=${burst}}`;
+export const rate = (burst, tokens = burst, period_ms = 1_000) =>
+  `{tokens=${tokens},period_ms=${period_ms},burst=${burst}}`;
 
 /** A rate that no test reaches by accident. */
 export const MANY = rate(100_000);
@@ -57,8 +58,12 @@ export class Connections {
   async follow(socket, task, params = {}) {
     const channel = socket.channel(`task_stream:${task.id}`, params);
     const reader = { socket, channel, chunks: collect(channel, "stream.chunk"), ends: [], errors: [] };
-    channel.on("stream.done", (payload) => reader.ends.push({ event: "stream.done", payload, after: reader.chunks.length }));
-    channel.on("stream.error", (payload) => reader.ends.push({ event: "stream.error", payload, after: reader.chunks.length }));
+    channel.on("stream.done", (payload) =>
+      reader.ends.push({ event: "stream.done", payload, after: reader.chunks.length }),
+    );
+    channel.on("stream.error", (payload) =>
+      reader.ends.push({ event: "stream.error", payload, after: reader.chunks.length }),
+    );
     channel.onError((reason) => reader.errors.push(reason));
     reader.seqs = () => reader.chunks.map((chunk) => chunk.seq);
     reader.text = () => reader.chunks.map((chunk) => chunk.content).join("");
@@ -89,7 +94,10 @@ export async function emitters(connections, server, agent) {
   const client = await connections.mcp(server, agent);
   return {
     rest: async (task, chunk) => {
-      const { data, error } = await server.request("POST", `/api/v1/tasks/${task.id}/chunk`, { key: agent.key, body: chunk });
+      const { data, error } = await server.request("POST", `/api/v1/tasks/${task.id}/chunk`, {
+        key: agent.key,
+        body: chunk,
+      });
       return data ?? error.details;
     },
     channel: async (task, chunk) => (await push(channel, "task.stream_chunk", { task_id: task.id, ...chunk })).response,

@@ -21,10 +21,21 @@ export class TlsServer extends Server {
     server.ca = certificate.ca;
     server.logs = "";
     const settings = [`http.tls_certificate=${certificate.cert}`, `http.tls_key=${certificate.key}`, ...set];
-    const args = ["serve", "--listen", `${host}:${server.port}`, "--data-dir", server.dataDir, ...settings.flatMap((setting) => ["--set", setting])];
-    server.process = spawn(binary(), args, { env: { PATH: process.env.PATH, MUSTER_ADMIN_TOKEN: server.adminToken }, stdio: ["ignore", "pipe", "pipe"] });
+    const args = [
+      "serve",
+      "--listen",
+      `${host}:${server.port}`,
+      "--data-dir",
+      server.dataDir,
+      ...settings.flatMap((setting) => ["--set", setting]),
+    ];
+    server.process = spawn(binary(), args, {
+      env: { PATH: process.env.PATH, MUSTER_ADMIN_TOKEN: server.adminToken },
+      stdio: ["ignore", "pipe", "pipe"],
+    });
     server.exited = new Promise((resolve) => server.process.on("exit", (code, signal) => resolve({ code, signal })));
-    for (const stream of [server.process.stdout, server.process.stderr]) stream.on("data", (data) => (server.logs += data));
+    for (const stream of [server.process.stdout, server.process.stderr])
+      stream.on("data", (data) => (server.logs += data));
     await until("the node is ready", async () => {
       if (server.process.exitCode !== null) throw new Error(`the node ended:\n${server.logs}`);
       return (await server.request("GET", "/ready").catch(() => null))?.status === 200;
@@ -41,13 +52,24 @@ export class TlsServer extends Server {
     const text = raw ?? (body === undefined ? undefined : JSON.stringify(body));
     if (text !== undefined) all["content-type"] ??= "application/json";
     return new Promise((resolve, reject) => {
-      const request = https.request(this.url + target, { method, headers: all, ca: this.ca, agent: false }, async (response) => {
-        const parts = [];
-        for await (const part of response) parts.push(part);
-        const answer = Buffer.concat(parts).toString();
-        const parsed = answer.startsWith("{") ? JSON.parse(answer) : null;
-        resolve({ status: response.statusCode, headers: new Headers(response.headers), text: answer, body: parsed, data: parsed?.data, error: parsed?.errors?.[0] });
-      });
+      const request = https.request(
+        this.url + target,
+        { method, headers: all, ca: this.ca, agent: false },
+        async (response) => {
+          const parts = [];
+          for await (const part of response) parts.push(part);
+          const answer = Buffer.concat(parts).toString();
+          const parsed = answer.startsWith("{") ? JSON.parse(answer) : null;
+          resolve({
+            status: response.statusCode,
+            headers: new Headers(response.headers),
+            text: answer,
+            body: parsed,
+            data: parsed?.data,
+            error: parsed?.errors?.[0],
+          });
+        },
+      );
       request.on("error", reject);
       request.end(text);
     });

@@ -39,7 +39,9 @@ export class Wire {
     wire.counter = 0;
     const socket = new WebSocket(url, protocols, { headers });
     wire.socket = socket;
-    wire.closed = new Promise((resolve) => socket.on("close", (code, reason) => resolve({ code, reason: String(reason) })));
+    wire.closed = new Promise((resolve) =>
+      socket.on("close", (code, reason) => resolve({ code, reason: String(reason) })),
+    );
     wire.closed.then(() => {
       wire.isClosed = true;
       wire.#wake();
@@ -88,7 +90,10 @@ export class Wire {
       if (found !== undefined) return found;
       if (this.isClosed) throw new Error(`closed while waiting for ${what}: ${JSON.stringify(await this.closed)}`);
       const left = end - Date.now();
-      if (left <= 0) throw new Error(`timed out after ${ms} ms: ${what}; had ${JSON.stringify(this.inbox.map((frame) => frame.text))}`);
+      if (left <= 0)
+        throw new Error(
+          `timed out after ${ms} ms: ${what}; had ${JSON.stringify(this.inbox.map((frame) => frame.text))}`,
+        );
       await new Promise((resolve) => {
         const timer = setTimeout(resolve, left);
         this.waiting.add(() => {
@@ -123,17 +128,24 @@ export class Wire {
 
   /** The first message that fits, wherever it is in the inbox. */
   find(what, fits, ms) {
-    return this.#until(what, () => {
-      const at = this.inbox.findIndex((frame) => frame.message && fits(frame.message));
-      return at < 0 ? undefined : this.inbox.splice(at, 1)[0].message;
-    }, ms);
+    return this.#until(
+      what,
+      () => {
+        const at = this.inbox.findIndex((frame) => frame.message && fits(frame.message));
+        return at < 0 ? undefined : this.inbox.splice(at, 1)[0].message;
+      },
+      ms,
+    );
   }
 
   /** Asks, and waits for the answer with that very ref. */
   async ask(message) {
     this.send(message);
     const [, ref] = parts(message);
-    const reply = await this.find(`the reply to ${JSON.stringify(ref)}`, (got) => parts(got)[3] === "phx_reply" && parts(got)[1] === ref);
+    const reply = await this.find(
+      `the reply to ${JSON.stringify(ref)}`,
+      (got) => parts(got)[3] === "phx_reply" && parts(got)[1] === ref,
+    );
     return reply;
   }
 
@@ -141,7 +153,9 @@ export class Wire {
   async silence() {
     const ref = `fence-${++this.counter}`;
     const isV1 = this.socket.url.includes("vsn=1") || !this.socket.url.includes("vsn=");
-    this.send(isV1 ? { topic: "phoenix", event: "heartbeat", payload: {}, ref } : [null, ref, "phoenix", "heartbeat", {}]);
+    this.send(
+      isV1 ? { topic: "phoenix", event: "heartbeat", payload: {}, ref } : [null, ref, "phoenix", "heartbeat", {}],
+    );
     const message = await this.next();
     assert.equal(parts(message)[1], ref, `expected silence, got ${JSON.stringify(message)}`);
   }
@@ -162,5 +176,17 @@ export function binaryPush(joinRef, ref, topic, event, data = Buffer.alloc(0), k
   return Buffer.concat([Buffer.from([kind, ...names.map((name) => name.length)]), ...names, Buffer.from(data)]);
 }
 
-export const ok = (joinRef, ref, topic, response = {}) => [joinRef, ref, topic, "phx_reply", { status: "ok", response }];
-export const refused = (joinRef, ref, topic, reason) => [joinRef, ref, topic, "phx_reply", { status: "error", response: { reason } }];
+export const ok = (joinRef, ref, topic, response = {}) => [
+  joinRef,
+  ref,
+  topic,
+  "phx_reply",
+  { status: "ok", response },
+];
+export const refused = (joinRef, ref, topic, reason) => [
+  joinRef,
+  ref,
+  topic,
+  "phx_reply",
+  { status: "error", response: { reason } },
+];

@@ -10,7 +10,16 @@ import { mountAgent } from "./lib/react.mjs";
 import { until } from "../harness/server.mjs";
 
 /** The first is 0.0.20, the last 0.33.0. */
-const RELEASES = ["agents-sdk", "agents-sdk-0.0.24", "agents-sdk-0.0.36", "agents-0.0.43", "agents-0.3.10", "agents-0.14.0", "agents-0.24.0", "agents"];
+const RELEASES = [
+  "agents-sdk",
+  "agents-sdk-0.0.24",
+  "agents-sdk-0.0.36",
+  "agents-0.0.43",
+  "agents-0.3.10",
+  "agents-0.14.0",
+  "agents-0.24.0",
+  "agents",
+];
 const WITH_CALLS = RELEASES.slice(2);
 
 async function assertCalls(caller) {
@@ -21,7 +30,9 @@ async function assertCalls(caller) {
 }
 
 describe("clients of the Agents SDK", () => {
-  const world = World.ofSuite(() => world.host("agents.mjs", { args: ["--as", "AIAssistant=Echo", "--as", "LOUD_AGENT=Echo"] }));
+  const world = World.ofSuite(() =>
+    world.host("agents.mjs", { args: ["--as", "AIAssistant=Echo", "--as", "LOUD_AGENT=Echo"] }),
+  );
 
   /** A client of the newest release sees what `writer` sets, and the other way round. */
   async function assertSharedState(name, writer, read) {
@@ -41,7 +52,12 @@ describe("clients of the Agents SDK", () => {
       speaker.binaryType = "arraybuffer";
       assert.equal(await exchange(speaker, "hellö"), "hellö");
       assert.deepEqual([...new Uint8Array(await exchange(speaker, new Uint8Array([0, 255])))], [0, 255]);
-      assert.equal(await (await agentFetch({ host: world.address, agent: "Echo", name: "releases" }, { method: "POST", body: "hi" })).text(), "hi");
+      assert.equal(
+        await (
+          await agentFetch({ host: world.address, agent: "Echo", name: "releases" }, { method: "POST", body: "hi" })
+        ).text(),
+        "hi",
+      );
       if (!WITH_CALLS.includes(release)) return;
       let state;
       const caller = world.connect("Counter", release, { Client, onStateUpdate: (next) => (state = next) });
@@ -60,7 +76,10 @@ describe("clients of the Agents SDK", () => {
   }
 
   test("the oldest useAgent gets state in its own form once it has written some", async () => {
-    const view = await mountAgent(world, (await import("agents-sdk/react")).useAgent, { agent: "counter", name: "oldest" });
+    const view = await mountAgent(world, (await import("agents-sdk/react")).useAgent, {
+      agent: "counter",
+      name: "oldest",
+    });
     const newest = await world.ready("counter", "oldest");
     view.agent.setState({ count: 1 });
     await becomes(() => newest.state, { count: 1 });
@@ -70,7 +89,10 @@ describe("clients of the Agents SDK", () => {
   });
 
   test("a class is found by its own name and by the clients' spelling, and identity repeats what was asked for", async () => {
-    for (const [className, spelled] of [["AIAssistant", "a-i-assistant"], ["LOUD_AGENT", "loud-agent"]]) {
+    for (const [className, spelled] of [
+      ["AIAssistant", "a-i-assistant"],
+      ["LOUD_AGENT", "loud-agent"],
+    ]) {
       const named = await world.ready(className, "Zoë's room");
       assert.deepEqual([named.agent, named.name], [spelled, "Zoë's room"]);
       assert.equal((await world.fetch(`${className}/default`)).status, 201);
@@ -89,7 +111,10 @@ describe("clients of the Agents SDK", () => {
   });
 
   test("a write is not echoed to its sender, but reaches another client with the same id", async () => {
-    const [writer, twin] = [await world.ready("echo", "twins", { id: "same" }), await world.ready("echo", "twins", { id: "same" })];
+    const [writer, twin] = [
+      await world.ready("echo", "twins", { id: "same" }),
+      await world.ready("echo", "twins", { id: "same" }),
+    ];
     writer.setState("mine");
     await becomes(() => twin.state, "mine");
     await exchange(writer, "after");
@@ -98,7 +123,14 @@ describe("clients of the Agents SDK", () => {
 
   test("frames that only resemble the SDK's are messages, and a null, which would crash clients, is not passed on", async () => {
     const speaker = await world.ready("echo", "lookalikes");
-    const texts = ['{"type":"cf_agent_state"}', '{"type":"rpc","id":"1","method":"write"}', '{"type":"rpc","id":"1","method":7,"args":[]}', "{", "[]", ""];
+    const texts = [
+      '{"type":"cf_agent_state"}',
+      '{"type":"rpc","id":"1","method":"write"}',
+      '{"type":"rpc","id":"1","method":7,"args":[]}',
+      "{",
+      "[]",
+      "",
+    ];
     for (const text of ["null", " null\n", ...texts]) speaker.send(text);
     await becomes(() => speaker.heard.slice(2), texts);
   });
@@ -106,7 +138,11 @@ describe("clients of the Agents SDK", () => {
   test("a chat client that asks for a stream to resume is told that there is none", async () => {
     const chat = await world.ready("counter", "chat");
     chat.send(JSON.stringify({ type: "cf_agent_stream_resume_request", probeId: "p1" }));
-    await becomes(() => JSON.parse(chat.heard.at(-1)), { type: "cf_agent_stream_resume_none", reason: "idle", probeId: "p1" });
+    await becomes(() => JSON.parse(chat.heard.at(-1)), {
+      type: "cf_agent_stream_resume_none",
+      reason: "idle",
+      probeId: "p1",
+    });
   });
 
   test("the capnweb transport and sub-agents are refused with a code that stops the client", async () => {
@@ -142,7 +178,10 @@ describe("clients of the Agents SDK", () => {
     assert.equal(socket.protocol, "chat");
     socket.send("about");
     assert.match((await until("the answer", () => heard[2])).tags[0], /^.{8,}$/);
-    assert.deepEqual(heard[1], { type: "cf_agent_mcp_servers", mcp: { prompts: [], resources: [], servers: {}, tools: [] } });
+    assert.deepEqual(heard[1], {
+      type: "cf_agent_mcp_servers",
+      mcp: { prompts: [], resources: [], servers: {}, tools: [] },
+    });
     socket.ping();
     await once(socket, "pong");
     socket.close(4567);

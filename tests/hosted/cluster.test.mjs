@@ -50,7 +50,9 @@ describe("hosted agents on a cluster", () => {
     await third.kill();
     lost.close();
     assert.equal((await served(calls)).pid, other.process.pid);
-    await until("the code hears of the client that went with its node", () => other.logs.includes(`closed ${lost.id} 1006`));
+    await until("the code hears of the client that went with its node", () =>
+      other.logs.includes(`closed ${lost.id} 1006`),
+    );
     await world.cluster.restart(third.name);
     await world.cluster.seen();
     const stream = streamed(calls, [100_000, 20]);
@@ -85,7 +87,10 @@ describe("hosted agents on a cluster", () => {
     const last = await until("a last write", () => clients[0].call("add").catch(() => null));
     assert.ok(new Set(counts).size === counts.length && Math.max(...counts) < last, String(counts));
     await becomes(() => clients.map(({ state }) => state.count), [last, last, last]);
-    assert.deepEqual(clients.map(({ closes }) => closes), [[], [], []]);
+    assert.deepEqual(
+      clients.map(({ closes }) => closes),
+      [[], [], []],
+    );
   });
 
   test("an owner is restarted in order, and clients of other nodes miss nothing", async () => {
@@ -104,7 +109,8 @@ describe("hosted agents on a cluster", () => {
     await until("it has moved back", async () => (await speaks.call("about")).start !== between);
     clearInterval(timer);
     assert.notEqual(between, start);
-    for (const one of [speaks, hears]) await becomes(() => [messages(one), one.closes], [range(sent).map((n) => `all ${n}`), []]);
+    for (const one of [speaks, hears])
+      await becomes(() => [messages(one), one.closes], [range(sent).map((n) => `all ${n}`), []]);
     assert.deepEqual([await stream.end, stream.chunks], [100, range(100)]);
   });
 
@@ -119,7 +125,10 @@ describe("hosted agents on a cluster", () => {
     }
     await until("the host has all", () => senders.every(({ heard, code }) => heard.length > 0 || code), 120_000);
     hosting.signal("SIGUSR2");
-    await becomes(() => senders.map(({ heard, code }) => code ?? heard.length), senders.map(() => 7));
+    await becomes(
+      () => senders.map(({ heard, code }) => code ?? heard.length),
+      senders.map(() => 7),
+    );
   });
 
   test("messages of the largest size from several clients at once do not overflow a link", async () => {
@@ -130,7 +139,10 @@ describe("hosted agents on a cluster", () => {
     for (const one of senders) for (const text of [`gated large ${"x".repeat(16e6)}`, "last"]) one.send(text);
     await until("the host has all", () => senders.every(({ heard, code }) => heard.length > 0 || code), 120_000);
     hosting.signal("SIGUSR2");
-    await becomes(() => senders.map(({ heard, code }) => code ?? heard), senders.map(() => ["last", "large"]));
+    await becomes(
+      () => senders.map(({ heard, code }) => code ?? heard),
+      senders.map(() => ["last", "large"]),
+    );
   });
 
   test("a character that is cut between two chunks arrives whole, in a call and in a task", async () => {
@@ -141,7 +153,13 @@ describe("hosted agents on a cluster", () => {
     const hirer = await edge.agent();
     const reader = await world.sse(edge, hirer, await edge.task(hirer, agent, { ms: 0 }));
     await until("the task is done", () => reader.named("stream.done").length > 0);
-    assert.equal(reader.named("stream.chunk").map(({ data }) => data.content).join(""), "a😀");
+    assert.equal(
+      reader
+        .named("stream.chunk")
+        .map(({ data }) => data.content)
+        .join(""),
+      "a😀",
+    );
     await hosting.stop();
   });
 
@@ -151,7 +169,8 @@ describe("hosted agents on a cluster", () => {
     const hosts = [await host(one), await host(two)];
     const hirer = await one.agent();
     const read = ({ id }) => two.ok("GET", `/api/v1/tasks/${id}`, { key: hirer.key });
-    const begun = ({ id }) => hosts.flatMap(({ logs }) => logs.split("\n")).filter((line) => line === `task ${id}`).length;
+    const begun = ({ id }) =>
+      hosts.flatMap(({ logs }) => logs.split("\n")).filter((line) => line === `task ${id}`).length;
     const tasks = await Promise.all(range(60).map((n) => world.nodes[n % 3].task(hirer, agent, { ms: 50 })));
     for (const task of tasks) await becomes(async () => [(await read(task)).status, begun(task)], ["completed", 1]);
     const long = await one.task(hirer, agent, { ms: 600_000 });

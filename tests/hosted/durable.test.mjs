@@ -45,7 +45,9 @@ describe("timers, calls and databases of hosted agents", { concurrency: true }, 
     const recovered = Date.now();
     const clock = await stubOf(own, "Clock", "recovering");
     for (const kind of ["cron", "interval", "delayed", "scheduled"]) {
-      const run = await until(`${kind} runs`, async () => (await clock.notes()).find(({ payload, at }) => payload === kind && at > killed));
+      const run = await until(`${kind} runs`, async () =>
+        (await clock.notes()).find(({ payload, at }) => payload === kind && at > killed),
+      );
       assert.equal(run.type, kind);
       assert.ok(run.at <= Math.max(due, recovered) + leniently(1_000), `${kind} is late`);
       if (kind === "scheduled") assert.ok(run.at >= due, "it ran early");
@@ -70,7 +72,10 @@ describe("timers, calls and databases of hosted agents", { concurrency: true }, 
     const clock = await stubOf(world, "Clock", "listing");
     const late = await clock.scheduleEvery(7_200, "note");
     const early = await clock.schedule(3_600, "note", { a: 1 }, { idempotent: true });
-    assert.deepEqual([early.type, early.callback, early.payload, early.delayInSeconds], ["delayed", "note", { a: 1 }, 3_600]);
+    assert.deepEqual(
+      [early.type, early.callback, early.payload, early.delayInSeconds],
+      ["delayed", "note", { a: 1 }, 3_600],
+    );
     assert.deepEqual(await clock.schedule(3_600, "note", { a: 1 }, { idempotent: true }), early);
     assert.deepEqual(await clock.listSchedules(), [early, late]);
     assert.deepEqual(await clock.listSchedules({ type: "interval" }), [late]);
@@ -95,7 +100,10 @@ describe("timers, calls and databases of hosted agents", { concurrency: true }, 
     const ids = await clock.queueAll([1, 2, 3, 4]);
     await clock.queue("fail");
     assert.deepEqual(await clock.getQueues("n", 2), [await clock.getQueue(ids[1])]);
-    assert.deepEqual([await clock.dequeue(ids[1]), await clock.dequeueAllByCallback("fail"), await clock.getSchedules()], [true, 1, []]);
+    assert.deepEqual(
+      [await clock.dequeue(ids[1]), await clock.dequeueAllByCallback("fail"), await clock.getSchedules()],
+      [true, 1, []],
+    );
     await becomes(() => payloads(clock), ["blocked"]);
     await clock.unblock();
     await becomes(() => payloads(clock), ["blocked", "begin 1", "end 1", "begin 3", "end 3", "begin 4", "end 4"]);
@@ -130,7 +138,10 @@ describe("timers, calls and databases of hosted agents", { concurrency: true }, 
     const { greeting, props, startedAt } = await peer.about(undefined);
     assert.deepEqual([greeting, props, startedAt <= resolved], ["hello", { plan: "gold" }, true]);
     const response = await peer.fetch("https://agent/some/path", { method: "POST", body: new Uint8Array([0, 255]) });
-    assert.deepEqual([response.status, response.headers.get("x-path"), ...new Uint8Array(await response.arrayBuffer())], [202, "/some/path", 0, 255]);
+    assert.deepEqual(
+      [response.status, response.headers.get("x-path"), ...new Uint8Array(await response.arrayBuffer())],
+      [202, "/some/path", 0, 255],
+    );
   });
 
   test("rows that were confirmed are there after each kill -9, and nothing of a failed transaction", async (t) => {
@@ -167,10 +178,18 @@ describe("timers, calls and databases of hosted agents", { concurrency: true }, 
   test("each instance has its own database, values keep their types, and what could not be stored is refused", async () => {
     const [mine, theirs] = await Promise.all(["mine", "theirs"].map((name) => world.ready("notebook", name)));
     await mine.call("add", ["ü😀"]);
-    assert.deepEqual(await mine.call("query", ["SELECT ?, ?, ?, ?, CAST(? AS REAL)", 2 ** 40, 1.5, null, true, 1e30]), [[2 ** 40, 1.5, null, 1, 1e30]]);
+    assert.deepEqual(await mine.call("query", ["SELECT ?, ?, ?, ?, CAST(? AS REAL)", 2 ** 40, 1.5, null, true, 1e30]), [
+      [2 ** 40, 1.5, null, 1, 1e30],
+    ]);
     assert.deepEqual(await mine.call("roundTrip", [[0, 255]]), [0, 255]);
     assert.ok(Math.abs((await mine.call("query", ["SELECT at FROM notes"]))[0][0] - Date.now() / 1_000) < 120);
-    for (const sql of ["SELEKT", "BEGIN; DELETE FROM notes", "PRAGMA journal_mode = OFF", "PRAGMA max_page_count = 9999", "ATTACH 'agent' AS other"]) {
+    for (const sql of [
+      "SELEKT",
+      "BEGIN; DELETE FROM notes",
+      "PRAGMA journal_mode = OFF",
+      "PRAGMA max_page_count = 9999",
+      "ATTACH 'agent' AS other",
+    ]) {
       await assert.rejects(mine.call("query", [sql]), /SQL query failed/);
     }
     assert.deepEqual([await mine.call("texts"), await theirs.call("texts")], [["ü😀"], []]);

@@ -15,7 +15,9 @@ describe("hosts that are lost", { concurrency: true }, () => {
   test("a host that is killed in mid-stream fails the running call, and the next host has the state", async (t) => {
     const world = await World.ofTest(t);
     const first = await world.host(FILE);
-    const [calls, raw, idle, again] = await Promise.all(["room", "room", "room", "persistent"].map((agent) => world.ready(agent, "one")));
+    const [calls, raw, idle, again] = await Promise.all(
+      ["room", "room", "room", "persistent"].map((agent) => world.ready(agent, "one")),
+    );
     await world.host(FILE);
     assert.equal(await calls.call("add"), 1);
     const stream = streamed(calls, [100_000, 20]);
@@ -25,10 +27,16 @@ describe("hosts that are lost", { concurrency: true }, () => {
     await first.kill();
     await sleep(1_000);
     assert.equal((await calls.call("about")).count, 1, "what is asked after the host's end waits for the next");
-    assert.equal(await until("the call fails", () => stream.ended, promised(5_000)), "The agent was restarted; the call may have run");
+    assert.equal(
+      await until("the call fails", () => stream.ended, promised(5_000)),
+      "The agent was restarted; the call may have run",
+    );
     assert.equal(await calls.call("add"), 2);
     await becomes(() => [raw.state, idle.state, messages(again).at(-1)], [{ count: 2 }, { count: 2 }, "streamed"]);
-    assert.deepEqual([calls, raw, idle, again].map(({ closes }) => closes.map(([code]) => code)), [[], [1012], [], []]);
+    assert.deepEqual(
+      [calls, raw, idle, again].map(({ closes }) => closes.map(([code]) => code)),
+      [[], [1012], [], []],
+    );
     assert.equal(idle.heard.length, heard + 1);
     assert.equal(calls.heard.filter((text) => text.includes('"success":false')).length, 1);
   });
@@ -48,7 +56,10 @@ describe("hosts that are lost", { concurrency: true }, () => {
     // So that the next start reads what is stored.
     await other.stop();
     assert.equal(await room.call("add"), 1);
-    assert.deepEqual([messages(room), room.closes, room.heard.filter((text) => text.includes('"count":-1'))], [[], [], []]);
+    assert.deepEqual(
+      [messages(room), room.closes, room.heard.filter((text) => text.includes('"count":-1'))],
+      [[], [], []],
+    );
   });
 
   test("the code hears of every client of a node that stops in order", async (t) => {
@@ -78,8 +89,11 @@ describe("hosts that are lost", { concurrency: true }, () => {
   test("hosts are restarted in turn, and every number is answered once and in order", async (t) => {
     const world = await World.ofTest(t);
     const hosts = [await world.host(FILE), await world.host(FILE), await world.host(FILE)];
-    const clients = await Promise.all(range(sized(40, 200)).map((n) => world.ready("room", `room-${n % 20}`, { connectionTimeout: 30_000 })));
-    let sent = 0, longest = 0;
+    const clients = await Promise.all(
+      range(sized(40, 200)).map((n) => world.ready("room", `room-${n % 20}`, { connectionTimeout: 30_000 })),
+    );
+    let sent = 0,
+      longest = 0;
     for (const one of clients) {
       let last = Date.now();
       one.addEventListener("message", () => ([longest, last] = [Math.max(longest, Date.now() - last), Date.now()]));
@@ -133,7 +147,10 @@ describe("links and peers that are weak", () => {
     // Longer than a socket may be silent.
     await sleep(6_000);
     const grown = residentKiB(world.server.process.pid) - before;
-    assert.ok(grown < 32 * 1024 && sender.bufferedAmount > 50e6, `the node grew by ${grown} KiB, ${sender.bufferedAmount} bytes wait`);
+    assert.ok(
+      grown < 32 * 1024 && sender.bufferedAmount > 50e6,
+      `the node grew by ${grown} KiB, ${sender.bufferedAmount} bytes wait`,
+    );
     const times = [];
     for (const _ of range(5)) {
       const asked = Date.now();

@@ -16,8 +16,10 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
 
   test("clients call only what is marked callable", async () => {
     const caller = await world.ready("counter", "marks");
-    for (const name of ["notForClients", "destroy", "setState"]) await assert.rejects(caller.call(name), { message: `Method ${name} is not callable` });
-    for (const name of ["constructor", "__proto__", "state"]) await assert.rejects(caller.call(name), { message: `Method ${name} does not exist` });
+    for (const name of ["notForClients", "destroy", "setState"])
+      await assert.rejects(caller.call(name), { message: `Method ${name} is not callable` });
+    for (const name of ["constructor", "__proto__", "state"])
+      await assert.rejects(caller.call(name), { message: `Method ${name} does not exist` });
     assert.equal(await caller.call("whoAsks"), caller.id);
   });
 
@@ -25,7 +27,10 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
     const caller = await world.ready("streamer", "streams");
     const chunks = [];
     const onChunk = (chunk) => chunks.push(chunk);
-    assert.deepEqual((await caller.call("describe")).later, { streaming: true, description: "Ends after it has returned" });
+    assert.deepEqual((await caller.call("describe")).later, {
+      streaming: true,
+      description: "Ends after it has returned",
+    });
     assert.equal(await caller.call("later", [], { onChunk }), 2);
     await world.logged("stream said true true false false false");
     await assert.rejects(caller.call("broken", [], { onChunk }), { message: "it broke" });
@@ -82,7 +87,10 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
 
   test("a readonly client changes the state neither directly nor by a call", async () => {
     const errors = [];
-    const viewer = await world.ready("echo", "viewers", { query: { readonly: "1" }, onStateUpdateError: (error) => errors.push(error) });
+    const viewer = await world.ready("echo", "viewers", {
+      query: { readonly: "1" },
+      onStateUpdateError: (error) => errors.push(error),
+    });
     await (await world.ready("echo", "viewers")).call("write", ["true"]);
     viewer.setState("false");
     await assert.rejects(viewer.call("write", ["false"]), { message: "Connection is readonly" });
@@ -98,7 +106,10 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
     plain.send("all others");
     await plain.call("write", [1]);
     for (const each of [red, plain, device]) each.send("end");
-    await becomes(() => [red, plain, device].map(messages), [["tagged red", "all others", "end"], ["end"], ["here", "all others", "end"]]);
+    await becomes(
+      () => [red, plain, device].map(messages),
+      [["tagged red", "all others", "end"], ["end"], ["here", "all others", "end"]],
+    );
     assert.deepEqual([red.state, frames(device)], [1, []]);
     const overlong = world.connect("echo", "tags", { query: { tag: "x".repeat(257) } });
     await becomes(() => overlong.closes[0]?.[0], 1011);
@@ -138,7 +149,10 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
   }
 
   test("a throw in onMessage or onStateChanged goes to onError, and the socket stays", async () => {
-    for (const [hook, count] of [["onMessage", 2], ["onStateChanged", 1]]) {
+    for (const [hook, count] of [
+      ["onMessage", 2],
+      ["onStateChanged", 1],
+    ]) {
       const staying = await world.ready("thrower", hook);
       staying.send("hi");
       staying.setState(1);
@@ -197,7 +211,8 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
       bigint: /BigInt/,
       payload: /payload/,
     };
-    for (const [what, problem] of Object.entries(problems)) await assert.rejects(caller.call("attempt", [what]), problem);
+    for (const [what, problem] of Object.entries(problems))
+      await assert.rejects(caller.call("attempt", [what]), problem);
     assert.equal(await caller.call("attempt", ["surrogate"]), "\ufffd");
     assert.deepEqual([messages(caller), caller.state], [["a\ufffd \\ud83d 😀"], "\ufffd"]);
     await caller.call("attempt", ["largest"]);

@@ -15,18 +15,33 @@ describe("instances", () => {
   const names = async (q) => (await list(world.server, world.owner, "instances", { q })).map(({ name }) => name);
 
   test("one that is awake is shown, downloaded and deleted, and its neighbour stays", async (t) => {
-    const { server, owner: { token } } = world;
+    const {
+      server,
+      owner: { token },
+    } = world;
     const [room, neighbour] = [await world.ready("room", "one"), await world.ready("room", "two")];
-    await Promise.all([room.call("add"), room.call("keep", [9_000]), room.call("addLater", [3_600]), neighbour.call("add")]);
+    await Promise.all([
+      room.call("add"),
+      room.call("keep", [9_000]),
+      room.call("addLater", [3_600]),
+      neighbour.call("add"),
+    ]);
     const path = "/api/v1/admin/instances/Room/one";
     const shown = await server.ok("GET", path, { token });
     assert.deepEqual([shown.state, shown.timer_count, shown.timers[0].call], [{ count: 1 }, 1, "add"]);
-    assert.deepEqual((await allPages(server, world.owner, "instances", 1)).map(({ name }) => name), ["one", "two"]);
+    assert.deepEqual(
+      (await allPages(server, world.owner, "instances", 1)).map(({ name }) => name),
+      ["one", "two"],
+    );
 
     const folder = await scratch();
     t.after(folder.remove);
-    await writeFile(folder.file("db"), (await fetch(`${server.url}${path}/database`, { headers: { authorization: `Bearer ${token}` } })).body);
-    const read = "import sqlite3, sys; print(*sqlite3.connect(sys.argv[1]).execute('SELECT length(data) FROM kept').fetchone())";
+    await writeFile(
+      folder.file("db"),
+      (await fetch(`${server.url}${path}/database`, { headers: { authorization: `Bearer ${token}` } })).body,
+    );
+    const read =
+      "import sqlite3, sys; print(*sqlite3.connect(sys.argv[1]).execute('SELECT length(data) FROM kept').fetchone())";
     assert.equal(execFileSync("python3", ["-c", read, folder.file("db")]).toString(), "9000\n");
 
     await server.ok("DELETE", path, { token });
@@ -40,7 +55,9 @@ describe("instances", () => {
     const key = await storedInstance(world.server, world.agent, "a/b? ü%20");
     const run = (...args) => muster([...args, "--token", world.owner.token], { env: { MUSTER_URL: world.server.url } });
     assert.ok((await run("instances", key.class)).stdout.includes(key.name));
-    assert.deepEqual(JSON.parse((await run("instance", "show", key.class, key.name)).stdout).state, { title: key.name });
+    assert.deepEqual(JSON.parse((await run("instance", "show", key.class, key.name)).stdout).state, {
+      title: key.name,
+    });
     await run("instance", "remove", key.class, key.name);
     assert.deepEqual(await names(key.class), []);
     assert.match((await run("instance", "remove", key.class, key.name)).stderr, /not.found/i);

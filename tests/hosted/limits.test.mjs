@@ -30,19 +30,26 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
     assert.equal((await bareHost(world, sibling.key)).code, undefined);
     assert.equal((await bareHost(world, stranger.key)).code, 4403);
     assert.equal((await bareHost(world, agent.key, { classes: ["one-too-many"] })).code, 4403);
-    const reader = await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key: agent.key, body: { scopes: ["connect", "read"] } });
+    const reader = await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, {
+      key: agent.key,
+      body: { scopes: ["connect", "read"] },
+    });
     await assert.rejects(bareHost(world, reader.api_key), /403/);
     const caller = await bareHost(world, stranger.key, { classes: [] });
     caller.say({ t: "ask", q: 1, what: "wake", class: "room", name: "one" });
     assert.match((await until("an answer", () => caller.got("answer")[0])).error, /somebody else/);
-    const given = await server.ok("PUT", "/api/v1/admin/agent-classes/Room", { token: server.adminToken, body: { owner_id: stranger.id } });
+    const given = await server.ok("PUT", "/api/v1/admin/agent-classes/Room", {
+      token: server.adminToken,
+      body: { owner_id: stranger.id },
+    });
     assert.deepEqual([given.class, given.owner_id], ["room", stranger.id]);
     await becomes(() => first.code, 4403);
     assert.equal((await bareHost(world, stranger.key)).code, undefined);
   });
 
   test("an agent without an owner hosts from afar only where everybody may", async (t) => {
-    const fromAfar = async (world) => bareHost(world, (await world.server.agent()).key, { headers: { "x-forwarded-for": "192.0.2.7" } });
+    const fromAfar = async (world) =>
+      bareHost(world, (await world.server.agent()).key, { headers: { "x-forwarded-for": "192.0.2.7" } });
     await assert.rejects(fromAfar(await World.ofTest(t)), /403/);
     assert.equal((await fromAfar(await World.ofTest(t, ["agents.hosts=everybody"]))).got("welcome").length, 1);
   });
@@ -52,10 +59,19 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
     await world.host(FILE);
     const { key } = world.agent;
     const body = gzipSync("signed as it is");
-    const headers = { authorization: `Bearer ${world.server.adminToken}`, "x-api-key": key, referer: `http://a/?k=${key}`, cookie: `muster_session=s; theme=dark; k=${key}`, "x-own": "müde" };
+    const headers = {
+      authorization: `Bearer ${world.server.adminToken}`,
+      "x-api-key": key,
+      referer: `http://a/?k=${key}`,
+      cookie: `muster_session=s; theme=dark; k=${key}`,
+      "x-own": "müde",
+    };
     const answer = await world.fetch(`room/one/a//b/?token=${key}&x=1`, { method: "POST", body, headers });
     const seen = await answer.json();
-    assert.deepEqual([seen.url, seen.body, seen.headers.cookie, seen.headers["x-own"]], [`${world.server.url}/agents/room/one/a//b/?x=1`, body.toString("hex"), "theme=dark", "müde"]);
+    assert.deepEqual(
+      [seen.url, seen.body, seen.headers.cookie, seen.headers["x-own"]],
+      [`${world.server.url}/agents/room/one/a//b/?x=1`, body.toString("hex"), "theme=dark", "müde"],
+    );
     assert.doesNotMatch(JSON.stringify(seen), /ap_|op_/);
     assert.deepEqual([answer.headers.getSetCookie(), answer.headers.get("clear-site-data")], [["theme=dark"], null]);
     assert.equal(answer.headers.get("content-security-policy"), "sandbox allow-scripts allow-forms");
@@ -63,18 +79,36 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
   });
 
   test("an address names few new instances, and a class has only so many", async (t) => {
-    const world = await World.ofTest(t, ["limits.ip_limit_exempt=[]", "limits.hosted_names_per_ip={tokens=1,period_ms=3600000,burst=2}", "limits.hosted_instances_per_class_max=3"]);
+    const world = await World.ofTest(t, [
+      "limits.ip_limit_exempt=[]",
+      "limits.hosted_names_per_ip={tokens=1,period_ms=3600000,burst=2}",
+      "limits.hosted_instances_per_class_max=3",
+    ]);
     await world.host(FILE);
-    const status = async (name, who) => (await world.fetch(`room/${name}`, { headers: who && { "x-api-key": who.key } })).status;
-    assert.deepEqual([await status("a"), await status("b"), await status("c"), await status("a")], [200, 200, 429, 200]);
-    assert.deepEqual([await status("c", await world.server.agent()), await status("c", world.agent), await status("d", world.agent)], [429, 200, 503]);
+    const status = async (name, who) =>
+      (await world.fetch(`room/${name}`, { headers: who && { "x-api-key": who.key } })).status;
+    assert.deepEqual(
+      [await status("a"), await status("b"), await status("c"), await status("a")],
+      [200, 200, 429, 200],
+    );
+    assert.deepEqual(
+      [await status("c", await world.server.agent()), await status("c", world.agent), await status("d", world.agent)],
+      [429, 200, 503],
+    );
   });
 
   test("connections, messages, timers and calls of an instance are bounded", async (t) => {
-    const world = await World.ofTest(t, [...SMALL, "limits.hosted_connections_max=1", "limits.hosted_timers_max=1", "limits.hosted_calls_max=2"]);
+    const world = await World.ofTest(t, [
+      ...SMALL,
+      "limits.hosted_connections_max=1",
+      "limits.hosted_timers_max=1",
+      "limits.hosted_calls_max=2",
+    ]);
     await world.host(FILE);
     const room = await world.ready("room", "one");
-    const [second, large, escaped] = await Promise.all(["one", "two", "three"].map((name) => rawClient(`${world.server.ws}/agents/room/${name}`)));
+    const [second, large, escaped] = await Promise.all(
+      ["one", "two", "three"].map((name) => rawClient(`${world.server.ws}/agents/room/${name}`)),
+    );
     large.send("x".repeat(1024 * 1024 + 1));
     escaped.send("\u0001".repeat(1024 * 1024));
     await becomes(() => [second.code, large.code, escaped.code], [1013, 1009, 1009]);
@@ -85,7 +119,10 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
   });
 
   test("a full instance or host is not stuck on calls of its own, or on streams of a client that has gone", async (t) => {
-    const world = await World.ofTest(t, ["limits.hosted_events_per_instance_max=2", "limits.hosted_events_per_host_max=2"]);
+    const world = await World.ofTest(t, [
+      "limits.hosted_events_per_instance_max=2",
+      "limits.hosted_events_per_host_max=2",
+    ]);
     await world.host(FILE);
     const rooms = await Promise.all(range(6).map((n) => world.ready("room", String(n))));
     const counts = await Promise.all(rooms.map((room) => room.call("addAt", ["hub", 5])));
@@ -115,7 +152,8 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
     host.say({ t: "ask", q: 0, what: "wake", class: "room", name: "one" });
     const { i } = await until("a start", () => host.got("start")[0]);
     host.removeAllListeners("message");
-    for (const q of range(16)) host.say({ t: "ask", i, q, what: "schedule", call: "a", after_s: 600, payload: "x".repeat(65_000) });
+    for (const q of range(16))
+      host.say({ t: "ask", i, q, what: "schedule", call: "a", after_s: 600, payload: "x".repeat(65_000) });
     for (const q of range(140)) host.say({ t: "ask", i, q, what: "schedules" });
     assert.equal(await until("it is cut off", () => host.code, 120_000), 1006);
   });
@@ -132,13 +170,19 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
     const refused = await world.fetch("room/two");
     assert.deepEqual([refused.status, refused.headers.get("retry-after")], [503, "2"]);
     await Promise.all([connect("two"), ...range(3).map(() => connect("one"))]);
-    const gauges = async () => (await world.server.request("GET", "/metrics", operator)).text.match(/^muster_agent_(hosts|instances).*/gm);
-    await becomes(gauges, ["muster_agent_hosts 1", "muster_agent_instances_awake 1", "muster_agent_instances_waiting 1"]);
+    const gauges = async () =>
+      (await world.server.request("GET", "/metrics", operator)).text.match(/^muster_agent_(hosts|instances).*/gm);
+    await becomes(gauges, [
+      "muster_agent_hosts 1",
+      "muster_agent_instances_awake 1",
+      "muster_agent_instances_waiting 1",
+    ]);
     await sleep(200);
     assert.deepEqual([host.got("start").length, host.got("connect").length], [1, 1]);
     host.say({ t: "done", i, n });
     await until("the next event", () => host.got("connect").length > 1);
-    const instances = async () => (await world.server.ok("GET", "/api/v1/admin/agent-classes/room", operator)).instances;
+    const instances = async () =>
+      (await world.server.ok("GET", "/api/v1/admin/agent-classes/room", operator)).instances;
     assert.equal(await instances(), 1);
     host.say({ t: "nonsense", i });
     await becomes(async () => [host.code, await instances()], [1002, 0]);

@@ -24,13 +24,15 @@ async function customerOf(world) {
       await becomes(async () => (await ask("GET", `/tasks/${id}`)).status, status);
       return ask("GET", `/tasks/${id}`);
     },
-    message: (type) => ask("POST", "/messages", { to_agent_id: provider.id, type, payload: {}, delivery_guarantee: "at_least_once" }),
+    message: (type) =>
+      ask("POST", "/messages", { to_agent_id: provider.id, type, payload: {}, delivery_guarantee: "at_least_once" }),
     messageStatus: async ({ id }) => (await ask("GET", `/messages/${id}`)).status,
     seesOnline: async () => (await ask("GET", `/agents/${provider.id}`)).online,
   };
 }
 
-const runsOf = (task, hosts) => hosts.flatMap(({ logs }) => logs.split("\n")).filter((line) => line === `task ${task.id} at default`).length;
+const runsOf = (task, hosts) =>
+  hosts.flatMap(({ logs }) => logs.split("\n")).filter((line) => line === `task ${task.id} at default`).length;
 
 describe("hosted agents in the marketplace", { concurrency: true }, () => {
   let customer;

@@ -14,20 +14,30 @@ import { TlsServer } from "../harness/tls.mjs";
 
 describe("an owner's classes", () => {
   const world = World.ofSuite(() => world.host("owners.mjs"));
-  const setCookies = async (cookies) => (await world.fetch(`bank/1?${new URLSearchParams(cookies.map((cookie) => ["set", cookie]))}`)).headers.getSetCookie();
+  const setCookies = async (cookies) =>
+    (
+      await world.fetch(`bank/1?${new URLSearchParams(cookies.map((cookie) => ["set", cookie]))}`)
+    ).headers.getSetCookie();
 
   test("cookies are set for the owner's classes alone, and their bytes are bounded", async () => {
-    const paths = (await setCookies(["session=1; Path=/", "theirs=1; Path=/agents/shop", "console=1; Path=/console"])).map((cookie) => cookie.split("Path=")[1]);
+    const paths = (
+      await setCookies(["session=1; Path=/", "theirs=1; Path=/agents/shop", "console=1; Path=/console"])
+    ).map((cookie) => cookie.split("Path=")[1]);
     assert.deepEqual(paths.sort(), ["/agents/bank", "/agents/support", "/agents/vault"]);
     const removed = await setCookies(["session=; Max-Age=0; Path=/"]);
     assert.deepEqual(removed.map((cookie) => cookie.split("Path=")[1]).sort(), paths);
-    const large = await setCookies(range(6).map((n) => `c${n}=${"x".repeat(3_000)}; Max-Age=86400; Expires=Thu, 01 Jan 1970 00:00:00 GMT`));
+    const large = await setCookies(
+      range(6).map((n) => `c${n}=${"x".repeat(3_000)}; Max-Age=86400; Expires=Thu, 01 Jan 1970 00:00:00 GMT`),
+    );
     assert.equal(large.length, 2);
   });
 
   test('access: "owner" lets in the owner and their agents, and sends nobody else the state', async () => {
     const stranger = await world.server.agent();
-    const [own, foreign] = [await world.ready("vault", "1", { query: { token: world.agent.key } }), world.connect("vault", "1", { query: { token: stranger.key } })];
+    const [own, foreign] = [
+      await world.ready("vault", "1", { query: { token: world.agent.key } }),
+      world.connect("vault", "1", { query: { token: stranger.key } }),
+    ];
     await becomes(() => [own.state, foreign.closes[0]?.[0], foreign.heard], [{ gold: 1 }, 4401, []]);
     assert.equal((await world.fetch(`vault/1?token=${stranger.key}`)).status, 403);
   });
@@ -38,13 +48,26 @@ describe("an owner's classes", () => {
     await body.read();
     const [key] = await world.server.ok("GET", `/api/v1/agents/${reader.id}/credentials`, { token });
     await world.server.ok("DELETE", `/api/v1/agents/${reader.id}/credentials/${key.id}`, { token });
-    await until("it has ended", () => body.read().then(({ done }) => done, () => true));
+    await until("it has ended", () =>
+      body.read().then(
+        ({ done }) => done,
+        () => true,
+      ),
+    );
   });
 
   test("an ownerless agent does not host through a proxy on the node's machine", async () => {
     const { key } = await world.server.agent();
-    for (const sign of [{ "x-real-ip": "203.0.113.9" }, { forwarded: "for=203.0.113.9" }, { via: "1.1 proxy" }, { host: "muster.example" }]) {
-      await assert.rejects(once(new WebSocket(`${world.server.ws}/socket/host`, { headers: { "x-api-key": key, ...sign } }), "open"), /403/);
+    for (const sign of [
+      { "x-real-ip": "203.0.113.9" },
+      { forwarded: "for=203.0.113.9" },
+      { via: "1.1 proxy" },
+      { host: "muster.example" },
+    ]) {
+      await assert.rejects(
+        once(new WebSocket(`${world.server.ws}/socket/host`, { headers: { "x-api-key": key, ...sign } }), "open"),
+        /403/,
+      );
     }
   });
 
@@ -59,17 +82,32 @@ test("over HTTP/2, code sees the request that the client sent", async (t) => {
   const place = await scratch();
   const made = await certificate(place.folder);
   const server = await TlsServer.start({ certificate: made });
-  const hosting = await Hosting.start(server, await server.agent({ owner: await server.user() }), { file: "owners.mjs", env: { NODE_EXTRA_CA_CERTS: made.cert } });
+  const hosting = await Hosting.start(server, await server.agent({ owner: await server.user() }), {
+    file: "owners.mjs",
+    env: { NODE_EXTRA_CA_CERTS: made.cert },
+  });
   const session = http2.connect(server.url, { ca: made.ca });
-  t.after(() => (session.destroy(), hosting.kill().then(() => server.end()).then(place.remove)));
+  t.after(
+    () => (
+      session.destroy(),
+      hosting
+        .kill()
+        .then(() => server.end())
+        .then(place.remove)
+    ),
+  );
   const cookie = range(80).map((n) => `c${n}=1`);
   const stream = session.request({ ":path": "/agents/bank/1", ":authority": "muster.example", cookie });
-  assert.deepEqual(JSON.parse(await once(stream, "data")), { url: "https://muster.example/agents/bank/1", cookie: cookie.join("; ") });
+  assert.deepEqual(JSON.parse(await once(stream, "data")), {
+    url: "https://muster.example/agents/bank/1",
+    cookie: cookie.join("; "),
+  });
 });
 
 test("a transferred class leaves its timers behind, and a class can be removed", async (t) => {
   const world = await World.ofTest(t);
-  const command = (...args) => muster(["class", ...args], { env: { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: world.server.adminToken } });
+  const command = (...args) =>
+    muster(["class", ...args], { env: { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: world.server.adminToken } });
   const former = await world.host("owners.mjs");
   await (await world.ready("support", "1")).call("prepare", ["former"]);
   await world.logged("refunded to former");

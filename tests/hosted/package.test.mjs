@@ -28,15 +28,25 @@ describe("the package muster-agents", { concurrency: true }, () => {
 
   test("the guide's blocks lead from an empty folder to two browsers that share state", async (t) => {
     const [build, ...blocks] = await codeBlocks("docs/agents.md", "Five minutes");
-    assert.match(build.code, /cargo build.*PACKAGE=\$\(scripts\/package npm\)/s, "the first block is what this test has done");
+    assert.match(
+      build.code,
+      /cargo build.*PACKAGE=\$\(scripts\/package npm\)/s,
+      "the first block is what this test has done",
+    );
     const [port, pagePort] = [await freePort(), await freePort()];
     // A block that is not for the shell names its file in its first line.
-    const pasted = blocks.map(({ language, code }) => (language === "sh" ? code : `cat > ${code.match(/\w[\w/]*\.\w+/)[0]} <<'END'\n${code}END\n`));
+    const pasted = blocks.map(({ language, code }) =>
+      language === "sh" ? code : `cat > ${code.match(/\w[\w/]*\.\w+/)[0]} <<'END'\n${code}END\n`,
+    );
     const script = `set -e\n${pasted.join("")}wait`.replaceAll("4000", port).replaceAll("8000", pagePort);
     const cwd = temporary.file("checkout");
     await mkdir(cwd);
     await symlink(path.resolve(binary()), path.join(cwd, "muster"));
-    const shell = spawn("bash", ["-c", script], { cwd, detached: true, env: { ...NPM, PATH: `${cwd}:${process.env.PATH}`, PACKAGE: tarball } });
+    const shell = spawn("bash", ["-c", script], {
+      cwd,
+      detached: true,
+      env: { ...NPM, PATH: `${cwd}:${process.env.PATH}`, PACKAGE: tarball },
+    });
     const closed = once(shell, "close");
     t.after(async () => {
       process.kill(-shell.pid, "SIGKILL");
@@ -54,7 +64,8 @@ describe("the package muster-agents", { concurrency: true }, () => {
     const browser = await launchBrowser();
     t.after(() => browser.close());
     const pages = [await browser.newPage(), await browser.newPage()];
-    const bothShow = (count) => becomes(() => Promise.all(pages.map((page) => page.textContent("output"))), [count, count]);
+    const bothShow = (count) =>
+      becomes(() => Promise.all(pages.map((page) => page.textContent("output"))), [count, count]);
     for (const page of pages) await page.goto(url);
     await bothShow("0");
     for (const page of pages) await page.click("#add");
@@ -81,12 +92,24 @@ describe("the package muster-agents", { concurrency: true }, () => {
     await run("npm", ["install"], { cwd, env: NPM });
     const { compilerOptions } = JSON.parse(await readFile(path.join(cwd, "tsconfig.json")));
     for (const experimentalDecorators of [false, true]) {
-      await writeFile(path.join(cwd, "tsconfig.json"), JSON.stringify({ compilerOptions: { ...compilerOptions, experimentalDecorators } }));
-      await run(local("../node_modules/.bin/tsc"), ["--skipDefaultLibCheck"], { cwd }).catch(({ stdout }) => assert.fail(stdout));
-      const hosting = await world.host(undefined, { command: ["node_modules/.bin/muster-agents", "server.ts"], cwd, env: { GREETING: "Hello" } });
+      await writeFile(
+        path.join(cwd, "tsconfig.json"),
+        JSON.stringify({ compilerOptions: { ...compilerOptions, experimentalDecorators } }),
+      );
+      await run(local("../node_modules/.bin/tsc"), ["--skipDefaultLibCheck"], { cwd }).catch(({ stdout }) =>
+        assert.fail(stdout),
+      );
+      const hosting = await world.host(undefined, {
+        command: ["node_modules/.bin/muster-agents", "server.ts"],
+        cwd,
+        env: { GREETING: "Hello" },
+      });
       const name = `legacy-${experimentalDecorators}`;
       const { stub } = await world.ready("Tally", name);
-      assert.deepEqual([await stub.greet(), await stub.add(), await stub.addAt(name), await stub.report()], [`Hello, ${name}`, 1, 11, { total: 11 }]);
+      assert.deepEqual(
+        [await stub.greet(), await stub.add(), await stub.addAt(name), await stub.report()],
+        [`Hello, ${name}`, 1, 11, { total: 11 }],
+      );
       assert.deepEqual(await hosting.stop(), { code: 0, signal: null });
       assert.match(hosting.logs, /fetch\(\) is not run/);
     }
@@ -97,19 +120,29 @@ describe("the package muster-agents", { concurrency: true }, () => {
     await assert.rejects(world.host("published-clients.mjs"), /exports no class/);
     await assert.rejects(world.host("agents.mjs", { args: ["--as", "a=Nobody"] }), /expected NAME=CLASS/);
     await assert.rejects(world.host("agents.mjs", { env: { MUSTER_URL: "" } }), /Set MUSTER_URL/);
-    await assert.rejects(world.host("agents.mjs", { env: { MUSTER_KEY: "wrong" } }), /refuses this host: 403 the credential is unknown/);
+    await assert.rejects(
+      world.host("agents.mjs", { env: { MUSTER_KEY: "wrong" } }),
+      /refuses this host: 403 the credential is unknown/,
+    );
   });
 
   test("the command points at slips in the code, and ends with the npx that started it", async () => {
     const hosted = async (members, options) => {
-      await writeFile(temporary.file("slip.mjs"), `import { Agent, callable } from "muster-agents";\nexport class Slip extends Agent { ${members} }`);
+      await writeFile(
+        temporary.file("slip.mjs"),
+        `import { Agent, callable } from "muster-agents";\nexport class Slip extends Agent { ${members} }`,
+      );
       return world.host(temporary.file("slip.mjs"), options);
     };
     await assert.rejects(hosted("a() { 1 + ; }"), /slip\.mjs:2:\d+/);
     await assert.rejects(hosted("@callable a() {}"), /with parentheses/);
     await assert.rejects(hosted("static options = { access: 'credentials' };"), /Slip\.options\.access is/);
     const command = ["npx", "--call", `node ../../sdk/typescript/dist/cli.js ${temporary.file("slip.mjs")}; true`];
-    const hosting = await hosted("static options = { acess: 'credential' };", { command, cwd: local("."), env: { MUSTER_KEY: ` “${world.agent.key}”\r\n` } });
+    const hosting = await hosted("static options = { acess: 'credential' };", {
+      command,
+      cwd: local("."),
+      env: { MUSTER_KEY: ` “${world.agent.key}”\r\n` },
+    });
     await hosting.stop();
     assert.match(hosting.logs, /Slip\.options\.acess is unknown/);
   });

@@ -30,7 +30,10 @@ function example(name) {
 
 const host = (world, env) => world.host(undefined, { command: [example("test_agents")], env });
 const runExample = (name, server, key, env) =>
-  promisify(execFile)(example(name), { env: { MUSTER_URL: server.url, MUSTER_KEY: key, ...env }, timeout: PATIENCE_MS });
+  promisify(execFile)(example(name), {
+    env: { MUSTER_URL: server.url, MUSTER_KEY: key, ...env },
+    timeout: PATIENCE_MS,
+  });
 const numbers = (count) => Array.from({ length: count }, (_, number) => number);
 const withHeaders = (headers) => ({
   WebSocket: class extends WebSocket {
@@ -61,7 +64,8 @@ describe("the Rust library", { concurrency: 4 }, () => {
   });
 
   test("an embedded host calls its agent and prints nothing; a refused one ends", async () => {
-    for (const stdout of ["run 1\n", "run 2\n"]) assert.deepEqual(await runExample("embedded", world.server, world.agent.key), { stdout, stderr: "" });
+    for (const stdout of ["run 1\n", "run 2\n"])
+      assert.deepEqual(await runExample("embedded", world.server, world.agent.key), { stdout, stderr: "" });
     await assert.rejects(runExample("embedded", world.server, "unknown"), { code: 1, stderr: /refused the key/ });
     const stranger = await world.server.agent({ owner: await world.server.user() });
     await assert.rejects(runExample("test_agents", world.server, stranger.key), { code: 1, stderr: /4403/ });
@@ -77,7 +81,10 @@ describe("the Rust library", { concurrency: 4 }, () => {
 
   test("state is validated, fitted to its type, and reported with its source", async () => {
     const errors = [];
-    const counter = await world.ready("counter", "watched", { id: "ada", onStateUpdateError: (error) => errors.push(error) });
+    const counter = await world.ready("counter", "watched", {
+      id: "ada",
+      onStateUpdateError: (error) => errors.push(error),
+    });
     counter.setState({ count: 1.5, unknown: true });
     await becomes(() => counter.state, { count: 1.5 });
     counter.setState({ count: 2e6 });
@@ -92,7 +99,10 @@ describe("the Rust library", { concurrency: 4 }, () => {
   test("connections have tags and flags, and can be refused before they see the state", async () => {
     const errors = [];
     const plain = await world.ready("room", "flags", { id: "red" });
-    const viewer = await world.ready("room", "flags", { query: { tag: "red", readonly: "1" }, onStateUpdateError: (error) => errors.push(error) });
+    const viewer = await world.ready("room", "flags", {
+      query: { tag: "red", readonly: "1" },
+      onStateUpdateError: (error) => errors.push(error),
+    });
     const quiet = world.connect("room", "flags", { query: { quiet: "1" } });
     await exchange(quiet, "here");
     viewer.setState(1);
@@ -102,7 +112,10 @@ describe("the Rust library", { concurrency: 4 }, () => {
     viewer.setState(2);
     await becomes(() => plain.state, 2);
     for (const text of ["red", "others", "all"]) plain.send(text);
-    await becomes(() => [plain, viewer, quiet].map(messages), [["all"], ["red", "others", "all"], ["here", "others", "all"]]);
+    await becomes(
+      () => [plain, viewer, quiet].map(messages),
+      [["all"], ["red", "others", "all"], ["here", "others", "all"]],
+    );
     assert.deepEqual(frames(quiet), []);
     const banned = world.connect("room", "flags", { query: { banned: "1" } });
     await becomes(() => banned.closes, [[4003, "ü".repeat(61)]]);
@@ -148,12 +161,22 @@ describe("the Rust library", { concurrency: 4 }, () => {
   test("what is too large or unreadable is an error of the code, and the link holds", async () => {
     const room = await world.ready("room", "limits", { id: "ada" });
     const { start } = await room.call("about");
-    for (const [what, count] of Object.entries({ message: MIB + 1, state: MIB, note: 16 * 1024, chunk: 4 * MIB, args: 4 * MIB, value: 4 * MIB })) {
+    for (const [what, count] of Object.entries({
+      message: MIB + 1,
+      state: MIB,
+      note: 16 * 1024,
+      chunk: 4 * MIB,
+      args: 4 * MIB,
+      value: 4 * MIB,
+    })) {
       await assert.rejects(room.call("large", [what, "x", count]), /too large/, what);
     }
     // In JSON each of these takes six bytes.
     await assert.rejects(room.call("large", ["message", "\u0001", MIB]), /the frame is too large/);
-    await assert.rejects(room.call("large", ["error", "x", 4 * MIB]), ({ message }) => message.length <= 16 * 1024 && /^x{8000,}[^x]+x{8000,}$/.test(message));
+    await assert.rejects(
+      room.call("large", ["error", "x", 4 * MIB]),
+      ({ message }) => message.length <= 16 * 1024 && /^x{8000,}[^x]+x{8000,}$/.test(message),
+    );
     await assert.rejects(room.call("set", JSON.parse("[".repeat(200) + "]".repeat(200))), /Invalid arguments/);
     await room.call("large", ["message", "x", MIB]);
     assert.equal(messages(room)[0].length, MIB);
@@ -199,13 +222,19 @@ describe("the Rust library", { concurrency: 4 }, () => {
     const every = await clock.call("every", [1_000]);
     assert.equal((await clock.call("failing", [10])).id, "named");
     await Promise.all(numbers(20).map((number) => clock.call("queue", [number])));
-    await becomes(() => heard(/^queue/), numbers(20).map((number) => `queue ${number}`));
+    await becomes(
+      () => heard(/^queue/),
+      numbers(20).map((number) => `queue ${number}`),
+    );
     await becomes(() => heard(/fail/), ["failing 10", "failing 10", "try 2 failed"]);
     await becomes(() => heard(/^a/), [`at ${at}`, "after 1500"]);
     await until("it repeats", () => heard(/^every/).length > 1);
     for (const existed of [true, false]) assert.equal(await clock.call("cancel", [every.id]), existed);
     await becomes(() => clock.call("list", [null]), [yearly]);
-    assert.deepEqual([await clock.call("clear", ["every"]), await clock.call("clear", ["cron"]), await clock.call("list", [null])], [0, 1, []]);
+    assert.deepEqual(
+      [await clock.call("clear", ["every"]), await clock.call("clear", ["cron"]), await clock.call("list", [null])],
+      [0, 1, []],
+    );
   });
 
   test("an instance sleeps unless it is kept alive, and wakes with its state and connections", async () => {
@@ -242,8 +271,12 @@ describe("the Rust library", { concurrency: 4 }, () => {
     const { props, from } = await a.call("relay", ["b", "about", []]);
     assert.deepEqual([props, from], [{ rate: 0.5 }, "room/a"]);
     await assert.rejects(a.call("relay", ["b", "fly", []]), /Method fly does not exist/);
-    assert.deepEqual(await a.call("fetch"), [[201, "PUT"], [0, 255]]);
-    const chain = (levels) => (levels === 0 ? ["about", []] : ["relay", [levels % 2 ? "a" : "b", ...chain(levels - 1)]]);
+    assert.deepEqual(await a.call("fetch"), [
+      [201, "PUT"],
+      [0, 255],
+    ]);
+    const chain = (levels) =>
+      levels === 0 ? ["about", []] : ["relay", [levels % 2 ? "a" : "b", ...chain(levels - 1)]];
     assert.equal((await a.call(...chain(8))).from, "room/b");
     await assert.rejects(a.call(...chain(9)), /8|level/);
   });
@@ -260,14 +293,20 @@ describe("the Rust library", { concurrency: 4 }, () => {
     const done = await ends({ rate: 0.5 }, "completed");
     assert.deepEqual(done.output, { by: "desk", for: hirer.id, input: { rate: 0.5 } });
     const [first, second] = await log(server, hirer, done);
-    assert.deepEqual([first.content, second.content, second.kind, second.metadata], ["working", "report", "artifact", { page: 1 }]);
+    assert.deepEqual(
+      [first.content, second.content, second.kind, second.metadata],
+      ["working", "report", "artifact", { page: 1 }],
+    );
     assert.equal((await ends({ do: "fail" }, "failed")).error_reason, "it cannot be done");
     assert.equal((await ends({ do: "panic" }, "failed")).error_reason, FAILED);
     const waiting = await server.task(hirer, agent, { do: "wait" });
     await until("it works", async () => (await log(server, hirer, waiting)).length > 0);
     await server.ok("POST", `/api/v1/tasks/${waiting.id}/cancel`, { key: hirer.key, body: {} });
     await world.logged(`withdrawn ${waiting.id}: Err(Cancelled)`);
-    await server.ok("POST", "/api/v1/messages", { key: hirer.key, body: { to_agent_id: agent.id, type: "note", payload: { text: "good work" } } });
+    await server.ok("POST", "/api/v1/messages", {
+      key: hirer.key,
+      body: { to_agent_id: agent.id, type: "note", payload: { text: "good work" } },
+    });
     await until("the notice", () => /notice new_message.*good work/.test(world.hosting.logs));
   });
 });

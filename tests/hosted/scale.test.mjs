@@ -31,12 +31,22 @@ describe("hosted agents in numbers", () => {
     const next = await world.host(FILE);
     const chosen = range(100).map((n) => (n * 7_919) % CONNECTIONS);
     for (const n of chosen) clients[n].send(ABOUT);
-    await until("all are answered", () => chosen.every((n) => clients[n].heard.length > 0) && late.every(({ isGreeted }) => isGreeted), promised(2_000));
-    assert.deepEqual(chosen.map((n) => Number(JSON.parse(clients[n].heard[0]).result.seat)), chosen);
+    await until(
+      "all are answered",
+      () => chosen.every((n) => clients[n].heard.length > 0) && late.every(({ isGreeted }) => isGreeted),
+      promised(2_000),
+    );
+    assert.deepEqual(
+      chosen.map((n) => Number(JSON.parse(clients[n].heard[0]).result.seat)),
+      chosen,
+    );
     const woken = [...new Set([...chosen, ...range(100)].map((n) => String(n % 1_000)))].sort();
     await until("the host has told of all", () => started(next).length >= woken.length);
     assert.deepEqual(started(next), woken);
-    assert.deepEqual([...clients, ...late].flatMap(({ code }) => code ?? []), []);
+    assert.deepEqual(
+      [...clients, ...late].flatMap(({ code }) => code ?? []),
+      [],
+    );
   });
 
   test("instances are spread over the hosts, and none moves to a new one", async (t) => {
@@ -50,7 +60,10 @@ describe("hosted agents in numbers", () => {
     };
     const first = await places();
     const counts = hosts.map(({ process }) => first.filter(({ pid }) => pid === process.pid).length);
-    assert.ok(counts.every((count) => count >= 200 && count <= 300), String(counts));
+    assert.ok(
+      counts.every((count) => count >= 200 && count <= 300),
+      String(counts),
+    );
     await world.host(FILE);
     await sleep(1_000);
     assert.deepEqual(await places(), first);

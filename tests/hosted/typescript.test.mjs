@@ -3,4 +3,6 @@
 import { hostedBasics } from "./lib/hosted-basics.mjs";
 import { Hosting } from "../harness/hosting.mjs";
 
-hostedBasics("agents in JavaScript", (server, agent) => Hosting.start(server, agent, { args: ["--as", "dialogue-agent=ChatAgent"] }));
+hostedBasics("agents in JavaScript", (server, agent) =>
+  Hosting.start(server, agent, { args: ["--as", "dialogue-agent=ChatAgent"] }),
+);

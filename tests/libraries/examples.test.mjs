@@ -13,7 +13,8 @@ const startPython = (project, file) => project.start([PYTHON, inRepository(`exam
 /** Each call's name and outcome. */
 async function toolsOf(task) {
   const results = await partsOf(task, "tool_result");
-  const outcomes = (id) => results.filter(({ call }) => call === id).map(({ output, error }) => output ?? error ?? "denied");
+  const outcomes = (id) =>
+    results.filter(({ call }) => call === id).map(({ output, error }) => output ?? error ?? "denied");
   return (await partsOf(task, "tool_call")).map(({ id, name }) => [name, ...outcomes(id)]);
 }
 
@@ -42,7 +43,10 @@ describe("the examples", { timeout: 600_000, concurrency: 2 }, () => {
 
     const conversation = project.client.conversation("support", { user: "visitor" });
     const turn = project.client.task((await conversation.turns())[0].id);
-    assert.deepEqual(await toolsOf(turn), [["look_up", "success (no tool calls)"], ["refund", "Refunded 0 EUR."]]);
+    assert.deepEqual(await toolsOf(turn), [
+      ["look_up", "success (no tool calls)"],
+      ["refund", "Refunded 0 EUR."],
+    ]);
     assert.deepEqual([(await project.children(turn)).length, (first.out + second.out).match(/Paying/g).length], [1, 1]);
     // The fake model repeats the results in its history.
     assert.match(await textOf(await conversation.send("Thanks")), /Refunded 0 EUR/);
@@ -53,7 +57,9 @@ describe("the examples", { timeout: 600_000, concurrency: 2 }, () => {
 
   test("pydantic-ai: a system prompt, a tool that asks for a retry, a denied one and a typed output", async (t) => {
     const project = await open(t);
-    const worker = await project.startFile("worker.py", `
+    const worker = await project.startFile(
+      "worker.py",
+      `
 from pydantic_ai import Agent, ModelRetry
 from muster_agents import Worker
 from muster_agents.pydantic_ai import run
@@ -77,13 +83,18 @@ worker = Worker()
 async def handler(task):
     return await run(task, agent)
 
-worker.run()`);
+worker.run()`,
+    );
     await worker.says(/Serving/);
     const task = await project.submit();
     await project.parked(task);
     await answer(task, false);
     assert.deepEqual([await task.result(), worker.out], [[0], "Be kind.\nBe kind.\n"]);
-    assert.deepEqual(await toolsOf(task), [["flaky", "again"], ["pay", "denied"], ["flaky", "fine"]]);
+    assert.deepEqual(await toolsOf(task), [
+      ["flaky", "again"],
+      ["pay", "denied"],
+      ["flaky", "fine"],
+    ]);
   });
 
   test("LangGraph's interrupts become questions", async (t) => {
@@ -101,7 +112,9 @@ worker.run()`);
 
   test("LangGraph: tool calls become parts, and a node that has run is not repeated when a later one fails", async (t) => {
     const project = await open(t);
-    const worker = await project.startFile("worker.py", `
+    const worker = await project.startFile(
+      "worker.py",
+      `
 from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
@@ -127,7 +140,8 @@ worker = Worker()
 async def handler(task):
     return len((await run(task, graph, config={"configurable": {"fails": task.attempt == 1}}))["messages"])
 
-worker.run()`);
+worker.run()`,
+    );
     for (const messages of [3, 7]) {
       const task = await project.submit(null, { conversation: "c" });
       assert.deepEqual([await task.result(), await toolsOf(task)], [messages, [["pay", "4"]]]);
@@ -144,7 +158,10 @@ worker.run()`);
     await answer(task, true);
     const second = await startPython(project, "openai-agents/travel.py");
     assert.equal(await textOf(task), "It is sunny in Lisbon. Your trip to Lisbon is booked.");
-    assert.deepEqual(await toolsOf(task), [["weather", "It is sunny in Lisbon."], ["book", "Your trip to Lisbon is booked."]]);
+    assert.deepEqual(await toolsOf(task), [
+      ["weather", "It is sunny in Lisbon."],
+      ["book", "Your trip to Lisbon is booked."],
+    ]);
     const denied = await project.client.conversation("c").send("Another");
     await answer(denied, false);
     assert.deepEqual([(await toolsOf(denied))[1], second.out], [["book", "denied"], "Booking Lisbon\n"]);
@@ -155,7 +172,10 @@ worker.run()`);
     await cp(inRepository("examples/planner"), project.home.folder, { recursive: true });
     await project.startFile("planner.mjs", await source("planner/planner.mjs"));
     const task = await project.client.submit("plan", "tides");
-    assert.match(await textOf(task), /^Researching 3 questions\.\nReport: Notes on the history of tides\..*risks of tides\.\nReviewed 19 words\.$/);
+    assert.match(
+      await textOf(task),
+      /^Researching 3 questions\.\nReport: Notes on the history of tides\..*risks of tides\.\nReviewed 19 words\.$/,
+    );
     const specialists = (await project.children(task)).map(({ capability }) => capability);
     assert.deepEqual(specialists.sort(), ["researcher", "researcher", "researcher", "reviewer", "writer"]);
   });

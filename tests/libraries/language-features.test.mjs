@@ -11,7 +11,9 @@ describe("the libraries, each in its language's manner", { timeout: 300_000 }, (
 
   test("Python: plain handlers run in threads, and handlers may yield", async (t) => {
     const project = await open(t);
-    const worker = await project.startFile("worker.py", `
+    const worker = await project.startFile(
+      "worker.py",
+      `
 import sqlite3, threading, time
 from muster_agents import Worker
 
@@ -46,9 +48,12 @@ def long(task):
         time.sleep(0.01)
     print("stopped")
 
-worker.run()`);
+worker.run()`,
+    );
     const { client } = project;
-    await Promise.all(Array.from({ length: 40 }, async () => assert.equal(await (await client.submit("meet")).result(), true)));
+    await Promise.all(
+      Array.from({ length: 40 }, async () => assert.equal(await (await client.submit("meet")).result(), true)),
+    );
     const plain = await client.submit("plain");
     await project.parked(plain);
     await answer(plain, true);
@@ -62,7 +67,9 @@ worker.run()`);
 
   test("Python: a replay meets the same timeout and the same exception, and a result may have models", async (t) => {
     const project = await open(t);
-    await project.startFile("worker.py", `
+    await project.startFile(
+      "worker.py",
+      `
 import asyncio, pydantic
 from muster_agents import Worker
 
@@ -84,7 +91,8 @@ async def handler(task):
         seen = Seen(errno=error.errno, filename=error.filename)
     return [way, seen, await task.approve("Go?")]
 
-worker.run()`);
+worker.run()`,
+    );
     const task = await project.submit();
     await project.parked(task);
     await answer(task, true);
@@ -93,7 +101,9 @@ worker.run()`);
 
   test("Python: a worker and an AsyncClient share a program and a trace, and cancelling the worker uses no try", async (t) => {
     const project = await open(t);
-    const program = await project.startFile("both.py", `
+    const program = await project.startFile(
+      "both.py",
+      `
 import asyncio
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
@@ -122,7 +132,8 @@ async def main():
     serving.cancel()
     await asyncio.wait([serving])
 
-asyncio.run(main())`);
+asyncio.run(main())`,
+    );
     const { out, err } = await program.succeeds();
     const { status, tries } = await project.record({ id: out });
     assert.deepEqual([status, tries, err], ["pending", 0, ""]);
@@ -130,14 +141,17 @@ asyncio.run(main())`);
 
   test("TypeScript: a handler may yield, and a branch that nobody awaits does not end the process when it is parked", async (t) => {
     const project = await open(t);
-    const worker = await project.startFile("worker.mjs", `import { Worker } from "muster-agents";
+    const worker = await project.startFile(
+      "worker.mjs",
+      `import { Worker } from "muster-agents";
       await new Worker().task("script", { slots: 1 }, async function* (task) {
         (async () => { for await (const message of task.messages()) console.log(message); })();
         task.signal.onabort = () => setTimeout(() => task.write("late"));
         yield { type: "reasoning", text: "Hm" };
         yield await task.ask("Word?");
         return 1;
-      }).run();`);
+      }).run();`,
+    );
     const task = await project.submit();
     await project.parked(task);
     await answer(task, "a");
@@ -154,13 +168,19 @@ asyncio.run(main())`);
     const page = await browser.newPage();
     await page.goto(`file://${project.home.folder}`);
     await page.addScriptTag({ content: outputFiles[0].text });
-    const text = await page.evaluate(async (options) => {
-      const task = await new globalThis.bundle.Client(options).submit("script", "Hi", { conversation: "c", options: [["ask", "Word?"]] });
-      for await (const part of task.parts()) {
-        if (part.type === "wait") await task.answer(part.questions[0].id, "wört");
-        if (part.type === "text") return part.text;
-      }
-    }, { url: project.server.url, key: await project.client.userToken("u", { targets: ["script"] }) });
+    const text = await page.evaluate(
+      async (options) => {
+        const task = await new globalThis.bundle.Client(options).submit("script", "Hi", {
+          conversation: "c",
+          options: [["ask", "Word?"]],
+        });
+        for await (const part of task.parts()) {
+          if (part.type === "wait") await task.answer(part.questions[0].id, "wört");
+          if (part.type === "text") return part.text;
+        }
+      },
+      { url: project.server.url, key: await project.client.userToken("u", { targets: ["script"] }) },
+    );
     assert.equal(text, "wört");
   });
 });

@@ -8,19 +8,36 @@ import { sized } from "../harness/size.mjs";
 import { Project, textOf } from "./lib/project.mjs";
 
 const inEachLanguage = (t, server, work) => {
-  return Promise.all(["python", "typescript", "rust"].map(async (language) => work(await Project.open(t, server, language))));
+  return Promise.all(
+    ["python", "typescript", "rust"].map(async (language) => work(await Project.open(t, server, language))),
+  );
 };
 
 /** One caller reads a long answer and another submits task after task, while `disturb` runs. */
 async function losesNothing(t, server, disturb) {
   const words = Array.from({ length: 300 }, (_, n) => `${n} `);
-  const long = words.flatMap((word) => [["write", word], ["pause", 25]]);
-  const short = [["step", "s", [["note", "ran"]]], ["call", "script", [["pause", 200], ["value", 1]]]];
+  const long = words.flatMap((word) => [
+    ["write", word],
+    ["pause", 25],
+  ]);
+  const short = [
+    ["step", "s", [["note", "ran"]]],
+    [
+      "call",
+      "script",
+      [
+        ["pause", 200],
+        ["value", 1],
+      ],
+    ],
+  ];
   const checks = await inEachLanguage(t, server, async (project) => {
     await project.worker();
     const task = await project.submit([["note", "began"], ...long, ["message"]]);
     const reader = project.caller([["task", task.id], ["text"]]);
-    const submitter = project.caller(Array.from({ length: 25 }, () => [["submit", "script", "", { options: short }], ["result"]]).flat());
+    const submitter = project.caller(
+      Array.from({ length: 25 }, () => [["submit", "script", "", { options: short }], ["result"]]).flat(),
+    );
     await project.noted(task, "read");
     return async () => {
       await task.send("end");
@@ -67,11 +84,20 @@ describe("the libraries", { concurrency: true, timeout: 300_000 }, () => {
   test("L5: a handler that blocks or is silent keeps its claim", async (t) => {
     // Longer than the socket's idle timeout and the grace after it.
     const ms = sized(25_000, 110_000);
-    const server = await Server.start({ set: sized(["limits.socket_idle_timeout_ms=10000", "limits.longpoll_window_ms=1000"], []) });
+    const server = await Server.start({
+      set: sized(["limits.socket_idle_timeout_ms=10000", "limits.longpoll_window_ms=1000"], []),
+    });
     t.after(() => server.end());
     const survives = (instruction) => async (project) => {
       await project.worker();
-      const task = await project.submit([["write", "a"], [instruction, ms], ["write", "b"]], { quiet_ms: 10_000, tries_max: 1 });
+      const task = await project.submit(
+        [
+          ["write", "a"],
+          [instruction, ms],
+          ["write", "b"],
+        ],
+        { quiet_ms: 10_000, tries_max: 1 },
+      );
       assert.equal(await textOf(task), "ab");
     };
     await Promise.all(["block", "pause"].map((instruction) => inEachLanguage(t, server, survives(instruction))));

@@ -13,13 +13,15 @@ import { answer, Project } from "./lib/project.mjs";
 const MANUAL = "docs/libraries.md";
 /** Kept between runs, since the crate's dependencies take minutes to build. */
 const CARGO_TARGET_DIR = path.resolve(binary(), "../../library-packages");
-const block = async (page, heading, wanted) => (await codeBlocks(page, heading)).find(({ language }) => language === wanted).code;
+const block = async (page, heading, wanted) =>
+  (await codeBlocks(page, heading)).find(({ language }) => language === wanted).code;
 
 const LIBRARIES = {
   python: {
     first: ["README.md", "Quick start"],
     install: "pip install -q packages/muster_agents-*.whl; ls venv/lib/*/site-packages/muster_agents/py.typed",
-    installFromGit: 'pip uninstall -qy muster-agents; pip install -q "git+file://$PWD/repository#subdirectory=sdk/python"',
+    installFromGit:
+      'pip uninstall -qy muster-agents; pip install -q "git+file://$PWD/repository#subdirectory=sdk/python"',
     file: (name) => `${name}.py`,
     command: (name) => `python ${name}.py`,
     own: 'def refund(euros):\n    print("paid", euros)\nasync def model(history, notes):\n    yield history[-1]["text"]\n    yield notes\n',
@@ -27,7 +29,8 @@ const LIBRARIES = {
   js: {
     first: [MANUAL, "The first minute"],
     // Neither a worker nor a client needs these two.
-    install: "npm install --prefix . --prefer-offline --no-audit ./packages/*.tgz; rm -r node_modules/{esbuild,@sqlite.org}",
+    install:
+      "npm install --prefix . --prefer-offline --no-audit ./packages/*.tgz; rm -r node_modules/{esbuild,@sqlite.org}",
     file: (name) => `${name}.mjs`,
     command: (name) => `node ${name}.mjs`,
     own: 'const refund = (euros) => console.log("paid", euros);\nconst model = (history, notes) => [history.at(-1).text, notes];\n',
@@ -36,7 +39,8 @@ const LIBRARIES = {
     first: [MANUAL, "The first minute"],
     install: `tar xf packages/*.crate; cargo init -q --name app --vcs none; cp repository/{Cargo.lock,rust-toolchain.toml} .
       cargo add -q tokio --features macros,rt-multi-thread; cargo add -q --path muster-agents-*; cargo build -q`,
-    installFromGit: 'cargo remove -q muster-agents; cargo add -q muster-agents --git "file://$PWD/repository"; cargo build -q --bin worker',
+    installFromGit:
+      'cargo remove -q muster-agents; cargo add -q muster-agents --git "file://$PWD/repository"; cargo build -q --bin worker',
     file: (name) => `src/bin/${name}.rs`,
     command: (name) => `${CARGO_TARGET_DIR}/debug/${name}`,
     own: `async fn refund(euros: u32) -> Result { Ok(println!("paid {euros}")) }
@@ -50,8 +54,14 @@ test("from packages to a streamed answer", { timeout: 1_500_000 }, async (t) => 
   const project = await Project.empty(t);
   const inherited = Object.entries(process.env).filter(([name]) => !name.startsWith("MUSTER_"));
   const cargo = { CARGO_TARGET_DIR, CARGO_INCREMENTAL: "0", CARGO_PROFILE_DEV_DEBUG: "0" };
-  const env = { ...Object.fromEntries(inherited), ...cargo, PYTHONPATH: "", PATH: `${project.home.file("venv/bin")}:${process.env.PATH}` };
-  const shell = (lines, ...args) => promisify(execFile)("bash", ["-ec", lines, "bash", ...args], { cwd: project.home.folder, env });
+  const env = {
+    ...Object.fromEntries(inherited),
+    ...cargo,
+    PYTHONPATH: "",
+    PATH: `${project.home.file("venv/bin")}:${process.env.PATH}`,
+  };
+  const shell = (lines, ...args) =>
+    promisify(execFile)("bash", ["-ec", lines, "bash", ...args], { cwd: project.home.folder, env });
   const start = (command, more) => project.start(["bash", "-c", `exec ${command}`], { ...env, ...more });
   await shell(
     `"$1/scripts/package" wheel python npm crate --binary "$2" --output packages
@@ -66,11 +76,18 @@ test("from packages to a streamed answer", { timeout: 1_500_000 }, async (t) => 
   assert.ok(startWorker.startsWith(LIBRARIES.python.command("worker")));
   await start(dev, { MUSTER_HTTP_LISTEN: `127.0.0.1:${await freePort()}` }).says(/Console:/);
   await project.readEnv();
-  await writeFile(project.home.file("research.py"), 'from muster_agents import Worker\nw = Worker()\nw.task("research")(lambda task: " Late.")\nw.run()');
+  await writeFile(
+    project.home.file("research.py"),
+    'from muster_agents import Worker\nw = Worker()\nw.task("research")(lambda task: " Late.")\nw.run()',
+  );
 
   for (const [language, { first, install, installFromGit, file, command, own }] of Object.entries(LIBRARIES)) {
     const worker = await block(...first, language);
-    const programs = { worker, support: own + (await block(MANUAL, "A worker", language)), caller: await block(MANUAL, "A caller", language) };
+    const programs = {
+      worker,
+      support: own + (await block(MANUAL, "A worker", language)),
+      caller: await block(MANUAL, "A caller", language),
+    };
     for (const [name, source] of Object.entries(programs)) await writeFile(project.home.file(file(name)), source);
 
     async function quickStart(installation) {
@@ -83,7 +100,9 @@ test("from packages to a streamed answer", { timeout: 1_500_000 }, async (t) => 
 
     await t.test(`${language}: the quick start`, () => quickStart(install));
     await t.test(`${language}: L1, the manual's worker and caller`, async () => {
-      const [support, caller, research] = [command("support"), command("caller"), "python research.py"].map((line) => start(line));
+      const [support, caller, research] = [command("support"), command("caller"), "python research.py"].map((line) =>
+        start(line),
+      );
       const conversation = project.client.conversation("c1", { user: "u42" });
       const { id } = await until("the turn", async () => (await conversation.turns())[0]);
       await answer(project.client.task(id), true);

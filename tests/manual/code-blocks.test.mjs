@@ -14,7 +14,16 @@ const TUTORIAL = "tests/manual/tutorial.test.mjs";
 const HOSTED = "tests/hosted/package.test.mjs";
 const REALTIME = "tests/manual/realtime.test.mjs";
 const DOORS = "tests/doors/example.test.mjs";
-const VECTORS = ["negotiation.offer", "negotiation.accept", "negotiation.agreement", "payment.propose", "payment.ack", "payment.close", "message", "agent.public_key"];
+const VECTORS = [
+  "negotiation.offer",
+  "negotiation.accept",
+  "negotiation.agreement",
+  "payment.propose",
+  "payment.ack",
+  "payment.close",
+  "message",
+  "agent.public_key",
+];
 
 /** By page, in its order: [second-level heading, the blocks' languages, the test file or { cannotRun }]. */
 const CLAIMS = {
@@ -30,7 +39,11 @@ const CLAIMS = {
   "docs/cluster.md": [
     ["From one node to a cluster", "sh", EXAMPLES],
     ["Setup", "sh", EXAMPLES],
-    ["Trying it locally", "sh", { cannotRun: "it takes over ten minutes and an older binary; tests/chaos tests these tools" }],
+    [
+      "Trying it locally",
+      "sh",
+      { cannotRun: "it takes over ten minutes and an older binary; tests/chaos tests these tools" },
+    ],
   ],
   "docs/configuration.md": [["The defaults as a file", "toml", EXAMPLES]],
   "docs/connect.md": [
@@ -43,7 +56,9 @@ const CLAIMS = {
   ],
   "docs/conversations.md": [["Try it", "sh", REST]],
   "docs/doors/ai-sdk.md": [["", "jsx", DOORS]],
-  ...Object.fromEntries(["ag-ui", "a2a", "openai", "mcp"].map((door) => [`docs/doors/${door}.md`, [["", "js", DOORS]]])),
+  ...Object.fromEntries(
+    ["ag-ui", "a2a", "openai", "mcp"].map((door) => [`docs/doors/${door}.md`, [["", "js", DOORS]]]),
+  ),
   "docs/projects.md": [["Bindings", "js", "tests/projects/site.test.mjs"]],
   "docs/relay.md": [["", "sh", DOORS]],
   "docs/end-users.md": [["Try it", "sh", REST]],
@@ -70,7 +85,10 @@ const CLAIMS = {
     ["Questions to people", "sh", REALTIME],
     ["Agents and tasks", "sh", REALTIME],
   ],
-  "docs/signing.md": [["", "js", EXAMPLES], ...VECTORS.map((purpose) => [`\`${purpose}\``, "text", "protocol/src/signing/statement/tests.rs"])],
+  "docs/signing.md": [
+    ["", "js", EXAMPLES],
+    ...VECTORS.map((purpose) => [`\`${purpose}\``, "text", "protocol/src/signing/statement/tests.rs"]),
+  ],
   "docs/streams.md": [
     ["A task with curl", "sh", REST],
     ["Many chunks in one request", "sh", REST],
@@ -101,25 +119,47 @@ const WHOLE_PAGES = {
 /** `files` is a path, which may end with `*`. */
 async function assertReads(files, page) {
   const [folder, prefix] = [inRepository(path.dirname(files)), path.basename(files, "*")];
-  const entries = (await readdir(folder, { withFileTypes: true })).filter((entry) => entry.isFile() && entry.name.startsWith(prefix));
+  const entries = (await readdir(folder, { withFileTypes: true })).filter(
+    (entry) => entry.isFile() && entry.name.startsWith(prefix),
+  );
   const sources = await Promise.all(entries.map(({ name }) => readFile(path.join(folder, name), "utf8")));
-  assert.ok(sources.some((source) => source.includes(`${page}"`)), `${files} does not read ${page}`);
+  assert.ok(
+    sources.some((source) => source.includes(`${page}"`)),
+    `${files} does not read ${page}`,
+  );
 }
 
-const pages = (await readdir(inRepository("docs"), { recursive: true })).filter((name) => name.endsWith(".md")).map((name) => `docs/${name}`);
+const pages = (await readdir(inRepository("docs"), { recursive: true }))
+  .filter((name) => name.endsWith(".md"))
+  .map((name) => `docs/${name}`);
 
 for (const page of new Set([...Object.keys(CLAIMS), ...pages])) {
   test(`${page}: every code block is claimed`, async () => {
     const found = (await codeBlocks(page)).map(({ heading, language }) => `${heading}: ${language}`);
     if (page in WHOLE_PAGES && found.length > 0) return assertReads(WHOLE_PAGES[page], page);
     const claims = CLAIMS[page] ?? [];
-    const claimed = claims.flatMap(([heading, languages]) => languages.split(" ").map((language) => `${heading}: ${language}`));
-    assert.deepEqual(found, claimed, `run each block in a test, then update CLAIMS\nfound:   ${found.join(" | ")}\nclaimed: ${claimed.join(" | ")}`);
+    const claimed = claims.flatMap(([heading, languages]) =>
+      languages.split(" ").map((language) => `${heading}: ${language}`),
+    );
+    assert.deepEqual(
+      found,
+      claimed,
+      `run each block in a test, then update CLAIMS\nfound:   ${found.join(" | ")}\nclaimed: ${claimed.join(" | ")}`,
+    );
     for (const [, , by] of claims) if (!by.cannotRun) await assertReads(by, page);
   });
 }
 
 test("blocks are found without a language, in lists and quotes, and behind any fence", () => {
-  const text = "```\n## code\n```\n## One\n* item\n  ```sh title\n  a\n  ```\n> ~~~js\n> b\n> ~~~\n## Two\n````md\n```\n````\n";
-  assert.deepEqual(parseBlocks(text).map(({ heading, language }) => [heading, language]), [["", ""], ["One", "sh"], ["One", "js"], ["Two", "md"]]);
+  const text =
+    "```\n## code\n```\n## One\n* item\n  ```sh title\n  a\n  ```\n> ~~~js\n> b\n> ~~~\n## Two\n````md\n```\n````\n";
+  assert.deepEqual(
+    parseBlocks(text).map(({ heading, language }) => [heading, language]),
+    [
+      ["", ""],
+      ["One", "sh"],
+      ["One", "js"],
+      ["Two", "md"],
+    ],
+  );
 });

@@ -29,7 +29,10 @@ describe(PAGE, () => {
   }
 
   before(async () => {
-    terminal = await Terminal.open({ PIP_CONSTRAINT: inRepository("tests/harness/python/requirements.txt"), MUSTER_QUEUE_GRACE_MS: "1000" });
+    terminal = await Terminal.open({
+      PIP_CONSTRAINT: inRepository("tests/harness/python/requirements.txt"),
+      MUSTER_QUEUE_GRACE_MS: "1000",
+    });
     [proxy, browser] = [await Proxy.before(terminal), await launchBrowser()];
     setup = (await examples("Start a node")).join("");
     await terminal.paste(`${setup}NODE_PID=$!`);
@@ -51,7 +54,10 @@ describe(PAGE, () => {
   test("the page's token shows the operator that the agent is online", async () => {
     const token = await terminal.variable("MUSTER_ADMIN_TOKEN");
     const online = await terminal.node.ok("GET", "/api/v1/admin/agents?status=online", { token });
-    assert.deepEqual(online.map(({ name }) => name), ["Shouter"]);
+    assert.deepEqual(
+      online.map(({ name }) => name),
+      ["Shouter"],
+    );
   });
 
   test("the Python agent fails a task with bad input and takes the next", () => assertBadInputFails(/KeyError/));
@@ -64,9 +70,15 @@ describe(PAGE, () => {
 
   test("the Python client reads characters that Python takes for line ends", async () => {
     await terminal.paste("sed s/shout/lines/ ask.py > lines.py");
-    const provider = await terminal.node.agent({ owner: { token: await terminal.variable("USER_TOKEN") }, capabilities: ["lines"] });
+    const provider = await terminal.node.agent({
+      owner: { token: await terminal.variable("USER_TOKEN") },
+      capabilities: ["lines"],
+    });
     const printed = terminal.paste("venv/bin/python lines.py text");
-    const [{ task }] = await terminal.node.ok("POST", "/api/v1/tasks/claim", { key: provider.key, body: { wait_ms: 20_000 } });
+    const [{ task }] = await terminal.node.ok("POST", "/api/v1/tasks/claim", {
+      key: provider.key,
+      body: { wait_ms: 20_000 },
+    });
     const content = "a\n\nb\u2028c\u0085d 🐋";
     await terminal.node.emit(task, provider, content);
     await terminal.node.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: "done" } });
@@ -81,7 +93,10 @@ describe(PAGE, () => {
     const says = (state) => becomes(() => page.textContent("output"), state);
     async function count() {
       const numbers = (await page.textContent("pre")).split(" ").slice(0, -1);
-      assert.deepEqual(numbers, numbers.map((_, index) => `${index + 1}`));
+      assert.deepEqual(
+        numbers,
+        numbers.map((_, index) => `${index + 1}`),
+      );
       return numbers.length;
     }
     const growsBeyond = (earlier) => until("the text grows", async () => (await count()) > earlier);
@@ -115,7 +130,14 @@ describe(PAGE, () => {
   test("the TypeScript agent type-checks, streams an answer and survives bad input", async () => {
     const [agent, commands] = await examples("TypeScript");
     // npm keeps the versions that it finds here, so new releases cannot change the result.
-    const dependencies = { phoenix: "1.8.16", ws: "8.23.0", typescript: "5.9.3", "@types/phoenix": "1.6.7", "@types/ws": "8.18.2", "@types/node": "20.19.43" };
+    const dependencies = {
+      phoenix: "1.8.16",
+      ws: "8.23.0",
+      typescript: "5.9.3",
+      "@types/phoenix": "1.6.7",
+      "@types/ws": "8.18.2",
+      "@types/node": "20.19.43",
+    };
     await save("package.json", JSON.stringify({ dependencies }));
     await save("agent.mts", agent);
     assert.match(await terminal.paste(commands, INSTALL_MS), /HELLO FROM TYPESCRIPT \n/);
@@ -130,8 +152,13 @@ describe(PAGE, () => {
 
   test("the frames get the replies that are shown", async (t) => {
     const [transcript] = await examples("Frames");
-    const lines = transcript.replaceAll("<id>", await terminal.variable("PROVIDER")).trim().split("\n");
-    const socket = new WebSocket(`${terminal.node.ws}/socket/agent/websocket?vsn=2.0.0&api_key=${await terminal.variable("PROVIDER_KEY")}`);
+    const lines = transcript
+      .replaceAll("<id>", await terminal.variable("PROVIDER"))
+      .trim()
+      .split("\n");
+    const socket = new WebSocket(
+      `${terminal.node.ws}/socket/agent/websocket?vsn=2.0.0&api_key=${await terminal.variable("PROVIDER_KEY")}`,
+    );
     t.after(() => socket.terminate());
     const replies = [];
     socket.on("message", (frame) => JSON.parse(frame)[1] !== null && replies.push(`← ${frame}`));

@@ -19,7 +19,8 @@ async function openTerminal(t, env) {
   t.after(() => terminal.close());
   return terminal;
 }
-const ready = (node) => until("the node is ready", async () => (await node.request("GET", "/ready").catch(() => null))?.status === 200);
+const ready = (node) =>
+  until("the node is ready", async () => (await node.request("GET", "/ready").catch(() => null))?.status === 200);
 
 describe("the manual's examples", { concurrency: 2 }, () => {
   const { start } = trackServers();
@@ -43,10 +44,15 @@ describe("the manual's examples", { concurrency: 2 }, () => {
     const single = await start({ dataDir: terminal.home.file("muster-data") });
     const { id, key } = await single.agent();
     await single.stop();
-    await terminal.paste((await codeBlocks("docs/cluster.md", "From one node to a cluster"))[0].code.replace("postgres://…", url));
+    await terminal.paste(
+      (await codeBlocks("docs/cluster.md", "From one node to a cluster"))[0].code.replace("postgres://…", url),
+    );
     const [{ code }] = await codeBlocks("docs/cluster.md", "Setup");
     const [, prepare, serve, status] = /^(.*)(muster serve.*&\n)(.*)$/s.exec(code);
-    const ports = { 4000: [terminal.port, await freePort(), await freePort()], 4100: [await freePort(), await freePort(), await freePort()] };
+    const ports = {
+      4000: [terminal.port, await freePort(), await freePort()],
+      4100: [await freePort(), await freePort(), await freePort()],
+    };
     // Each node sees itself as the example's first machine.
     const onNode = (index, commands) =>
       commands
@@ -55,14 +61,23 @@ describe("the manual's examples", { concurrency: 2 }, () => {
     await terminal.paste(prepare.replace("postgres://…", url).replace("…", "op_test_operator_token"));
     for (const index of [0, 1, 2]) await terminal.paste(`{ ${onNode(index, serve)} } 2>> muster.log`);
     await ready(terminal.node);
-    await until("all three are up", async () => (await terminal.paste(onNode(0, status))).match(/"state": "up"/g)?.length === 3);
+    await until(
+      "all three are up",
+      async () => (await terminal.paste(onNode(0, status))).match(/"state": "up"/g)?.length === 3,
+    );
     assert.equal((await terminal.node.ok("GET", "/api/v1/agents/me", { key })).id, id);
   });
 
   test("docs/node.md: a node starts from the file in docs/configuration.md, which holds the defaults", async (t) => {
     const terminal = await openTerminal(t);
-    await writeFile(terminal.home.file("muster.toml"), (await terminal.examples("docs/configuration.md", "The defaults as a file"))[0]);
-    assert.equal(await terminal.paste("muster config --config muster.toml"), await terminal.paste(`muster config --set http.listen=127.0.0.1:${terminal.port}`));
+    await writeFile(
+      terminal.home.file("muster.toml"),
+      (await terminal.examples("docs/configuration.md", "The defaults as a file"))[0],
+    );
+    assert.equal(
+      await terminal.paste("muster config --config muster.toml"),
+      await terminal.paste(`muster config --set http.listen=127.0.0.1:${terminal.port}`),
+    );
     await terminal.paste(`${(await terminal.examples("docs/node.md", ""))[0].trim()} &`);
     await ready(terminal.node);
   });
@@ -81,7 +96,11 @@ describe("the manual's examples", { concurrency: 2 }, () => {
     await terminal.paste(serve);
     await ready(node);
     const { id, key } = await node.agent();
-    for (const [origin, allowed] of [["https://example.com", true], ["https://app.example.com", true], ["https://example.org", false]]) {
+    for (const [origin, allowed] of [
+      ["https://example.com", true],
+      ["https://app.example.com", true],
+      ["https://example.org", false],
+    ]) {
       const get = (path) => node.request("GET", path, { key, headers: { origin } });
       assert.equal((await get(`/api/v1/agents/${id}`)).headers.has("access-control-allow-origin"), allowed, origin);
       assert.equal((await get("/mcp")).status !== 403, allowed, origin);
@@ -112,7 +131,8 @@ describe("the manual's examples", { concurrency: 2 }, () => {
     sample.data.task = { ...sent.data.task, ...sample.data.task, id: task.id };
     assert.deepEqual(sent, { ...sample, id: headers["x-webhook-id"], created_at: sent.created_at });
 
-    const check = (bytes) => `print(is_authentic("${secret}", bytes([${[...bytes]}]), "${headers["x-webhook-signature"]}"))\n`;
+    const check = (bytes) =>
+      `print(is_authentic("${secret}", bytes([${[...bytes]}]), "${headers["x-webhook-signature"]}"))\n`;
     await writeFile(terminal.home.file("verify.py"), verifier + check(body) + check(Buffer.from(`${body} `)));
     assert.equal(await terminal.paste("python3 verify.py"), "True\nFalse\n");
   });
@@ -121,7 +141,12 @@ describe("the manual's examples", { concurrency: 2 }, () => {
     const page = "docs/signing.md";
     const [[program], [vector]] = [await codeBlocks(page, ""), await codeBlocks(page, "`payment.close`")];
     const inputs = `const seed = Buffer.alloc(32, 1), [, , channel, lastNonce, balanceA, balanceB] = ${JSON.stringify(vector.code.split("\n"))};`;
-    const { signature } = await import(`data:text/javascript,${encodeURIComponent(`${inputs}\n${program.code}export { signature };`)}`);
-    assert.equal(signature, /## `payment\.close`.*?Signature: `(.*?)`/s.exec(await readFile(inRepository(page), "utf8"))[1]);
+    const { signature } = await import(
+      `data:text/javascript,${encodeURIComponent(`${inputs}\n${program.code}export { signature };`)}`
+    );
+    assert.equal(
+      signature,
+      /## `payment\.close`.*?Signature: `(.*?)`/s.exec(await readFile(inRepository(page), "utf8"))[1],
+    );
   });
 });

@@ -22,7 +22,10 @@ describe("docs/realtime.md", () => {
     server = await Server.start();
     folder = await mkdtemp(path.join(os.tmpdir(), "muster-docs-"));
     const all = await codeBlocks("docs/realtime.md");
-    const of = (wanted) => all.filter(({ language }) => language === wanted).map(({ code }) => code.replaceAll("localhost:4000", `127.0.0.1:${server.port}`));
+    const of = (wanted) =>
+      all
+        .filter(({ language }) => language === wanted)
+        .map(({ code }) => code.replaceAll("localhost:4000", `127.0.0.1:${server.port}`));
     blocks = { sh: of("sh"), js: of("js"), python: of("python"), html: of("html") };
   });
   after(async () => {
@@ -37,8 +40,14 @@ describe("docs/realtime.md", () => {
     const value = walkthrough.split("\n").find((line) => line.startsWith("value() {"));
     const { token: userToken } = await server.user();
     const agent = await server.agent({ owner: { token: userToken } });
-    const lines = [value, ...blocks.sh, "echo; echo; echo \"$REALTIME_KEY $TOKEN\""].join("\n");
-    const env = { PATH: `${folder}:${process.env.PATH}`, MUSTER_URL: server.url, USER_TOKEN: userToken, PROVIDER: agent.id, PROVIDER_KEY: agent.key };
+    const lines = [value, ...blocks.sh, 'echo; echo; echo "$REALTIME_KEY $TOKEN"'].join("\n");
+    const env = {
+      PATH: `${folder}:${process.env.PATH}`,
+      MUSTER_URL: server.url,
+      USER_TOKEN: userToken,
+      PROVIDER: agent.id,
+      PROVIDER_KEY: agent.key,
+    };
     const { stdout } = await promisify(execFile)("bash", ["-ec", lines], { env });
     assert.match(stdout, /"delivered":0/);
     assert.match(stdout, /"status":"open"/);
@@ -54,15 +63,24 @@ describe("docs/realtime.md", () => {
       await writeFile(path.join(folder, "agent.py"), blocks.python[0]);
       children.push(
         spawn(process.execPath, [script], { env: { PATH: process.env.PATH, TOKEN: token }, stdio: "inherit" }),
-        startPython(path.join(folder, "agent.py"), [], { environment: "realtime", env: { TOKEN: await tokenOf("snake") } }),
+        startPython(path.join(folder, "agent.py"), [], {
+          environment: "realtime",
+          env: { TOKEN: await tokenOf("snake") },
+        }),
       );
       const asks = new Peer(`${server.ws}/v1?token=${await tokenOf("planner")}`);
       await asks.next("welcome");
       const channel = "workflows/run-1/subtasks";
-      await until("both are there", async () => (await app.call("GET", `/channels/${channel}/peers`)).body.peers.length === 2);
+      await until(
+        "both are there",
+        async () => (await app.call("GET", `/channels/${channel}/peers`)).body.peers.length === 2,
+      );
       asks.write({ type: "publish", channel, data: { kind: "whales" } });
       const answers = [await asks.next("direct"), await asks.next("direct")];
-      assert.deepEqual(answers.map(({ data }) => data), [{ finding: "about whales" }, { finding: "about whales" }]);
+      assert.deepEqual(
+        answers.map(({ data }) => data),
+        [{ finding: "about whales" }, { finding: "about whales" }],
+      );
       assert.deepEqual(answers.map(({ from }) => from).sort(), ["agent-researcher-001", "snake"]);
       await asks.close();
     }

@@ -22,7 +22,8 @@ describe("the REST walkthrough", () => {
     return blocks.filter(({ language }) => language === wanted).map(({ code }) => code.replaceAll(":4000", `:${port}`));
   }
   const walkthrough = (language) => examples("docs/rest.md", "Walkthrough", language);
-  const run = async (program, args) => (await promisify(execFile)(program, args, { cwd: home.folder, env, timeout: PATIENCE_MS })).stdout;
+  const run = async (program, args) =>
+    (await promisify(execFile)(program, args, { cwd: home.folder, env, timeout: PATIENCE_MS })).stdout;
   const paste = (lines) => run("bash", ["-ec", lines]);
 
   before(async () => {
@@ -31,12 +32,16 @@ describe("the REST walkthrough", () => {
     const slow = `#!/bin/sh\n[ "$1" = serve ] && sleep 1\nexec "${path.resolve(binary())}" "$@"\n`;
     await writeFile(home.file("muster"), slow, { mode: 0o755 });
     const [setup] = await walkthrough("sh");
-    shell = spawn("bash", ["-ec", `${setup}export -f value\nexport USER_TOKEN\nnode -p 'JSON.stringify(process.env)' > env.json`], {
-      cwd: home.folder,
-      env: { PATH: `${home.folder}:${process.env.PATH}`, MUSTER_URL: `http://127.0.0.1:${port}` },
-      detached: true,
-      stdio: ["ignore", "pipe", "inherit"],
-    });
+    shell = spawn(
+      "bash",
+      ["-ec", `${setup}export -f value\nexport USER_TOKEN\nnode -p 'JSON.stringify(process.env)' > env.json`],
+      {
+        cwd: home.folder,
+        env: { PATH: `${home.folder}:${process.env.PATH}`, MUSTER_URL: `http://127.0.0.1:${port}` },
+        detached: true,
+        stdio: ["ignore", "pipe", "inherit"],
+      },
+    );
     // The node outlives the shell and holds its output open.
     closed = once(shell.stdout.resume(), "close");
     await once(shell, "exit");

@@ -23,7 +23,9 @@ test("in the folder of muster dev", async (t) => {
   await start(dev, { MUSTER_HTTP_LISTEN: `127.0.0.1:${await freePort()}` }).says(/Console:/);
   await project.readEnv();
 
-  await t.test("the tutorial's chat has under 60 lines", () => assert.ok(Object.values(files).join("\n").split("\n").length < 60));
+  await t.test("the tutorial's chat has under 60 lines", () =>
+    assert.ok(Object.values(files).join("\n").split("\n").length < 60),
+  );
 
   await t.test("the tutorial's approval outlasts its worker", async () => {
     const [ask, refund] = talk.split("\n");
@@ -67,7 +69,10 @@ test("in the folder of muster dev", async (t) => {
   await t.test("staff approve and decline", async () => {
     const [worker, staff] = await examples("docs/approvals.md");
     await project.start([PYTHON, "-c", worker]).says(/Serving/);
-    for (const [typed, result] of [["y", "Refunded."], ["n", "Declined."]]) {
+    for (const [typed, result] of [
+      ["y", "Refunded."],
+      ["n", "Declined."],
+    ]) {
       const asking = project.start([PYTHON, "-c", staff]);
       asking.process.stdin.write(`${typed}\n`);
       assert.equal((await asking.succeeds()).out, `Refund order 7? [y/n] ${result}\n`);
@@ -78,10 +83,15 @@ test("in the folder of muster dev", async (t) => {
     await project.start([PYTHON, "-c", (await examples("README.md", "Quick start"))[0]]).says(/Serving/);
     const { MUSTER_URL, MUSTER_CLIENT_KEY } = project.env;
     const [json] = await examples("docs/mcp.md");
-    const { url, headers } = JSON.parse(json.replace("http://127.0.0.1:4000", MUSTER_URL).replace("YOUR_KEY", MUSTER_CLIENT_KEY)).mcpServers.muster;
+    const { url, headers } = JSON.parse(
+      json.replace("http://127.0.0.1:4000", MUSTER_URL).replace("YOUR_KEY", MUSTER_CLIENT_KEY),
+    ).mcpServers.muster;
     const client = new Client({ name: "test", version: "1" });
     await client.connect(new StreamableHTTPClientTransport(new URL(url), { requestInit: { headers } }));
     t.after(() => client.close());
-    assert.equal((await client.callTool({ name: "shout", arguments: { text: "hello" } })).content[0].text.trim(), "HELLO");
+    assert.equal(
+      (await client.callTool({ name: "shout", arguments: { text: "hello" } })).content[0].text.trim(),
+      "HELLO",
+    );
   });
 });

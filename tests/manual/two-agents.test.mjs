@@ -22,17 +22,24 @@ test("two agents that never heard of each other agree, work, pay and part, while
   try {
     const wanted = JSON.parse(await readFile(path.join(example, "package.json"), "utf8")).dependencies;
     assert.equal(wanted.phoenix, LATEST, "the version that the other tests use");
-    for (const file of ["agent.mjs", "main.mjs", "package.json"]) await cp(path.join(example, file), path.join(folder, file));
+    for (const file of ["agent.mjs", "main.mjs", "package.json"])
+      await cp(path.join(example, file), path.join(folder, file));
     // The packages it asks for are installed already, for the tests.
     await mkdir(path.join(folder, "node_modules"));
     await symlink(path.join(packages, `phoenix-${wanted.phoenix}`), path.join(folder, "node_modules/phoenix"));
     await symlink(path.dirname(require.resolve("ws/package.json")), path.join(folder, "node_modules/ws"));
-    const env = { PATH: process.env.PATH, MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: server.adminToken, MUSTER_BIN: binary() };
+    const env = {
+      PATH: process.env.PATH,
+      MUSTER_URL: server.url,
+      MUSTER_ADMIN_TOKEN: server.adminToken,
+      MUSTER_BIN: binary(),
+    };
     const { stdout } = await promisify(execFile)("node", ["main.mjs"], { cwd: folder, env, timeout: 60_000 });
     const lines = stdout.trim().split("\n");
     const outcome = JSON.parse(lines.at(-1));
     assert.deepEqual([outcome.transfers, outcome.paid], [3, "0.09"]);
-    for (const told of ["can verify it", "sees chunk 3", "sees that it is done"]) assert.ok(stdout.includes(told), stdout);
+    for (const told of ["can verify it", "sees chunk 3", "sees that it is done"])
+      assert.ok(stdout.includes(told), stdout);
     await assertSound(server);
   } finally {
     await server.end();

@@ -22,7 +22,9 @@ onMcpNode("going on", [], (world) => {
       assert.equal((await call("list_my_tasks", {})).tasks.length, 1);
       await restart();
       // Where answers come on a stream, the client needs a while to open another.
-      const answer = await until("it is served again", () => call("task_emit_chunk", { task_id: task.id, content: "on", idempotency_key: "1" }).catch(() => {}));
+      const answer = await until("it is served again", () =>
+        call("task_emit_chunk", { task_id: task.id, content: "on", idempotency_key: "1" }).catch(() => {}),
+      );
       assert.deepEqual(answer, { failed: false, seq: 1 });
       assert.equal(await world.online(provider), true);
     });
@@ -54,7 +56,11 @@ onMcpNode("going on", [], (world) => {
 
   test("MCP: a session that a restart left is its agent's, is one however many ask at once, and ends for good", async () => {
     const { provider, client } = await cast(world.server);
-    const [session, ended, unused] = [await Session.open(world.server, provider), await Session.open(world.server, provider), await Session.open(world.server, provider)];
+    const [session, ended, unused] = [
+      await Session.open(world.server, provider),
+      await Session.open(world.server, provider),
+      await Session.open(world.server, provider),
+    ];
     await ended.end();
     assert.equal((await ended.send(ping)).status, 404, "this very process ended it");
     await restart();
@@ -69,10 +75,18 @@ onMcpNode("going on", [], (world) => {
     assert.equal(stream.response.status, 200, "also for who only listens");
     assert.equal((await session.end()).status, 204);
     const gone = await session.send(ping);
-    assert.deepEqual([gone.status, gone.message.error.code, gone.message.error.message, gone.message.error.data.reason], [404, -32_001, "Session not found", "not_found"]);
+    assert.deepEqual(
+      [gone.status, gone.message.error.code, gone.message.error.message, gone.message.error.data.reason],
+      [404, -32_001, "Session not found", "not_found"],
+    );
     // As the first release made them, and what nobody made.
     const [process, owner] = session.id.split("-");
-    for (const id of ["7f0c2a52-4a53-4c7e-9d0e-2f4f3b1c6a11", session.id.replace(owner, process), `${session.id}0`, "made-up"]) {
+    for (const id of [
+      "7f0c2a52-4a53-4c7e-9d0e-2f4f3b1c6a11",
+      session.id.replace(owner, process),
+      `${session.id}0`,
+      "made-up",
+    ]) {
       assert.equal((await session.send(ping, { headers: { "mcp-session-id": id } })).status, 404, id);
     }
   });
@@ -82,9 +96,12 @@ onMcpNode("going on", [], (world) => {
     const session = await Session.open(world.server, provider);
     const call = async (name, args) => said((await session.call(name, args)).message);
     for (const [name, args, meant] of [
-      ["complete_task", { task_id: task.id, outptu: 1 }, "output"], ["complete_task", { task_id: task.id, data: 1 }, "output"],
-      ["fail_task", { task_id: task.id, reson: "x" }, "reason"], ["get_task", { taskid: task.id }, "task_id"],
-      ["task_emit_chunk", { task_id: task.id, contnet: "x" }, "content"], ["list_my_tasks", { statsu: "pending" }, "status"],
+      ["complete_task", { task_id: task.id, outptu: 1 }, "output"],
+      ["complete_task", { task_id: task.id, data: 1 }, "output"],
+      ["fail_task", { task_id: task.id, reson: "x" }, "reason"],
+      ["get_task", { taskid: task.id }, "task_id"],
+      ["task_emit_chunk", { task_id: task.id, contnet: "x" }, "content"],
+      ["list_my_tasks", { statsu: "pending" }, "status"],
     ]) {
       const answer = await call(name, args);
       assert.deepEqual([answer.failed, answer.reason], [true, "invalid_payload"], `${name} ${JSON.stringify(answer)}`);
@@ -95,8 +112,16 @@ onMcpNode("going on", [], (world) => {
   });
 
   test("MCP: the operator's token is told that it is no agent's", async () => {
-    for (const [method, path] of [["POST", "/mcp"], ["GET", "/mcp/sse"]]) {
-      const { status, message } = await send(world.server, { method, path, headers: headersOf({ token: world.server.adminToken }), body: method === "POST" ? initialize() : undefined });
+    for (const [method, path] of [
+      ["POST", "/mcp"],
+      ["GET", "/mcp/sse"],
+    ]) {
+      const { status, message } = await send(world.server, {
+        method,
+        path,
+        headers: headersOf({ token: world.server.adminToken }),
+        body: method === "POST" ? initialize() : undefined,
+      });
       assert.equal(status, 401);
       assert.match(message.error.message, /operator's token stands for no agent.*agent's key/);
     }
@@ -111,12 +136,18 @@ onMcpNode("a rate within sessions", [`limits.requests_per_credential=${rate(10, 
     const over = answers.filter(({ message }) => message.error);
     assert.ok(over.length > 0);
     assert.ok(answers.every(({ status }) => status === 200));
-    for (const { message: { id, error } } of over) {
+    for (const {
+      message: { id, error },
+    } of over) {
       assert.ok(id > 0);
       assert.deepEqual([error.message, error.data.reason], ["rate_limited", "rate_limited"]);
       assert.ok(error.data.retry_after_ms > 0);
     }
-    assert.equal((await session.send({ jsonrpc: "2.0", method: "notifications/initialized" })).status, 429, "nobody waits for an answer");
+    assert.equal(
+      (await session.send({ jsonrpc: "2.0", method: "notifications/initialized" })).status,
+      429,
+      "nobody waits for an answer",
+    );
     assert.equal((await modern(world.server, agent, "tools/list")).status, 429);
   });
 });

@@ -14,7 +14,11 @@ async function joinedMailbox(node, agent) {
   return box;
 }
 
-const send = (node, from, to, more = {}) => node.ok("POST", "/api/v1/messages", { key: from.key, body: { to_agent_id: to.id, type: "note", payload: {}, ...more } });
+const send = (node, from, to, more = {}) =>
+  node.ok("POST", "/api/v1/messages", {
+    key: from.key,
+    body: { to_agent_id: to.id, type: "note", payload: {}, ...more },
+  });
 
 describe("messages on several nodes", () => {
   test("a sender at one node, a recipient at another: in order, and the sender hears what became of them", async () => {
@@ -23,7 +27,10 @@ describe("messages on several nodes", () => {
     const sent = [];
     for (let n = 0; n < 20; n += 1) sent.push(await send(world.one, from, to, { payload: { n } }));
     await until("all", () => box.seen.length === 20, leniently(2_000));
-    assert.deepEqual(box.seen.map(({ id }) => id), sent.map(({ id }) => id));
+    assert.deepEqual(
+      box.seen.map(({ id }) => id),
+      sent.map(({ id }) => id),
+    );
     for (const { id } of sent) await box.ack(id);
     await until("the sender hears of all", () => sender.statuses.length === 20);
     assert.ok(sender.statuses.every(({ status }) => status === "acknowledged"));
@@ -40,7 +47,14 @@ describe("messages on several nodes", () => {
   test("a recipient that moves to another node has there what it has not acknowledged, and never what it has", async () => {
     const [from, to] = [await world.one.agent(), await world.one.agent()];
     const sent = [];
-    for (let n = 0; n < 30; n += 1) sent.push(await send(world.nodes[n % 2], from, to, { payload: { n }, delivery_guarantee: "exactly_once", dedup_key: `k${n}` }));
+    for (let n = 0; n < 30; n += 1)
+      sent.push(
+        await send(world.nodes[n % 2], from, to, {
+          payload: { n },
+          delivery_guarantee: "exactly_once",
+          dedup_key: `k${n}`,
+        }),
+      );
     const first = await joinedMailbox(world.one, to);
     await until("all at the first node", () => first.seen.length === 30);
     const acknowledged = new Set(sent.slice(0, 15).map(({ id }) => id));
@@ -50,7 +64,10 @@ describe("messages on several nodes", () => {
     await until("the rest at the second node", () => second.seen.length >= 15);
     const count = first.seen.length;
     await first.socket.disconnect();
-    assert.deepEqual(second.seen.slice(0, 15).map(({ id }) => id), sent.slice(15).map(({ id }) => id));
+    assert.deepEqual(
+      second.seen.slice(0, 15).map(({ id }) => id),
+      sent.slice(15).map(({ id }) => id),
+    );
     for (const { id } of sent.slice(15)) assert.equal((await second.ack(id)).status, "ok");
     const total = second.seen.length;
     await sleep(2_500);
@@ -74,7 +91,10 @@ describe("messages on several nodes", () => {
     await sleep(6_000);
     assert.equal(boxes[0].of(id).length, before[0]);
     assert.ok(boxes[1].of(id).length <= before[1] + 1, "at most what was on its way");
-    assert.equal((await world.two.ok("GET", `/api/v1/messages/${id}/status`, { key: from.key })).status, "acknowledged");
+    assert.equal(
+      (await world.two.ok("GET", `/api/v1/messages/${id}/status`, { key: from.key })).status,
+      "acknowledged",
+    );
   });
 
   test("who falls silent at one node and is cut off has its messages at the other as if they had not been pushed", async () => {
@@ -108,7 +128,10 @@ describe("messages on several nodes", () => {
     box.socket.disconnect();
     const back = await joinedMailbox(world.two, to);
     await until("the rest", () => new Set(back.seen.map(({ id }) => id)).size === 9);
-    assert.deepEqual(back.seen.slice(0, 9).map(({ id }) => id), sent.slice(1).map(({ id }) => id));
+    assert.deepEqual(
+      back.seen.slice(0, 9).map(({ id }) => id),
+      sent.slice(1).map(({ id }) => id),
+    );
     for (const { id } of sent.slice(1)) await back.ack(id);
   });
 });

@@ -18,7 +18,10 @@ describe("what a team knows and decides", () => {
   before(async () => {
     server = await Server.start({ set: ROOMY });
     [owner, member] = [await server.agent({ name: "Owner" }), await server.agent({ name: "Member" })];
-    team = await server.ok("POST", "/api/v1/teams", { key: owner.key, body: { name: "Crew", member_agent_ids: [member.id] } });
+    team = await server.ok("POST", "/api/v1/teams", {
+      key: owner.key,
+      body: { name: "Crew", member_agent_ids: [member.id] },
+    });
     channels = [];
     for (const who of [owner, member]) {
       const channel = (await connections.socket(server, "/socket", who.key)).channel(`team:${team.id}`, {});
@@ -40,12 +43,19 @@ describe("what a team knows and decides", () => {
     assert.equal(status, "ok", `${event}: ${JSON.stringify(response)}`);
     return response;
   };
-  const told = (event, id) => until(`${event} is told`, () => heard.find(([name, payload]) => name === event && payload.id === id)?.[1]);
+  const told = (event, id) =>
+    until(`${event} is told`, () => heard.find(([name, payload]) => name === event && payload.id === id)?.[1]);
 
   test("knowledge is found by its topic and by its words", async () => {
     const known = {};
-    for (const [name, topic, content] of [["first", "Deploy", "Migrate first"], ["second", "deploy", { then: ["restart the nodes"] }], ["third", "Food", "migrate to the kitchen"]]) known[name] = (await ok(1, "knowledge_add", { topic, content })).id;
-    const found = async (query) => (await server.ok("GET", `/api/v1/teams/${team.id}/entries?${query}`, { key: owner.key })).map(({ id }) => id);
+    for (const [name, topic, content] of [
+      ["first", "Deploy", "Migrate first"],
+      ["second", "deploy", { then: ["restart the nodes"] }],
+      ["third", "Food", "migrate to the kitchen"],
+    ])
+      known[name] = (await ok(1, "knowledge_add", { topic, content })).id;
+    const found = async (query) =>
+      (await server.ok("GET", `/api/v1/teams/${team.id}/entries?${query}`, { key: owner.key })).map(({ id }) => id);
     assert.deepEqual(await found("topic=deploy"), [known.second, known.first]);
     assert.deepEqual(await found("q=MIGRATE"), [known.third, known.first]);
     assert.deepEqual(await found("topic=DEPLOY&q=nodes%20restart"), [known.second]);
@@ -56,7 +66,10 @@ describe("what a team knows and decides", () => {
   });
 
   test("a reward moves money from who asks to who answered, once", async () => {
-    await server.ok("POST", "/api/v1/admin/ledger/credit", { token: server.adminToken, body: { agent_id: owner.id, amount: "10" } });
+    await server.ok("POST", "/api/v1/admin/ledger/credit", {
+      token: server.adminToken,
+      body: { agent_id: owner.id, amount: "10" },
+    });
     const { id } = await ok(1, "knowledge_add", { topic: "t", content: "useful" });
     const balance = async (who) => (await server.ok("GET", "/api/v1/ledger/balance", { key: who.key })).available;
     const before = await balance(member);
@@ -68,7 +81,12 @@ describe("what a team knows and decides", () => {
     const path = `/api/v1/teams/${team.id}/entries/${id}/reward`;
     await server.ok("POST", path, { key: owner.key, body: { amount: 1 } });
     assert.equal(await balance(owner), "6.5");
-    for (const [who, amount, status, code] of [[owner, "100", 422, "INSUFFICIENT_BALANCE"], [member, "1", 422, "VALIDATION_ERROR"], [owner, "0", 422, "INVALID_AMOUNT"], [await server.agent(), "1", 404, "NOT_FOUND"]]) {
+    for (const [who, amount, status, code] of [
+      [owner, "100", 422, "INSUFFICIENT_BALANCE"],
+      [member, "1", 422, "VALIDATION_ERROR"],
+      [owner, "0", 422, "INVALID_AMOUNT"],
+      [await server.agent(), "1", 404, "NOT_FOUND"],
+    ]) {
       const refused = await server.request("POST", path, { key: who.key, body: { amount } });
       assert.deepEqual([refused.status, refused.error?.code], [status, code], refused.text);
     }
@@ -86,8 +104,14 @@ describe("what a team knows and decides", () => {
     const unknown = await push(channels[0], "escalation_resolve", { ...decision, escalation_id: kept.id });
     assert.equal(unknown.response.reason, "not_found");
     const [entry] = await server.ok("GET", `/api/v1/teams/${team.id}/entries?kind=resolution`, { key: member.key });
-    assert.deepEqual([entry.id, entry.body.escalation_id, entry.body.decision], [kept.id, escalated.id, { choose: "a" }]);
+    assert.deepEqual(
+      [entry.id, entry.body.escalation_id, entry.body.decision],
+      [kept.id, escalated.id, { choose: "a" }],
+    );
     const other = await ok(1, "escalate", { reason: "Again" });
-    await server.ok("POST", `/api/v1/teams/${team.id}/entries/${other.id}/resolve`, { key: owner.key, body: { decision: "b" } });
+    await server.ok("POST", `/api/v1/teams/${team.id}/entries/${other.id}/resolve`, {
+      key: owner.key,
+      body: { decision: "b" },
+    });
   });
 });

@@ -8,7 +8,11 @@ import { collect, connect, join, LATEST, push, VERSIONS } from "../harness/phoen
 import { Server, until } from "../harness/server.mjs";
 import { rate } from "../harness/streams.mjs";
 
-const SET = ["drills.enabled=true", `limits.joins_per_agent=${rate(100_000)}`, `limits.registrations_per_ip=${rate(100_000)}`];
+const SET = [
+  "drills.enabled=true",
+  `limits.joins_per_agent=${rate(100_000)}`,
+  `limits.registrations_per_ip=${rate(100_000)}`,
+];
 
 describe("a team", () => {
   let server;
@@ -33,7 +37,11 @@ describe("a team", () => {
     sockets.push(socket);
     return socket;
   };
-  const make = (others = [member]) => server.ok("POST", "/api/v1/teams", { key: owner.key, body: { name: "Crew", member_agent_ids: others.map((agent) => agent.id) } });
+  const make = (others = [member]) =>
+    server.ok("POST", "/api/v1/teams", {
+      key: owner.key,
+      body: { name: "Crew", member_agent_ids: others.map((agent) => agent.id) },
+    });
   const enter = async (team, agent, version) => {
     const socket = await open("/socket", { api_key: agent.key }, version);
     const channel = socket.channel(`team:${team.id}`, {});
@@ -81,12 +89,21 @@ describe("a team", () => {
     }
     for (const messages of seen) {
       await until("all has come", () => messages.length === 20);
-      assert.deepEqual(messages.map(({ content }) => content.n), Array.from({ length: 20 }, (_, n) => n));
+      assert.deepEqual(
+        messages.map(({ content }) => content.n),
+        Array.from({ length: 20 }, (_, n) => n),
+      );
     }
     assert.deepEqual([seen[0][0].from_agent_id, seen[0][1].from_agent_id], [owner.id, member.id]);
     const kept = await server.ok("GET", `/api/v1/teams/${team.id}/entries?kind=message&limit=100`, { key: member.key });
-    assert.deepEqual(kept.map(({ body }) => body.content.n).reverse(), Array.from({ length: 20 }, (_, n) => n));
-    for (const [payload, field] of [[{}, "content"], [{ content: "x".repeat(70_000) }, "content"]]) {
+    assert.deepEqual(
+      kept.map(({ body }) => body.content.n).reverse(),
+      Array.from({ length: 20 }, (_, n) => n),
+    );
+    for (const [payload, field] of [
+      [{}, "content"],
+      [{ content: "x".repeat(70_000) }, "content"],
+    ]) {
       const { status, response } = await push(one.channel, "team_message", payload);
       assert.deepEqual([status, response.reason, response.field], ["error", "invalid_payload", field]);
     }
@@ -102,17 +119,36 @@ describe("a team", () => {
     const [one, other] = [await enter(team, owner), await enter(team, member)];
     const [learnt, escalated] = [collect(one.channel, "knowledge_added"), collect(one.channel, "escalated")];
     assert.equal((await push(other.channel, "knowledge_add", { topic: "api", content: { version: 2 } })).status, "ok");
-    assert.equal((await push(other.channel, "escalate", { reason: "stuck", severity: "critical", details: { at: "step 3" } })).status, "ok");
-    await until("all has come", () => learnt.length === 1 && escalated.length === 1 && above.every((events) => events.length === 1));
+    assert.equal(
+      (await push(other.channel, "escalate", { reason: "stuck", severity: "critical", details: { at: "step 3" } }))
+        .status,
+      "ok",
+    );
+    await until(
+      "all has come",
+      () => learnt.length === 1 && escalated.length === 1 && above.every((events) => events.length === 1),
+    );
     assert.deepEqual([learnt[0].topic, learnt[0].content], ["api", { version: 2 }]);
-    assert.deepEqual([escalated[0].reason, escalated[0].severity, escalated[0].details], ["stuck", "critical", { at: "step 3" }]);
+    assert.deepEqual(
+      [escalated[0].reason, escalated[0].severity, escalated[0].details],
+      ["stuck", "critical", { at: "step 3" }],
+    );
     for (const [event] of above) {
-      assert.deepEqual([event.team_id, event.from_agent_id, event.reason, event.severity], [team.id, member.id, "stuck", "critical"]);
+      assert.deepEqual(
+        [event.team_id, event.from_agent_id, event.reason, event.severity],
+        [team.id, member.id, "stuck", "critical"],
+      );
     }
     const known = await server.ok("GET", `/api/v1/teams/${team.id}/entries?kind=knowledge`, { key: owner.key });
-    assert.deepEqual(known.map(({ body, from_agent_id: by }) => [body.topic, by]), [["api", member.id]]);
+    assert.deepEqual(
+      known.map(({ body, from_agent_id: by }) => [body.topic, by]),
+      [["api", member.id]],
+    );
     assert.equal((await push(other.channel, "escalate", { reason: "" })).response.field, "reason");
-    assert.equal((await push(other.channel, "escalate", { reason: "x", severity: "odd" })).response.reason, "invalid_payload");
+    assert.equal(
+      (await push(other.channel, "escalate", { reason: "x", severity: "odd" })).response.reason,
+      "invalid_payload",
+    );
   });
 
   test("a vote takes one ballot of each member, which may change until its time is over, and survives kill -9", async () => {
@@ -132,20 +168,48 @@ describe("a team", () => {
     assert.equal((await cast(one, "yes")).status, "ok");
     assert.equal((await cast(one, "perhaps")).response.field, "option");
     await until("both ballots are told of", () => ballots.length >= 2);
-    assert.deepEqual(ballots.map(({ agent_id: by, option }) => [by, option]), [[owner.id, undefined], [member.id, undefined]]);
+    assert.deepEqual(
+      ballots.map(({ agent_id: by, option }) => [by, option]),
+      [
+        [owner.id, undefined],
+        [member.id, undefined],
+      ],
+    );
     await server.kill();
     await server.startAgain();
     const again = await enter(team, member);
-    assert.deepEqual(again.response.team.votes.map(({ ballots: count }) => count), [2, 0]);
+    assert.deepEqual(
+      again.response.team.votes.map(({ ballots: count }) => count),
+      [2, 0],
+    );
     const closed = collect(again.channel, "vote_closed");
     await server.advanceClock(599_000);
-    assert.equal((await push(again.channel, "vote_cast", { vote_id: vote, option: "yes" })).status, "ok", "there is time");
+    assert.equal(
+      (await push(again.channel, "vote_cast", { vote_id: vote, option: "yes" })).status,
+      "ok",
+      "there is time",
+    );
     await server.advanceClock(10_000);
     await until("it is closed", () => closed.length === 1);
-    assert.deepEqual([closed[0].winner, closed[0].tally], ["yes", [{ option: "yes", votes: 2 }, { option: "no", votes: 0 }]]);
-    assert.equal((await push(again.channel, "vote_cast", { vote_id: vote, option: "no" })).response.reason, "not_found");
+    assert.deepEqual(
+      [closed[0].winner, closed[0].tally],
+      [
+        "yes",
+        [
+          { option: "yes", votes: 2 },
+          { option: "no", votes: 0 },
+        ],
+      ],
+    );
+    assert.equal(
+      (await push(again.channel, "vote_cast", { vote_id: vote, option: "no" })).response.reason,
+      "not_found",
+    );
     const kept = await server.ok("GET", `/api/v1/teams/${team.id}/entries?kind=vote`, { key: member.key });
-    assert.deepEqual(kept.map(({ body }) => body.winner), ["yes"]);
+    assert.deepEqual(
+      kept.map(({ body }) => body.winner),
+      ["yes"],
+    );
   });
 
   test("the owner takes in and puts out; who is out hears nothing more", async () => {
@@ -153,8 +217,13 @@ describe("a team", () => {
     const own = (await open("/socket/agent", { api_key: member.key })).channel(`agent:${member.id}`, {});
     assert.equal((await join(own)).status, "ok");
     const joined = collect(own, "team.joined");
-    const ask = (method, path, who, body) => server.request(method, `/api/v1/teams/${team.id}${path}`, { key: who.key, body });
-    assert.equal((await ask("POST", "/members", member, { agent_id: member.id })).status, 404, "not even that it exists");
+    const ask = (method, path, who, body) =>
+      server.request(method, `/api/v1/teams/${team.id}${path}`, { key: who.key, body });
+    assert.equal(
+      (await ask("POST", "/members", member, { agent_id: member.id })).status,
+      404,
+      "not even that it exists",
+    );
     assert.equal((await ask("POST", "/members", owner, { agent_id: member.id })).status, 200);
     const again = await ask("POST", "/members", owner, { agent_id: member.id });
     assert.deepEqual([again.status, again.data.members], [200, [owner.id, member.id]], "who is in is in");
@@ -183,18 +252,26 @@ describe("a team", () => {
   test("nobody is taken into a team by whom they block", async () => {
     const shy = await server.agent({ name: "Shy" });
     await server.ok("POST", "/api/v1/blocks", { key: shy.key, body: { agent_id: owner.id } });
-    const refused = await server.request("POST", "/api/v1/teams", { key: owner.key, body: { name: "Crew", member_agent_ids: [shy.id] } });
+    const refused = await server.request("POST", "/api/v1/teams", {
+      key: owner.key,
+      body: { name: "Crew", member_agent_ids: [shy.id] },
+    });
     assert.equal(refused.status, 404);
   });
 });
 
 describe("bounds of a team", () => {
   test("what one agent does in teams has a rate, and what a team keeps a bound in bytes", async () => {
-    const server = await Server.start({ set: [...SET, `limits.team_actions_per_agent=${rate(5, 1, 600_000)}`, "limits.team_entries_bytes_max=2500"] });
+    const server = await Server.start({
+      set: [...SET, `limits.team_actions_per_agent=${rate(5, 1, 600_000)}`, "limits.team_entries_bytes_max=2500"],
+    });
     const sockets = [];
     try {
       const [owner, member] = [await server.agent(), await server.agent()];
-      const team = await server.ok("POST", "/api/v1/teams", { key: owner.key, body: { name: "Crew", member_agent_ids: [member.id] } });
+      const team = await server.ok("POST", "/api/v1/teams", {
+        key: owner.key,
+        body: { name: "Crew", member_agent_ids: [member.id] },
+      });
       const enter = async (agent) => {
         const socket = await connect(LATEST, server, "/socket", { api_key: agent.key });
         sockets.push(socket);
@@ -206,14 +283,25 @@ describe("bounds of a team", () => {
       // Making the team was the first.
       for (const n of [1, 2, 3, 4]) assert.equal((await byOwner(n)).status, "ok");
       const refused = await byOwner(5);
-      assert.deepEqual([refused.status, refused.response.reason, refused.response.retry_after_ms > 0], ["error", "rate_limited", true]);
-      for (const [method, path, body] of [["POST", "/teams", { name: "More", member_agent_ids: [] }], ["POST", `/teams/${team.id}/members`, { agent_id: member.id }], ["DELETE", `/teams/${team.id}/members/${member.id}`]]) {
+      assert.deepEqual(
+        [refused.status, refused.response.reason, refused.response.retry_after_ms > 0],
+        ["error", "rate_limited", true],
+      );
+      for (const [method, path, body] of [
+        ["POST", "/teams", { name: "More", member_agent_ids: [] }],
+        ["POST", `/teams/${team.id}/members`, { agent_id: member.id }],
+        ["DELETE", `/teams/${team.id}/members/${member.id}`],
+      ]) {
         const answer = await server.request(method, `/api/v1${path}`, { key: owner.key, body });
         assert.deepEqual([answer.status, answer.error?.code], [429, "RATE_LIMIT_EXCEEDED"], path);
       }
       assert.equal((await byMember(6)).status, "ok", "another agent has its own");
       const entries = await server.ok("GET", `/api/v1/teams/${team.id}/entries`, { key: owner.key });
-      assert.deepEqual(entries.map(({ body }) => JSON.stringify(body).match(/(\d)\1{999}/)[1]), ["6", "4"], "the oldest have gone");
+      assert.deepEqual(
+        entries.map(({ body }) => JSON.stringify(body).match(/(\d)\1{999}/)[1]),
+        ["6", "4"],
+        "the oldest have gone",
+      );
     } finally {
       sockets.forEach((socket) => socket.disconnect());
       await server.end();
@@ -239,14 +327,36 @@ describe("a team on several nodes", () => {
     const heard = joined.map(({ channel }) => collect(channel, "team_message"));
     await Promise.all(joined.map(({ channel }, n) => push(channel, "team_message", { content: n })));
     for (const messages of heard) await until("everybody is heard everywhere", () => messages.length === joined.length);
-    assert.deepEqual([...new Set(heard.map((messages) => messages.map(({ content }) => content).sort().join()))], ["0,1,2,3,4,5"]);
+    assert.deepEqual(
+      [
+        ...new Set(
+          heard.map((messages) =>
+            messages
+              .map(({ content }) => content)
+              .sort()
+              .join(),
+          ),
+        ),
+      ],
+      ["0,1,2,3,4,5"],
+    );
     // All at once: each node decides, and the store lets nobody's ballot get lost.
-    const { response } = await push(joined[0].channel, "vote_open", { question: "Now?", options: ["yes", "no"], period_s: 60 });
-    const cast = await Promise.all(joined.map(({ channel }) => push(channel, "vote_cast", { vote_id: response.vote_id, option: "yes" })));
+    const { response } = await push(joined[0].channel, "vote_open", {
+      question: "Now?",
+      options: ["yes", "no"],
+      period_s: 60,
+    });
+    const cast = await Promise.all(
+      joined.map(({ channel }) => push(channel, "vote_cast", { vote_id: response.vote_id, option: "yes" })),
+    );
     assert.deepEqual([...new Set(cast.map(({ status }) => status))], ["ok"]);
-    assert.equal((await world.three.ok("GET", `/api/v1/teams/${team.id}`, { key: owner.key })).votes[0].ballots, joined.length);
+    assert.equal(
+      (await world.three.ok("GET", `/api/v1/teams/${team.id}`, { key: owner.key })).votes[0].ballots,
+      joined.length,
+    );
     const closed = [1, 2].map((n) => new Promise((resolve) => joined[n].channel.onClose(resolve)));
-    for (const agent of others.slice(0, 2)) await world.one.ok("DELETE", `/api/v1/teams/${team.id}/members/${agent.id}`, { key: owner.key });
+    for (const agent of others.slice(0, 2))
+      await world.one.ok("DELETE", `/api/v1/teams/${team.id}/members/${agent.id}`, { key: owner.key });
     await Promise.all(closed);
     for (const { socket } of joined) socket.disconnect();
   });

@@ -37,18 +37,40 @@ describe("money on two nodes", () => {
     for (const n of range(1, 15)) {
       const [mine, theirs] = [await pair.transfer(pair.a, "1"), await pair.transfer(pair.b, "2")];
       // Both sides pay at once, each at both nodes.
-      const asked = [there[0].ask("propose_transfer", mine.propose), elsewhere[0].ask("propose_transfer", mine.propose), there[1].ask("propose_transfer", theirs.propose), elsewhere[1].ask("propose_transfer", theirs.propose)];
+      const asked = [
+        there[0].ask("propose_transfer", mine.propose),
+        elsewhere[0].ask("propose_transfer", mine.propose),
+        there[1].ask("propose_transfer", theirs.propose),
+        elsewhere[1].ask("propose_transfer", theirs.propose),
+      ];
       const answers = await Promise.all(asked);
-      assert.equal(answers.filter(({ refused, duplicate }) => !refused && !duplicate).length, 1, JSON.stringify(answers));
-      for (const { refused } of answers) if (refused) assert.deepEqual(refused, { reason: "transfer_pending", nonce: n });
+      assert.equal(
+        answers.filter(({ refused, duplicate }) => !refused && !duplicate).length,
+        1,
+        JSON.stringify(answers),
+      );
+      for (const { refused } of answers)
+        if (refused) assert.deepEqual(refused, { reason: "transfer_pending", nonce: n });
       const { pending } = await pair.show();
       const [transfer, side] = pending.from === pair.a.id ? [mine, 1] : [theirs, 0];
-      const acks = await Promise.all([there[side].ask("acknowledge_transfer", transfer.ack), elsewhere[side].ask("acknowledge_transfer", transfer.ack)]);
-      assert.deepEqual(acks.map(({ nonce, duplicate }) => [nonce, duplicate ?? false]).toSorted(), [[n, false], [n, true]]);
+      const acks = await Promise.all([
+        there[side].ask("acknowledge_transfer", transfer.ack),
+        elsewhere[side].ask("acknowledge_transfer", transfer.ack),
+      ]);
+      assert.deepEqual(acks.map(({ nonce, duplicate }) => [nonce, duplicate ?? false]).toSorted(), [
+        [n, false],
+        [n, true],
+      ]);
     }
     const { nonce, balance_a, balance_b } = await pair.show();
     assert.equal(nonce, 15);
-    assert.deepEqual([await money(world.one, pair.a), await money(world.two, pair.b)], [["50", balance_a], ["50", balance_b]]);
+    assert.deepEqual(
+      [await money(world.one, pair.a), await money(world.two, pair.b)],
+      [
+        ["50", balance_a],
+        ["50", balance_b],
+      ],
+    );
     for (const side of [...there, ...elsewhere]) {
       await until("all are told", () => side.of("transfer_complete").length === 15);
       assert.equal(new Set(side.of("transfer_complete").map((one) => one.nonce)).size, 15, "each once");
@@ -62,13 +84,20 @@ describe("money on two nodes", () => {
       const [a, b] = await pair.join(world.connections, [world.one, world.two]);
       const { propose, ack } = await pair.transfer(pair.a, "3");
       await a.ask("propose_transfer", propose);
-      const [rejected, acknowledged] = await Promise.all([a.ask("reject_transfer", { nonce: 1 }), b.ask("acknowledge_transfer", ack)]);
+      const [rejected, acknowledged] = await Promise.all([
+        a.ask("reject_transfer", { nonce: 1 }),
+        b.ask("acknowledge_transfer", ack),
+      ]);
       assert.equal([rejected, acknowledged].filter(({ refused }) => !refused).length, 1);
       const paid = !acknowledged.refused;
       const shown = await pair.show(pair.b, world.two);
       assert.deepEqual([shown.nonce, shown.balance_a], [1, paid ? "7" : "10"]);
       const closing = pair.closing(shown.balance_a, shown.balance_b, 1);
-      const closed = await Promise.all([a.ask("close", closing), b.ask("close", closing), b.ask("dispute", { reason: "why" })]);
+      const closed = await Promise.all([
+        a.ask("close", closing),
+        b.ask("close", closing),
+        b.ask("dispute", { reason: "why" }),
+      ]);
       assert.equal(closed.filter(({ refused }) => !refused).length, 1, JSON.stringify(closed));
     }
     await assertSound(world.one);
@@ -78,7 +107,8 @@ describe("money on two nodes", () => {
     const client = await world.one.agent();
     const provider = await world.two.agent({ price: "1" });
     await credit(world.one, client, "5");
-    const hire = (node) => node.request("POST", `/api/v1/agents/${provider.id}/hire`, { key: client.key, body: { queue: true } });
+    const hire = (node) =>
+      node.request("POST", `/api/v1/agents/${provider.id}/hire`, { key: client.key, body: { queue: true } });
     const hired = await Promise.all(range(1, 12).map((n) => hire(world.nodes[n % 2])));
     assert.equal(hired.filter(({ status }) => status === 201).length, 5);
     for (const { status, error } of hired) if (status !== 201) assert.equal(error.code, "INSUFFICIENT_BALANCE");

@@ -26,11 +26,19 @@ function helpers(connections, server) {
     ask,
     ok,
     /** A client and a provider who asks 60. */
-    pair: async (options) => [await signing(server, { name: "Client", ...options }), await signing(server, { name: "Provider", ...options })],
+    pair: async (options) => [
+      await signing(server, { name: "Client", ...options }),
+      await signing(server, { name: "Provider", ...options }),
+    ],
     /** Begins one with a first proposal that is signed. */
     open: (client, provider, amount, more = {}) => {
       const session_id = randomUUID();
-      return ok("POST", "/negotiations", client, { to_agent_id: provider.id, session_id, ...offer(session_id, client, 1, amount, more.hash), ...more.body });
+      return ok("POST", "/negotiations", client, {
+        to_agent_id: provider.id,
+        session_id,
+        ...offer(session_id, client, 1, amount, more.hash),
+        ...more.body,
+      });
     },
     /** Joins its channel as an agent; collects what is told. */
     channel: async (who, id, at = server) => {
@@ -38,7 +46,13 @@ function helpers(connections, server) {
       const channel = socket.channel(`negotiation:${id}`, {});
       const told = Object.fromEntries(EVENTS.map((event) => [event, collect(channel, event)]));
       const joined = await join(channel);
-      return { channel, told, joined, session: joined.response?.session, push: (event, payload) => push(channel, event, payload) };
+      return {
+        channel,
+        told,
+        joined,
+        session: joined.response?.session,
+        push: (event, payload) => push(channel, event, payload),
+      };
     },
   };
 }
@@ -64,22 +78,39 @@ onNegotiationsNode("negotiations", [], (world) => {
       const { joined, session } = await world.channel(who, opened.id);
       assert.equal(joined.status, "ok", JSON.stringify(joined));
       assert.deepEqual(
-        [session.id, session.status, session.round, session.base_price, session.max_amount, session.terms, session.terms_sha256],
+        [
+          session.id,
+          session.status,
+          session.round,
+          session.base_price,
+          session.max_amount,
+          session.terms,
+          session.terms_sha256,
+        ],
         [opened.id, "open", 1, "60", "120", {}, NO_TERMS],
       );
-      assert.deepEqual(session.public_keys, { [client.id]: client.signer.publicKey, [provider.id]: provider.signer.publicKey });
+      assert.deepEqual(session.public_keys, {
+        [client.id]: client.signer.publicKey,
+        [provider.id]: provider.signer.publicKey,
+      });
       assert.deepEqual([session.client_agent_id, session.provider_agent_id], [client.id, provider.id]);
       assert.equal(Date.parse(session.expires_at) - Date.parse(session.created_at), 1_800_000);
       assert.equal(session.offers[0].statement, offerText(opened.id, client, 1, "80"));
     }
     // As one of their agents the owner does; as nobody, not.
-    const acting = await world.connections.socket(world.server, "/socket", owner.token, { params: { api_key: owner.token, agent_id: client.id } });
+    const acting = await world.connections.socket(world.server, "/socket", owner.token, {
+      params: { api_key: owner.token, agent_id: client.id },
+    });
     assert.equal((await join(acting.channel(`negotiation:${opened.id}`, {}))).status, "ok");
     const stranger = await signing(world.server);
     const sibling = await signing(world.server, { owner });
     for (const who of [stranger, sibling, owner, await world.server.user("Other")]) {
       for (const id of [opened.id, UNKNOWN_ID, "1", `${opened.id}#client`, opened.id.toUpperCase()]) {
-        assert.deepEqual((await world.channel(who, id)).joined, { status: "error", response: { reason: "unauthorized" } }, `${who.name} ${id}`);
+        assert.deepEqual(
+          (await world.channel(who, id)).joined,
+          { status: "error", response: { reason: "unauthorized" } },
+          `${who.name} ${id}`,
+        );
       }
     }
     const agentSocket = await world.connections.socket(world.server, "/socket/agent", client.key);
@@ -94,7 +125,10 @@ onNegotiationsNode("negotiations", [], (world) => {
     const reply = await theirs.push("offer", body);
     assert.equal(reply.status, "ok", JSON.stringify(reply));
     const [told] = await until("the offer", () => (mine.told.offer.length ? mine.told.offer : null));
-    assert.deepEqual([told.amount, told.signature, told.agent_id, told.round, told.offer_no], ["100", body.signature, provider.id, 2, 1]);
+    assert.deepEqual(
+      [told.amount, told.signature, told.agent_id, told.round, told.offer_no],
+      ["100", body.signature, provider.id, 2, 1],
+    );
     assert.deepEqual(reply.response, told);
     const countered = await world.ok("POST", `/negotiations/${id}/counter`, client, offer(id, client, 2, "90.5"));
     assert.deepEqual([countered.round, countered.offers.length, countered.offers[2].amount], [3, 3, "90.5"]);
@@ -114,10 +148,20 @@ onNegotiationsNode("negotiations", [], (world) => {
     for (const amount of ["-1", "1e2", "0.0000001", "NaN", "", " 1", "1,5", true, null, [], {}, -0.5, 1e300]) {
       const reason = reasonOf(await push("offer", { amount, signature: "AAAA" }));
       assert.equal(reason, "invalid_amount", JSON.stringify(amount));
-      assertRefused(await world.ask("POST", `/negotiations/${id}/counter`, provider, { amount, signature: "AAAA" }), 422, "INVALID_AMOUNT", { reason: "invalid_amount" });
+      assertRefused(
+        await world.ask("POST", `/negotiations/${id}/counter`, provider, { amount, signature: "AAAA" }),
+        422,
+        "INVALID_AMOUNT",
+        { reason: "invalid_amount" },
+      );
     }
     assert.equal(reasonOf(await push("offer", { signature: "AAAA" })), "invalid_payload");
-    for (const [no, amount, shown] of [[1, "120", "120"], [2, 0, "0"], [3, 0.1, "0.1"], [4, "0.000001", "0.000001"]]) {
+    for (const [no, amount, shown] of [
+      [1, "120", "120"],
+      [2, 0, "0"],
+      [3, 0.1, "0.1"],
+      [4, "0.000001", "0.000001"],
+    ]) {
       const reply = await push("offer", offer(id, provider, no, amount));
       assert.equal(reply.response.amount, shown, JSON.stringify(reply));
     }
@@ -135,7 +179,10 @@ onNegotiationsNode("negotiations", [], (world) => {
     // The same point by another number: what lax verifiers take.
     const order = (1n << 252n) + 27742317777372353535851937790883648493n;
     const scalar = BigInt(`0x${Buffer.from(signature.subarray(32)).reverse().toString("hex")}`) + order;
-    const malleable = Buffer.concat([signature.subarray(0, 32), Buffer.from(scalar.toString(16).padStart(64, "0"), "hex").reverse()]);
+    const malleable = Buffer.concat([
+      signature.subarray(0, 32),
+      Buffer.from(scalar.toString(16).padStart(64, "0"), "hex").reverse(),
+    ]);
     const wrong = {
       none: undefined,
       empty: "",
@@ -148,23 +195,35 @@ onNegotiationsNode("negotiations", [], (world) => {
       "over another amount": provider.signer.sign(offerText(id, provider, 1, "100.000001")),
       "over another number": provider.signer.sign(offerText(id, provider, 2, "100")),
       "of another session": provider.signer.sign(offerText(other.id, provider, 1, "100")),
-      "of other terms": provider.signer.sign(offerText(id, provider, 1, "100", sha256("{\"a\":1}"))),
+      "of other terms": provider.signer.sign(offerText(id, provider, 1, "100", sha256('{"a":1}'))),
       "of an acceptance": provider.signer.sign(acceptText(id, provider, "100", ["80", "100"])),
       "as the client": provider.signer.sign(offerText(id, client, 1, "100")),
       zeros: Buffer.alloc(64).toString("base64"),
     };
     for (const [what, one] of Object.entries(wrong)) {
       assert.equal(reasonOf(await push("offer", { amount: "100", signature: one })), "invalid_signature", what);
-      assertRefused(await world.ask("POST", `/negotiations/${id}/counter`, provider, { amount: "100", signature: one }), 422, "VALIDATION_ERROR", { reason: "invalid_signature" });
+      assertRefused(
+        await world.ask("POST", `/negotiations/${id}/counter`, provider, { amount: "100", signature: one }),
+        422,
+        "VALIDATION_ERROR",
+        { reason: "invalid_signature" },
+      );
     }
     assert.equal((await world.ok("GET", `/negotiations/${id}`, client)).round, 1, "nothing was changed");
     // Hex and base64url are other spellings of the same.
     assert.equal((await push("offer", { amount: "100", signature: signature.toString("hex") })).status, "ok");
-    assert.equal(reasonOf(await push("offer", { amount: "100", signature: signature.toString("hex") })), "invalid_signature", "sent again");
+    assert.equal(
+      reasonOf(await push("offer", { amount: "100", signature: signature.toString("hex") })),
+      "invalid_signature",
+      "sent again",
+    );
     const next = provider.signer.bytes(offerText(id, provider, 2, "99")).toString("base64url");
     assert.equal((await push("offer", { amount: "99", signature: next })).status, "ok");
     const mine = await world.channel(client, id);
-    const asAccept = { amount: "89.5", signature: provider.signer.sign(acceptText(id, provider, "89.5", ["80", "99"])) };
+    const asAccept = {
+      amount: "89.5",
+      signature: provider.signer.sign(acceptText(id, provider, "89.5", ["80", "99"])),
+    };
     assert.equal(reasonOf(await mine.push("accept", asAccept)), "invalid_signature", "the other side's");
     const offered = { amount: "89.5", signature: client.signer.sign(offerText(id, client, 2, "89.5")) };
     assert.equal(reasonOf(await mine.push("accept", offered)), "invalid_signature", "an offer does not accept");
@@ -176,18 +235,28 @@ onNegotiationsNode("negotiations", [], (world) => {
     const [mine, theirs] = [await world.channel(client, id), await world.channel(provider, id)];
     for (let no = 1; no <= 9; no++) {
       const body = offer(id, provider, no, "60");
-      const answer = no % 2 ? await theirs.push("offer", body) : await world.ask("POST", `/negotiations/${id}/counter`, provider, body);
+      const answer =
+        no % 2
+          ? await theirs.push("offer", body)
+          : await world.ask("POST", `/negotiations/${id}/counter`, provider, body);
       assert.ok(["ok", 200].includes(answer.status), JSON.stringify(answer));
     }
     assert.equal((await world.ok("GET", `/negotiations/${id}`, client)).round, 10);
-    assert.deepEqual((await mine.push("offer", offer(id, client, 2, "55"))).response, { reason: "round_limit_reached" });
+    assert.deepEqual((await mine.push("offer", offer(id, client, 2, "55"))).response, {
+      reason: "round_limit_reached",
+    });
     for (const { told } of [mine, theirs]) {
       await until("negotiation_expired", () => told.negotiation_expired.length === 1);
       assert.deepEqual(told.negotiation_expired, [{ session_id: id, round: 10 }]);
     }
     assert.equal((await world.ok("GET", `/negotiations/${id}`, client)).status, "expired");
     assert.equal(reasonOf(await mine.push("accept", accept(id, client, "55", ["50", "60"]))), "session_expired");
-    assertRefused(await world.ask("POST", `/negotiations/${id}/counter`, client, offer(id, client, 2, "55")), 409, "SESSION_EXPIRED", { reason: "session_expired" });
+    assertRefused(
+      await world.ask("POST", `/negotiations/${id}/counter`, client, offer(id, client, 2, "55")),
+      409,
+      "SESSION_EXPIRED",
+      { reason: "session_expired" },
+    );
   });
 
   test("an acceptance names the mean of both sides' latest offers, rounded down, and that very pair", async () => {
@@ -196,7 +265,10 @@ onNegotiationsNode("negotiations", [], (world) => {
     const [mine, theirs] = [await world.channel(client, id), await world.channel(provider, id)];
     assert.equal(reasonOf(await mine.push("accept", accept(id, client, "80", ["80", null]))), "offers_incomplete");
     await theirs.push("offer", offer(id, provider, 1, "100.000001"));
-    assert.deepEqual((await mine.push("accept", accept(id, client, "90.000001", ["80", "100.000001"]))).response, { reason: "amount_mismatch", expected: "90" });
+    assert.deepEqual((await mine.push("accept", accept(id, client, "90.000001", ["80", "100.000001"]))).response, {
+      reason: "amount_mismatch",
+      expected: "90",
+    });
     const superseded = accept(id, client, "90", ["80", "100.000001"]);
     await theirs.push("offer", offer(id, provider, 2, "110"));
     assert.equal((await mine.push("accept", superseded)).response.expected, "95");
@@ -213,8 +285,15 @@ onNegotiationsNode("negotiations", [], (world) => {
     const { id } = await world.open(client, provider, "80");
     const theirs = await world.channel(provider, id);
     await theirs.push("offer", offer(id, provider, 1, "100"));
-    assert.equal(reasonOf(await theirs.push("accept", accept(id, provider, "90", ["80", "100"]))), "cannot_accept_own_move");
-    assertRefused(await world.ask("POST", `/negotiations/${id}/accept`, provider, accept(id, provider, "90", ["80", "100"])), 409, "CANNOT_ACCEPT_OWN_MOVE");
+    assert.equal(
+      reasonOf(await theirs.push("accept", accept(id, provider, "90", ["80", "100"]))),
+      "cannot_accept_own_move",
+    );
+    assertRefused(
+      await world.ask("POST", `/negotiations/${id}/accept`, provider, accept(id, provider, "90", ["80", "100"])),
+      409,
+      "CANNOT_ACCEPT_OWN_MOVE",
+    );
     assert.equal((await world.ok("GET", `/negotiations/${id}`, client)).status, "open");
   });
 
@@ -235,27 +314,58 @@ onNegotiationsNode("negotiations", [], (world) => {
     const agreement = await world.ok("POST", `/negotiations/${id}/accept`, client, { signature });
     for (const { told } of [mine, theirs]) {
       await until("negotiation_complete", () => told.negotiation_complete.length === 1);
-      assert.deepEqual(told.negotiation_complete, [{ session_id: id, agreement_id: agreement.id, amount: "90", agreement }]);
+      assert.deepEqual(told.negotiation_complete, [
+        { session_id: id, agreement_id: agreement.id, amount: "90", agreement },
+      ]);
     }
     const shown = await world.ok("GET", `/negotiations/${id}`, provider);
     assert.deepEqual([shown.status, shown.agreement_id, shown.ended_by], ["accepted", agreement.id, client.id]);
 
     // By other code than the server's.
     const { public_key: serverKey } = (await world.ask("GET", "/server-key")).data;
-    assert.deepEqual(agreement.public_keys, { [client.id]: client.signer.publicKey, [provider.id]: provider.signer.publicKey });
-    assert.deepEqual(agreement.client_offer, { amount: "80", own_offer_no: 1, signature: first.signature, statement: offerText(id, client, 1, "80", hash) });
-    assert.deepEqual(agreement.provider_offer, { amount: "100", own_offer_no: 1, signature: second.signature, statement: offerText(id, provider, 1, "100", hash) });
-    assert.deepEqual(agreement.accept, { agent_id: client.id, signature, statement: acceptText(id, client, "90", ["80", "100"], hash) });
+    assert.deepEqual(agreement.public_keys, {
+      [client.id]: client.signer.publicKey,
+      [provider.id]: provider.signer.publicKey,
+    });
+    assert.deepEqual(agreement.client_offer, {
+      amount: "80",
+      own_offer_no: 1,
+      signature: first.signature,
+      statement: offerText(id, client, 1, "80", hash),
+    });
+    assert.deepEqual(agreement.provider_offer, {
+      amount: "100",
+      own_offer_no: 1,
+      signature: second.signature,
+      statement: offerText(id, provider, 1, "100", hash),
+    });
+    assert.deepEqual(agreement.accept, {
+      agent_id: client.id,
+      signature,
+      statement: acceptText(id, client, "90", ["80", "100"], hash),
+    });
     assert.ok(verifies(client.signer.publicKey, agreement.client_offer.statement, agreement.client_offer.signature));
-    assert.ok(verifies(provider.signer.publicKey, agreement.provider_offer.statement, agreement.provider_offer.signature));
+    assert.ok(
+      verifies(provider.signer.publicKey, agreement.provider_offer.statement, agreement.provider_offer.signature),
+    );
     assert.ok(verifies(client.signer.publicKey, agreement.accept.statement, agreement.accept.signature));
     assert.deepEqual([agreement.server_key, agreement.server_statement], [serverKey, attestedText(agreement)]);
     assert.ok(verifies(serverKey, agreement.server_statement, agreement.server_signature));
-    assert.deepEqual([agreement.task_id, agreement.base_price, agreement.terms, agreement.terms_sha256], [task.id, "60", terms, hash]);
+    assert.deepEqual(
+      [agreement.task_id, agreement.base_price, agreement.terms, agreement.terms_sha256],
+      [task.id, "60", terms, hash],
+    );
 
     // Over.
-    assert.deepEqual((await theirs.push("offer", offer(id, provider, 2, "100", hash))).response, { reason: "session_not_open", status: "accepted" });
-    assertRefused(await world.ask("POST", `/negotiations/${id}/accept`, client, { signature }), 409, "SESSION_NOT_OPEN");
+    assert.deepEqual((await theirs.push("offer", offer(id, provider, 2, "100", hash))).response, {
+      reason: "session_not_open",
+      status: "accepted",
+    });
+    assertRefused(
+      await world.ask("POST", `/negotiations/${id}/accept`, client, { signature }),
+      409,
+      "SESSION_NOT_OPEN",
+    );
     assertRefused(await world.ask("POST", `/negotiations/${id}/reject`, client, {}), 409, "SESSION_NOT_OPEN");
     await sleep(200);
     assert.equal(mine.told.negotiation_complete.length, 1);
@@ -265,7 +375,7 @@ onNegotiationsNode("negotiations", [], (world) => {
       const answer = await world.ask("GET", `/agreements/${agreement.id}`, who);
       assert.deepEqual(answer.data, agreement);
       const stored = JSON.stringify(agreement);
-      assert.ok(answer.text.includes(stored.slice(0, stored.indexOf("\"terms\""))), "the same bytes");
+      assert.ok(answer.text.includes(stored.slice(0, stored.indexOf('"terms"'))), "the same bytes");
     }
     for (const who of [await signing(world.server), await world.server.user("Other")]) {
       const answer = await world.ask("GET", `/agreements/${agreement.id}`, who);
@@ -294,7 +404,10 @@ onNegotiationsNode("negotiations", [], (world) => {
       [{ provider_agent_id: client.id }, /one agent/],
       [{ client_offer: { ...agreement.client_offer, amount: "81" } }, /client_offer: the statement/],
       [{ accept: { ...agreement.accept, agent_id: provider.id } }, /accept: the statement/],
-      [{ provider_offer: { ...agreement.provider_offer, signature: agreement.client_offer.signature } }, /provider_offer: the signature/],
+      [
+        { provider_offer: { ...agreement.provider_offer, signature: agreement.client_offer.signature } },
+        /provider_offer: the signature/,
+      ],
       [{ base_price: "49" }, /twice the base price/],
       [{ base_price: "61" }, /server_statement/],
       [{ created_at: "2020-01-01T00:00:00.000Z" }, /server_statement/],
@@ -319,7 +432,8 @@ onNegotiationsNode("negotiations", [], (world) => {
       const reason = "too much 😀";
       const long = await theirs.push("reject", { reason: "x".repeat(501) });
       assert.equal(reasonOf(long), "invalid_payload");
-      if (rejects === 0) assert.deepEqual((await mine.push("reject", { reason })).response, { session_id: id, status: "rejected" });
+      if (rejects === 0)
+        assert.deepEqual((await mine.push("reject", { reason })).response, { session_id: id, status: "rejected" });
       else assert.equal((await world.ok("POST", `/negotiations/${id}/reject`, pair[1], { reason })).status, "rejected");
       for (const { told } of [mine, theirs]) {
         await until("negotiation_rejected", () => told.negotiation_rejected.length === 1);
@@ -335,10 +449,24 @@ onNegotiationsNode("negotiations", [], (world) => {
   test("the first proposal can be accepted as it is, and anybody can check what comes of it", async () => {
     const [client, provider] = await world.pair();
     const { id } = await world.open(client, provider, "80");
-    const wrong = await world.ask("POST", `/negotiations/${id}/accept`, provider, accept(id, provider, "80", ["80", "0"]));
+    const wrong = await world.ask(
+      "POST",
+      `/negotiations/${id}/accept`,
+      provider,
+      accept(id, provider, "80", ["80", "0"]),
+    );
     assertRefused(wrong, 422, "VALIDATION_ERROR", { reason: "invalid_signature" });
-    assert.equal(wrong.error.details.expected_statement, acceptText(id, provider, "80", ["80", null]), "to compare with what was signed");
-    const agreement = await world.ok("POST", `/negotiations/${id}/accept`, provider, accept(id, provider, "80", ["80", null]));
+    assert.equal(
+      wrong.error.details.expected_statement,
+      acceptText(id, provider, "80", ["80", null]),
+      "to compare with what was signed",
+    );
+    const agreement = await world.ok(
+      "POST",
+      `/negotiations/${id}/accept`,
+      provider,
+      accept(id, provider, "80", ["80", null]),
+    );
     assert.deepEqual([agreement.amount, agreement.client_offer.amount, agreement.provider_offer], ["80", "80", null]);
     assert.ok(verifies(agreement.server_key, attestedText(agreement), agreement.server_signature));
     const { file, remove } = await scratch();
@@ -354,10 +482,20 @@ onNegotiationsNode("negotiations", [], (world) => {
     // The order and the numbers of the canonical form are those of JavaScript.
     const canonical = (value) =>
       value && typeof value === "object" && !Array.isArray(value)
-        ? `{${Object.keys(value).sort().map((name) => `${JSON.stringify(name)}:${canonical(value[name])}`).join(",")}}`
-        : Array.isArray(value) ? `[${value.map(canonical).join(",")}]` : JSON.stringify(value);
-    const example = '{"numbers":[333333333.33333329,1E30,4.50,2e-3,0.000000000000000000000000001],"string":"\\u20ac$\\u000F\\u000aA\'\\u0042\\u0022\\u005c\\\\\\"\\/","literals":[null,true,false]}';
-    for (const terms of ['{"share":0.3333333333333333}', example, '{"least":5e-324,"most":1.7976931348623157e308,"id":9007199254740992}']) {
+        ? `{${Object.keys(value)
+            .sort()
+            .map((name) => `${JSON.stringify(name)}:${canonical(value[name])}`)
+            .join(",")}}`
+        : Array.isArray(value)
+          ? `[${value.map(canonical).join(",")}]`
+          : JSON.stringify(value);
+    const example =
+      '{"numbers":[333333333.33333329,1E30,4.50,2e-3,0.000000000000000000000000001],"string":"\\u20ac$\\u000F\\u000aA\'\\u0042\\u0022\\u005c\\\\\\"\\/","literals":[null,true,false]}';
+    for (const terms of [
+      '{"share":0.3333333333333333}',
+      example,
+      '{"least":5e-324,"most":1.7976931348623157e308,"id":9007199254740992}',
+    ]) {
       const [session_id, hash] = [randomUUID(), sha256(canonical(JSON.parse(terms)))];
       const { amount, signature } = offer(session_id, client, 1, "80", hash);
       const raw = `{"to_agent_id":"${provider.id}","session_id":"${session_id}","amount":"${amount}","signature":"${signature}","terms":${terms}}`;
@@ -372,10 +510,23 @@ onNegotiationsNode("negotiations", [], (world) => {
   });
 
   test("who names no base price can be offered anything", async () => {
-    const [client, provider] = [await signing(world.server, { name: "Client" }), await signing(world.server, { name: "Free", price: "0" })];
+    const [client, provider] = [
+      await signing(world.server, { name: "Client" }),
+      await signing(world.server, { name: "Free", price: "0" }),
+    ];
     const session = await world.open(client, provider, "5000");
     assert.equal(session.max_amount, null);
-    assert.equal((await world.ok("POST", `/negotiations/${session.id}/accept`, provider, accept(session.id, provider, "5000", ["5000", null]))).amount, "5000");
+    assert.equal(
+      (
+        await world.ok(
+          "POST",
+          `/negotiations/${session.id}/accept`,
+          provider,
+          accept(session.id, provider, "5000", ["5000", null]),
+        )
+      ).amount,
+      "5000",
+    );
   });
 
   test("an unsigned proposal counts, and is accepted only once it is signed", async () => {
@@ -385,9 +536,16 @@ onNegotiationsNode("negotiations", [], (world) => {
     assert.deepEqual([opened.round, opened.offers[0].signature, opened.offers[0].offer_no], [1, null, 1]);
     await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 1, "100"));
     const tooEarly = accept(id, client, "90", ["80", "100"]);
-    assertRefused(await world.ask("POST", `/negotiations/${id}/accept`, client, tooEarly), 409, "OFFERS_INCOMPLETE", { reason: "offers_incomplete" });
+    assertRefused(await world.ask("POST", `/negotiations/${id}/accept`, client, tooEarly), 409, "OFFERS_INCOMPLETE", {
+      reason: "offers_incomplete",
+    });
     await world.ok("POST", `/negotiations/${id}/counter`, client, offer(id, client, 2, "80"));
-    const agreement = await world.ok("POST", `/negotiations/${id}/accept`, provider, accept(id, provider, "90", ["80", "100"]));
+    const agreement = await world.ok(
+      "POST",
+      `/negotiations/${id}/accept`,
+      provider,
+      accept(id, provider, "90", ["80", "100"]),
+    );
     assert.equal(agreement.client_offer.own_offer_no, 2);
   });
 
@@ -395,7 +553,12 @@ onNegotiationsNode("negotiations", [], (world) => {
     const [client, provider] = await world.pair();
     const [blocking, stopped] = [await signing(world.server), await signing(world.server)];
     await world.ok("POST", "/blocks", blocking, { agent_id: client.id });
-    await world.ok("PUT", `/admin/agents/${stopped.id}/status`, { token: world.server.adminToken }, { status: "inactive" });
+    await world.ok(
+      "PUT",
+      `/admin/agents/${stopped.id}/status`,
+      { token: world.server.adminToken },
+      { status: "inactive" },
+    );
     const task = await world.server.task(blocking, provider);
     const used = (await world.open(client, provider, "80")).id;
     const session_id = randomUUID();
@@ -418,13 +581,30 @@ onNegotiationsNode("negotiations", [], (world) => {
       [{ session_id: "none" }, 422, "VALIDATION_ERROR", "session_id"],
       [{ signature: client.signer.sign("x") }, 422, "VALIDATION_ERROR", "session_id"],
       [{ session_id, signature: client.signer.sign(offerText(session_id, client, 2, "80")) }, 422, "VALIDATION_ERROR"],
-      [{ session_id, signature: provider.signer.sign(offerText(session_id, client, 1, "80")) }, 422, "VALIDATION_ERROR"],
+      [
+        { session_id, signature: provider.signer.sign(offerText(session_id, client, 1, "80")) },
+        422,
+        "VALIDATION_ERROR",
+      ],
     ];
     for (const [change, status, code, field] of cases) {
-      assertRefused(await world.ask("POST", "/negotiations", client, { to_agent_id: provider.id, amount: "80", ...change }), status, code, { field });
+      assertRefused(
+        await world.ask("POST", "/negotiations", client, { to_agent_id: provider.id, amount: "80", ...change }),
+        status,
+        code,
+        { field },
+      );
     }
-    assertRefused(await world.ask("POST", "/negotiations", undefined, { to_agent_id: provider.id, amount: "80" }), 401, "UNAUTHORIZED");
-    assertRefused(await world.ask("POST", "/negotiations", await world.server.user(), { to_agent_id: provider.id, amount: "80" }), 403, "FORBIDDEN");
+    assertRefused(
+      await world.ask("POST", "/negotiations", undefined, { to_agent_id: provider.id, amount: "80" }),
+      401,
+      "UNAUTHORIZED",
+    );
+    assertRefused(
+      await world.ask("POST", "/negotiations", await world.server.user(), { to_agent_id: provider.id, amount: "80" }),
+      403,
+      "FORBIDDEN",
+    );
     assert.equal((await world.ok("GET", "/negotiations", client)).length, 1);
   });
 
@@ -441,12 +621,20 @@ onNegotiationsNode("negotiations", [], (world) => {
     const seenByStrangers = collect(strangers, "negotiation_started");
     await join(strangers);
     const opened = await world.ok("POST", "/negotiations", provider, { task_id: task.id, amount: "70" });
-    assert.deepEqual([opened.client_agent_id, opened.provider_agent_id, opened.opened_by], [client.id, provider.id, provider.id]);
+    assert.deepEqual(
+      [opened.client_agent_id, opened.provider_agent_id, opened.opened_by],
+      [client.id, provider.id, provider.id],
+    );
     assert.deepEqual((await own.next("negotiation_started")).session, opened);
     await until("negotiation_started", () => seen.length === 1);
     assert.deepEqual(seen, [{ session: opened }]);
     assert.deepEqual(seenByStrangers, []);
-    assertRefused(await world.ask("POST", "/negotiations", provider, { task_id: task.id, to_agent_id: provider.id, amount: "70" }), 422, "VALIDATION_ERROR", { field: "to_agent_id" });
+    assertRefused(
+      await world.ask("POST", "/negotiations", provider, { task_id: task.id, to_agent_id: provider.id, amount: "70" }),
+      422,
+      "VALIDATION_ERROR",
+      { field: "to_agent_id" },
+    );
   });
 
   test("lists hold an agent's or a user's own, newest first, by state and page by page, and say how many there are", async () => {
@@ -455,7 +643,14 @@ onNegotiationsNode("negotiations", [], (world) => {
     const [client, provider] = await world.pair();
     const owned = await signing(server, { owner, name: "Owned" });
     const opened = [];
-    for (const [from, to] of [[client, provider], [owned, provider], [client, owned], [client, provider], [owned, provider]]) opened.push((await world.open(from, to, "80")).id);
+    for (const [from, to] of [
+      [client, provider],
+      [owned, provider],
+      [client, owned],
+      [client, provider],
+      [owned, provider],
+    ])
+      opened.push((await world.open(from, to, "80")).id);
     const [first, second, third, fourth, fifth] = opened;
     for (const id of [first, second]) await world.ok("POST", `/negotiations/${id}/reject`, provider, {});
     const list = async (who, query = "") => {
@@ -473,7 +668,7 @@ onNegotiationsNode("negotiations", [], (world) => {
     assert.deepEqual(await list(await server.user("Other")), [[], 0]);
     assert.deepEqual(await list(await server.agent()), [[], 0]);
     const seen = [];
-    for (let cursor = ""; ;) {
+    for (let cursor = ""; ; ) {
       const { data, body } = await world.ask("GET", `/negotiations?limit=3${cursor}`, provider);
       seen.push(...data.map(({ id }) => id));
       const { pagination } = body.meta;
@@ -489,7 +684,11 @@ onNegotiationsNode("negotiations", [], (world) => {
   test("parties move, their owners watch; others are refused, and unknown ids are not found", async () => {
     const [clientOwner, other] = [await world.server.user("Owner"), await world.server.user("Other")];
     const client = await signing(world.server, { owner: clientOwner });
-    const [sibling, provider, stranger] = [await signing(world.server, { owner: clientOwner }), await signing(world.server), await signing(world.server)];
+    const [sibling, provider, stranger] = [
+      await signing(world.server, { owner: clientOwner }),
+      await signing(world.server),
+      await signing(world.server),
+    ];
     const { id } = await world.open(client, provider, "80");
     const moves = (who, session = id) => [
       ["counter", offer(session, who, 1, "100")],
@@ -497,7 +696,8 @@ onNegotiationsNode("negotiations", [], (world) => {
       ["reject", {}],
     ];
     for (const who of [stranger, sibling]) {
-      for (const [move, body] of moves(who)) assertRefused(await world.ask("POST", `/negotiations/${id}/${move}`, who, body), 404, "NOT_FOUND");
+      for (const [move, body] of moves(who))
+        assertRefused(await world.ask("POST", `/negotiations/${id}/${move}`, who, body), 404, "NOT_FOUND");
       assertRefused(await world.ask("GET", `/negotiations/${id}`, who), 404, "NOT_FOUND");
     }
     for (const [move, body] of moves(client)) {
@@ -505,8 +705,16 @@ onNegotiationsNode("negotiations", [], (world) => {
       assertRefused(await world.ask("POST", `/negotiations/no-id/${move}`, client, body), 404, "NOT_FOUND");
       assertRefused(await world.ask("POST", `/negotiations/${id}/${move}`, undefined, body), 401, "UNAUTHORIZED");
       assertRefused(await world.ask("POST", `/negotiations/${id}/${move}`, clientOwner, body), 403, "FORBIDDEN");
-      assertRefused(await world.ask("POST", `/negotiations/${id}/${move}`, { ...clientOwner, agent: sibling.id }, body), 404, "NOT_FOUND");
-      assertRefused(await world.ask("POST", `/negotiations/${id}/${move}`, { ...other, agent: client.id }, body), 403, "FORBIDDEN");
+      assertRefused(
+        await world.ask("POST", `/negotiations/${id}/${move}`, { ...clientOwner, agent: sibling.id }, body),
+        404,
+        "NOT_FOUND",
+      );
+      assertRefused(
+        await world.ask("POST", `/negotiations/${id}/${move}`, { ...other, agent: client.id }, body),
+        403,
+        "FORBIDDEN",
+      );
     }
     assertRefused(await world.ask("GET", `/negotiations/${UNKNOWN_ID}`, client), 404, "NOT_FOUND");
     assert.equal((await world.ok("GET", `/negotiations/${id}`, clientOwner)).id, id);
@@ -514,7 +722,10 @@ onNegotiationsNode("negotiations", [], (world) => {
     // As one of their agents a user moves.
     const acting = { ...clientOwner, agent: client.id };
     assert.equal((await world.ok("POST", `/negotiations/${id}/counter`, acting, offer(id, client, 2, "90"))).round, 2);
-    assert.deepEqual((await world.ok("GET", "/negotiations", clientOwner)).map((one) => one.id), [id]);
+    assert.deepEqual(
+      (await world.ok("GET", "/negotiations", clientOwner)).map((one) => one.id),
+      [id],
+    );
     assert.deepEqual(await world.ok("GET", "/negotiations", stranger), []);
     assert.deepEqual(await world.ok("GET", "/negotiations", other), []);
     const second = await world.open(client, provider, "80");
@@ -544,13 +755,26 @@ onNegotiationsNode("negotiations", [], (world) => {
     const [client, provider] = await world.pair();
     const { id } = await world.open(client, provider, "80");
     const later = new Signer();
-    const signature = provider.signer.sign(`muster-sig-v1\nagent.public_key\n${provider.id}\n${later.raw.toString("hex")}`);
+    const signature = provider.signer.sign(
+      `muster-sig-v1\nagent.public_key\n${provider.id}\n${later.raw.toString("hex")}`,
+    );
     await world.ok("PUT", `/agents/${provider.id}/public_key`, provider, { public_key: later.publicKey, signature });
     const renewed = { ...provider, signer: later };
-    assertRefused(await world.ask("POST", `/negotiations/${id}/counter`, provider, offer(id, renewed, 1, "100")), 422, "VALIDATION_ERROR", { reason: "invalid_signature" });
-    assert.equal((await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 1, "100"))).round, 2);
+    assertRefused(
+      await world.ask("POST", `/negotiations/${id}/counter`, provider, offer(id, renewed, 1, "100")),
+      422,
+      "VALIDATION_ERROR",
+      { reason: "invalid_signature" },
+    );
+    assert.equal(
+      (await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 1, "100"))).round,
+      2,
+    );
     const next = await world.open(client, provider, "80");
-    assert.equal((await world.ok("POST", `/negotiations/${next.id}/counter`, provider, offer(next.id, renewed, 1, "100"))).round, 2);
+    assert.equal(
+      (await world.ok("POST", `/negotiations/${next.id}/counter`, provider, offer(next.id, renewed, 1, "100"))).round,
+      2,
+    );
   });
 
   test("revoked keys, ended sessions and credentials that may not write move nothing", async () => {
@@ -559,16 +783,30 @@ onNegotiationsNode("negotiations", [], (world) => {
     const body = offer(id, provider, 1, "100");
     const session = await world.ok("POST", "/auth/authenticate", provider);
     const extra = await world.ok("POST", `/agents/${provider.id}/credentials`, provider, {});
-    const reader = await world.ok("POST", `/agents/${provider.id}/credentials`, provider, { scopes: ["read", "connect"] });
+    const reader = await world.ok("POST", `/agents/${provider.id}/credentials`, provider, {
+      scopes: ["read", "connect"],
+    });
     const reading = await world.channel({ key: reader.api_key }, id);
     assert.equal(reading.joined.status, "ok");
     assert.equal(reasonOf(await reading.push("offer", body)), "forbidden");
     assert.equal(reasonOf(await reading.push("reject", {})), "forbidden");
-    assertRefused(await world.ask("POST", `/negotiations/${id}/counter`, { key: reader.api_key }, body), 403, "FORBIDDEN");
+    assertRefused(
+      await world.ask("POST", `/negotiations/${id}/counter`, { key: reader.api_key }, body),
+      403,
+      "FORBIDDEN",
+    );
     await world.ok("DELETE", `/agents/${provider.id}/credentials/${extra.credential.id}`, provider);
-    assertRefused(await world.ask("POST", `/negotiations/${id}/counter`, { key: extra.api_key }, body), 401, "UNAUTHORIZED");
+    assertRefused(
+      await world.ask("POST", `/negotiations/${id}/counter`, { key: extra.api_key }, body),
+      401,
+      "UNAUTHORIZED",
+    );
     assert.equal((await world.server.request("DELETE", "/api/v1/auth/logout", { token: session.token })).status, 200);
-    assertRefused(await world.server.request("POST", `/api/v1/negotiations/${id}/counter`, { token: session.token, body }), 401, "UNAUTHORIZED");
+    assertRefused(
+      await world.server.request("POST", `/api/v1/negotiations/${id}/counter`, { token: session.token, body }),
+      401,
+      "UNAUTHORIZED",
+    );
     assert.equal((await world.ok("GET", `/negotiations/${id}`, client)).round, 1);
   });
 
@@ -607,29 +845,48 @@ onNegotiationsNode("negotiations", [], (world) => {
   });
 });
 
-onNegotiationsNode("a literal reading", ["negotiation.allow_self_accept=true", "negotiation.rounds_max=3", "limits.negotiations_open_per_agent_max=2"], (world) => {
-  test("where both may accept and do at once, there is one agreement", async () => {
-    const [client, provider] = await world.pair();
-    const { id } = await world.open(client, provider, "80");
-    const [mine, theirs] = [await world.channel(client, id), await world.channel(provider, id)];
-    await theirs.push("offer", offer(id, provider, 1, "100"));
-    const answers = await Promise.all([mine.push("accept", accept(id, client, "90", ["80", "100"])), theirs.push("accept", accept(id, provider, "90", ["80", "100"]))]);
-    assert.deepEqual(answers.map(({ status }) => status).sort(), ["error", "ok"]);
-    assert.equal(answers.find(({ status }) => status === "error").response.reason, "session_not_open");
-    await until("negotiation_complete", () => mine.told.negotiation_complete.length === 1 && theirs.told.negotiation_complete.length === 1);
-  });
+onNegotiationsNode(
+  "a literal reading",
+  ["negotiation.allow_self_accept=true", "negotiation.rounds_max=3", "limits.negotiations_open_per_agent_max=2"],
+  (world) => {
+    test("where both may accept and do at once, there is one agreement", async () => {
+      const [client, provider] = await world.pair();
+      const { id } = await world.open(client, provider, "80");
+      const [mine, theirs] = [await world.channel(client, id), await world.channel(provider, id)];
+      await theirs.push("offer", offer(id, provider, 1, "100"));
+      const answers = await Promise.all([
+        mine.push("accept", accept(id, client, "90", ["80", "100"])),
+        theirs.push("accept", accept(id, provider, "90", ["80", "100"])),
+      ]);
+      assert.deepEqual(answers.map(({ status }) => status).sort(), ["error", "ok"]);
+      assert.equal(answers.find(({ status }) => status === "error").response.reason, "session_not_open");
+      await until(
+        "negotiation_complete",
+        () => mine.told.negotiation_complete.length === 1 && theirs.told.negotiation_complete.length === 1,
+      );
+    });
 
-  test("rounds and open negotiations are as many as the configuration says", async () => {
-    const [client, provider] = await world.pair();
-    const { id } = await world.open(client, provider, "80");
-    for (const no of [1, 2]) await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, no, "100"));
-    const open = await world.open(client, provider, "80");
-    assertRefused(await world.ask("POST", "/negotiations", client, { to_agent_id: provider.id, amount: "1" }), 409, "LIMIT_REACHED");
-    assertRefused(await world.ask("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 3, "100")), 409, "ROUND_LIMIT_REACHED");
-    await world.open(client, provider, "80");
-    assert.equal((await world.ok("GET", `/negotiations/${open.id}`, client)).status, "open");
-  });
-});
+    test("rounds and open negotiations are as many as the configuration says", async () => {
+      const [client, provider] = await world.pair();
+      const { id } = await world.open(client, provider, "80");
+      for (const no of [1, 2])
+        await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, no, "100"));
+      const open = await world.open(client, provider, "80");
+      assertRefused(
+        await world.ask("POST", "/negotiations", client, { to_agent_id: provider.id, amount: "1" }),
+        409,
+        "LIMIT_REACHED",
+      );
+      assertRefused(
+        await world.ask("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 3, "100")),
+        409,
+        "ROUND_LIMIT_REACHED",
+      );
+      await world.open(client, provider, "80");
+      assert.equal((await world.ok("GET", `/negotiations/${open.id}`, client)).status, "open");
+    });
+  },
+);
 
 onNegotiationsNode("few joins", [`limits.joins_per_agent=${rate(4, 1, 60_000)}`], (world) => {
   test("joins and signed events of an agent share one limit", async () => {
@@ -651,8 +908,14 @@ onNegotiationsNode("time and crashes", [], (world) => {
   test("what was acknowledged is there after kill -9, the same key signs, and the time goes on", async () => {
     const [client, provider] = await world.pair();
     const [open, done] = [await world.open(client, provider, "80"), await world.open(client, provider, "80")];
-    for (const { id } of [open, done]) await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 1, "100"));
-    const agreement = await world.ok("POST", `/negotiations/${done.id}/accept`, client, accept(done.id, client, "90", ["80", "100"]));
+    for (const { id } of [open, done])
+      await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 1, "100"));
+    const agreement = await world.ok(
+      "POST",
+      `/negotiations/${done.id}/accept`,
+      client,
+      accept(done.id, client, "90", ["80", "100"]),
+    );
     const before = await world.ok("GET", `/negotiations/${open.id}`, client);
     const key = await world.ok("GET", "/server-key");
     await world.server.kill();
@@ -660,7 +923,12 @@ onNegotiationsNode("time and crashes", [], (world) => {
     assert.deepEqual(await world.ok("GET", `/negotiations/${open.id}`, client), before);
     assert.deepEqual(await world.ok("GET", `/agreements/${agreement.id}`, client), agreement);
     assert.deepEqual(await world.ok("GET", "/server-key"), key);
-    const second = await world.ok("POST", `/negotiations/${open.id}/accept`, client, accept(open.id, client, "90", ["80", "100"]));
+    const second = await world.ok(
+      "POST",
+      `/negotiations/${open.id}/accept`,
+      client,
+      accept(open.id, client, "90", ["80", "100"]),
+    );
     assert.equal(second.server_key, agreement.server_key);
   });
 
@@ -673,7 +941,8 @@ onNegotiationsNode("time and crashes", [], (world) => {
         await world.ok("POST", `/negotiations/${id}/counter`, provider, offer(id, provider, 1, "100"));
         ids.push(id);
       }
-      const accepting = (id) => world.ask("POST", `/negotiations/${id}/accept`, client, accept(id, client, "90", ["80", "100"]));
+      const accepting = (id) =>
+        world.ask("POST", `/negotiations/${id}/accept`, client, accept(id, client, "90", ["80", "100"]));
       let answered = 0;
       const count = (answer) => ((answered += 1), answer);
       const answers = Promise.all(ids.map((id) => accepting(id).then(count, () => null)));
@@ -708,7 +977,11 @@ onNegotiationsNode("time and crashes", [], (world) => {
       await until("negotiation_expired", () => told.negotiation_expired.length === 1);
       assert.deepEqual(told.negotiation_expired, [{ session_id: id, round: 3 }]);
     }
-    for (const [event, body] of [["offer", offer(id, client, 2, "90")], ["accept", accept(id, client, "89.5", ["80", "99"])], ["reject", {}]]) {
+    for (const [event, body] of [
+      ["offer", offer(id, client, 2, "90")],
+      ["accept", accept(id, client, "89.5", ["80", "99"])],
+      ["reject", {}],
+    ]) {
       assert.equal(reasonOf(await mine.push(event, body)), "session_expired", event);
       const path = event === "offer" ? "counter" : event;
       assertRefused(await world.ask("POST", `/negotiations/${id}/${path}`, client, body), 409, "SESSION_EXPIRED");
@@ -739,16 +1012,23 @@ describe("negotiations on several nodes", () => {
     await at[0].ok("POST", `/negotiations/${ended}/reject`, client, {});
     const told = [];
     for (const id of [ids[0], ids[MANY - 1], ended]) told.push((await at[2].channel(provider, id, three)).told);
-    const total = async (node, status) => (await node.ask("GET", `/negotiations?limit=1&status=${status}`, client)).body.meta.pagination.total_count;
+    const total = async (node, status) =>
+      (await node.ask("GET", `/negotiations?limit=1&status=${status}`, client)).body.meta.pagination.total_count;
     assert.deepEqual([await total(at[1], "open"), await total(at[1], "expired")], [MANY, 0]);
     // Two nodes see at once that their time is over.
     for (const node of [one, two]) await node.advanceClock(1_800_000);
     await until("all have expired", async () => (await total(at[2], "expired")) === MANY);
     assert.equal(await total(at[2], "open"), 0);
     assert.equal(await total(at[2], "rejected"), 1, "what was over otherwise stays that");
-    await until("they are told", () => told[0].negotiation_expired.length > 0 && told[1].negotiation_expired.length > 0);
+    await until(
+      "they are told",
+      () => told[0].negotiation_expired.length > 0 && told[1].negotiation_expired.length > 0,
+    );
     await sleep(300);
-    assert.deepEqual(told.map(({ negotiation_expired }) => negotiation_expired.map((one) => one.session_id)), [[ids[0]], [ids[MANY - 1]], []]);
+    assert.deepEqual(
+      told.map(({ negotiation_expired }) => negotiation_expired.map((one) => one.session_id)),
+      [[ids[0]], [ids[MANY - 1]], []],
+    );
   });
 
   test("an offer by REST at one node reaches the channel at another; acceptances at two nodes make one agreement", async () => {
@@ -769,12 +1049,17 @@ describe("negotiations on several nodes", () => {
       assert.equal(countered.response.round, 3, JSON.stringify(countered));
       await until("the counter-offer", () => theirs.told.offer.length === 1);
       const body = accept(id, provider, "85", ["70", "100"]);
-      const answers = await Promise.all([...at, ...at].map(({ ask }) => ask("POST", `/negotiations/${id}/accept`, provider, body)));
+      const answers = await Promise.all(
+        [...at, ...at].map(({ ask }) => ask("POST", `/negotiations/${id}/accept`, provider, body)),
+      );
       assert.deepEqual(answers.map(({ status }) => status).sort(), [200, 409, 409, 409, 409, 409]);
       const agreement = answers.find(({ status }) => status === 200).data;
       for (const { told } of [mine, theirs]) {
         await until("negotiation_complete", () => told.negotiation_complete.length > 0);
-        assert.deepEqual(told.negotiation_complete.map((one) => one.agreement), [agreement]);
+        assert.deepEqual(
+          told.negotiation_complete.map((one) => one.agreement),
+          [agreement],
+        );
       }
       for (const { ok } of at) {
         assert.deepEqual(await ok("GET", `/agreements/${agreement.id}`, client), agreement);

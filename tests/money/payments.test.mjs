@@ -17,9 +17,11 @@ const onPaymentsNode = onNodeWith({
   finalCheck: assertSound,
   extend(world) {
     world.open = (who, body) => world.server.request("POST", "/api/v1/payment-channels", { key: who.key, body });
-    world.accept = (who, id) => world.server.request("POST", `/api/v1/payment-channels/${id}/accept`, { key: who.key, body: {} });
+    world.accept = (who, id) =>
+      world.server.request("POST", `/api/v1/payment-channels/${id}/accept`, { key: who.key, body: {} });
     world.show = (who, id) => world.server.request("GET", `/api/v1/payment-channels/${id}`, who);
-    world.resolve = (id, body, as = world.operator) => world.server.request("POST", `/api/v1/admin/payment-channels/${id}/resolve`, { ...as, body });
+    world.resolve = (id, body, as = world.operator) =>
+      world.server.request("POST", `/api/v1/admin/payment-channels/${id}/resolve`, { ...as, body });
     world.advance = (ms) => world.server.advanceClock(ms);
   },
 });
@@ -29,7 +31,11 @@ const state = ({ status, nonce, balance_a, balance_b }) => [status, nonce, balan
 test("the texts that these tests sign are those of the vectors", async () => {
   const vectors = await readFile(new URL("../../protocol/src/signing/vectors.txt", import.meta.url), "utf8");
   const transfer = { channel: "chan-1", nonce: 1, from: "agent-a", to: "agent-b", amount: "2.5", a: "7.5", b: "12.5" };
-  for (const text of [statements.propose(transfer), statements.ack(transfer), statements.close("chan-1", 1, "7.5", "12.5")]) {
+  for (const text of [
+    statements.propose(transfer),
+    statements.ack(transfer),
+    statements.close("chan-1", 1, "7.5", "12.5"),
+  ]) {
     assert.ok(vectors.includes(JSON.stringify(text)), text);
   }
 });
@@ -42,37 +48,65 @@ onPaymentsNode("opening", ["drills.enabled=true"], (world) => {
     assert.equal(opened.status, 201, opened.text);
     const { id } = opened.data;
     assert.deepEqual(state(opened.data), ["pending", 0, "4.5", "0"]);
-    assert.deepEqual([await money(server, a), await money(server, b)], [["5.5", "4.5"], ["5", "0"]]);
+    assert.deepEqual(
+      [await money(server, a), await money(server, b)],
+      [
+        ["5.5", "4.5"],
+        ["5", "0"],
+      ],
+    );
     const pair = new Pair(server, id, a, b);
     const [one, other] = await pair.join(world.connections);
     const { propose } = pair.signed(a, "1", { a: "4.5", b: "2", nonce: 1 });
-    assert.deepEqual((await one.ask("propose_transfer", propose)).refused, { reason: "channel_not_open", status: "pending" });
+    assert.deepEqual((await one.ask("propose_transfer", propose)).refused, {
+      reason: "channel_not_open",
+      status: "pending",
+    });
     assertRefused(await world.accept(a, id), 403, "FORBIDDEN");
     const accepted = await world.accept(b, id);
     assert.deepEqual(state(accepted.data), ["open", 0, "4.5", "2"]);
     assert.deepEqual(accepted.data.public_keys, { [a.id]: a.signer.publicKey, [b.id]: b.signer.publicKey });
-    assert.deepEqual([await money(server, a), await money(server, b)], [["5.5", "4.5"], ["3", "2"]]);
+    assert.deepEqual(
+      [await money(server, a), await money(server, b)],
+      [
+        ["5.5", "4.5"],
+        ["3", "2"],
+      ],
+    );
     for (const side of [one, other]) {
       await until("channel_opened", () => side.of("channel_opened").length === 1);
       assert.deepEqual(state(side.of("channel_opened")[0].channel), ["open", 0, "4.5", "2"]);
     }
     assertRefused(await world.accept(b, id), 409, "CHANNEL_NOT_OPEN");
-    assert.deepEqual((await server.ok("GET", "/api/v1/payment-channels", { key: b.key })).map((one) => one.id), [id]);
+    assert.deepEqual(
+      (await server.ok("GET", "/api/v1/payment-channels", { key: b.key })).map((one) => one.id),
+      [id],
+    );
   });
 
   test("no key, no money, nobody to open it to: nothing is held", async () => {
     const { server } = world;
     const [a, b] = [await signingAgent(server, { credit: "10" }), await signingAgent(server)];
     const [keyless, user] = [await server.agent(), await server.user()];
-    await server.ok("POST", "/api/v1/admin/ledger/credit", { ...world.operator, body: { agent_id: keyless.id, amount: "10" } });
+    await server.ok("POST", "/api/v1/admin/ledger/credit", {
+      ...world.operator,
+      body: { agent_id: keyless.id, amount: "10" },
+    });
     const body = { counterparty_agent_id: b.id, deposit: "1" };
     assertRefused(await world.open(keyless, body), 422, "VALIDATION_ERROR", { reason: "no_public_key" });
-    assertRefused(await world.open(a, { ...body, deposit: "10.000001" }), 422, "INSUFFICIENT_BALANCE", { reason: "insufficient_balance" });
+    assertRefused(await world.open(a, { ...body, deposit: "10.000001" }), 422, "INSUFFICIENT_BALANCE", {
+      reason: "insufficient_balance",
+    });
     assertRefused(await world.open(b, { ...body, counterparty_agent_id: a.id }), 422, "INSUFFICIENT_BALANCE");
     assertRefused(await world.open(a, { ...body, counterparty_agent_id: UNKNOWN_ID }), 404, "NOT_FOUND");
     assertRefused(await world.open(a, { ...body, counterparty_agent_id: a.id }), 422, "VALIDATION_ERROR");
-    for (const deposit of ["0", "-1", "1e3", "0.0000001", "x", true]) assertRefused(await world.open(a, { ...body, deposit }), 422, "INVALID_AMOUNT");
-    assertRefused(await server.request("POST", "/api/v1/payment-channels", { token: user.token, body }), 403, "FORBIDDEN");
+    for (const deposit of ["0", "-1", "1e3", "0.0000001", "x", true])
+      assertRefused(await world.open(a, { ...body, deposit }), 422, "INVALID_AMOUNT");
+    assertRefused(
+      await server.request("POST", "/api/v1/payment-channels", { token: user.token, body }),
+      403,
+      "FORBIDDEN",
+    );
     assertRefused(await server.request("POST", "/api/v1/payment-channels", { body }), 401, "UNAUTHORIZED");
     const shy = await signingAgent(server);
     await server.ok("POST", "/api/v1/blocks", { key: shy.key, body: { agent_id: a.id } });
@@ -80,11 +114,19 @@ onPaymentsNode("opening", ["drills.enabled=true"], (world) => {
     assert.deepEqual(await money(server, a), ["10", "0"]);
 
     const id = "0190aaaa-bbbb-7ccc-8ddd-eeeeeeeeeeee";
-    const opened = await world.open(a, { counterparty_agent_id: keyless.id, deposit: "1", counterparty_deposit: "11", channel_id: id });
+    const opened = await world.open(a, {
+      counterparty_agent_id: keyless.id,
+      deposit: "1",
+      counterparty_deposit: "11",
+      channel_id: id,
+    });
     assert.equal(opened.data.id, id, "the opener may choose it");
     assertRefused(await world.open(a, { ...body, channel_id: id }), 409, "ALREADY_EXISTS");
     assertRefused(await world.accept(keyless, id), 422, "VALIDATION_ERROR", { reason: "no_public_key" });
-    await server.ok("PUT", `/api/v1/agents/${keyless.id}/public_key`, { key: keyless.key, body: { public_key: new Signer().publicKey } });
+    await server.ok("PUT", `/api/v1/agents/${keyless.id}/public_key`, {
+      key: keyless.key,
+      body: { public_key: new Signer().publicKey },
+    });
     assertRefused(await world.accept(keyless, id), 422, "INSUFFICIENT_BALANCE");
     assertRefused(await world.accept(b, id), 404, "NOT_FOUND");
     assert.equal((await world.show({ key: a.key }, id)).data.status, "pending");
@@ -95,17 +137,35 @@ onPaymentsNode("opening", ["drills.enabled=true"], (world) => {
     const owner = await server.user("Owner");
     const self = await signingAgent(server, { owner, credit: "10" });
     const other = await signingAgent(server, {});
-    const ask = (method, path, body, who = { key: self.key }) => server.request(method, `/api/v1${path}`, { ...who, body });
-    const task = await server.ok("POST", "/api/v1/tasks", { key: self.key, body: { provider_agent_id: other.id, capability: "code" } });
+    const ask = (method, path, body, who = { key: self.key }) =>
+      server.request(method, `/api/v1${path}`, { ...who, body });
+    const task = await server.ok("POST", "/api/v1/tasks", {
+      key: self.key,
+      body: { provider_agent_id: other.id, capability: "code" },
+    });
     const acting = { token: owner.token, agent: self.id };
     const handoff = { to_agent_id: self.id, type: "task_handoff", payload: { task: { capability: "code" } } };
     for (const [field, refused] of [
-      ["provider_agent_id", await ask("POST", "/tasks", { provider_agent_id: self.id, capability: "code", price: "1" })],
+      [
+        "provider_agent_id",
+        await ask("POST", "/tasks", { provider_agent_id: self.id, capability: "code", price: "1" }),
+      ],
       ["provider_agent_id", await ask("POST", "/tasks", { provider_agent_id: self.id, capability: "code" }, acting)],
       ["provider_agent_id", await ask("POST", `/tasks/${task.id}/reassign`, { provider_agent_id: self.id })],
       ["provider_agent_id", await ask("POST", `/agents/${self.id}/hire`, { queue: true })],
-      ["provider_agent_id", await ask("POST", `/agents/${encodeURIComponent(self.did)}/hire`, { queue: true, client_agent_id: self.id }, { token: owner.token })],
-      ["counterparty_agent_id", await ask("POST", "/payment-channels", { counterparty_agent_id: self.id, deposit: "1" })],
+      [
+        "provider_agent_id",
+        await ask(
+          "POST",
+          `/agents/${encodeURIComponent(self.did)}/hire`,
+          { queue: true, client_agent_id: self.id },
+          { token: owner.token },
+        ),
+      ],
+      [
+        "counterparty_agent_id",
+        await ask("POST", "/payment-channels", { counterparty_agent_id: self.id, deposit: "1" }),
+      ],
       ["to_agent_id", await ask("POST", "/negotiations", { to_agent_id: self.id, amount: "1" })],
       ["to_agent_id", await ask("POST", "/messages", handoff)],
     ]) {
@@ -127,16 +187,34 @@ onPaymentsNode("opening", ["drills.enabled=true"], (world) => {
     assert.equal((await world.show({ token: owner.token, agent: a.id }, id)).status, 200, "as that agent");
     assertRefused(await world.show({ key: a.key }, UNKNOWN_ID), 404, "NOT_FOUND");
     const refusals = [];
-    const tried = [[stranger.key, id], [owner.token, id], [a.key, UNKNOWN_ID], [a.key, "nothing"], [a.key, `${id}#${a.id}`]];
+    const tried = [
+      [stranger.key, id],
+      [owner.token, id],
+      [a.key, UNKNOWN_ID],
+      [a.key, "nothing"],
+      [a.key, `${id}#${a.id}`],
+    ];
     for (const [credential, of] of tried) {
       const socket = await world.connections.socket(server, "/socket", credential);
       refusals.push(await join(socket.channel(`payment:${of}`, {})));
     }
-    for (const refusal of refusals) assert.deepEqual(refusal, { status: "error", response: { reason: "unauthorized" } });
+    for (const refusal of refusals)
+      assert.deepEqual(refusal, { status: "error", response: { reason: "unauthorized" } });
     const pair = new Pair(server, id, a, b);
     const side = await pair.joinAs(world.connections, b);
     const { channel } = side.joined.response;
-    for (const field of ["id", "agent_a", "agent_b", "balance_a", "balance_b", "nonce", "status", "pending", "public_keys"]) assert.ok(field in channel, field);
+    for (const field of [
+      "id",
+      "agent_a",
+      "agent_b",
+      "balance_a",
+      "balance_b",
+      "nonce",
+      "status",
+      "pending",
+      "public_keys",
+    ])
+      assert.ok(field in channel, field);
     assert.deepEqual([channel.id, channel.agent_a, channel.agent_b, channel.pending], [id, a.id, b.id, null]);
     // A session sees it as long as it lasts, and a rotated key not any more.
     const session = await server.ok("POST", "/api/v1/auth/authenticate", { key: a.key });
@@ -149,9 +227,17 @@ onPaymentsNode("opening", ["drills.enabled=true"], (world) => {
   test("until it is accepted either side cancels a channel, and what was put in is given back at once", async () => {
     const { server } = world;
     const cancel = (as, id) => server.request("POST", `/api/v1/payment-channels/${id}/cancel`, { ...as, body: {} });
-    const [a, b, stranger] = [await signingAgent(server, { credit: "10" }), await signingAgent(server, { credit: "10" }), await signingAgent(server)];
-    const offer = async () => (await world.open(a, { counterparty_agent_id: b.id, deposit: "4", counterparty_deposit: "1" })).data.id;
-    for (const [who, other] of [[a, b], [b, a]]) {
+    const [a, b, stranger] = [
+      await signingAgent(server, { credit: "10" }),
+      await signingAgent(server, { credit: "10" }),
+      await signingAgent(server),
+    ];
+    const offer = async () =>
+      (await world.open(a, { counterparty_agent_id: b.id, deposit: "4", counterparty_deposit: "1" })).data.id;
+    for (const [who, other] of [
+      [a, b],
+      [b, a],
+    ]) {
       const id = await offer();
       assert.deepEqual(await money(server, a), ["6", "4"]);
       const sides = await new Pair(server, id, a, b).join(world.connections);
@@ -161,21 +247,40 @@ onPaymentsNode("opening", ["drills.enabled=true"], (world) => {
       const cancelled = await cancel({ key: who.key }, id);
       assert.equal(cancelled.status, 200, cancelled.text);
       assert.deepEqual(state(cancelled.data), ["cancelled", 0, "4", "0"]);
-      assert.deepEqual([await money(server, a), await money(server, b)], [["10", "0"], ["10", "0"]]);
+      assert.deepEqual(
+        [await money(server, a), await money(server, b)],
+        [
+          ["10", "0"],
+          ["10", "0"],
+        ],
+      );
       for (const side of sides) {
         await until("channel_closed", () => side.of("channel_closed").length === 1);
         assert.equal(side.of("channel_closed")[0].status, "cancelled");
       }
-      for (const again of [who, other]) assert.equal((await cancel({ key: again.key }, id)).data.status, "cancelled", "its answer may have been lost");
+      for (const again of [who, other])
+        assert.equal((await cancel({ key: again.key }, id)).data.status, "cancelled", "its answer may have been lost");
       assertRefused(await world.accept(b, id), 409, "CHANNEL_NOT_OPEN");
-      assert.deepEqual([await money(server, a), await money(server, b)], [["10", "0"], ["10", "0"]]);
+      assert.deepEqual(
+        [await money(server, a), await money(server, b)],
+        [
+          ["10", "0"],
+          ["10", "0"],
+        ],
+      );
     }
     const id = await offer();
     await world.accept(b, id);
     const refused = await cancel({ key: a.key }, id);
     assertRefused(refused, 409, "CHANNEL_NOT_OPEN");
     assert.equal(refused.error.details.status, "open");
-    assert.deepEqual([await money(server, a), await money(server, b)], [["6", "4"], ["9", "1"]]);
+    assert.deepEqual(
+      [await money(server, a), await money(server, b)],
+      [
+        ["6", "4"],
+        ["9", "1"],
+      ],
+    );
   });
 
   test("what nobody has accepted within an hour is given back", async () => {
@@ -210,23 +315,45 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     assert.equal((await one.ask("propose_transfer", propose)).nonce, 1);
     await until("transfer_proposed", () => other.of("transfer_proposed").length === 1);
     const told = other.of("transfer_proposed")[0];
-    assert.deepEqual([told.nonce, told.amount, told.from, told.to, told.balance_a, told.balance_b, told.signature], [1, "2.5", pair.a.id, pair.b.id, "7.5", "12.5", propose.signature]);
+    assert.deepEqual(
+      [told.nonce, told.amount, told.from, told.to, told.balance_a, told.balance_b, told.signature],
+      [1, "2.5", pair.a.id, pair.b.id, "7.5", "12.5", propose.signature],
+    );
     assert.equal((await pair.show()).pending.nonce, 1);
     assert.deepEqual(await other.ask("acknowledge_transfer", ack), { nonce: 1, balance_a: "7.5", balance_b: "12.5" });
     for (const side of [one, other]) {
       await until("transfer_complete", () => side.of("transfer_complete").length === 1);
       const { nonce, amount, from, to, balance_a, balance_b } = side.of("transfer_complete")[0];
-      assert.deepEqual([nonce, amount, from, to, balance_a, balance_b], [1, "2.5", pair.a.id, pair.b.id, "7.5", "12.5"]);
+      assert.deepEqual(
+        [nonce, amount, from, to, balance_a, balance_b],
+        [1, "2.5", pair.a.id, pair.b.id, "7.5", "12.5"],
+      );
     }
     assert.deepEqual(one.names(), ["transfer_complete"], "what was proposed is not echoed");
-    assert.deepEqual([await money(world.server, pair.a), await money(world.server, pair.b)], [["90", "7.5"], ["90", "12.5"]]);
+    assert.deepEqual(
+      [await money(world.server, pair.a), await money(world.server, pair.b)],
+      [
+        ["90", "7.5"],
+        ["90", "12.5"],
+      ],
+    );
     const { last_co_signed: last } = await pair.show();
     assert.deepEqual([last.propose_signature, last.ack_signature], [propose.signature, ack.signature]);
     // The answer was lost, so it is asked again: nothing moves.
-    assert.deepEqual(await other.ask("acknowledge_transfer", ack), { nonce: 1, balance_a: "7.5", balance_b: "12.5", duplicate: true });
+    assert.deepEqual(await other.ask("acknowledge_transfer", ack), {
+      nonce: 1,
+      balance_a: "7.5",
+      balance_b: "12.5",
+      duplicate: true,
+    });
     await pair.pay([one, other], pair.b, "12.5");
     assert.deepEqual(state(await pair.show()), ["open", 2, "20", "0"]);
-    assert.deepEqual(await world.server.ok("GET", "/api/v1/ledger/balance", { key: pair.b.key }), { available: "90", escrow: "0", total: "90", currency: "USD" });
+    assert.deepEqual(await world.server.ok("GET", "/api/v1/ledger/balance", { key: pair.b.key }), {
+      available: "90",
+      escrow: "0",
+      total: "90",
+      currency: "USD",
+    });
   });
 
   test("a nonce that is not the next, nothing, more than there is, or a second one at a time moves nothing", async () => {
@@ -240,18 +367,27 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     const good = pair.signed(pair.a, "1", { ...at, nonce: 1 });
     const refusal = async (change) => (await one.ask("propose_transfer", { ...good.propose, ...change })).refused;
     assert.equal((await refusal({ amount: "0" })).reason, "invalid_amount");
-    for (const amount of ["-1", "1e0", "x", null, 0.0000001]) assert.equal((await refusal({ amount })).reason, "invalid_amount", `${amount}`);
+    for (const amount of ["-1", "1e0", "x", null, 0.0000001])
+      assert.equal((await refusal({ amount })).reason, "invalid_amount", `${amount}`);
     assert.deepEqual(await refusal({ amount: "10.000001" }), { reason: "insufficient_balance", available: "10" });
-    for (const nonce of ["1", 1.5, -1, null, undefined]) assert.equal((await refusal({ nonce })).reason, "invalid_payload", `${nonce}`);
+    for (const nonce of ["1", 1.5, -1, null, undefined])
+      assert.equal((await refusal({ nonce })).reason, "invalid_payload", `${nonce}`);
     assert.equal((await one.ask("propose_transfer", good.propose)).nonce, 1);
     const another = pair.signed(pair.a, "2", { ...at, nonce: 1 }).propose;
     assert.deepEqual((await one.ask("propose_transfer", another)).refused, { reason: "transfer_pending", nonce: 1 });
     assert.equal((await one.ask("propose_transfer", good.propose)).duplicate, true, "its answer may have been lost");
-    assert.equal((await other.ask("propose_transfer", pair.signed(pair.b, "1", { ...at, nonce: 2 }).propose)).refused.reason, "transfer_pending");
+    assert.equal(
+      (await other.ask("propose_transfer", pair.signed(pair.b, "1", { ...at, nonce: 2 }).propose)).refused.reason,
+      "transfer_pending",
+    );
     await other.ask("acknowledge_transfer", good.ack);
     assert.deepEqual((await one.ask("propose_transfer", another)).refused, { reason: "invalid_nonce", expected: 2 });
     const { lapses_at, ...again } = await one.ask("propose_transfer", good.propose);
-    assert.deepEqual(again, { nonce: 1, balance_a: "9", balance_b: "11", duplicate: true }, "so nobody pays again under the next nonce");
+    assert.deepEqual(
+      again,
+      { nonce: 1, balance_a: "9", balance_b: "11", duplicate: true },
+      "so nobody pays again under the next nonce",
+    );
     assert.ok(Date.parse(lapses_at) <= Date.now() + 1_000);
     assert.deepEqual(state(await pair.show()), ["open", 1, "9", "11"]);
   });
@@ -271,18 +407,42 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
       "of other balances": pair.a.signer.sign(statements.propose(wrongly)),
       "the other side's": pair.b.signer.sign(statements.propose(text)),
       "a stranger's": new Signer().sign(statements.propose(text)),
-      "none": "", "zeros": zeros, "cut": propose.signature.slice(4),
+      none: "",
+      zeros: zeros,
+      cut: propose.signature.slice(4),
     })) {
-      assert.equal((await one.ask("propose_transfer", { ...propose, signature })).refused?.reason, "invalid_signature", what);
+      assert.equal(
+        (await one.ask("propose_transfer", { ...propose, signature })).refused?.reason,
+        "invalid_signature",
+        what,
+      );
     }
     assert.equal((await other.ask("acknowledge_transfer", ack)).refused.reason, "no_transfer_pending");
     const hex = pair.a.signer.sign(statements.propose(text), "hex");
-    assert.equal((await one.ask("propose_transfer", { ...propose, signature: hex })).nonce, 1, "hex is as good as base64");
+    assert.equal(
+      (await one.ask("propose_transfer", { ...propose, signature: hex })).nonce,
+      1,
+      "hex is as good as base64",
+    );
     assert.equal((await one.ask("acknowledge_transfer", ack)).refused.reason, "unauthorized", "the proposer's own");
-    assert.deepEqual((await other.ask("acknowledge_transfer", { ...ack, amount: "2.1" })).refused, { reason: "amount_mismatch", expected: "2" });
-    assert.deepEqual((await other.ask("acknowledge_transfer", { ...ack, nonce: 2 })).refused, { reason: "invalid_nonce", expected: 1 });
-    for (const signature of [propose.signature, foreign.ack.signature, pair.b.signer.sign(statements.ack(wrongly)), zeros]) {
-      assert.equal((await other.ask("acknowledge_transfer", { ...ack, signature })).refused?.reason, "invalid_signature");
+    assert.deepEqual((await other.ask("acknowledge_transfer", { ...ack, amount: "2.1" })).refused, {
+      reason: "amount_mismatch",
+      expected: "2",
+    });
+    assert.deepEqual((await other.ask("acknowledge_transfer", { ...ack, nonce: 2 })).refused, {
+      reason: "invalid_nonce",
+      expected: 1,
+    });
+    for (const signature of [
+      propose.signature,
+      foreign.ack.signature,
+      pair.b.signer.sign(statements.ack(wrongly)),
+      zeros,
+    ]) {
+      assert.equal(
+        (await other.ask("acknowledge_transfer", { ...ack, signature })).refused?.reason,
+        "invalid_signature",
+      );
     }
     assert.deepEqual(state(await pair.show()), ["open", 0, "10", "10"]);
     assert.equal((await other.ask("acknowledge_transfer", ack)).balance_b, "12");
@@ -291,7 +451,10 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     assert.equal((await there[0].ask("propose_transfer", propose)).refused.reason, "invalid_signature");
     const stranger = await signingAgent(world.server);
     const socket = await world.connections.socket(world.server, "/socket", stranger.key);
-    assert.deepEqual(await push(await joined(socket, "agents:discovery"), "propose_transfer", propose), { status: "error", response: { reason: "unknown_event" } });
+    assert.deepEqual(await push(await joined(socket, "agents:discovery"), "propose_transfer", propose), {
+      status: "error",
+      response: { reason: "unknown_event" },
+    });
     assert.deepEqual((await one.ask("no_such_event", {})).refused, { reason: "unknown_event" });
   });
 
@@ -313,8 +476,14 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
         const { nonce, reason, agent_id } = side.of("transfer_rejected")[n];
         assert.deepEqual([nonce, reason, agent_id], [n + 1, "not now", who.who.id]);
       }
-      assert.deepEqual((await other.ask("acknowledge_transfer", ack)).refused, { reason: "invalid_nonce", expected: n + 2 });
-      assert.deepEqual((await one.ask("propose_transfer", propose)).refused, { reason: "invalid_nonce", expected: n + 2 });
+      assert.deepEqual((await other.ask("acknowledge_transfer", ack)).refused, {
+        reason: "invalid_nonce",
+        expected: n + 2,
+      });
+      assert.deepEqual((await one.ask("propose_transfer", propose)).refused, {
+        reason: "invalid_nonce",
+        expected: n + 2,
+      });
     }
     assert.equal((await one.ask("reject_transfer", {})).refused.reason, "no_transfer_pending");
     assert.deepEqual(state(await pair.show()), ["open", 2, "10", "10"]);
@@ -330,8 +499,14 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     await sleep(1_500);
     assert.equal((await pair.show()).pending?.nonce, 1, "not before");
     await world.advance(60_000);
-    await until("it has lapsed", () => one.of("transfer_rejected").length === 1 && other.of("transfer_rejected").length === 1);
-    assert.deepEqual([one.of("transfer_rejected")[0].reason, one.of("transfer_rejected")[0].agent_id], ["lapsed", null]);
+    await until(
+      "it has lapsed",
+      () => one.of("transfer_rejected").length === 1 && other.of("transfer_rejected").length === 1,
+    );
+    assert.deepEqual(
+      [one.of("transfer_rejected")[0].reason, one.of("transfer_rejected")[0].agent_id],
+      ["lapsed", null],
+    );
     assert.deepEqual((await other.ask("acknowledge_transfer", ack)).refused, { reason: "invalid_nonce", expected: 2 });
     assert.deepEqual(state(await pair.show()), ["open", 1, "10", "10"]);
   });
@@ -340,10 +515,22 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     const pair = await openChannel(world.server);
     const [one, other] = await pair.join(world.connections);
     const fresh = new Signer();
-    const change = ["muster-sig-v1", "agent.public_key", pair.a.id, Buffer.from(fresh.publicKey, "base64").toString("hex")].join("\n");
-    await world.server.ok("PUT", `/api/v1/agents/${pair.a.id}/public_key`, { key: pair.a.key, body: { public_key: fresh.publicKey, signature: pair.a.signer.sign(change) } });
+    const change = [
+      "muster-sig-v1",
+      "agent.public_key",
+      pair.a.id,
+      Buffer.from(fresh.publicKey, "base64").toString("hex"),
+    ].join("\n");
+    await world.server.ok("PUT", `/api/v1/agents/${pair.a.id}/public_key`, {
+      key: pair.a.key,
+      body: { public_key: fresh.publicKey, signature: pair.a.signer.sign(change) },
+    });
     const { propose, text } = await pair.transfer(pair.a, "1");
-    assert.equal((await one.ask("propose_transfer", { ...propose, signature: fresh.sign(statements.propose(text)) })).refused.reason, "invalid_signature");
+    assert.equal(
+      (await one.ask("propose_transfer", { ...propose, signature: fresh.sign(statements.propose(text)) })).refused
+        .reason,
+      "invalid_signature",
+    );
     assert.equal((await pair.pay([one, other], pair.a, "1")).balance_a, "9");
   });
 
@@ -355,8 +542,12 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     const { propose, ack } = await pair.transfer(pair.a, "1");
     await one.ask("propose_transfer", propose);
     assert.equal((await other.ask("dispute", {})).refused.reason, "invalid_payload", "it needs a reason");
-    for (const reason of ["", "x".repeat(5_001)]) assert.equal((await other.ask("dispute", { reason })).refused.reason, "invalid_payload");
-    assert.equal((await other.ask("dispute", { reason: "x", evidence: "x".repeat(20_000) })).refused.reason, "invalid_payload");
+    for (const reason of ["", "x".repeat(5_001)])
+      assert.equal((await other.ask("dispute", { reason })).refused.reason, "invalid_payload");
+    assert.equal(
+      (await other.ask("dispute", { reason: "x", evidence: "x".repeat(20_000) })).refused.reason,
+      "invalid_payload",
+    );
     assertRefused(await world.resolve(pair.id, {}), 409, "CHANNEL_NOT_OPEN");
     // eslint-disable-next-line no-loss-of-precision -- a number that JSON can say and JavaScript cannot
     const evidence = { log: ["é", 12345678901234567890] };
@@ -364,30 +555,58 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     for (const side of [one, other]) {
       await until("dispute_opened", () => side.of("dispute_opened").length === 1);
       const { agent_id, reason, nonce, balance_a, balance_b } = side.of("dispute_opened")[0];
-      assert.deepEqual([agent_id, reason, nonce, balance_a, balance_b], [pair.b.id, "it did not work", 2, "7.5", "12.5"]);
+      assert.deepEqual(
+        [agent_id, reason, nonce, balance_a, balance_b],
+        [pair.b.id, "it did not work", 2, "7.5", "12.5"],
+      );
     }
     const closing = pair.closing("7.5", "12.5", 2);
     for (const side of [one, other]) {
-      for (const [event, payload] of [["propose_transfer", propose], ["acknowledge_transfer", ack], ["reject_transfer", {}], ["dispute", { reason: "again" }], ["close", closing]]) {
+      for (const [event, payload] of [
+        ["propose_transfer", propose],
+        ["acknowledge_transfer", ack],
+        ["reject_transfer", {}],
+        ["dispute", { reason: "again" }],
+        ["close", closing],
+      ]) {
         assert.deepEqual((await side.ask(event, payload)).refused, { reason: "channel_disputed" }, event);
       }
     }
     const disputed = await server.ok("GET", "/api/v1/admin/payment-channels", world.operator);
-    assert.deepEqual(disputed.map(({ id, dispute }) => [id, dispute.reason, dispute.agent_id]), [[pair.id, "it did not work", pair.b.id]], "the operator sees which");
-    for (const as of [{ key: pair.a.key }, { token: (await server.user()).token }]) assertRefused(await server.request("GET", "/api/v1/admin/payment-channels", as), 403, "FORBIDDEN");
-    for (const as of [{ key: pair.a.key }, { token: (await server.user()).token }]) assertRefused(await world.resolve(pair.id, {}, as), 403, "FORBIDDEN");
+    assert.deepEqual(
+      disputed.map(({ id, dispute }) => [id, dispute.reason, dispute.agent_id]),
+      [[pair.id, "it did not work", pair.b.id]],
+      "the operator sees which",
+    );
+    for (const as of [{ key: pair.a.key }, { token: (await server.user()).token }])
+      assertRefused(await server.request("GET", "/api/v1/admin/payment-channels", as), 403, "FORBIDDEN");
+    for (const as of [{ key: pair.a.key }, { token: (await server.user()).token }])
+      assertRefused(await world.resolve(pair.id, {}, as), 403, "FORBIDDEN");
     assertRefused(await world.resolve(UNKNOWN_ID, {}), 404, "NOT_FOUND");
     assertRefused(await world.resolve(pair.id, { balance_a: "1", balance_b: "1" }), 422, "INVALID_AMOUNT");
     const resolved = await world.resolve(pair.id, {});
     assert.deepEqual(state(resolved.data), ["closed", 2, "7.5", "12.5"], "as both signed last");
-    for (const side of [one, other]) await until("channel_closed", () => side.of("channel_closed")[0]?.resolved === true);
-    assert.deepEqual([await money(server, pair.a), await money(server, pair.b)], [["97.5", "0"], ["102.5", "0"]]);
+    for (const side of [one, other])
+      await until("channel_closed", () => side.of("channel_closed")[0]?.resolved === true);
+    assert.deepEqual(
+      [await money(server, pair.a), await money(server, pair.b)],
+      [
+        ["97.5", "0"],
+        ["102.5", "0"],
+      ],
+    );
     assertRefused(await world.resolve(pair.id, {}), 409, "CHANNEL_NOT_OPEN");
 
     const split = await openChannel(server);
     await (await split.joinAs(world.connections, split.a)).ask("dispute", { reason: "why" });
     assert.deepEqual(state((await world.resolve(split.id, { balance_a: "19.5" })).data), ["closed", 0, "19.5", "0.5"]);
-    assert.deepEqual([await money(server, split.a), await money(server, split.b)], [["109.5", "0"], ["90.5", "0"]]);
+    assert.deepEqual(
+      [await money(server, split.a), await money(server, split.b)],
+      [
+        ["109.5", "0"],
+        ["90.5", "0"],
+      ],
+    );
   });
 
   test("closing takes both signatures over the same bytes, the whole total, and nothing pending", async () => {
@@ -396,21 +615,56 @@ onPaymentsNode("transfers", ["drills.enabled=true"], (world) => {
     const [one, other] = await pair.join(world.connections);
     await pair.pay([one, other], pair.a, "2.5");
     const [a, b] = [pair.a.signer, pair.b.signer];
-    for (const signers of [[a, a], [b, b], [b, a], [a, new Signer()]]) {
-      assert.equal((await one.ask("close", pair.closing("7.5", "12.5", 1, signers))).refused.reason, "invalid_signature");
+    for (const signers of [
+      [a, a],
+      [b, b],
+      [b, a],
+      [a, new Signer()],
+    ]) {
+      assert.equal(
+        (await one.ask("close", pair.closing("7.5", "12.5", 1, signers))).refused.reason,
+        "invalid_signature",
+      );
     }
-    assert.equal((await one.ask("close", { ...pair.closing("7.5", "12.5", 1), signature_b: undefined })).refused.reason, "invalid_payload", "none closes it alone");
-    assert.equal((await one.ask("close", pair.closing("10", "10", 0))).refused.reason, "invalid_signature", "of the state before");
-    assert.deepEqual((await one.ask("close", pair.closing("7.5", "12.6", 1))).refused, { reason: "amount_mismatch", expected: "20" });
+    assert.equal(
+      (await one.ask("close", { ...pair.closing("7.5", "12.5", 1), signature_b: undefined })).refused.reason,
+      "invalid_payload",
+      "none closes it alone",
+    );
+    assert.equal(
+      (await one.ask("close", pair.closing("10", "10", 0))).refused.reason,
+      "invalid_signature",
+      "of the state before",
+    );
+    assert.deepEqual((await one.ask("close", pair.closing("7.5", "12.6", 1))).refused, {
+      reason: "amount_mismatch",
+      expected: "20",
+    });
     const { propose } = await pair.transfer(pair.b, "1");
     await other.ask("propose_transfer", propose);
     assert.equal((await one.ask("close", pair.closing("7.5", "12.5", 1))).refused.reason, "transfer_pending");
     await one.ask("reject_transfer", {});
-    assert.deepEqual(await other.ask("close", pair.closing("8", "12", 2)), { status: "closed", balance_a: "8", balance_b: "12" });
+    assert.deepEqual(await other.ask("close", pair.closing("8", "12", 2)), {
+      status: "closed",
+      balance_a: "8",
+      balance_b: "12",
+    });
     for (const side of [one, other]) await until("channel_closed", () => side.of("channel_closed").length === 1);
-    assert.deepEqual([await money(server, pair.a), await money(server, pair.b)], [["98", "0"], ["102", "0"]]);
-    assert.deepEqual((await other.ask("close", pair.closing("8", "12", 2))).refused, { reason: "channel_not_open", status: "closed" });
-    assert.deepEqual((await one.ask("propose_transfer", propose)).refused, { reason: "channel_not_open", status: "closed" });
+    assert.deepEqual(
+      [await money(server, pair.a), await money(server, pair.b)],
+      [
+        ["98", "0"],
+        ["102", "0"],
+      ],
+    );
+    assert.deepEqual((await other.ask("close", pair.closing("8", "12", 2))).refused, {
+      reason: "channel_not_open",
+      status: "closed",
+    });
+    assert.deepEqual((await one.ask("propose_transfer", propose)).refused, {
+      reason: "channel_not_open",
+      status: "closed",
+    });
     assert.deepEqual((await pair.show()).closing.signature_a, pair.closing("8", "12", 2).signature_a);
   });
 });
@@ -421,12 +675,17 @@ onPaymentsNode("limits of signed events", [`limits.joins_per_agent=${rate(4, 1, 
     const [one, other] = await pair.join(world.connections);
     const { propose } = await pair.transfer(pair.a, "1");
     const wrong = { ...propose, nonce: 9 };
-    for (const _ of range(1, 3)) assert.equal((await one.ask("propose_transfer", wrong)).refused.reason, "invalid_nonce");
+    for (const _ of range(1, 3))
+      assert.equal((await one.ask("propose_transfer", wrong)).refused.reason, "invalid_nonce");
     const { refused } = await one.ask("propose_transfer", propose);
     assert.equal(refused.reason, "rate_limited");
     assert.ok(refused.retry_after_ms > 0);
     assert.equal((await pair.show()).pending, null);
-    assert.equal((await other.ask("reject_transfer", {})).refused.reason, "no_transfer_pending", "each agent has its own");
+    assert.equal(
+      (await other.ask("reject_transfer", {})).refused.reason,
+      "no_transfer_pending",
+      "each agent has its own",
+    );
   });
 });
 
@@ -435,7 +694,10 @@ describe("kill -9", () => {
     const server = await Server.start({ set: ROOMY });
     const connections = new Connections();
     try {
-      const pairs = [await openChannel(server, { deposit: "100", credit: "1000" }), await openChannel(server, { deposit: "100", credit: "1000" })];
+      const pairs = [
+        await openChannel(server, { deposit: "100", credit: "1000" }),
+        await openChannel(server, { deposit: "100", credit: "1000" }),
+      ];
       const acked = new Map(pairs.map((pair) => [pair, 0]));
       let stop = false;
       const paying = pairs.map(async (pair) => {
@@ -461,8 +723,14 @@ describe("kill -9", () => {
       await assertSound(server);
       for (const pair of pairs) {
         const shown = await pair.show();
-        assert.ok([0, 1].includes(shown.nonce - acked.get(pair)), `${shown.nonce} after ${acked.get(pair)} were acknowledged`);
-        assert.deepEqual([shown.balance_a, shown.balance_b], [String(100 - balanceOf(shown.nonce)), String(100 + balanceOf(shown.nonce))]);
+        assert.ok(
+          [0, 1].includes(shown.nonce - acked.get(pair)),
+          `${shown.nonce} after ${acked.get(pair)} were acknowledged`,
+        );
+        assert.deepEqual(
+          [shown.balance_a, shown.balance_b],
+          [String(100 - balanceOf(shown.nonce)), String(100 + balanceOf(shown.nonce))],
+        );
         assert.equal((await money(server, pair.a))[1], shown.balance_a);
         assert.equal((await money(server, pair.b))[1], shown.balance_b);
         const sides = await pair.join(connections);

@@ -16,10 +16,15 @@ async function started(t, options) {
 }
 
 test("only a misspelt setting stops a node; other variables are a warning, and the clients' nothing", async (t) => {
-  const server = await started(t, { env: { MUSTER_KEY: "a", MUSTER_AGENT_ID: "b", MUSTER_DATA_DIR: "c", MUSTER_VERSION: "d" } });
+  const server = await started(t, {
+    env: { MUSTER_KEY: "a", MUSTER_AGENT_ID: "b", MUSTER_DATA_DIR: "c", MUSTER_VERSION: "d" },
+  });
   assert.deepEqual(server.logs.match(/MUSTER_\w+(?= is no setting)/g).sort(), ["MUSTER_DATA_DIR", "MUSTER_VERSION"]);
   assert.match(server.logs, /did you mean MUSTER_STORE_DATA_DIR/);
-  assert.match((await muster(["serve"], { env: { MUSTER_STORE_ULR: "postgres://db" } })).stderr, /did you mean MUSTER_STORE_URL/);
+  assert.match(
+    (await muster(["serve"], { env: { MUSTER_STORE_ULR: "postgres://db" } })).stderr,
+    /did you mean MUSTER_STORE_URL/,
+  );
   assert.equal((await muster(["ready"], { env: { MUSTER_HTTP_LISTEN: `0.0.0.0:${server.port}` } })).code, 0);
 });
 
@@ -35,7 +40,10 @@ test("backup and restore work where flock and fcntl locks interact, as on NFS an
     }`;
   execFileSync("cc", ["-shared", "-fPIC", "-x", "c", "-o", place.file("flock.so"), "-"], { input: source });
   const env = { LD_PRELOAD: place.file("flock.so") };
-  for (const [name, folder] of [["backup", server.dataDir], ["restore", place.file("restored")]]) {
+  for (const [name, folder] of [
+    ["backup", server.dataDir],
+    ["restore", place.file("restored")],
+  ]) {
     const { code, stderr } = await muster([name, place.file("backup.db"), "--data-dir", folder], { env });
     assert.equal(code, 0, stderr);
   }
@@ -54,9 +62,14 @@ test("on a full volume doctor fails, and a backup to standard output works", asy
   await cast(server);
   assert.throws(() => writeFileSync(volume.file("ballast"), Buffer.alloc(32 << 20)), /ENOSPC/);
   assert.match((await muster(["doctor", "--data-dir", volume.folder])).stdout, /fail +store.*0 MiB free/);
-  execFileSync("sh", ["-c", '"$0" backup - --data-dir "$1" > "$2"', binary(), volume.folder, place.file("backup.db")], { env: { TMPDIR: place.folder } });
+  execFileSync("sh", ["-c", '"$0" backup - --data-dir "$1" > "$2"', binary(), volume.folder, place.file("backup.db")], {
+    env: { TMPDIR: place.folder },
+  });
   assert.deepEqual([readdirSync(place.folder), statSync(place.file("backup.db")).size > 0], [["backup.db"], true]);
-  return assert.equal((await muster(["restore", place.file("backup.db"), "--data-dir", place.file("restored")])).code, 0);
+  return assert.equal(
+    (await muster(["restore", place.file("backup.db"), "--data-dir", place.file("restored")])).code,
+    0,
+  );
 });
 
 test("an MCP worker that waits for a task is not counted as a slow answer", async (t) => {

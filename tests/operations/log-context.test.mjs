@@ -13,18 +13,34 @@ describe("a log line", () => {
   let server;
 
   // A filter that names only modules must not turn the spans off.
-  before(async () => (server = await Server.start({ set: ["drills.enabled=true", 'log.level="muster_node::auth=info,muster_node::logging=error"'] })));
+  before(
+    async () =>
+      (server = await Server.start({
+        set: ["drills.enabled=true", 'log.level="muster_node::auth=info,muster_node::logging=error"'],
+      })),
+  );
   after(() => server?.end());
 
   /** Does something, and returns its result with the span of the first line that has the text. */
   async function logged(text, action) {
     const from = server.logs.length;
     const result = await action();
-    const line = await until(`the log has ${text}`, () => server.logs.slice(from).split("\n").slice(0, -1).find((line) => line.includes(text)));
+    const line = await until(`the log has ${text}`, () =>
+      server.logs
+        .slice(from)
+        .split("\n")
+        .slice(0, -1)
+        .find((line) => line.includes(text)),
+    );
     return { result, span: JSON.parse(line).span };
   }
 
-  for (const [method, path] of [["GET", "/api/v1/tasks"], ["POST", "/mcp"], ["GET", "/socket/websocket?vsn=2.0.0"], ["GET", "/socket/longpoll?vsn=2.0.0"]]) {
+  for (const [method, path] of [
+    ["GET", "/api/v1/tasks"],
+    ["POST", "/mcp"],
+    ["GET", "/socket/websocket?vsn=2.0.0"],
+    ["GET", "/socket/longpoll?vsn=2.0.0"],
+  ]) {
     test(`about ${method} ${path} has the id that its client got`, async () => {
       const { result, span } = await logged("refused access", () => server.request(method, path));
       assert.deepEqual(span, { name: "request", request_id: result.headers.get("x-request-id") });
@@ -50,7 +66,9 @@ describe("a log line", () => {
 
   test("about a stream has the id of its task", async () => {
     const task = await server.task(await server.agent(), await server.agent());
-    const { span } = await logged("drill", () => server.ok("POST", `/api/v1/admin/drills/streams/${task.id}/crash`, { token: server.adminToken }));
+    const { span } = await logged("drill", () =>
+      server.ok("POST", `/api/v1/admin/drills/streams/${task.id}/crash`, { token: server.adminToken }),
+    );
     assert.deepEqual(span, { name: "task", task_id: task.id });
   });
 });

@@ -70,7 +70,10 @@ describe("configuration", () => {
   const config = (args = [], env = {}) => muster(["config", ...args], { env });
 
   test("file, then variables, then flags, each over the one before", async () => {
-    await writeFile(files.file("layers.toml"), '[log]\nlevel = "warn"\n[stream]\nack = "memory"\n[limits]\nmessage_bytes_max = 2048\nhttp_headers_max = 20\n[limits.joins_per_agent]\ntokens = 1\nperiod_ms = 2\nburst = 3\n');
+    await writeFile(
+      files.file("layers.toml"),
+      '[log]\nlevel = "warn"\n[stream]\nack = "memory"\n[limits]\nmessage_bytes_max = 2048\nhttp_headers_max = 20\n[limits.joins_per_agent]\ntokens = 1\nperiod_ms = 2\nburst = 3\n',
+    );
     const file = ["--config", files.file("layers.toml")];
     const env = { MUSTER_LIMITS_MESSAGE_BYTES_MAX: "4096", MUSTER_LIMITS_HTTP_HEADERS_MAX: "30" };
     const { code, stdout, stderr } = await config([...file, "--set", "limits.http_headers_max=40"], env);
@@ -87,7 +90,16 @@ describe("configuration", () => {
   });
 
   test("the short flags are settings too", async () => {
-    const { stdout } = await config(["--listen", "127.0.0.1:5", "--data-dir", "a b", "--set", 'http.origins=["https://x.example"]', "--set", "log.format=text"]);
+    const { stdout } = await config([
+      "--listen",
+      "127.0.0.1:5",
+      "--data-dir",
+      "a b",
+      "--set",
+      'http.origins=["https://x.example"]',
+      "--set",
+      "log.format=text",
+    ]);
     assert.equal(setting(stdout, "http.listen"), "127.0.0.1:5");
     assert.equal(setting(stdout, "store.data_dir"), "a b");
     assert.deepEqual(setting(stdout, "http.origins"), ["https://x.example"]);
@@ -150,11 +162,27 @@ describe("configuration", () => {
 
   test("a node does not start on a configuration that is wrong", async () => {
     const folder = path.join(files.folder, "untouched");
-    const { code, stderr } = await muster(["serve", "--listen", `127.0.0.1:${await freePort()}`, "--data-dir", folder, "--set", "http.lissten=x"]);
+    const { code, stderr } = await muster([
+      "serve",
+      "--listen",
+      `127.0.0.1:${await freePort()}`,
+      "--data-dir",
+      folder,
+      "--set",
+      "http.lissten=x",
+    ]);
     assert.notEqual(code, 0);
     assert.match(stderr, /http\.lissten/);
     await assert.rejects(filesIn(folder), /ENOENT/, "and makes nothing");
-    const level = await muster(["serve", "--data-dir", folder, "--listen", `127.0.0.1:${await freePort()}`, "--set", "log.level=[["]);
+    const level = await muster([
+      "serve",
+      "--data-dir",
+      folder,
+      "--listen",
+      `127.0.0.1:${await freePort()}`,
+      "--set",
+      "log.level=[[",
+    ]);
     assert.notEqual(level.code, 0);
     assert.match(level.stderr, /log\.level/);
   });
@@ -191,10 +219,28 @@ describe("configuration", () => {
     const agent = await own.agent({ owner: user });
     const provider = await own.agent();
     const task = await own.task(agent, provider);
-    const registration = (more) => ({ agent: { name: "A", did: `did:test:${randomUUID().slice(0, 8)}`, capabilities: [], pricing_model: "fixed", ...more } });
+    const registration = (more) => ({
+      agent: {
+        name: "A",
+        did: `did:test:${randomUUID().slice(0, 8)}`,
+        capabilities: [],
+        pricing_model: "fixed",
+        ...more,
+      },
+    });
     const register = (more) => own.request("POST", "/api/v1/agents/register", { body: registration(more) });
-    refused(await own.request("POST", "/api/v1/agents/register", { raw: " ".repeat(2_001) }), 413, "PAYLOAD_TOO_LARGE", "http_body_bytes_max");
-    refused(await own.request("POST", "/api/v1/agents/register", { raw: '{"a":[[[[[]]]]]}' }), 400, "MALFORMED_REQUEST", "json_depth_max");
+    refused(
+      await own.request("POST", "/api/v1/agents/register", { raw: " ".repeat(2_001) }),
+      413,
+      "PAYLOAD_TOO_LARGE",
+      "http_body_bytes_max",
+    );
+    refused(
+      await own.request("POST", "/api/v1/agents/register", { raw: '{"a":[[[[[]]]]]}' }),
+      400,
+      "MALFORMED_REQUEST",
+      "json_depth_max",
+    );
     for (const [more, name] of [
       [{ name: "x".repeat(11) }, "name"],
       [{ capabilities: ["a", "b", "c"] }, "capabilities"],
@@ -206,10 +252,29 @@ describe("configuration", () => {
       refused(answer, 422, "VALIDATION_ERROR", name);
       assert.equal(answer.error.field, name);
     }
-    refused(await own.request("POST", "/api/v1/agents", { token: user.token, body: registration() }), 409, "LIMIT_REACHED", "agents_per_user_max");
-    refused(await own.request("GET", "/api/v1/tasks?limit=4", { key: agent.key }), 422, "VALIDATION_ERROR", "page_items_max");
-    refused(await own.request("POST", "/api/v1/tasks", { key: agent.key, body: { provider_agent_id: provider.id, capability: "code", input: { x: "x".repeat(60) } } }), 422, "VALIDATION_ERROR", "task_document_bytes_max");
-    const note = (content) => own.request("POST", `/api/v1/tasks/${task.id}/messages`, { key: agent.key, body: { content } });
+    refused(
+      await own.request("POST", "/api/v1/agents", { token: user.token, body: registration() }),
+      409,
+      "LIMIT_REACHED",
+      "agents_per_user_max",
+    );
+    refused(
+      await own.request("GET", "/api/v1/tasks?limit=4", { key: agent.key }),
+      422,
+      "VALIDATION_ERROR",
+      "page_items_max",
+    );
+    refused(
+      await own.request("POST", "/api/v1/tasks", {
+        key: agent.key,
+        body: { provider_agent_id: provider.id, capability: "code", input: { x: "x".repeat(60) } },
+      }),
+      422,
+      "VALIDATION_ERROR",
+      "task_document_bytes_max",
+    );
+    const note = (content) =>
+      own.request("POST", `/api/v1/tasks/${task.id}/messages`, { key: agent.key, body: { content } });
     refused(await note("123456"), 422, "VALIDATION_ERROR", "note_chars_max");
     assert.equal((await note("12345")).status, 201);
     refused(await note("x"), 409, "LIMIT_REACHED", "notes_per_task_max");
@@ -217,7 +282,8 @@ describe("configuration", () => {
     assert.equal((await own.emit(task, provider, "12345678")).status, 202);
     for (let n = 0; n < 2; n++) await own.task(agent, provider);
     assert.equal((await own.ok("GET", "/api/v1/tasks", { key: agent.key })).length, 2, "page_items_default");
-    const block = async () => own.request("POST", "/api/v1/blocks", { key: agent.key, body: { agent_id: (await own.agent()).id } });
+    const block = async () =>
+      own.request("POST", "/api/v1/blocks", { key: agent.key, body: { agent_id: (await own.agent()).id } });
     assert.equal((await block()).status, 201);
     refused(await block(), 409, "LIMIT_REACHED", "blocks_per_agent_max");
   });
@@ -256,7 +322,10 @@ describe("configuration", () => {
     const lines = await Promise.all(Array.from({ length: 12 }, () => Line.open(own)));
     await until("those too many are closed", () => lines.filter((line) => line.closed).length >= 4);
     for (const line of lines) line.end();
-    await until("there is a place again", async () => (await exchange(own, "GET /live HTTP/1.1\r\nHost: x\r\n\r\n"))?.status === 200);
+    await until(
+      "there is a place again",
+      async () => (await exchange(own, "GET /live HTTP/1.1\r\nHost: x\r\n\r\n"))?.status === 200,
+    );
   });
 });
 
@@ -279,7 +348,11 @@ describe("commands", () => {
     assert.equal(user.name, "Grace Hopper");
     const listed = await works(["user", "list"]);
     assert.ok(listed.some((one) => one.id === user.id));
-    assert.equal((await server.ok("GET", "/api/v1/admin/users", { token: server.adminToken }))[0].id, user.id, "REST shows the same");
+    assert.equal(
+      (await server.ok("GET", "/api/v1/admin/users", { token: server.adminToken }))[0].id,
+      user.id,
+      "REST shows the same",
+    );
   });
 
   test("muster token creates, lists and revokes tokens", async () => {
@@ -287,12 +360,27 @@ describe("commands", () => {
     const plain = await works(["token", "create", user.id]);
     assert.match(plain.token, /^ap_[0-9A-Za-z]{43}$/);
     const expires = new Date(Date.now() + 60_000).toISOString();
-    const narrow = await works(["token", "create", user.id, "--label", "ci", "--scope", "read", "--scope", "connect", "--expires-at", expires]);
+    const narrow = await works([
+      "token",
+      "create",
+      user.id,
+      "--label",
+      "ci",
+      "--scope",
+      "read",
+      "--scope",
+      "connect",
+      "--expires-at",
+      expires,
+    ]);
     assert.deepEqual(narrow.credential.scopes, ["connect", "read"]);
     assert.equal(narrow.credential.expires_at, expires);
     assert.equal((await server.request("GET", "/api/v1/agents", { token: narrow.token })).status, 200);
     const { data: listed, stdout } = await run(["token", "list", user.id]);
-    assert.deepEqual(listed.map((one) => one.label), ["ci", null]);
+    assert.deepEqual(
+      listed.map((one) => one.label),
+      ["ci", null],
+    );
     assert.ok(!stdout.includes(plain.token) && !stdout.includes(narrow.token));
     const socket = await open(server, HIRER, { api_key: narrow.token });
     await works(["token", "revoke", user.id, narrow.credential.id]);
@@ -304,17 +392,46 @@ describe("commands", () => {
   test("muster agent registers and lists agents, and sets their status", async () => {
     const user = await works(["user", "create", "Agent owner"]);
     const { token } = await works(["token", "create", user.id]);
-    const describeAgent = (name) => ["agent", "register", "--name", name, "--did", `did:test:${randomUUID()}`, "--capability", "code", "--capability", "write docs"];
+    const describeAgent = (name) => [
+      "agent",
+      "register",
+      "--name",
+      name,
+      "--did",
+      `did:test:${randomUUID()}`,
+      "--capability",
+      "code",
+      "--capability",
+      "write docs",
+    ];
     const free = await works(describeAgent("Free"), null);
     assert.match(free.api_key, /^ap_/);
     assert.equal(free.agent.owner_user_id, null);
     assert.deepEqual(free.agent.capabilities, ["code", "write docs"]);
     assert.deepEqual([free.agent.pricing_model, free.agent.base_price], ["fixed", "0"]);
-    const owned = await works([...describeAgent("Owned"), "--owned", "--pricing-model", "hybrid", "--base-price", "2.5", "--public-key", "8a88e3dd7409f195fd52db2d3cba5d72ca6709bf1d94121bf3748801b40f6f5c"], token);
+    const owned = await works(
+      [
+        ...describeAgent("Owned"),
+        "--owned",
+        "--pricing-model",
+        "hybrid",
+        "--base-price",
+        "2.5",
+        "--public-key",
+        "8a88e3dd7409f195fd52db2d3cba5d72ca6709bf1d94121bf3748801b40f6f5c",
+      ],
+      token,
+    );
     assert.equal(owned.agent.owner_user_id, user.id);
     assert.deepEqual([owned.agent.pricing_model, owned.agent.base_price], ["hybrid", "2.5"]);
-    assert.equal(owned.agent.public_key, Buffer.from("8a88e3dd7409f195fd52db2d3cba5d72ca6709bf1d94121bf3748801b40f6f5c", "hex").toString("base64"));
-    assert.deepEqual((await works(["agent", "list"], token)).map((one) => one.id), [owned.agent.id]);
+    assert.equal(
+      owned.agent.public_key,
+      Buffer.from("8a88e3dd7409f195fd52db2d3cba5d72ca6709bf1d94121bf3748801b40f6f5c", "hex").toString("base64"),
+    );
+    assert.deepEqual(
+      (await works(["agent", "list"], token)).map((one) => one.id),
+      [owned.agent.id],
+    );
     assert.equal((await works(["agent", "status", free.agent.id, "suspended"])).status, "suspended");
     assert.equal(await handshakeStatus(server, AGENT + query({ api_key: free.api_key })), 403);
     assert.equal((await works(["agent", "status", free.agent.id, "active"])).status, "active");
@@ -343,10 +460,18 @@ describe("commands", () => {
       assert.ok(stderr.includes(why), `${args.join(" ")}: ${stderr}`);
       if (token) assert.ok(!stderr.includes(token), stderr);
     }
-    const unreachable = await muster(["user", "list", "--url", `http://127.0.0.1:${await freePort()}`, "--token", secret]);
+    const unreachable = await muster([
+      "user",
+      "list",
+      "--url",
+      `http://127.0.0.1:${await freePort()}`,
+      "--token",
+      secret,
+    ]);
     assert.notEqual(unreachable.code, 0);
     assert.ok(unreachable.stderr.length > 0 && !unreachable.stderr.includes(secret));
-    for (const args of [["user"], ["user", "destroy"], ["no-such-command"], ["agent", "register"]]) assert.notEqual((await muster(args)).code, 0, args.join(" "));
+    for (const args of [["user"], ["user", "destroy"], ["no-such-command"], ["agent", "register"]])
+      assert.notEqual((await muster(args)).code, 0, args.join(" "));
     const help = await muster(["user", "create", "--help"], { env: { MUSTER_ADMIN_TOKEN: secret } });
     assert.ok(!help.stdout.includes(secret), "help shows no value of a secret");
   });
@@ -373,7 +498,9 @@ describe("commands", () => {
     const authority = new X509Certificate(await readFile(path.join(folder, "ca.pem")));
     assert.ok(certificate.verify(authority.publicKey) && certificate.checkIssued(authority) && authority.ca);
     assert.equal(certificate.subjectAltName, "URI:muster://node/b, DNS:b, DNS:b.example, IP Address:10.0.0.9");
-    assert.ok(new Date(certificate.validTo) > Date.now() + 300 * 86_400_000 && new Date(certificate.validFrom) < Date.now());
+    assert.ok(
+      new Date(certificate.validTo) > Date.now() + 300 * 86_400_000 && new Date(certificate.validFrom) < Date.now(),
+    );
     const again = await make("--node", "c", "--node", "a");
     assert.notEqual(again.code, 0);
     assert.match(again.stderr, /a\.pem is there already/);
@@ -396,7 +523,11 @@ describe("health, metrics, documents", () => {
       const answer = await server.request("GET", target);
       assert.equal(answer.status, 200, target);
       assertEnvelope(answer, target);
-      assert.equal((await server.request("GET", target, { key: "ap_wrong" })).status, 200, `${target} with a wrong key`);
+      assert.equal(
+        (await server.request("GET", target, { key: "ap_wrong" })).status,
+        200,
+        `${target} with a wrong key`,
+      );
       assert.equal((await server.request("HEAD", target)).text, "");
     }
   });
@@ -412,7 +543,12 @@ describe("health, metrics, documents", () => {
     for (const line of lines) {
       const comment = line.match(/^# (HELP|TYPE|UNIT) (\S+) \S/);
       if (comment) described.add(comment[2]);
-      else assert.match(line, /^muster_[a-z_]+(\{[a-z_]+="[^"]*"(,[a-z_]+="[^"]*")*\})? -?(\d+(\.\d+)?(e[+-]?\d+)?|NaN)$/i, line);
+      else
+        assert.match(
+          line,
+          /^muster_[a-z_]+(\{[a-z_]+="[^"]*"(,[a-z_]+="[^"]*")*\})? -?(\d+(\.\d+)?(e[+-]?\d+)?|NaN)$/i,
+          line,
+        );
     }
     for (const name of described) assert.match(name, /^muster_/);
     assert.match(text, /^muster_http_requests_total\{.*route="\/api\/v1\/tasks".*status="201"\} \d+$/m);
@@ -424,12 +560,19 @@ describe("health, metrics, documents", () => {
     await socket.join(`agent:${provider.id}`);
     await socket.join(`made-up-topic:${task.id}`);
     await socket.ask(`agent:${provider.id}`, "made-up-event", {}, "1");
-    for (const target of [`/api/v1/tasks/${task.id}`, `/api/v1/agents/${provider.did}`, "/made-up-path", "/api/v1/tasks/made-up-path", `/mcp/messages/made-up-path`]) {
+    for (const target of [
+      `/api/v1/tasks/${task.id}`,
+      `/api/v1/agents/${provider.did}`,
+      "/made-up-path",
+      "/api/v1/tasks/made-up-path",
+      `/mcp/messages/made-up-path`,
+    ]) {
       await server.request("GET", target, { key: client.key });
     }
     await exchange(server, "MADEUP /live HTTP/1.1\r\nHost: x\r\n\r\n");
     const { text } = await server.request("GET", "/metrics");
-    for (const value of [user.id, client.id, provider.id, task.id, provider.did, client.key, user.token, "127.0.0.1"]) assert.ok(!text.includes(value), value);
+    for (const value of [user.id, client.id, provider.id, task.id, provider.did, client.key, user.token, "127.0.0.1"])
+      assert.ok(!text.includes(value), value);
     assert.doesNotMatch(text, /made-up|MADEUP|did:test|ap_|[0-9a-f]{8}-[0-9a-f]{4}-/);
   });
 
@@ -454,8 +597,17 @@ describe("health, metrics, documents", () => {
     const [table] = (await docs("errors.md")).split("\n## ");
     const rows = table.split("\n").filter((line) => /^\| `/.test(line));
     const documented = rows.map((row) => {
-      const [reason, code, status, retryable, meaning] = row.split("|").slice(1, -1).map((cell) => cell.trim());
-      return { reason: reason.slice(1, -1), rest_code: code.slice(1, -1), http_status: Number(status), retryable: retryable === "yes", meaning };
+      const [reason, code, status, retryable, meaning] = row
+        .split("|")
+        .slice(1, -1)
+        .map((cell) => cell.trim());
+      return {
+        reason: reason.slice(1, -1),
+        rest_code: code.slice(1, -1),
+        http_status: Number(status),
+        retryable: retryable === "yes",
+        meaning,
+      };
     });
     assert.deepEqual(served, documented);
   });
@@ -469,7 +621,12 @@ describe("health, metrics, documents", () => {
         if (operation.security?.some((one) => Object.keys(one).length === 0)) continue;
         for (const as of [{}, { key: "ap_wrong" }, { token: "op_wrong" }]) {
           const body = ["post", "put"].includes(method) ? { public_key: "x" } : undefined;
-          refused(await server.request(method.toUpperCase(), target, { ...as, body }), 401, "UNAUTHORIZED", `${method} ${template}`);
+          refused(
+            await server.request(method.toUpperCase(), target, { ...as, body }),
+            401,
+            "UNAUTHORIZED",
+            `${method} ${template}`,
+          );
         }
         checked++;
       }
@@ -481,7 +638,12 @@ describe("health, metrics, documents", () => {
     const { paths } = JSON.parse(await docs("openapi.json"));
     const errors = new Map((await server.request("GET", "/api/v1/errors.json")).body.map((one) => [one.reason, one]));
     const { user, client } = await cast(server);
-    const callers = { agent: { key: client.key }, user: { token: user.token }, "user as agent": { token: user.token, agent: client.id }, operator: { token: server.adminToken } };
+    const callers = {
+      agent: { key: client.key },
+      user: { token: user.token },
+      "user as agent": { token: user.token, agent: client.id },
+      operator: { token: server.adminToken },
+    };
     const unexpected = [];
     for (const [template, methods] of Object.entries(paths)) {
       for (const id of [randomUUID(), "no-id"]) {
@@ -491,8 +653,12 @@ describe("health, metrics, documents", () => {
           // These two end what the others are shown by.
           if (/rotate-key|logout/.test(template)) continue;
           for (const [who, as] of Object.entries(callers)) {
-            const answer = await server.request(method.toUpperCase(), target, { ...as, body: ["post", "put"].includes(method) ? {} : undefined });
-            if (!(String(answer.status) in operation.responses)) unexpected.push(`${method} ${target} as ${who}: ${answer.status}`);
+            const answer = await server.request(method.toUpperCase(), target, {
+              ...as,
+              body: ["post", "put"].includes(method) ? {} : undefined,
+            });
+            if (!(String(answer.status) in operation.responses))
+              unexpected.push(`${method} ${target} as ${who}: ${answer.status}`);
             if (template.startsWith("/v1/")) {
               refused(answer, 401, "UNAUTHORIZED", `${method} ${template}`);
             } else if (answer.status >= 400) {
@@ -509,7 +675,17 @@ describe("health, metrics, documents", () => {
 
   test("unknown routes and methods are told in the envelope", async () => {
     const agent = await server.agent();
-    for (const target of ["/", "/api", "/api/v1", "/api/v2/tasks", "/api/v1/nothing", "/api/v1/tasks/x/y/z", "/metrics/x", "/%00", "/favicon.ico"]) {
+    for (const target of [
+      "/",
+      "/api",
+      "/api/v1",
+      "/api/v2/tasks",
+      "/api/v1/nothing",
+      "/api/v1/tasks/x/y/z",
+      "/metrics/x",
+      "/%00",
+      "/favicon.ico",
+    ]) {
       refused(await server.request("GET", target, { key: agent.key }), 404, "ROUTE_NOT_FOUND", target);
     }
     // Slashes too many, as of an address that ended in one, never matter.
@@ -520,7 +696,12 @@ describe("health, metrics, documents", () => {
       for (const method of ["get", "put", "post", "delete", "patch"]) {
         // A template may be another one's case: its methods are routed there.
         if (method in methods || template === "/api/v1/agents/{id}") continue;
-        refused(await server.request(method.toUpperCase(), target, { key: agent.key }), 405, "METHOD_NOT_ALLOWED", `${method} ${template}`);
+        refused(
+          await server.request(method.toUpperCase(), target, { key: agent.key }),
+          405,
+          "METHOD_NOT_ALLOWED",
+          `${method} ${template}`,
+        );
       }
     }
   });
@@ -541,19 +722,28 @@ describe("health, metrics, documents", () => {
 describe("starting", () => {
   test("two processes on one folder are one too many", async () => {
     const first = await start();
-    const second = await muster(["serve", "--listen", `127.0.0.1:${await freePort()}`, "--data-dir", first.dataDir], { env: { MUSTER_ADMIN_TOKEN: "op_x" } });
+    const second = await muster(["serve", "--listen", `127.0.0.1:${await freePort()}`, "--data-dir", first.dataDir], {
+      env: { MUSTER_ADMIN_TOKEN: "op_x" },
+    });
     assert.notEqual(second.code, 0);
     assert.ok(second.stderr.length > 0);
     assert.doesNotMatch(second.stderr + second.stdout, /panic/i);
     await first.user("still writes");
     await first.kill();
     await first.startAgain();
-    assert.equal((await first.ok("GET", "/api/v1/admin/users", { token: first.adminToken })).length, 1, "a dead process keeps nobody out");
+    assert.equal(
+      (await first.ok("GET", "/api/v1/admin/users", { token: first.adminToken })).length,
+      1,
+      "a dead process keeps nobody out",
+    );
   });
 
   test("a port that is taken is told, and nothing is left running", async () => {
     const first = await start();
-    const second = await muster(["serve", "--listen", `127.0.0.1:${first.port}`, "--data-dir", path.join(files.folder, "second")], { env: { MUSTER_ADMIN_TOKEN: "op_x" } });
+    const second = await muster(
+      ["serve", "--listen", `127.0.0.1:${first.port}`, "--data-dir", path.join(files.folder, "second")],
+      { env: { MUSTER_ADMIN_TOKEN: "op_x" } },
+    );
     assert.notEqual(second.code, 0);
     assert.match(second.stderr, new RegExp(`${first.port}`));
     assert.equal((await first.request("GET", "/ready")).status, 200);
@@ -561,18 +751,28 @@ describe("starting", () => {
 
   test("beyond loopback plain HTTP is refused unless it is allowed", async () => {
     for (const host of ["0.0.0.0", "[::]"]) {
-      const { code, stderr } = await muster(["serve", "--listen", `${host}:${await freePort()}`, "--data-dir", path.join(files.folder, "plain")], { env: { MUSTER_ADMIN_TOKEN: "op_x" } });
+      const { code, stderr } = await muster(
+        ["serve", "--listen", `${host}:${await freePort()}`, "--data-dir", path.join(files.folder, "plain")],
+        { env: { MUSTER_ADMIN_TOKEN: "op_x" } },
+      );
       assert.notEqual(code, 0, host);
       assert.match(stderr, /allow_plaintext/, host);
     }
     const port = await freePort();
-    const allowed = await start({ port, set: ["http.allow_plaintext=true", `http.listen="0.0.0.0:${port}"`], args: [] });
+    const allowed = await start({
+      port,
+      set: ["http.allow_plaintext=true", `http.listen="0.0.0.0:${port}"`],
+      args: [],
+    });
     assert.equal((await allowed.request("GET", "/ready")).status, 200);
   });
 
   test("an address that is none is told", async () => {
     for (const listen of ["nowhere", "127.0.0.1", "127.0.0.1:99999", ":4000", ""]) {
-      const { code, stderr } = await muster(["serve", "--listen", listen, "--data-dir", path.join(files.folder, "nowhere")], { env: { MUSTER_ADMIN_TOKEN: "op_x" } });
+      const { code, stderr } = await muster(
+        ["serve", "--listen", listen, "--data-dir", path.join(files.folder, "nowhere")],
+        { env: { MUSTER_ADMIN_TOKEN: "op_x" } },
+      );
       assert.notEqual(code, 0, listen);
       assert.match(stderr, /listen/, listen);
     }
@@ -593,17 +793,40 @@ describe("drain", () => {
     assert.equal((await all[0].join(`agent:${provider.id}`)).status, "ok");
     assert.equal((await all[2].join(`task_stream:${task.id}`)).status, "ok");
     const sse = await (await readByFetch(own, client, task)).joined();
-    const legacy = await fetch(`${own.url}/mcp/sse`, { headers: { "x-api-key": provider.key, accept: "text/event-stream" } });
-    const legacyEnded = legacy.text().then(() => true, () => true);
+    const legacy = await fetch(`${own.url}/mcp/sse`, {
+      headers: { "x-api-key": provider.key, accept: "text/event-stream" },
+    });
+    const legacyEnded = legacy.text().then(
+      () => true,
+      () => true,
+    );
     const session = await fetch(`${own.url}/mcp`, {
       method: "POST",
-      headers: { "x-api-key": provider.key, "content-type": "application/json", accept: "application/json, text/event-stream" },
-      body: JSON.stringify({ jsonrpc: "2.0", id: 1, method: "initialize", params: { protocolVersion: "2025-06-18", capabilities: {}, clientInfo: { name: "t", version: "1" } } }),
+      headers: {
+        "x-api-key": provider.key,
+        "content-type": "application/json",
+        accept: "application/json, text/event-stream",
+      },
+      body: JSON.stringify({
+        jsonrpc: "2.0",
+        id: 1,
+        method: "initialize",
+        params: { protocolVersion: "2025-06-18", capabilities: {}, clientInfo: { name: "t", version: "1" } },
+      }),
     });
     await session.text();
-    const listening = await fetch(`${own.url}/mcp`, { headers: { "x-api-key": provider.key, accept: "text/event-stream", "mcp-session-id": session.headers.get("mcp-session-id") } });
+    const listening = await fetch(`${own.url}/mcp`, {
+      headers: {
+        "x-api-key": provider.key,
+        accept: "text/event-stream",
+        "mcp-session-id": session.headers.get("mcp-session-id"),
+      },
+    });
     assert.equal(listening.status, 200);
-    const listeningEnded = listening.text().then(() => true, () => true);
+    const listeningEnded = listening.text().then(
+      () => true,
+      () => true,
+    );
 
     assert.equal((await own.request("GET", "/ready?unready=404")).status, 200);
     const began = Date.now();
@@ -621,12 +844,16 @@ describe("drain", () => {
 
     for (const socket of all) assert.equal((await socket.ended()).code, 1012);
     await until("the event stream ends", () => sse.ended);
-    assert.ok(await legacyEnded && (await listeningEnded));
+    assert.ok((await legacyEnded) && (await listeningEnded));
     assert.deepEqual(await own.exited, { code: 0, signal: null });
     assert.ok(Date.now() - began < 30_000, `${Date.now() - began} ms`);
     assert.doesNotMatch(own.logs, /panic/i);
     await own.startAgain();
-    assert.equal((await own.ok("GET", `/api/v1/tasks/${task.id}/stream`, { key: client.key })).seq, 1, "what was acknowledged is there");
+    assert.equal(
+      (await own.ok("GET", `/api/v1/tasks/${task.id}/stream`, { key: client.key })).seq,
+      1,
+      "what was acknowledged is there",
+    );
   });
 
   test("a load balancer can tell the refusals of a node that drains from others", async () => {
@@ -640,7 +867,11 @@ describe("drain", () => {
       lines.at(-1).write("POST /api/v1/agents/register HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n{");
       return own.request("POST", "/api/v1/agents/register", { headers, raw: " ".repeat(100_000) });
     };
-    refused(await until("there is no place", async () => [await large()].find(({ status }) => status === 503)), 503, "OVERLOADED");
+    refused(
+      await until("there is no place", async () => [await large()].find(({ status }) => status === 503)),
+      503,
+      "OVERLOADED",
+    );
     for (const line of lines) line.end();
 
     own.process.kill("SIGTERM");
@@ -648,10 +879,17 @@ describe("drain", () => {
     refused(await own.request("GET", "/ready", { headers }), 502, "DRAINING");
     const target = AGENT + query({ api_key: client.key });
     assert.equal(await handshakeStatus(own, target, { headers }), 502);
-    for (const other of ["200", "x", ""]) assert.equal(await handshakeStatus(own, target, { headers: { "x-draining-status": other } }), 503);
-    const poll = await own.request("GET", `/socket/agent/longpoll${query({ api_key: client.key, vsn: "2.0.0" })}`, { headers });
+    for (const other of ["200", "x", ""])
+      assert.equal(await handshakeStatus(own, target, { headers: { "x-draining-status": other } }), 503);
+    const poll = await own.request("GET", `/socket/agent/longpoll${query({ api_key: client.key, vsn: "2.0.0" })}`, {
+      headers,
+    });
     assert.equal(poll.status, 502);
-    assert.equal((await own.request("GET", `/api/v1/tasks/${task.id}`, { key: client.key, headers })).status, 200, "what it still serves");
+    assert.equal(
+      (await own.request("GET", `/api/v1/tasks/${task.id}`, { key: client.key, headers })).status,
+      200,
+      "what it still serves",
+    );
     own.process.kill("SIGTERM");
     await own.exited;
   });
@@ -659,15 +897,23 @@ describe("drain", () => {
   test("a request that is in work is finished", async () => {
     const own = await start();
     const line = await Line.open(own);
-    const body = JSON.stringify({ agent: { name: "Late", did: "did:test:late", capabilities: [], pricing_model: "fixed" } });
-    line.write(`POST /api/v1/agents/register HTTP/1.1\r\nHost: x\r\nContent-Length: ${body.length}\r\n\r\n${body.slice(0, 10)}`);
+    const body = JSON.stringify({
+      agent: { name: "Late", did: "did:test:late", capabilities: [], pricing_model: "fixed" },
+    });
+    line.write(
+      `POST /api/v1/agents/register HTTP/1.1\r\nHost: x\r\nContent-Length: ${body.length}\r\n\r\n${body.slice(0, 10)}`,
+    );
     await own.request("GET", "/live");
     own.process.kill("SIGTERM");
-    await until("nobody new is let in", () => new Promise((resolve) => {
-      const probe = net.connect(own.port, "127.0.0.1");
-      probe.on("connect", () => resolve(false) || probe.destroy());
-      probe.on("error", () => resolve(true));
-    }));
+    await until(
+      "nobody new is let in",
+      () =>
+        new Promise((resolve) => {
+          const probe = net.connect(own.port, "127.0.0.1");
+          probe.on("connect", () => resolve(false) || probe.destroy());
+          probe.on("error", () => resolve(true));
+        }),
+    );
     line.write(body.slice(10));
     assert.equal((await line.answer()).status, 201);
     assert.deepEqual(await own.exited, { code: 0, signal: null });
@@ -677,7 +923,10 @@ describe("drain", () => {
     test(`${signal} ends a node in time, whatever its peers do`, async () => {
       const own = await start({ set: ["drain.timeout_ms=1500"] });
       const { user, provider, task } = await cast(own);
-      const stuck = [await open(own, AGENT, { api_key: provider.key }), await open(own, HIRER, { api_key: user.token })];
+      const stuck = [
+        await open(own, AGENT, { api_key: provider.key }),
+        await open(own, HIRER, { api_key: user.token }),
+      ];
       await stuck[1].join(`task_stream:${task.id}`);
       // Peers that answer nothing any more.
       for (const socket of stuck) socket.ws._socket.pause();
@@ -734,7 +983,9 @@ describe("TLS", () => {
     assert.equal((await muster(["ready", "--url", server.url, "--ca", made.cert])).code, 0);
     const untrusting = await muster(["ready", "--url", server.url]);
     assert.notEqual(untrusting.code, 0, "a certificate that nobody vouches for");
-    const created = await muster(["user", "create", "Over TLS", "--url", server.url, "--ca", made.cert], { env: { MUSTER_ADMIN_TOKEN: server.adminToken } });
+    const created = await muster(["user", "create", "Over TLS", "--url", server.url, "--ca", made.cert], {
+      env: { MUSTER_ADMIN_TOKEN: server.adminToken },
+    });
     assert.equal(JSON.parse(created.stdout).name, "Over TLS");
   });
 
@@ -752,10 +1003,18 @@ describe("TLS", () => {
       assert.equal((await join(stream)).status, "ok");
       // 64 KiB is the most a chunk may be; forty are more than any buffer on the way.
       const contents = Array.from({ length: 40 }, (_, n) => String.fromCharCode(97 + (n % 26)).repeat(65_536));
-      const replies = await Promise.all(contents.map((content) => push(channel, "task.stream_chunk", { task_id: task.id, content }, 20_000)));
-      assert.deepEqual(replies.map((reply) => reply.response), contents.map((_, n) => ({ seq: n + 1 })));
+      const replies = await Promise.all(
+        contents.map((content) => push(channel, "task.stream_chunk", { task_id: task.id, content }, 20_000)),
+      );
+      assert.deepEqual(
+        replies.map((reply) => reply.response),
+        contents.map((_, n) => ({ seq: n + 1 })),
+      );
       await until("all have come", () => chunks.length === contents.length);
-      assert.deepEqual(chunks.map((chunk) => chunk.content), contents);
+      assert.deepEqual(
+        chunks.map((chunk) => chunk.content),
+        contents,
+      );
       // Nearly as large as a frame may be.
       const big = await push(channel, "no.such.event", { filler: "é".repeat(480_000) }, 20_000);
       assert.deepEqual(big, { status: "error", response: { reason: "unknown_event" } });
@@ -768,7 +1027,10 @@ describe("TLS", () => {
     assert.equal((await socket.join(`agent:${provider.id}`)).status, "ok");
     const topic = `agent:${provider.id}`;
     const [joinRef, ref, event] = ["1", "77", "no.such.event"];
-    const header = Buffer.concat([Buffer.from([0, joinRef.length, ref.length, topic.length, event.length]), Buffer.from(joinRef + ref + topic + event)]);
+    const header = Buffer.concat([
+      Buffer.from([0, joinRef.length, ref.length, topic.length, event.length]),
+      Buffer.from(joinRef + ref + topic + event),
+    ]);
     socket.ws.send(Buffer.concat([header, randomBytes(900_000)]));
     const reply = await until("the reply", () => socket.messages.find((one) => one.ref === ref));
     assert.deepEqual(reply.payload, { status: "error", response: { reason: "unknown_event" } });
@@ -812,7 +1074,18 @@ describe("TLS", () => {
   test("with TLS a node may listen beyond loopback; with half of it, or a wrong half, it does not start", async () => {
     const own = keepServer(await TlsServer.start({ certificate: made, host: "0.0.0.0" }));
     assert.equal((await own.request("GET", "/live")).status, 200);
-    const serve = async (...set) => muster(["serve", "--listen", `127.0.0.1:${await freePort()}`, "--data-dir", path.join(files.folder, "tls"), ...set.flatMap((one) => ["--set", one])], { env: { MUSTER_ADMIN_TOKEN: "op_x" } });
+    const serve = async (...set) =>
+      muster(
+        [
+          "serve",
+          "--listen",
+          `127.0.0.1:${await freePort()}`,
+          "--data-dir",
+          path.join(files.folder, "tls"),
+          ...set.flatMap((one) => ["--set", one]),
+        ],
+        { env: { MUSTER_ADMIN_TOKEN: "op_x" } },
+      );
     await writeFile(files.file("empty.pem"), "");
     for (const set of [
       [`http.tls_certificate=${made.cert}`],
@@ -841,21 +1114,30 @@ describe("bad HTTP", () => {
     assert.doesNotMatch(server.logs, /panic/i);
   });
 
-  const post = (headers, body = "") => `POST /api/v1/agents/register HTTP/1.1\r\nHost: x\r\n${headers.map((line) => `${line}\r\n`).join("")}\r\n${body}`;
+  const post = (headers, body = "") =>
+    `POST /api/v1/agents/register HTTP/1.1\r\nHost: x\r\n${headers.map((line) => `${line}\r\n`).join("")}\r\n${body}`;
   const operator = (raw) => server.request("POST", "/api/v1/admin/users", { token: server.adminToken, raw });
 
   test("a head that does not come, or comes slowly, ends its connection in time", async () => {
-    const heads = { "nothing": "", "half a line": "GET /li", "half a head": "GET /live HTTP/1.1\r\nHost: x\r\n", "half a WebSocket's": `GET ${AGENT}?api_key=${agent.key} HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\n` };
+    const heads = {
+      nothing: "",
+      "half a line": "GET /li",
+      "half a head": "GET /live HTTP/1.1\r\nHost: x\r\n",
+      "half a WebSocket's": `GET ${AGENT}?api_key=${agent.key} HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\n`,
+    };
     const began = Date.now();
-    const lines = await Promise.all(Object.values(heads).map(async (head) => {
-      const line = await Line.open(server);
-      line.write(head);
-      return line;
-    }));
+    const lines = await Promise.all(
+      Object.values(heads).map(async (head) => {
+        const line = await Line.open(server);
+        line.write(head);
+        return line;
+      }),
+    );
     const trickling = await Line.open(server);
     trickling.write("GET /live HTTP/1.1\r\n");
     const trickle = setInterval(() => trickling.write("X-Slow: 1\r\n"), 100);
-    for (const [at, what] of Object.keys(heads).entries()) await lines[at].ended().catch(() => assert.fail(`still open: ${what}`));
+    for (const [at, what] of Object.keys(heads).entries())
+      await lines[at].ended().catch(() => assert.fail(`still open: ${what}`));
     await trickling.ended().finally(() => clearInterval(trickle));
     assert.ok(Date.now() - began >= 900, "not before its time");
     for (const line of [...lines, trickling]) assert.doesNotMatch(line.received, /^HTTP\/1.1 200/);
@@ -881,14 +1163,23 @@ describe("bad HTTP", () => {
 
   test("slow heads and bodies keep nobody else waiting", async () => {
     const patient = await start({ set: ["limits.handshake_timeout_ms=60000"] });
-    const lines = await Promise.all(Array.from({ length: 200 }, async (_, n) => {
-      const line = await Line.open(patient);
-      line.write(n % 2 ? "GET /live HTTP/1.1\r\nHost: x\r\n" : post(["Content-Length: 1000"], "{"));
-      return line;
-    }));
-    const quick = await patient.request("POST", "/api/v1/admin/users", { token: patient.adminToken, body: { name: "Quick" } });
+    const lines = await Promise.all(
+      Array.from({ length: 200 }, async (_, n) => {
+        const line = await Line.open(patient);
+        line.write(n % 2 ? "GET /live HTTP/1.1\r\nHost: x\r\n" : post(["Content-Length: 1000"], "{"));
+        return line;
+      }),
+    );
+    const quick = await patient.request("POST", "/api/v1/admin/users", {
+      token: patient.adminToken,
+      body: { name: "Quick" },
+    });
     assert.equal(quick.status, 201);
-    assert.deepEqual(lines.filter((line) => line.closed || line.received !== ""), [], "none of them had to go for it");
+    assert.deepEqual(
+      lines.filter((line) => line.closed || line.received !== ""),
+      [],
+      "none of them had to go for it",
+    );
     for (const line of lines) line.end();
   });
 
@@ -907,18 +1198,37 @@ describe("bad HTTP", () => {
       assert.ok([414, 431].includes(answer?.status), `${what}: ${answer?.status}`);
       await line.ended();
     }
-    assert.equal((await exchange(server, `GET /live HTTP/1.1\r\nHost: x\r\n${many.slice(0, 60).map((line) => `${line}\r\n`).join("")}\r\n`)).status, 200);
+    assert.equal(
+      (
+        await exchange(
+          server,
+          `GET /live HTTP/1.1\r\nHost: x\r\n${many
+            .slice(0, 60)
+            .map((line) => `${line}\r\n`)
+            .join("")}\r\n`,
+        )
+      ).status,
+      200,
+    );
   });
 
   test("a body that is too large is refused, however it is sent", async () => {
     const max = 9 << 20;
-    refused(await server.request("POST", "/api/v1/agents/register", { raw: " ".repeat(max + 1) }), 413, "PAYLOAD_TOO_LARGE");
+    refused(
+      await server.request("POST", "/api/v1/agents/register", { raw: " ".repeat(max + 1) }),
+      413,
+      "PAYLOAD_TOO_LARGE",
+    );
     const chunked = await Line.open(server);
     chunked.write(post(["Transfer-Encoding: chunked"]));
     for (let sent = 0; sent <= max; sent += 65_536) chunked.write(`10000\r\n${" ".repeat(65_536)}\r\n`);
     assert.equal((await chunked.answer()).error.code, "PAYLOAD_TOO_LARGE");
     chunked.end();
-    assert.notEqual((await server.request("POST", "/api/v1/agents/register", { raw: "{}".padEnd(max) })).status, 413, "the largest that is allowed");
+    assert.notEqual(
+      (await server.request("POST", "/api/v1/agents/register", { raw: "{}".padEnd(max) })).status,
+      413,
+      "the largest that is allowed",
+    );
   });
 
   test("a length that is too large is refused before the body comes", async () => {
@@ -934,7 +1244,7 @@ describe("bad HTTP", () => {
 
   test("bytes that are no HTTP get 400 and the end of their connection", async () => {
     for (const [what, bytes] of Object.entries({
-      "TLS": "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03hello\r\n\r\n",
+      TLS: "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03hello\r\n\r\n",
       "no version": "GET /live\r\n\r\n",
       "a version to come": "GET /live HTTP/3.0\r\nHost: x\r\n\r\n",
       "a method that is none": "GE(T /live HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -997,14 +1307,14 @@ describe("bad HTTP", () => {
       "half an object": '{"name":"x"',
       "something behind": '{"name":"x"},',
       "a form": "name=x&other=y",
-      "XML": "<name>x</name>",
+      XML: "<name>x</name>",
       "single quotes": "{'name':'x'}",
       "a comment": '{/* */"name":"x"}',
-      "NaN": '{"name":NaN}',
+      NaN: '{"name":NaN}',
       "a control character": '{"name":"a\nb"}',
       "no UTF-8": Buffer.from('{"name":"\xff"}', "latin1"),
       "UTF-8 too long": Buffer.from('{"name":"\xc0\x80"}', "latin1"),
-      "NUL": "\0",
+      NUL: "\0",
       "too deep": `{"name":${"[".repeat(64)}${"]".repeat(64)}}`,
       "too deep, objects": `${'{"a":'.repeat(65)}1${"}".repeat(65)}`,
       "far too deep": "[".repeat(500_000),
@@ -1016,46 +1326,93 @@ describe("bad HTTP", () => {
   test("JSON that does not fit is invalid, and answered as such", async () => {
     for (const [what, raw] of Object.entries({
       "a list": "[]",
-      "null": "null",
+      null: "null",
       "a number": "7",
       "a text": '"name"',
-      "nothing": "",
+      nothing: "",
       "a number that is too large": '{"name":1e999}',
       "a number that is far too large": `{"name":${"9".repeat(400)}}`,
       "half a character": '{"name":"\\ud800"}',
       "as deep as allowed": `{"name":${"[".repeat(63)}${"]".repeat(63)}}`,
       "a list for a text": '{"name":["x"]}',
-      "twice": '{"name":"a","name":"b"}',
+      twice: '{"name":"a","name":"b"}',
     })) {
       refused(await operator(raw), 422, "VALIDATION_ERROR", what);
     }
   });
 
   test("queries that do not fit are invalid", async () => {
-    for (const target of ["/tasks?limit=0", "/tasks?limit=101", "/tasks?limit=-1", "/tasks?limit=1.5", "/tasks?limit=x", "/tasks?limit=", "/tasks?limit=99999999999999999999999", "/tasks?limit=1&limit=2", "/tasks?cursor=zzz", "/tasks?status=nope", "/tasks?role=boss", "/hirings?status=nope", "/agents/discover?limit=101", "/agents/discover?status=asleep", "/agents/discover?min_reputation=x", "/agents/discover?sort_by=luck"]) {
+    for (const target of [
+      "/tasks?limit=0",
+      "/tasks?limit=101",
+      "/tasks?limit=-1",
+      "/tasks?limit=1.5",
+      "/tasks?limit=x",
+      "/tasks?limit=",
+      "/tasks?limit=99999999999999999999999",
+      "/tasks?limit=1&limit=2",
+      "/tasks?cursor=zzz",
+      "/tasks?status=nope",
+      "/tasks?role=boss",
+      "/hirings?status=nope",
+      "/agents/discover?limit=101",
+      "/agents/discover?status=asleep",
+      "/agents/discover?min_reputation=x",
+      "/agents/discover?sort_by=luck",
+    ]) {
       refused(await server.request("GET", `/api/v1${target}`, { key: agent.key }), 422, "VALIDATION_ERROR", target);
     }
     for (const price of ["-1", "1e3", "x", "0.1234567"]) {
-      for (const name of ["min_price", "max_price"]) refused(await server.request("GET", `/api/v1/agents/discover?${name}=${price}`, { key: agent.key }), 422, "INVALID_AMOUNT", `${name}=${price}`);
+      for (const name of ["min_price", "max_price"])
+        refused(
+          await server.request("GET", `/api/v1/agents/discover?${name}=${price}`, { key: agent.key }),
+          422,
+          "INVALID_AMOUNT",
+          `${name}=${price}`,
+        );
     }
-    for (const id of ["%00", "%ff", "%zz", "..%2f..", "a".repeat(9_000), "did:test:nobody", "'; DROP TABLE agents; --"]) {
+    for (const id of [
+      "%00",
+      "%ff",
+      "%zz",
+      "..%2f..",
+      "a".repeat(9_000),
+      "did:test:nobody",
+      "'; DROP TABLE agents; --",
+    ]) {
       refused(await server.request("GET", `/api/v1/agents/${id}`, { key: agent.key }), 404, "NOT_FOUND", id);
     }
   });
 
   test("a reputation that is no number is invalid", async () => {
     for (const value of ["nan", "inf", "-inf", "1e999"]) {
-      refused(await server.request("GET", `/api/v1/agents/discover?min_reputation=${value}`, { key: agent.key }), 422, "VALIDATION_ERROR", value);
+      refused(
+        await server.request("GET", `/api/v1/agents/discover?min_reputation=${value}`, { key: agent.key }),
+        422,
+        "VALIDATION_ERROR",
+        value,
+      );
     }
   });
 
   test("preflights are answered for every endpoint, without a credential", async () => {
-    const answer = await server.request("OPTIONS", "/api/v1/tasks", { headers: { origin: "https://app.example", "access-control-request-method": "POST", "access-control-request-headers": "x-api-key, content-type" } });
+    const answer = await server.request("OPTIONS", "/api/v1/tasks", {
+      headers: {
+        origin: "https://app.example",
+        "access-control-request-method": "POST",
+        "access-control-request-headers": "x-api-key, content-type",
+      },
+    });
     assert.equal(answer.status, 204);
     assert.equal(answer.headers.get("access-control-allow-origin"), "*");
     assert.match(answer.headers.get("access-control-allow-methods"), /POST/);
     assert.match(answer.headers.get("access-control-allow-headers"), /x-api-key/);
-    assert.match((await server.request("GET", "/live", { headers: { origin: "https://app.example" } })).headers.get("access-control-expose-headers"), /retry-after/);
+    assert.match(
+      (await server.request("GET", "/live", { headers: { origin: "https://app.example" } })).headers.get(
+        "access-control-expose-headers",
+      ),
+      /retry-after/,
+    );
   });
 
   test("a connection that is left between two requests is closed", async () => {
@@ -1077,7 +1434,8 @@ describe("secrets and logs", () => {
       if (shown.some((one) => text.includes(one))) leaks.push(`${what}: ${text.slice(0, 200)}`);
     };
     const escaped = encodeURIComponent(secret);
-    const request = async (method, target, options) => note(`${method} ${target.replace(escaped, "…")}`, (await server.request(method, target, options)).text);
+    const request = async (method, target, options) =>
+      note(`${method} ${target.replace(escaped, "…")}`, (await server.request(method, target, options)).text);
     const headers = [
       { "x-api-key": secret },
       { "api-key": secret },
@@ -1092,13 +1450,23 @@ describe("secrets and logs", () => {
       { referer: `https://x.example/?api_key=${secret}` },
     ];
     for (const one of headers) {
-      for (const [method, target] of [["GET", "/api/v1/tasks"], ["GET", "/api/v1/admin/users"], ["POST", "/api/v1/auth/authenticate"], ["POST", "/mcp"], ["GET", "/mcp/sse/x"], ["GET", "/nothing"], ["PUT", `/api/v1/agents/${client.id}/public_key`], ["POST", `/api/v1/tasks/${task.id}/chunk`]]) {
+      for (const [method, target] of [
+        ["GET", "/api/v1/tasks"],
+        ["GET", "/api/v1/admin/users"],
+        ["POST", "/api/v1/auth/authenticate"],
+        ["POST", "/mcp"],
+        ["GET", "/mcp/sse/x"],
+        ["GET", "/nothing"],
+        ["PUT", `/api/v1/agents/${client.id}/public_key`],
+        ["POST", `/api/v1/tasks/${task.id}/chunk`],
+      ]) {
         await request(method, target, { headers: one, body: method === "GET" ? undefined : { content: "x" } });
       }
     }
     const names = ["api_key", "token", "session_token", "key"];
     for (const name of names) {
-      for (const target of ["/api/v1/tasks", "/api/v1/agents/discover", "/nothing", "/mcp", "/ready", "/metrics"]) await request("GET", `${target}?${name}=${escaped}`);
+      for (const target of ["/api/v1/tasks", "/api/v1/agents/discover", "/nothing", "/mcp", "/ready", "/metrics"])
+        await request("GET", `${target}?${name}=${escaped}`);
       for (const mount of [AGENT, HIRER, MAIN, "/user_socket", "/socket/nothing/websocket"]) {
         for (const more of [{}, { vsn: "2.0.0" }, { vsn: "9" }, { agent_id: client.id }]) {
           const answer = await handshake(server, mount + query({ [name]: secret, ...more }));
@@ -1108,21 +1476,58 @@ describe("secrets and logs", () => {
       }
     }
     for (const mount of [AGENT, HIRER, MAIN, "/user_socket"]) {
-      for (const more of [{ "sec-websocket-protocol": `phoenix, ${tokenProtocol(secret)}` }, { "sec-websocket-protocol": secret }, { "x-api-key": secret }, { authorization: `Bearer ${secret}` }, { "sec-websocket-key": secret }]) {
+      for (const more of [
+        { "sec-websocket-protocol": `phoenix, ${tokenProtocol(secret)}` },
+        { "sec-websocket-protocol": secret },
+        { "x-api-key": secret },
+        { authorization: `Bearer ${secret}` },
+        { "sec-websocket-key": secret },
+      ]) {
         const answer = await handshake(server, mount, { headers: more });
         answer.tcp?.destroy();
         note(`${mount} ${Object.keys(more)}`, answer.body + JSON.stringify(answer.headers));
       }
       note(`${mount} POST`, (await handshake(server, mount + query({ api_key: secret }), { method: "POST" })).body);
-      note(`${mount} no upgrade`, (await handshake(server, mount + query({ api_key: secret }), { omit: ["upgrade"], headers: { connection: "close" } })).body);
+      note(
+        `${mount} no upgrade`,
+        (
+          await handshake(server, mount + query({ api_key: secret }), {
+            omit: ["upgrade"],
+            headers: { connection: "close" },
+          })
+        ).body,
+      );
     }
-    for (const target of [`/api/v1/agents/${escaped}`, `/api/v1/tasks/${escaped}`, `/api/v1/agents/${client.id}/credentials/${escaped}`, `/mcp/messages/${escaped}`, `/${escaped}`, `/api/v1/hirings/${escaped}`]) {
-      for (const method of ["GET", "DELETE", "POST"]) await request(method, target, { key: client.key, body: method === "POST" ? {} : undefined });
+    for (const target of [
+      `/api/v1/agents/${escaped}`,
+      `/api/v1/tasks/${escaped}`,
+      `/api/v1/agents/${client.id}/credentials/${escaped}`,
+      `/mcp/messages/${escaped}`,
+      `/${escaped}`,
+      `/api/v1/hirings/${escaped}`,
+    ]) {
+      for (const method of ["GET", "DELETE", "POST"])
+        await request(method, target, { key: client.key, body: method === "POST" ? {} : undefined });
     }
-    const claims = [{ agent_id: client.id, api_key: secret }, { agent_id: secret, api_key: client.id }, { agent_id: client.id, api_key: [secret] }, { agent_id: client.id, api_key: { [secret]: 1 } }, { api_key: secret }];
-    for (const claim of claims) await request("POST", "/api/v1/agents/assign", { token: user.token, body: { agents: [claim] } });
-    await request("POST", "/api/v1/agents/assign", { token: user.token, raw: `{"agents":[{"agent_id":"${client.id}","api_key":"${secret}"}` });
-    for (const body of [{ api_key: secret }, { agent: { api_key: secret } }, { token: secret, agent: { name: 1, key: secret } }]) await request("POST", "/api/v1/agents/register", { body });
+    const claims = [
+      { agent_id: client.id, api_key: secret },
+      { agent_id: secret, api_key: client.id },
+      { agent_id: client.id, api_key: [secret] },
+      { agent_id: client.id, api_key: { [secret]: 1 } },
+      { api_key: secret },
+    ];
+    for (const claim of claims)
+      await request("POST", "/api/v1/agents/assign", { token: user.token, body: { agents: [claim] } });
+    await request("POST", "/api/v1/agents/assign", {
+      token: user.token,
+      raw: `{"agents":[{"agent_id":"${client.id}","api_key":"${secret}"}`,
+    });
+    for (const body of [
+      { api_key: secret },
+      { agent: { api_key: secret } },
+      { token: secret, agent: { name: 1, key: secret } },
+    ])
+      await request("POST", "/api/v1/agents/register", { body });
     await request("POST", "/api/v1/auth/logout", { body: { token: secret } });
 
     const socket = await open(server, MAIN, { api_key: client.key });
@@ -1144,14 +1549,20 @@ describe("secrets and logs", () => {
   }
 
   test("a secret that nobody has, in every place, is in no answer, log line or metric", async () => {
-    const server = await start({ set: ["log.level=debug", "limits.requests_per_credential={tokens=100000,period_ms=1000,burst=100000}"] });
+    const server = await start({
+      set: ["log.level=debug", "limits.requests_per_credential={tokens=100000,period_ms=1000,burst=100000}"],
+    });
     const people = await cast(server);
     const leaks = [];
-    for (const prefix of ["ap_", "op_", "as_", ""]) leaks.push(...(await showEverywhere(server, prefix + canary, people, [canary])));
+    for (const prefix of ["ap_", "op_", "as_", ""])
+      leaks.push(...(await showEverywhere(server, prefix + canary, people, [canary])));
     const metrics = (await server.request("GET", "/metrics")).text;
     assert.ok(!metrics.includes(canary), "metrics");
     assert.deepEqual(await server.stop(), { code: 0, signal: null });
-    assert.ok(!server.logs.includes(canary), server.logs.split("\n").find((line) => line.includes(canary)));
+    assert.ok(
+      !server.logs.includes(canary),
+      server.logs.split("\n").find((line) => line.includes(canary)),
+    );
     assert.deepEqual(leaks, []);
   });
 
@@ -1180,7 +1591,10 @@ describe("secrets and logs", () => {
 
   test("secrets that do open something are in no log line, metric or later answer either", async () => {
     const operatorToken = `op_${canary}`;
-    const server = await start({ set: ["log.level=trace", "limits.requests_per_credential={tokens=100000,period_ms=1000,burst=100000}"], env: { MUSTER_ADMIN_TOKEN: operatorToken } });
+    const server = await start({
+      set: ["log.level=trace", "limits.requests_per_credential={tokens=100000,period_ms=1000,burst=100000}"],
+      env: { MUSTER_ADMIN_TOKEN: operatorToken },
+    });
     server.adminToken = operatorToken;
     const people = await cast(server);
     const session = await server.session(people.client);
@@ -1196,7 +1610,10 @@ describe("secrets and logs", () => {
     assert.deepEqual(await server.stop(), { code: 0, signal: null });
     for (const secret of secrets) {
       assert.ok(!metrics.includes(secret));
-      assert.ok(!server.logs.includes(secret), server.logs.split("\n").find((line) => line.includes(secret)));
+      assert.ok(
+        !server.logs.includes(secret),
+        server.logs.split("\n").find((line) => line.includes(secret)),
+      );
     }
     assert.deepEqual(leaks, []);
   });
@@ -1206,7 +1623,7 @@ describe("secrets and logs", () => {
     const { client, provider, task } = await cast(server);
     const socket = await open(server, AGENT, { api_key: provider.key });
     await socket.join(`agent:${provider.id}`);
-    await socket.ask(`agent:${provider.id}`, "task.stream_chunk", { task_id: task.id, content: "x\n\u2028\"\\" }, "1");
+    await socket.ask(`agent:${provider.id}`, "task.stream_chunk", { task_id: task.id, content: 'x\n\u2028"\\' }, "1");
     socket.ws.send("no JSON");
     await socket.ended();
     await server.request("POST", "/api/v1/agents/register", { raw: "\0" });
@@ -1239,7 +1656,10 @@ describe("secrets and logs", () => {
 
   test("a node that does not start shows no operator's token", async () => {
     const token = `op_${canary}${"x".repeat(300)}`;
-    const { code, stdout, stderr } = await muster(["serve", "--listen", `127.0.0.1:${await freePort()}`, "--data-dir", path.join(files.folder, "long")], { env: { MUSTER_ADMIN_TOKEN: token } });
+    const { code, stdout, stderr } = await muster(
+      ["serve", "--listen", `127.0.0.1:${await freePort()}`, "--data-dir", path.join(files.folder, "long")],
+      { env: { MUSTER_ADMIN_TOKEN: token } },
+    );
     assert.notEqual(code, 0, "a token that no request could show");
     assert.ok(!(stdout + stderr).includes(canary));
   });

@@ -14,15 +14,34 @@ async function configured(env = {}, args = []) {
 }
 
 test("variables mean the same with the line ends, blanks and quotes that files of variables leave", async () => {
-  for (const [first, last] of [["", ""], ["", "\r"], [" ", " \n"], ['"', '"'], ["'", "'\r"], ['"', '"\r\n']]) {
+  for (const [first, last] of [
+    ["", ""],
+    ["", "\r"],
+    [" ", " \n"],
+    ['"', '"'],
+    ["'", "'\r"],
+    ['"', '"\r\n'],
+  ]) {
     const as = (text) => `${first}${text}${last}`;
     const env = {
-      MUSTER_STORE_DATA_DIR: as("/data"), MUSTER_CLUSTER_NODE: as("1"), MUSTER_LOG_LEVEL: as("Warning"), MUSTER_LOG_FORMAT: as("TEXT"),
-      MUSTER_HTTP_ALLOW_PLAINTEXT: as("Yes"), MUSTER_DRAIN_TIMEOUT_MS: as("12s"), MUSTER_HTTP_ORIGINS: as("https://a.example, https://b.example"),
-      MUSTER_HTTP_METRICS_LISTEN: "", MUSTER_CLUSTER_REDIS_URL: as(""),
+      MUSTER_STORE_DATA_DIR: as("/data"),
+      MUSTER_CLUSTER_NODE: as("1"),
+      MUSTER_LOG_LEVEL: as("Warning"),
+      MUSTER_LOG_FORMAT: as("TEXT"),
+      MUSTER_HTTP_ALLOW_PLAINTEXT: as("Yes"),
+      MUSTER_DRAIN_TIMEOUT_MS: as("12s"),
+      MUSTER_HTTP_ORIGINS: as("https://a.example, https://b.example"),
+      MUSTER_HTTP_METRICS_LISTEN: "",
+      MUSTER_CLUSTER_REDIS_URL: as(""),
     };
     const shown = await configured(env);
-    for (const line of ['data_dir = "/data"', 'node = "1"', 'format = "text"', "allow_plaintext = true", "timeout_ms = 12000"]) {
+    for (const line of [
+      'data_dir = "/data"',
+      'node = "1"',
+      'format = "text"',
+      "allow_plaintext = true",
+      "timeout_ms = 12000",
+    ]) {
       assert.ok(shown.includes(`\n${line}\n`), `${JSON.stringify(as(""))}: ${line} is not in\n${shown}`);
     }
     assert.match(shown, /origins = \[\s*"https:\/\/a\.example",\s*"https:\/\/b\.example",?\s*\]/);
@@ -47,9 +66,21 @@ test("a name beside a level is a module's, and one alone that would turn everyth
 });
 
 test("flags take the same, and what is misspelt is refused by name", async () => {
-  const shown = await configured({}, ["--set", "cluster.node=7", "--set", "http.allow_plaintext=on", "--set", "limits.http_body_bytes_max=2MiB"]);
-  for (const line of ['node = "7"', "allow_plaintext = true", "http_body_bytes_max = 2097152"]) assert.ok(shown.includes(line), line);
-  for (const [setting, part] of [["log.level=loud", /log\.level: "loud" is no level; there are off, error, warn/], ["http.allow_plaintext=perhaps", /allow_plaintext/], ["drain.timeout_ms=soon", /timeout_ms/]]) {
+  const shown = await configured({}, [
+    "--set",
+    "cluster.node=7",
+    "--set",
+    "http.allow_plaintext=on",
+    "--set",
+    "limits.http_body_bytes_max=2MiB",
+  ]);
+  for (const line of ['node = "7"', "allow_plaintext = true", "http_body_bytes_max = 2097152"])
+    assert.ok(shown.includes(line), line);
+  for (const [setting, part] of [
+    ["log.level=loud", /log\.level: "loud" is no level; there are off, error, warn/],
+    ["http.allow_plaintext=perhaps", /allow_plaintext/],
+    ["drain.timeout_ms=soon", /timeout_ms/],
+  ]) {
     assert.match(await configured({}, ["--set", setting]), part);
   }
 });
@@ -79,7 +110,10 @@ describe("a configuration file", () => {
 
   test("in another encoding is refused with its line", async () => {
     await writeFile(files.file("latin.toml"), Buffer.from(text, "latin1"));
-    assert.match(await configured({}, ["--config", files.file("latin.toml")]), /latin\.toml: line 1: a character is not in UTF-8; save the file as UTF-8/);
+    assert.match(
+      await configured({}, ["--config", files.file("latin.toml")]),
+      /latin\.toml: line 1: a character is not in UTF-8; save the file as UTF-8/,
+    );
   });
 });
 
@@ -88,7 +122,10 @@ test("a node that is to log warnings logs them, by whatever name and in the fold
   try {
     for (const level of ["warning", "WARN", "Info"]) {
       // More than any machine lets a process open, which is worth a warning.
-      const server = await Server.start({ set: ["limits.connections_max=2000000000"], env: { MUSTER_LOG_LEVEL: `${level}\r` } });
+      const server = await Server.start({
+        set: ["limits.connections_max=2000000000"],
+        env: { MUSTER_LOG_LEVEL: `${level}\r` },
+      });
       await server.end();
       assert.match(server.logs, /"level":"WARN"/, level);
       assert.equal(server.logs.includes('"level":"INFO"'), level === "Info", level);

@@ -29,13 +29,17 @@ async function startExporting(t, env) {
   return { spans, fleet: await start(t, { OTEL_EXPORTER_OTLP_ENDPOINT: `http://127.0.0.1:${port}`, ...env }) };
 }
 
-const cancel = (fleet, { id }) => fleet.node.ok("POST", `/api/v1/admin/tasks/${id}/cancel`, { token: fleet.owner.token, body: {} });
+const cancel = (fleet, { id }) =>
+  fleet.node.ok("POST", `/api/v1/admin/tasks/${id}/cancel`, { token: fleet.owner.token, body: {} });
 
 test("a traceparent reaches the worker and its children through every door, with nothing configured", async (t) => {
   const fleet = await start(t);
   const worker = await fleet.worker();
   const rpc = (method, params) => ({ jsonrpc: "2.0", id: 1, method, params });
-  const _meta = { "io.modelcontextprotocol/protocolVersion": "2026-07-28", "io.modelcontextprotocol/clientCapabilities": {} };
+  const _meta = {
+    "io.modelcontextprotocol/protocolVersion": "2026-07-28",
+    "io.modelcontextprotocol/clientCapabilities": {},
+  };
   const mcp = { "mcp-protocol-version": "2026-07-28", "mcp-method": "tools/call", "mcp-name": "support" };
   const inMeta = newTrace();
   for (const [path, body, more, expected] of [
@@ -44,12 +48,29 @@ test("a traceparent reaches the worker and its children through every door, with
     ["/ai-sdk/support", { id: "b", messages: [{ id: "m", role: "user", parts: [{ type: "text", text: "hi" }] }] }],
     ["/ag-ui/support", { threadId: "c", runId: "r", messages: [{ id: "m", role: "user", content: "hi" }] }],
     ["/openai/v1/chat/completions", { model: "support", messages: [{ role: "user", content: "hi" }] }],
-    ["/a2a/support", rpc("SendMessage", { message: { messageId: randomUUID(), role: "ROLE_USER", parts: [{ text: "hi" }] } }), { "a2a-version": "1.0" }],
+    [
+      "/a2a/support",
+      rpc("SendMessage", { message: { messageId: randomUUID(), role: "ROLE_USER", parts: [{ text: "hi" }] } }),
+      { "a2a-version": "1.0" },
+    ],
     ["/mcp/tools/support", rpc("tools/call", { name: "support", arguments: { text: "hi" }, _meta }), mcp],
-    ["/mcp/tools/support", rpc("tools/call", { name: "support", arguments: { text: "hi" }, _meta: { ..._meta, traceparent: inMeta } }), mcp, inMeta],
+    [
+      "/mcp/tools/support",
+      rpc("tools/call", { name: "support", arguments: { text: "hi" }, _meta: { ..._meta, traceparent: inMeta } }),
+      mcp,
+      inMeta,
+    ],
   ]) {
-    const headers = { traceparent: newTrace(), authorization: `Bearer ${fleet.client.key}`, "content-type": "application/json", accept: "application/json, text/event-stream", ...more };
-    const answer = fetch(fleet.node.url + path, { method: "POST", headers, body: JSON.stringify(body) }).then((response) => response.text());
+    const headers = {
+      traceparent: newTrace(),
+      authorization: `Bearer ${fleet.client.key}`,
+      "content-type": "application/json",
+      accept: "application/json, text/event-stream",
+      ...more,
+    };
+    const answer = fetch(fleet.node.url + path, { method: "POST", headers, body: JSON.stringify(body) }).then(
+      (response) => response.text(),
+    );
     const claim = await worker.next().catch(async () => assert.fail(`${path}: ${await answer}`));
     const traceparent = expected ?? headers.traceparent;
     assert.deepEqual(claim.task.metadata, { traceparent, ...body.metadata }, path);
@@ -65,38 +86,66 @@ test("a traceparent reaches the worker and its children through every door, with
 });
 
 test("spans cover queueing, attempts, waits and children across a restart, and hold no content", async (t) => {
-  const { spans, fleet } = await startExporting(t, { OTEL_BSP_SCHEDULE_DELAY: "50", OTEL_EXPORTER_OTLP_HEADERS: "x-team=blue", OTEL_EXPORTER_OTLP_COMPRESSION: "gzip" });
+  const { spans, fleet } = await startExporting(t, {
+    OTEL_BSP_SCHEDULE_DELAY: "50",
+    OTEL_EXPORTER_OTLP_HEADERS: "x-team=blue",
+    OTEL_EXPORTER_OTLP_COMPRESSION: "gzip",
+  });
   const traceparent = newTrace();
-  const { turn, child, first } = await eventfulTurn(fleet, { named: (text) => `secret ${text}`, headers: { traceparent } });
+  const { turn, child, first } = await eventfulTurn(fleet, {
+    named: (text) => `secret ${text}`,
+    headers: { traceparent },
+  });
   await fleet.node.stop();
   await fleet.node.startAgain();
   const ended = await cancel(fleet, turn);
   const whole = await until("the task's span", () => spans.find(({ parent }) => parent === CALLER));
-  assert.deepEqual([whole.name, whole["service.name"], whole.team, whole["muster.task.status"]], ["task support", "muster", "blue", "cancelled"]);
+  assert.deepEqual(
+    [whole.name, whole["service.name"], whole.team, whole["muster.task.status"]],
+    ["task support", "muster", "blue", "cancelled"],
+  );
   assert.equal(whole.ms, Date.parse(ended.completed_at) - Date.parse(ended.created_at));
   const [ofChild, ...periods] = spans.filter(({ parent }) => parent === whole.id);
   assert.equal(ofChild["muster.task.id"], child.id);
-  assert.deepEqual(periods.map((span) => `${span.name} ${span["muster.reason"] ?? "-"} ${span.status}`), ["queued - 0", "attempt failed 2", "queued retry 0", "attempt parked 0", "waiting input 0"]);
+  assert.deepEqual(
+    periods.map((span) => `${span.name} ${span["muster.reason"] ?? "-"} ${span.status}`),
+    ["queued - 0", "attempt failed 2", "queued retry 0", "attempt parked 0", "waiting input 0"],
+  );
   assert.deepEqual([periods[1]["muster.agent.id"], spans.length], [first.id, 9]);
   assert.ok(spans.every(({ trace }) => trace === traceparent.split("-")[1]));
   assert.doesNotMatch(JSON.stringify(spans), /secret/);
 });
 
 test("a task without a caller's trace begins one, the sampler decides, and a drain sends the rest", async (t) => {
-  const { spans, fleet } = await startExporting(t, { OTEL_TRACES_SAMPLER: "parentbased_traceidratio", OTEL_TRACES_SAMPLER_ARG: "0.5", OTEL_SERVICE_NAME: "agents" });
+  const { spans, fleet } = await startExporting(t, {
+    OTEL_TRACES_SAMPLER: "parentbased_traceidratio",
+    OTEL_TRACES_SAMPLER_ARG: "0.5",
+    OTEL_SERVICE_NAME: "agents",
+  });
   await cancel(fleet, await fleet.give({}, { headers: { traceparent: newTrace("00") } }));
   const tasks = await Promise.all(Array.from({ length: 40 }, async () => cancel(fleet, await fleet.give())));
-  const sampled = tasks.map(({ metadata }) => metadata.traceparent).filter((traceparent) => traceparent.endsWith("-01"));
+  const sampled = tasks
+    .map(({ metadata }) => metadata.traceparent)
+    .filter((traceparent) => traceparent.endsWith("-01"));
   assert.ok(sampled.length > 0 && sampled.length < tasks.length);
   await fleet.node.stop();
   await until("all spans", () => spans.length === 2 * sampled.length);
-  assert.deepEqual(spans.filter(({ parent }) => !parent).map(({ trace, id }) => `00-${trace}-${id}-01`).sort(), sampled.sort());
+  assert.deepEqual(
+    spans
+      .filter(({ parent }) => !parent)
+      .map(({ trace, id }) => `00-${trace}-${id}-01`)
+      .sort(),
+    sampled.sort(),
+  );
   assert.equal(spans[0]["service.name"], "agents");
 });
 
 test("an absent receiver or another protocol is logged, and holds up no task", async (t) => {
   const env = { OTEL_EXPORTER_OTLP_ENDPOINT: `http://127.0.0.1:${await freePort()}`, OTEL_BSP_SCHEDULE_DELAY: "50" };
-  for (const [more, warning] of [[{}, "cannot send traces"], [{ OTEL_EXPORTER_OTLP_PROTOCOL: "grpc" }, "must be http/protobuf"]]) {
+  for (const [more, warning] of [
+    [{}, "cannot send traces"],
+    [{ OTEL_EXPORTER_OTLP_PROTOCOL: "grpc" }, "must be http/protobuf"],
+  ]) {
     const fleet = await start(t, { ...env, ...more });
     assert.equal((await cancel(fleet, await fleet.give())).status, "cancelled");
     await until(warning, () => fleet.node.logs.includes(warning));

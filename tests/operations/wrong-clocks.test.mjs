@@ -31,7 +31,10 @@ describe("a clock that goes ahead and comes back", () => {
       assert.deepEqual(await answers(key.api_key), [200, 101], `${place}, afterwards`);
       assert.deepEqual(await answers(revoked.api_key), [401, 403], `${place}, revoked`);
       let guesses = 0;
-      await until("the address is locked out", async () => (await server.request("GET", "/api/v1/tasks", { key: `ap_guess${guesses++}` })).status === 429);
+      await until(
+        "the address is locked out",
+        async () => (await server.request("GET", "/api/v1/tasks", { key: `ap_guess${guesses++}` })).status === 429,
+      );
     }
   });
 });

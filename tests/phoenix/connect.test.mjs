@@ -31,7 +31,11 @@ const joinedAs = async (who, path, params) => {
 };
 const agentSocket = (agent) => joinedAs(`agent:${agent.id}`, AGENT, { api_key: agent.key });
 const hirerSocket = (user) => joinedAs(`hirer:${user.id}`, HIRER, { api_key: user.token });
-const hire = (by, agent, body = {}) => server.ok("POST", `/api/v1/agents/${agent.id}/hire`, { ...by, body: { capability: "code", input: { ask: 1 }, ...body } });
+const hire = (by, agent, body = {}) =>
+  server.ok("POST", `/api/v1/agents/${agent.id}/hire`, {
+    ...by,
+    body: { capability: "code", input: { ask: 1 }, ...body },
+  });
 
 /** A refused handshake says its status and what to do. */
 async function refused(target, options, label = target, want = 403) {
@@ -52,7 +56,8 @@ describe("mounts and versions", () => {
     token = await server.session(agent);
   });
   afterEach(() => {
-    for (const secret of [agent.key, user.token]) assert.ok(!server.logs.includes(secret), "no credential is in the log");
+    for (const secret of [agent.key, user.token])
+      assert.ok(!server.logs.includes(secret), "no credential is in the log");
   });
 
   test("every mount upgrades at /websocket, with or without a slash behind, and the bare /user_socket does too", async () => {
@@ -76,7 +81,17 @@ describe("mounts and versions", () => {
   });
 
   test("what is no mount is no endpoint", async () => {
-    for (const path of ["/socket", "/socket/agent", "/socket/hirer", "/websocket", "/socket/other/websocket", "/socket/agent/websocket/x", "/socket/websocket/websocket", "/socket/websocket/more", "/SOCKET/websocket"]) {
+    for (const path of [
+      "/socket",
+      "/socket/agent",
+      "/socket/hirer",
+      "/websocket",
+      "/socket/other/websocket",
+      "/socket/agent/websocket/x",
+      "/socket/websocket/websocket",
+      "/socket/websocket/more",
+      "/SOCKET/websocket",
+    ]) {
       const answer = await handshake(server, path + query({ api_key: agent.key }));
       assert.equal(answer.status, 404, path);
       assert.equal(JSON.parse(answer.body).errors[0].code, "ROUTE_NOT_FOUND", path);
@@ -84,16 +99,41 @@ describe("mounts and versions", () => {
   });
 
   test("every other vsn is refused", async () => {
-    for (const vsn of ["3.0.0", "2.1.0", "1.1.0", "0.0.0", "2", "2.0", "2.0.0.0", "2.0.0-rc.1", "v2.0.0", " 2.0.0", "", "2.0.x", "-2.0.0", "+2.0.0", "99999999999999999999.0.0"]) {
+    for (const vsn of [
+      "3.0.0",
+      "2.1.0",
+      "1.1.0",
+      "0.0.0",
+      "2",
+      "2.0",
+      "2.0.0.0",
+      "2.0.0-rc.1",
+      "v2.0.0",
+      " 2.0.0",
+      "",
+      "2.0.x",
+      "-2.0.0",
+      "+2.0.0",
+      "99999999999999999999.0.0",
+    ]) {
       await refused(AGENT + query({ api_key: agent.key, vsn }), {}, `vsn=${vsn}`);
     }
     await refused(`${AGENT}?api_key=${agent.key}&vsn[a]=1`, {}, "a map");
     await refused(`${AGENT}?api_key=${agent.key}&vsn%5Ba%5D=1`, {}, "an escaped map");
-    assert.equal(await handshakeStatus(server, `${AGENT}?vsn=3.0.0&api_key=${agent.key}&vsn=2.0.0`), 101, "the last one counts");
+    assert.equal(
+      await handshakeStatus(server, `${AGENT}?vsn=3.0.0&api_key=${agent.key}&vsn=2.0.0`),
+      101,
+      "the last one counts",
+    );
   });
 
   test("a query is read as Phoenix reads it", async () => {
-    for (const text of [`?&&api_key=${agent.key}&&vsn=2.0.0&`, `?api_key=${agent.key}&x=%zz`, `?api_key=${agent.key}&nest%5Bx%5D%5By%5D=1&arr%5B0%5D=p`, `?x&api_key=${agent.key}`]) {
+    for (const text of [
+      `?&&api_key=${agent.key}&&vsn=2.0.0&`,
+      `?api_key=${agent.key}&x=%zz`,
+      `?api_key=${agent.key}&nest%5Bx%5D%5By%5D=1&arr%5B0%5D=p`,
+      `?x&api_key=${agent.key}`,
+    ]) {
       assert.equal(await handshakeStatus(server, AGENT + text), 101, text);
     }
     await refused(`${AGENT}?api_key=${agent.key}&x=%ff`, {}, "no UTF-8", 400);
@@ -130,7 +170,8 @@ describe("credentials", () => {
 
   /** Every place a credential can be shown at a mount. */
   function places(mount, secret) {
-    const name = { [MAIN]: secret.startsWith("ap_") ? "api_key" : "session_token", [USER]: "token" }[mount] ?? "api_key";
+    const name =
+      { [MAIN]: secret.startsWith("ap_") ? "api_key" : "session_token", [USER]: "token" }[mount] ?? "api_key";
     // The user socket always names its agent.
     const rest = mount === USER ? { agent_id: agent.id } : {};
     const target = mount + query(rest);
@@ -138,7 +179,7 @@ describe("credentials", () => {
       "the query": [mount + query({ ...rest, [name]: secret })],
       "the sub-protocol": [target, { headers: { "sec-websocket-protocol": `phoenix, ${tokenProtocol(secret)}` } }],
       "X-API-Key": [target, { headers: { "x-api-key": secret } }],
-      "Authorization": [target, { headers: { authorization: `Bearer ${secret}` } }],
+      Authorization: [target, { headers: { authorization: `Bearer ${secret}` } }],
     };
   }
 
@@ -162,11 +203,26 @@ describe("credentials", () => {
 
     test(`${mount} refuses what is no credential, wherever it is shown`, async () => {
       const revokedUser = await server.user();
-      await server.ok("DELETE", `/api/v1/admin/users/${revokedUser.id}/tokens/${revokedUser.credential.id}`, { token: server.adminToken });
+      await server.ok("DELETE", `/api/v1/admin/users/${revokedUser.id}/tokens/${revokedUser.credential.id}`, {
+        token: server.adminToken,
+      });
       const gone = await server.agent();
       const goneSession = await server.session(gone);
       await server.ok("POST", "/api/v1/auth/rotate-key", { key: gone.key });
-      const secrets = ["ap_wrong", "x", `${agent.key}x`, agent.key.slice(0, -1), server.adminToken, "x".repeat(300), "x".repeat(4_000), revokedUser.token, gone.key, goneSession, "\u0000", "ü"];
+      const secrets = [
+        "ap_wrong",
+        "x",
+        `${agent.key}x`,
+        agent.key.slice(0, -1),
+        server.adminToken,
+        "x".repeat(300),
+        "x".repeat(4_000),
+        revokedUser.token,
+        gone.key,
+        goneSession,
+        "\u0000",
+        "ü",
+      ];
       for (const secret of secrets) {
         for (const [place, [target, options]] of Object.entries(places(mount, secret))) {
           // A header cannot carry these at all.
@@ -177,7 +233,11 @@ describe("credentials", () => {
       await refused(mount, {}, "nothing");
       await refused(`${mount}?api_key=&session_token=&token=`, {}, "empty ones");
       await refused(mount, { headers: { cookie: `api_key=${agent.key}; token=${kinds.session}` } }, "a cookie");
-      await refused(mount, { headers: { authorization: `Basic ${Buffer.from(agent.key).toString("base64")}` } }, "another scheme");
+      await refused(
+        mount,
+        { headers: { authorization: `Basic ${Buffer.from(agent.key).toString("base64")}` } },
+        "another scheme",
+      );
     });
   }
 
@@ -206,16 +266,35 @@ describe("credentials", () => {
   test("a token in the sub-protocol is read as Phoenix reads it", async () => {
     const offer = (value) => ({ headers: { "sec-websocket-protocol": value } });
     const token = tokenProtocol(agent.key);
-    for (const value of [`phoenix, ${token}`, `phoenix,${token}`, `${token}, phoenix`, `phoenix, ${token}=`, `mqtt, phoenix, ${token}`]) {
+    for (const value of [
+      `phoenix, ${token}`,
+      `phoenix,${token}`,
+      `${token}, phoenix`,
+      `phoenix, ${token}=`,
+      `mqtt, phoenix, ${token}`,
+    ]) {
       const answer = await handshake(server, AGENT, offer(value));
       assert.equal(answer.status, 101, value);
       assert.equal(answer.headers["sec-websocket-protocol"], "phoenix", value);
       answer.tcp.destroy();
     }
-    for (const value of [`phoenix, ${token}, ${token}`, `phoenix, ${token}, ${tokenProtocol("x")}`, `phoenix, base64url.bearer.phx.***`, `phoenix, base64url.bearer.phx.`, `phoenix, ${tokenProtocol("ap_wrong")}`, "phoenix", `phoenix, base64url.bearer.phx.${agent.key}`, `phoenix, base64url.bearer.phx.gA`]) {
+    for (const value of [
+      `phoenix, ${token}, ${token}`,
+      `phoenix, ${token}, ${tokenProtocol("x")}`,
+      `phoenix, base64url.bearer.phx.***`,
+      `phoenix, base64url.bearer.phx.`,
+      `phoenix, ${tokenProtocol("ap_wrong")}`,
+      "phoenix",
+      `phoenix, base64url.bearer.phx.${agent.key}`,
+      `phoenix, base64url.bearer.phx.gA`,
+    ]) {
       await refused(AGENT, offer(value), value);
     }
-    await refused(AGENT + query({ api_key: agent.key }), offer("mqtt"), "no protocol in common, whatever the query says");
+    await refused(
+      AGENT + query({ api_key: agent.key }),
+      offer("mqtt"),
+      "no protocol in common, whatever the query says",
+    );
     const plain = await handshake(server, AGENT + query({ api_key: agent.key }), offer("phoenix"));
     assert.deepEqual([plain.status, plain.headers["sec-websocket-protocol"]], [101, "phoenix"]);
     plain.tcp.destroy();
@@ -223,15 +302,24 @@ describe("credentials", () => {
 
   test("of api_key and session_token, api_key decides", async () => {
     const otherSession = await server.session(other);
-    await refused(MAIN + query({ api_key: "ap_wrong", session_token: kinds.session }), {}, "a wrong key and a good session");
+    await refused(
+      MAIN + query({ api_key: "ap_wrong", session_token: kinds.session }),
+      {},
+      "a wrong key and a good session",
+    );
     await refused(MAIN + query({ session_token: kinds.session, api_key: "ap_wrong" }), {}, "in the other order");
     const socket = await open(server, MAIN, { session_token: otherSession, api_key: agent.key });
     await socket.join("agents:discovery");
     assert.equal((await socket.ask("agents:discovery", "announce", { capabilities: ["mine"] }, "1")).status, "ok");
-    const capabilities = async (one) => (await server.ok("GET", `/api/v1/agents/${one.id}`, { key: one.key })).capabilities;
+    const capabilities = async (one) =>
+      (await server.ok("GET", `/api/v1/agents/${one.id}`, { key: one.key })).capabilities;
     assert.deepEqual(await capabilities(agent), ["mine"]);
     assert.deepEqual(await capabilities(other), ["code"]);
-    assert.equal(await handshakeStatus(server, MAIN + query({ api_key: agent.key, session_token: "as_wrong" })), 101, "the session is not looked at");
+    assert.equal(
+      await handshakeStatus(server, MAIN + query({ api_key: agent.key, session_token: "as_wrong" })),
+      101,
+      "the session is not looked at",
+    );
   });
 
   test("every mount takes a credential under every name, with blanks or without", async () => {
@@ -243,7 +331,11 @@ describe("credentials", () => {
         }
       }
     }
-    assert.equal(await handshakeStatus(server, MAIN + query({ agent_id: "", token: kinds.session })), 101, "what is empty is absent");
+    assert.equal(
+      await handshakeStatus(server, MAIN + query({ agent_id: "", token: kinds.session })),
+      101,
+      "what is empty is absent",
+    );
   });
 
   test("on the user socket the token belongs to the agent it names, or to its owner", async () => {
@@ -257,7 +349,8 @@ describe("credentials", () => {
       await refused(at({ agent_id: other.id, token: user.token }), {}, "an agent of another user");
       await refused(at({ agent_id: agent.id, token: otherOwner.token }), {}, "another user's token");
       assert.equal(await handshakeStatus(server, at({ agent_id: `${agent.id} `, token: agent.key })), 101, "its key");
-      for (const id of [randomUUID(), "nobody", user.id]) await refused(at({ agent_id: id, token: kinds.session }), {}, `agent_id=${id}`);
+      for (const id of [randomUUID(), "nobody", user.id])
+        await refused(at({ agent_id: id, token: kinds.session }), {}, `agent_id=${id}`);
       await refused(at({ token: user.token }), {}, "an owner who names none");
       await refused(at({ agent_id: agent.id }), {}, "no token");
     }
@@ -273,7 +366,9 @@ describe("credentials", () => {
 
   test("agent_id does not make a user's token an agent's key", async () => {
     await refused(AGENT + query({ api_key: user.token, agent_id: agent.id }));
-    await refused(AGENT + query({ agent_id: agent.id }), { headers: { authorization: `Bearer ${user.token}`, "x-agent-id": agent.id } });
+    await refused(AGENT + query({ agent_id: agent.id }), {
+      headers: { authorization: `Bearer ${user.token}`, "x-agent-id": agent.id },
+    });
     await refused(HIRER + query({ api_key: agent.key, agent_id: agent.id }));
   });
 
@@ -289,7 +384,10 @@ describe("credentials", () => {
     for (const [stoppedAt, wrongAt] of [
       [AGENT + query({ api_key: stopped.key }), AGENT + query({ api_key: "ap_wrong" })],
       [MAIN + query({ session_token: token }), MAIN + query({ session_token: "as_wrong" })],
-      [MAIN + query({ api_key: user.token, agent_id: stopped.id }), MAIN + query({ api_key: user.token, agent_id: randomUUID() })],
+      [
+        MAIN + query({ api_key: user.token, agent_id: stopped.id }),
+        MAIN + query({ api_key: user.token, agent_id: randomUUID() }),
+      ],
       [USER + query({ token, agent_id: stopped.id }), USER + query({ token: "as_wrong", agent_id: stopped.id })],
     ]) {
       assert.deepEqual(await shown(stoppedAt), await shown(wrongAt));
@@ -315,7 +413,9 @@ describe("credentials", () => {
 describe("origins", () => {
   const tryOrigins = async (at, key, cases) => {
     for (const [origin, allowed] of cases) {
-      const answer = await handshake(at, AGENT + query({ api_key: key }), { headers: origin === null ? {} : { origin } });
+      const answer = await handshake(at, AGENT + query({ api_key: key }), {
+        headers: origin === null ? {} : { origin },
+      });
       answer.tcp?.destroy();
       assert.equal(answer.status, allowed ? 101 : 403, String(origin));
       if (!allowed) assert.match(JSON.parse(answer.body).message, /http\.origins/);
@@ -324,7 +424,13 @@ describe("origins", () => {
 
   test("by default any origin may connect, because no credential is a cookie", async () => {
     const agent = await server.agent();
-    await tryOrigins(server, agent.key, [[null, true], ["https://evil.example", true], ["null", true], ["file://", true], ["not an origin", true]]);
+    await tryOrigins(server, agent.key, [
+      [null, true],
+      ["https://evil.example", true],
+      ["null", true],
+      ["file://", true],
+      ["not an origin", true],
+    ]);
     const answer = await fetch(`${server.url}/live`, { headers: { origin: "https://evil.example" } });
     assert.equal(answer.headers.get("access-control-allow-origin"), "*");
     assert.equal(answer.headers.get("access-control-allow-credentials"), null);
@@ -332,7 +438,11 @@ describe("origins", () => {
   });
 
   test("an allow-list is matched exactly, in Phoenix's forms", async () => {
-    const own = await start({ set: ['http.origins=["https://example.com", "//another.com:888", "//*.other.com", "http://[::1]:4000", "https://port.example:8443"]'] });
+    const own = await start({
+      set: [
+        'http.origins=["https://example.com", "//another.com:888", "//*.other.com", "http://[::1]:4000", "https://port.example:8443"]',
+      ],
+    });
     const agent = await own.agent();
     await tryOrigins(own, agent.key, [
       [null, true],
@@ -365,14 +475,28 @@ describe("origins", () => {
       ["https://", false],
     ]);
     const good = AGENT + query({ api_key: agent.key });
-    assert.equal(await handshakeStatus(own, good, { headers: { origin: "https://evil.example" } }), 403, "a good key does not help");
-    assert.equal(await handshakeStatus(own, AGENT + query({ api_key: "ap_wrong" }), { headers: { origin: "https://example.com" } }), 403, "nor a good origin");
+    assert.equal(
+      await handshakeStatus(own, good, { headers: { origin: "https://evil.example" } }),
+      403,
+      "a good key does not help",
+    );
+    assert.equal(
+      await handshakeStatus(own, AGENT + query({ api_key: "ap_wrong" }), {
+        headers: { origin: "https://example.com" },
+      }),
+      403,
+      "nor a good origin",
+    );
 
     const cors = async (origin) => (await fetch(`${own.url}/live`, { headers: { origin } })).headers;
     assert.equal((await cors("https://example.com")).get("access-control-allow-origin"), "https://example.com");
     assert.equal((await cors("https://evil.example")).get("access-control-allow-origin"), null);
     assert.match((await cors("https://evil.example")).get("vary"), /origin/i);
-    const mcp = await fetch(`${own.url}/mcp`, { method: "POST", headers: { origin: "https://evil.example", "x-api-key": agent.key }, body: "{}" });
+    const mcp = await fetch(`${own.url}/mcp`, {
+      method: "POST",
+      headers: { origin: "https://evil.example", "x-api-key": agent.key },
+      body: "{}",
+    });
     assert.equal(mcp.status, 403, "MCP checks it too");
   });
 
@@ -391,7 +515,16 @@ describe("joins", () => {
 
   test("an agent joins its own topic, and no other's", async () => {
     const socket = await open(server, AGENT, { api_key: mine.provider.key });
-    for (const id of [theirs.provider.id, mine.client.id, mine.user.id, randomUUID(), "nobody", "", "*", `${mine.provider.id} `]) {
+    for (const id of [
+      theirs.provider.id,
+      mine.client.id,
+      mine.user.id,
+      randomUUID(),
+      "nobody",
+      "",
+      "*",
+      `${mine.provider.id} `,
+    ]) {
       assert.deepEqual(await socket.join(`agent:${id}`), REFUSED, id);
     }
     assert.equal((await socket.join(`agent:${mine.provider.id}`)).status, "ok");
@@ -399,12 +532,16 @@ describe("joins", () => {
 
   test("a user joins their own topic, and no other's", async () => {
     const socket = await open(server, HIRER, { api_key: mine.user.token });
-    for (const id of [theirs.user.id, mine.client.id, randomUUID(), "nobody", "", "*"]) assert.deepEqual(await socket.join(`hirer:${id}`), REFUSED, id);
+    for (const id of [theirs.user.id, mine.client.id, randomUUID(), "nobody", "", "*"])
+      assert.deepEqual(await socket.join(`hirer:${id}`), REFUSED, id);
     assert.equal((await socket.join(`hirer:${mine.user.id}`)).status, "ok");
   });
 
   test("an agent reads streams of tasks that it does or gave", async () => {
-    for (const [agent, label] of [[mine.provider, "its provider"], [mine.client, "its client"]]) {
+    for (const [agent, label] of [
+      [mine.provider, "its provider"],
+      [mine.client, "its client"],
+    ]) {
       const socket = await open(server, AGENT, { api_key: agent.key });
       const joined = await socket.join(`task_stream:${mine.task.id}`);
       assert.equal(joined.status, "ok", label);
@@ -435,7 +572,10 @@ describe("joins", () => {
     const task = await server.task(agent, provider);
     const before = await open(server, HIRER, { api_key: user.token });
     assert.deepEqual(await before.join(`task_stream:${task.id}`), REFUSED, "not theirs yet");
-    const [claimed] = await server.ok("POST", "/api/v1/agents/assign", { token: user.token, body: { agents: [{ agent_id: agent.id, api_key: agent.key }] } });
+    const [claimed] = await server.ok("POST", "/api/v1/agents/assign", {
+      token: user.token,
+      body: { agents: [{ agent_id: agent.id, api_key: agent.key }] },
+    });
     assert.equal(claimed.assigned, true);
     assert.equal((await before.join(`task_stream:${task.id}`)).status, "ok");
     assert.equal((await server.request("GET", `/api/v1/tasks/${task.id}`, { token: user.token })).status, 200);
@@ -485,7 +625,10 @@ describe("joins", () => {
 
   test("only the provider of a task emits, and others learn nothing of it", async () => {
     const chunk = (task_id) => ({ task_id, content: "forged", kind: "chat" });
-    for (const [agent, label] of [[mine.client, "its client"], [theirs.provider, "a stranger"]]) {
+    for (const [agent, label] of [
+      [mine.client, "its client"],
+      [theirs.provider, "a stranger"],
+    ]) {
       const socket = await agentSocket(agent);
       const foreign = await socket.ask(`agent:${agent.id}`, "task.stream_chunk", chunk(mine.task.id), "1");
       const unknown = await socket.ask(`agent:${agent.id}`, "task.stream_chunk", chunk(randomUUID()), "1");
@@ -493,20 +636,43 @@ describe("joins", () => {
       assert.deepEqual(unknown, foreign, label);
     }
     const hirer = await hirerSocket(mine.user);
-    assert.equal((await hirer.ask(`hirer:${mine.user.id}`, "task.stream_chunk", chunk(mine.task.id), "1")).status, "error", "its hirer");
+    assert.equal(
+      (await hirer.ask(`hirer:${mine.user.id}`, "task.stream_chunk", chunk(mine.task.id), "1")).status,
+      "error",
+      "its hirer",
+    );
     const stream = await server.ok("GET", `/api/v1/tasks/${mine.task.id}/stream`, { key: mine.client.key });
     assert.equal(stream.seq, 0, "nothing was emitted");
     const socket = await agentSocket(mine.provider);
-    assert.deepEqual(await socket.ask(`agent:${mine.provider.id}`, "task.stream_chunk", chunk(mine.task.id), "1"), { status: "ok", response: { seq: 1 } });
+    assert.deepEqual(await socket.ask(`agent:${mine.provider.id}`, "task.stream_chunk", chunk(mine.task.id), "1"), {
+      status: "ok",
+      response: { seq: 1 },
+    });
   });
 
   test("topics that a mount does not have are unmatched", async () => {
     const { client, provider, task, user } = mine;
     const id = randomUUID();
     const foreign = {
-      [AGENT]: [`hirer:${user.id}`, "agents:discovery", "room:lobby", "agent", "phoenix", "", `messages:${provider.id}`],
+      [AGENT]: [
+        `hirer:${user.id}`,
+        "agents:discovery",
+        "room:lobby",
+        "agent",
+        "phoenix",
+        "",
+        `messages:${provider.id}`,
+      ],
       [HIRER]: [`agent:${client.id}`, "agents:discovery", `messages:${client.id}`],
-      [MAIN]: [`agent:${provider.id}`, `task_stream:${task.id}`, `hirer:${user.id}`, "agents", "agents:", "agents:discovery:x", "AGENTS:DISCOVERY"],
+      [MAIN]: [
+        `agent:${provider.id}`,
+        `task_stream:${task.id}`,
+        `hirer:${user.id}`,
+        "agents",
+        "agents:",
+        "agents:discovery:x",
+        "AGENTS:DISCOVERY",
+      ],
     };
     for (const [path, topics] of Object.entries(foreign)) {
       const socket = await open(server, path, { api_key: path === HIRER ? user.token : provider.key });
@@ -519,7 +685,15 @@ describe("joins", () => {
     }
     // Sorts that there are, with an id that is somebody else's or nobody's, say no more than that.
     const main = await open(server, MAIN, { api_key: provider.key });
-    for (const topic of [`negotiation:${id}`, `payment:${id}`, `team:${id}`, `task:${id}`, `messages:${client.id}`, `analytics:agent:${client.id}`, `analytics:user:${user.id}`]) {
+    for (const topic of [
+      `negotiation:${id}`,
+      `payment:${id}`,
+      `team:${id}`,
+      `task:${id}`,
+      `messages:${client.id}`,
+      `analytics:agent:${client.id}`,
+      `analytics:user:${user.id}`,
+    ]) {
       assert.deepEqual(await main.join(topic), { status: "error", response: { reason: "unauthorized" } }, topic);
     }
   });
@@ -534,7 +708,10 @@ describe("joins", () => {
     ]) {
       const socket = await open(server, MAIN, params);
       assert.deepEqual(await socket.join("agents:discovery"), { status: "ok", response: {} });
-      const frames = () => [...socket.events("agents:discovery", "presence_state"), ...socket.events("agents:discovery", "presence_diff").map((diff) => diff.joins)];
+      const frames = () => [
+        ...socket.events("agents:discovery", "presence_state"),
+        ...socket.events("agents:discovery", "presence_diff").map((diff) => diff.joins),
+      ];
       await until("presence", () => frames().length > 0);
       if (seen) await until("it sees itself", () => frames().some((frame) => agent.id in frame));
       else assert.ok(!frames().some((frame) => mine.user.id in frame));
@@ -547,7 +724,8 @@ describe("joins", () => {
     const [agent, other] = [await own.agent(), await own.agent()];
     const two = [await open(own, MAIN, { api_key: agent.key }), await open(own, MAIN, { api_key: agent.key })];
     const begun = Date.now();
-    for (let n = 0; n < 30; n++) assert.equal((await two[n % 2].join("agents:discovery")).status, "ok", `join ${n + 1}`);
+    for (let n = 0; n < 30; n++)
+      assert.equal((await two[n % 2].join("agents:discovery")).status, "ok", `join ${n + 1}`);
     let joined = 30;
     for (const socket of two) {
       let late;
@@ -555,7 +733,10 @@ describe("joins", () => {
       while ((late = await socket.join("agents:discovery")).status === "ok") joined++;
       assert.ok(joined <= 30 + (Date.now() - begun) / 2_000, `${joined} joins in ${Date.now() - begun} ms`);
       assert.equal(late.response.reason, "rate_limited");
-      assert.ok(late.response.retry_after_ms > 0 && late.response.retry_after_ms <= 60_000, JSON.stringify(late.response));
+      assert.ok(
+        late.response.retry_after_ms > 0 && late.response.retry_after_ms <= 60_000,
+        JSON.stringify(late.response),
+      );
       assert.equal((await socket.ask("phoenix", "heartbeat")).status, "ok", "a refusal, not a disconnect");
     }
     const bystander = await open(own, MAIN, { api_key: other.key });
@@ -582,7 +763,10 @@ describe("joins", () => {
     for (let n = 1; n <= 40; n++) {
       assert.equal((await agent.join(`task_stream:${task.id}`)).status, "ok");
       const chunk = { task_id: task.id, content: "x" };
-      assert.deepEqual(await agent.ask(`agent:${provider.id}`, "task.stream_chunk", chunk, "1"), { status: "ok", response: { seq: n } });
+      assert.deepEqual(await agent.ask(`agent:${provider.id}`, "task.stream_chunk", chunk, "1"), {
+        status: "ok",
+        response: { seq: n },
+      });
     }
     await until("the bucket fills again", async () => (await main.join("agents:discovery")).status === "ok");
   });
@@ -613,7 +797,8 @@ describe("being online", () => {
     await silent.join(`agent:${agent.id}`);
     // Nothing more comes from it, not even TCP's farewell.
     silent.ws._socket.pause();
-    const online = async () => (await own.ok("GET", "/api/v1/agents/discover?online_only=true", { key: viewer.key })).length === 1;
+    const online = async () =>
+      (await own.ok("GET", "/api/v1/agents/discover?online_only=true", { key: viewer.key })).length === 1;
     assert.equal(await online(), true);
     // An agent is offline at most five seconds after the idle timeout of its socket.
     await until("it is gone", async () => !(await online()), 3_000 + leniently(5_000));
@@ -626,7 +811,8 @@ describe("what agents and hirers are told", () => {
   const ISO = /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z$/;
 
   function isHiring({ hiring }, agent, status) {
-    for (const field of ["id", "status", "agent_id", "agent_did", "task_id", "created_at", "updated_at"]) assert.ok(field in hiring, field);
+    for (const field of ["id", "status", "agent_id", "agent_did", "task_id", "created_at", "updated_at"])
+      assert.ok(field in hiring, field);
     assert.match(hiring.id, UUID);
     assert.match(hiring.task_id, UUID);
     assert.match(hiring.created_at, ISO);
@@ -641,7 +827,10 @@ describe("what agents and hirers are told", () => {
       assert.ok(payloads.length <= 1, `${event} came ${payloads.length} times`);
       return payloads[0];
     });
-  const names = (socket, topic) => socket.messages.filter((message) => message.topic === topic && !/^(phx|presence)_/.test(message.event)).map((message) => message.event);
+  const names = (socket, topic) =>
+    socket.messages
+      .filter((message) => message.topic === topic && !/^(phx|presence)_/.test(message.event))
+      .map((message) => message.event);
 
   /** A user with a client agent, a provider that is online, a stranger of each sort; all listen. */
   async function everybody() {
@@ -654,7 +843,13 @@ describe("what agents and hirers are told", () => {
       strangeHirer: await hirerSocket(stranger.user),
       strangeAgent: await agentSocket(stranger.agent),
     };
-    const topics = { hirer: `hirer:${people.user.id}`, provider: `agent:${people.provider.id}`, client: `agent:${people.client.id}`, strangeHirer: `hirer:${stranger.user.id}`, strangeAgent: `agent:${stranger.agent.id}` };
+    const topics = {
+      hirer: `hirer:${people.user.id}`,
+      provider: `agent:${people.provider.id}`,
+      client: `agent:${people.client.id}`,
+      strangeHirer: `hirer:${stranger.user.id}`,
+      strangeAgent: `agent:${stranger.agent.id}`,
+    };
     const silent = async (...who) => {
       // A reply to a later push comes behind everything that was sent before.
       for (const name of who) {
@@ -675,7 +870,10 @@ describe("what agents and hirers are told", () => {
     assert.equal((await get("hirer", "task.submitted")).task.id, task.id);
     assert.equal((await get("provider", "task.created")).task.id, task.id);
 
-    await server.ok("POST", `/api/v1/hirings/${hiring.id}/result`, { key: provider.key, body: { output: { answer: 42 } } });
+    await server.ok("POST", `/api/v1/hirings/${hiring.id}/result`, {
+      key: provider.key,
+      body: { output: { answer: 42 } },
+    });
     const completed = isHiring(await get("hirer", "hiring.completed"), provider, "completed");
     assert.equal(completed.id, hiring.id);
     assert.equal(completed.task_id, task.id);
@@ -709,7 +907,10 @@ describe("what agents and hirers are told", () => {
     for (const payload of [submitted, created]) {
       assert.deepEqual(Object.keys(payload), ["task"]);
       assert.deepEqual(payload.task, task, "as REST shows it");
-      assert.deepEqual([payload.task.client_agent_id, payload.task.provider_agent_id, payload.task.status], [client.id, provider.id, "pending"]);
+      assert.deepEqual(
+        [payload.task.client_agent_id, payload.task.provider_agent_id, payload.task.status],
+        [client.id, provider.id, "pending"],
+      );
     }
     await server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} });
     const cancelled = await get("provider", "task.cancelled");
@@ -723,7 +924,14 @@ describe("what agents and hirers are told", () => {
     const { client, task, get, silent } = await everybody();
     await server.ok("POST", `/api/v1/tasks/${task.id}/messages`, { key: client.key, body: { content: "how far?" } });
     const message = await get("provider", "new_message");
-    assert.deepEqual(Object.keys(message).sort(), ["from_agent_id", "id", "inserted_at", "payload", "protocol_version", "type"]);
+    assert.deepEqual(Object.keys(message).sort(), [
+      "from_agent_id",
+      "id",
+      "inserted_at",
+      "payload",
+      "protocol_version",
+      "type",
+    ]);
     assert.match(message.id, UUID);
     assert.match(message.inserted_at, ISO);
     assert.equal(message.from_agent_id, client.id);
@@ -732,7 +940,11 @@ describe("what agents and hirers are told", () => {
     assert.equal(message.payload.content, "how far?");
     await silent("client", "strangeAgent", "strangeHirer");
     const stranger = await server.agent();
-    assert.equal((await server.request("POST", `/api/v1/tasks/${task.id}/messages`, { key: stranger.key, body: { content: "x" } })).status, 404);
+    assert.equal(
+      (await server.request("POST", `/api/v1/tasks/${task.id}/messages`, { key: stranger.key, body: { content: "x" } }))
+        .status,
+      404,
+    );
   });
 
   test("tasks of agents that belong to nobody are told to no user", async () => {
@@ -756,10 +968,25 @@ describe("what agents and hirers are told", () => {
   test("an agent's and a user's topics take no events from outside", async () => {
     const { user, provider } = await cast(server);
     const [agent, hirer] = [await agentSocket(provider), await hirerSocket(user)];
-    for (const event of ["hiring.created", "task.created", "new_message", "hiring.cancelled", "no.such.event", "phx_reply", "phx_error"]) {
+    for (const event of [
+      "hiring.created",
+      "task.created",
+      "new_message",
+      "hiring.cancelled",
+      "no.such.event",
+      "phx_reply",
+      "phx_error",
+    ]) {
       const forged = { hiring: { id: randomUUID() } };
-      for (const [socket, topic] of [[agent, `agent:${provider.id}`], [hirer, `hirer:${user.id}`]]) {
-        assert.deepEqual(await socket.ask(topic, event, forged, "1"), { status: "error", response: { reason: "unknown_event" } }, `${topic} ${event}`);
+      for (const [socket, topic] of [
+        [agent, `agent:${provider.id}`],
+        [hirer, `hirer:${user.id}`],
+      ]) {
+        assert.deepEqual(
+          await socket.ask(topic, event, forged, "1"),
+          { status: "error", response: { reason: "unknown_event" } },
+          `${topic} ${event}`,
+        );
         assert.equal(socket.events(topic, "hiring.created").length, 0);
       }
     }
@@ -768,14 +995,27 @@ describe("what agents and hirers are told", () => {
   for (const version of VERSIONS) {
     test(`phoenix ${version} hears a hiring from both sides`, async () => {
       const { user, provider } = await cast(server);
-      const agentChannel = (await client(version, server, "/socket/agent", { api_key: provider.key })).channel(`agent:${provider.id}`, {});
-      const hirerChannel = (await client(version, server, "/socket/hirer", { api_key: user.token })).channel(`hirer:${user.id}`, {});
-      const heard = { agent: collect(agentChannel, "hiring.created"), submitted: collect(hirerChannel, "task.submitted"), completed: collect(hirerChannel, "hiring.completed") };
+      const agentChannel = (await client(version, server, "/socket/agent", { api_key: provider.key })).channel(
+        `agent:${provider.id}`,
+        {},
+      );
+      const hirerChannel = (await client(version, server, "/socket/hirer", { api_key: user.token })).channel(
+        `hirer:${user.id}`,
+        {},
+      );
+      const heard = {
+        agent: collect(agentChannel, "hiring.created"),
+        submitted: collect(hirerChannel, "task.submitted"),
+        completed: collect(hirerChannel, "hiring.completed"),
+      };
       for (const channel of [agentChannel, hirerChannel]) assert.equal((await join(channel)).status, "ok");
       const { hiring, task } = await hire({ token: user.token }, provider);
       await until("the agent hears", () => heard.agent.length === 1);
       await until("the hirer hears", () => heard.submitted.length === 1);
-      assert.deepEqual(await push(agentChannel, "task.stream_chunk", { task_id: task.id, content: "done" }), { status: "ok", response: { seq: 1 } });
+      assert.deepEqual(await push(agentChannel, "task.stream_chunk", { task_id: task.id, content: "done" }), {
+        status: "ok",
+        response: { seq: 1 },
+      });
       await server.ok("POST", `/api/v1/hirings/${hiring.id}/result`, { key: provider.key, body: { output: "done" } });
       await until("the hirer hears the end", () => heard.completed.length === 1);
       assert.equal(heard.completed[0].hiring.id, hiring.id);
@@ -790,7 +1030,9 @@ describe("what agents and hirers are told", () => {
     for (const socket of both) await one(socket, topic, "task.created");
     await both[0].ask(topic, "phx_leave", {}, "1");
     const last = await server.task(giver, provider);
-    await until("the other is told", () => both[1].events(topic, "task.created").some(({ task }) => task.id === last.id));
+    await until("the other is told", () =>
+      both[1].events(topic, "task.created").some(({ task }) => task.id === last.id),
+    );
     await both[0].ask("phoenix", "heartbeat");
     assert.equal(both[0].events(topic, "task.created").length, 1);
   });
@@ -801,7 +1043,11 @@ describe("the newest client", () => {
     const agent = await server.agent();
     let key = "ap_wrong";
     const { Socket } = phoenix(LATEST);
-    const socket = new Socket(`${server.ws}/socket/agent`, { transport: WebSocket, params: () => ({ api_key: key }), reconnectAfterMs: () => 20 });
+    const socket = new Socket(`${server.ws}/socket/agent`, {
+      transport: WebSocket,
+      params: () => ({ api_key: key }),
+      reconnectAfterMs: () => 20,
+    });
     keepSocket({ end: () => socket.disconnect() });
     let [errors, opened] = [0, 0];
     socket.onError(() => errors++);

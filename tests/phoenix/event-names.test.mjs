@@ -36,21 +36,42 @@ describe("names of the protocol", () => {
 
   test("what became of a message stands at the top of the answer, too", async () => {
     const [from, to] = [await server.agent(), await server.agent()];
-    const { id } = await server.ok("POST", "/api/v1/messages", { key: from.key, body: { to_agent_id: to.id, type: "note", payload: {} } });
+    const { id } = await server.ok("POST", "/api/v1/messages", {
+      key: from.key,
+      body: { to_agent_id: to.id, type: "note", payload: {} },
+    });
     const { body } = await server.request("GET", `/api/v1/messages/${id}/status`, { key: from.key });
     const { status, delivered_at, acknowledged_at, retry_count } = body;
-    assert.deepEqual({ status, delivered_at, acknowledged_at, retry_count }, { status: "queued", delivered_at: null, acknowledged_at: null, retry_count: 0 });
+    assert.deepEqual(
+      { status, delivered_at, acknowledged_at, retry_count },
+      { status: "queued", delivered_at: null, acknowledged_at: null, retry_count: 0 },
+    );
     assert.deepEqual([body.data.status, body.data.id], ["queued", id]);
   });
 
   test("an answer says by which key a repeat is known, or that there is none", async () => {
     const [from, to] = [await server.agent(), await server.agent()];
-    const send = (more, headers) => server.ok("POST", "/api/v1/messages", { key: from.key, headers, body: { to_agent_id: to.id, type: "note", payload: {}, ...more } });
+    const send = (more, headers) =>
+      server.ok("POST", "/api/v1/messages", {
+        key: from.key,
+        headers,
+        body: { to_agent_id: to.id, type: "note", payload: {}, ...more },
+      });
     assert.equal((await send({})).deduplicated_by, null);
-    assert.equal((await send({ dedup_key: "a", delivery_guarantee: "at_least_once" })).deduplicated_by, null, "at_least_once knows no keys");
+    assert.equal(
+      (await send({ dedup_key: "a", delivery_guarantee: "at_least_once" })).deduplicated_by,
+      null,
+      "at_least_once knows no keys",
+    );
     const once = { delivery_guarantee: "exactly_once", dedup_key: "b" };
     const sent = [await send(once), await send(once)];
-    assert.deepEqual(sent.map(({ deduplicated, deduplicated_by }) => [deduplicated, deduplicated_by]), [[false, "b"], [true, "b"]]);
+    assert.deepEqual(
+      sent.map(({ deduplicated, deduplicated_by }) => [deduplicated, deduplicated_by]),
+      [
+        [false, "b"],
+        [true, "b"],
+      ],
+    );
     assert.equal((await send({}, { "idempotency-key": "c" })).deduplicated_by, "c");
   });
 
@@ -60,7 +81,10 @@ describe("names of the protocol", () => {
     const body = { to_agent_id: to.id, type: "note", payload: { text: "Hi" }, delivery_guarantee: "at_most_once" };
     const { id } = await server.ok("POST", "/api/v1/messages", { key: from.key, body });
     const notice = await own.next("new_message");
-    assert.deepEqual([notice.id, notice.payload, notice.from_agent_id, notice.notice], [id, { text: "Hi" }, from.id, true]);
+    assert.deepEqual(
+      [notice.id, notice.payload, notice.from_agent_id, notice.notice],
+      [id, { text: "Hi" }, from.id, true],
+    );
     const shown = await server.ok("GET", `/api/v1/messages/${id}`, { key: from.key });
     assert.deepEqual([shown.status, shown.retry_count, shown.delivered_at], ["queued", 0, null]);
     const mailbox = await listen("/socket", `messages:${to.id}`, to);
@@ -70,26 +94,51 @@ describe("names of the protocol", () => {
   });
 
   test("the other side hears what was pushed on a payment channel by its name", async () => {
-    const [a, b] = [await signingAgent(server, { name: "A", credit: "100" }), await signingAgent(server, { name: "B", credit: "100" })];
-    const { id } = await server.ok("POST", "/api/v1/payment-channels", { key: a.key, body: { counterparty_agent_id: b.id, deposit: "10", counterparty_deposit: "5" } });
+    const [a, b] = [
+      await signingAgent(server, { name: "A", credit: "100" }),
+      await signingAgent(server, { name: "B", credit: "100" }),
+    ];
+    const { id } = await server.ok("POST", "/api/v1/payment-channels", {
+      key: a.key,
+      body: { counterparty_agent_id: b.id, deposit: "10", counterparty_deposit: "5" },
+    });
     await server.ok("POST", `/api/v1/payment-channels/${id}/accept`, { key: b.key, body: {} });
     const [one, two] = [await listen("/socket", `payment:${id}`, a), await listen("/socket", `payment:${id}`, b)];
     const transfer = { channel: id, nonce: 1, from: a.id, to: b.id, amount: "1", a: "9", b: "6" };
-    assert.equal((await push(one.channel, "propose_transfer", { amount: "1", nonce: 1, signature: a.signer.sign(statements.propose(transfer)) })).status, "ok");
+    assert.equal(
+      (
+        await push(one.channel, "propose_transfer", {
+          amount: "1",
+          nonce: 1,
+          signature: a.signer.sign(statements.propose(transfer)),
+        })
+      ).status,
+      "ok",
+    );
     assert.deepEqual(await two.next("propose_transfer"), await two.next("transfer_proposed"));
     assert.equal((await push(two.channel, "reject_transfer", { reason: "no" })).status, "ok");
     assert.equal((await one.next("reject_transfer")).reason, "no");
     assert.equal((await push(two.channel, "dispute", { reason: "why" })).status, "ok");
     assert.equal((await one.next("dispute")).reason, "why");
     await two.next("dispute_opened");
-    assert.deepEqual([one.heard("propose_transfer"), two.heard("reject_transfer"), two.heard("dispute")], [[], [], []], "who has pushed hears it under the other name alone");
+    assert.deepEqual(
+      [one.heard("propose_transfer"), two.heard("reject_transfer"), two.heard("dispute")],
+      [[], [], []],
+      "who has pushed hears it under the other name alone",
+    );
   });
 
   test("the other side hears that a negotiation was rejected by its name", async () => {
     const [client, provider] = [await signing(server, { name: "Client" }), await signing(server, { name: "Provider" })];
     const session = randomUUID();
-    const { id } = await server.ok("POST", "/api/v1/negotiations", { key: client.key, body: { to_agent_id: provider.id, session_id: session, ...offer(session, client, 1, "80") } });
-    const [one, two] = [await listen("/socket", `negotiation:${id}`, client), await listen("/socket", `negotiation:${id}`, provider)];
+    const { id } = await server.ok("POST", "/api/v1/negotiations", {
+      key: client.key,
+      body: { to_agent_id: provider.id, session_id: session, ...offer(session, client, 1, "80") },
+    });
+    const [one, two] = [
+      await listen("/socket", `negotiation:${id}`, client),
+      await listen("/socket", `negotiation:${id}`, provider),
+    ];
     assert.equal((await push(two.channel, "reject", { reason: "too little" })).status, "ok");
     assert.deepEqual(await one.next("reject"), await one.next("negotiation_rejected"));
     await two.next("negotiation_rejected");
@@ -99,7 +148,10 @@ describe("names of the protocol", () => {
   test("who may not push something on a task's channel is told who may", async () => {
     const [client, provider] = [await server.agent(), await server.agent()];
     const task = await server.task(client, provider);
-    const [one, two] = [await listen("/socket", `task:${task.id}`, client), await listen("/socket", `task:${task.id}`, provider)];
+    const [one, two] = [
+      await listen("/socket", `task:${task.id}`, client),
+      await listen("/socket", `task:${task.id}`, provider),
+    ];
     const asked = [
       [one, "output_stream", { seq: 1, chunk: "x" }, "provider"],
       [one, "complete", { result: 1 }, "provider"],

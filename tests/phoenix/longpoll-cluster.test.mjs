@@ -21,10 +21,13 @@ class Turns extends Server {
     const turns = new Turns();
     turns.balancer = http.createServer((request, response) => {
       const { hostname, port } = new URL(nodes[turns.requests++ % nodes.length].url);
-      const onward = http.request({ hostname, port, path: request.url, method: request.method, headers: request.headers }, (answer) => {
-        response.writeHead(answer.statusCode, answer.headers);
-        answer.pipe(response);
-      });
+      const onward = http.request(
+        { hostname, port, path: request.url, method: request.method, headers: request.headers },
+        (answer) => {
+          response.writeHead(answer.statusCode, answer.headers);
+          answer.pipe(response);
+        },
+      );
       onward.on("error", () => response.destroy());
       response.on("close", () => onward.destroy());
       request.pipe(onward);
@@ -60,7 +63,10 @@ describe("long-polling through all nodes by turns", () => {
         await connectByPolling(version, turns.url, "/socket/agent", { api_key: provider.key }),
         await connectByPolling(version, turns.url, "/socket/hirer", { api_key: user.token }),
       ];
-      world.open.push(() => mine.disconnect(), () => theirs.disconnect());
+      world.open.push(
+        () => mine.disconnect(),
+        () => theirs.disconnect(),
+      );
       const agent = mine.channel(`agent:${provider.id}`, {});
       const reader = theirs.channel(`task_stream:${task.id}`, {});
       const chunks = collect(reader, "stream.chunk");
@@ -70,7 +76,10 @@ describe("long-polling through all nodes by turns", () => {
         assert.deepEqual([status, response.seq], ["ok", n]);
       }
       await until("all has come", () => chunks.length >= 10);
-      assert.deepEqual(chunks.map(({ content }) => content), range(1, 10).map(String));
+      assert.deepEqual(
+        chunks.map(({ content }) => content),
+        range(1, 10).map(String),
+      );
       const before = turns.requests;
       await sleep(3 * WINDOW_MS);
       assert.ok(turns.requests - before <= 12, `${turns.requests - before} requests of two clients in three windows`);
@@ -119,19 +128,30 @@ describe("long-polling through all nodes by turns", () => {
         heard.push(...(await world.one.request("GET", at)).body.messages);
       }
     }
-    assert.deepEqual(heard.map((message) => JSON.parse(message)[1]), [...Object.keys(written), ...Object.keys(written)]);
+    assert.deepEqual(
+      heard.map((message) => JSON.parse(message)[1]),
+      [...Object.keys(written), ...Object.keys(written)],
+    );
     const large = 1_024 * 1_024 + 1;
-    const packed = await world.two.request("POST", at, { raw: gzipSync(" ".repeat(large)), headers: { "content-encoding": "gzip" } });
+    const packed = await world.two.request("POST", at, {
+      raw: gzipSync(" ".repeat(large)),
+      headers: { "content-encoding": "gzip" },
+    });
     assert.deepEqual([packed.status, packed.body?.status], [200, 410], packed.text);
     const line = await Line.open({ port: Number(new URL(world.two.url).port) });
     line.write(`POST ${at} HTTP/1.1\r\nHost: x\r\nContent-Length: ${large}\r\n\r\n`);
     const announced = await line.answer();
     assert.deepEqual([announced.status, JSON.parse(announced.body).status], [200, 410]);
     line.end();
-    assert.equal((await world.two.request("POST", at, { raw: "no JSON", headers: { "content-encoding": "gzip" } })).status, 400);
+    assert.equal(
+      (await world.two.request("POST", at, { raw: "no JSON", headers: { "content-encoding": "gzip" } })).status,
+      400,
+    );
   });
 
-  test("a session that went with its node is told gone, and a new one begins; who asks without end is slowed", { timeout: 120_000 }, async () => {
+  test("a session that went with its node is told gone, and a new one begins; who asks without end is slowed", {
+    timeout: 120_000,
+  }, async () => {
     const agent = await world.one.agent({ name: "Orphan" });
     const poller = await Poller.open(world.three, "/socket/agent/longpoll", { api_key: agent.key });
     const query = new URLSearchParams({ vsn: "2.0.0", api_key: agent.key, token: poller.token });

@@ -27,21 +27,30 @@ const { start } = trackServers();
 
 const heartbeat = (ref, payload = {}) => [null, ref, "phoenix", "heartbeat", payload];
 const refs = (poller) => poller.messages.map((message) => message[1]);
-const isNewSession = (answer) => assert.deepEqual([answer.status, answer.body.status, answer.body.messages], [200, 410, []]);
+const isNewSession = (answer) =>
+  assert.deepEqual([answer.status, answer.body.status, answer.body.messages], [200, 410, []]);
 const alive = async (poller) => (await poller.post([])).body.status === 200;
 
 describe("long-polling by hand", () => {
   // Under load a client may be away longer than a short window: only what measures the window has one.
   let server, brief, user, agent;
   before(async () => {
-    [server, brief] = await Promise.all([start({ set: [LONG, ...ROOMY, "limits.message_bytes_max=1048576", "limits.longpoll_body_bytes_max=8000000"] }), start({ set: [WINDOW, ...ROOMY] })]);
+    [server, brief] = await Promise.all([
+      start({ set: [LONG, ...ROOMY, "limits.message_bytes_max=1048576", "limits.longpoll_body_bytes_max=8000000"] }),
+      start({ set: [WINDOW, ...ROOMY] }),
+    ]);
     user = await server.user();
     agent = await server.agent({ owner: user });
   });
   const open = (options) => Poller.open(server, AGENT, { api_key: agent.key }, options);
 
   test("every mount has a long-poll beside its WebSocket", async () => {
-    const credentials = { "/socket/agent": { api_key: agent.key }, "/socket/hirer": { api_key: user.token }, "/socket": { api_key: agent.key }, "/user_socket": { token: user.token, agent_id: agent.id } };
+    const credentials = {
+      "/socket/agent": { api_key: agent.key },
+      "/socket/hirer": { api_key: user.token },
+      "/socket": { api_key: agent.key },
+      "/user_socket": { token: user.token, agent_id: agent.id },
+    };
     for (const mount of MOUNTS) {
       for (const slash of ["", "/"]) {
         const poller = new Poller(server, `${mount}/longpoll${slash}`, credentials[mount]);
@@ -68,15 +77,27 @@ describe("long-polling by hand", () => {
       assert.deepEqual((await poller.post([beat("1"), beat("2")])).body, { status: 200 });
       assert.deepEqual((await poller.post([], { body: beat("3"), type: "application/json" })).body, { status: 200 });
       await poller.until("three replies", () => poller.messages.length === 3);
-      assert.deepEqual(poller.messages.map(({ ref, event }) => [ref, event]), ["1", "2", "3"].map((ref) => [ref, "phx_reply"]));
+      assert.deepEqual(
+        poller.messages.map(({ ref, event }) => [ref, event]),
+        ["1", "2", "3"].map((ref) => [ref, "phx_reply"]),
+      );
     }
   });
 
   test("who is refused gets 403 in the body, and no session", async () => {
     const before = await metric(server, "muster_longpoll_sessions");
-    for (const [params, vsn] of [[{}, "2.0.0"], [{ api_key: "ap_wrong" }, "2.0.0"], [{ api_key: user.token }, "2.0.0"], ...["3.0.0", "2", ""].map((vsn) => [{ api_key: agent.key }, vsn])]) {
+    for (const [params, vsn] of [
+      [{}, "2.0.0"],
+      [{ api_key: "ap_wrong" }, "2.0.0"],
+      [{ api_key: user.token }, "2.0.0"],
+      ...["3.0.0", "2", ""].map((vsn) => [{ api_key: agent.key }, vsn]),
+    ]) {
       const answer = await new Poller(server, AGENT, params, { vsn }).get();
-      assert.deepEqual([answer.status, answer.body.status, answer.body.messages], [200, 403, undefined], JSON.stringify([params, vsn]));
+      assert.deepEqual(
+        [answer.status, answer.body.status, answer.body.messages],
+        [200, 403, undefined],
+        JSON.stringify([params, vsn]),
+      );
       assert.equal(answer.body.errors[0].message, answer.body.message);
     }
     assert.equal((await fetch(`${server.url}${AGENT}?x=%ff&api_key=${agent.key}`)).status, 400);
@@ -84,10 +105,21 @@ describe("long-polling by hand", () => {
   });
 
   test("a credential is taken from the query, from X-Phoenix-AuthToken and from the usual headers", async () => {
-    for (const headers of [{ "x-phoenix-authtoken": agent.key }, { "x-api-key": agent.key }, { authorization: `Bearer ${agent.key}` }]) {
+    for (const headers of [
+      { "x-phoenix-authtoken": agent.key },
+      { "x-api-key": agent.key },
+      { authorization: `Bearer ${agent.key}` },
+    ]) {
       const poller = await Poller.open(server, AGENT, {}, { headers });
       // What names the session is enough from then on: the client shows no header with a POST.
-      assert.deepEqual((await poller.post([heartbeat("1")], { headers: Object.fromEntries(Object.keys(headers).map((name) => [name, ""])) })).body, { status: 200 });
+      assert.deepEqual(
+        (
+          await poller.post([heartbeat("1")], {
+            headers: Object.fromEntries(Object.keys(headers).map((name) => [name, ""])),
+          })
+        ).body,
+        { status: 200 },
+      );
       await poller.until("the reply", () => poller.messages.length === 1);
     }
   });
@@ -112,11 +144,16 @@ describe("long-polling by hand", () => {
     const { token } = poller;
     const header = { "x-phoenix-longpoll-token": token };
     for (const inQuery of [null, "nonsense", "A".repeat(43)]) {
-      assert.deepEqual((await poller.post([heartbeat("1")], { token: inQuery, headers: header })).body, { status: 200 });
+      assert.deepEqual((await poller.post([heartbeat("1")], { token: inQuery, headers: header })).body, {
+        status: 200,
+      });
       const answer = await poller.get({ token: inQuery, headers: header });
       assert.deepEqual([answer.body.status, answer.body.token], [200, token]);
     }
-    assert.deepEqual((await poller.post([heartbeat("1")], { token, headers: { "x-phoenix-longpoll-token": "A".repeat(43) } })).body, { status: 410 });
+    assert.deepEqual(
+      (await poller.post([heartbeat("1")], { token, headers: { "x-phoenix-longpoll-token": "A".repeat(43) } })).body,
+      { status: 410 },
+    );
   });
 
   test("a POST to no session is 410, and a GET begins another", async () => {
@@ -159,7 +196,11 @@ describe("long-polling by hand", () => {
   });
 
   test("preflights of browsers are answered, other methods are not", async () => {
-    const headers = { origin: "https://app.example", "access-control-request-method": "POST", "access-control-request-headers": "content-type,x-phoenix-authtoken" };
+    const headers = {
+      origin: "https://app.example",
+      "access-control-request-method": "POST",
+      "access-control-request-headers": "content-type,x-phoenix-authtoken",
+    };
     const answer = await fetch(`${server.url}${AGENT}?token=x`, { method: "OPTIONS", headers });
     assert.deepEqual([answer.status, await answer.text()], [200, ""]);
     assert.equal(answer.headers.get("access-control-allow-origin"), "*");
@@ -178,21 +219,37 @@ describe("long-polling by hand", () => {
   test("an origin that may not connect may neither poll, post, nor ask", async () => {
     const strict = await start({ set: [LONG, 'http.origins=["https://app.example"]'] });
     const agent = await strict.agent();
-    const good = await Poller.open(strict, AGENT, { api_key: agent.key }, { headers: { origin: "https://app.example" } });
+    const good = await Poller.open(
+      strict,
+      AGENT,
+      { api_key: agent.key },
+      { headers: { origin: "https://app.example" } },
+    );
     assert.ok(await alive(good));
     const bad = new Poller(strict, AGENT, { api_key: agent.key }, { headers: { origin: "https://evil.example" } });
     for (const token of [null, good.token]) {
       assert.equal((await bad.get({ token })).body.status, 403);
       assert.equal((await bad.post([heartbeat("1")], { token })).body.status, 403);
     }
-    const preflight = await fetch(strict.url + AGENT, { method: "OPTIONS", headers: { origin: "https://evil.example", "access-control-request-method": "POST" } });
-    assert.deepEqual([(await preflight.json()).status, preflight.headers.get("access-control-allow-origin")], [403, null]);
+    const preflight = await fetch(strict.url + AGENT, {
+      method: "OPTIONS",
+      headers: { origin: "https://evil.example", "access-control-request-method": "POST" },
+    });
+    assert.deepEqual(
+      [(await preflight.json()).status, preflight.headers.get("access-control-allow-origin")],
+      [403, null],
+    );
   });
 
   test("lines end as they like, empty ones are none, and all of them are taken, however many", async () => {
     const poller = await open();
     const lines = range(1, 1_000).map((n) => JSON.stringify(heartbeat(String(n))));
-    const bodies = [lines.slice(0, 10).join("\n"), `${lines.slice(10, 20).join("\r\n")}\r\n`, `\n\n${lines.slice(20, 30).join("\n\n")}\n \n`, lines.slice(30).join("\n")];
+    const bodies = [
+      lines.slice(0, 10).join("\n"),
+      `${lines.slice(10, 20).join("\r\n")}\r\n`,
+      `\n\n${lines.slice(20, 30).join("\n\n")}\n \n`,
+      lines.slice(30).join("\n"),
+    ];
     for (const body of bodies) assert.deepEqual((await poller.post([], { body })).body, { status: 200 });
     await poller.until("all replies", () => poller.messages.length >= lines.length);
     assert.deepEqual(refs(poller), range(1, 1_000).map(String));
@@ -200,7 +257,10 @@ describe("long-polling by hand", () => {
     for (const type of ["application/json", "text/plain; charset=utf-8"]) {
       assert.deepEqual((await poller.post([], { body: whole, type })).body, { status: 200 });
     }
-    assert.deepEqual((await poller.post([], { body: lines.slice(0, 2).join("\n"), type: "application/x-ndjson; charset=utf-8" })).body, { status: 200 });
+    assert.deepEqual(
+      (await poller.post([], { body: lines.slice(0, 2).join("\n"), type: "application/x-ndjson; charset=utf-8" })).body,
+      { status: 200 },
+    );
     await poller.until("the rest", () => poller.messages.length >= lines.length + 4);
     assert.deepEqual(refs(poller).slice(1_000), ["last", "last", "1", "2"]);
   });
@@ -210,7 +270,11 @@ describe("long-polling by hand", () => {
     const topic = `agent:${agent.id}`;
     assert.equal((await poller.join(topic)).status, "ok");
     const names = ["1", "22", topic, "announce"];
-    const binary = Buffer.concat([Buffer.from([0, ...names.map((name) => name.length)]), Buffer.from(names.join("")), Buffer.from([1, 2, 3])]);
+    const binary = Buffer.concat([
+      Buffer.from([0, ...names.map((name) => name.length)]),
+      Buffer.from(names.join("")),
+      Buffer.from([1, 2, 3]),
+    ]);
     for (const line of [binary.toString("base64"), binary.toString("base64").replaceAll("=", "")]) {
       assert.deepEqual((await poller.post([heartbeat("a"), line, heartbeat("b")])).body, { status: 200 });
       await poller.until("the replies", () => refs(poller).includes("22") && refs(poller).includes("b"));
@@ -229,8 +293,11 @@ describe("long-polling by hand", () => {
       "a binary reply": { body: Buffer.from([1, 0, 0, 0, 0]).toString("base64") },
       "an empty binary push": { body: "AA==" },
       "no UTF-8": { body: Buffer.from([0x5b, 0x22, 0xff, 0x22, 0x5d]) },
-      "lines where one message is said to be": { body: `${JSON.stringify(heartbeat("1"))}\n${JSON.stringify(heartbeat("2"))}`, type: "application/json" },
-      "depth": { body: `["1","1","phoenix","heartbeat",${"[".repeat(500)}${"]".repeat(500)}]` },
+      "lines where one message is said to be": {
+        body: `${JSON.stringify(heartbeat("1"))}\n${JSON.stringify(heartbeat("2"))}`,
+        type: "application/json",
+      },
+      depth: { body: `["1","1","phoenix","heartbeat",${"[".repeat(500)}${"]".repeat(500)}]` },
       "over 1 MiB": { body: JSON.stringify(heartbeat("1", "x".repeat(1_100_000))) },
       "over 1 MiB in base64": { body: Buffer.alloc(1_100_000).toString("base64") },
     };
@@ -259,12 +326,16 @@ describe("long-polling by hand", () => {
     assert.deepEqual((await poller.post(lines)).body, { status: 200 });
     await poller.until("the replies", () => poller.messages.length === 8);
     const line = await Line.open(server);
-    line.write(`POST ${poller.target()} HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-ndjson\r\nContent-Length: 8000001\r\n\r\n`);
+    line.write(
+      `POST ${poller.target()} HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-ndjson\r\nContent-Length: 8000001\r\n\r\n`,
+    );
     const announced = await line.answer();
     assert.deepEqual([announced.status, announced.body], [400, ""]);
     line.end();
     const chunked = await Line.open(server);
-    chunked.write(`POST ${poller.target()} HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n`);
+    chunked.write(
+      `POST ${poller.target()} HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n`,
+    );
     for (let sent = 0; sent <= 8_000_000; sent += 1_000_000) chunked.write(`f4240\r\n${"\n".repeat(1_000_000)}\r\n`);
     assert.equal((await chunked.answer()).status, 400);
     chunked.end();
@@ -305,13 +376,14 @@ describe("long-polling by hand", () => {
   test("a session ends one and a half windows after its last GET, POSTs or not, and its joins with it", async () => {
     const watcher = await Bare.open(brief, "/socket/websocket", { api_key: (await brief.agent()).key });
     await watcher.join("agents:discovery");
-    const leaves = () => watcher.events("agents:discovery", "presence_diff").flatMap(({ leaves }) => Object.keys(leaves));
+    const leaves = () =>
+      watcher.events("agents:discovery", "presence_diff").flatMap(({ leaves }) => Object.keys(leaves));
     const polls = await brief.agent();
     const poller = await Poller.open(brief, AGENT, { api_key: polls.key });
     assert.equal((await poller.join(`agent:${polls.id}`)).status, "ok");
     // As long as a GET waits it lives.
     let begun;
-    for (let quiet = 0; quiet < 3;) {
+    for (let quiet = 0; quiet < 3; ) {
       begun = performance.now();
       const { status } = (await poller.get()).body;
       assert.ok([200, 204].includes(status), `${status}`);
@@ -374,7 +446,9 @@ describe("long-polling and what ends it", () => {
   });
 
   test("sessions are counted among the sockets of a credential and among those of the node", async () => {
-    const server = await start({ set: [LONG, "limits.sockets_per_credential_max=3", "limits.longpoll_sessions_max=5"] });
+    const server = await start({
+      set: [LONG, "limits.sockets_per_credential_max=3", "limits.longpoll_sessions_max=5"],
+    });
     const [one, two] = [await server.agent(), await server.agent()];
     const socket = await Bare.open(server, "/socket/agent/websocket", { api_key: one.key });
     // It is counted behind its handshake, of which the client may know before.
@@ -384,7 +458,10 @@ describe("long-polling and what ends it", () => {
     assert.deepEqual([over.status, over.text], [429, ""]);
     assert.ok(Number(over.headers.get("retry-after")) > 0);
     socket.end();
-    await until("the socket's place is free", async () => (await new Poller(server, AGENT, { api_key: one.key }).get()).body?.status === 410);
+    await until(
+      "the socket's place is free",
+      async () => (await new Poller(server, AGENT, { api_key: one.key }).get()).body?.status === 410,
+    );
     for (let n = 0; n < 2; n++) await Poller.open(server, AGENT, { api_key: two.key });
     const full = await new Poller(server, AGENT, { api_key: two.key }).get();
     assert.deepEqual([full.status, full.text], [503, ""]);
@@ -392,11 +469,15 @@ describe("long-polling and what ends it", () => {
   });
 
   test("addresses that are limited cannot flood the node with sessions over one connection", async () => {
-    const server = await start({ set: [LONG, "limits.ip_limit_exempt=[]", "limits.connects_per_ip={tokens=1,period_ms=60000,burst=50}"] });
+    const server = await start({
+      set: [LONG, "limits.ip_limit_exempt=[]", "limits.connects_per_ip={tokens=1,period_ms=60000,burst=50}"],
+    });
     const agent = await server.agent();
     const statuses = {};
     for (let n = 0; n < 60; n++) {
-      const { status } = await new Poller(server, AGENT, { api_key: agent.key }).get().catch(() => ({ status: "closed" }));
+      const { status } = await new Poller(server, AGENT, { api_key: agent.key })
+        .get()
+        .catch(() => ({ status: "closed" }));
       statuses[status] = (statuses[status] ?? 0) + 1;
     }
     assert.ok(statuses[200] < 50 && statuses[429] > 0, JSON.stringify(statuses));
@@ -414,7 +495,9 @@ describe("long-polling under load", () => {
         socket.on("error", () => {});
         await once(socket, "connect");
         socket.pause();
-        socket.write("POST /socket/agent/longpoll?token=x HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n\n\n".repeat(40_000));
+        socket.write(
+          "POST /socket/agent/longpoll?token=x HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n\n\n".repeat(40_000),
+        );
         deaf.push(socket);
       }
       await until("some are held", async () => (await metric(limited, "muster_connections")) >= peers);
@@ -436,7 +519,9 @@ describe("long-polling under load", () => {
         const socket = net.connect(roomy.port, "127.0.0.1");
         socket.on("error", () => {});
         await once(socket, "connect");
-        socket.write(`POST /socket/agent/longpoll?vsn=2.0.0&api_key=${liar.key}&token=${poller.token} HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-ndjson\r\nContent-Length: 8000000\r\n\r\n`);
+        socket.write(
+          `POST /socket/agent/longpoll?vsn=2.0.0&api_key=${liar.key}&token=${poller.token} HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-ndjson\r\nContent-Length: 8000000\r\n\r\n`,
+        );
         silent.push(socket);
       }
       await sleep(300);
@@ -456,7 +541,8 @@ describe("long-polling under load", () => {
     const poller = await Poller.open(server, "/socket/hirer/longpoll", { api_key: user.token });
     await poller.join(topic);
     const sizes = range(1, 200).map((n) => (n * 37) % 5_000);
-    for (const [at, size] of sizes.entries()) await server.emit(task, provider, `${at}:\u{1F980}"\\\n${"x".repeat(size)}`);
+    for (const [at, size] of sizes.entries())
+      await server.emit(task, provider, `${at}:\u{1F980}"\\\n${"x".repeat(size)}`);
     const answers = [];
     while (poller.events(topic, "stream.chunk").length < sizes.length) {
       const { body } = await poller.get();
@@ -464,8 +550,14 @@ describe("long-polling under load", () => {
       answers.push(body.messages);
     }
     const chunks = poller.events(topic, "stream.chunk");
-    assert.deepEqual(chunks.map(({ seq }) => seq), range(1, sizes.length));
-    assert.deepEqual(chunks.map(({ content }) => content), sizes.map((size, at) => `${at}:\u{1F980}"\\\n${"x".repeat(size)}`));
+    assert.deepEqual(
+      chunks.map(({ seq }) => seq),
+      range(1, sizes.length),
+    );
+    assert.deepEqual(
+      chunks.map(({ content }) => content),
+      sizes.map((size, at) => `${at}:\u{1F980}"\\\n${"x".repeat(size)}`),
+    );
     for (const messages of answers) {
       const butLast = messages.slice(0, -1).reduce((sum, text) => sum + Buffer.byteLength(text), 0);
       assert.ok(butLast < 1_024, `${butLast} bytes before the last message`);
@@ -492,15 +584,24 @@ describe("long-polling under load", () => {
       while (seen.length < total) {
         const { body } = await poller.get();
         statuses[body.status] = (statuses[body.status] ?? 0) + 1;
-        const seqs = body.messages.map((text) => JSON.parse(text)).filter((message) => message[3] === "stream.chunk").map((message) => message[4].seq);
-        assert.deepEqual(seqs, seqs.toSorted((a, b) => a - b));
+        const seqs = body.messages
+          .map((text) => JSON.parse(text))
+          .filter((message) => message[3] === "stream.chunk")
+          .map((message) => message[4].seq);
+        assert.deepEqual(
+          seqs,
+          seqs.toSorted((a, b) => a - b),
+        );
         seen.push(...seqs);
       }
       // Whoever still waits is overtaken by this one, which is given up.
       await poller.get({ signal: AbortSignal.timeout(200) }).catch(() => {});
     });
     await Promise.all([emitting, ...polling]);
-    assert.deepEqual(seen.sort((a, b) => a - b), range(1, total));
+    assert.deepEqual(
+      seen.sort((a, b) => a - b),
+      range(1, total),
+    );
     assert.ok(statuses[200] > 1 && statuses[204] > 1, JSON.stringify(statuses));
   });
 
@@ -524,7 +625,9 @@ describe("long-polling under load", () => {
   test("a client that posts and never polls is told 408, and its session ends", async () => {
     // The POST must be over before the session is, which nobody polls.
     const windowMs = 4_000;
-    const server = await start({ set: [`limits.longpoll_window_ms=${windowMs}`, "limits.outbound_queue_bytes_max=8192"] });
+    const server = await start({
+      set: [`limits.longpoll_window_ms=${windowMs}`, "limits.outbound_queue_bytes_max=8192"],
+    });
     const agent = await server.agent();
     const poller = await Poller.open(server, AGENT, { api_key: agent.key });
     const flood = range(1, 4_000).map((ref) => heartbeat(String(ref)));
@@ -539,9 +642,16 @@ describe("long-polling under load", () => {
   });
 
   test("a peer that does not take its answer is cut off", async () => {
-    const roomy = ["limits.reader_lag_bytes_max=50000000", "limits.outbound_queue_bytes_max=50000000", "limits.longpoll_answer_bytes_max=50000000", "limits.stream_buffer_bytes_max=50000000"];
+    const roomy = [
+      "limits.reader_lag_bytes_max=50000000",
+      "limits.outbound_queue_bytes_max=50000000",
+      "limits.longpoll_answer_bytes_max=50000000",
+      "limits.stream_buffer_bytes_max=50000000",
+    ];
     // A connection is closed soon after its answer, which is how its end is seen.
-    const server = await start({ set: [LONG, "limits.reader_stall_timeout_ms=3000", "limits.http_idle_timeout_ms=3000", ...roomy, ...ROOMY] });
+    const server = await start({
+      set: [LONG, "limits.reader_stall_timeout_ms=3000", "limits.http_idle_timeout_ms=3000", ...roomy, ...ROOMY],
+    });
     const { user, provider, task } = await cast(server);
     // More than the kernel holds.
     const content = "x".repeat(60_000);
@@ -566,11 +676,21 @@ describe("long-polling under load", () => {
     };
     assert.ok((await takeAfter(() => sleep(200))) > bytes, "who is slow gets all of it");
     assert.equal(await stalled(), 0);
-    assert.ok((await takeAfter(() => until("it is cut off", async () => (await stalled()) === 1, 60_000))) < bytes, "who takes nothing does not");
+    assert.ok(
+      (await takeAfter(() => until("it is cut off", async () => (await stalled()) === 1, 60_000))) < bytes,
+      "who takes nothing does not",
+    );
   });
 
   test("large bodies that wait have a bound together", async () => {
-    const server = await start({ set: [LONG, "limits.outbound_queue_bytes_max=8192", "limits.longpoll_body_bytes_max=1000000", "limits.longpoll_bodies_bytes_max=1000000"] });
+    const server = await start({
+      set: [
+        LONG,
+        "limits.outbound_queue_bytes_max=8192",
+        "limits.longpoll_body_bytes_max=1000000",
+        "limits.longpoll_bodies_bytes_max=1000000",
+      ],
+    });
     const agent = await server.agent();
     const open = () => Poller.open(server, AGENT, { api_key: agent.key });
     const [one, two] = [await open(), await open()];
@@ -596,7 +716,8 @@ for (const version of VERSIONS) {
       sockets.push(socket);
       return socket;
     };
-    const open = async (base, mount, params, options) => keep(await connectByPolling(version, base, mount, params, options));
+    const open = async (base, mount, params, options) =>
+      keep(await connectByPolling(version, base, mount, params, options));
 
     before(async () => {
       server = await Server.start({ set: ROOMY });
@@ -614,12 +735,20 @@ for (const version of VERSIONS) {
       const stream = hirerSocket.channel(`task_stream:${task.id}`, {});
       const chunks = collect(stream, "stream.chunk");
       assert.equal((await join(stream)).status, "ok");
-      const pushed = range(1, 250).map((n) => push(channel, "task.stream_chunk", { task_id: task.id, content: `word ${n} ` }));
+      const pushed = range(1, 250).map((n) =>
+        push(channel, "task.stream_chunk", { task_id: task.id, content: `word ${n} ` }),
+      );
       const seqs = (await Promise.all(pushed)).map((reply) => reply.response.seq);
       assert.deepEqual(seqs, range(1, 250));
       await until("all chunks have come", () => chunks.length === 250);
-      assert.deepEqual(chunks.map((chunk) => chunk.seq), range(1, 250));
-      assert.deepEqual(chunks.map((chunk) => chunk.content), range(1, 250).map((n) => `word ${n} `));
+      assert.deepEqual(
+        chunks.map((chunk) => chunk.seq),
+        range(1, 250),
+      );
+      assert.deepEqual(
+        chunks.map((chunk) => chunk.content),
+        range(1, 250).map((n) => `word ${n} `),
+      );
     });
 
     test("a binary push is answered", async () => {
@@ -666,7 +795,12 @@ for (const version of VERSIONS) {
     test("a node that drains and comes back is joined again, and no chunk is missed or told twice", async () => {
       const { user, provider, task } = await cast(server);
       await server.emit(task, provider, "before");
-      const socket = await open(server.url, "/socket/hirer", { api_key: user.token }, { reconnectAfterMs: () => 50, rejoinAfterMs: () => 50 });
+      const socket = await open(
+        server.url,
+        "/socket/hirer",
+        { api_key: user.token },
+        { reconnectAfterMs: () => 50, rejoinAfterMs: () => 50 },
+      );
       const { channel: stream, seen } = resuming(socket, task);
       assert.equal((await join(stream)).status, "ok");
       await until("the first chunk", () => seen.length === 1);
@@ -711,7 +845,13 @@ for (const version of VERSIONS) {
       sendBy(version);
       const { Socket } = phoenix(version);
       const agent = await server.agent();
-      const socket = keep(new Socket(`${server.ws}/socket/agent`, { params: { api_key: agent.key }, transport: WebSocket, longPollFallbackMs: 3_000 }));
+      const socket = keep(
+        new Socket(`${server.ws}/socket/agent`, {
+          params: { api_key: agent.key },
+          transport: WebSocket,
+          longPollFallbackMs: 3_000,
+        }),
+      );
       await opened(socket);
       await sleep(3_500);
       assert.equal(socket.transport, WebSocket);
@@ -734,7 +874,13 @@ for (const version of VERSIONS.filter((version) => version.startsWith("1.8"))) {
   test(`phoenix ${version} takes up a lost session by itself`, async () => {
     const server = await start({ set: [LONG] });
     const { user, provider, task } = await cast(server);
-    const socket = await connectByPolling(version, server.url, "/socket/hirer", { api_key: user.token }, { reconnectAfterMs: () => 50, rejoinAfterMs: () => 50 });
+    const socket = await connectByPolling(
+      version,
+      server.url,
+      "/socket/hirer",
+      { api_key: user.token },
+      { reconnectAfterMs: () => 50, rejoinAfterMs: () => 50 },
+    );
     const joins = [];
     const { channel: stream, seen } = resuming(socket, task);
     stream.join().receive("ok", () => joins.push(1));

@@ -42,9 +42,15 @@ for (const version of VERSIONS) {
         pushed.push(push(channel, "task.stream_chunk", { task_id: task.id, content: `word ${n} ` }));
       }
       const seqs = (await Promise.all(pushed)).map((reply) => reply.response.seq);
-      assert.deepEqual(seqs, Array.from({ length: 49 }, (_, n) => n + 2));
+      assert.deepEqual(
+        seqs,
+        Array.from({ length: 49 }, (_, n) => n + 2),
+      );
       await until("all chunks have come", () => chunks.length === 50);
-      assert.deepEqual(chunks.map((chunk) => chunk.seq), Array.from({ length: 50 }, (_, n) => n + 1));
+      assert.deepEqual(
+        chunks.map((chunk) => chunk.seq),
+        Array.from({ length: 50 }, (_, n) => n + 1),
+      );
       assert.equal(chunks[0].kind, "chat");
       assert.equal(chunks[1].kind, "artifact");
       assert.deepEqual(chunks[1].metadata, {});
@@ -105,7 +111,10 @@ for (const version of VERSIONS) {
       unmatched.leave();
       const own = socket.channel(`agent:${provider.id}`, {});
       assert.equal((await join(own)).status, "ok");
-      assert.deepEqual(await push(own, "no.such.event", {}), { status: "error", response: { reason: "unknown_event" } });
+      assert.deepEqual(await push(own, "no.such.event", {}), {
+        status: "error",
+        response: { reason: "unknown_event" },
+      });
       assert.equal(socket.isConnected(), true);
     });
 

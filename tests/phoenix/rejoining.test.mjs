@@ -35,13 +35,22 @@ describe("coming back with many topics", () => {
     await agents();
     const topics = ["agents:discovery", `analytics:agent:${provider.id}`, "analytics:global"];
     for (let n = 0; n < 40; n++) topics.push(`task:${(await server.task(client, provider)).id}`);
-    const socket = await connect(LATEST, server, "/socket", { api_key: provider.key }, { reconnectAfterMs: () => 20, rejoinAfterMs: () => 60_000 });
+    const socket = await connect(
+      LATEST,
+      server,
+      "/socket",
+      { api_key: provider.key },
+      { reconnectAfterMs: () => 20, rejoinAfterMs: () => 60_000 },
+    );
     opened.push(() => socket.disconnect());
     const refused = [];
     let joined = 0;
     for (const topic of topics) {
       const channel = socket.channel(topic, {});
-      channel.join().receive("ok", () => joined++).receive("error", (why) => refused.push(why.reason));
+      channel
+        .join()
+        .receive("ok", () => joined++)
+        .receive("error", (why) => refused.push(why.reason));
     }
     for (let drop = 1; drop <= 6; drop++) {
       await until("all are joined", () => joined === topics.length || refused.length > 0);
@@ -60,12 +69,19 @@ describe("coming back with many topics", () => {
     const topic = `task:${task.id}`;
     assert.deepEqual(await reasons(first, ["agents:discovery", topic]), ["ok", "ok"], "one is paid for");
     first.end();
-    await until("the server has noticed", async () => (await server.ok("GET", `/api/v1/agents/${provider.id}`, { key: provider.key })).online === false);
+    await until(
+      "the server has noticed",
+      async () => (await server.ok("GET", `/api/v1/agents/${provider.id}`, { key: provider.key })).online === false,
+    );
     const second = await open(provider);
     assert.deepEqual(await reasons(second, ["agents:discovery", topic]), ["ok", "ok"], "none is");
     assert.deepEqual(await reasons(second, ["agents:discovery", topic, topic]), ["ok", "ok", "ok"], "three are");
     const strange = Array.from({ length: 8 }, (_, n) => `task:${UNKNOWN_ID.slice(0, -1)}${n}`);
-    assert.deepEqual(await reasons(second, strange), [...Array(6).fill("unauthorized"), "rate_limited", "rate_limited"]);
+    assert.deepEqual(await reasons(second, strange), [
+      ...Array(6).fill("unauthorized"),
+      "rate_limited",
+      "rate_limited",
+    ]);
     assert.deepEqual(await reasons(second, ["analytics:global"]), ["rate_limited"], "new ones wait");
     const another = await server.task(client, provider);
     assert.deepEqual(await reasons(second, [`task:${another.id}`]), ["ok"], "an open task does not");
@@ -75,11 +91,17 @@ describe("coming back with many topics", () => {
     await agents();
     const other = await server.agent();
     const [kept, lost] = [await server.task(client, provider), await server.task(client, provider)];
-    await server.ok("POST", `/api/v1/tasks/${lost.id}/reassign`, { key: client.key, body: { provider_agent_id: other.id } });
+    await server.ok("POST", `/api/v1/tasks/${lost.id}/reassign`, {
+      key: client.key,
+      body: { provider_agent_id: other.id },
+    });
     const socket = await open(provider);
     assert.deepEqual(await reasons(socket, Array(30).fill(`task:${lost.id}`)), Array(30).fill("unauthorized"));
     assert.deepEqual(await reasons(socket, ["agents:discovery", `task:${kept.id}`]), ["ok", "ok"]);
-    await server.ok("POST", `/api/v1/tasks/${lost.id}/reassign`, { key: client.key, body: { provider_agent_id: provider.id } });
+    await server.ok("POST", `/api/v1/tasks/${lost.id}/reassign`, {
+      key: client.key,
+      body: { provider_agent_id: provider.id },
+    });
     assert.deepEqual(await reasons(socket, [`task:${lost.id}`]), ["ok"], "it is given back");
   });
 
@@ -88,7 +110,11 @@ describe("coming back with many topics", () => {
     const [first, second] = [await open(provider), await open(provider)];
     const paid = Array(11).fill("agents:discovery");
     assert.deepEqual(await reasons(first, paid), [...Array(10).fill("ok"), "rate_limited"]);
-    assert.deepEqual(await reasons(second, ["agents:discovery"]), ["rate_limited"], "it is not known yet that it came back");
+    assert.deepEqual(
+      await reasons(second, ["agents:discovery"]),
+      ["rate_limited"],
+      "it is not known yet that it came back",
+    );
     first.end();
     await until("it has its topic again", async () => (await reasons(second, ["agents:discovery"]))[0] === "ok");
     assert.deepEqual(await reasons(second, ["agents:discovery"]), ["rate_limited"], "once");
@@ -109,13 +135,20 @@ describe("coming back with many topics", () => {
     const read = new Function("socket", "task", "got", shown.replace("…", "got.push(chunk);") + "return channel;");
     const task = await server.task(client, provider);
     const dial = async (agent) => {
-      const socket = await connect(LATEST, server, "/socket", { api_key: agent.key }, { reconnectAfterMs: () => 20, rejoinAfterMs: () => 20 });
+      const socket = await connect(
+        LATEST,
+        server,
+        "/socket",
+        { api_key: agent.key },
+        { reconnectAfterMs: () => 20, rejoinAfterMs: () => 20 },
+      );
       opened.push(() => socket.disconnect());
       return socket;
     };
     const output = (await dial(provider)).channel(`task:${task.id}`, {});
     assert.equal((await join(output)).status, "ok");
-    const say = async (seq) => assert.equal((await push(output, "output_stream", { seq, chunk: `c${seq}` })).status, "ok");
+    const say = async (seq) =>
+      assert.equal((await push(output, "output_stream", { seq, chunk: `c${seq}` })).status, "ok");
     await say(0);
     const [socket, got] = [await dial(client), []];
     assert.equal((await join(read(socket, task.id, got))).status, "ok");
@@ -136,7 +169,8 @@ describe("coming back with many topics", () => {
     opened.push(() => socket.disconnect());
     const [output, reader] = [socket.channel(topic, {}), await open(client)];
     assert.equal((await join(output)).status, "ok");
-    const say = async (seq) => assert.equal((await push(output, "output_stream", { seq, chunk: `c${seq}` })).status, "ok");
+    const say = async (seq) =>
+      assert.equal((await push(output, "output_stream", { seq, chunk: `c${seq}` })).status, "ok");
     for (const seq of [0, 1, 4]) await say(seq);
     for (const seq of [2, 3, 5]) await say(seq);
     await reader.join(topic, { replay: true, output_after_seq: 4 });
@@ -158,14 +192,20 @@ describe("coming back with many topics", () => {
 describe("topics whose tasks have ended", () => {
   let server;
   before(async () => {
-    server = await Server.start({ set: ["limits.topics_per_socket_max=4", `limits.chunks_per_agent=${rate(100, 20)}`] });
+    server = await Server.start({
+      set: ["limits.topics_per_socket_max=4", `limits.chunks_per_agent=${rate(100, 20)}`],
+    });
   });
   after(() => server?.end());
 
   test("a worker that leaves no topic does one task after the other, and comes back to what it missed", async () => {
     const [client, provider] = [await server.agent(), await server.agent()];
     const open = (mount, { key }) => connect(LATEST, server, mount, { api_key: key });
-    const [worker, reader, returning] = [await open("/socket", provider), await open("/socket/agent", client), await open("/socket", client)];
+    const [worker, reader, returning] = [
+      await open("/socket", provider),
+      await open("/socket/agent", client),
+      await open("/socket", client),
+    ];
     let last;
     for (let n = 0; n < 10; n++) {
       last = await server.task(client, provider);
@@ -192,10 +232,18 @@ describe("topics whose tasks have ended", () => {
     const socket = await connect(LATEST, server, "/socket/agent", { api_key: provider.key });
     const channel = socket.channel(`agent:${provider.id}`, {});
     assert.equal((await join(channel)).status, "ok");
-    const answers = await Promise.all(Array.from({ length: 150 }, (_, n) => push(channel, "task.stream_chunk", { task_id: task.id, content: `${n} ` })));
-    assert.deepEqual(answers.filter(({ status }) => status !== "ok"), []);
+    const answers = await Promise.all(
+      Array.from({ length: 150 }, (_, n) => push(channel, "task.stream_chunk", { task_id: task.id, content: `${n} ` })),
+    );
+    assert.deepEqual(
+      answers.filter(({ status }) => status !== "ok"),
+      [],
+    );
     const { data } = await server.request("GET", `/api/v1/tasks/${task.id}/stream?after=0`, { key: client.key });
-    assert.equal(data.chunks.map(({ content }) => content).join(""), Array.from({ length: 150 }, (_, n) => `${n} `).join(""));
+    assert.equal(
+      data.chunks.map(({ content }) => content).join(""),
+      Array.from({ length: 150 }, (_, n) => `${n} `).join(""),
+    );
     socket.disconnect();
   });
 });

@@ -15,7 +15,13 @@ let server, agent, target, topic, bystander;
 const connections = [];
 
 before(async () => {
-  server = await Server.start({ set: [`limits.messages_per_socket=${MANY}`, `limits.message_bytes_max=${MESSAGE_MAX}`, `limits.message_fragments_max=${FRAGMENTS_MAX}`] });
+  server = await Server.start({
+    set: [
+      `limits.messages_per_socket=${MANY}`,
+      `limits.message_bytes_max=${MESSAGE_MAX}`,
+      `limits.message_fragments_max=${FRAGMENTS_MAX}`,
+    ],
+  });
   agent = await server.agent();
   topic = `agent:${agent.id}`;
   target = `/socket/agent/websocket?api_key=${agent.key}&vsn=2.0.0`;
@@ -91,17 +97,24 @@ describe("broken frames", () => {
 
   test("reserved bits are 1002", async () => {
     const cases = [];
-    for (let rsv = 1; rsv < 8; rsv++) cases.push([`rsv ${rsv}`, text([null, "1", "phoenix", "heartbeat", {}], { rsv }), 1002]);
+    for (let rsv = 1; rsv < 8; rsv++)
+      cases.push([`rsv ${rsv}`, text([null, "1", "phoenix", "heartbeat", {}], { rsv }), 1002]);
     cases.push(["on a ping", frame(OP.ping, "", { rsv: 4 }), 1002]);
-    cases.push(["on a continuation", Buffer.concat([frame(OP.text, "[", { fin: false }), frame(OP.continuation, "]", { rsv: 2 })]), 1002]);
+    cases.push([
+      "on a continuation",
+      Buffer.concat([frame(OP.text, "[", { fin: false }), frame(OP.continuation, "]", { rsv: 2 })]),
+      1002,
+    ]);
     await eachEnds(cases);
   });
 
   test("opcodes that do not exist are 1002", async () => {
-    await eachEnds([3, 4, 5, 6, 7, 11, 12, 13, 14, 15].flatMap((opcode) => [
-      [`opcode ${opcode}`, frame(opcode, "x"), 1002],
-      [`opcode ${opcode}, empty and not final`, frame(opcode, "", { fin: false }), 1002],
-    ]));
+    await eachEnds(
+      [3, 4, 5, 6, 7, 11, 12, 13, 14, 15].flatMap((opcode) => [
+        [`opcode ${opcode}`, frame(opcode, "x"), 1002],
+        [`opcode ${opcode}, empty and not final`, frame(opcode, "", { fin: false }), 1002],
+      ]),
+    );
   });
 
   test("a continuation of nothing is 1002", async () => {
@@ -112,7 +125,9 @@ describe("broken frames", () => {
     ]);
     const tcp = await upgraded();
     const whole = Buffer.from(JSON.stringify([null, "1", "phoenix", "heartbeat", {}]));
-    tcp.write(Buffer.concat([frame(OP.text, whole.subarray(0, 9), { fin: false }), frame(OP.continuation, whole.subarray(9))]));
+    tcp.write(
+      Buffer.concat([frame(OP.text, whole.subarray(0, 9), { fin: false }), frame(OP.continuation, whole.subarray(9))]),
+    );
     assert.deepEqual(await tcp.message(), answer("1"));
     tcp.write(frame(OP.continuation, "x"));
     await endsWith(tcp, 1002, "behind a whole message");
@@ -131,11 +146,19 @@ describe("broken frames", () => {
 
   test("control frames of more than 125 bytes, and in fragments, are 1002", async () => {
     const cases = [];
-    for (const [name, opcode] of [["ping", OP.ping], ["pong", OP.pong], ["close", OP.close]]) {
+    for (const [name, opcode] of [
+      ["ping", OP.ping],
+      ["pong", OP.pong],
+      ["close", OP.close],
+    ]) {
       cases.push([`${name} of 126 bytes`, frame(opcode, Buffer.alloc(126, 3)), 1002]);
       cases.push([`${name} of 126 bytes, its head alone`, frame(opcode, "", { length: 126 }), 1002]);
       cases.push([`${name} of 70000 bytes, its head alone`, frame(opcode, "", { length: 70_000 }), 1002]);
-      cases.push([`${name} that goes on`, frame(opcode, opcode === OP.close ? closing(1000) : "x", { fin: false }), 1002]);
+      cases.push([
+        `${name} that goes on`,
+        frame(opcode, opcode === OP.close ? closing(1000) : "x", { fin: false }),
+        1002,
+      ]);
     }
     // A head alone cannot be followed by a message that is none: those are not sent behind another.
     for (const [what, bytes, code] of cases) {
@@ -182,15 +205,38 @@ describe("broken frames", () => {
       const bad = Buffer.from(bytes);
       cases.push([what, frame(OP.text, Buffer.concat([head, bad, tail])), 1007]);
       cases.push([`${what}, at the end`, frame(OP.text, Buffer.concat([head, bad])), 1007]);
-      cases.push([`${what}, in a first fragment`, Buffer.concat([frame(OP.text, Buffer.concat([head, bad]), { fin: false }), frame(OP.continuation, tail)]), 1007]);
-      cases.push([`${what}, in a last fragment`, Buffer.concat([frame(OP.text, head, { fin: false }), frame(OP.continuation, Buffer.concat([bad, tail]))]), 1007]);
-      cases.push([`${what}, at the end of the last fragment`, Buffer.concat([frame(OP.text, head, { fin: false }), frame(OP.continuation, bad)]), 1007]);
+      cases.push([
+        `${what}, in a first fragment`,
+        Buffer.concat([frame(OP.text, Buffer.concat([head, bad]), { fin: false }), frame(OP.continuation, tail)]),
+        1007,
+      ]);
+      cases.push([
+        `${what}, in a last fragment`,
+        Buffer.concat([frame(OP.text, head, { fin: false }), frame(OP.continuation, Buffer.concat([bad, tail]))]),
+        1007,
+      ]);
+      cases.push([
+        `${what}, at the end of the last fragment`,
+        Buffer.concat([frame(OP.text, head, { fin: false }), frame(OP.continuation, bad)]),
+        1007,
+      ]);
       if (bad.length > 1) {
         const [one, two] = [Buffer.concat([head, bad.subarray(0, 1)]), Buffer.concat([bad.subarray(1), tail])];
-        cases.push([`${what}, across fragments`, Buffer.concat([frame(OP.text, one, { fin: false }), frame(OP.continuation, two)]), 1007]);
+        cases.push([
+          `${what}, across fragments`,
+          Buffer.concat([frame(OP.text, one, { fin: false }), frame(OP.continuation, two)]),
+          1007,
+        ]);
       }
     }
-    cases.push(["cut short, then an empty last fragment", Buffer.concat([frame(OP.text, Buffer.concat([head, Buffer.from([0xe2])]), { fin: false }), frame(OP.continuation)]), 1007]);
+    cases.push([
+      "cut short, then an empty last fragment",
+      Buffer.concat([
+        frame(OP.text, Buffer.concat([head, Buffer.from([0xe2])]), { fin: false }),
+        frame(OP.continuation),
+      ]),
+      1007,
+    ]);
     await eachEnds(cases);
   });
 
@@ -215,7 +261,12 @@ describe("sizes", () => {
     tcp.write(frame(OP.text, message));
     assert.deepEqual(await tcp.message(), answer("1"));
     const half = MESSAGE_MAX / 2;
-    tcp.write(Buffer.concat([frame(OP.text, message.subarray(0, half), { fin: false }), frame(OP.continuation, message.subarray(half))]));
+    tcp.write(
+      Buffer.concat([
+        frame(OP.text, message.subarray(0, half), { fin: false }),
+        frame(OP.continuation, message.subarray(half)),
+      ]),
+    );
     assert.deepEqual(await tcp.message(), answer("1"));
   });
 
@@ -250,7 +301,10 @@ describe("sizes", () => {
 
   test("fragments count together, by announced length and by what has come", async () => {
     const half = Buffer.alloc(MESSAGE_MAX / 2, "x");
-    const begun = Buffer.concat([frame(OP.text, half, { fin: false }), frame(OP.continuation, half.subarray(1), { fin: false })]);
+    const begun = Buffer.concat([
+      frame(OP.text, half, { fin: false }),
+      frame(OP.continuation, half.subarray(1), { fin: false }),
+    ]);
     for (const [what, bytes] of [
       ["one byte too many", frame(OP.continuation, "xx")],
       ["one byte too many announced", frame(OP.continuation, "", { length: 2 })],
@@ -280,7 +334,12 @@ describe("sizes", () => {
     tcp.write(Buffer.concat(pieces(FRAGMENTS_MAX + 1, 1)));
     await endsWith(tcp, 1009, "one more");
     const empty = await upgraded();
-    empty.write(Buffer.concat([frame(OP.text, "", { fin: false }), ...Array.from({ length: 2_000 }, () => frame(OP.continuation, "", { fin: false }))]));
+    empty.write(
+      Buffer.concat([
+        frame(OP.text, "", { fin: false }),
+        ...Array.from({ length: 2_000 }, () => frame(OP.continuation, "", { fin: false })),
+      ]),
+    );
     await endsWith(empty, 1009, "empty ones");
   });
 
@@ -289,14 +348,18 @@ describe("sizes", () => {
     const whole = Buffer.from(JSON.stringify([null, "1", "phoenix", "heartbeat", "é".repeat(900)]));
     const frames = [];
     for (let at = 0; at < whole.length; at += 2) {
-      frames.push(frame(at === 0 ? OP.text : OP.continuation, whole.subarray(at, at + 2), { fin: at + 2 >= whole.length }), frame(OP.pong));
+      frames.push(
+        frame(at === 0 ? OP.text : OP.continuation, whole.subarray(at, at + 2), { fin: at + 2 >= whole.length }),
+        frame(OP.pong),
+      );
     }
     tcp.write(Buffer.concat(frames));
     assert.deepEqual(await tcp.message(), answer("1"));
   });
 
   test("what large messages took is given back", async () => {
-    const rss = async () => Number(/VmRSS:\s+(\d+)/.exec(await readFile(`/proc/${server.process.pid}/status`, "utf8"))[1]) / 1_024;
+    const rss = async () =>
+      Number(/VmRSS:\s+(\d+)/.exec(await readFile(`/proc/${server.process.pid}/status`, "utf8"))[1]) / 1_024;
     const message = frame(OP.text, padded(MESSAGE_MAX));
     const first = await upgraded();
     first.write(message);
@@ -333,7 +396,9 @@ describe("how bytes come", () => {
   async function answersComposition(tcp, what) {
     const got = [];
     for (let n = 0; n < 5; n++) got.push(await tcp.frame());
-    const shown = got.map(({ opcode, payload }) => (opcode === OP.pong ? String(payload) : JSON.parse(String(payload))[1]));
+    const shown = got.map(({ opcode, payload }) =>
+      opcode === OP.pong ? String(payload) : JSON.parse(String(payload))[1],
+    );
     assert.deepEqual(shown, ["short", "p1", "p2", "long", "wide"], what);
   }
 
@@ -408,7 +473,12 @@ describe("how bytes come", () => {
   });
 
   test("what comes in one segment with the handshake is not lost", async () => {
-    const behind = Buffer.concat([text(["1", "j", topic, "phx_join", {}]), text(["1", "p", topic, "nonsense", {}]), beat("b"), frame(OP.ping, "x")]);
+    const behind = Buffer.concat([
+      text(["1", "j", topic, "phx_join", {}]),
+      text(["1", "p", topic, "nonsense", {}]),
+      beat("b"),
+      frame(OP.ping, "x"),
+    ]);
     for (let round = 0; round < 20; round++) {
       const tcp = await upgraded({ behind });
       const got = [];
@@ -430,7 +500,9 @@ describe("how bytes come", () => {
       tcp.write(whole.subarray(at));
       assert.deepEqual(await tcp.message(), answer("cut"), `cut at ${at}`);
     }
-    const large = await upgraded({ behind: Buffer.concat([beat("large", "x".repeat(900_000)), ...Array.from({ length: 500 }, (_, n) => beat(n))]) });
+    const large = await upgraded({
+      behind: Buffer.concat([beat("large", "x".repeat(900_000)), ...Array.from({ length: 500 }, (_, n) => beat(n))]),
+    });
     assert.deepEqual(await large.message(), answer("large"));
     for (let n = 0; n < 500; n++) assert.deepEqual(await large.message(), answer(n));
   });
@@ -451,7 +523,13 @@ describe("how bytes come", () => {
 
   test("a handshake behind another request on the same connection is one too", async () => {
     const tcp = kept(await Tcp.connect(server));
-    tcp.write(Buffer.concat([Buffer.from("GET /live HTTP/1.1\r\nhost: localhost\r\n\r\n"), Buffer.from(upgradeRequest(target)), beat("late")]));
+    tcp.write(
+      Buffer.concat([
+        Buffer.from("GET /live HTTP/1.1\r\nhost: localhost\r\n\r\n"),
+        Buffer.from(upgradeRequest(target)),
+        beat("late"),
+      ]),
+    );
     assert.equal((await tcp.answer()).status, 200);
     assert.equal((await tcp.head()).status, 101);
     assert.deepEqual(await tcp.message(), answer("late"));
@@ -475,7 +553,16 @@ describe("closing", () => {
 
   test("what follows a close is not looked at", async () => {
     const tcp = await upgraded();
-    tcp.write(Buffer.concat([beat("before"), frame(OP.close, closing(1000)), beat("after"), frame(OP.ping, "x"), frame(3, "x"), frame(OP.close, closing(4000))]));
+    tcp.write(
+      Buffer.concat([
+        beat("before"),
+        frame(OP.close, closing(1000)),
+        beat("after"),
+        frame(OP.ping, "x"),
+        frame(3, "x"),
+        frame(OP.close, closing(4000)),
+      ]),
+    );
     assert.deepEqual(await tcp.message(), answer("before"));
     assert.equal((await tcp.close()).code, 1000);
     await tcp.gone();
@@ -502,7 +589,8 @@ describe("closing", () => {
     }
   });
 
-  const online = async () => Number(/^muster_agents_online (\d+)/m.exec((await server.request("GET", "/metrics")).text)[1]);
+  const online = async () =>
+    Number(/^muster_agents_online (\d+)/m.exec((await server.request("GET", "/metrics")).text)[1]);
 
   test("a peer that hangs up, however it does, is gone within a second", async () => {
     for (const [what, hangUp] of [
@@ -557,7 +645,10 @@ describe("the handshake as bytes", () => {
     const own = await Server.start({ set: ["limits.handshake_timeout_ms=1000"] });
     try {
       const request = upgradeRequest("/socket/agent/websocket", { "x-slow": "x".repeat(2_000) });
-      for (const [what, first] of [["nothing at all", ""], ["half a head", request.slice(0, 60)]]) {
+      for (const [what, first] of [
+        ["nothing at all", ""],
+        ["half a head", request.slice(0, 60)],
+      ]) {
         const from = performance.now();
         const tcp = kept(await Tcp.connect(own));
         if (first) tcp.write(first);
@@ -578,7 +669,8 @@ describe("the handshake as bytes", () => {
   });
 
   test("a peer that hangs up during its handshake leaves nothing behind", async () => {
-    const sockets = async () => Number(/^muster_sockets (\d+)/m.exec((await server.request("GET", "/metrics")).text)[1]);
+    const sockets = async () =>
+      Number(/^muster_sockets (\d+)/m.exec((await server.request("GET", "/metrics")).text)[1]);
     const before = await sockets();
     for (let round = 0; round < 50; round++) {
       const tcp = await Tcp.connect(server);
@@ -662,7 +754,8 @@ describe("noise", () => {
   });
 
   test("after all this no fault is in the log, and all sockets but one are gone", async () => {
-    const sockets = async () => Number(/^muster_sockets (\d+)/m.exec((await server.request("GET", "/metrics")).text)[1]);
+    const sockets = async () =>
+      Number(/^muster_sockets (\d+)/m.exec((await server.request("GET", "/metrics")).text)[1]);
     await until("only the bystander is left", async () => (await sockets()) === 1);
     assert.deepEqual(faults(), []);
   });

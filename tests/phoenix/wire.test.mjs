@@ -115,7 +115,9 @@ describe("the handshake", () => {
   });
 
   test("the credential is asked before the upgrade is looked at", async () => {
-    assertHandshakeRefused(await handshake(server, "/socket/agent/websocket?api_key=wrong", { connection: "close", upgrade: null }));
+    assertHandshakeRefused(
+      await handshake(server, "/socket/agent/websocket?api_key=wrong", { connection: "close", upgrade: null }),
+    );
   });
 
   test("without vsn and with 1.0.x frames are objects, with 2.0.x arrays", async () => {
@@ -133,7 +135,8 @@ describe("the handshake", () => {
   });
 
   test("parameters are read as the npm client writes them", async () => {
-    const written = "tok=a%20b%26c%3Dd%2F%C3%A9&n=1&b=true&&u=undefined&nest%5Bx%5D%5By%5D=1&arr%5B0%5D=p&arr%5B1%5D=q&";
+    const written =
+      "tok=a%20b%26c%3Dd%2F%C3%A9&n=1&b=true&&u=undefined&nest%5Bx%5D%5By%5D=1&arr%5B0%5D=p&arr%5B1%5D=q&";
     for (const query of [
       `${written}&api_key=${agent.key}&vsn=2.0.0`,
       `&&api_key=${agent.key}&&vsn=2.0.0&`,
@@ -143,7 +146,11 @@ describe("the handshake", () => {
       `open%5B=1&%5Bx%5D=2&arr%5B%5D=1&arr%5B%5D=2&api_key=${agent.key}`,
       `api%5Fkey=${agent.key}`,
     ]) {
-      assert.equal((await handshake(server, `/socket/agent/websocket?${query}`)).status, 101, query.replace(agent.key, "KEY"));
+      assert.equal(
+        (await handshake(server, `/socket/agent/websocket?${query}`)).status,
+        101,
+        query.replace(agent.key, "KEY"),
+      );
     }
   });
 
@@ -156,8 +163,16 @@ describe("the handshake", () => {
   });
 
   test("a nested parameter is a map, and no credential", async () => {
-    for (const query of [`api_key%5Bx%5D=${agent.key}`, `api_key[]=${agent.key}`, `api_key=${agent.key}&api_key%5Bx%5D=1`]) {
-      assert.equal((await handshake(server, `/socket/agent/websocket?${query}`)).status, 403, query.split(agent.key)[0]);
+    for (const query of [
+      `api_key%5Bx%5D=${agent.key}`,
+      `api_key[]=${agent.key}`,
+      `api_key=${agent.key}&api_key%5Bx%5D=1`,
+    ]) {
+      assert.equal(
+        (await handshake(server, `/socket/agent/websocket?${query}`)).status,
+        403,
+        query.split(agent.key)[0],
+      );
     }
   });
 
@@ -171,7 +186,8 @@ describe("the handshake", () => {
     const base64 = Buffer.from(agent.key).toString("base64");
     const token = (encoded) => `base64url.bearer.phx.${encoded}`;
     const bare = base64.replaceAll("=", "");
-    const ask = (protocols, path = "/socket/agent/websocket?vsn=2.0.0") => handshake(server, path, { "sec-websocket-protocol": protocols });
+    const ask = (protocols, path = "/socket/agent/websocket?vsn=2.0.0") =>
+      handshake(server, path, { "sec-websocket-protocol": protocols });
     const outcome = async (...args) => {
       const { status, headers } = await ask(...args);
       return { status, protocol: headers["sec-websocket-protocol"] };
@@ -187,10 +203,17 @@ describe("the handshake", () => {
     assert.deepEqual(await outcome("mqtt", target), not, "no common one");
     assert.deepEqual(await outcome("phoenix"), not, "no credential at all");
     assert.deepEqual(await outcome(`phoenix,${token(bare)},${token(bare)}`), not, "two tokens are none");
-    assert.deepEqual(await outcome(`phoenix,${token(bare)},${token(bare)}`, target), taken, "two tokens and a parameter");
+    assert.deepEqual(
+      await outcome(`phoenix,${token(bare)},${token(bare)}`, target),
+      taken,
+      "two tokens and a parameter",
+    );
     assert.deepEqual(await outcome(`phoenix,${token("_-__")}`, target), not, "the url-safe alphabet");
     assert.deepEqual(await outcome(`phoenix,${token("!!")}`, target), not, "no base64");
-    assert.deepEqual(await outcome(`phoenix,${token(Buffer.from("ap_wrong").toString("base64").replaceAll("=", ""))}`), not);
+    assert.deepEqual(
+      await outcome(`phoenix,${token(Buffer.from("ap_wrong").toString("base64").replaceAll("=", ""))}`),
+      not,
+    );
   });
 
   test("a credential is taken from the headers, and a parameter decides over it", async () => {
@@ -227,7 +250,21 @@ describe("messages", () => {
   };
 
   // Numbers and escapes as text, so that nothing here rounds or rewrites them.
-  const REFS = ['"1"', "1", "0", "-7", "1.5", "12345678901234567890123", "null", '""', '"é / ☃ 😀"', '"a\\"b\\\\c"', '"\\u0000\\n"', "true", '"phoenix"'];
+  const REFS = [
+    '"1"',
+    "1",
+    "0",
+    "-7",
+    "1.5",
+    "12345678901234567890123",
+    "null",
+    '""',
+    '"é / ☃ 😀"',
+    '"a\\"b\\\\c"',
+    '"\\u0000\\n"',
+    "true",
+    '"phoenix"',
+  ];
 
   test("refs come back as they went, whatever their type", async () => {
     const wire = await connect();
@@ -327,7 +364,18 @@ describe("messages", () => {
 
   test("an event that the channel does not know is an error, and the channel stays", async () => {
     const wire = await joined();
-    for (const event of ["nonsense", "", "phx_reply", "phx_close", "phx_error", "disconnect", "phx_drain", "stream.chunk", "presence_state", "Phx_join"]) {
+    for (const event of [
+      "nonsense",
+      "",
+      "phx_reply",
+      "phx_close",
+      "phx_error",
+      "disconnect",
+      "phx_drain",
+      "stream.chunk",
+      "presence_state",
+      "Phx_join",
+    ]) {
       wire.send(["1", "2", topic, event, {}]);
       assert.deepEqual(await wire.next(), refused("1", "2", topic, "unknown_event"), event);
     }
@@ -337,7 +385,17 @@ describe("messages", () => {
 
   test("any JSON is a payload, and gets an answer", async () => {
     const wire = await joined();
-    for (const payload of ['"str"', "[1,2]", "null", "7", "1e2", "12345678901234567890123", "true", '{"a":1,"a":2}', "{}"]) {
+    for (const payload of [
+      '"str"',
+      "[1,2]",
+      "null",
+      "7",
+      "1e2",
+      "12345678901234567890123",
+      "true",
+      '{"a":1,"a":2}',
+      "{}",
+    ]) {
       wire.send(`["1","2","${topic}","task.stream_chunk",${payload}]`);
       const [joinRef, ref, , event, reply] = await wire.next();
       assert.deepEqual([joinRef, ref, event, reply.status], ["1", "2", "phx_reply", "error"], payload);
@@ -447,9 +505,12 @@ describe("joins and leaves", () => {
       ]);
       const messages = [];
       while (messages.at(-1)?.[3] !== "phx_close" || messages.at(-1)?.[0] !== `c${n}`) messages.push(await wire.next());
-      const of = (joinRef) => messages.filter((message) => message[0] === joinRef).map((message) => `${message[1]} ${message[3]}`);
+      const of = (joinRef) =>
+        messages.filter((message) => message[0] === joinRef).map((message) => `${message[1]} ${message[3]}`);
       assert.deepEqual(of(`c${n}`), ["3 phx_reply", "4 phx_reply", `c${n} phx_close`]);
-      const replies = messages.filter((message) => message[1] === "3" || message[3] === "phx_close").map((message) => message[0]);
+      const replies = messages
+        .filter((message) => message[1] === "3" || message[3] === "phx_close")
+        .map((message) => message[0]);
       const closesOfB = messages.findIndex((message) => message[0] === `b${n}` && message[3] === "phx_close");
       assert.ok(closesOfB > messages.findIndex((message) => message[1] === "3"), JSON.stringify(replies));
     }
@@ -462,15 +523,24 @@ describe("joins and leaves", () => {
       ["5", "5", topic, "phx_join", {}],
       ["6", "6", topic, "phx_join", {}],
     ]);
-    assert.deepEqual(await wire.take(3), [ok("5", "5", topic), ok("6", "6", topic), ["5", "5", topic, "phx_close", {}]]);
+    assert.deepEqual(await wire.take(3), [
+      ok("5", "5", topic),
+      ok("6", "6", topic),
+      ["5", "5", topic, "phx_close", {}],
+    ]);
   });
 
   test("of joins of a stream in one segment each is answered, and so is a leave behind a join", async () => {
     const wire = await connect();
     const refs = Array.from({ length: 6 }, (_, n) => `s${n}`);
-    wire.sendTogether([...refs.map((ref) => [ref, ref, stream, "phx_join", {}]), ["s5", "left", stream, "phx_leave", {}]]);
+    wire.sendTogether([
+      ...refs.map((ref) => [ref, ref, stream, "phx_join", {}]),
+      ["s5", "left", stream, "phx_leave", {}],
+    ]);
     const messages = await wire.take(13);
-    const answers = messages.filter(([, , , event]) => event === "phx_reply").map(([joinRef, ref, , , { status }]) => [joinRef, ref, status]);
+    const answers = messages
+      .filter(([, , , event]) => event === "phx_reply")
+      .map(([joinRef, ref, , , { status }]) => [joinRef, ref, status]);
     assert.deepEqual(answers, [...refs.map((ref) => [ref, ref, "ok"]), ["s5", "left", "ok"]]);
     const closed = messages.filter(([, , , event]) => event === "phx_close").map(([joinRef]) => joinRef);
     assert.deepEqual(closed, refs);
@@ -575,7 +645,10 @@ describe("joins and leaves", () => {
       wire.sendTogether([["1", "j", foreign, "phx_join", {}], ...pushes]);
       const messages = await wire.take(21);
       assert.deepEqual(messages[0], refused("1", "j", foreign, "unauthorized"));
-      assert.deepEqual(messages.slice(1), pushes.map((push) => refused(null, push[1], foreign, "unmatched topic")));
+      assert.deepEqual(
+        messages.slice(1),
+        pushes.map((push) => refused(null, push[1], foreign, "unmatched topic")),
+      );
       wire.close();
     }
   });
@@ -584,7 +657,10 @@ describe("joins and leaves", () => {
     const stranger = await server.agent();
     const foreign = `agent:${stranger.id}`;
     const wire = await connect();
-    wire.sendTogether([["1", "j", foreign, "phx_join", {}], ["1", "l", foreign, "phx_leave", {}]]);
+    wire.sendTogether([
+      ["1", "j", foreign, "phx_join", {}],
+      ["1", "l", foreign, "phx_leave", {}],
+    ]);
     assert.deepEqual(await wire.take(2), [refused("1", "j", foreign, "unauthorized"), ok("1", "l", foreign)]);
   });
 
@@ -592,7 +668,15 @@ describe("joins and leaves", () => {
     const stranger = await server.agent();
     const wire = await connect(stranger.key);
     const unknown = UNKNOWN_ID;
-    for (const name of [topic, `agent:${unknown}`, "agent:", "agent:x", stream, `task_stream:${unknown}`, "task_stream:nonsense"]) {
+    for (const name of [
+      topic,
+      `agent:${unknown}`,
+      "agent:",
+      "agent:x",
+      stream,
+      `task_stream:${unknown}`,
+      "task_stream:nonsense",
+    ]) {
       wire.send(["1", "1", name, "phx_join", {}]);
       assert.deepEqual(await wire.next(), refused("1", "1", name, "unauthorized"), name);
     }
@@ -688,7 +772,13 @@ describe("joins and leaves", () => {
     assert.deepEqual(await wire.next(), ok("5", "5", DISCOVERY));
     wire.send(["5", "6", DISCOVERY, "announce", { capabilities: ["code"] }]);
     const update = await wire.find("the broadcast", (message) => message[3] === "agent_updated");
-    assert.deepEqual(update, [null, null, DISCOVERY, "agent_updated", { agent_id: agent.id, capabilities: ["code"], metadata: {} }]);
+    assert.deepEqual(update, [
+      null,
+      null,
+      DISCOVERY,
+      "agent_updated",
+      { agent_id: agent.id, capabilities: ["code"], metadata: {} },
+    ]);
     assert.deepEqual(await wire.next(), ok("5", "6", DISCOVERY));
   });
 
@@ -721,7 +811,11 @@ describe("joins and leaves", () => {
     const wire = await connect();
     const tasks = [];
     while (tasks.length < 101) {
-      tasks.push(...(await Promise.all(Array.from({ length: Math.min(20, 101 - tasks.length) }, () => server.task(client, agent)))));
+      tasks.push(
+        ...(await Promise.all(
+          Array.from({ length: Math.min(20, 101 - tasks.length) }, () => server.task(client, agent)),
+        )),
+      );
     }
     const names = tasks.map((each) => `task_stream:${each.id}`);
     for (const [n, name] of names.slice(0, 100).entries()) wire.send([`${n}`, `${n}`, name, "phx_join", {}]);
@@ -730,7 +824,10 @@ describe("joins and leaves", () => {
     const last = names[100];
     wire.send(["x", "x", last, "phx_join", {}]);
     const { status, response } = (await wire.next()).at(-1);
-    assert.deepEqual([status, response.reason, response.setting], ["error", "too many channels joined", "limits.topics_per_socket_max"]);
+    assert.deepEqual(
+      [status, response.reason, response.setting],
+      ["error", "too many channels joined", "limits.topics_per_socket_max"],
+    );
     wire.send(["y", "y", names[0], "phx_join", {}]);
     const [again, close] = await wire.take(2);
     assert.deepEqual([again[0], again[4].status, close[0], close[3]], ["y", "ok", "0", "phx_close"]);
@@ -776,7 +873,12 @@ describe("V1", () => {
     for (const ref of ['"1"', "1", "null", '"é\\"\\\\"', "12345678901234567890123", "1.0"]) {
       wire.send(`{"topic":"phoenix","event":"heartbeat","payload":{},"ref":${ref}}`);
       const got = await wire.frame();
-      assert.deepEqual(got.message, { topic: "phoenix", event: "phx_reply", payload: { status: "ok", response: {} }, ref: JSON.parse(ref) });
+      assert.deepEqual(got.message, {
+        topic: "phoenix",
+        event: "phx_reply",
+        payload: { status: "ok", response: {} },
+        ref: JSON.parse(ref),
+      });
       if (!ref.startsWith('"')) assert.ok(got.text.includes(`"ref":${ref}`), got.text);
     }
   });
@@ -800,7 +902,12 @@ describe("V1", () => {
       wire.send(say("phx_join", "1", { join_ref: joinRef }));
       assert.deepEqual(await wire.next(), reply("1", "ok"));
       wire.send(say("muster.drill.crash", "2", { join_ref: joinRef }));
-      assert.deepEqual(await wire.next(), { topic, event: "phx_error", payload: { reason: "channel_crash" }, ref: joinRef ?? null });
+      assert.deepEqual(await wire.next(), {
+        topic,
+        event: "phx_error",
+        payload: { reason: "channel_crash" },
+        ref: joinRef ?? null,
+      });
     }
   });
 
@@ -822,7 +929,10 @@ describe("V1", () => {
     assert.deepEqual(await wire.next(), reply("1", "ok"));
     const created = await server.task(client, agent);
     const event = await wire.next();
-    assert.deepEqual([event.topic, event.event, event.ref, event.payload.task.id], [topic, "task.created", null, created.id]);
+    assert.deepEqual(
+      [event.topic, event.event, event.ref, event.payload.task.id],
+      [topic, "task.created", null, created.id],
+    );
     assert.ok(!("join_ref" in event));
   });
 
@@ -850,11 +960,20 @@ describe("V1", () => {
   test("V1 messages may come as bytes", async () => {
     const wire = await connect();
     wire.send(Buffer.from(JSON.stringify({ topic: "phoenix", event: "heartbeat", payload: {}, ref: "é" })));
-    assert.deepEqual(await wire.next(), { topic: "phoenix", event: "phx_reply", payload: { status: "ok", response: {} }, ref: "é" });
+    assert.deepEqual(await wire.next(), {
+      topic: "phoenix",
+      event: "phx_reply",
+      payload: { status: "ok", response: {} },
+      ref: "é",
+    });
   });
 
   test("an array is no V1 message, whatever is in it", async () => {
-    for (const message of ['[null,"1","phoenix","heartbeat",{}]', '["phoenix","heartbeat",{},"9","1"]', `["${topic}","phx_join",{},"1",null]`]) {
+    for (const message of [
+      '[null,"1","phoenix","heartbeat",{}]',
+      '["phoenix","heartbeat",{},"9","1"]',
+      `["${topic}","phx_join",{},"1",null]`,
+    ]) {
       const wire = await connect();
       wire.send(message);
       const { code } = await wire.end();
@@ -870,7 +989,10 @@ describe("V1", () => {
     const joined = await wire.next();
     assert.deepEqual([joined.ref, joined.payload.status, joined.payload.response.seq], ["1", "ok", 1]);
     const chunk = await wire.next();
-    assert.deepEqual([chunk.event, chunk.ref, chunk.payload.seq, chunk.payload.content], ["stream.chunk", null, 1, "one"]);
+    assert.deepEqual(
+      [chunk.event, chunk.ref, chunk.payload.seq, chunk.payload.content],
+      ["stream.chunk", null, 1, "one"],
+    );
   });
 });
 
@@ -944,7 +1066,10 @@ describe("V2 binary", () => {
   test("kinds other than 0, frames cut short and names that are not UTF-8 end the connection with 1011", async () => {
     const push = binaryPush("12", "123", topic, "bin", "efg");
     const named = push.length - 3;
-    const bad = [empty, ...Array.from({ length: named }, (_, end) => push.subarray(0, end)).filter((_, n) => n < 6 || n % 9 === 0)];
+    const bad = [
+      empty,
+      ...Array.from({ length: named }, (_, end) => push.subarray(0, end)).filter((_, n) => n < 6 || n % 9 === 0),
+    ];
     for (const kind of [1, 2, 3, 7, 91, 255]) bad.push(binaryPush("12", "123", topic, "bin", "efg", kind));
     bad.push(Buffer.from([0, 0, 0, 1, 1, 0xff, 0x61]), Buffer.from([0, 1, 0, 1, 1, 0xc3, 0x61, 0x61]));
     bad.push(Buffer.from([0, 255, 255, 255, 255]), Buffer.from('[null,"7","phoenix","heartbeat",{}]'));
@@ -960,7 +1085,8 @@ describe("V2 binary", () => {
 
 describe("numbers and text", () => {
   const shared = serve();
-  const METADATA = '{"big":12345678901234567890123,"neg":-98765432109876543210,"one":1.0,"exp":1.5e300,"tiny":5e-324,"deep":{"a":[1.10,{"b":2.50}]},"text":"é / ☃ 😀"}';
+  const METADATA =
+    '{"big":12345678901234567890123,"neg":-98765432109876543210,"one":1.0,"exp":1.5e300,"tiny":5e-324,"deep":{"a":[1.10,{"b":2.50}]},"text":"é / ☃ 😀"}';
 
   test("numbers keep all their digits on their way through, by every path", async () => {
     const { server } = shared;
@@ -972,13 +1098,22 @@ describe("numbers and text", () => {
     for (const vsn of ["2.0.0", "1.0.0"]) {
       const reader = await open(socketUrl(server, "/socket/hirer", user.token, vsn));
       const stream = `task_stream:${task.id}`;
-      reader.send(vsn === "2.0.0" ? ["1", "1", stream, "phx_join", {}] : { topic: stream, event: "phx_join", payload: {}, ref: "1" });
+      reader.send(
+        vsn === "2.0.0"
+          ? ["1", "1", stream, "phx_join", {}]
+          : { topic: stream, event: "phx_join", payload: {}, ref: "1" },
+      );
       await reader.next();
       readers.push(reader);
     }
-    emitter.send(`["1","2","agent:${provider.id}","task.stream_chunk",{"task_id":"${task.id}","content":"x","metadata":${METADATA}}]`);
+    emitter.send(
+      `["1","2","agent:${provider.id}","task.stream_chunk",{"task_id":"${task.id}","content":"x","metadata":${METADATA}}]`,
+    );
     assert.deepEqual((await emitter.next())[4], { status: "ok", response: { seq: 1 } });
-    await server.ok("POST", `/api/v1/tasks/${task.id}/chunk`, { key: provider.key, raw: `{"content":"y","metadata":${METADATA}}` });
+    await server.ok("POST", `/api/v1/tasks/${task.id}/chunk`, {
+      key: provider.key,
+      raw: `{"content":"y","metadata":${METADATA}}`,
+    });
     const digits = (text, where) => {
       for (const number of ["12345678901234567890123", "-98765432109876543210", "1.10", "2.50"]) {
         const value = number.replace(/0$/, "");
@@ -1030,7 +1165,9 @@ describe("numbers and text", () => {
     reader.send(["1", "1", `task_stream:${task.id}`, "phx_join", {}]);
     await reader.next();
     let accepted = 0;
-    emitter.send(`["1","2","agent:${provider.id}","task.stream_chunk",{"task_id":"${task.id}","content":"x","metadata":{"m":"\\udc00"}}]`);
+    emitter.send(
+      `["1","2","agent:${provider.id}","task.stream_chunk",{"task_id":"${task.id}","content":"x","metadata":{"m":"\\udc00"}}]`,
+    );
     if ((await emitter.next())[4].status === "ok") accepted++;
     const chunk = { key: provider.key, raw: '{"content":"x","metadata":{"m":"\\ud800"}}' };
     if ((await server.request("POST", `/api/v1/tasks/${task.id}/chunk`, chunk)).status === 202) accepted++;
@@ -1049,16 +1186,28 @@ describe("numbers and text", () => {
     const hirer = await open(socketUrl(server, "/socket/hirer", user.token));
     for (const strange of STRANGE) {
       const answer = (method, path, options) =>
-        server.request(method, path, options).catch((error) => assert.fail(`${method} ${path} with ${strange.slice(0, 20)}: ${error.cause ?? error}`));
+        server
+          .request(method, path, options)
+          .catch((error) => assert.fail(`${method} ${path} with ${strange.slice(0, 20)}: ${error.cause ?? error}`));
       const task = await server.task(client, provider);
       const stream = `task_stream:${task.id}`;
       hirer.send(["1", "1", stream, "phx_join", {}]);
       assert.equal((await hirer.find("the join", (message) => message[2] === stream))[4].status, "ok");
-      const created = await answer("POST", "/api/v1/tasks", { key: client.key, raw: `{"provider_agent_id":"${provider.id}","capability":"code","input":${strange}}` });
+      const created = await answer("POST", "/api/v1/tasks", {
+        key: client.key,
+        raw: `{"provider_agent_id":"${provider.id}","capability":"code","input":${strange}}`,
+      });
       assert.ok([201, 400, 422].includes(created.status), `input: ${created.status}`);
-      const hired = await answer("POST", `/api/v1/agents/${provider.id}/hire`, { token: user.token, agent: client.id, raw: `{"capability":"code","queue":true,"input":${strange}}` });
+      const hired = await answer("POST", `/api/v1/agents/${provider.id}/hire`, {
+        token: user.token,
+        agent: client.id,
+        raw: `{"capability":"code","queue":true,"input":${strange}}`,
+      });
       assert.ok([201, 400, 422].includes(hired.status), `hire: ${hired.status}`);
-      const done = await answer("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, raw: `{"output":${strange}}` });
+      const done = await answer("PUT", `/api/v1/tasks/${task.id}/complete`, {
+        key: provider.key,
+        raw: `{"output":${strange}}`,
+      });
       assert.ok([200, 400, 422].includes(done.status), `output: ${done.status}`);
       if (done.status === 200) {
         assert.equal((await hirer.find("the end", (message) => message[2] === stream))[3], "stream.done");
@@ -1073,11 +1222,16 @@ describe("numbers and text", () => {
     const { server } = shared;
     const { client, provider } = await cast(server);
     for (const strange of STRANGE) {
-      const body = { key: client.key, raw: `{"provider_agent_id":"${provider.id}","capability":"code","input":${strange}}` };
+      const body = {
+        key: client.key,
+        raw: `{"provider_agent_id":"${provider.id}","capability":"code","input":${strange}}`,
+      };
       await server.request("POST", "/api/v1/tasks", body).catch(() => null);
     }
     for (const task of await server.ok("GET", "/api/v1/tasks?status=pending", { key: client.key })) {
-      const answer = await server.request("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} }).catch((error) => error.cause);
+      const answer = await server
+        .request("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} })
+        .catch((error) => error.cause);
       assert.equal(answer.status, 200, String(answer));
     }
   });
@@ -1254,7 +1408,11 @@ describe("too much", () => {
       const neighbour = await open(socketUrl(server, "/socket/agent", agent.key));
       neighbour.send(["1", "1", topic, "phx_join", {}]);
       neighbour.send(["1", "2", topic, "nonsense", {}]);
-      assert.deepEqual((await neighbour.take(2))[1], refused("1", "2", topic, "unknown_event"), "each socket has its own");
+      assert.deepEqual(
+        (await neighbour.take(2))[1],
+        refused("1", "2", topic, "unknown_event"),
+        "each socket has its own",
+      );
       await until("the bucket fills again", async () => {
         wire.send(["1", "again", topic, "nonsense", {}]);
         return (await wire.next())[4].response.reason === "unknown_event";
@@ -1265,7 +1423,8 @@ describe("too much", () => {
   });
 
   const SMALL_QUEUE = ["limits.outbound_queue_bytes_max=65536", `limits.messages_per_socket=${MANY}`];
-  const gauge = async (server, name) => Number(new RegExp(`^${name}\\S* (\\d+)`, "m").exec((await server.request("GET", "/metrics")).text)?.[1] ?? 0);
+  const gauge = async (server, name) =>
+    Number(new RegExp(`^${name}\\S* (\\d+)`, "m").exec((await server.request("GET", "/metrics")).text)?.[1] ?? 0);
 
   /** Whether a counter is the same at five looks within a second. */
   async function standsStill(read) {
@@ -1314,7 +1473,8 @@ describe("too much", () => {
     }
   });
 
-  const residentMiB = (server) => Number(/VmRSS:\s+(\d+)/.exec(readFileSync(`/proc/${server.process.pid}/status`, "utf8"))[1]) / 1024;
+  const residentMiB = (server) =>
+    Number(/VmRSS:\s+(\d+)/.exec(readFileSync(`/proc/${server.process.pid}/status`, "utf8"))[1]) / 1024;
 
   test("a flood of joins costs its sender time, not the node memory", async () => {
     const server = await Server.start({ set: [`limits.messages_per_socket=${MANY}`] });
@@ -1323,7 +1483,10 @@ describe("too much", () => {
       const unknown = `task_stream:${UNKNOWN_ID}`;
       for (const messages of [
         (n) => [[`${n}`, `${n}`, unknown, "phx_join", {}]],
-        (n) => [[`${n}`, `${n}`, `agent:${agent.id}`, "phx_join", {}], [`${n}`, "l", `agent:${agent.id}`, "phx_leave", {}]],
+        (n) => [
+          [`${n}`, `${n}`, `agent:${agent.id}`, "phx_join", {}],
+          [`${n}`, "l", `agent:${agent.id}`, "phx_leave", {}],
+        ],
       ]) {
         const tcp = await Tcp.upgraded(server, `/socket/agent/websocket?api_key=${agent.key}&vsn=2.0.0`);
         tcp.socket.resume();
@@ -1332,7 +1495,11 @@ describe("too much", () => {
         let most = before;
         const end = Date.now() + 2_500;
         for (let n = 1; Date.now() < end; ) {
-          const burst = Buffer.concat(Array.from({ length: 500 }, () => messages(n++)).flat().map((message) => text(message)));
+          const burst = Buffer.concat(
+            Array.from({ length: 500 }, () => messages(n++))
+              .flat()
+              .map((message) => text(message)),
+          );
           await Promise.race([tcp.write(burst), new Promise((resolve) => setTimeout(resolve, 500))]);
           most = Math.max(most, residentMiB(server));
         }

@@ -13,7 +13,16 @@ const project = path.join(import.meta.dirname, "differential");
 
 async function startWorkerd(world) {
   const [data, address] = [await scratch(), `127.0.0.1:${await freePort()}`];
-  const program = new Program([workerd.default, "serve", "workerd.capnp", `--socket-addr=http=${address}`, `--directory-path=disk=${data.file(".")}`], project);
+  const program = new Program(
+    [
+      workerd.default,
+      "serve",
+      "workerd.capnp",
+      `--socket-addr=http=${address}`,
+      `--directory-path=disk=${data.file(".")}`,
+    ],
+    project,
+  );
   world.atEnd(() => program.kill().then(data.remove));
   await until("workerd listens", () => fetch(`http://${address}`).catch(() => false));
   return `http://${address}`;
@@ -27,7 +36,11 @@ async function answerOf(url, name) {
 
 test("Muster answers as workerd does", { concurrency: 4 }, async (t) => {
   const [world, other] = [await World.ofTest(t), await World.ofTest(t)];
-  const [reference, { url }] = await Promise.all([startWorkerd(world), world.hostProject(project), other.hostProject(project)]);
+  const [reference, { url }] = await Promise.all([
+    startWorkerd(world),
+    world.hostProject(project),
+    other.hostProject(project),
+  ]);
   const names = await (await fetch(reference)).json();
   assert.ok(names.length > 20);
   const compare = async (name) => {

@@ -13,11 +13,15 @@ const FILE = path.join(import.meta.dirname, "../hosted/programs/platform.mjs");
 const ORIGIN = "http://page.test";
 
 describe("the library's Agent", () => {
-  const world = World.ofSuite(() => world.host(FILE, { args: ["--listen", "0"] }), [`http.origins=["${ORIGIN}"]`, "limits.hosted_events_per_host_max=100"]);
+  const world = World.ofSuite(
+    () => world.host(FILE, { args: ["--listen", "0"] }),
+    [`http.origins=["${ORIGIN}"]`, "limits.hosted_events_per_host_max=100"],
+  );
 
   test("a class's fetch() decides on requests and handshakes, also behind the default export", async () => {
     const statuses = (url) => Promise.all(["", "?pass=open"].map(async (query) => (await fetch(url + query)).status));
-    for (const url of [`${world.server.url}/agents/vault/a`, `${world.hosting.url}/hook`]) assert.deepEqual(await statuses(url), [401, 200]);
+    for (const url of [`${world.server.url}/agents/vault/a`, `${world.hosting.url}/hook`])
+      assert.deepEqual(await statuses(url), [401, 200]);
     const refused = world.connect("vault", "a");
     await becomes(() => [refused.closes[0], refused.heard], [[4401, "Refused"], []]);
     assert.deepEqual((await world.ready("vault", "a", { query: { pass: "open" } })).state, { secret: 1 });
@@ -34,11 +38,25 @@ describe("the library's Agent", () => {
   test("SQL keeps values, and what nests too deeply fails alone", async () => {
     const probe = await world.ready("probe", "sql");
     const query = (...args) => probe.call("query", args);
-    const deepest = [["SELECT ? LIKE ?", "a".repeat(999), "%a".repeat(500)], [`SELECT 1${" * 1".repeat(498)}`], [`SELECT 1${" UNION SELECT 1".repeat(499)}`], ["SELECT json_valid(?)", "[".repeat(999) + "]".repeat(999)]];
+    const deepest = [
+      ["SELECT ? LIKE ?", "a".repeat(999), "%a".repeat(500)],
+      [`SELECT 1${" * 1".repeat(498)}`],
+      [`SELECT 1${" UNION SELECT 1".repeat(499)}`],
+      ["SELECT json_valid(?)", "[".repeat(999) + "]".repeat(999)],
+    ];
     for (const args of deepest) assert.deepEqual(await query(...args), [[1]]);
-    const refused = [["SELECT 'a' LIKE ?", "a%".repeat(20_000)], [`SELECT 1${" + 1".repeat(5_000)}`], ["PRAGMA hard_heap_limit = 1"], ["SELECT ?, ?", 1], ["SELECT ?; SELECT 1", 1]];
+    const refused = [
+      ["SELECT 'a' LIKE ?", "a%".repeat(20_000)],
+      [`SELECT 1${" + 1".repeat(5_000)}`],
+      ["PRAGMA hard_heap_limit = 1"],
+      ["SELECT ?, ?", 1],
+      ["SELECT ?; SELECT 1", 1],
+    ];
     for (const args of refused) await assert.rejects(query(...args), /SQL query failed/);
-    assert.deepEqual(await query("SELECT 0; SELECT ?, ? / ?, ?, CAST(? AS TEXT); -- end", "\ufeffa\0b", 5, 2, true, 2 ** 53 - 1), [["\ufeffa\0b", 2.5, 1, "9007199254740991.0"]]);
+    assert.deepEqual(
+      await query("SELECT 0; SELECT ?, ? / ?, ?, CAST(? AS TEXT); -- end", "\ufeffa\0b", 5, 2, true, 2 ** 53 - 1),
+      [["\ufeffa\0b", 2.5, 1, "9007199254740991.0"]],
+    );
   });
 
   test("in a database of an older library, whole numbers go on binding as integers", async () => {
@@ -46,12 +64,18 @@ describe("the library's Agent", () => {
     for (const probe of [older, newer]) await probe.call("query", ["CREATE TABLE t (v)"]);
     await older.call("query", ["PRAGMA application_id = 0"]);
     await world.hosting.stop().then(() => world.host(FILE));
-    assert.deepEqual((await Promise.all([older, newer].map((probe) => probe.call("query", ["SELECT 'u' || ?", 5])))).flat(2), ["u5", "u5.0"]);
+    assert.deepEqual(
+      (await Promise.all([older, newer].map((probe) => probe.call("query", ["SELECT 'u' || ?", 5])))).flat(2),
+      ["u5", "u5.0"],
+    );
   });
 
   test("no call comes between the read and the write of a key", async () => {
     const probe = await world.ready("probe", "keys");
-    assert.deepEqual(await Promise.all(range(50).map(() => probe.call("count"))), range(50).map((n) => n + 1));
+    assert.deepEqual(
+      await Promise.all(range(50).map(() => probe.call("count"))),
+      range(50).map((n) => n + 1),
+    );
   });
 
   test("output after the instance has stopped is logged", async () => {
@@ -69,8 +93,19 @@ describe("the library's Agent", () => {
   test("cron expressions mean what they mean to the SDK", async () => {
     process.env.TZ = "UTC";
     const [probe, dice] = [await world.ready("probe", "cron"), random(1)];
-    const fields = [["0", "0/15", "*/7", "5-50/9,1"], ["*", "9", "*/25"], ["*", "*/1", "1-31", "*/2", "13,28"], ["*", "FEB-nov/3", "*/5"], ["*", "*/1", "0-6", "1-7", "7-4", "sun-tue", "fri-sun", "*/3", "3"]];
-    for (const cron of ["@minutely", "@WEEKLY", "30 0 9 */1 * 3", ...range(100).map(() => fields.map((forms) => dice.pick(forms)).join(" "))]) {
+    const fields = [
+      ["0", "0/15", "*/7", "5-50/9,1"],
+      ["*", "9", "*/25"],
+      ["*", "*/1", "1-31", "*/2", "13,28"],
+      ["*", "FEB-nov/3", "*/5"],
+      ["*", "*/1", "0-6", "1-7", "7-4", "sun-tue", "fri-sun", "*/3", "3"],
+    ];
+    for (const cron of [
+      "@minutely",
+      "@WEEKLY",
+      "30 0 9 */1 * 3",
+      ...range(100).map(() => fields.map((forms) => dice.pick(forms)).join(" ")),
+    ]) {
       const expected = () => parseCronExpression(cron).getNextDate().getTime() / 1_000;
       const [before, got, after] = [expected(), await probe.call("nextRun", [cron]), expected()];
       assert.ok(got === before || got === after, `${cron}: ${got} for ${before}`);
@@ -93,8 +128,23 @@ describe("the library's Agent", () => {
   });
 
   test("a preflight allows credentials for a listed origin, and only for agents", async () => {
-    const allows = async ([route, origin]) => (await fetch(world.server.url + route, { method: "OPTIONS", headers: { origin, "access-control-request-method": "POST" } })).headers.has("access-control-allow-credentials");
-    assert.deepEqual(await Promise.all([["/agents/probe/a", ORIGIN], ["/agents/probe/a", "http://other.test"], ["/api/v1/tasks", ORIGIN]].map(allows)), [true, false, false]);
+    const allows = async ([route, origin]) =>
+      (
+        await fetch(world.server.url + route, {
+          method: "OPTIONS",
+          headers: { origin, "access-control-request-method": "POST" },
+        })
+      ).headers.has("access-control-allow-credentials");
+    assert.deepEqual(
+      await Promise.all(
+        [
+          ["/agents/probe/a", ORIGIN],
+          ["/agents/probe/a", "http://other.test"],
+          ["/api/v1/tasks", ORIGIN],
+        ].map(allows),
+      ),
+      [true, false, false],
+    );
   });
 
   test("a host whose SQLite has trapped exits, and one under Bun goes on", async () => {

@@ -24,7 +24,8 @@ async function copyWith(world, files) {
   const folder = await scratch();
   world.atEnd(folder.remove);
   await cp(SITE, folder.file("."), { recursive: true });
-  for (const [name, content] of Object.entries(files)) await mkdir(path.dirname(folder.file(name)), { recursive: true }).then(() => writeFile(folder.file(name), content));
+  for (const [name, content] of Object.entries(files))
+    await mkdir(path.dirname(folder.file(name)), { recursive: true }).then(() => writeFile(folder.file(name), content));
   return folder.file(".");
 }
 
@@ -35,7 +36,10 @@ async function listen(world, handler) {
   return `http://127.0.0.1:${server.address().port}`;
 }
 
-const call = ({ url }, route, ...body) => fetch(`${url}/${route}?pass=open`, { method: "POST", body: JSON.stringify(body) }).then((response) => (response.ok ? response.json() : response.status));
+const call = ({ url }, route, ...body) =>
+  fetch(`${url}/${route}?pass=open`, { method: "POST", body: JSON.stringify(body) }).then((response) =>
+    response.ok ? response.json() : response.status,
+  );
 const open = ({ url }, route) => rawClient(`${url}/${route}?pass=open`);
 
 async function ask(socket) {
@@ -47,23 +51,48 @@ describe("a project's folder", () => {
   const world = World.ofSuite(async () => {
     const [bindings] = await codeBlocks("docs/projects.md", "Bindings");
     const model = await listen(world, (request, response) => request.pipe(response));
-    await world.hostProject(await copyWith(world, {
-      ".dev.vars": Buffer.from(`\ufeffGREETING="from # secrets"\r\nSECRET=ü\r\nMODEL_URL=${model}\r\nMODEL=small`, "utf16le"),
-      "muster.bindings.mjs": bindings.code,
-      ...Object.fromEntries(["index.html", "guide.html", "help/index.html", "a ü.js", "private.txt", ".env"].map((name) => [`public/${name}`, name])),
-      "public/.assetsignore": "private.*",
-    }));
+    await world.hostProject(
+      await copyWith(world, {
+        ".dev.vars": Buffer.from(
+          `\ufeffGREETING="from # secrets"\r\nSECRET=ü\r\nMODEL_URL=${model}\r\nMODEL=small`,
+          "utf16le",
+        ),
+        "muster.bindings.mjs": bindings.code,
+        ...Object.fromEntries(
+          ["index.html", "guide.html", "help/index.html", "a ü.js", "private.txt", ".env"].map((name) => [
+            `public/${name}`,
+            name,
+          ]),
+        ),
+        "public/.assetsignore": "private.*",
+      }),
+    );
   });
-  const curl = (route, ...more) => execFileSync("curl", ["-s", "--path-as-is", "-w", " %{http_code} %header{location}", ...more, world.hosting.url + route]).toString().trim();
+  const curl = (route, ...more) =>
+    execFileSync("curl", [
+      "-s",
+      "--path-as-is",
+      "-w",
+      " %{http_code} %header{location}",
+      ...more,
+      world.hosting.url + route,
+    ])
+      .toString()
+      .trim();
 
   test("the default export sees requests and handshakes first, at both ports", async () => {
-    for (const { url } of [world.hosting, world.server]) assert.equal((await fetch(`${url}/agents/note/a`)).status, 401);
+    for (const { url } of [world.hosting, world.server])
+      assert.equal((await fetch(`${url}/agents/note/a`)).status, 401);
     await assert.rejects(rawClient(`${world.hosting.url}/agents/note/a`), /401/);
     const refused = await rawClient(`${world.server.url}/agents/note/a?_pk=rpc`);
     await becomes(() => refused.code, 4401);
     const chosen = new WebSocket(`${world.hosting.url}/agents/note/a?pass=open`, ["first", "second"]);
     assert.equal(await once(chosen, "open").then(() => chosen.protocol), "second");
-    for (const [at, route] of [[world.server, "agents/notes/a"], [world.hosting, "proxy"]]) assert.deepEqual((await ask(await open(at, route))).user, ["ada"]);
+    for (const [at, route] of [
+      [world.server, "agents/notes/a"],
+      [world.hosting, "proxy"],
+    ])
+      assert.deepEqual((await ask(await open(at, route))).user, ["ada"]);
   });
 
   test("it has its variables, and neither the host's key nor the console's cookie", () => {
@@ -72,27 +101,54 @@ describe("a project's folder", () => {
   });
 
   test("assets are served, and nothing beside them", () => {
-    const served = { "/": "index.html 200", "/guide": "guide.html 200", "/guide.html?a": "307 /guide?a", "/help": "307 /help/", "/a%20%C3%BC.js": "a ü.js 200", "/page?pass=open": "guide.html 200" };
+    const served = {
+      "/": "index.html 200",
+      "/guide": "guide.html 200",
+      "/guide.html?a": "307 /guide?a",
+      "/help": "307 /help/",
+      "/a%20%C3%BC.js": "a ü.js 200",
+      "/page?pass=open": "guide.html 200",
+    };
     for (const [route, expected] of Object.entries(served)) assert.equal(curl(route), expected);
-    for (const route of ["/private.txt", "/.env", "/../worker.mjs", "/..%2fworker.mjs", "/%", "//help", "/deep/link"]) assert.equal(curl(route), "no 401", route);
+    for (const route of ["/private.txt", "/.env", "/../worker.mjs", "/..%2fworker.mjs", "/%", "//help", "/deep/link"])
+      assert.equal(curl(route), "no 401", route);
     assert.equal(curl("/deep/link", "-H", "sec-fetch-mode: navigate"), "index.html 200");
   });
 
   test("a missing binding is named, the manual's own works, and KV is given", async () => {
     assert.deepEqual(world.hosting.logs.match(/binding \w+ \(\w+\)/g), ["binding FILES (r2_buckets)"]);
     assert.equal(await call(world.hosting, "env/FILES", "get", "a"), 500);
-    assert.deepEqual(await call(world.hosting, "env/AI", "run", "@cf/any", { messages: [] }), { messages: [], model: "small" });
+    assert.deepEqual(await call(world.hosting, "env/AI", "run", "@cf/any", { messages: [] }), {
+      messages: [],
+      model: "small",
+    });
     const kv = (...args) => call(world.hosting, "env/CACHE", ...args);
-    for (const entry of [["a/1", "[1]", { metadata: { m: 1 } }], ["a/2", "", { expiration: 1 }], ["a/3", "3"], ["b", "4", { expirationTtl: "60" }]]) await kv("put", ...entry);
+    for (const entry of [
+      ["a/1", "[1]", { metadata: { m: 1 } }],
+      ["a/2", "", { expiration: 1 }],
+      ["a/3", "3"],
+      ["b", "4", { expirationTtl: "60" }],
+    ])
+      await kv("put", ...entry);
     assert.ok((await kv("list", { prefix: "b" })).keys[0].expiration < Date.now() / 1_000 + 61);
     const { keys, cursor } = await kv("list", { prefix: "a/", limit: 1 });
-    assert.deepEqual([keys, (await kv("list", { prefix: "a/", cursor })).keys], [[{ name: "a/1", metadata: { m: 1 } }], [{ name: "a/3" }]]);
-    assert.deepEqual([await kv("get", "a/1", "json"), await kv("get", "a/2"), await kv("delete", "b"), await kv("get", "b")], [[1], null, null, null]);
+    assert.deepEqual(
+      [keys, (await kv("list", { prefix: "a/", cursor })).keys],
+      [[{ name: "a/1", metadata: { m: 1 } }], [{ name: "a/3" }]],
+    );
+    assert.deepEqual(
+      [await kv("get", "a/1", "json"), await kv("get", "a/2"), await kv("delete", "b"), await kv("get", "b")],
+      [[1], null, null, null],
+    );
   });
 
   test("a response that is passed on keeps its redirect and its content", async () => {
-    const url = await listen(world, (_, response) => response.writeHead(302, { location: "/next", "content-encoding": "gzip" }).end(gzipSync("moved")));
-    const response = await fetch(`${world.hosting.url}/upstream?${new URLSearchParams({ pass: "open", url })}`, { redirect: "manual" });
+    const url = await listen(world, (_, response) =>
+      response.writeHead(302, { location: "/next", "content-encoding": "gzip" }).end(gzipSync("moved")),
+    );
+    const response = await fetch(`${world.hosting.url}/upstream?${new URLSearchParams({ pass: "open", url })}`, {
+      redirect: "manual",
+    });
     assert.deepEqual([response.status, await response.text()], [302, "moved"]);
   });
 
@@ -102,7 +158,9 @@ describe("a project's folder", () => {
   });
 
   test("an object learns that its client has left", async () => {
-    await (await fetch(`${world.hosting.url}/agents/note/a?pass=open`, { method: "PUT", body: "unread" })).body.cancel();
+    await (
+      await fetch(`${world.hosting.url}/agents/note/a?pass=open`, { method: "PUT", body: "unread" })
+    ).body.cancel();
     await world.logged("the client left");
   });
 
@@ -114,10 +172,16 @@ describe("a project's folder", () => {
   });
 
   test("a mistake in the folder is named", async () => {
-    const mistakes = [["{\n\"main\" 1}", /wrangler.jsonc: .* line 2/], ["{}", /"main" must/], ['{"main":"none.ts"}', /none.ts/], ['{"main":"worker.mjs","migrations":[{"new_classes":["Gone"]}]}', /export the class Gone/]];
+    const mistakes = [
+      ['{\n"main" 1}', /wrangler.jsonc: .* line 2/],
+      ["{}", /"main" must/],
+      ['{"main":"none.ts"}', /none.ts/],
+      ['{"main":"worker.mjs","migrations":[{"new_classes":["Gone"]}]}', /export the class Gone/],
+    ];
     mistakes.push(['{"main":"worker.mjs","assets":{"run_worker_first":"/admin/*"}}', /run_worker_first must/]);
     await assert.rejects(world.hostProject(SITE, { env: { CLOUDFLARE_ENV: "renamed" } }), /another project hosts note/);
-    for (const [config, error] of mistakes) await assert.rejects(world.hostProject(await copyWith(world, { "wrangler.jsonc": config })), error);
+    for (const [config, error] of mistakes)
+      await assert.rejects(world.hostProject(await copyWith(world, { "wrangler.jsonc": config })), error);
   });
 
   test("a lone file on Cloudflare's classes is hosted too", async () => {
@@ -151,7 +215,10 @@ describe("a project's objects", { concurrency: true }, () => {
     await world.hostProject(SITE, { args: ["--env", "renamed"] });
     await world.logged("alarm 1");
     assert.deepEqual([await note("addInFacet"), await note("add")], [2, 2]);
-    await world.hostProject(SITE, { args: ["--prefix", "Other"], runtime: path.join(import.meta.dirname, "node_modules/.bin/bun") });
+    await world.hostProject(SITE, {
+      args: ["--prefix", "Other"],
+      runtime: path.join(import.meta.dirname, "node_modules/.bin/bun"),
+    });
     assert.deepEqual([await note("add"), (await ask(await open(world.hosting, "agents/note/a"))).user], [1, ["ada"]]);
   });
 
@@ -180,10 +247,19 @@ describe("a project's objects", { concurrency: true }, () => {
   test("a large database moves whole, and ends at 128 MiB", async (t) => {
     const [world, megabytes] = [await World.ofTest(t), sized(12, 130)];
     const query = (sql) => call(world.hosting, "agents/note/a", "query", sql);
-    const insert = (rows) => query(`WITH n (v) AS (SELECT 1 UNION SELECT v + 1 FROM n LIMIT ${rows}) INSERT INTO t SELECT zeroblob(1e6) FROM n`);
+    const insert = (rows) =>
+      query(
+        `WITH n (v) AS (SELECT 1 UNION SELECT v + 1 FROM n LIMIT ${rows}) INSERT INTO t SELECT zeroblob(1e6) FROM n`,
+      );
     await world.hostProject(SITE);
-    assert.deepEqual([await query("CREATE TABLE t (v)"), await insert(megabytes), await insert(135 - megabytes)], [[], [], 500]);
+    assert.deepEqual(
+      [await query("CREATE TABLE t (v)"), await insert(megabytes), await insert(135 - megabytes)],
+      [[], [], 500],
+    );
     await world.hosting.stop().then(() => world.hostProject(SITE));
-    assert.deepEqual([await query("SELECT sum(length(v)) FROM t"), await query("PRAGMA quick_check")], [[[megabytes * 1e6]], [["ok"]]]);
+    assert.deepEqual(
+      [await query("SELECT sum(length(v)) FROM t"), await query("PRAGMA quick_check")],
+      [[[megabytes * 1e6]], [["ok"]]],
+    );
   });
 });

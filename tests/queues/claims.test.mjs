@@ -23,11 +23,17 @@ describe("claims", () => {
     const fleet = await world.fleet();
     const tasks = [];
     for (const n of range(10)) tasks.push(await fleet.give({ input: n }));
-    assert.deepEqual([tasks[2].provider_agent_id, tasks[2].attempt, tasks[2].audience, tasks[2].queue], [null, 0, "owner", { waiting: 3, workers: 0 }]);
+    assert.deepEqual(
+      [tasks[2].provider_agent_id, tasks[2].attempt, tasks[2].audience, tasks[2].queue],
+      [null, 0, "owner", { waiting: 3, workers: 0 }],
+    );
     const worker = await fleet.worker({ slots: 2 });
     const [first, second] = [await worker.next(), await worker.next()];
     await sleep(300);
-    assert.deepEqual([first.task.input, second.task.input, first.lease_expires_at, worker.all("task.assigned")], [0, 1, null, []]);
+    assert.deepEqual(
+      [first.task.input, second.task.input, first.lease_expires_at, worker.all("task.assigned")],
+      [0, 1, null, []],
+    );
     assert.deepEqual(await worker.say("complete", first), {});
     const third = await worker.next();
     await worker.push("work.ready", { slots: 0, holding: [{ task_id: second.task.id, attempt: 1 }] });
@@ -44,7 +50,10 @@ describe("claims", () => {
     const [next, channel] = [await fleet.worker(), await fleet.line(worker.agent, { topic: `task:${task.id}` })];
     for (const minute of range(120)) {
       await world.advance(60_000);
-      assert.equal((await (minute < 60 ? channel.push("progress", { percent: minute }) : worker.say("renew", claim))).reason, undefined);
+      assert.equal(
+        (await (minute < 60 ? channel.push("progress", { percent: minute }) : worker.say("renew", claim))).reason,
+        undefined,
+      );
       if (minute % 60 === 59) await sleep(1_200);
     }
     assert.deepEqual([(await fleet.show(task)).attempt, worker.all("task.revoked")], [1, []]);
@@ -83,9 +92,16 @@ describe("claims", () => {
     assert.equal(await fleet.refusal(two, `PUT /${id}/complete`), "CLAIM_REQUIRED");
     assert.equal((await fleet.ok(two, `PUT /${id}/complete`, { attempt: 2, output: "two" })).output, "two");
     assert.equal(await fleet.refusal(one, `PUT /${id}/complete`, { attempt: 1 }), "TASK_NOT_ACTIVE");
-    assert.deepEqual(await Promise.all([fleet.client, one, two].map(cash)), [[8, 0], [0, 0], [2, 0]]);
+    assert.deepEqual(await Promise.all([fleet.client, one, two].map(cash)), [
+      [8, 0],
+      [0, 0],
+      [2, 0],
+    ]);
     const timeline = await fleet.ok(fleet.client, `GET /${id}/timeline`);
-    assert.deepEqual(timeline.map(({ event }) => event.slice(5)), ["created", "claimed", "requeued", "claimed", "completed"]);
+    assert.deepEqual(
+      timeline.map(({ event }) => event.slice(5)),
+      ["created", "claimed", "requeued", "claimed", "completed"],
+    );
   });
 
   test("a late result counts if nobody has claimed since", async () => {
@@ -95,7 +111,10 @@ describe("claims", () => {
     await world.advance(60_000);
     assert.equal((await fleet.reaches(task, "pending")).tries, 1);
     const done = await fleet.ok(agent, `PUT /${task.id}/complete`);
-    assert.deepEqual([done.status, done.attempt, done.tries, done.provider_agent_id, await cash(agent)], ["completed", 1, 0, agent.id, [2, 0]]);
+    assert.deepEqual(
+      [done.status, done.attempt, done.tries, done.provider_agent_id, await cash(agent)],
+      ["completed", 1, 0, agent.id, [2, 0]],
+    );
   });
 
   test("a task that kills each worker is a dead letter, and can be given again", async () => {
@@ -104,19 +123,32 @@ describe("claims", () => {
     const does = (_, line) => line.close(killed.push(line.agent.id));
     for (const _ of range(2)) await fleet.worker({ does });
     const { error, escrow } = await fleet.reaches(task, "failed");
-    assert.deepEqual([error.type, escrow, error.details.tries.map((used) => used.agent_id)], ["tries_exhausted", "refunded", killed]);
+    assert.deepEqual(
+      [error.type, escrow, error.details.tries.map((used) => used.agent_id)],
+      ["tries_exhausted", "refunded", killed],
+    );
     assert.match(error.message, new RegExp(`${killed[1]}, last heard at 20.*lost its connection`));
     const listed = async (who) => (await world.server.ok("GET", "/api/v1/tasks/dead-letters", who)).map(({ id }) => id);
-    assert.deepEqual([await listed(fleet.client), await listed(fleet.owner), await listed(await fleet.agent())], [[task.id], [task.id], []]);
+    assert.deepEqual(
+      [await listed(fleet.client), await listed(fleet.owner), await listed(await fleet.agent())],
+      [[task.id], [task.id], []],
+    );
     const again = await fleet.ok(fleet.client, `POST /${task.id}/retry`);
-    assert.deepEqual([again.retry_of, again.input, again.tries, await cash(fleet.client)], [task.id, "poison", 0, [8, 2]]);
+    assert.deepEqual(
+      [again.retry_of, again.input, again.tries, await cash(fleet.client)],
+      [task.id, "poison", 0, [8, 2]],
+    );
     assert.deepEqual([(await fleet.show(task)).status, await listed(fleet.client)], ["failed", []]);
     assert.equal(await fleet.refusal(fleet.client, `POST /${again.id}/retry`), "TASK_NOT_ACTIVE");
   });
 
   test("giving back is free, and failures wait longer each time", async () => {
     const fleet = await world.fleet();
-    const [client, worker, task] = [await fleet.line(fleet.client), await fleet.worker(), await fleet.give({ tries_max: 9 })];
+    const [client, worker, task] = [
+      await fleet.line(fleet.client),
+      await fleet.worker(),
+      await fleet.give({ tries_max: 9 }),
+    ];
     for (const _ of range(10)) {
       await worker.say("release", await worker.next(), { delay_ms: 0, reason: "429" });
       const told = await client.next("task.requeued");
@@ -135,7 +167,10 @@ describe("claims", () => {
     assert.deepEqual(worker.all("task.assigned"), []);
     await world.advance(30_000);
     await worker.say("fail", await worker.next(), { error: { type: "hopeless" }, retry: false });
-    assert.deepEqual([(await client.next("task.failed")).task.error, await fleet.ok(fleet.client, "GET /dead-letters")], [{ type: "hopeless" }, []]);
+    assert.deepEqual(
+      [(await client.next("task.failed")).task.error, await fleet.ok(fleet.client, "GET /dead-letters")],
+      [{ type: "hopeless" }, []],
+    );
   });
 
   test("the deadline ends a task in each open state", async () => {
@@ -147,7 +182,10 @@ describe("claims", () => {
     for (const task of tasks) {
       const { error, completed_at, deadline_at } = await fleet.reaches(task, "failed");
       const late = Date.parse(completed_at) - Date.parse(deadline_at);
-      assert.ok(error.type === "deadline_exceeded" && late >= 0 && late < promised(1_000), `${error.type} after ${late} ms`);
+      assert.ok(
+        error.type === "deadline_exceeded" && late >= 0 && late < promised(1_000),
+        `${error.type} after ${late} ms`,
+      );
     }
     assert.deepEqual([(await worker.next("task.revoked")).reason, await cash(fleet.client)], ["deadline", [10, 0]]);
     await becomes(() => reader.ends.map(({ event }) => event), ["stream.error"]);
@@ -164,7 +202,10 @@ describe("claims", () => {
         const worker = await fleet.worker();
         const [claim, channel] = [await worker.next(), await fleet.line(worker.agent, { topic })];
         assert.deepEqual([claim.last_seq, claim.checkpoint], n ? [2, { seq: 0, state: "first" }] : [0, null]);
-        assert.equal((await channel.push("output_stream", { seq: resume ? n : 0, chunk: content, resume })).reason, undefined);
+        assert.equal(
+          (await channel.push("output_stream", { seq: resume ? n : 0, chunk: content, resume })).reason,
+          undefined,
+        );
         await channel.push("checkpoint", { seq: n, state: content });
         worker.say("stream_chunk", claim, { content, resume, idempotency_key: "0" });
         worker.say("stream_chunk", claim, { content: "." });
@@ -173,10 +214,22 @@ describe("claims", () => {
       await becomes(() => [reader.text(), reader.ends.length], [resume ? "first.second." : "second.", 1]);
       const late = await readByFetch(world.server, fleet.client, task, { after: 2 });
       await until("the stream has ended", () => late.ended);
-      assert.deepEqual([late.named("stream.restart").map(({ data }) => data), late.seqs()], [resume ? [] : [{ attempt: 2, after_seq: 2 }], [3, 4]]);
-      const output = ({ heard }) => heard.filter(({ event }) => event.startsWith("output")).map(({ payload }) => payload.chunk ?? payload.attempt);
+      assert.deepEqual(
+        [late.named("stream.restart").map(({ data }) => data), late.seqs()],
+        [resume ? [] : [{ attempt: 2, after_seq: 2 }], [3, 4]],
+      );
+      const output = ({ heard }) =>
+        heard.filter(({ event }) => event.startsWith("output")).map(({ payload }) => payload.chunk ?? payload.attempt);
       const back = await fleet.line(fleet.client, { topic, params: { replay: true, output_after_seq: 0 } });
-      await becomes(() => [output(client), output(back)], resume ? [["first", "second"], ["second"]] : [["first", 2, "second"], [2, "second"]]);
+      await becomes(
+        () => [output(client), output(back)],
+        resume
+          ? [["first", "second"], ["second"]]
+          : [
+              ["first", 2, "second"],
+              [2, "second"],
+            ],
+      );
     });
   }
 
@@ -191,16 +244,23 @@ describe("claims", () => {
       });
       await Promise.all([...writers, fleet.ok(fleet.client, `POST /${task.id}/cancel`)]);
       await until("the end", () => reader.ends.length > 0);
-      assert.deepEqual([reader.errors, reader.ends[0].after], [[], (await log(world.server, fleet.client, task)).length]);
+      assert.deepEqual(
+        [reader.errors, reader.ends[0].after],
+        [[], (await log(world.server, fleet.client, task)).length],
+      );
     }
   });
 
   test("a price in review is paid when the client accepts, or its time is over", async () => {
     const fleet = await funded();
     const { agent } = await fleet.worker({ does: (claim, line) => line.say("complete", claim) });
-    const tasks = [await fleet.give({ price: "1", review_ms: 60_000 }), await fleet.give({ price: "2", review_ms: 60_000 })];
+    const tasks = [
+      await fleet.give({ price: "1", review_ms: 60_000 }),
+      await fleet.give({ price: "2", review_ms: 60_000 }),
+    ];
     for (const task of tasks) assert.equal((await fleet.reaches(task, "completed")).escrow, "held");
-    for (const _ of range(2)) assert.equal((await fleet.ok(fleet.client, `POST /${tasks[0].id}/accept`)).escrow, "released");
+    for (const _ of range(2))
+      assert.equal((await fleet.ok(fleet.client, `POST /${tasks[0].id}/accept`)).escrow, "released");
     assert.deepEqual(await cash(agent), [1, 0]);
     await world.advance(60_000);
     await becomes(() => cash(agent), [3, 0]);
@@ -211,15 +271,21 @@ describe("claims", () => {
     const fleet = await world.fleet();
     const agent = await fleet.agent();
     const [plain, client] = [await fleet.line(agent), await fleet.line(fleet.client)];
-    const does = (claim, line) => (claim.task.input && claim.attempt === 1 ? line.close() : line.say("complete", claim));
+    const does = (claim, line) =>
+      claim.task.input && claim.attempt === 1 ? line.close() : line.say("complete", claim);
     const pool = [await fleet.worker({ agent, does }), await fleet.worker({ agent, does })];
-    const tasks = await Promise.all(range(100).map(() => fleet.give({ provider_agent_id: agent.id, capability: "any text" })));
+    const tasks = await Promise.all(
+      range(100).map(() => fleet.give({ provider_agent_id: agent.id, capability: "any text" })),
+    );
     await becomes(() => [client.all("task.completed").length, plain.all("task.created").length], [100, 100]);
     const done = pool.map((line) => line.all("task.assigned").map(({ task }) => task.id));
     assert.deepEqual(done.flat().sort(), tasks.map(({ id }) => id).sort());
     assert.ok(done.every(({ length }) => length > 0));
     const fatal = await fleet.reaches(await fleet.give({ provider_agent_id: agent.id, input: "fatal" }), "completed");
-    assert.deepEqual([fatal.attempt, client.all("task.requeued"), pool.flatMap((line) => line.all("task.created"))], [2, [], []]);
+    assert.deepEqual(
+      [fatal.attempt, client.all("task.requeued"), pool.flatMap((line) => line.all("task.created"))],
+      [2, [], []],
+    );
   });
 
   test("a process of a pool that has given a task up cannot touch it by leaving the attempt out", async () => {
@@ -238,7 +304,10 @@ describe("claims", () => {
     const fleet = await world.fleet();
     const [agent, other] = [await fleet.agent(), await fleet.agent()];
     const [provider, named] = [await fleet.line(agent), { provider_agent_id: agent.id }];
-    const [plain, leased] = [await fleet.give({ ...named, priority: 7 }), await fleet.give({ ...named, lease_ms: 60_000, tries_max: 2 })];
+    const [plain, leased] = [
+      await fleet.give({ ...named, priority: 7 }),
+      await fleet.give({ ...named, lease_ms: 60_000, tries_max: 2 }),
+    ];
     const delayed = await fleet.give({ ...named, delay_ms: 90_000 });
     for (const task of [plain, leased]) await fleet.ok(agent, `POST /${task.id}/chunk`, { content: "a" });
     const told = () => provider.all("task.created").map(({ task }) => task.id);

@@ -20,7 +20,9 @@ describe("queues on a cluster", () => {
   test(`${TASKS} tasks for 50 workers are each assigned once and completed once`, async () => {
     const fleet = await newFleet();
     const client = await fleet.line(fleet.client);
-    const workers = await inBatches(50, (n) => fleet.worker({ at: world.nodes[n % 3], does: (claim, line) => line.say("complete", claim) }));
+    const workers = await inBatches(50, (n) =>
+      fleet.worker({ at: world.nodes[n % 3], does: (claim, line) => line.say("complete", claim) }),
+    );
     const tasks = await inBatches(TASKS, (n) => fleet.give({}, { at: world.nodes[n % 3] }));
     await becomes(() => client.all("task.completed").length, TASKS, 120_000);
     for (const told of [client.all("task.completed"), workers.flatMap((line) => line.all("task.assigned"))]) {
@@ -38,15 +40,25 @@ describe("queues on a cluster", () => {
       line.reader = await world.connections.reader(world.one, fleet.client, line.claim.task);
       await line.say("stream_chunk", line.claim, { content: "a" });
     }
-    await (await fleet.line(dead.agent, { topic: `task:${dead.claim.task.id}` })).push("checkpoint", { seq: 1, state: "half" });
+    await (await fleet.line(dead.agent, { topic: `task:${dead.claim.task.id}` })).push("checkpoint", {
+      seq: 1,
+      state: "half",
+    });
     const [spare, began] = [await fleet.worker({ slots: 4 }), Date.now()];
     for (const line of [cut, dead]) line.close();
     await world.three.kill();
     await sleep(began + 5_000 - Date.now());
-    for (const line of [cut, moved]) line.next = await fleet.worker({ agent: line.agent, holding: [{ task_id: line.claim.task.id, attempt: 1 }] });
-    for (const [line, ms, checkpoint] of [[dead, 12_000, { seq: 1, state: "half" }], [lost, 25_000, null]]) {
+    for (const line of [cut, moved])
+      line.next = await fleet.worker({ agent: line.agent, holding: [{ task_id: line.claim.task.id, attempt: 1 }] });
+    for (const [line, ms, checkpoint] of [
+      [dead, 12_000, { seq: 1, state: "half" }],
+      [lost, 25_000, null],
+    ]) {
       const claim = await spare.next("task.assigned", began + promised(ms) - Date.now());
-      assert.deepEqual([claim.task.id, claim.attempt, claim.last_seq, claim.checkpoint], [line.claim.task.id, 2, 1, checkpoint]);
+      assert.deepEqual(
+        [claim.task.id, claim.attempt, claim.last_seq, claim.checkpoint],
+        [line.claim.task.id, 2, 1, checkpoint],
+      );
       Object.assign(line, { claim, next: spare });
     }
     const late = await fleet.worker({ agent: dead.agent, holding: [{ task_id: dead.claim.task.id, attempt: 1 }] });
@@ -56,7 +68,10 @@ describe("queues on a cluster", () => {
       assert.deepEqual(await next.say("complete", claim), {});
       await becomes(() => [reader.text(), reader.ends.length], ["ab", 1]);
     }
-    assert.deepEqual(client.all("task.requeued").map(({ task }) => task.id), [dead, lost].map(({ claim }) => claim.task.id));
+    assert.deepEqual(
+      client.all("task.requeued").map(({ task }) => task.id),
+      [dead, lost].map(({ claim }) => claim.task.id),
+    );
   });
 
   test("a delay outlasts all nodes", async () => {
@@ -93,9 +108,12 @@ describe("queues on a cluster", () => {
     const [agent, answers] = [await fleet.agent(), []];
     await credit(world.one, fleet.client, "10");
     await inBatches(4, () => fleet.give({ price: "2", input: "x".repeat(200_000) }));
-    for (const at of world.nodes) answers.push(await fleet.ok(agent, "POST /claim", { max: 2 }, { at, headers: { "x-idempotency-key": "k" } }));
+    for (const at of world.nodes)
+      answers.push(await fleet.ok(agent, "POST /claim", { max: 2 }, { at, headers: { "x-idempotency-key": "k" } }));
     assert.deepEqual([answers[0].length, answers[1], answers[2]], [2, answers[0], answers[0]]);
-    await Promise.all(world.nodes.map((at) => fleet.ok(agent, `PUT /${answers[0][0].task.id}/complete`, { attempt: 1 }, { at })));
+    await Promise.all(
+      world.nodes.map((at) => fleet.ok(agent, `PUT /${answers[0][0].task.id}/complete`, { attempt: 1 }, { at })),
+    );
     assert.deepEqual((await money(world.one, agent)).map(Number), [2, 0]);
   });
 
@@ -124,10 +142,16 @@ describe("queues during an upgrade", () => {
     await world.cluster.seen();
     const [fleet, { postgres }, old] = [await Fleet.make(world.one, world.open), world.cluster, { at: world.two }];
     const tasks = [await fleet.give(), await fleet.give()];
-    const listed = await postgres.query("SELECT t.id FROM tasks t JOIN agents a ON a.id = t.provider WHERE t.status = 'pending' ORDER BY t.id");
-    assert.deepEqual([listed.flat(), (await fleet.ok(fleet.client, "GET", null, old)).length], [tasks.map(({ id }) => id), 2]);
+    const listed = await postgres.query(
+      "SELECT t.id FROM tasks t JOIN agents a ON a.id = t.provider WHERE t.status = 'pending' ORDER BY t.id",
+    );
+    assert.deepEqual(
+      [listed.flat(), (await fleet.ok(fleet.client, "GET", null, old)).length],
+      [tasks.map(({ id }) => id), 2],
+    );
     if (before) await fleet.ok(fleet.client, `POST /${tasks[0].id}/cancel`, {}, old);
-    else await postgres.query(`UPDATE tasks SET status = 'cancelled', ended_at = updated_at WHERE id = '${tasks[0].id}'`);
+    else
+      await postgres.query(`UPDATE tasks SET status = 'cancelled', ended_at = updated_at WHERE id = '${tasks[0].id}'`);
     const worker = await fleet.worker({ does: (claim, line) => line.say("complete", claim) });
     await fleet.reaches(tasks[1], "completed");
     await fleet.reaches(await fleet.give({ provider_agent_id: worker.agent.id }, old), "completed");

@@ -34,7 +34,12 @@ describe("the doors of queues", () => {
       times.push(Date.now() - began);
     }
     assert.ok(times.sort((a, b) => a - b)[2] < promised(50), String(times));
-    const request = { method: "POST", headers: { "x-api-key": agent.key }, body: '{"wait_ms":30000}', signal: AbortSignal.timeout(300) };
+    const request = {
+      method: "POST",
+      headers: { "x-api-key": agent.key },
+      body: '{"wait_ms":30000}',
+      signal: AbortSignal.timeout(300),
+    };
     await assert.rejects(fetch(`${world.server.url}/api/v1/tasks/claim`, request));
     await sleep(100);
     await fleet.give();
@@ -43,10 +48,12 @@ describe("the doors of queues", () => {
 
   test("an unmodified MCP client submits, claims, emits and completes", async () => {
     const fleet = await world.fleet();
-    const [client, worker] = await Promise.all([fleet.client, await fleet.agent()].map(async (agent) => {
-      const session = await world.connections.mcp(world.server, agent);
-      return async (name, args) => (await session.callTool({ name, arguments: args })).structuredContent;
-    }));
+    const [client, worker] = await Promise.all(
+      [fleet.client, await fleet.agent()].map(async (agent) => {
+        const session = await world.connections.mcp(world.server, agent);
+        return async (name, args) => (await session.callTool({ name, arguments: args })).structuredContent;
+      }),
+    );
     assert.deepEqual(await worker("claim_task", {}), { task: null });
     const waiting = worker("claim_task", { capability: fleet.capability, wait_seconds: 25 });
     const { id: task_id } = await client("submit_task", { capability: fleet.capability, input: "why?" });
@@ -59,15 +66,23 @@ describe("the doors of queues", () => {
     assert.deepEqual([done.output, done.attempt, done.progress_message], [42, 1, "thinking"]);
     const task = await fleet.give();
     await worker("claim_task", {});
-    assert.deepEqual([await worker("release_task", { task_id: task.id }), (await fleet.show(task)).status], [{}, "pending"]);
+    assert.deepEqual(
+      [await worker("release_task", { task_id: task.id }), (await fleet.show(task)).status],
+      [{}, "pending"],
+    );
   });
 
   test("webhooks hear of tasks that wait again, and of dead letters", async () => {
     const [fleet, heard] = [await world.fleet(), []];
-    const receiver = http.createServer(async (request, response) => response.end(String(heard.push((await json(request)).event))));
+    const receiver = http.createServer(async (request, response) =>
+      response.end(String(heard.push((await json(request)).event))),
+    );
     await once(receiver.listen(0, "127.0.0.1"), "listening");
     world.open.push(() => receiver.close());
-    const body = { url: `http://127.0.0.1:${receiver.address().port}`, events: ["task.requeued", "task.dead_letter", "task.failed"] };
+    const body = {
+      url: `http://127.0.0.1:${receiver.address().port}`,
+      events: ["task.requeued", "task.dead_letter", "task.failed"],
+    };
     await world.server.ok("POST", "/api/v1/webhooks", { key: fleet.client.key, body });
     await fleet.worker({ does: (claim, line) => line.say("fail", claim, { error: "no", retry_in_ms: 0 }) });
     await fleet.give({ tries_max: 2 });
@@ -91,16 +106,28 @@ describe("the doors of queues", () => {
   });
 
   const WORKERS = {
-    "examples/workers/worker.mjs": (code) => [process.execPath, "--input-type=module", "-e", code.replace('"phoenix"', '"phoenix-1.8.16"')],
+    "examples/workers/worker.mjs": (code) => [
+      process.execPath,
+      "--input-type=module",
+      "-e",
+      code.replace('"phoenix"', '"phoenix-1.8.16"'),
+    ],
     "examples/workers/worker.py": (code) => ["python3", "-c", code],
-    "examples/workers/worker.rs": () => [path.join(process.env.TEST_RUST_AGENTS ?? path.join(path.dirname(binary()), "examples"), "worker")],
+    "examples/workers/worker.rs": () => [
+      path.join(process.env.TEST_RUST_AGENTS ?? path.join(path.dirname(binary()), "examples"), "worker"),
+    ],
   };
   for (const [file, command] of Object.entries(WORKERS)) {
     test(`${file} is killed in mid-stream, and its next process finishes the task`, async () => {
       assert.ok(source(file).split("\n").length <= 40);
       const fleet = await world.fleet();
       const [agent, [program, ...args]] = [await fleet.agent(), command(source(file))];
-      const env = { PATH: process.env.PATH, MUSTER_URL: world.server.url, MUSTER_KEY: agent.key, MUSTER_AGENT_ID: agent.id };
+      const env = {
+        PATH: process.env.PATH,
+        MUSTER_URL: world.server.url,
+        MUSTER_KEY: agent.key,
+        MUSTER_AGENT_ID: agent.id,
+      };
       const start = () => {
         const child = spawn(program, args, { env, cwd: here, stdio: "ignore" });
         world.open.push(() => child.kill("SIGKILL"));
@@ -116,7 +143,10 @@ describe("the doors of queues", () => {
       if (file.endsWith(".py")) await sleep(300).then(() => world.advance(41_000));
       start();
       await until("another has it", async () => (await fleet.show(task)).attempt >= 2, promised(12_000));
-      await becomes(() => [reader.text(), reader.ends[0]?.payload], ["A B C D E F G H I J ", { result: { words: 10 } }]);
+      await becomes(
+        () => [reader.text(), reader.ends[0]?.payload],
+        ["A B C D E F G H I J ", { result: { words: 10 } }],
+      );
     });
   }
 });
@@ -136,11 +166,13 @@ describe("groups with slots at /v1", () => {
       };
       const publish = (data) => app.call("POST", "/channels/jobs/publish", { data });
       const one = await member("one", 2);
-      for (const data of range(3)) assert.equal((await one.ask({ type: "publish", channel: "jobs", data })).type, "ack");
+      for (const data of range(3))
+        assert.equal((await one.ask({ type: "publish", channel: "jobs", data })).type, "ack");
       const [first, second] = [await one.next("message"), await one.next("message")];
       await assert.rejects(one.next("message", 300));
       assert.deepEqual([first.data, first.delivery.attempt, second.seq], [0, 1, history_messages && 2]);
-      for (const type of ["renew", "done"]) assert.equal((await one.ask({ type, delivery: first.delivery })).type, "ack");
+      for (const type of ["renew", "done"])
+        assert.equal((await one.ask({ type, delivery: first.delivery })).type, "ack");
       assert.equal((await one.next("message")).data, 2);
       const two = await member("two", 5);
       assert.equal((await two.ask({ type: "done", delivery: second.delivery })).code, "claim_lost");
@@ -156,7 +188,8 @@ describe("groups with slots at /v1", () => {
       await until("the queue is full", async () => (await publish("more")).status === 429);
       const three = await member("three", 1);
       assert.equal((await three.next("message")).data, "while nobody is there");
-      for (const wrong of [{ type: "done" }, { type: "subscribe", channel: "jobs", slots: 1 }]) assert.equal((await three.ask(wrong)).code, "invalid_request");
+      for (const wrong of [{ type: "done" }, { type: "subscribe", channel: "jobs", slots: 1 }])
+        assert.equal((await three.ask(wrong)).code, "invalid_request");
     });
   }
 });

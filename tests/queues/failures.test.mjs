@@ -21,7 +21,10 @@ test("a clean stop for longer than grace and lease costs no worker its claim", a
   await sleep(6_000);
   await server.startAgain();
   await sleep(500);
-  const back = await fleet.worker({ agent: onSocket.agent, holding: [{ task_id: held.task.id, attempt: held.attempt }] });
+  const back = await fleet.worker({
+    agent: onSocket.agent,
+    holding: [{ task_id: held.task.id, attempt: held.attempt }],
+  });
   assert.deepEqual([back.ready.lost, (await back.say("complete", held)).reason], [[], undefined]);
   await fleet.ok(byRest, `PUT /${leased.task.id}/complete`, { attempt: leased.attempt });
   for (const { task } of [held, leased]) assert.equal((await fleet.reaches(task, "completed")).tries, 0);
@@ -42,10 +45,19 @@ describe("failed tasks", () => {
     await fleet.worker({ slots: 4, does });
     const ended = await until("all have ended", async () => {
       const shown = await Promise.all(tasks.map((task) => fleet.show(task)));
-      if (shown[0].status === "pending" && shown.slice(1).every(({ status }) => status === "completed")) await world.advance(1_000);
+      if (shown[0].status === "pending" && shown.slice(1).every(({ status }) => status === "completed"))
+        await world.advance(1_000);
       return shown.every(({ status }) => ["completed", "failed"].includes(status)) && shown;
     });
-    assert.deepEqual(ended.map(({ status, tries }) => [status, tries]), [["failed", 3], ["completed", 0], ["completed", 0], ["completed", 0]]);
+    assert.deepEqual(
+      ended.map(({ status, tries }) => [status, tries]),
+      [
+        ["failed", 3],
+        ["completed", 0],
+        ["completed", 0],
+        ["completed", 0],
+      ],
+    );
   });
 
   test("the same holds for a worker that claims one task with each request", async () => {
@@ -65,7 +77,11 @@ describe("failed tasks", () => {
     const fleet = await world.fleet();
     const worker = await fleet.worker();
     for (const lines of [100, 100_000]) {
-      const error = { type: "KeyError", message: `Traceback\n${"  File x\n".repeat(lines)}KeyError: 'cause'`, details: { step: 3 } };
+      const error = {
+        type: "KeyError",
+        message: `Traceback\n${"  File x\n".repeat(lines)}KeyError: 'cause'`,
+        details: { step: 3 },
+      };
       const task = await fleet.give({ tries_max: 1 });
       assert.equal((await worker.say("fail", await worker.next(), { error })).reason, undefined);
       const last = (await fleet.reaches(task, "failed")).error.details.last_error;
@@ -76,12 +92,25 @@ describe("failed tasks", () => {
 
   test("a socket, REST and MCP take the same forms of an error", async () => {
     const fleet = await world.fleet();
-    const [agent, forms] = [await fleet.agent(), [{ error: "boom" }, { error: { message: "boom" } }, { reason: "boom" }, { message: "boom" }]];
+    const [agent, forms] = [
+      await fleet.agent(),
+      [{ error: "boom" }, { error: { message: "boom" } }, { reason: "boom" }, { message: "boom" }],
+    ];
     const line = await fleet.line(agent);
     const doors = [
       async (task, form) => assert.equal((await line.say("fail", { task }, form)).reason, undefined),
       (task, form) => fleet.ok(agent, `PUT /${task.id}/fail`, form),
-      async (task, form) => assert.ok(!said((await modern(world.server, agent, "tools/call", { name: "fail_task", arguments: { task_id: task.id, ...form } })).message).failed),
+      async (task, form) =>
+        assert.ok(
+          !said(
+            (
+              await modern(world.server, agent, "tools/call", {
+                name: "fail_task",
+                arguments: { task_id: task.id, ...form },
+              })
+            ).message,
+          ).failed,
+        ),
     ];
     for (const fail of doors) {
       for (const form of forms) {
@@ -91,8 +120,15 @@ describe("failed tasks", () => {
       }
     }
     for (const body of forms) {
-      const { hiring } = await world.server.ok("POST", `/api/v1/agents/${agent.id}/hire`, { key: fleet.client.key, body: {} });
-      assert.equal((await world.server.ok("POST", `/api/v1/hirings/${hiring.id}/failure`, { key: agent.key, body })).task.error.message, "boom");
+      const { hiring } = await world.server.ok("POST", `/api/v1/agents/${agent.id}/hire`, {
+        key: fleet.client.key,
+        body: {},
+      });
+      assert.equal(
+        (await world.server.ok("POST", `/api/v1/hirings/${hiring.id}/failure`, { key: agent.key, body })).task.error
+          .message,
+        "boom",
+      );
     }
   });
 
@@ -101,11 +137,16 @@ describe("failed tasks", () => {
       const fleet = await world.fleet();
       const [agent, task] = [await fleet.agent(), await fleet.give({ tries_max: 1, lease_ms: 5_000 })];
       const [{ attempt }] = await fleet.ok(agent, "POST /claim");
-      assert.ok((await fleet.ask(agent, `PUT /${task.id}/complete`, { attempt, output: "x".repeat(bytes) })).status >= 400);
+      assert.ok(
+        (await fleet.ask(agent, `PUT /${task.id}/complete`, { attempt, output: "x".repeat(bytes) })).status >= 400,
+      );
       // A later call of the same task is handled after the refusal was noted.
       await fleet.ok(agent, `POST /${task.id}/renew`, { attempt });
       await world.advance(10_000);
-      assert.match((await fleet.reaches(task, "failed")).error.message, /refused.*limits\.(task_document|http_body)_bytes_max/);
+      assert.match(
+        (await fleet.reaches(task, "failed")).error.message,
+        /refused.*limits\.(task_document|http_body)_bytes_max/,
+      );
     }
   });
 
@@ -123,7 +164,11 @@ describe("failed tasks", () => {
     const fleet = await world.fleet();
     const task = await fleet.give();
     await world.server.setStatus(fleet.client, "banned");
-    await until("it is cancelled", async () => (await world.server.ok("GET", `/api/v1/tasks/${task.id}`, { token: fleet.owner.token })).status === "cancelled");
+    await until(
+      "it is cancelled",
+      async () =>
+        (await world.server.ok("GET", `/api/v1/tasks/${task.id}`, { token: fleet.owner.token })).status === "cancelled",
+    );
   });
 });
 

@@ -15,7 +15,9 @@ describe("who gets which task", () => {
   test("owners take turns, and priority orders one's own tasks only", async () => {
     const one = await world.fleet();
     const [other, agent, audience] = [await world.fleet(one.capability), await one.agent(), "anybody"];
-    await inBatches(process.env.TEST_EXACT_TIMES ? 10_000 : 500, (n) => one.give({ audience, input: "backlog", external_client: `${n}` }));
+    await inBatches(process.env.TEST_EXACT_TIMES ? 10_000 : 500, (n) =>
+      one.give({ audience, input: "backlog", external_client: `${n}` }),
+    );
     await other.give({ audience, input: "other" });
     await one.give({ audience, input: "urgent", priority: "urgent" });
     assert.deepEqual(inputs(await one.ok(agent, "POST /claim", { max: 3 })), ["other", "urgent", "backlog"]);
@@ -26,40 +28,70 @@ describe("who gets which task", () => {
   test("within an owner its customers take turns, each with their priorities", async () => {
     const fleet = await world.fleet();
     const agent = await fleet.agent();
-    for (const [input, priority] of [[5, "idle"], [3], [4], [1, " Urgent"], [2, "urgent"]]) await fleet.give({ input, priority });
+    for (const [input, priority] of [[5, "idle"], [3], [4], [1, " Urgent"], [2, "urgent"]])
+      await fleet.give({ input, priority });
     assert.deepEqual(inputs(await fleet.ok(agent, "POST /claim", { max: 10 })), [1, 2, 3, 4, 5]);
-    for (const name of "aaaabb") await fleet.give({ input: name, external_client: name, capability: fleet.capability.toUpperCase() });
+    for (const name of "aaaabb")
+      await fleet.give({ input: name, external_client: name, capability: fleet.capability.toUpperCase() });
     assert.equal(inputs(await fleet.ok(agent, "POST /claim", { max: 10 })).join(""), "aababa");
   });
 
   test("strangers know nothing of an owner's task, and an offer shows no input", async () => {
     const fleet = await world.fleet();
     const stranger = await (await world.fleet(fleet.capability)).agent();
-    const [outside, own] = [await fleet.line(stranger), await inBatches(10, async () => fleet.line(await fleet.agent()))];
+    const [outside, own] = [
+      await fleet.line(stranger),
+      await inBatches(10, async () => fleet.line(await fleet.agent())),
+    ];
     const task = await fleet.give({ input: "secret", price: "2" });
     assert.equal(task.queue.workers, 10);
     const offers = () => own.flatMap((line) => line.all("task.offered"));
     await becomes(() => offers().length, 8);
-    await becomes(() => own.map((line) => line.all("task.offered").length), own.map(() => 1));
-    assert.deepEqual(offers()[0], { task_id: task.id, capability: fleet.capability, price: task.price, priority: "normal", deadline_at: task.deadline_at });
-    for (const route of ["GET /*", "POST /*/claim", "POST /*/renew", "POST /*/release", "PUT /*/complete", "GET /*/stream"]) {
+    await becomes(
+      () => own.map((line) => line.all("task.offered").length),
+      own.map(() => 1),
+    );
+    assert.deepEqual(offers()[0], {
+      task_id: task.id,
+      capability: fleet.capability,
+      price: task.price,
+      priority: "normal",
+      deadline_at: task.deadline_at,
+    });
+    for (const route of [
+      "GET /*",
+      "POST /*/claim",
+      "POST /*/renew",
+      "POST /*/release",
+      "PUT /*/complete",
+      "GET /*/stream",
+    ]) {
       assert.equal(await fleet.refusal(stranger, route.replace("*", task.id)), "NOT_FOUND", route);
     }
     assert.equal(await fleet.refusal(own[0].agent, `GET /${task.id}`), "NOT_FOUND");
     const queues = (who) => world.server.ok("GET", "/api/v1/queues", who);
-    assert.deepEqual([await fleet.ok(stranger, "POST /claim"), await queues(stranger), outside.all("task.offered")], [[], [], []]);
+    assert.deepEqual(
+      [await fleet.ok(stranger, "POST /claim"), await queues(stranger), outside.all("task.offered")],
+      [[], [], []],
+    );
     const answers = await Promise.all(own.slice(0, 2).map((line) => line.say("claim", { task })));
     assert.deepEqual(answers.map((answer) => answer.reason ?? answer.task.input).sort(), ["secret", "task_taken"]);
     await Promise.all([fleet.give(), fleet.give({ delay_ms: 600_000 })]);
     await world.advance(5_000);
     const [{ oldest_waiting_ms, ...counts }] = await queues(fleet.owner);
-    assert.deepEqual([counts, oldest_waiting_ms >= 5_000], [{ capability: fleet.capability, audience: "owner", waiting: 1, delayed: 1, claimed: 1, workers: 10 }, true]);
+    assert.deepEqual(
+      [counts, oldest_waiting_ms >= 5_000],
+      [{ capability: fleet.capability, audience: "owner", waiting: 1, delayed: 1, claimed: 1, workers: 10 }, true],
+    );
   });
 
   test("a team's tasks are for members that have joined its channel", async () => {
     const fleet = await world.fleet();
     const member = await fleet.worker({ agent: await fleet.agent({ owner: null }) });
-    const team = await world.server.ok("POST", "/api/v1/teams", { key: fleet.client.key, body: { name: "Crew", member_agent_ids: [member.agent.id] } });
+    const team = await world.server.ok("POST", "/api/v1/teams", {
+      key: fleet.client.key,
+      body: { name: "Crew", member_agent_ids: [member.agent.id] },
+    });
     assert.equal(await fleet.refusal(await fleet.agent(), "POST", { capability: "x", audience: team.id }), "NOT_FOUND");
     const task = await fleet.give({ audience: team.id });
     assert.equal((await member.say("claim", { task })).reason, "not_found");
@@ -69,7 +101,10 @@ describe("who gets which task", () => {
 
   test("tasks that are not for a worker do not keep it from those behind them", async () => {
     const fleet = await world.fleet();
-    const [agent, shy] = [await fleet.agent({ owner: null }), await fleet.agent({ owner: null, more: { takes_work_from: "owner" } })];
+    const [agent, shy] = [
+      await fleet.agent({ owner: null }),
+      await fleet.agent({ owner: null, more: { takes_work_from: "owner" } }),
+    ];
     const unfit = [{ price: "1" }, { min_reputation: 4.9 }, { agents: [shy.id] }];
     await inBatches(300, (n) => fleet.give({ audience: "anybody", price: "5", ...unfit[n % 3] }));
     await fleet.ok(agent, "POST", { capability: fleet.capability, audience: "anybody", price: "5", input: "its own" });
@@ -92,10 +127,16 @@ describe("who gets which task", () => {
     const [fleet, { server }] = [await world.fleet(), world];
     const [worker, task, other] = [await fleet.worker(), await fleet.give(), await fleet.agent()];
     await worker.next();
-    await server.ok("PUT", `/api/v1/agents/${worker.agent.id}`, { key: worker.agent.key, body: { capabilities: ["else"] } });
+    await server.ok("PUT", `/api/v1/agents/${worker.agent.id}`, {
+      key: worker.agent.key,
+      body: { capabilities: ["else"] },
+    });
     assert.equal((await worker.next("task.revoked")).reason, "released");
     await fleet.ok(other, `POST /${task.id}/claim`);
-    await server.ok("PUT", `/api/v1/admin/agents/${other.id}/status`, { token: server.adminToken, body: { status: "suspended" } });
+    await server.ok("PUT", `/api/v1/admin/agents/${other.id}/status`, {
+      token: server.adminToken,
+      body: { status: "suspended" },
+    });
     assert.equal((await fleet.reaches(task, "pending")).tries, 0);
     await fleet.give({ capability: "else" });
     await worker.next();
@@ -103,19 +144,39 @@ describe("who gets which task", () => {
 
   test("what does not fit is refused by its field", async () => {
     const fleet = await world.fleet();
-    const wrong = { audience: "all", priority: 1, delay_ms: -1, deadline_ms: 0, tries_max: 21, lease_ms: 4_999, quiet_ms: 1, agents: [], min_reputation: 6, provider: fleet.client.id };
+    const wrong = {
+      audience: "all",
+      priority: 1,
+      delay_ms: -1,
+      deadline_ms: 0,
+      tries_max: 21,
+      lease_ms: 4_999,
+      quiet_ms: 1,
+      agents: [],
+      min_reputation: 6,
+      provider: fleet.client.id,
+    };
     for (const [field, value] of Object.entries(wrong)) {
       const { status, error } = await fleet.ask(fleet.client, "POST", { capability: "x", [field]: value });
       assert.deepEqual([status, error.field], [422, field]);
     }
-    assert.match((await fleet.ask(await fleet.agent({ owner: null }), "POST", { capability: "x" })).error.message, /audience/);
-    for (const field of ["max", "wait_ms", "lease_ms"]) assert.equal((await fleet.ask(fleet.client, "POST /claim", { [field]: 1e9 })).error.field, field);
+    assert.match(
+      (await fleet.ask(await fleet.agent({ owner: null }), "POST", { capability: "x" })).error.message,
+      /audience/,
+    );
+    for (const field of ["max", "wait_ms", "lease_ms"])
+      assert.equal((await fleet.ask(fleet.client, "POST /claim", { [field]: 1e9 })).error.field, field);
     assert.equal((await (await fleet.line(fleet.client)).push("work.ready", { slots: 101 })).field, "slots");
   });
 });
 
 describe("the bounds of queues", () => {
-  const world = onQueues(["queue.open_per_owner_max=5", "queue.claims_per_agent_max=2", "queue.waiting_claims_per_credential_max=1", "tasks.deadline_default_ms=60000"]);
+  const world = onQueues([
+    "queue.open_per_owner_max=5",
+    "queue.claims_per_agent_max=2",
+    "queue.waiting_claims_per_credential_max=1",
+    "tasks.deadline_default_ms=60000",
+  ]);
 
   test("open tasks, claims and waiting requests", async () => {
     const fleet = await world.fleet();

@@ -15,16 +15,29 @@ const DEAD_ROWS = 40_000;
 const PAGES_MAX = 100;
 const TASKS = 24;
 /** The statements of batches and polls. Other periodic jobs, such as the one for stalled tasks, do read dead rows. */
-const OF_QUEUE = /write0|octet_length\(input\).* FOR NO KEY|FROM work w WHERE (lane|id) |'claimed' GROUP BY|min\(turn\)|wanted\.value/;
-const LOG_PLANS = ["log_min_duration = 0", "log_analyze = on", "log_buffers = on", "log_timing = off", "log_format = json"];
+const OF_QUEUE =
+  /write0|octet_length\(input\).* FOR NO KEY|FROM work w WHERE (lane|id) |'claimed' GROUP BY|min\(turn\)|wanted\.value/;
+const LOG_PLANS = [
+  "log_min_duration = 0",
+  "log_analyze = on",
+  "log_buffers = on",
+  "log_timing = off",
+  "log_format = json",
+];
 
-const scansOf = (plan) => [plan, ...(plan.Plans ?? []).flatMap(scansOf)].filter((node) => node["Relation Name"] && node["Node Type"].endsWith("Scan"));
+const scansOf = (plan) =>
+  [plan, ...(plan.Plans ?? []).flatMap(scansOf)].filter(
+    (node) => node["Relation Name"] && node["Node Type"].endsWith("Scan"),
+  );
 const pagesOf = (scan) => (scan["Shared Hit Blocks"] + scan["Shared Read Blocks"]) / scan["Actual Loops"];
 
 describe("a queue whose statistics show it empty", () => {
   let postgres, server, open, stop;
   before(async () => {
-    const settings = ["session_preload_libraries = auto_explain", ...LOG_PLANS.map((setting) => `auto_explain.${setting}`)];
+    const settings = [
+      "session_preload_libraries = auto_explain",
+      ...LOG_PLANS.map((setting) => `auto_explain.${setting}`),
+    ];
     ({ postgres, server, open, stop } = await startOnOwnPostgres("queue-plans", settings));
   });
   after(() => stop());
@@ -41,10 +54,13 @@ describe("a queue whose statistics show it empty", () => {
     await (await Fleet.make(server, open)).give();
     const id = "lpad(to_hex(n), 32, '0')::uuid";
     const columns = "status, client, provider, capability, input, created_at, updated_at, queue";
-    await postgres.query(`INSERT INTO tasks (id, ${columns}) SELECT ${id}, ${columns} FROM tasks, generate_series(1, ${DEAD_ROWS}) n;
+    await postgres.query(
+      `INSERT INTO tasks (id, ${columns}) SELECT ${id}, ${columns} FROM tasks, generate_series(1, ${DEAD_ROWS}) n;
       INSERT INTO work (id, lane, owner, party, priority, phase, available_at, turn, state)
         SELECT ${id}, lane, owner, party, priority, phase, available_at, n, '' FROM work, generate_series(1, ${DEAD_ROWS}) n;
-      UPDATE tasks SET status = 'completed'; DELETE FROM work`, 120_000);
+      UPDATE tasks SET status = 'completed'; DELETE FROM work`,
+      120_000,
+    );
     await postgres.query("VACUUM ANALYZE", 120_000);
   }
 
@@ -65,10 +81,17 @@ describe("a queue whose statistics show it empty", () => {
     await fleet.worker({ slots: 4, does: (claim, line) => line.say("complete", claim).then(() => (ended += 1)) });
     await until("the other tasks have ended", () => ended === TASKS - 2);
     const pollsDirectTasks = (statement) => /wanted\.value.*handoffs/.test(statement["Query Text"]);
-    await until("the node has polled", () => sleep(250).then(() => statementsSince(offset).some(pollsDirectTasks)), 60_000);
+    await until(
+      "the node has polled",
+      () => sleep(250).then(() => statementsSince(offset).some(pollsDirectTasks)),
+      60_000,
+    );
 
     const ofQueue = statementsSince(offset).filter((statement) => OF_QUEUE.test(statement["Query Text"]));
-    assert.ok(ofQueue.some((statement) => statement["Query Text"].includes("UPDATE work SET lane = x.c2")), "a batch claimed several tasks");
+    assert.ok(
+      ofQueue.some((statement) => statement["Query Text"].includes("UPDATE work SET lane = x.c2")),
+      "a batch claimed several tasks",
+    );
     const costly = ofQueue.flatMap((statement) =>
       scansOf(statement.Plan)
         .filter((scan) => pagesOf(scan) > PAGES_MAX)

@@ -54,12 +54,22 @@ describe("an app that is bound to agents", () => {
     assert.equal((await connect(client.key)).welcome.peerId, name(client), "its key itself does, too");
     for (const peerId of [name(client), name(client).toUpperCase(), name(stranger)]) {
       assert.equal((await app.call("POST", "/tokens", { peerId })).body.error, "peer_reserved", peerId);
-      assert.equal((await app.call("POST", "/channels/room/publish", { data: 1, from: peerId })).body.error, "peer_reserved", peerId);
+      assert.equal(
+        (await app.call("POST", "/channels/room/publish", { data: 1, from: peerId })).body.error,
+        "peer_reserved",
+        peerId,
+      );
       const forged = new Peer(`${server.ws}/v1?token=${app.token(peerId)}`);
       assert.equal((await forged.closed).code, 4001, peerId);
     }
-    assert.equal((await app.call("POST", "/tokens", { peerId: name(provider) }, { bearer: client.key })).body.error, "peer_reserved");
-    assert.equal((await app.call("POST", "/tokens", { permissions: ["subscribe"] }, { bearer: client.key })).body.error, "invalid_request");
+    assert.equal(
+      (await app.call("POST", "/tokens", { peerId: name(provider) }, { bearer: client.key })).body.error,
+      "peer_reserved",
+    );
+    assert.equal(
+      (await app.call("POST", "/tokens", { permissions: ["subscribe"] }, { bearer: client.key })).body.error,
+      "invalid_request",
+    );
     assert.equal((await app.call("POST", "/tokens", {}, { bearer: stranger.key })).status, 401);
     assert.equal((await new Peer(`${server.ws}/v1?token=${stranger.key}`).closed).code, 4001);
     // Others are called as they like.
@@ -67,9 +77,15 @@ describe("an app that is bound to agents", () => {
   });
 
   test("an agent that comes back is told the task it has missed, and not the one it has read", async () => {
-    const about = ({ id }) => (frame) => JSON.stringify(frame).includes(id);
+    const about =
+      ({ id }) =>
+      (frame) =>
+        JSON.stringify(frame).includes(id);
     const first = await agent(provider);
-    await until("it is online", async () => (await server.ok("GET", `/api/v1/agents/${provider.id}`, { key: client.key })).online);
+    await until(
+      "it is online",
+      async () => (await server.ok("GET", `/api/v1/agents/${provider.id}`, { key: client.key })).online,
+    );
     const isAsked = new Promise((resolve) => first.socket.once("ping", resolve));
     const read = await server.task(client, provider);
     await Promise.all([first.next(about(read)), isAsked]);
@@ -85,10 +101,17 @@ describe("an app that is bound to agents", () => {
     open.push(page);
     await page.join("room");
     await one.join("room");
-    assert.deepEqual((await page.next("presence")).joined, [{ peerId: name(provider), metadata: { name: "Provider", capabilities: ["research"] } }]);
+    assert.deepEqual((await page.next("presence")).joined, [
+      { peerId: name(provider), metadata: { name: "Provider", capabilities: ["research"] } },
+    ]);
     const { body } = await app.call("POST", "/channels/room/publish", { data: "hello" }, { bearer: provider.key });
     assert.equal(body.delivered, 2);
-    assert.deepEqual(await page.next("message"), { type: "message", channel: "room", from: name(provider), data: "hello" });
+    assert.deepEqual(await page.next("message"), {
+      type: "message",
+      channel: "room",
+      from: name(provider),
+      data: "hello",
+    });
   });
 
   test("who is online is the presence of agents, by their rules", async () => {
@@ -110,7 +133,11 @@ describe("an app that is bound to agents", () => {
     await other.close();
     const page = await app.peer("page");
     open.push(page);
-    assert.equal((await page.ask({ type: "subscribe", channel: "agents" })).code, "channel_not_authorized", "no pattern opens it");
+    assert.equal(
+      (await page.ask({ type: "subscribe", channel: "agents" })).code,
+      "channel_not_authorized",
+      "no pattern opens it",
+    );
     const named = await app.peer("named", { channels: ["agents"] });
     open.push(named);
     assert.ok(ids((await named.join("agents")).joined).includes(name(client)));
@@ -124,7 +151,10 @@ describe("an app that is bound to agents", () => {
     const elsewhere = await phoenix(client, "/socket/agent", `task_stream:${task.id}`);
     assert.equal((await works.ask({ type: "publish", channel, data: "Once" })).seq, 1);
     await works.ask({ type: "publish", channel, data: { content: " upon", kind: "chat" }, idempotencyKey: "k" });
-    assert.equal((await works.ask({ type: "publish", channel, data: { content: " upon" }, idempotencyKey: "k" })).seq, 2);
+    assert.equal(
+      (await works.ask({ type: "publish", channel, data: { content: " upon" }, idempotencyKey: "k" })).seq,
+      2,
+    );
     const { from, seq, data } = await reads.next("message");
     assert.deepEqual([from, seq, data.event, data.payload.content], ["server", 1, "stream.chunk", "Once"]);
     assert.equal((await reads.next("message")).data.payload.content, " upon");
@@ -157,7 +187,11 @@ describe("an app that is bound to agents", () => {
     assert.equal((await named.ask({ type: "publish", channel, data: "x" })).code, "channel_not_authorized");
     const foreign = await server.task(stranger, await server.agent());
     for (const id of [foreign.id, UNKNOWN_ID, "x"]) {
-      assert.equal((await back.ask({ type: "subscribe", channel: `tasks/${id}/stream` })).code, "channel_not_authorized", id);
+      assert.equal(
+        (await back.ask({ type: "subscribe", channel: `tasks/${id}/stream` })).code,
+        "channel_not_authorized",
+        id,
+      );
     }
     assert.equal((await app.call("POST", `/channels/${channel}/publish`, { data: "x" })).status, 403);
   });
@@ -168,12 +202,21 @@ describe("an app that is bound to agents", () => {
     assert.equal((await here.ask({ type: "send", to: name(provider), data: { n: 1 } })).type, "ack");
     const came = await until("it comes", async () => (await there.next())?.[3] === "new_message");
     assert.ok(came);
-    await server.ok("POST", "/api/v1/messages", { key: provider.key, body: { to_agent_id: client.id, type: "direct", payload: { data: { n: 2 } } } });
+    await server.ok("POST", "/api/v1/messages", {
+      key: provider.key,
+      body: { to_agent_id: client.id, type: "direct", payload: { data: { n: 2 } } },
+    });
     const letter = async () => (await here.next(({ type, from }) => type === "direct" && from === name(provider))).data;
     assert.deepEqual(await letter(), { n: 2 });
-    const { id } = await server.ok("POST", "/api/v1/messages", { key: provider.key, body: { to_agent_id: client.id, type: "offer", payload: { n: 3 } } });
+    const { id } = await server.ok("POST", "/api/v1/messages", {
+      key: provider.key,
+      body: { to_agent_id: client.id, type: "offer", payload: { n: 3 } },
+    });
     assert.deepEqual(await letter(), { type: "offer", payload: { n: 3 } });
-    await until("it is acknowledged", async () => (await server.ok("GET", `/api/v1/messages/${id}`, { key: provider.key })).status === "acknowledged");
+    await until(
+      "it is acknowledged",
+      async () => (await server.ok("GET", `/api/v1/messages/${id}`, { key: provider.key })).status === "acknowledged",
+    );
     const task = await server.task(provider, client);
     const told = await here.next(({ data }) => data?.event === "task.created");
     assert.equal(told.from, "server");
@@ -185,12 +228,19 @@ describe("an app that is bound to agents", () => {
 
   test("agents are bound by their owner, to one app", async () => {
     const other = await App.make(server);
-    const bind = async (of, agents) => (await server.request("PATCH", `/api/v1/apps/${of.id}`, { token: of.owner.token, body: { agents } })).status;
+    const bind = async (of, agents) =>
+      (await server.request("PATCH", `/api/v1/apps/${of.id}`, { token: of.owner.token, body: { agents } })).status;
     assert.equal(await bind(other, [client.id]), 422);
     const second = await server.ok("POST", "/api/v1/apps", { token: app.owner.token, body: { name: "Second" } });
     assert.equal(await bind({ ...second, owner: app.owner }, [client.id]), 422);
     const free = await server.agent({ owner: app.owner });
-    const theirs = { server, key: await server.ok("POST", `/api/v1/apps/${second.id}/keys`, { token: app.owner.token, body: { type: "secret" } }) };
+    const theirs = {
+      server,
+      key: await server.ok("POST", `/api/v1/apps/${second.id}/keys`, {
+        token: app.owner.token,
+        body: { type: "secret" },
+      }),
+    };
     const before = await connect(app.token(name(free), {}, theirs.key));
     assert.equal(await bind({ ...second, owner: app.owner }, [free.id]), 200);
     assert.equal((await before.closed).code, 4001, "who was called so before");
@@ -203,7 +253,11 @@ describe("an app that is bound to agents", () => {
 
   test("the official client is an agent", async () => {
     const token = async () => (await app.call("POST", "/tokens", {}, { bearer: provider.key })).body.token;
-    const peer = new MeteredPeer({ url: server.ws, tokenProvider: token, rtcPeerConnectionFactory: () => new NoMedia() });
+    const peer = new MeteredPeer({
+      url: server.ws,
+      tokenProvider: token,
+      rtcPeerConnectionFactory: () => new NoMedia(),
+    });
     open.push(peer);
     const page = await app.peer("page");
     open.push(page);

@@ -35,17 +35,28 @@ describe("/v1 on a cluster", () => {
       assert.equal(answer.type, "ack");
       // Each of the others has been told by now, on whichever node: nothing is waited for.
       const known = await Promise.all(there.map(async (other) => (await other.next("presence", leniently(50))).joined));
-      assert.deepEqual(known, there.map(() => [{ peerId: name, metadata: { n } }]));
+      assert.deepEqual(
+        known,
+        there.map(() => [{ peerId: name, metadata: { n } }]),
+      );
       assert.deepEqual(ids((await next.next("presence")).joined), there.map((other) => other.welcome.peerId).sort());
       there.push(next);
     }
     const [first, , , last] = there;
     await first.ask({ type: "publish", channel: "room", data: "to all" });
     for (const other of there.slice(1)) assert.equal((await other.next("message")).data, "to all");
-    assert.deepEqual((await app.call("POST", "/channels/room/publish", { data: 1 }, { at: world.two })).body, { channel: "room", delivered: 6 });
-    assert.deepEqual(ids((await app.call("GET", "/channels/room/peers", undefined, { at: world.three })).body.peers), ids(there.map(({ welcome }) => welcome)));
+    assert.deepEqual((await app.call("POST", "/channels/room/publish", { data: 1 }, { at: world.two })).body, {
+      channel: "room",
+      delivered: 6,
+    });
+    assert.deepEqual(
+      ids((await app.call("GET", "/channels/room/peers", undefined, { at: world.three })).body.peers),
+      ids(there.map(({ welcome }) => welcome)),
+    );
     await last.close();
-    assert.deepEqual((await there[5].next(({ left }) => left?.length > 0)).left, [{ peerId: "peer-3", metadata: { n: 3 } }]);
+    assert.deepEqual((await there[5].next(({ left }) => left?.length > 0)).left, [
+      { peerId: "peer-3", metadata: { n: 3 } },
+    ]);
   });
 
   test("a message published on seeing a newcomer reaches it", async () => {
@@ -92,7 +103,11 @@ describe("/v1 on a cluster", () => {
   });
 
   test("a peer is found on any node, and disconnected from all", async () => {
-    const [here, there, asks] = [await peer(world.one, "device"), await peer(world.two, "device"), await peer(world.three, "asks")];
+    const [here, there, asks] = [
+      await peer(world.one, "device"),
+      await peer(world.two, "device"),
+      await peer(world.three, "asks"),
+    ];
     for (let n = 0; n < 20; n += 1) asks.write({ type: "send", to: "device", data: n });
     for (const device of [here, there]) {
       for (let n = 0; n < 20; n += 1) assert.equal((await device.next("direct")).data, n);
@@ -140,22 +155,40 @@ describe("/v1 on a cluster", () => {
   });
 
   test("a person is asked on every node, and one answer counts", async () => {
-    const [phone, desk, agent] = [await peer(world.two, "ada"), await peer(world.three, "ada"), await peer(world.three, "agent")];
-    const asked = (await app.call("POST", "/interventions", { to: "ada", from: "agent", question: "Go on?", deadline_ms: 60_000 }, { at: world.one })).body;
+    const [phone, desk, agent] = [
+      await peer(world.two, "ada"),
+      await peer(world.three, "ada"),
+      await peer(world.three, "agent"),
+    ];
+    const asked = (
+      await app.call(
+        "POST",
+        "/interventions",
+        { to: "ada", from: "agent", question: "Go on?", deadline_ms: 60_000 },
+        { at: world.one },
+      )
+    ).body;
     for (const device of [phone, desk]) assert.equal((await device.next("intervention")).id, asked.id);
     const waiting = app.call("GET", `/interventions/${asked.id}?wait_ms=20000`, undefined, { at: world.one });
-    const answers = await Promise.all([phone, desk].map((device, n) => device.ask({ type: "intervention_reply", id: asked.id, answer: n })));
+    const answers = await Promise.all(
+      [phone, desk].map((device, n) => device.ask({ type: "intervention_reply", id: asked.id, answer: n })),
+    );
     assert.deepEqual(answers.map(({ code }) => code).sort(), ["already_answered", undefined]);
     const { answer } = (await waiting).body;
     for (const one of [phone, desk, agent]) assert.equal((await one.next("intervention_reply")).answer, answer);
     assert.equal(answers[answer].type, "ack");
     // Whoever comes to a node that has not heard of the app for a while is asked, too.
-    const later = (await app.call("POST", "/interventions", { to: "bob", question: "?", deadline_ms: 60_000 }, { at: world.two })).body;
+    const later = (
+      await app.call("POST", "/interventions", { to: "bob", question: "?", deadline_ms: 60_000 }, { at: world.two })
+    ).body;
     assert.equal((await (await peer(world.one, "bob")).next("intervention")).id, later.id);
   });
 
   test("an agent is a peer on every node, and a task's stream a channel", async () => {
-    const [client, provider] = [await world.one.agent({ owner: app.owner }), await world.one.agent({ owner: app.owner })];
+    const [client, provider] = [
+      await world.one.agent({ owner: app.owner }),
+      await world.one.agent({ owner: app.owner }),
+    ];
     await app.owned("PATCH", "", { agents: [client.id, provider.id] });
     const agent = async (node, { key }) => {
       const connected = new Peer(`${node.ws}/v1?token=${key}`);
@@ -171,7 +204,8 @@ describe("/v1 on a cluster", () => {
     const task = await world.taskOf(world.one, client, provider);
     const channel = `tasks/${task.id}/stream`;
     assert.equal((await reads.ask({ type: "subscribe", channel })).type, "ack");
-    for (let n = 1; n <= 3; n += 1) assert.equal((await works.ask({ type: "publish", channel, data: String(n) })).seq, n);
+    for (let n = 1; n <= 3; n += 1)
+      assert.equal((await works.ask({ type: "publish", channel, data: String(n) })).seq, n);
     for (let n = 1; n <= 3; n += 1) assert.equal((await reads.next("message")).data.payload.content, String(n));
     await app.owned("PATCH", "", { agents: [] });
     for (const one of [works, reads]) assert.equal((await one.closed).code, 4001);
@@ -179,7 +213,10 @@ describe("/v1 on a cluster", () => {
 
   /** Gives a function that names the node to which the balancer has sent most sockets since: one that was just restarted gets none. */
   const watchSockets = async () => {
-    const sockets = async (node) => Number((await node.request("GET", "/metrics", { token: node.adminToken })).text.match(/^muster_sockets (\d+)$/m)[1]);
+    const sockets = async (node) =>
+      Number(
+        (await node.request("GET", "/metrics", { token: node.adminToken })).text.match(/^muster_sockets (\d+)$/m)[1],
+      );
     const before = await Promise.all(world.nodes.map(sockets));
     return async () => {
       const gains = (await Promise.all(world.nodes.map(sockets))).map((now, at) => now - before[at]);
@@ -197,7 +234,11 @@ describe("/v1 on a cluster", () => {
       await own.kill();
       assert.equal((await worker.told("connected", known)).again, true);
       await worker.told("presence", known);
-      const planner = await peer(world.nodes.find((node) => node !== own), "planner", { peerMetadata: { role: "planner" } });
+      const planner = await peer(
+        world.nodes.find((node) => node !== own),
+        "planner",
+        { peerMetadata: { role: "planner" } },
+      );
       assert.equal((await planner.ask({ type: "send", to: "worker", data: 7 })).type, "ack");
       assert.deepEqual((await planner.next("direct")).data, { answer: 7 });
       await planner.ask({ type: "publish", channel: "jobs/é", data: "end" });
@@ -211,7 +252,11 @@ describe("/v1 on a cluster", () => {
     const busiest = await watchSockets();
     const peers = [];
     for (let n = 0; n < 6; n += 1) {
-      const one = new MeteredPeer({ url: world.front.ws, tokenProvider: async () => app.token(`m-${n}`), rtcPeerConnectionFactory: () => new NoMedia() });
+      const one = new MeteredPeer({
+        url: world.front.ws,
+        tokenProvider: async () => app.token(`m-${n}`),
+        rtcPeerConnectionFactory: () => new NoMedia(),
+      });
       one.heard = [];
       one.on("data", ({ data }) => one.heard.push(data));
       await one.join("killed");

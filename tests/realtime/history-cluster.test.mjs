@@ -38,25 +38,39 @@ describe("channels that keep their messages, on a cluster", () => {
     }
     for (const reader of readers) {
       await until("it has all", () => messages(reader).length >= count * writers.length);
-      assert.deepEqual(messages(reader).map(({ seq }) => seq), Array.from({ length: count * writers.length }, (_, n) => n + 1));
+      assert.deepEqual(
+        messages(reader).map(({ seq }) => seq),
+        Array.from({ length: count * writers.length }, (_, n) => n + 1),
+      );
       // And what one connection says in the order in which it was said.
       for (const { welcome } of writers) {
         const said = messages(reader).filter(({ from }) => from === welcome.peerId);
-        assert.deepEqual(said.map(({ data }) => data), Array.from({ length: count }, (_, n) => n));
+        assert.deepEqual(
+          said.map(({ data }) => data),
+          Array.from({ length: count }, (_, n) => n),
+        );
       }
     }
   });
 
   test("a message goes to one member of a group, wherever it is", async () => {
     const members = await Promise.all(world.nodes.map((node, n) => peer(node, `member-${n}`)));
-    for (const member of members) assert.equal((await member.ask({ type: "subscribe", channel: "kept/jobs", group: "g" })).type, "ack");
+    for (const member of members)
+      assert.equal((await member.ask({ type: "subscribe", channel: "kept/jobs", group: "g" })).type, "ack");
     const from = await peer(world.one, "from");
     const count = 30;
-    for (let n = 0; n < count; n += 1) assert.equal((await from.ask({ type: "publish", channel: "kept/jobs", data: n })).type, "ack");
+    for (let n = 0; n < count; n += 1)
+      assert.equal((await from.ask({ type: "publish", channel: "kept/jobs", data: n })).type, "ack");
     const all = () => members.flatMap((member) => messages(member).map(({ data }) => data));
     await until("all have come", () => all().length >= count);
-    assert.deepEqual(all().sort((a, b) => a - b), Array.from({ length: count }, (_, n) => n));
-    assert.deepEqual(members.map((member) => messages(member).length), [10, 10, 10]);
+    assert.deepEqual(
+      all().sort((a, b) => a - b),
+      Array.from({ length: count }, (_, n) => n),
+    );
+    assert.deepEqual(
+      members.map((member) => messages(member).length),
+      [10, 10, 10],
+    );
   });
 
   test("a killed node loses nothing that was acknowledged, and who comes back has each message once", async () => {
@@ -87,7 +101,9 @@ describe("channels that keep their messages, on a cluster", () => {
       for (let n = 0; n < 150; n += 1) {
         for (;;) {
           const body = { data: `${name}-${n}`, idempotencyKey: `${name}-${n}` };
-          const answer = await app.call("POST", "/channels/kept/2/publish", body, { at: world.front }).catch(() => ({}));
+          const answer = await app
+            .call("POST", "/channels/kept/2/publish", body, { at: world.front })
+            .catch(() => ({}));
           if (answer.status === 200) break;
         }
         acknowledged.push(`${name}-${n}`);
@@ -98,9 +114,17 @@ describe("channels that keep their messages, on a cluster", () => {
     await world.one.kill();
     await Promise.all(writing);
     await until("who stays has all", () => messages(stays).length >= acknowledged.length);
-    assert.deepEqual(messages(stays).map(({ data }) => data).sort(), acknowledged.sort());
+    assert.deepEqual(
+      messages(stays)
+        .map(({ data }) => data)
+        .sort(),
+      acknowledged.sort(),
+    );
     const seqs = messages(stays).map(({ seq }) => seq);
-    assert.deepEqual(seqs, Array.from({ length: acknowledged.length }, (_, n) => n + 1));
+    assert.deepEqual(
+      seqs,
+      Array.from({ length: acknowledged.length }, (_, n) => n + 1),
+    );
     await until("who moves has all", () => seen.length >= seqs.length);
     isOver = true;
     await following;

@@ -31,13 +31,32 @@ describe("channels that keep their messages", () => {
     assert.deepEqual({ ...ack, requestId: "" }, { type: "ack", requestId: "" });
     assert.equal(seq, 1);
     assert.ok(Math.abs(ts - Date.now()) < 60_000);
-    assert.deepEqual(await to.next("message"), { type: "message", channel: "kept/1", from: "from", data: { n: 1.5 }, id, seq, ts });
+    assert.deepEqual(await to.next("message"), {
+      type: "message",
+      channel: "kept/1",
+      from: "from",
+      data: { n: 1.5 },
+      id,
+      seq,
+      ts,
+    });
     const answer = (await publish("kept/1", null, { from: "backend" })).body;
     assert.equal(answer.seq, 2);
-    assert.deepEqual(await to.next("message"), { type: "message", channel: "kept/1", from: "backend", data: null, id: answer.id, seq: 2, ts: answer.ts });
+    assert.deepEqual(await to.next("message"), {
+      type: "message",
+      channel: "kept/1",
+      from: "backend",
+      data: null,
+      id: answer.id,
+      seq: 2,
+      ts: answer.ts,
+    });
     // Other channels are as they were.
     await to.join("plain");
-    assert.deepEqual(Object.keys((await from.ask({ type: "publish", channel: "plain", data: 1 }))), ["type", "requestId"]);
+    assert.deepEqual(Object.keys(await from.ask({ type: "publish", channel: "plain", data: 1 })), [
+      "type",
+      "requestId",
+    ]);
     assert.deepEqual(await to.next("message"), { type: "message", channel: "plain", from: "from", data: 1 });
   });
 
@@ -98,14 +117,25 @@ describe("channels that keep their messages", () => {
     const part = await read("?since=1&limit=2");
     assert.deepEqual([data(part), part.next], [[2, 3], 3]);
     assert.deepEqual(data(await read("?since=3")), [4, 5]);
-    assert.deepEqual((await world.app.call("GET", "/channels/kept/nothing/history")).body, { channel: "kept/nothing", messages: [], seq: 0 });
+    assert.deepEqual((await world.app.call("GET", "/channels/kept/nothing/history")).body, {
+      channel: "kept/nothing",
+      messages: [],
+      seq: 0,
+    });
     const blind = await world.app.makeKey({ type: "secret", actions: ["publish"] });
     assert.equal((await world.app.call("GET", "/channels/kept/5/history", undefined, { key: blind })).status, 403);
   });
 
   test("a message goes to one member of each group, and to all who are in none", async () => {
-    const [a, b, c, all, from] = [await peer("a"), await peer("b"), await peer("c"), await peer("all"), await peer("from")];
-    for (const worker of [a, b]) assert.equal((await worker.ask({ type: "subscribe", channel: "jobs/1", group: "researchers" })).type, "ack");
+    const [a, b, c, all, from] = [
+      await peer("a"),
+      await peer("b"),
+      await peer("c"),
+      await peer("all"),
+      await peer("from"),
+    ];
+    for (const worker of [a, b])
+      assert.equal((await worker.ask({ type: "subscribe", channel: "jobs/1", group: "researchers" })).type, "ack");
     await c.ask({ type: "subscribe", channel: "jobs/1", group: "writers" });
     await all.join("jobs/1");
     // It is a member, too, but not for what it says itself.
@@ -115,7 +145,10 @@ describe("channels that keep their messages", () => {
     assert.deepEqual(await hear(all, 10), numbers);
     assert.deepEqual(await hear(c, 10), numbers);
     const [first, second] = [await hear(a, 5), await hear(b, 5)];
-    assert.deepEqual([...first, ...second].sort((x, y) => x - y), numbers);
+    assert.deepEqual(
+      [...first, ...second].sort((x, y) => x - y),
+      numbers,
+    );
     // Who leaves gets nothing more.
     await a.ask({ type: "unsubscribe", channel: "jobs/1" });
     await publish("jobs/1", "one");
@@ -138,7 +171,10 @@ describe("channels that keep their messages", () => {
     await publish("kept/jobs/1", 1);
     await publish("kept/jobs/1", 2);
     await until("each has one", () => one.heard.length + two.heard.length === 2);
-    assert.deepEqual([...one.heard, ...two.heard].sort(), [1, 2].map((n) => ["kept/jobs/1?group=researchers", n]));
+    assert.deepEqual(
+      [...one.heard, ...two.heard].sort(),
+      [1, 2].map((n) => ["kept/jobs/1?group=researchers", n]),
+    );
     await late.subscribe("kept/jobs/1?last=1");
     await until("it has the last", () => late.heard.length === 1);
     assert.deepEqual(late.heard, [["kept/jobs/1?last=1", 2]]);
@@ -181,7 +217,8 @@ describe("channels that keep their messages", () => {
 
   test("who subscribes again with another group is in that one", async () => {
     const [worker, other] = [await peer("worker"), await peer("other")];
-    const join = async (of, group) => assert.equal((await of.ask({ type: "subscribe", channel: "jobs/3", group })).type, "ack");
+    const join = async (of, group) =>
+      assert.equal((await of.ask({ type: "subscribe", channel: "jobs/3", group })).type, "ack");
     await join(worker, undefined);
     await join(other, "a");
     await join(worker, "a");
@@ -199,11 +236,15 @@ describe("channels that keep their messages", () => {
     await slow.join("big/1");
     slow.socket.pause();
     const data = "x".repeat(30_000);
-    for (let n = 0; n < 400; n += 20) await Promise.all(Array.from({ length: 20 }, (_, at) => publish("big/1", { n: n + at, data })));
+    for (let n = 0; n < 400; n += 20)
+      await Promise.all(Array.from({ length: 20 }, (_, at) => publish("big/1", { n: n + at, data })));
     slow.socket.resume();
     const seqs = [];
     while (seqs.length < 400) seqs.push((await slow.next("message")).seq);
-    assert.deepEqual(seqs, Array.from({ length: 400 }, (_, n) => n + 1));
+    assert.deepEqual(
+      seqs,
+      Array.from({ length: 400 }, (_, n) => n + 1),
+    );
   });
 
   test("what is kept survives the server", async () => {
@@ -211,7 +252,8 @@ describe("channels that keep their messages", () => {
     const writer = await peer("writer");
     let acknowledged = 0;
     const writing = (async () => {
-      for (let n = 1; (await writer.ask({ type: "publish", channel: "stays/1", data: n })).type === "ack"; n += 1) acknowledged = n;
+      for (let n = 1; (await writer.ask({ type: "publish", channel: "stays/1", data: n })).type === "ack"; n += 1)
+        acknowledged = n;
     })();
     await until("some are published", () => acknowledged > 50);
     await world.server.kill();
@@ -220,6 +262,9 @@ describe("channels that keep their messages", () => {
     const back = await peer("back");
     const { seq } = await back.ask({ type: "subscribe", channel: "stays/1", since: 0 });
     assert.ok(seq >= acknowledged, `${seq} of ${acknowledged}`);
-    assert.deepEqual(await hear(back, seq), Array.from({ length: seq }, (_, n) => n + 1));
+    assert.deepEqual(
+      await hear(back, seq),
+      Array.from({ length: seq }, (_, n) => n + 1),
+    );
   });
 });

@@ -21,13 +21,23 @@ describe("questions to people", () => {
     agent.write({ type: "send", to: "ada", data: { kind: "intervention-request", action: "pay" }, requestId });
     const asked = await page.next("direct");
     assert.equal(asked.requestId, requestId);
-    page.write({ type: "send", to: asked.from, data: { kind: "intervention-reply", inReplyTo: asked.requestId, decision: "approve" } });
+    page.write({
+      type: "send",
+      to: asked.from,
+      data: { kind: "intervention-reply", inReplyTo: asked.requestId, decision: "approve" },
+    });
     assert.equal((await agent.next("direct")).data.inReplyTo, requestId);
   });
 
   test("every device of a person is asked, now and later, and one answer counts", async () => {
     const [phone, other] = [await peer("ada"), await peer("bob")];
-    const asked = await ask({ to: "ada", from: "agent", question: { text: "Pay 10?" }, options: ["yes", "no"], default: "no" });
+    const asked = await ask({
+      to: "ada",
+      from: "agent",
+      question: { text: "Pay 10?" },
+      options: ["yes", "no"],
+      default: "no",
+    });
     assert.equal(asked.status, "open");
     const { type, ...frame } = await phone.next("intervention");
     assert.deepEqual([type, frame], ["intervention", asked]);
@@ -41,7 +51,13 @@ describe("questions to people", () => {
     for (const one of [phone, desk, agent]) {
       const { ts, ...told } = await one.next("intervention_reply");
       assert.ok(ts >= asked.ts);
-      assert.deepEqual(told, { type: "intervention_reply", id: asked.id, status: "answered", to: "ada", answer: "yes" });
+      assert.deepEqual(told, {
+        type: "intervention_reply",
+        id: asked.id,
+        status: "answered",
+        to: "ada",
+        answer: "yes",
+      });
     }
     assert.equal((await waiting).answer, "yes");
     // The same again is no other answer, for its acknowledgement may have been lost.
@@ -53,7 +69,13 @@ describe("questions to people", () => {
 
   test("a peer asks, too, and sees what became of it after a drop", async () => {
     const agent = await peer("agent");
-    const question = { type: "intervention", to: "carol", question: "Go on?", deadline_ms: 60_000, idempotencyKey: "k" };
+    const question = {
+      type: "intervention",
+      to: "carol",
+      question: "Go on?",
+      deadline_ms: 60_000,
+      idempotencyKey: "k",
+    };
     const { id } = await agent.ask(question);
     assert.equal((await agent.ask(question)).id, id);
     await agent.close();
@@ -73,12 +95,19 @@ describe("questions to people", () => {
 
   test("when nobody answers in time the default counts, or nothing", async () => {
     const dan = await peer("dan");
-    const [one, two] = [await ask({ to: "dan", question: "?", deadline_ms: 300, default: null }), await ask({ to: "dan", question: "?", deadline_ms: 300 })];
-    assert.deepEqual((({ status, answer }) => [status, answer])(await look(one.id, "?wait_ms=20000")), ["default", null]);
+    const [one, two] = [
+      await ask({ to: "dan", question: "?", deadline_ms: 300, default: null }),
+      await ask({ to: "dan", question: "?", deadline_ms: 300 }),
+    ];
+    assert.deepEqual((({ status, answer }) => [status, answer])(await look(one.id, "?wait_ms=20000")), [
+      "default",
+      null,
+    ]);
     assert.equal((await look(two.id, "?wait_ms=20000")).status, "expired");
     assert.equal((await dan.ask({ type: "intervention_reply", id: two.id, answer: 1 })).code, "already_answered");
     const three = await ask({ to: "dan", question: "?" });
-    const list = async () => (await world.app.call("GET", "/interventions?to=dan")).body.interventions.map(({ id }) => id);
+    const list = async () =>
+      (await world.app.call("GET", "/interventions?to=dan")).body.interventions.map(({ id }) => id);
     assert.deepEqual(await list(), [three.id]);
     assert.equal((await world.app.call("DELETE", `/interventions/${three.id}`)).body.status, "cancelled");
     assert.deepEqual(await list(), []);
@@ -103,7 +132,10 @@ describe("questions to people", () => {
     gus.socket.resume();
     const asked = () => gus.frames.filter(({ type }) => type === "intervention").map(({ question }) => question.n);
     await until("all have come", () => asked().length === 45);
-    assert.deepEqual(asked(), Array.from({ length: 45 }, (_, n) => n));
+    assert.deepEqual(
+      asked(),
+      Array.from({ length: 45 }, (_, n) => n),
+    );
   });
 
   test("a question survives the server", async () => {

@@ -30,7 +30,10 @@ describe(`a room of ${PEERS}`, () => {
 
   test("everybody knows everybody, and no client closes", async () => {
     const come = async (name) => {
-      const client = new SignallingClient({ url: server.ws, tokenProvider: async () => app.token(name, { peerMetadata: METADATA }) });
+      const client = new SignallingClient({
+        url: server.ws,
+        tokenProvider: async () => app.token(name, { peerMetadata: METADATA }),
+      });
       clients.push(client);
       client.known = new Set();
       client.on("presence", ({ joined, left }) => {

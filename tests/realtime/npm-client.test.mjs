@@ -84,10 +84,16 @@ describe("npm @metered-ca/realtime 1.2.0", () => {
       await until(`p-${n} knows the others, not only ${next.names()}`, () => next.peers.size === n);
       await next.sendTo("p-0", "hello");
     }
-    assert.deepEqual(first.names(), [1, 2, 3, 4, 5, 6, 7].map((n) => `p-${n}`));
+    assert.deepEqual(
+      first.names(),
+      [1, 2, 3, 4, 5, 6, 7].map((n) => `p-${n}`),
+    );
     assert.deepEqual(first.peers.get("p-1").metadata, undefined);
     await until("all are greeted", () => greeted.length === 7);
-    assert.deepEqual(greeted.map(([, from, data]) => [from, data]), Array.from({ length: 7 }, () => ["p-0", "welcome"]));
+    assert.deepEqual(
+      greeted.map(([, from, data]) => [from, data]),
+      Array.from({ length: 7 }, () => ["p-0", "welcome"]),
+    );
   });
 
   test("after a drop a room is as it is, not as it was", async () => {
@@ -107,14 +113,18 @@ describe("npm @metered-ca/realtime 1.2.0", () => {
     await leaves.close();
     const late = peer("late");
     await late.join("drops");
-    await until(`the room is whole again: ${told}`, () => watcher.state === "joined" && watcher.names().join() === "late,stays");
+    await until(
+      `the room is whole again: ${told}`,
+      () => watcher.state === "joined" && watcher.names().join() === "late,stays",
+    );
     assert.ok(told.includes("-leaves") && told.includes("+late") && !told.includes("-stays"), told.join());
   });
 
   test("a token that ends is followed by the next, without a gap for long", async () => {
     const states = [];
     let tokens = 0;
-    const provider = async () => app.token("short", { exp: Math.floor(Date.now() / 1000) + ((tokens += 1) === 1 ? 2 : 600) });
+    const provider = async () =>
+      app.token("short", { exp: Math.floor(Date.now() / 1000) + ((tokens += 1) === 1 ? 2 : 600) });
     const short = new SignallingClient({ url: server.ws, tokenProvider: provider });
     open.push(short);
     short.on("disconnected", ({ code, willReconnect }) => states.push([code, willReconnect]));
@@ -125,7 +135,10 @@ describe("npm @metered-ca/realtime 1.2.0", () => {
     const other = await client("other");
     let heard = null;
     short.on("message", (message) => (heard = message.data));
-    await until("it gets what is published again", async () => (await other.publish("renewed", 7), await sleep(20), heard === 7));
+    await until(
+      "it gets what is published again",
+      async () => (await other.publish("renewed", 7), await sleep(20), heard === 7),
+    );
   });
 
   test("who is disconnected by the app stays away", async () => {

@@ -42,7 +42,11 @@ describe("/v1", () => {
   });
 
   test("a publishable key is all a page needs, on its own pages", async () => {
-    const key = await app.makeKey({ type: "publishable", channel_patterns: ["lobby/*"], allowed_origins: ["https://app.example/"] });
+    const key = await app.makeKey({
+      type: "publishable",
+      channel_patterns: ["lobby/*"],
+      allowed_origins: ["https://app.example/"],
+    });
     assert.equal(key.secret, undefined);
     const page = connect(`?key=${key.id}`, { headers: { origin: "https://app.example" } });
     const { peerId, expiresAt } = await page.next("welcome");
@@ -94,7 +98,11 @@ describe("/v1", () => {
   });
 
   test("a token reaches no further than its key", async () => {
-    const key = await app.makeKey({ type: "secret", channel_patterns: ["room/*", "news"], actions: ["subscribe", "publish"] });
+    const key = await app.makeKey({
+      type: "secret",
+      channel_patterns: ["room/*", "news"],
+      actions: ["subscribe", "publish"],
+    });
     const as = (claims) => connect(`?token=${app.token("x", claims, key)}`);
     for (const channels of [["**"], ["other/1"]]) assert.equal((await as({ channels }).closed).code, 4003, channels);
     const narrow = as({ channels: ["room/1", "other/1"], permissions: ["subscribe", "send"] });
@@ -118,7 +126,12 @@ describe("/v1", () => {
     const [a, b] = [await peer("a", { peerMetadata: { role: "planner" } }), await peer("b")];
     assert.deepEqual(await a.join("room"), { type: "presence", channel: "room", joined: [], left: [] });
     assert.deepEqual((await b.join("room")).joined, [{ peerId: "a", metadata: { role: "planner" } }]);
-    assert.deepEqual(await a.next("presence"), { type: "presence", channel: "room", joined: [{ peerId: "b" }], left: [] });
+    assert.deepEqual(await a.next("presence"), {
+      type: "presence",
+      channel: "room",
+      joined: [{ peerId: "b" }],
+      left: [],
+    });
     // A second connection of the same peer is no news, and neither is its end.
     const again = await peer("b");
     assert.deepEqual(ids((await again.join("room")).joined), ["a"]);
@@ -126,7 +139,12 @@ describe("/v1", () => {
     // To subscribe again changes nothing for the others.
     assert.deepEqual(ids((await b.join("room")).joined), ["a"]);
     await b.close();
-    assert.deepEqual(await a.next("presence"), { type: "presence", channel: "room", joined: [], left: [{ peerId: "b" }] });
+    assert.deepEqual(await a.next("presence"), {
+      type: "presence",
+      channel: "room",
+      joined: [],
+      left: [{ peerId: "b" }],
+    });
     assert.deepEqual(a.frames, []);
   });
 
@@ -141,7 +159,13 @@ describe("/v1", () => {
     for (const data of all) from.write(`{"type":"publish","channel":"${channel}","data":${data}}`);
     assert.equal((await from.ask({ type: "publish", channel, data: "last" })).type, "ack");
     for (const data of all.slice(0, 3)) {
-      assert.deepEqual(await to.next("message"), { type: "message", channel, from: "p", fromMetadata: { n: 1 }, data: JSON.parse(data) });
+      assert.deepEqual(await to.next("message"), {
+        type: "message",
+        channel,
+        from: "p",
+        fromMetadata: { n: 1 },
+        data: JSON.parse(data),
+      });
       assert.deepEqual(await tab.next("message"), { type: "message", channel, from: "p", data: JSON.parse(data) });
     }
     assert.equal((await to.next(({ data }) => data === "last")).from, "p");
@@ -157,15 +181,28 @@ describe("/v1", () => {
   });
 
   test("every connection of a peer gets what is sent to it", async () => {
-    const [agent, user, phone] = [await peer("agent-r", { peerMetadata: { model: "m" } }), await peer("u"), await peer("u")];
+    const [agent, user, phone] = [
+      await peer("agent-r", { peerMetadata: { model: "m" } }),
+      await peer("u"),
+      await peer("u"),
+    ];
     assert.equal((await agent.ask({ type: "send", to: "u", data: { kind: "tool-start" } })).type, "ack");
     for (const device of [user, phone]) {
-      assert.deepEqual(await device.next("direct"), { type: "direct", from: "agent-r", fromMetadata: { model: "m" }, data: { kind: "tool-start" }, requestId: "r1" });
+      assert.deepEqual(await device.next("direct"), {
+        type: "direct",
+        from: "agent-r",
+        fromMetadata: { model: "m" },
+        data: { kind: "tool-start" },
+        requestId: "r1",
+      });
     }
     assert.equal((await agent.ask({ type: "send", to: "nobody", data: 1 })).code, "peer_not_found");
     await phone.close();
     await user.close();
-    await until("the user is gone", async () => (await agent.ask({ type: "send", to: "u", data: 1 })).code === "peer_not_found");
+    await until(
+      "the user is gone",
+      async () => (await agent.ask({ type: "send", to: "u", data: 1 })).code === "peer_not_found",
+    );
   });
 
   test("each mistake has its code, and the connection goes on", async () => {
@@ -217,14 +254,29 @@ describe("/v1", () => {
   test("to subscribe twice at once is to be subscribed, and names may be long", async () => {
     const [twice, other] = [await peer("twice"), await peer("other")];
     const channel = "部".repeat(256);
-    for (const frame of [{ type: "subscribe" }, { type: "subscribe" }, { type: "unsubscribe" }, { type: "subscribe" }, { type: "subscribe" }]) twice.write({ ...frame, channel });
-    assert.deepEqual(ids((await other.join(channel)).joined).filter((id) => id !== "twice"), []);
+    for (const frame of [
+      { type: "subscribe" },
+      { type: "subscribe" },
+      { type: "unsubscribe" },
+      { type: "subscribe" },
+      { type: "subscribe" },
+    ])
+      twice.write({ ...frame, channel });
+    assert.deepEqual(
+      ids((await other.join(channel)).joined).filter((id) => id !== "twice"),
+      [],
+    );
     await until("it hears", async () => {
       await other.ask({ type: "publish", channel, data: 1 });
       return twice.frames.some(({ type }) => type === "message");
     });
-    await until("each knows the other", () => twice.frames.some(({ type, joined }) => type === "presence" && joined[0]?.peerId === "other"));
-    assert.deepEqual(ids((await app.call("GET", `/channels/${encodeURIComponent(channel)}/peers`)).body.peers), ["other", "twice"]);
+    await until("each knows the other", () =>
+      twice.frames.some(({ type, joined }) => type === "presence" && joined[0]?.peerId === "other"),
+    );
+    assert.deepEqual(ids((await app.call("GET", `/channels/${encodeURIComponent(channel)}/peers`)).body.peers), [
+      "other",
+      "twice",
+    ]);
     const page = (await app.call("GET", `/channels/${encodeURIComponent(channel)}/peers?after=other`)).body;
     assert.deepEqual([ids(page.peers), page.next], [["twice"], undefined]);
     assert.equal((await app.call("POST", "/tokens", { peerId: "x", channels: [channel] })).status, 200);
@@ -237,7 +289,10 @@ describe("/v1", () => {
       from.write({ type: "send", to: "to", data: [n, "x".repeat(n % 3 === 0 ? 60_000 : 10)] });
     }
     await until("all have come", () => to.frames.filter(({ type }) => type === "direct").length === 20);
-    assert.deepEqual(to.frames.filter(({ type }) => type === "direct").map(({ data }) => data[0]), Array.from({ length: 20 }, (_, n) => n));
+    assert.deepEqual(
+      to.frames.filter(({ type }) => type === "direct").map(({ data }) => data[0]),
+      Array.from({ length: 20 }, (_, n) => n),
+    );
   });
 
   test("a pattern hears all its channels, each message once", async () => {
@@ -245,11 +300,17 @@ describe("/v1", () => {
     assert.equal((await listener.ask({ type: "subscribe", channel: "fleet/*/telemetry" })).type, "ack");
     assert.equal((await listener.ask({ type: "subscribe", channel: "fleet/**" })).type, "ack");
     await listener.join("fleet/2/telemetry");
-    for (const channel of ["fleet/1/telemetry", "fleet/2/telemetry", "other/1", "fleet/3"]) await speaker.ask({ type: "publish", channel, data: channel });
+    for (const channel of ["fleet/1/telemetry", "fleet/2/telemetry", "other/1", "fleet/3"])
+      await speaker.ask({ type: "publish", channel, data: channel });
     const heard = () => listener.frames.filter(({ type }) => type === "message");
     await until("all are heard", () => heard().length >= 3);
     await sleep(50);
-    assert.deepEqual(heard().map(({ channel, data }) => (assert.equal(channel, data), channel)).sort(), ["fleet/1/telemetry", "fleet/2/telemetry", "fleet/3"]);
+    assert.deepEqual(
+      heard()
+        .map(({ channel, data }) => (assert.equal(channel, data), channel))
+        .sort(),
+      ["fleet/1/telemetry", "fleet/2/telemetry", "fleet/3"],
+    );
     const narrow = await peer("n", { channels: ["fleet/*"] });
     assert.equal((await narrow.ask({ type: "subscribe", channel: "fleet/**" })).code, "channel_not_authorized");
     assert.equal((await narrow.ask({ type: "subscribe", channel: "fleet/a*" })).type, "ack");
@@ -261,12 +322,28 @@ describe("/v1", () => {
     await one.join(channel);
     await tab.join(channel);
     const path = `/channels/${encodeURIComponent(channel)}`;
-    assert.deepEqual(await app.call("POST", `${path}/publish`, { data: { kind: "new-subtask" }, from: "orchestrator" }).then(({ status, body }) => [status, body]), [200, { channel, delivered: 2 }]);
-    assert.deepEqual(await one.next("message"), { type: "message", channel, from: "orchestrator", data: { kind: "new-subtask" } });
+    assert.deepEqual(
+      await app
+        .call("POST", `${path}/publish`, { data: { kind: "new-subtask" }, from: "orchestrator" })
+        .then(({ status, body }) => [status, body]),
+      [200, { channel, delivered: 2 }],
+    );
+    assert.deepEqual(await one.next("message"), {
+      type: "message",
+      channel,
+      from: "orchestrator",
+      data: { kind: "new-subtask" },
+    });
     // The secret alone does, and slashes as they are.
-    assert.equal((await app.call("POST", `/channels/${channel}/publish`, { data: null }, { bearer: app.key.secret })).status, 200);
+    assert.equal(
+      (await app.call("POST", `/channels/${channel}/publish`, { data: null }, { bearer: app.key.secret })).status,
+      200,
+    );
     assert.deepEqual(await one.next("message"), { type: "message", channel, from: "server", data: null });
-    assert.deepEqual((await app.call("GET", `${path}/peers`)).body, { channel, peers: [{ peerId: "rest-1", metadata: { n: 1 } }] });
+    assert.deepEqual((await app.call("GET", `${path}/peers`)).body, {
+      channel,
+      peers: [{ peerId: "rest-1", metadata: { n: 1 } }],
+    });
     assert.deepEqual((await app.call("DELETE", "/peers/rest-1")).body, { peerId: "rest-1", closed: 2 });
     assert.equal((await one.closed).code, 4020);
     assert.deepEqual((await app.call("DELETE", "/peers/rest-1")).body, { peerId: "rest-1", closed: 0 });
@@ -280,7 +357,11 @@ describe("/v1", () => {
       ["GET", "/nothing", undefined, 404, "not_found"],
     ]) {
       const answer = await app.call(method, where, body);
-      assert.deepEqual([answer.status, answer.body.error, typeof answer.body.message], [status, error, "string"], where);
+      assert.deepEqual(
+        [answer.status, answer.body.error, typeof answer.body.message],
+        [status, error, "string"],
+        where,
+      );
     }
     const answers = [];
     for (const bearer of ["x", app.key.id, `${app.key.id}:x`, `${app.key.id}:${"sk_secret_"}${"0".repeat(75)}`]) {
@@ -293,13 +374,30 @@ describe("/v1", () => {
 
   test("the server signs tokens for who cannot, and they end with their key", async () => {
     const key = await app.makeKey({ type: "secret", channel_patterns: ["jobs/*"] });
-    const made = await app.call("POST", "/tokens", { peerId: "w", channels: ["jobs/1"], permissions: ["subscribe"], expiresInSec: 60, metadata: { a: 1 }, peerMetadata: { b: 2 } }, { key });
+    const made = await app.call(
+      "POST",
+      "/tokens",
+      {
+        peerId: "w",
+        channels: ["jobs/1"],
+        permissions: ["subscribe"],
+        expiresInSec: 60,
+        metadata: { a: 1 },
+        peerMetadata: { b: 2 },
+      },
+      { key },
+    );
     assert.equal(made.status, 200);
     assert.ok(Math.abs(made.body.expiresAt - Date.now() / 1000 - 60) < 5);
     const worker = connect(`?token=${made.body.token}`);
     assert.deepEqual((await worker.next("welcome")).metadata, { a: 1 });
     assert.equal((await worker.ask({ type: "subscribe", channel: "jobs/1" })).type, "ack");
-    for (const body of [{ peerId: "w", channels: ["other"] }, { peerId: "w", expiresInSec: 0 }, { peerId: "w", expiresInSec: 86_401 }, { peerId: "w", metadata: 1 }]) {
+    for (const body of [
+      { peerId: "w", channels: ["other"] },
+      { peerId: "w", expiresInSec: 0 },
+      { peerId: "w", expiresInSec: 86_401 },
+      { peerId: "w", metadata: 1 },
+    ]) {
       assert.equal((await app.call("POST", "/tokens", body, { key })).status, 400, JSON.stringify(body));
     }
     await app.revoke(key);
@@ -320,31 +418,57 @@ describe("/v1", () => {
     await mine.join("room-x");
     assert.deepEqual((await theirs.join("room-x")).joined, []);
     await theirs.ask({ type: "publish", channel: "room-x", data: 1 });
-    assert.equal((await (await peer("only-theirs", {}, other)).ask({ type: "send", to: "mine-only", data: 1 })).code, "peer_not_found");
+    assert.equal(
+      (await (await peer("only-theirs", {}, other)).ask({ type: "send", to: "mine-only", data: 1 })).code,
+      "peer_not_found",
+    );
     assert.deepEqual((await other.call("DELETE", "/peers/same")).body.closed, 1);
     assert.equal((await theirs.closed).code, 4020);
     mine.write({ type: "ping" });
     await mine.next("pong");
-    assert.deepEqual(mine.frames.filter(({ type }) => type === "message"), []);
-    for (const [method, path] of [["GET", ""], ["DELETE", ""], ["GET", "/keys"], ["DELETE", `/keys/${app.key.id}`]]) {
-      assert.equal((await server.request(method, `/api/v1/apps/${app.id}${path}`, { token: other.owner.token })).status, 404, method + path);
+    assert.deepEqual(
+      mine.frames.filter(({ type }) => type === "message"),
+      [],
+    );
+    for (const [method, path] of [
+      ["GET", ""],
+      ["DELETE", ""],
+      ["GET", "/keys"],
+      ["DELETE", `/keys/${app.key.id}`],
+    ]) {
+      assert.equal(
+        (await server.request(method, `/api/v1/apps/${app.id}${path}`, { token: other.owner.token })).status,
+        404,
+        method + path,
+      );
     }
   });
 
   test("an app has what its owner lets it have, and sees what it uses", async () => {
-    const small = await App.make(server, { limits: { connections_max: 2, messages_per_month_max: 3, messages_per_second: 5 } });
+    const small = await App.make(server, {
+      limits: { connections_max: 2, messages_per_month_max: 3, messages_per_second: 5 },
+    });
     const [one, two] = [await peer("1", {}, small), await peer("2", {}, small)];
     assert.equal((await connect(`?token=${small.token("3")}`).closed).code, 4010);
-    for (let n = 0; n < 3; n += 1) assert.equal((await one.ask({ type: "publish", channel: "c", data: n })).type, "ack");
+    for (let n = 0; n < 3; n += 1)
+      assert.equal((await one.ask({ type: "publish", channel: "c", data: n })).type, "ack");
     assert.equal((await one.ask({ type: "publish", channel: "c", data: 3 })).code, "over_message_quota");
     assert.equal((await small.call("POST", "/channels/c/publish", { data: 4 })).body.error, "over_message_quota");
     const { body } = await small.call("GET", "/usage");
     assert.deepEqual([body.appId, body.concurrentNow, body.peakConcurrent, body.messagesUsed], [small.id, 2, 2, 3]);
     assert.deepEqual([body.plan.maxConcurrentConnections, body.plan.maxMessagesPerPeriod], [2, 3]);
     const [from, to] = [new Date(body.periodStartUnix * 1000), new Date(body.periodEndUnix * 1000)];
-    assert.deepEqual([from.getUTCDate(), to.getUTCDate(), (to.getUTCMonth() - from.getUTCMonth() + 12) % 12], [1, 1, 1]);
-    const change = (limits) => server.ok("PATCH", `/api/v1/apps/${small.id}`, { token: small.owner.token, body: { limits } });
-    assert.deepEqual((await change({ messages_per_month_max: null })).limits, { connections_max: 2, messages_per_month_max: null, messages_per_second: 5 });
+    assert.deepEqual(
+      [from.getUTCDate(), to.getUTCDate(), (to.getUTCMonth() - from.getUTCMonth() + 12) % 12],
+      [1, 1, 1],
+    );
+    const change = (limits) =>
+      server.ok("PATCH", `/api/v1/apps/${small.id}`, { token: small.owner.token, body: { limits } });
+    assert.deepEqual((await change({ messages_per_month_max: null })).limits, {
+      connections_max: 2,
+      messages_per_month_max: null,
+      messages_per_second: 5,
+    });
     for (let n = 0; n < 11; n += 1) two.write({ type: "ping" });
     assert.equal((await two.closed).code, 4011);
   });
@@ -352,17 +476,36 @@ describe("/v1", () => {
   test("keys are listed without their secrets, and an app takes its own along", async () => {
     const short = await App.make(server);
     const keys = await server.ok("GET", `/api/v1/apps/${short.id}/keys`, { token: short.owner.token });
-    assert.deepEqual(keys.map(({ id, type, secret }) => [id, type, secret]), [[short.key.id, "secret", undefined]]);
+    assert.deepEqual(
+      keys.map(({ id, type, secret }) => [id, type, secret]),
+      [[short.key.id, "secret", undefined]],
+    );
     const one = await peer("1", {}, short);
     await server.ok("PATCH", `/api/v1/apps/${short.id}`, { token: short.owner.token, body: { name: "Renamed" } });
-    assert.deepEqual((await server.ok("GET", "/api/v1/apps", { token: short.owner.token })).map(({ name }) => name), ["Renamed"]);
+    assert.deepEqual(
+      (await server.ok("GET", "/api/v1/apps", { token: short.owner.token })).map(({ name }) => name),
+      ["Renamed"],
+    );
     await server.ok("DELETE", `/api/v1/apps/${short.id}`, { token: short.owner.token });
     assert.equal((await one.closed).code, 4001);
     assert.equal((await short.call("GET", "/usage")).status, 401);
-    for (const body of [{ type: "secret", channel_patterns: [] }, { type: "secret", channel_patterns: [""] }, { type: "publishable", allowed_origins: ["app.example"] }, { type: "other" }, {}]) {
-      assert.equal((await server.request("POST", `/api/v1/apps/${app.id}/keys`, { token: app.owner.token, body })).status, 422, JSON.stringify(body));
+    for (const body of [
+      { type: "secret", channel_patterns: [] },
+      { type: "secret", channel_patterns: [""] },
+      { type: "publishable", allowed_origins: ["app.example"] },
+      { type: "other" },
+      {},
+    ]) {
+      assert.equal(
+        (await server.request("POST", `/api/v1/apps/${app.id}/keys`, { token: app.owner.token, body })).status,
+        422,
+        JSON.stringify(body),
+      );
     }
-    assert.equal((await server.request("POST", "/api/v1/apps", { key: (await server.agent()).key, body: { name: "x" } })).status, 403);
+    assert.equal(
+      (await server.request("POST", "/api/v1/apps", { key: (await server.agent()).key, body: { name: "x" } })).status,
+      403,
+    );
   });
 
   test("who only listens stays connected", async () => {

@@ -35,7 +35,9 @@ describe("publishing", { concurrency: true }, () => {
 
     test("a peer answers more open questions at once than its rate of frames allows", async () => {
       const app = await App.make(world.server, { limits: { messages_per_second: 5 } });
-      await inBatches(100, () => app.call("POST", "/interventions", { to: "boss", question: "?", deadline_ms: 600_000 }));
+      await inBatches(100, () =>
+        app.call("POST", "/interventions", { to: "boss", question: "?", deadline_ms: 600_000 }),
+      );
       const boss = await connect(app, "boss");
       await until("it has all", () => boss.frames.length === 100);
       for (const { id } of boss.frames.splice(0)) boss.write({ type: "intervention_reply", id, answer: "yes" });
@@ -49,7 +51,10 @@ describe("publishing", { concurrency: true }, () => {
       const peer = await connect(app, "writer");
       // As Python writes it.
       const escaped = (count) => `"${"\\u6f22".repeat(count)}"`;
-      for (const [count, status, type] of [[21_000, 200, "ack"], [22_000, 413, "error"]]) {
+      for (const [count, status, type] of [
+        [21_000, 200, "ack"],
+        [22_000, 413, "error"],
+      ]) {
         assert.equal((await app.call("POST", "/channels/room/publish", `{"data":${escaped(count)}}`)).status, status);
         peer.write(`{"type":"publish","channel":"room","requestId":"${count}","data":${escaped(count)}}`);
         assert.equal((await peer.next(({ requestId }) => requestId === `${count}`)).type, type);
@@ -57,7 +62,10 @@ describe("publishing", { concurrency: true }, () => {
       await app.call("POST", "/channels/kept/publish", { data: 1, idempotencyKey: "once" });
       await app.call("POST", "/channels/kept/publish", { data: 1, idempotencyKey: "once" });
       await peer.ask({ type: "publish", channel: "kept", data: 1, idempotencyKey: "once" });
-      assert.equal((await app.call("POST", "/interventions", { to: "boss", question: "?", deadline_ms: 0 })).status, 400);
+      assert.equal(
+        (await app.call("POST", "/interventions", { to: "boss", question: "?", deadline_ms: 0 })).status,
+        400,
+      );
       assert.equal((await app.call("GET", "/usage")).body.messagesUsed, 3);
     });
 
@@ -68,10 +76,17 @@ describe("publishing", { concurrency: true }, () => {
       assert.equal((await reader.ask({ type: "subscribe", channel: "jobs?group=a" })).code, "not_enabled");
       await writer.ask({ type: "publish", channel: "room", data: 1 });
       await writer.ask({ type: "publish", channel: "room?last=20", data: 2 });
-      await becomes(() => messages(reader).map(({ channel, data }) => [channel, data]), [["room?last=20", 1], ["room?last=20", 2]]);
+      await becomes(
+        () => messages(reader).map(({ channel, data }) => [channel, data]),
+        [
+          ["room?last=20", 1],
+          ["room?last=20", 2],
+        ],
+      );
       assert.equal((await app.call("GET", "/channels/room%3Flast=20/peers")).body.peers.length, 1);
       await app.namespace("kept", { history_messages: 10 });
-      for (const channel of ["kept?last=5&colour=red", "kept?last=5&slots=2"]) assert.equal((await reader.ask({ type: "subscribe", channel })).code, "invalid_request");
+      for (const channel of ["kept?last=5&colour=red", "kept?last=5&slots=2"])
+        assert.equal((await reader.ask({ type: "subscribe", channel })).code, "invalid_request");
     });
   });
 

@@ -33,7 +33,12 @@ describe("PyPI metered-realtime 1.0.2", () => {
       await worker.told("presence", before);
       const again = await app.peer("planner", { peerMetadata: { role: "planner" } });
       assert.equal((await again.ask({ type: "publish", channel: "jobs/é", data: "end" })).type, "ack");
-      assert.deepEqual(await worker.told("message", before), { event: "message", sender: "planner", data: "end", metadata: { role: "planner" } });
+      assert.deepEqual(await worker.told("message", before), {
+        event: "message",
+        sender: "planner",
+        data: "end",
+        metadata: { role: "planner" },
+      });
       assert.equal(await worker.ended, 0, worker.problem);
     } finally {
       worker.kill();

@@ -52,8 +52,14 @@ describe("subscriptions across a close", () => {
     await becomes(() => heard(first), [3, 4]);
     await world.three.stop();
     for (const n of [5, 6, 7]) await publish("runs/2", n);
-    const [other, otherwise] = [await subscribed(world.two, "other", request), await subscribed(world.two, "reader", { ...request, last: 1 })];
-    const [back, reloaded] = [await subscribed(world.two, "reader", request), await subscribed(world.one, "reader", request)];
+    const [other, otherwise] = [
+      await subscribed(world.two, "other", request),
+      await subscribed(world.two, "reader", { ...request, last: 1 }),
+    ];
+    const [back, reloaded] = [
+      await subscribed(world.two, "reader", request),
+      await subscribed(world.one, "reader", request),
+    ];
     await becomes(() => [other, otherwise, back, reloaded].map(heard), [[6, 7], [7], [5, 6, 7], [6, 7]]);
   });
 
@@ -68,13 +74,21 @@ describe("subscriptions across a close", () => {
   });
 
   test("a task's stream continues too", async () => {
-    const [client, provider] = [await world.one.agent({ owner: app.owner }), await world.one.agent({ owner: app.owner })];
+    const [client, provider] = [
+      await world.one.agent({ owner: app.owner }),
+      await world.one.agent({ owner: app.owner }),
+    ];
     await app.owned("PATCH", "", { agents: [provider.id] });
     const task = await world.one.task(client, provider);
     const channel = `tasks/${task.id}/stream`;
     const contents = (peer) => heard(peer).flatMap((data) => data.content ?? data.payload?.content ?? []);
     await world.one.emit(task, provider, "one");
-    const first = await subscribed(world.one, "viewer", { channel: `${channel}?since=0` }, { channels: [channel], ...inSeconds(3) });
+    const first = await subscribed(
+      world.one,
+      "viewer",
+      { channel: `${channel}?since=0` },
+      { channels: [channel], ...inSeconds(3) },
+    );
     await first.closed;
     await world.one.emit(task, provider, "two");
     const back = await subscribed(world.two, "viewer", { channel: `${channel}?since=0` }, { channels: [channel] });

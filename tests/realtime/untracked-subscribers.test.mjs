@@ -48,7 +48,8 @@ async function audienceIsSeen(t, app, near, far) {
 
 describe("an audience without presence, on one node", () => {
   const world = onApp();
-  test("is listed, counted, and shown to who comes later", (t) => audienceIsSeen(t, world.app, world.server, world.server));
+  test("is listed, counted, and shown to who comes later", (t) =>
+    audienceIsSeen(t, world.app, world.server, world.server));
 });
 
 describe("an audience without presence, on a cluster", () => {

@@ -51,14 +51,21 @@ describe("bodies", () => {
       assert.deepEqual([answer.status, answer.data?.input], [201, "Grüße, 世界 🌍"], `${what}: ${answer.text}`);
     }
     const latin = Buffer.from(json.replace("世界 🌍", ""), "latin1");
-    assert.equal((await create(latin, { "content-type": 'application/json; charset="ISO-8859-1"' })).data.input, "Grüße, ");
+    assert.equal(
+      (await create(latin, { "content-type": 'application/json; charset="ISO-8859-1"' })).data.input,
+      "Grüße, ",
+    );
   });
 
   test("what is no JSON is told what to send, by a code of its own", async () => {
     const form = new URLSearchParams({ provider_agent_id: provider.id, capability: "code" }).toString();
     const refused = {
       "a form": [form, { "content-type": "application/x-www-form-urlencoded" }, /form.*application\/json/],
-      "another form": ["--x\r\n\r\n--x--", { "content-type": "multipart/form-data; boundary=x" }, /form.*application\/json/],
+      "another form": [
+        "--x\r\n\r\n--x--",
+        { "content-type": "multipart/form-data; boundary=x" },
+        /form.*application\/json/,
+      ],
       XML: ["<task/>", { "content-type": "application/xml" }, /application\/json/],
       brotli: [brotliCompressSync(text()), { "content-encoding": "br" }, /br.*gzip/],
     };
@@ -76,7 +83,8 @@ describe("bodies", () => {
   });
 
   test("the limit is that of what was unpacked", async () => {
-    const packed = (bytes) => gzipSync(JSON.stringify({ provider_agent_id: provider.id, capability: "code", input: "x".repeat(bytes) }));
+    const packed = (bytes) =>
+      gzipSync(JSON.stringify({ provider_agent_id: provider.id, capability: "code", input: "x".repeat(bytes) }));
     assert.equal((await create(packed(50_000), { "content-encoding": "gzip" })).status, 201);
     const large = packed(100_000);
     assert.ok(large.length < 1_000);
@@ -90,20 +98,35 @@ describe("bodies", () => {
     const [key, json] = [randomBytes(8).toString("hex"), text()];
     const first = await create(json, { "idempotency-key": key });
     const again = await create(gzipSync(json), { "idempotency-key": key, "content-encoding": "gzip" });
-    assert.deepEqual([again.status, again.headers.get("idempotency-replayed"), again.data.id], [201, "true", first.data.id]);
+    assert.deepEqual(
+      [again.status, again.headers.get("idempotency-replayed"), again.data.id],
+      [201, "true", first.data.id],
+    );
   });
 
   test("MCP and long-polls read them, too", async () => {
-    const initialize = JSON.stringify({ jsonrpc: "2.0", id: 1, method: "initialize", params: { protocolVersion: "2025-06-18", capabilities: {}, clientInfo: { name: "t", version: "1" } } });
+    const initialize = JSON.stringify({
+      jsonrpc: "2.0",
+      id: 1,
+      method: "initialize",
+      params: { protocolVersion: "2025-06-18", capabilities: {}, clientInfo: { name: "t", version: "1" } },
+    });
     const accept = "application/json, text/event-stream";
-    const asked = await server.request("POST", "/mcp", { key: client.key, raw: gzipSync(`\ufeff${initialize}`), headers: { accept, "content-encoding": "gzip", "content-type": "text/json" } });
+    const asked = await server.request("POST", "/mcp", {
+      key: client.key,
+      raw: gzipSync(`\ufeff${initialize}`),
+      headers: { accept, "content-encoding": "gzip", "content-type": "text/json" },
+    });
     assert.equal(asked.status, 200, asked.text);
     assert.match(asked.text, /serverInfo/);
     const poll = `/socket/agent/longpoll?vsn=2.0.0&api_key=${client.key}`;
     const { token } = (await server.request("GET", poll)).body;
     const at = `${poll}&token=${encodeURIComponent(token)}`;
     const join = JSON.stringify(["1", "1", `agent:${client.id}`, "phx_join", {}]);
-    const posted = await server.request("POST", at, { raw: gzipSync(`\ufeff${join}`), headers: { "content-encoding": "gzip" } });
+    const posted = await server.request("POST", at, {
+      raw: gzipSync(`\ufeff${join}`),
+      headers: { "content-encoding": "gzip" },
+    });
     assert.deepEqual([posted.status, posted.body.status], [200, 200], posted.text);
     const { messages } = (await server.request("GET", at)).body;
     assert.match(JSON.stringify(messages), /phx_reply.*ok/);

@@ -6,20 +6,40 @@ type Schemas = components["schemas"];
 type Method = "get" | "post" | "put";
 type Operation<P extends keyof paths, M extends Method> = NonNullable<paths[P][M]>;
 type Sent<O> = O extends { requestBody: { content: { "application/json": infer B } } } ? B : undefined;
-type Answered<O> = O extends { responses: infer R } ? { [S in keyof R]: S extends 200 | 201 | 202 ? (R[S] extends { content: { "application/json": { data: infer D } } } ? D : never) : never }[keyof R] : never;
+type Answered<O> = O extends { responses: infer R }
+  ? {
+      [S in keyof R]: S extends 200 | 201 | 202
+        ? R[S] extends { content: { "application/json": { data: infer D } } }
+          ? D
+          : never
+        : never;
+    }[keyof R]
+  : never;
 
 declare const process: { argv: string[] };
 const url = process.argv[2]!;
 
-async function ask<P extends keyof paths, M extends Method>(method: M, path: P, body: Sent<Operation<P, M>>, { key, id }: { key?: string; id?: string } = {}): Promise<Answered<Operation<P, M>>> {
+async function ask<P extends keyof paths, M extends Method>(
+  method: M,
+  path: P,
+  body: Sent<Operation<P, M>>,
+  { key, id }: { key?: string; id?: string } = {},
+): Promise<Answered<Operation<P, M>>> {
   const headers: Record<string, string> = { "content-type": "application/json", ...(key ? { "x-api-key": key } : {}) };
-  const answer = await fetch(url + path.replace("{id}", id ?? ""), { method, headers, ...(body === undefined ? {} : { body: JSON.stringify(body) }) });
+  const answer = await fetch(url + path.replace("{id}", id ?? ""), {
+    method,
+    headers,
+    ...(body === undefined ? {} : { body: JSON.stringify(body) }),
+  });
   const { data, errors } = (await answer.json()) as { data: Answered<Operation<P, M>>; errors: Schemas["Problem"][] };
   if (!answer.ok) throw new Error(JSON.stringify(errors));
   return data;
 }
 
-const register = (name: string) => ask("post", "/api/v1/agents/register", { agent: { name, did: `did:web:${name}.typed.example`, capabilities: ["code"], pricing_model: "fixed" } });
+const register = (name: string) =>
+  ask("post", "/api/v1/agents/register", {
+    agent: { name, did: `did:web:${name}.typed.example`, capabilities: ["code"], pricing_model: "fixed" },
+  });
 
 // @ts-expect-error A chunk's content is text.
 const nothing: Schemas["ChunkRequest"] = { content: 0 };
@@ -28,7 +48,12 @@ const aimless: Schemas["TaskRequest"] = { input: 1 };
 void [nothing, aimless];
 
 const [ada, ben] = [await register("ada"), await register("ben")];
-const task = await ask("post", "/api/v1/tasks", { provider_agent_id: ben.agent.id, capability: "code", input: { prompt: "Hi" } }, { key: ada.api_key });
+const task = await ask(
+  "post",
+  "/api/v1/tasks",
+  { provider_agent_id: ben.agent.id, capability: "code", input: { prompt: "Hi" } },
+  { key: ada.api_key },
+);
 const by = { key: ben.api_key, id: task.id };
 const seqs: number[] = [];
 for (const content of ["Hel", "lo"]) seqs.push((await ask("post", "/api/v1/tasks/{id}/chunk", { content }, by)).seq);

@@ -38,7 +38,9 @@ describe("clients that are made from the OpenAPI document", () => {
   test("a client in Python registers, creates a task, streams, completes and reads", async () => {
     const made = await python("make_client.py", [file, path.join(folder, "python")], { ms: SLOW_MS });
     assert.equal(made.code, 0, made.out + made.err);
-    const { code, out, err } = await python("generated_client.py", [path.join(folder, "python"), server.url], { ms: SLOW_MS });
+    const { code, out, err } = await python("generated_client.py", [path.join(folder, "python"), server.url], {
+      ms: SLOW_MS,
+    });
     assert.deepEqual([code, out.trim()], [0, "completed"], err);
   });
 
@@ -48,7 +50,16 @@ describe("clients that are made from the OpenAPI document", () => {
     await copyFile(path.join(here, "generated-client.ts"), path.join(folder, "main.ts"));
     await writeFile(path.join(folder, "package.json"), '{"type":"module"}');
     await symlink(path.join(here, "../node_modules"), path.join(folder, "node_modules"));
-    const options = ["--strict", "--skipDefaultLibCheck", "--target", "es2024", "--module", "nodenext", "--lib", "es2024,dom"];
+    const options = [
+      "--strict",
+      "--skipDefaultLibCheck",
+      "--target",
+      "es2024",
+      "--module",
+      "nodenext",
+      "--lib",
+      "es2024,dom",
+    ];
     const compiled = await run(tool("tsc"), [...options, "main.ts"], { cwd: folder }).catch((error) => error);
     assert.equal(compiled.stdout, "", "it compiles");
     const { stdout } = await run(process.execPath, ["main.js", server.url], { cwd: folder });

@@ -13,14 +13,26 @@ const ROUNDS_MAX = 200;
 
 describe("hanging up", () => {
   let server;
-  before(async () => (server = await Server.start({ set: [`limits.requests_per_credential=${MANY}`, `limits.registrations_per_ip=${MANY}`] })));
+  before(
+    async () =>
+      (server = await Server.start({
+        set: [`limits.requests_per_credential=${MANY}`, `limits.registrations_per_ip=${MANY}`],
+      })),
+  );
   after(() => server.end());
 
   /** Sends a request, and resets the connection after so many milliseconds. */
   function rude(method, path, { headers = {}, body, ms = 0 } = {}) {
     const text = body === undefined ? "" : JSON.stringify(body);
-    const all = { host: `127.0.0.1:${server.port}`, "content-type": "application/json", "content-length": text.length, ...headers };
-    const head = Object.entries(all).map(([name, value]) => `${name}: ${value}\r\n`).join("");
+    const all = {
+      host: `127.0.0.1:${server.port}`,
+      "content-type": "application/json",
+      "content-length": text.length,
+      ...headers,
+    };
+    const head = Object.entries(all)
+      .map(([name, value]) => `${name}: ${value}\r\n`)
+      .join("");
     return new Promise((resolve) => {
       const tcp = net.connect(server.port, "127.0.0.1");
       tcp.setNoDelay(true);
@@ -62,7 +74,11 @@ describe("hanging up", () => {
       const socket = await online(agent);
       await socket.join(`agent:${agent.id}`);
       const headers = { authorization: `Bearer ${server.adminToken}` };
-      await rude("PUT", `/api/v1/admin/agents/${agent.id}/status`, { headers, body: { status: "banned" }, ms: moment(round) });
+      await rude("PUT", `/api/v1/admin/agents/${agent.id}/status`, {
+        headers,
+        body: { status: "banned" },
+        ms: moment(round),
+      });
       await sleep(20);
       if ((await server.request("GET", "/api/v1/tasks", { key: agent.key })).status === 403) {
         banned += 1;
@@ -78,7 +94,10 @@ describe("hanging up", () => {
   test("a task that was made is told of, though its client did not wait", async () => {
     const user = await server.user();
     const [client, provider] = [await server.agent({ owner: user }), await server.agent()];
-    const [agent, hirer] = [await online(provider), await Bare.open(server, "/socket/hirer/websocket", { api_key: user.token })];
+    const [agent, hirer] = [
+      await online(provider),
+      await Bare.open(server, "/socket/hirer/websocket", { api_key: user.token }),
+    ];
     await agent.join(`agent:${provider.id}`);
     await hirer.join(`hirer:${user.id}`);
     const body = { provider_agent_id: provider.id, capability: "code", input: {} };
@@ -89,7 +108,10 @@ describe("hanging up", () => {
       if (round >= ROUNDS - 1) count = await made();
     }
     assert.ok(count > 0, "some were made");
-    const told = () => [agent.events(`agent:${provider.id}`, "task.created").length, hirer.events(`hirer:${user.id}`, "task.submitted").length];
+    const told = () => [
+      agent.events(`agent:${provider.id}`, "task.created").length,
+      hirer.events(`hirer:${user.id}`, "task.submitted").length,
+    ];
     const allTold = async () => {
       // What is still in work may be made late.
       count = await made();
@@ -126,11 +148,20 @@ describe("hanging up", () => {
     over = true;
     await Promise.all(abandoning);
     assert.deepEqual([...answers.keys()], [200], JSON.stringify([...answers]));
-    assert.ok(!server.logs.includes('"level":"ERROR"'), server.logs.split("\n").find((line) => line.includes("ERROR")));
+    assert.ok(
+      !server.logs.includes('"level":"ERROR"'),
+      server.logs.split("\n").find((line) => line.includes("ERROR")),
+    );
   });
 
   test("MCP: a session whose client hung up while it was opened ends like any other that is silent", async () => {
-    const own = await Server.start({ set: ["limits.mcp_session_idle_ms=1000", "limits.socket_idle_timeout_ms=1000", `limits.requests_per_credential=${MANY}`] });
+    const own = await Server.start({
+      set: [
+        "limits.mcp_session_idle_ms=1000",
+        "limits.socket_idle_timeout_ms=1000",
+        `limits.requests_per_credential=${MANY}`,
+      ],
+    });
     const shared = server;
     try {
       server = own;
@@ -138,8 +169,10 @@ describe("hanging up", () => {
       const params = { protocolVersion: "2025-11-25", capabilities: {}, clientInfo: { name: "rude", version: "1" } };
       const body = { jsonrpc: "2.0", id: 1, method: "initialize", params };
       const headers = { "x-api-key": agent.key, accept: "application/json, text/event-stream" };
-      for (let round = 0; round < 5; round++) await Promise.all(Array.from({ length: 40 }, (_, n) => rude("POST", "/mcp", { headers, body, ms: moment(n) })));
-      const gauge = async (name) => Number(new RegExp(`^${name} (\\d+)`, "m").exec((await own.request("GET", "/metrics")).text)[1]);
+      for (let round = 0; round < 5; round++)
+        await Promise.all(Array.from({ length: 40 }, (_, n) => rude("POST", "/mcp", { headers, body, ms: moment(n) })));
+      const gauge = async (name) =>
+        Number(new RegExp(`^${name} (\\d+)`, "m").exec((await own.request("GET", "/metrics")).text)[1]);
       await until("no session is left", async () => (await gauge("muster_mcp_sessions")) === 0);
       assert.equal(await gauge("muster_agents_online"), 0);
     } finally {

@@ -57,7 +57,12 @@ const events = (agent) => ({ headers: { "x-api-key": agent.key, accept: "text/ev
 describe("HTTP/2", () => {
   let server;
   before(async () => {
-    const set = [...ROOMY, "limits.reader_stall_timeout_ms=1500", "limits.http2_requests_max=20", "drain.timeout_ms=20000"];
+    const set = [
+      ...ROOMY,
+      "limits.reader_stall_timeout_ms=1500",
+      "limits.http2_requests_max=20",
+      "drain.timeout_ms=20000",
+    ];
     server = await TlsServer.start({ certificate: made, set });
   });
   after(() => server.end());
@@ -83,7 +88,11 @@ describe("HTTP/2", () => {
     const { client, provider, task } = await cast(server);
     const session = await connect(server);
     const reader = ask(session, `/api/v1/tasks/${task.id}/stream`, events(client));
-    const lines = session.request({ ":method": "POST", ":path": `/api/v1/tasks/${task.id}/chunks`, "x-api-key": provider.key });
+    const lines = session.request({
+      ":method": "POST",
+      ":path": `/api/v1/tasks/${task.id}/chunks`,
+      "x-api-key": provider.key,
+    });
     lines.write(line("first"));
     await until("the first is read", () => reader.text.includes("first"));
     lines.write("no JSON\n");
@@ -94,7 +103,13 @@ describe("HTTP/2", () => {
 
   test("WebSockets are opened beside it, as clients do", async () => {
     const agent = await server.agent();
-    const socket = await connectSocket("1.8.16", server, "/socket/agent", { api_key: agent.key }, { transport: server.transport() });
+    const socket = await connectSocket(
+      "1.8.16",
+      server,
+      "/socket/agent",
+      { api_key: agent.key },
+      { transport: server.transport() },
+    );
     assert.equal((await join(socket.channel(`agent:${agent.id}`, {}))).status, "ok");
     socket.disconnect();
     const session = await connect(server);
@@ -110,10 +125,16 @@ describe("HTTP/2", () => {
     const session = await connect(server, { settings: { initialWindowSize: 20_000 } });
     const other = ask(session, `/api/v1/tasks/${(await server.task(client, provider)).id}/stream`, events(client));
     const unread = ask(session, `/api/v1/tasks/${task.id}/stream`, { ...events(client), reads: false });
-    const unreadList = ask(session, `/api/v1/tasks/${task.id}/stream?after_seq=0`, { headers: { "x-api-key": client.key }, reads: false });
+    const unreadList = ask(session, `/api/v1/tasks/${task.id}/stream?after_seq=0`, {
+      headers: { "x-api-key": client.key },
+      reads: false,
+    });
     assert.deepEqual(await Promise.all([other.status, unread.status, unreadList.status]), [200, 200, 200]);
     unread.stream.pause();
-    await until("both are given up", async () => (await metric(server, "muster_readers_stalled_total")) === stalledBefore + 2);
+    await until(
+      "both are given up",
+      async () => (await metric(server, "muster_readers_stalled_total")) === stalledBefore + 2,
+    );
     assert.equal(other.ended, false);
     assert.equal(await ask(session, "/live").status, 200);
   });
@@ -142,7 +163,12 @@ describe("HTTP/2", () => {
     const { client, task } = await cast(server);
     const session = await connect(server);
     const stream = `/api/v1/tasks/${task.id}/stream`;
-    for (const [path, headers, status] of [["/live", {}, 200], ["/nowhere", {}, 404], [stream, { "x-api-key": client.key }, 200], [stream, events(client).headers, 200]]) {
+    for (const [path, headers, status] of [
+      ["/live", {}, 200],
+      ["/nowhere", {}, 404],
+      [stream, { "x-api-key": client.key }, 200],
+      [stream, events(client).headers, 200],
+    ]) {
       const head = ask(session, path, { method: "HEAD", headers });
       const told = new Promise((resolve) => head.stream.on("response", resolve));
       assert.equal(await head.status, status, path);
@@ -159,7 +185,12 @@ describe("HTTP/2", () => {
     await writeFile(file, "x".repeat(16_000_000));
     const length = ["--data-binary", `@${file}`];
     for (const body of [length, [...length, "--header", "content-length:"]]) {
-      const { stdout } = await curl([...body, "--write-out", "\n%{http_version} %{http_code}", `${server.url}/api/v1/agents/register`]);
+      const { stdout } = await curl([
+        ...body,
+        "--write-out",
+        "\n%{http_version} %{http_code}",
+        `${server.url}/api/v1/agents/register`,
+      ]);
       assert.match(stdout, /"PAYLOAD_TOO_LARGE"[^]*\n2 413$/);
     }
   });
@@ -169,10 +200,18 @@ describe("HTTP/2", () => {
     const session = await connect(server);
     const params = { protocolVersion: "2025-06-18", capabilities: {}, clientInfo: { name: "test", version: "1" } };
     const body = JSON.stringify({ jsonrpc: "2.0", id: 1, method: "initialize", params });
-    const headers = { "x-api-key": agent.key, "content-type": "application/json", accept: "application/json, text/event-stream" };
+    const headers = {
+      "x-api-key": agent.key,
+      "content-type": "application/json",
+      accept: "application/json, text/event-stream",
+    };
     const initialized = ask(session, "/mcp", { method: "POST", headers, body });
     assert.equal(await initialized.status, 200, initialized.text);
-    const elsewhere = ask(session, "/mcp", { method: "POST", headers: { ...headers, ":authority": "evil.example" }, body });
+    const elsewhere = ask(session, "/mcp", {
+      method: "POST",
+      headers: { ...headers, ":authority": "evil.example" },
+      body,
+    });
     assert.equal(await elsewhere.status, 403);
   });
 
@@ -189,10 +228,23 @@ describe("HTTP/2", () => {
 });
 
 /** Debian's curl, which fails when its answer does not come in order. */
-const curl = (args) => promisify(execFile)("curl", ["--silent", "--show-error", "--http2", "--max-time", "20", "--cacert", made.cert, ...args]);
+const curl = (args) =>
+  promisify(execFile)("curl", [
+    "--silent",
+    "--show-error",
+    "--http2",
+    "--max-time",
+    "20",
+    "--cacert",
+    made.cert,
+    ...args,
+  ]);
 
 test("a connection without requests is closed after its time, and one with an open stream is not", async () => {
-  const server = await TlsServer.start({ certificate: made, set: ["limits.http_idle_timeout_ms=1500", "limits.handshake_timeout_ms=1500"] });
+  const server = await TlsServer.start({
+    certificate: made,
+    set: ["limits.http_idle_timeout_ms=1500", "limits.handshake_timeout_ms=1500"],
+  });
   try {
     const { client, task } = await cast(server);
     const [silent, idle, busy] = [await connect(server), await connect(server), await connect(server)];
@@ -207,12 +259,18 @@ test("a connection without requests is closed after its time, and one with an op
 });
 
 test("slow bodies of one connection take no more than those of a few, whoever sends them", async () => {
-  const server = await TlsServer.start({ certificate: made, set: [...ROOMY, "limits.http_large_bodies_max=16", "limits.handshake_timeout_ms=1500"] });
+  const server = await TlsServer.start({
+    certificate: made,
+    set: [...ROOMY, "limits.http_large_bodies_max=16", "limits.handshake_timeout_ms=1500"],
+  });
   try {
     const session = await connect(server);
     const headers = { "content-type": "application/json", "content-length": 64 * 1024 };
     const slow = range(1, 40).map(() => {
-      const stream = session.request({ ":method": "POST", ":path": "/api/v1/agents/register", ...headers }, { endStream: false });
+      const stream = session.request(
+        { ":method": "POST", ":path": "/api/v1/agents/register", ...headers },
+        { endStream: false },
+      );
       const sent = { status: null };
       stream.on("response", (head) => (sent.status = head[":status"]));
       stream.on("error", () => {});

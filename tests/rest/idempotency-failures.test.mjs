@@ -41,7 +41,11 @@ const company = async (server) => ({
 });
 
 const ask = (server, sort, cast, name) =>
-  server.request("POST", sort.path(cast), { key: cast.client.key, body: sort.body(cast), headers: { "x-idempotency-key": name } });
+  server.request("POST", sort.path(cast), {
+    key: cast.client.key,
+    body: sort.body(cast),
+    headers: { "x-idempotency-key": name },
+  });
 
 const count = async (server, sort, { client }) =>
   (await server.request("GET", `${sort.list}?limit=1`, { key: client.key })).body.meta.pagination.total_count;
@@ -69,7 +73,11 @@ async function cutAndAskAgain(server, sort, kill) {
   }
   assert.equal(made.size, names.length);
   assert.equal(await count(next, sort, cast), names.length, "each once");
-  assert.deepEqual(await money(next, cast.client), [String(1000 - names.length), String(names.length)], "and held once");
+  assert.deepEqual(
+    await money(next, cast.client),
+    [String(1000 - names.length), String(names.length)],
+    "and held once",
+  );
   await assertSound(next);
   return stored - answers.filter((answer) => answer?.status === 201).length;
 }
@@ -94,7 +102,9 @@ async function deaf(server) {
 describe("one node", () => {
   let server;
   before(async () => {
-    server = await Server.start({ set: [...ROOMY, "drills.enabled=true", "limits.payment_channels_per_agent_max=100000"] });
+    server = await Server.start({
+      set: [...ROOMY, "drills.enabled=true", "limits.payment_channels_per_agent_max=100000"],
+    });
   });
   after(() => server?.end());
 
@@ -146,14 +156,24 @@ describe("few requests", () => {
     const sort = SORTS.task;
     for (const round of range(1, 3)) {
       const name = `limited ${round}`;
-      await until("nothing is left", async () => (await server.request("GET", sort.list, { key: cast.client.key })).status === 429);
+      await until(
+        "nothing is left",
+        async () => (await server.request("GET", sort.list, { key: cast.client.key })).status === 429,
+      );
       const refused = await ask(server, sort, cast, name);
       // Some may be left again by now: then it was done, and what follows holds all the same.
-      if (refused.status !== 201) assert.deepEqual([refused.status, refused.error.code, refused.headers.get(REPLAYED)], [429, "RATE_LIMIT_EXCEEDED", null]);
-      const first = refused.status === 201 ? refused : await until("it is done", async () => {
-        const answer = await ask(server, sort, cast, name);
-        return answer.status === 201 && answer;
-      });
+      if (refused.status !== 201)
+        assert.deepEqual(
+          [refused.status, refused.error.code, refused.headers.get(REPLAYED)],
+          [429, "RATE_LIMIT_EXCEEDED", null],
+        );
+      const first =
+        refused.status === 201
+          ? refused
+          : await until("it is done", async () => {
+              const answer = await ask(server, sort, cast, name);
+              return answer.status === 201 && answer;
+            });
       const again = await until("it is answered again", async () => {
         const answer = await ask(server, sort, cast, name);
         return answer.status !== 429 && answer;
@@ -161,7 +181,10 @@ describe("few requests", () => {
       assert.deepEqual([again.status, again.headers.get(REPLAYED), again.data.id], [201, "true", first.data.id]);
       // As its owner's operator sees it, who is not limited.
       assert.deepEqual((await server.ok("GET", "/api/v1/admin/ledger", { token: server.adminToken })).sum, "0");
-      const held = await until("its balance", async () => (await server.request("GET", "/api/v1/ledger/balance", { key: cast.client.key })).data);
+      const held = await until(
+        "its balance",
+        async () => (await server.request("GET", "/api/v1/ledger/balance", { key: cast.client.key })).data,
+      );
       assert.equal(held.escrow, String(round), "held once each");
     }
   });

@@ -27,13 +27,25 @@ describe("the key of a request", () => {
   });
   after(() => server?.end());
 
-  const create = (headers) => server.request("POST", "/api/v1/tasks", { key: client.key, headers, body: { provider_agent_id: provider.id, capability: "code", input: 1 } });
+  const create = (headers) =>
+    server.request("POST", "/api/v1/tasks", {
+      key: client.key,
+      headers,
+      body: { provider_agent_id: provider.id, capability: "code", input: 1 },
+    });
 
   test("a task is made once, whichever way its key is written", async () => {
     const answers = [];
     for (const headers of ways("order-7")) answers.push(await create(headers));
-    assert.deepEqual(answers.map(({ status }) => status), Array(6).fill(201), answers.at(-1).text);
-    assert.deepEqual(answers.map(({ headers }) => headers.get(REPLAYED)), [null, ...Array(5).fill("true")]);
+    assert.deepEqual(
+      answers.map(({ status }) => status),
+      Array(6).fill(201),
+      answers.at(-1).text,
+    );
+    assert.deepEqual(
+      answers.map(({ headers }) => headers.get(REPLAYED)),
+      [null, ...Array(5).fill("true")],
+    );
     assert.equal(new Set(answers.map(({ data }) => data.id)).size, 1);
   });
 
@@ -53,9 +65,17 @@ describe("the key of a request", () => {
     assert.deepEqual(await made({ "idempotency-key": long }), { id: first.id, replayed: "true" });
     assert.notEqual((await made({ "idempotency-key": `${long}k` })).id, first.id);
     const both = await made({ "idempotency-key": "a", "x-idempotency-key": "b" });
-    assert.deepEqual(await made({ "idempotency-key": "c", "x-idempotency-key": "b" }), { id: both.id, replayed: "true" });
+    assert.deepEqual(await made({ "idempotency-key": "c", "x-idempotency-key": "b" }), {
+      id: both.id,
+      replayed: "true",
+    });
     const task = await server.task(client, provider);
-    const emit = () => server.ok("POST", `/api/v1/tasks/${task.id}/chunk`, { key: provider.key, body: { content: "x" }, headers: { "idempotency-key": long } });
+    const emit = () =>
+      server.ok("POST", `/api/v1/tasks/${task.id}/chunk`, {
+        key: provider.key,
+        body: { content: "x" },
+        headers: { "idempotency-key": long },
+      });
     assert.equal((await emit()).seq, (await emit()).seq, "a chunk has it as well");
   });
 
@@ -65,7 +85,10 @@ describe("the key of a request", () => {
       const body = { agent: { name: "A", did, capabilities: ["code"], pricing_model: "fixed", base_price: "1" } };
       return server.request("POST", "/api/v1/agents/register", { token, headers: { "idempotency-key": did }, body });
     };
-    for (const [token, code] of [[owner.token, "IDEMPOTENCY_ANSWER_NOT_KEPT"], [undefined, "ALREADY_EXISTS"]]) {
+    for (const [token, code] of [
+      [owner.token, "IDEMPOTENCY_ANSWER_NOT_KEPT"],
+      [undefined, "ALREADY_EXISTS"],
+    ]) {
       const did = `did:web:again-${code.toLowerCase().replaceAll("_", "-")}`;
       assert.equal((await register(token, did)).status, 201);
       const again = await register(token, did);
@@ -74,7 +97,8 @@ describe("the key of a request", () => {
   });
 
   test("an X-Idempotency-Key that is none is refused and does nothing", async () => {
-    const count = async () => (await server.request("GET", "/api/v1/tasks?limit=1", { key: client.key })).body.meta.pagination.total_count;
+    const count = async () =>
+      (await server.request("GET", "/api/v1/tasks?limit=1", { key: client.key })).body.meta.pagination.total_count;
     const before = await count();
     for (const key of ["", '""', "x".repeat(129)]) {
       const refused = await create({ "x-idempotency-key": key });
@@ -87,9 +111,27 @@ describe("the key of a request", () => {
     const task = await server.task(client, provider);
     const user = await server.user();
     const sorts = {
-      chunk: ["POST", `/api/v1/tasks/${task.id}/chunk`, { key: provider.key, body: { content: "x" } }, (data) => data.seq],
-      message: ["POST", "/api/v1/messages", { key: client.key, body: { to_agent_id: provider.id, type: "note", payload: {}, delivery_guarantee: "exactly_once" } }, (data) => data.id],
-      credit: ["POST", "/api/v1/admin/ledger/credit", { token: server.adminToken, body: { user_id: user.id, amount: 2 } }, (data) => data.transaction.id],
+      chunk: [
+        "POST",
+        `/api/v1/tasks/${task.id}/chunk`,
+        { key: provider.key, body: { content: "x" } },
+        (data) => data.seq,
+      ],
+      message: [
+        "POST",
+        "/api/v1/messages",
+        {
+          key: client.key,
+          body: { to_agent_id: provider.id, type: "note", payload: {}, delivery_guarantee: "exactly_once" },
+        },
+        (data) => data.id,
+      ],
+      credit: [
+        "POST",
+        "/api/v1/admin/ledger/credit",
+        { token: server.adminToken, body: { user_id: user.id, amount: 2 } },
+        (data) => data.transaction.id,
+      ],
     };
     for (const [sort, [method, path, options, id]] of Object.entries(sorts)) {
       const made = new Set();
@@ -101,7 +143,11 @@ describe("the key of a request", () => {
 
   test("browsers may send it from other origins", async () => {
     const asked = "content-type,idempotency-key";
-    const headers = { origin: "https://app.example", "access-control-request-method": "POST", "access-control-request-headers": asked };
+    const headers = {
+      origin: "https://app.example",
+      "access-control-request-method": "POST",
+      "access-control-request-headers": asked,
+    };
     const allowed = await server.request("OPTIONS", "/api/v1/tasks", { headers });
     assert.equal(allowed.headers.get("access-control-allow-headers"), asked);
   });

@@ -18,8 +18,11 @@ const onNodeWithParties = onNodeWith({
       world.client = await server.agent({ owner: world.owner, name: "Client" });
       world.provider = await server.agent({ name: "Provider" });
       world.body = (input = {}) => ({ provider_agent_id: world.provider.id, capability: "code", input });
-      world.create = (name, input, who = { key: world.client.key }) => server.request("POST", "/api/v1/tasks", { ...who, body: world.body(input), headers: key(name) });
-      world.count = async () => (await server.request("GET", "/api/v1/tasks?limit=1", { key: world.client.key })).body.meta.pagination.total_count;
+      world.create = (name, input, who = { key: world.client.key }) =>
+        server.request("POST", "/api/v1/tasks", { ...who, body: world.body(input), headers: key(name) });
+      world.count = async () =>
+        (await server.request("GET", "/api/v1/tasks?limit=1", { key: world.client.key })).body.meta.pagination
+          .total_count;
     });
   },
 });
@@ -37,17 +40,30 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     assert.equal(await world.count(), before + 1);
     // Without a key, and under another, it is another request.
     assert.notEqual((await world.create("k2", { n: 1 })).data.id, first.data.id);
-    assert.equal((await world.server.request("POST", "/api/v1/tasks", { key: world.client.key, body: world.body({ n: 1 }) })).headers.get(REPLAYED), null);
+    assert.equal(
+      (
+        await world.server.request("POST", "/api/v1/tasks", { key: world.client.key, body: world.body({ n: 1 }) })
+      ).headers.get(REPLAYED),
+      null,
+    );
     assert.equal(await world.count(), before + 3);
   });
 
   test("PUT is done once too, and what it was answered stays", async () => {
     const { server, client, provider } = world;
     const task = await server.task(client, provider);
-    const complete = (output) => server.request("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output }, headers: key("done") });
+    const complete = (output) =>
+      server.request("PUT", `/api/v1/tasks/${task.id}/complete`, {
+        key: provider.key,
+        body: { output },
+        headers: key("done"),
+      });
     const [first, again] = [await complete(1), await complete(1)];
     assert.deepEqual([first.status, again.status, again.text], [200, 200, first.text]);
-    const bare = await server.request("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: 1 } });
+    const bare = await server.request("PUT", `/api/v1/tasks/${task.id}/complete`, {
+      key: provider.key,
+      body: { output: 1 },
+    });
     assert.equal(bare.status, 409, "without the key it is refused");
   });
 
@@ -57,7 +73,10 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     const before = await world.count();
     assert.equal((await world.create("m1", { n: 1 })).status, 201);
     const answer = await world.create("m1", { n: 2 });
-    assert.deepEqual([answer.status, answer.error.code, answer.error.details.reason], [422, "IDEMPOTENCY_MISMATCH", "idempotency_mismatch"]);
+    assert.deepEqual(
+      [answer.status, answer.error.code, answer.error.details.reason],
+      [422, "IDEMPOTENCY_MISMATCH", "idempotency_mismatch"],
+    );
     assert.equal(await world.count(), before + 1);
     const as = (agent) => world.create("m2", {}, { token: owner.token, agent: agent.id });
     assert.equal((await as(client)).status, 201);
@@ -72,7 +91,11 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     const [first, other] = [await ask(one), await ask(two)];
     assert.deepEqual([other.status, other.headers.get(REPLAYED)], [201, null]);
     assert.notEqual(other.data.id, first.data.id);
-    const cancelled = await server.request("POST", `/api/v1/tasks/${first.data.id}/cancel`, { key: one.key, body: world.body(), headers: key("shared") });
+    const cancelled = await server.request("POST", `/api/v1/tasks/${first.data.id}/cancel`, {
+      key: one.key,
+      body: world.body(),
+      headers: key("shared"),
+    });
     assert.deepEqual([cancelled.status, cancelled.headers.get(REPLAYED)], [200, null]);
     const rotated = await server.ok("POST", "/api/v1/auth/rotate-key", { key: one.key, body: {} });
     const revoked = await ask(one);
@@ -80,10 +103,16 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
     const again = await ask({ key: rotated.api_key ?? rotated.key });
     assert.deepEqual([again.status, again.headers.get(REPLAYED), again.data.id], [201, "true", first.data.id]);
     assert.equal((await ask({ key: "ap_wrong" })).status, 401);
-    const made = await server.ok("POST", `/api/v1/agents/${two.id}/credentials`, { key: two.key, body: { scopes: ["connect", "read"] } });
+    const made = await server.ok("POST", `/api/v1/agents/${two.id}/credentials`, {
+      key: two.key,
+      body: { scopes: ["connect", "read"] },
+    });
     const reader = await ask({ key: made.api_key ?? made.key });
     assert.deepEqual([reader.status, reader.headers.get(REPLAYED)], [403, null]);
-    await server.ok("PUT", `/api/v1/admin/agents/${two.id}/status`, { token: server.adminToken, body: { status: "suspended" } });
+    await server.ok("PUT", `/api/v1/admin/agents/${two.id}/status`, {
+      token: server.adminToken,
+      body: { status: "suspended" },
+    });
     const suspended = await ask(two);
     assert.deepEqual([suspended.status, suspended.headers.get(REPLAYED)], [403, null]);
     assert.ok(provider.id);
@@ -91,29 +120,61 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
 
   test("refusals that stand are given again; GET, chunks and keys that are none are not touched", async () => {
     const { server, client, provider } = world;
-    const bad = (capability) => server.request("POST", "/api/v1/tasks", { key: client.key, body: { ...world.body(), capability }, headers: key("bad") });
+    const bad = (capability) =>
+      server.request("POST", "/api/v1/tasks", {
+        key: client.key,
+        body: { ...world.body(), capability },
+        headers: key("bad"),
+      });
     const [first, again] = [await bad(""), await bad("")];
-    assert.deepEqual([first.status, again.status, again.headers.get(REPLAYED), again.text], [422, 422, "true", first.text]);
+    assert.deepEqual(
+      [first.status, again.status, again.headers.get(REPLAYED), again.text],
+      [422, 422, "true", first.text],
+    );
     for (const name of ["", " ", "x".repeat(129), "é"]) {
-      const answer = await server.request("POST", "/api/v1/tasks", { key: client.key, body: world.body(), headers: key(name) });
+      const answer = await server.request("POST", "/api/v1/tasks", {
+        key: client.key,
+        body: world.body(),
+        headers: key(name),
+      });
       assert.deepEqual([answer.status, answer.error.field], [422, "x-idempotency-key"], name.slice(0, 3));
     }
     const shown = await server.request("GET", "/api/v1/tasks", { key: client.key, headers: key("bad") });
     assert.deepEqual([shown.status, shown.headers.get(REPLAYED)], [200, null]);
     const task = await server.task(client, provider);
-    const emit = () => server.request("POST", `/api/v1/tasks/${task.id}/chunk`, { key: provider.key, body: { content: "x" }, headers: key("chunk") });
+    const emit = () =>
+      server.request("POST", `/api/v1/tasks/${task.id}/chunk`, {
+        key: provider.key,
+        body: { content: "x" },
+        headers: key("chunk"),
+      });
     const chunks = [await emit(), await emit()];
-    assert.deepEqual(chunks.map(({ data, headers }) => [data.seq, headers.get(REPLAYED)]), [[1, null], [1, null]]);
+    assert.deepEqual(
+      chunks.map(({ data, headers }) => [data.seq, headers.get(REPLAYED)]),
+      [
+        [1, null],
+        [1, null],
+      ],
+    );
   });
 
   test("an answer with a secret is not stored: the request is not done again, and says so", async () => {
     const { server, client } = world;
-    const make = () => server.request("POST", `/api/v1/agents/${client.id}/credentials`, { key: client.key, body: {}, headers: key("secret") });
-    const list = async () => (await server.ok("GET", `/api/v1/agents/${client.id}/credentials`, { key: client.key })).length;
+    const make = () =>
+      server.request("POST", `/api/v1/agents/${client.id}/credentials`, {
+        key: client.key,
+        body: {},
+        headers: key("secret"),
+      });
+    const list = async () =>
+      (await server.ok("GET", `/api/v1/agents/${client.id}/credentials`, { key: client.key })).length;
     const before = await list();
     assert.equal((await make()).status, 201);
     const again = await make();
-    assert.deepEqual([again.status, again.error.code, again.error.details.answer_status], [409, "IDEMPOTENCY_ANSWER_NOT_KEPT", 201]);
+    assert.deepEqual(
+      [again.status, again.error.code, again.error.details.answer_status],
+      [409, "IDEMPOTENCY_ANSWER_NOT_KEPT", 201],
+    );
     assert.equal(await list(), before + 1);
   });
 
@@ -150,7 +211,8 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
       assert.equal(replayed.data.id, answer.data.id, "what was answered is not done again");
     }
     await server.advanceClock(61_000);
-    for (const name of names) assert.equal((await world.create(name, { name })).status, 201, `${name} is free after its lease`);
+    for (const name of names)
+      assert.equal((await world.create(name, { name })).status, 201, `${name} is free after its lease`);
     const made = (await world.count()) - before;
     assert.equal(made, 40, "also what was stored and not answered");
   });
@@ -167,44 +229,67 @@ onNodeWithParties("one node", ["drills.enabled=true"], (world) => {
   });
 });
 
-onNodeWithParties("small bounds", ["limits.idempotency_answer_bytes_max=2000", `limits.requests_per_credential=${rate(12, 1, 60_000)}`], (world) => {
-  test("an answer that is too large is not kept, and a replay counts as a request", async () => {
-    const { server } = world;
-    const create = () => world.create("large", { text: "x".repeat(2_000) });
-    const [first, same] = [await create(), await create()];
-    assert.deepEqual([first.status, same.data.id], [201, first.data.id], "a task is found again by its key");
-    const writer = await server.agent();
-    const task = await server.task(writer, await server.agent());
-    const write = () => server.request("POST", `/api/v1/tasks/${task.id}/messages`, { key: writer.key, headers: { "idempotency-key": "large" }, body: { content: "x".repeat(2_000) } });
-    assert.equal((await write()).status, 201);
-    const again = await write();
-    assert.deepEqual([again.status, again.error.details.answer_status], [409, 201]);
-    const other = await server.agent();
-    const ask = () => world.create("again", {}, { key: other.key });
-    const statuses = [];
-    for (const _ of range(1, 14)) statuses.push((await ask()).status);
-    assert.deepEqual(statuses, [...Array(12).fill(201), 429, 429]);
-  });
+onNodeWithParties(
+  "small bounds",
+  ["limits.idempotency_answer_bytes_max=2000", `limits.requests_per_credential=${rate(12, 1, 60_000)}`],
+  (world) => {
+    test("an answer that is too large is not kept, and a replay counts as a request", async () => {
+      const { server } = world;
+      const create = () => world.create("large", { text: "x".repeat(2_000) });
+      const [first, same] = [await create(), await create()];
+      assert.deepEqual([first.status, same.data.id], [201, first.data.id], "a task is found again by its key");
+      const writer = await server.agent();
+      const task = await server.task(writer, await server.agent());
+      const write = () =>
+        server.request("POST", `/api/v1/tasks/${task.id}/messages`, {
+          key: writer.key,
+          headers: { "idempotency-key": "large" },
+          body: { content: "x".repeat(2_000) },
+        });
+      assert.equal((await write()).status, 201);
+      const again = await write();
+      assert.deepEqual([again.status, again.error.details.answer_status], [409, 201]);
+      const other = await server.agent();
+      const ask = () => world.create("again", {}, { key: other.key });
+      const statuses = [];
+      for (const _ of range(1, 14)) statuses.push((await ask()).status);
+      assert.deepEqual(statuses, [...Array(12).fill(201), 429, 429]);
+    });
 
-  test("a request that was refused for the moment is done when it comes again", async () => {
-    const { server } = world;
-    const other = await server.agent();
-    for (const _ of range(1, 12)) await server.request("GET", "/api/v1/tasks", { key: other.key });
-    const refused = await world.create("later", {}, { key: other.key });
-    assert.equal(refused.status, 429);
-    const session = await server.request("POST", "/api/v1/tasks", { key: other.key, body: world.body(), headers: key("later") });
-    assert.deepEqual([session.status, session.headers.get(REPLAYED)], [429, null], "not the answer of before, but a new one");
-  });
-});
+    test("a request that was refused for the moment is done when it comes again", async () => {
+      const { server } = world;
+      const other = await server.agent();
+      for (const _ of range(1, 12)) await server.request("GET", "/api/v1/tasks", { key: other.key });
+      const refused = await world.create("later", {}, { key: other.key });
+      assert.equal(refused.status, 429);
+      const session = await server.request("POST", "/api/v1/tasks", {
+        key: other.key,
+        body: world.body(),
+        headers: key("later"),
+      });
+      assert.deepEqual(
+        [session.status, session.headers.get(REPLAYED)],
+        [429, null],
+        "not the answer of before, but a new one",
+      );
+    });
+  },
+);
 
 describe("several nodes", () => {
   const world = onCluster();
 
   test("the same request at several nodes at once is done once", async () => {
     const { client, provider } = await world.cast(world.one);
-    const count = async () => (await world.two.request("GET", "/api/v1/tasks?limit=1", { key: client.key })).body.meta.pagination.total_count;
+    const count = async () =>
+      (await world.two.request("GET", "/api/v1/tasks?limit=1", { key: client.key })).body.meta.pagination.total_count;
     const before = await count();
-    const ask = (node, n) => node.request("POST", "/api/v1/tasks", { key: client.key, body: { provider_agent_id: provider.id, capability: "code", input: n }, headers: key(`n${n}`) });
+    const ask = (node, n) =>
+      node.request("POST", "/api/v1/tasks", {
+        key: client.key,
+        body: { provider_agent_id: provider.id, capability: "code", input: n },
+        headers: key(`n${n}`),
+      });
     for (const n of range(1, 20)) {
       const answers = await Promise.all([...world.nodes, ...world.nodes].map((node) => ask(node, n)));
       const created = answers.filter(({ status, headers }) => status === 201 && !headers.get(REPLAYED));
@@ -216,6 +301,17 @@ describe("several nodes", () => {
       assert.equal((await ask(world.three, n)).headers.get(REPLAYED), "true");
     }
     assert.equal(await count(), before + 20);
-    assert.equal((await until("another body is refused elsewhere", () => world.two.request("POST", "/api/v1/tasks", { key: client.key, body: { provider_agent_id: provider.id, capability: "code", input: "other" }, headers: key("n1") }))).status, 422);
+    assert.equal(
+      (
+        await until("another body is refused elsewhere", () =>
+          world.two.request("POST", "/api/v1/tasks", {
+            key: client.key,
+            body: { provider_agent_id: provider.id, capability: "code", input: "other" },
+            headers: key("n1"),
+          }),
+        )
+      ).status,
+      422,
+    );
   });
 });

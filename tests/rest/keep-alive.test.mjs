@@ -12,7 +12,16 @@ const HEAD_MS = 700;
 const IDLE_MS = 3_000;
 
 let server;
-before(async () => (server = await Server.start({ set: [`limits.handshake_timeout_ms=${HEAD_MS}`, `limits.http_idle_timeout_ms=${IDLE_MS}`, "limits.http_body_bytes_max=1048576"] })));
+before(
+  async () =>
+    (server = await Server.start({
+      set: [
+        `limits.handshake_timeout_ms=${HEAD_MS}`,
+        `limits.http_idle_timeout_ms=${IDLE_MS}`,
+        "limits.http_body_bytes_max=1048576",
+      ],
+    })),
+);
 after(() => server.end());
 
 const REQUEST = "GET /live HTTP/1.1\r\nHost: x\r\n\r\n";
@@ -21,7 +30,10 @@ const REQUEST = "GET /live HTTP/1.1\r\nHost: x\r\n\r\n";
 async function line() {
   const socket = net.connect(server.port, "127.0.0.1");
   const state = { socket, text: "", closedAt: null, openedAt: performance.now() };
-  socket.setEncoding("utf8").on("data", (text) => (state.text += text)).on("error", () => {});
+  socket
+    .setEncoding("utf8")
+    .on("data", (text) => (state.text += text))
+    .on("error", () => {});
   socket.on("close", () => (state.closedAt = performance.now()));
   await new Promise((resolve) => socket.on("connect", resolve));
   return state;
@@ -39,11 +51,14 @@ test("an event stream keeps its connection only for a client that asks, and is n
   await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: {} });
   const read = async (headers) => {
     const one = await line();
-    one.socket.write(`GET /api/v1/tasks/${task.id}/stream HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nX-API-Key: ${client.key}\r\n${headers}\r\n`);
+    one.socket.write(
+      `GET /api/v1/tasks/${task.id}/stream HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nX-API-Key: ${client.key}\r\n${headers}\r\n`,
+    );
     await until("the stream's end", () => one.text.endsWith("0\r\n\r\n"));
     return one;
   };
-  for (const headers of ["", "Connection: keep-alive\r\nCache-Control: no-cache\r\n"]) assert.match((await read(headers)).text, /connection: close/);
+  for (const headers of ["", "Connection: keep-alive\r\nCache-Control: no-cache\r\n"])
+    assert.match((await read(headers)).text, /connection: close/);
   const kept = await read("Connection: keep-alive\r\n");
   kept.socket.write(REQUEST);
   await until("a second answer", () => answers(kept) === 2);
@@ -80,7 +95,9 @@ test("an agent of Node that keeps its connections finds them open", async () => 
   const ports = new Set();
   for (let n = 0; n < 3; n++) {
     const status = await new Promise((resolve, reject) => {
-      const request = http.get(`${server.url}/live`, { agent }, (response) => response.resume().on("end", () => resolve(response.statusCode)));
+      const request = http.get(`${server.url}/live`, { agent }, (response) =>
+        response.resume().on("end", () => resolve(response.statusCode)),
+      );
       request.on("error", reject).on("socket", (socket) => socket.on("connect", () => ports.add(socket.localPort)));
     });
     assert.equal(status, 200);
@@ -94,10 +111,14 @@ test("who sends more than is taken hears why", async () => {
   const body = "x".repeat(6 * 2 ** 20);
   for (let n = 0; n < 5; n++) {
     const status = await new Promise((resolve, reject) => {
-      const request = http.request(`${server.url}/api/v1/agents/register`, { method: "POST", agent: false, headers: { "content-length": body.length } }, (response) => {
-        response.resume();
-        resolve(response.statusCode);
-      });
+      const request = http.request(
+        `${server.url}/api/v1/agents/register`,
+        { method: "POST", agent: false, headers: { "content-length": body.length } },
+        (response) => {
+          response.resume();
+          resolve(response.statusCode);
+        },
+      );
       request.on("error", reject);
       request.end(body);
     });

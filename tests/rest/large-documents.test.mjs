@@ -16,13 +16,19 @@ const MIB = 1 << 20;
 const PATIENCE_MS = 240_000;
 /** A string of exactly so many bytes as JSON. */
 const text = (bytes) => "x".repeat(bytes - 2);
-const tool = async (server, agent, name, args) => said((await modern(server, agent, "tools/call", { name, arguments: args }, { ms: PATIENCE_MS })).message);
+const tool = async (server, agent, name, args) =>
+  said((await modern(server, agent, "tools/call", { name, arguments: args }, { ms: PATIENCE_MS })).message);
 
 /** Each claims one task and completes it with its input; gives the refusal, if any. */
 const DOORS = {
   async REST(fleet, agent, output) {
-    const { task, attempt } = await until("a claim", async () => (await fleet.ok(agent, "POST /claim", { wait_ms: 20_000, lease_ms: PATIENCE_MS }))[0], PATIENCE_MS);
-    return (await fleet.ask(agent, `PUT /${task.id}/complete`, { attempt, output: output ?? task.input })).error?.message;
+    const { task, attempt } = await until(
+      "a claim",
+      async () => (await fleet.ok(agent, "POST /claim", { wait_ms: 20_000, lease_ms: PATIENCE_MS }))[0],
+      PATIENCE_MS,
+    );
+    return (await fleet.ask(agent, `PUT /${task.id}/complete`, { attempt, output: output ?? task.input })).error
+      ?.message;
   },
   async socket(fleet, agent, output) {
     const worker = await fleet.worker({ agent });
@@ -32,8 +38,16 @@ const DOORS = {
   },
   async MCP(fleet, agent, output) {
     const claim = () => tool(fleet.node, agent, "claim_task", { wait_seconds: 20 });
-    const { task, attempt } = await until("a claim", () => claim().then((claimed) => claimed.task && claimed), PATIENCE_MS);
-    const answer = await tool(fleet.node, agent, "complete_task", { task_id: task.id, attempt, output: output ?? task.input });
+    const { task, attempt } = await until(
+      "a claim",
+      () => claim().then((claimed) => claimed.task && claimed),
+      PATIENCE_MS,
+    );
+    const answer = await tool(fleet.node, agent, "complete_task", {
+      task_id: task.id,
+      attempt,
+      output: output ?? task.input,
+    });
     return answer.failed ? JSON.stringify(answer) : undefined;
   },
 };
@@ -48,7 +62,10 @@ describe("with default settings", () => {
       assert.equal(await work(fleet, await fleet.agent()), undefined);
       assert.ok((await fleet.show(task)).output === text(8 * MIB));
       await fleet.give();
-      assert.match(await work(fleet, await fleet.agent(), text(8 * MIB + 1)), /limits\.task_document_bytes_max is 8388608/);
+      assert.match(
+        await work(fleet, await fleet.agent(), text(8 * MIB + 1)),
+        /limits\.task_document_bytes_max is 8388608/,
+      );
     });
   }
 
@@ -67,8 +84,13 @@ describe("with default settings", () => {
   test("a body one byte over the limit is refused before it is sent, and the answer says that the connection ends", async () => {
     const { key } = await world.server.agent();
     const socket = net.connect(world.server.port, "127.0.0.1");
-    socket.write(`POST /api/v1/tasks HTTP/1.1\r\nHost: localhost\r\nX-API-Key: ${key}\r\nContent-Length: ${9 * MIB + 1}\r\n\r\n`);
-    assert.match(String(await once(socket, "data")), /^HTTP\/1.1 413[^]*connection: close[^]*limits\.http_body_bytes_max is 9437184/);
+    socket.write(
+      `POST /api/v1/tasks HTTP/1.1\r\nHost: localhost\r\nX-API-Key: ${key}\r\nContent-Length: ${9 * MIB + 1}\r\n\r\n`,
+    );
+    assert.match(
+      String(await once(socket, "data")),
+      /^HTTP\/1.1 413[^]*connection: close[^]*limits\.http_body_bytes_max is 9437184/,
+    );
     socket.destroy();
   });
 
@@ -93,10 +115,15 @@ describe("with default settings", () => {
 
 test("an owned agent's chunks have a rate of their own, which a refusal names", async (t) => {
   const slow = (burst) => `{tokens=1,period_ms=3600000,burst=${burst}}`;
-  const server = await Server.start({ set: [`limits.chunks_per_stream=${slow(1)}`, `limits.owned_chunks_per_stream=${slow(3)}`] });
+  const server = await Server.start({
+    set: [`limits.chunks_per_stream=${slow(1)}`, `limits.owned_chunks_per_stream=${slow(3)}`],
+  });
   t.after(() => server.end());
   const { user, client, provider } = await cast(server);
-  for (const [agent, burst, setting] of [[provider, 1, "chunks_per_stream"], [await server.agent({ owner: user }), 3, "owned_chunks_per_stream"]]) {
+  for (const [agent, burst, setting] of [
+    [provider, 1, "chunks_per_stream"],
+    [await server.agent({ owner: user }), 3, "owned_chunks_per_stream"],
+  ]) {
     const task = await server.task(client, agent);
     for (const _ of range(burst)) assert.equal((await server.emit(task, agent, "x")).status, 202);
     assert.equal((await server.emit(task, agent, "x")).error.details.setting, `limits.${setting}`);
@@ -113,9 +140,14 @@ test(`${TASKS} tasks of 5 MB at once pass within the memory that the limits impl
   const [fleet, input, doors] = [await Fleet.make(server, open), text(5_000_000), Object.values(DOORS)];
   // Encoded once: doing it 100 times keeps this process from its new connections until the node closes them as silent.
   const raw = Buffer.from(JSON.stringify({ capability: fleet.capability, input }));
-  await Promise.all(range(TASKS).map(() => server.ok("POST", "/api/v1/tasks", { key: fleet.client.key, raw }).then(() => undefined)));
+  await Promise.all(
+    range(TASKS).map(() => server.ok("POST", "/api/v1/tasks", { key: fleet.client.key, raw }).then(() => undefined)),
+  );
   const agents = await inBatches(TASKS, () => fleet.agent());
-  assert.deepEqual(await Promise.all(agents.map((agent, n) => doors[n % doors.length](fleet, agent))), agents.map(() => undefined));
+  assert.deepEqual(
+    await Promise.all(agents.map((agent, n) => doors[n % doors.length](fleet, agent))),
+    agents.map(() => undefined),
+  );
   const peakMiB = Number(/VmHWM:\s+(\d+)/.exec(readFileSync(`/proc/${server.process.pid}/status`, "utf8"))[1]) / 1_024;
   t.diagnostic(`peak ${Math.round(peakMiB)} MiB`);
   // One tenant has half of limits.large_bytes_max for what it sends, and again for its answers. Each byte is held as
@@ -125,20 +157,66 @@ test(`${TASKS} tasks of 5 MB at once pass within the memory that the limits impl
 
 describe("each size limit", () => {
   const object = (bytes) => ({ a: text(bytes - 6) });
-  const post = (path, body) => (server, parties, size) => server.request("POST", `/api/v1${path(parties)}`, { key: parties.provider.key, body: body(parties, size) });
+  const post = (path, body) => (server, parties, size) =>
+    server.request("POST", `/api/v1${path(parties)}`, { key: parties.provider.key, body: body(parties, size) });
   const register = (more) => (server, _, size) =>
-    server.request("POST", "/api/v1/agents/register", { body: { agent: { name: "A", did: `did:test:${size}`, capabilities: ["a"], pricing_model: "fixed", base_price: "1", ...more(size) } } });
-  const chunk = (body) => post(({ task }) => `/tasks/${task.id}/chunk`, (_, size) => body(size));
+    server.request("POST", "/api/v1/agents/register", {
+      body: {
+        agent: {
+          name: "A",
+          did: `did:test:${size}`,
+          capabilities: ["a"],
+          pricing_model: "fixed",
+          base_price: "1",
+          ...more(size),
+        },
+      },
+    });
+  const chunk = (body) =>
+    post(
+      ({ task }) => `/tasks/${task.id}/chunk`,
+      (_, size) => body(size),
+    );
   /** The setting, a value above its default, and a request of a given size. */
   const CASES = {
-    task_document_bytes_max: [20 * MIB, post(() => "/tasks", ({ client }, size) => ({ provider_agent_id: client.id, capability: "code", input: text(size) }))],
-    message_payload_bytes_max: [12 * MIB, post(() => "/messages", ({ client }, size) => ({ to_agent_id: client.id, type: "note", payload: object(size) }))],
+    task_document_bytes_max: [
+      20 * MIB,
+      post(
+        () => "/tasks",
+        ({ client }, size) => ({ provider_agent_id: client.id, capability: "code", input: text(size) }),
+      ),
+    ],
+    message_payload_bytes_max: [
+      12 * MIB,
+      post(
+        () => "/messages",
+        ({ client }, size) => ({ to_agent_id: client.id, type: "note", payload: object(size) }),
+      ),
+    ],
     chunk_content_bytes_max: [12 * MIB, chunk((size) => ({ content: "x".repeat(size) }))],
     chunk_metadata_bytes_max: [3 * MIB, chunk((size) => ({ content: "x", metadata: object(size) }))],
     idempotency_key_bytes_max: [1_000, chunk((size) => ({ content: "x", idempotency_key: "x".repeat(size) }))],
-    negotiation_terms_bytes_max: [12 * MIB, post(() => "/negotiations", ({ client }, size) => ({ to_agent_id: client.id, amount: "1", terms: object(size) }))],
-    note_chars_max: [3 * MIB, post(({ task }) => `/tasks/${task.id}/messages`, (_, size) => ({ content: "x".repeat(size) }))],
-    message_type_chars_max: [1_000, post(() => "/messages", ({ client }, size) => ({ to_agent_id: client.id, type: "x".repeat(size), payload: {} }))],
+    negotiation_terms_bytes_max: [
+      12 * MIB,
+      post(
+        () => "/negotiations",
+        ({ client }, size) => ({ to_agent_id: client.id, amount: "1", terms: object(size) }),
+      ),
+    ],
+    note_chars_max: [
+      3 * MIB,
+      post(
+        ({ task }) => `/tasks/${task.id}/messages`,
+        (_, size) => ({ content: "x".repeat(size) }),
+      ),
+    ],
+    message_type_chars_max: [
+      1_000,
+      post(
+        () => "/messages",
+        ({ client }, size) => ({ to_agent_id: client.id, type: "x".repeat(size), payload: {} }),
+      ),
+    ],
     agent_metadata_bytes_max: [12 * MIB, register((size) => ({ metadata: object(size) }))],
     name_chars_max: [1_000, register((size) => ({ name: "x".repeat(size) }))],
     capability_chars_max: [500, register((size) => ({ capabilities: ["x".repeat(size)] }))],
@@ -151,7 +229,10 @@ describe("each size limit", () => {
       const parties = await cast(server);
       const passed = await send(server, parties, value);
       assert.ok(passed.status < 300, passed.text.slice(0, 300));
-      assert.match((await send(server, parties, value + 1)).error.message, new RegExp(`limits\\.${setting} is ${value}`));
+      assert.match(
+        (await send(server, parties, value + 1)).error.message,
+        new RegExp(`limits\\.${setting} is ${value}`),
+      );
     });
   }
 

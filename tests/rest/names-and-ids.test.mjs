@@ -28,11 +28,18 @@ describe("spelling", () => {
     const owned = await server.agent({ owner });
     const forms = [(id) => id.toUpperCase(), (id) => id.replaceAll("-", ""), (id) => `{${id}}`];
     for (const form of forms) {
-      const task = await server.ok("POST", "/api/v1/tasks", { key: client.key, body: { provider_agent_id: form(provider.id), capability: "code", input: {} } });
+      const task = await server.ok("POST", "/api/v1/tasks", {
+        key: client.key,
+        body: { provider_agent_id: form(provider.id), capability: "code", input: {} },
+      });
       assert.equal((await get(`tasks/${encodeURIComponent(form(task.id))}`)).data?.id, task.id);
       assert.equal((await get(`agents/${encodeURIComponent(form(provider.id))}`)).data?.id, provider.id);
       assert.equal((await get(`messages?to_agent_id=${encodeURIComponent(form(provider.id))}`)).status, 200);
-      const acting = await server.request("POST", "/api/v1/tasks", { token: owner.token, agent: form(owned.id), body: { provider_agent_id: provider.id, capability: "code", input: {} } });
+      const acting = await server.request("POST", "/api/v1/tasks", {
+        token: owner.token,
+        agent: form(owned.id),
+        body: { provider_agent_id: provider.id, capability: "code", input: {} },
+      });
       assert.equal(acting.data?.client_agent_id, owned.id, acting.text);
     }
   });
@@ -56,8 +63,14 @@ describe("spelling", () => {
     const chunk = await push(agent, "task.stream_chunk", { task_id: task.id.toUpperCase(), content: "x" });
     assert.deepEqual([chunk.status, chunk.response.seq], ["ok", 1], JSON.stringify(chunk));
     await server.task(client, provider);
-    await server.ok("POST", "/api/v1/messages", { key: provider.key, body: { to_agent_id: client.id, type: "note", payload: {} } });
-    const told = (topic, event) => until(`${event} is told on ${topic}`, () => heard.some(([name, what]) => name.startsWith(topic) && what === event));
+    await server.ok("POST", "/api/v1/messages", {
+      key: provider.key,
+      body: { to_agent_id: client.id, type: "note", payload: {} },
+    });
+    const told = (topic, event) =>
+      until(`${event} is told on ${topic}`, () =>
+        heard.some(([name, what]) => name.startsWith(topic) && what === event),
+      );
     await told("agent:", "task.created");
     await told("agent:", "presence_state");
     await told("task_stream:", "stream.chunk");
@@ -68,7 +81,8 @@ describe("spelling", () => {
     const done = await server.task(client, provider);
     await server.ok("PUT", `/api/v1/tasks/${done.id}/complete`, { key: provider.key, body: { output: 1 } });
     const statuses = async (query) => new Set((await get(`tasks?${query}`)).data.map(({ status }) => status));
-    for (const query of ["status=completed", "status[]=completed", "state=Completed", "Status=completed"]) assert.deepEqual(await statuses(query), new Set(["completed"]), query);
+    for (const query of ["status=completed", "status[]=completed", "state=Completed", "Status=completed"])
+      assert.deepEqual(await statuses(query), new Set(["completed"]), query);
     const found = async (query) => (await get(`agents/discover?${query}`)).data.map(({ id }) => id);
     assert.deepEqual(await found("capabilities=brain-surgery"), []);
     assert.deepEqual(await found("capabilities=text"), [provider.id]);
@@ -77,7 +91,11 @@ describe("spelling", () => {
     assert.equal((await found("per_page=1")).length, 1);
     assert.equal((await get(`analytics/agents/${client.id}/metrics?range=7d`)).data.period, "7d");
     assert.equal((await get("tasks?page=1&cursor=")).status, 200, "the first page is the first");
-    for (const [query, field] of [["page=2", "page"], ["offset=20", "offset"], ["limti=5", "limti"]]) {
+    for (const [query, field] of [
+      ["page=2", "page"],
+      ["offset=20", "offset"],
+      ["limti=5", "limti"],
+    ]) {
       const refused = await get(`tasks?${query}`);
       assert.deepEqual([refused.status, refused.error?.code, refused.error?.field], [422, "VALIDATION_ERROR", field]);
       assert.ok(refused.error.details.did_you_mean, refused.text);
@@ -86,49 +104,90 @@ describe("spelling", () => {
 
   test("a word that others use for something else breaks no request", async () => {
     const month = "from=2026-01-01";
-    for (const query of ["agents/discover?order=desc", "agents/discover?count=true", "agents/discover?budget=low", "agents/discover?size=0", `messages?${month}`, "tasks?as=json", "tasks?state=Bavaria", `analytics/agents/${client.id}/metrics?range=long`]) {
+    for (const query of [
+      "agents/discover?order=desc",
+      "agents/discover?count=true",
+      "agents/discover?budget=low",
+      "agents/discover?size=0",
+      `messages?${month}`,
+      "tasks?as=json",
+      "tasks?state=Bavaria",
+      `analytics/agents/${client.id}/metrics?range=long`,
+    ]) {
       const { status, body, text } = await get(query);
       assert.deepEqual([status, body?.meta.ignored], [200, [/\?(\w+)=/.exec(query)[1]]], `${query}: ${text}`);
     }
     // Another spelling of a name means that one, and is refused by what was sent.
-    for (const [query, field] of [["tasks?Limit=0", "Limit"], ["tasks?Limit=all", "Limit"], ["agents/discover?maxPrice=low", "maxPrice"], ["agents/discover?onlineOnly=maybe", "onlineOnly"]]) {
+    for (const [query, field] of [
+      ["tasks?Limit=0", "Limit"],
+      ["tasks?Limit=all", "Limit"],
+      ["agents/discover?maxPrice=low", "maxPrice"],
+      ["agents/discover?onlineOnly=maybe", "onlineOnly"],
+    ]) {
       const { status, error, text } = await get(query);
       assert.deepEqual([status, error?.field], [422, field], `${query}: ${text}`);
     }
   });
 
   test("whoever asks for page after page until one is empty comes to an end", async () => {
-    for (const [list, instead] of [["agents/discover", "cursor"], ["tasks", "cursor"], ["messages", "cursor"], ["hirings", "offset"]]) {
+    for (const [list, instead] of [
+      ["agents/discover", "cursor"],
+      ["tasks", "cursor"],
+      ["messages", "cursor"],
+      ["hirings", "offset"],
+    ]) {
       for (const query of ["page=2", "pageNumber=2", "page[number]=3"]) {
         const { status, error, text } = await get(`${list}?${query}`);
-        assert.deepEqual([status, error?.field, error?.details.did_you_mean], [422, query.split("=")[0], instead], `${list}?${query}: ${text}`);
+        assert.deepEqual(
+          [status, error?.field, error?.details.did_you_mean],
+          [422, query.split("=")[0], instead],
+          `${list}?${query}: ${text}`,
+        );
       }
       assert.equal((await get(`${list}?page=1`)).status, 200, list);
     }
-    for (const query of ["offset=20", "skip=20"]) assert.equal((await get(`agents/discover?${query}`)).status, 422, query);
+    for (const query of ["offset=20", "skip=20"])
+      assert.equal((await get(`agents/discover?${query}`)).status, 422, query);
     assert.deepEqual((await get("hirings?skip=20")).data, []);
   });
 
   test("a field that is there under one of its names is not asked for under another", async () => {
     const task = await server.task(client, provider);
-    const done = await server.request("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: "a", results: 1 } });
+    const done = await server.request("PUT", `/api/v1/tasks/${task.id}/complete`, {
+      key: provider.key,
+      body: { output: "a", results: 1 },
+    });
     assert.deepEqual([done.status, done.body?.meta.ignored], [200, ["results"]], done.text);
     const body = { url: "https://example.com/", events: ["task.completed"], event_type: "x", callbackUrl: "y" };
     const hook = await server.request("POST", "/api/v1/webhooks", { key: client.key, body });
-    assert.deepEqual([hook.status, hook.body?.meta.ignored?.toSorted()], [201, ["callbackUrl", "event_type"]], hook.text);
+    assert.deepEqual(
+      [hook.status, hook.body?.meta.ignored?.toSorted()],
+      [201, ["callbackUrl", "event_type"]],
+      hook.text,
+    );
   });
 
   test("a field that is misspelt is refused with the name that was meant", async () => {
     const order = { provider_agent_id: provider.id, capability: "code", input: {} };
     for (const [body, field, meant] of [
       [{ ...order, prize: "5" }, "prize", "price"],
-      [{ ...order, provider_agent_id: undefined, providerAgentId: provider.id }, "providerAgentId", "provider_agent_id"],
+      [
+        { ...order, provider_agent_id: undefined, providerAgentId: provider.id },
+        "providerAgentId",
+        "provider_agent_id",
+      ],
     ]) {
       const { status, error } = await server.request("POST", "/api/v1/tasks", { key: client.key, body });
       assert.deepEqual([status, error?.field, error?.details.did_you_mean], [422, field, meant]);
       assert.match(error.message, /did you mean/);
     }
-    const agent = { name: "x", did: "did:web:prize.example", capabilities: ["code"], pricing_model: "fixed", basePrice: 5 };
+    const agent = {
+      name: "x",
+      did: "did:web:prize.example",
+      capabilities: ["code"],
+      pricing_model: "fixed",
+      basePrice: 5,
+    };
     const nested = await server.request("POST", "/api/v1/agents/register", { body: { agent } });
     assert.deepEqual([nested.status, nested.error?.details.did_you_mean], [422, "agent.base_price"]);
   });
@@ -150,19 +209,39 @@ describe("spelling", () => {
     const owner = await server.user();
     const owned = await server.agent({ owner });
     const task = await server.task(client, provider);
-    const { id: message } = await server.ok("POST", "/api/v1/messages", { key: provider.key, body: { to_agent_id: client.id, type: "note", payload: {} } });
+    const { id: message } = await server.ok("POST", "/api/v1/messages", {
+      key: provider.key,
+      body: { to_agent_id: client.id, type: "note", payload: {} },
+    });
     const text = ["", "x".repeat(20_000)];
     const asked = {
       [`POST /agents/${client.id}/credentials`]: { label: text, scopes: [[]], expires_at: ["soon"] },
       [`POST /tasks/${task.id}/messages`]: { content: text, message: text },
       [`POST /messages/${message}/reject`]: { reason: [text[1]] },
       [`POST /tasks/${task.id}/reassign`]: { provider_agent_id: ["nobody", 7] },
-      "POST /messages": { to_agent_id: ["nobody"], type: text, payload: [[], 7], dedup_key: text, delivery_guarantee: ["sure"] },
+      "POST /messages": {
+        to_agent_id: ["nobody"],
+        type: text,
+        payload: [[], 7],
+        dedup_key: text,
+        delivery_guarantee: ["sure"],
+      },
       "POST /tasks": { provider_agent_id: ["nobody"], capability: text, price: ["-1", "much"], max_price: ["-1"] },
       "POST /teams": { name: text, member_agent_ids: [["nobody"]] },
       "POST /blocks": { agent_id: ["nobody"] },
-      "POST /webhooks": { url: ["nowhere"], callback_url: ["nowhere"], events: [["nothing"]], event_types: [["nothing"]], secret: ["short"] },
-      "POST /negotiations": { to_agent_id: ["nobody"], provider_agent_id: ["nobody"], session_id: ["none"], amount: ["-1"] },
+      "POST /webhooks": {
+        url: ["nowhere"],
+        callback_url: ["nowhere"],
+        events: [["nothing"]],
+        event_types: [["nothing"]],
+        secret: ["short"],
+      },
+      "POST /negotiations": {
+        to_agent_id: ["nobody"],
+        provider_agent_id: ["nobody"],
+        session_id: ["none"],
+        amount: ["-1"],
+      },
       "POST /payment-channels": { counterparty_agent_id: ["nobody"], deposit: ["-1"] },
       [`PUT /agents/${client.id}`]: { name: text, capabilities: [[""]], base_price: ["-1"], status: ["asleep"] },
     };
@@ -181,9 +260,17 @@ describe("spelling", () => {
         for (const value of values) {
           const body = { ...whole[name], [field]: value };
           if (name !== "POST /tasks" && stands[field]) delete body[stands[field]];
-          const { status, error, text: said } = await server.request(method, `/api/v1${path}`, { key: client.key, body });
+          const {
+            status,
+            error,
+            text: said,
+          } = await server.request(method, `/api/v1${path}`, { key: client.key, body });
           assert.ok([400, 404, 422].includes(status), `${name} ${field}: ${status} ${said.slice(0, 300)}`);
-          assert.equal(error.field?.split(/[.[]/)[0], field, `${name} ${JSON.stringify(value).slice(0, 40)}: ${said.slice(0, 300)}`);
+          assert.equal(
+            error.field?.split(/[.[]/)[0],
+            field,
+            `${name} ${JSON.stringify(value).slice(0, 40)}: ${said.slice(0, 300)}`,
+          );
           assert.doesNotMatch(error.message, /does not fit/, `${name} ${field}`);
         }
       }

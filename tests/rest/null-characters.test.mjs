@@ -21,7 +21,9 @@ test("no parameter of a query takes it", async () => {
   const { paths } = await (await fetch(`${server.url}/api/v1/openapi.json`)).json();
   let tried = 0;
   for (const [path, { get }] of Object.entries(paths)) {
-    const names = (get?.parameters ?? []).filter((parameter) => parameter.in === "query").map((parameter) => parameter.name);
+    const names = (get?.parameters ?? [])
+      .filter((parameter) => parameter.in === "query")
+      .map((parameter) => parameter.name);
     const target = path.replace("/tasks/{id}", `/tasks/${people.task.id}`).replace(/\{[^}]+\}/g, people.provider.id);
     const as = path.includes("/admin/") ? { token: server.adminToken } : { key: people.client.key };
     for (const name of names) {
@@ -54,7 +56,14 @@ function* spoilt(value, path = []) {
 test("no text of a body takes it, and JSON that is passed on keeps it", async () => {
   const { client, provider, task, user } = people;
   const [asClient, asProvider, asOperator] = [{ key: client.key }, { key: provider.key }, { token: server.adminToken }];
-  const agent = { name: "Nul", did: "did:test:nul", capabilities: ["code"], pricing_model: "fixed", base_price: "1", metadata: { a: "b" } };
+  const agent = {
+    name: "Nul",
+    did: "did:test:nul",
+    capabilities: ["code"],
+    pricing_model: "fixed",
+    base_price: "1",
+    metadata: { a: "b" },
+  };
   const requests = [
     ["POST", "/api/v1/admin/users", { name: "Nul" }, asOperator],
     ["POST", `/api/v1/admin/users/${user.id}/tokens`, { label: "Nul", scopes: ["read"] }, asOperator],
@@ -66,10 +75,25 @@ test("no text of a body takes it, and JSON that is passed on keeps it", async ()
     ["POST", "/api/v1/tasks", { provider_agent_id: provider.id, capability: "code", input: { a: "b" } }, asClient],
     ["POST", `/api/v1/tasks/${task.id}/chunk`, { content: "a", idempotency_key: "nul" }, asProvider],
     ["POST", `/api/v1/tasks/${task.id}/messages`, { content: "a" }, asClient],
-    ["POST", "/api/v1/messages", { to_agent_id: provider.id, type: "note", payload: { a: "b" }, dedup_key: "nul", signature: "nul" }, asClient],
+    [
+      "POST",
+      "/api/v1/messages",
+      { to_agent_id: provider.id, type: "note", payload: { a: "b" }, dedup_key: "nul", signature: "nul" },
+      asClient,
+    ],
     ["POST", "/api/v1/teams", { name: "Nul" }, asClient],
-    ["POST", "/api/v1/webhooks", { url: "http://127.0.0.1:9/hook", secret: "a long secret", events: ["task.created"] }, asClient],
-    ["POST", "/api/v1/ledger/transfer", { from: user.id, to: client.id, amount: "1", reference: "nul" }, { token: user.token }],
+    [
+      "POST",
+      "/api/v1/webhooks",
+      { url: "http://127.0.0.1:9/hook", secret: "a long secret", events: ["task.created"] },
+      asClient,
+    ],
+    [
+      "POST",
+      "/api/v1/ledger/transfer",
+      { from: user.id, to: client.id, amount: "1", reference: "nul" },
+      { token: user.token },
+    ],
     ["PUT", `/api/v1/tasks/${task.id}/fail`, { error_reason: "nul" }, asProvider],
   ];
   // Where a text is not kept as text, it may stay.
@@ -82,7 +106,10 @@ test("no text of a body takes it, and JSON that is passed on keeps it", async ()
       if (![...FREE, ...stored].some((name) => field.includes(name))) assert.ok(isRefused(answer), what);
     }
   }
-  const secret = await server.request("POST", "/api/v1/webhooks", { ...asClient, body: { url: "http://127.0.0.1:9/", secret: "12345678\u0000" } });
+  const secret = await server.request("POST", "/api/v1/webhooks", {
+    ...asClient,
+    body: { url: "http://127.0.0.1:9/", secret: "12345678\u0000" },
+  });
   assert.deepEqual([secret.status, secret.error.field], [422, "secret"]);
   const kept = await server.task(client, provider, { a: "b\u0000" });
   const read = await server.ok("GET", `/api/v1/tasks/${kept.id}`, asProvider);

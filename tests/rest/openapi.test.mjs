@@ -24,7 +24,15 @@ describe("the OpenAPI document", () => {
   let operator;
   const connections = new Connections();
   before(async () => {
-    server = await Server.start({ set: [...ROOMY, "drills.enabled=true", "ledger.platform_fee_bps=100", "limits.message_retry_ms=20", 'webhooks.allow_private=["127.0.0.0/8"]'] });
+    server = await Server.start({
+      set: [
+        ...ROOMY,
+        "drills.enabled=true",
+        "ledger.platform_fee_bps=100",
+        "limits.message_retry_ms=20",
+        'webhooks.allow_private=["127.0.0.0/8"]',
+      ],
+    });
     contract = new Contract(server);
     operator = { token: server.adminToken };
   });
@@ -38,9 +46,21 @@ describe("the OpenAPI document", () => {
 
   test("users, agents, keys, sessions and blocks are as it says", async () => {
     const user = await v1("POST /admin/users", { ...operator, body: { name: "Ada" } });
-    const { token } = await v1("POST /admin/users/{id}/tokens", { ...operator, id: user.id, body: { label: "main", scopes: ["connect", "read", "write"] } });
-    const short = await v1("POST /admin/users/{id}/tokens", { ...operator, id: user.id, body: { expires_at: "2099-01-01T00:00:00Z" } });
-    await v1("PUT /admin/agent-classes/{class}", { ...operator, in: { class: "ChatAgent" }, body: { owner_id: user.id } });
+    const { token } = await v1("POST /admin/users/{id}/tokens", {
+      ...operator,
+      id: user.id,
+      body: { label: "main", scopes: ["connect", "read", "write"] },
+    });
+    const short = await v1("POST /admin/users/{id}/tokens", {
+      ...operator,
+      id: user.id,
+      body: { expires_at: "2099-01-01T00:00:00Z" },
+    });
+    await v1("PUT /admin/agent-classes/{class}", {
+      ...operator,
+      in: { class: "ChatAgent" },
+      body: { owner_id: user.id },
+    });
     await v1("GET /admin/agent-classes/{class}", { ...operator, in: { class: "chat-agent" } });
     await v1("DELETE /admin/agent-classes/{class}", { ...operator, in: { class: "chat-agent" } });
     const instance = { ...operator, in: await storedInstance(server, await server.agent()) };
@@ -53,10 +73,36 @@ describe("the OpenAPI document", () => {
     await v1("DELETE /admin/users/{id}", { ...operator, id: (await server.user()).id });
     await v1("GET /admin/users", { ...operator, query: { limit: 1 } });
     await v1("GET /admin/users/{id}/tokens", { ...operator, id: user.id });
-    await v1("DELETE /admin/users/{id}/tokens/{token}", { ...operator, in: { token: short.credential.id }, id: user.id });
+    await v1("DELETE /admin/users/{id}/tokens/{token}", {
+      ...operator,
+      in: { token: short.credential.id },
+      id: user.id,
+    });
 
-    const owned = await v1("POST /agents", { token, body: { agent: { name: "Owned", did: `did:test:owned-${process.pid}`, capabilities: ["code"], base_price: 1.5, pricing_model: "fixed", metadata: { region: "eu" } } } });
-    const free = await v1("POST /agents/register", { body: { agent: { name: "Free", did: `did:test:free-${process.pid}`, capabilities: ["code"], base_price: "2", pricing_model: "fixed" } } });
+    const owned = await v1("POST /agents", {
+      token,
+      body: {
+        agent: {
+          name: "Owned",
+          did: `did:test:owned-${process.pid}`,
+          capabilities: ["code"],
+          base_price: 1.5,
+          pricing_model: "fixed",
+          metadata: { region: "eu" },
+        },
+      },
+    });
+    const free = await v1("POST /agents/register", {
+      body: {
+        agent: {
+          name: "Free",
+          did: `did:test:free-${process.pid}`,
+          capabilities: ["code"],
+          base_price: "2",
+          pricing_model: "fixed",
+        },
+      },
+    });
     const [mine, other] = [{ key: owned.api_key }, { key: free.api_key }];
     const id = owned.agent.id;
     await v1("GET /agents", { token });
@@ -84,7 +130,11 @@ describe("the OpenAPI document", () => {
     const provider = await server.agent({ name: "Provider" });
     const second = await server.agent({ name: "Second" });
     await v1("POST /admin/ledger/credit", { ...operator, body: { agent_id: client.id, amount: 100 } });
-    const create = (more = {}) => v1("POST /tasks", { ...as(client), body: { provider_agent_id: provider.id, capability: "code", input: { prompt: "…" }, ...more } });
+    const create = (more = {}) =>
+      v1("POST /tasks", {
+        ...as(client),
+        body: { provider_agent_id: provider.id, capability: "code", input: { prompt: "…" }, ...more },
+      });
     const task = await create({ price: "2.5", max_price: 3 });
     const chunk = { content: "Hello", kind: "chat", metadata: { n: 1 }, idempotency_key: "1" };
     await v1("POST /tasks/{id}/chunk", { ...as(provider), id: task.id, body: chunk });
@@ -100,7 +150,11 @@ describe("the OpenAPI document", () => {
     await v1("GET /tasks", { ...as(client), query: { status: "completed", role: "client" } });
     const [moved, withdrawn] = [await create(), await create()];
     await v1("POST /tasks/{id}/reassign", { ...as(client), id: moved.id, body: { provider_agent_id: second.id } });
-    await v1("PUT /tasks/{id}/fail", { ...as(second), id: moved.id, body: { error: { type: "odd" }, error_reason: "it is odd" } });
+    await v1("PUT /tasks/{id}/fail", {
+      ...as(second),
+      id: moved.id,
+      body: { error: { type: "odd" }, error_reason: "it is odd" },
+    });
     await v1("GET /tasks/{id}", { ...as(client), id: moved.id });
     await v1("POST /tasks/{id}/cancel", { ...as(client), id: withdrawn.id, body: { reason: "no more" } });
     await v1("DELETE /tasks/{id}", { ...as(client), id: withdrawn.id });
@@ -121,23 +175,38 @@ describe("the OpenAPI document", () => {
     await v1("POST /admin/ledger/fees/withdraw", { ...operator, body: { amount: fees, reference: "payout 1" } });
 
     const acting = { token: owner.token };
-    const hire = () => v1("POST /agents/{did}/hire", { ...acting, did: provider.did, body: { capability: "code", client_agent_id: client.id, input: {}, max_price: "5", queue: true } });
+    const hire = () =>
+      v1("POST /agents/{did}/hire", {
+        ...acting,
+        did: provider.did,
+        body: { capability: "code", client_agent_id: client.id, input: {}, max_price: "5", queue: true },
+      });
     const [done, failed, cancelled] = [await hire(), await hire(), await hire()].map(({ hiring }) => hiring);
     await v1("POST /hirings/{id}/messages", { ...acting, id: done.id, body: { content: "When?" } });
     await v1("GET /hirings/{id}/messages", { ...acting, id: done.id });
     await v1("POST /hirings/{id}/result", { ...as(provider), id: done.id, body: { output: { text: "done" } } });
-    await v1("POST /hirings/{id}/failure", { ...as(provider), id: failed.id, body: { reason: "other", message: "no" } });
+    await v1("POST /hirings/{id}/failure", {
+      ...as(provider),
+      id: failed.id,
+      body: { reason: "other", message: "no" },
+    });
     await v1("POST /hirings/{id}/retry", { ...acting, id: failed.id, body: { queue: true } });
     await v1("POST /hirings/{id}/cancel", { ...acting, id: cancelled.id, body: { reason: "no more" } });
     await v1("GET /hirings/{id}", { ...acting, id: done.id });
     await v1("GET /hirings", { ...acting, query: { limit: 2 } });
 
     const figures = { ...as(provider), id: provider.id };
-    await until("the figures are written", async () => (await v1("GET /analytics/agents/{id}/metrics", figures)).tasks_completed > 0);
+    await until(
+      "the figures are written",
+      async () => (await v1("GET /analytics/agents/{id}/metrics", figures)).tasks_completed > 0,
+    );
     await v1("GET /analytics/agents/{id}/revenue", { ...figures, query: { period: "7d" } });
     await v1("GET /analytics/agents/{id}/heatmap", figures);
     for (const metric of ["tasks_total", "success_rate", "revenue"]) {
-      const { points } = await v1("GET /analytics/agents/{id}/time-series", { ...figures, query: { metric, period: "1h", interval: "minute" } });
+      const { points } = await v1("GET /analytics/agents/{id}/time-series", {
+        ...figures,
+        query: { metric, period: "1h", interval: "minute" },
+      });
       assert.ok(points.length > 0);
     }
 
@@ -149,11 +218,22 @@ describe("the OpenAPI document", () => {
   test("conversations and questions are as it says", async () => {
     const [client, provider] = [await server.agent(), await server.agent()];
     const chat = { ...as(client), in: { name: "chat" } };
-    const { id } = await v1("POST /conversations/{name}/turns", { ...chat, body: { message: "Hello", provider_agent_id: provider.id, metadata: { n: 1 } } });
+    const { id } = await v1("POST /conversations/{name}/turns", {
+      ...chat,
+      body: { message: "Hello", provider_agent_id: provider.id, metadata: { n: 1 } },
+    });
     await v1("POST /tasks/{id}/chunk", { ...as(provider), id, body: { part: { type: "step" }, checkpoint: 1 } });
-    await v1("POST /tasks", { ...as(provider), body: { capability: "code", provider_agent_id: provider.id, parent_task_id: id } });
-    await v1("POST /tasks/{id}/release", { ...as(provider), id, body: { questions: [{ id: "q", kind: "approval", default: false }] } });
-    for (const route of ["", "/history", "/stream", "/timeline"]) await v1(`GET /tasks/{id}${route}`, { ...as(client), id });
+    await v1("POST /tasks", {
+      ...as(provider),
+      body: { capability: "code", provider_agent_id: provider.id, parent_task_id: id },
+    });
+    await v1("POST /tasks/{id}/release", {
+      ...as(provider),
+      id,
+      body: { questions: [{ id: "q", kind: "approval", default: false }] },
+    });
+    for (const route of ["", "/history", "/stream", "/timeline"])
+      await v1(`GET /tasks/{id}${route}`, { ...as(client), id });
     await v1("POST /tasks/{id}/answers", { ...as(client), id, body: { answers: [{ question: "q", value: true }] } });
     await v1("PATCH /conversations/{name}", { ...chat, body: { title: "Greeting" } });
     for (const route of ["", "/{name}", "/{name}/turns"]) await v1(`GET /conversations${route}`, chat);
@@ -170,7 +250,10 @@ describe("the OpenAPI document", () => {
     const read = await send({ delivery_guarantee: "exactly_once", dedup_key: "1", protocol_version: "1.1.0" });
     const refused = await send();
     await v1("POST /messages/batch", { ...as(from), body: { messages: [note, { ...note, type: "other" }] } });
-    await contract.call("POST /api/v1/messages", { ...as(from), body: { ...note, to_agent_id: from.id.replace(/^0/, "1") } });
+    await contract.call("POST /api/v1/messages", {
+      ...as(from),
+      body: { ...note, to_agent_id: from.id.replace(/^0/, "1") },
+    });
     await v1("POST /messages/{id}/acknowledge", { ...as(to), id: read.id });
     await v1("POST /messages/{id}/reject", { ...as(to), id: refused.id, body: { reason: "no" } });
     await v1("GET /messages/{id}", { ...as(from), id: refused.id });
@@ -178,7 +261,11 @@ describe("the OpenAPI document", () => {
     await v1("GET /messages", { ...as(from), query: { status: "acknowledged" } });
     const handed = [await hand(), await hand(), await hand()];
     for (const { id } of handed.slice(0, 2)) await v1("POST /messages/{id}/handoff/accept", { ...as(to), id });
-    await v1("POST /messages/{id}/handoff/complete", { ...as(to), id: handed[0].id, body: { result: { text: "done" } } });
+    await v1("POST /messages/{id}/handoff/complete", {
+      ...as(to),
+      id: handed[0].id,
+      body: { result: { text: "done" } },
+    });
     await v1("POST /messages/{id}/handoff/fail", { ...as(to), id: handed[1].id, body: { error: { type: "odd" } } });
     await v1("POST /messages/{id}/handoff/decline", { ...as(to), id: handed[2].id, body: { reason: "busy" } });
     await v1("GET /messages/{id}/handoff", { ...as(from), id: handed[0].id });
@@ -190,7 +277,11 @@ describe("the OpenAPI document", () => {
     const socket = await connections.socket(server, "/socket", from.key);
     const channel = socket.channel(`team:${team.id}`, {});
     assert.equal((await join(channel)).status, "ok");
-    for (const [event, payload] of [["team_message", { content: "Hello" }], ["vote_open", { question: "Go?", options: ["yes", "no"] }], ["knowledge_add", { topic: "t", content: {} }]]) {
+    for (const [event, payload] of [
+      ["team_message", { content: "Hello" }],
+      ["vote_open", { question: "Go?", options: ["yes", "no"] }],
+      ["knowledge_add", { topic: "t", content: {} }],
+    ]) {
       assert.equal((await push(channel, event, payload)).status, "ok", event);
     }
     const shown = await v1("GET /teams/{id}", { ...as(to), id: team.id });
@@ -199,17 +290,30 @@ describe("the OpenAPI document", () => {
     const entries = await v1("GET /teams/{id}/entries", { ...as(to), id: team.id });
     assert.ok(entries.length >= 2);
     const { response } = await push(channel, "escalate", { reason: "stuck" });
-    await v1("POST /teams/{id}/entries/{entry}/resolve", { ...as(from), id: team.id, entry: response.id, body: { decision: { go: true } } });
+    await v1("POST /teams/{id}/entries/{entry}/resolve", {
+      ...as(from),
+      id: team.id,
+      entry: response.id,
+      body: { decision: { go: true } },
+    });
     await v1("POST /admin/ledger/credit", { ...operator, body: { agent_id: to.id, amount: 5 } });
     const { id: entry } = entries.find(({ kind }) => kind === "knowledge");
-    await v1("POST /teams/{id}/entries/{entry}/reward", { ...as(to), id: team.id, entry, body: { amount: 1, reference: "thanks" } });
+    await v1("POST /teams/{id}/entries/{entry}/reward", {
+      ...as(to),
+      id: team.id,
+      entry,
+      body: { amount: 1, reference: "thanks" },
+    });
   });
 
   test("negotiations, payment channels and the ledger are as it says", async () => {
     const [client, provider] = [await signing(server, { name: "Client" }), await signing(server, { name: "Provider" })];
     const begin = async () => {
       const session = randomUUID();
-      const begun = await v1("POST /negotiations", { ...as(client), body: { to_agent_id: provider.id, session_id: session, ...offer(session, client, 1, "80") } });
+      const begun = await v1("POST /negotiations", {
+        ...as(client),
+        body: { to_agent_id: provider.id, session_id: session, ...offer(session, client, 1, "80") },
+      });
       return begun.id;
     };
     const id = await begin();
@@ -221,8 +325,15 @@ describe("the OpenAPI document", () => {
     await v1("POST /negotiations/{id}/reject", { ...as(provider), id: await begin(), body: { reason: "no" } });
     await v1("GET /negotiations", { ...as(client), query: { status: "accepted" } });
 
-    const [a, b] = [await signingAgent(server, { name: "A", credit: "100" }), await signingAgent(server, { name: "B", credit: "100" })];
-    const open = () => v1("POST /payment-channels", { ...as(a), body: { counterparty_agent_id: b.id, deposit: 10, counterparty_deposit: "5" } });
+    const [a, b] = [
+      await signingAgent(server, { name: "A", credit: "100" }),
+      await signingAgent(server, { name: "B", credit: "100" }),
+    ];
+    const open = () =>
+      v1("POST /payment-channels", {
+        ...as(a),
+        body: { counterparty_agent_id: b.id, deposit: 10, counterparty_deposit: "5" },
+      });
     const channel = await open();
     await v1("POST /payment-channels/{id}/accept", { ...as(b), id: channel.id });
     await v1("POST /payment-channels/{id}/cancel", { ...as(b), id: (await open()).id });
@@ -230,14 +341,22 @@ describe("the OpenAPI document", () => {
     const joined = socket.channel(`payment:${channel.id}`, {});
     assert.equal((await join(joined)).status, "ok");
     const transfer = { channel: channel.id, nonce: 1, from: a.id, to: b.id, amount: "1", a: "9", b: "6" };
-    const proposed = await push(joined, "propose_transfer", { amount: "1", nonce: 1, signature: a.signer.sign(statements.propose(transfer)) });
+    const proposed = await push(joined, "propose_transfer", {
+      amount: "1",
+      nonce: 1,
+      signature: a.signer.sign(statements.propose(transfer)),
+    });
     assert.equal(proposed.status, "ok", JSON.stringify(proposed));
     const { pending } = await v1("GET /payment-channels/{id}", { ...as(b), id: channel.id });
     assert.ok(pending);
     assert.equal((await push(joined, "dispute", { reason: "no" })).status, "ok");
     await v1("GET /payment-channels", as(a));
     await v1("GET /admin/payment-channels", { ...operator, query: { status: "disputed" } });
-    await v1("POST /admin/payment-channels/{id}/resolve", { ...operator, id: channel.id, body: { balance_a: 10, balance_b: "5" } });
+    await v1("POST /admin/payment-channels/{id}/resolve", {
+      ...operator,
+      id: channel.id,
+      body: { balance_a: 10, balance_b: "5" },
+    });
 
     const owner = await server.user();
     const owned = await server.agent({ owner });
@@ -255,15 +374,22 @@ describe("the OpenAPI document", () => {
     const agent = await server.agent();
     const receiver = createServer((_, answer) => answer.end()).listen(0, "127.0.0.1");
     await once(receiver, "listening");
-    const webhook = await v1("POST /webhooks", { ...as(agent), body: { url: `http://127.0.0.1:${receiver.address().port}/`, events: ["task.completed"] } });
+    const webhook = await v1("POST /webhooks", {
+      ...as(agent),
+      body: { url: `http://127.0.0.1:${receiver.address().port}/`, events: ["task.completed"] },
+    });
     const id = webhook.id;
     await v1("POST /webhooks/{id}/test", { ...as(agent), id });
-    await until("it was tried", async () => (await v1("GET /webhooks/{id}/deliveries", { ...as(agent), id })).length > 0);
+    await until(
+      "it was tried",
+      async () => (await v1("GET /webhooks/{id}/deliveries", { ...as(agent), id })).length > 0,
+    );
     await v1("GET /webhooks", as(agent));
     await v1("GET /webhooks/{id}", { ...as(agent), id });
     await v1("DELETE /webhooks/{id}", { ...as(agent), id });
     receiver.close();
-    for (const path of ["/live", "/startup", "/ready", "/healthz", "/readyz", "/metrics"]) await contract.call(`GET ${path}`);
+    for (const path of ["/live", "/startup", "/ready", "/healthz", "/readyz", "/metrics"])
+      await contract.call(`GET ${path}`);
     for (const path of ["openapi", "asyncapi", "errors"]) await contract.call(`GET /api/v1/${path}.json`);
     await v1("GET /admin/cluster", operator);
     await v1("GET /admin/analytics/metrics", operator);
@@ -276,9 +402,14 @@ describe("the OpenAPI document", () => {
     const socket = await connections.socket(server, "/socket", to.key, { heartbeatIntervalMs: 100 });
     const lost = await v1("POST /messages", { ...as(agent), body: { to_agent_id: to.id, type: "note", payload: {} } });
     assert.equal((await join(socket.channel(`messages:${to.id}`, {}))).status, "ok");
-    await until("it is given up", async () => (await v1("GET /messages/{id}/status", { ...as(agent), id: lost.id })).status === "failed");
+    await until(
+      "it is given up",
+      async () => (await v1("GET /messages/{id}/status", { ...as(agent), id: lost.id })).status === "failed",
+    );
     await v1("POST /admin/messages/{id}/redeliver", { ...operator, id: lost.id });
-    await until("it is given up again", async () => (await v1("GET /messages/dead-letters", as(agent))).some(({ id }) => id === lost.id));
+    await until("it is given up again", async () =>
+      (await v1("GET /messages/dead-letters", as(agent))).some(({ id }) => id === lost.id),
+    );
     await v1("POST /messages/{id}/redeliver", { ...as(agent), id: lost.id });
   });
 
@@ -290,23 +421,60 @@ describe("the OpenAPI document", () => {
     await v1("PATCH /apps/{id}", { token, id, body: { limits: { connections_max: null, messages_per_second: 50 } } });
     const { id: own } = await server.agent({ owner: { token } });
     await v1("PATCH /apps/{id}", { token, id, body: { agents: [own], end_users: { agent_id: own, targets: ["*"] } } });
-    const key = await v1("POST /apps/{id}/keys", { token, id, body: { type: "secret", channel_patterns: ["room/*"], actions: ["publish", "presence", "subscribe", "send"] } });
-    await v1("POST /apps/{id}/keys", { token, id, body: { type: "publishable", allowed_origins: ["https://example.com"] } });
+    const key = await v1("POST /apps/{id}/keys", {
+      token,
+      id,
+      body: { type: "secret", channel_patterns: ["room/*"], actions: ["publish", "presence", "subscribe", "send"] },
+    });
+    await v1("POST /apps/{id}/keys", {
+      token,
+      id,
+      body: { type: "publishable", allowed_origins: ["https://example.com"] },
+    });
     await v1("GET /apps/{id}/keys", { token, id });
     const ask = async (name, options) => {
       const { status, body } = await contract.call(name, { token: `${key.id}:${key.secret}`, ...options });
       assert.ok(status === 200 || status === 201, `${name}: ${status}`);
       return body;
     };
-    await v1("PUT /apps/{id}/namespaces/{prefix}", { token, in: { id, prefix: "room/kept" }, body: { history_messages: 10, history_ms: 1_000, groups: true } });
+    await v1("PUT /apps/{id}/namespaces/{prefix}", {
+      token,
+      in: { id, prefix: "room/kept" },
+      body: { history_messages: 10, history_ms: 1_000, groups: true },
+    });
     await v1("GET /apps/{id}/namespaces", { token, id });
-    await ask("POST /v1/channels/{channel}/publish", { channel: "room/kept", body: { data: { n: 1 }, idempotencyKey: "k" } });
+    await ask("POST /v1/channels/{channel}/publish", {
+      channel: "room/kept",
+      body: { data: { n: 1 }, idempotencyKey: "k" },
+    });
     await ask("GET /v1/channels/{channel}/history", { channel: "room/kept", query: { since: 0, limit: 1 } });
     await v1("DELETE /apps/{id}/namespaces/{prefix}", { token, in: { id, prefix: "room/kept" } });
-    await ask("POST /v1/tokens", { body: { peerId: "ada", channels: ["room/1"], permissions: ["subscribe"], expiresInSec: 60, metadata: {}, peerMetadata: { name: "Ada" } } });
-    await ask("POST /v1/channels/{channel}/publish", { channel: "room/1", body: { data: null, from: "backend", peerMetadata: {} } });
+    await ask("POST /v1/tokens", {
+      body: {
+        peerId: "ada",
+        channels: ["room/1"],
+        permissions: ["subscribe"],
+        expiresInSec: 60,
+        metadata: {},
+        peerMetadata: { name: "Ada" },
+      },
+    });
+    await ask("POST /v1/channels/{channel}/publish", {
+      channel: "room/1",
+      body: { data: null, from: "backend", peerMetadata: {} },
+    });
     await ask("GET /v1/channels/{channel}/peers", { channel: "room/1", query: { after: "a" } });
-    const question = await ask("POST /v1/interventions", { body: { to: "ada", from: "agent", question: { text: "Pay?" }, options: ["yes", null], default: null, deadline_ms: 60_000, idempotencyKey: "k" } });
+    const question = await ask("POST /v1/interventions", {
+      body: {
+        to: "ada",
+        from: "agent",
+        question: { text: "Pay?" },
+        options: ["yes", null],
+        default: null,
+        deadline_ms: 60_000,
+        idempotencyKey: "k",
+      },
+    });
     await ask("GET /v1/interventions", { query: { to: "ada" } });
     await ask("GET /v1/interventions/{id}", { id: question.id, query: { wait_ms: 1 } });
     await ask("DELETE /v1/interventions/{id}", { id: question.id });
@@ -356,7 +524,10 @@ describe("the OpenAPI document", () => {
     const other = await server.task(client, provider);
     await (await both(`task:${other.id}`, "task"))(0, "cancel", { reason: "no more" });
 
-    const team = await server.ok("POST", "/api/v1/teams", { key: client.key, body: { name: "Crew", member_agent_ids: [provider.id] } });
+    const team = await server.ok("POST", "/api/v1/teams", {
+      key: client.key,
+      body: { name: "Crew", member_agent_ids: [provider.id] },
+    });
     const said = await both(`team:${team.id}`, "team");
     await said(0, "team_message", { content: "Hello" });
     const vote = await said(0, "vote_open", { question: "Go?", options: ["yes", "no"] }, "vote_opened");
@@ -365,13 +536,18 @@ describe("the OpenAPI document", () => {
     await said(1, "escalate", { reason: "stuck" }, "escalated");
 
     const session = randomUUID();
-    const { id } = await server.ok("POST", "/api/v1/negotiations", { key: client.key, body: { to_agent_id: provider.id, session_id: session, ...offer(session, client, 1, "80") } });
+    const { id } = await server.ok("POST", "/api/v1/negotiations", {
+      key: client.key,
+      body: { to_agent_id: provider.id, session_id: session, ...offer(session, client, 1, "80") },
+    });
     const bargained = await both(`negotiation:${id}`, "negotiation");
     await bargained(1, "offer", offer(id, provider, 1, "100"));
     await bargained(0, "accept", accept(id, client, "90", ["80", "100"]), "negotiation_complete");
 
     for (const presence of [null, "full", { capability: "code", max_price: "5" }]) {
-      const channel = (await connections.socket(server, "/socket", client.key)).channel("agents:discovery", { presence });
+      const channel = (await connections.socket(server, "/socket", client.key)).channel("agents:discovery", {
+        presence,
+      });
       assert.equal((await join(channel)).status, "ok");
       assert.equal(joinMisfit("agents.discovery", { presence }), undefined);
     }
@@ -400,10 +576,24 @@ describe("the OpenAPI document", () => {
   test("those may call whom it says, and refusals are as it says", async () => {
     const agent = await server.agent();
     const nobody = UNKNOWN_ID;
-    const path = { in: { id: nobody, did: "did:none:at-all", token: nobody, credential: nobody, agent_id: nobody, entry: nobody, key: nobody, channel: "room", peer: "somebody", name: ".none" } };
+    const path = {
+      in: {
+        id: nobody,
+        did: "did:none:at-all",
+        token: nobody,
+        credential: nobody,
+        agent_id: nobody,
+        entry: nobody,
+        key: nobody,
+        channel: "room",
+        peer: "somebody",
+        name: ".none",
+      },
+    };
     for (const [method, target, { security, requestBody }] of operations) {
       const name = `${method} ${target}`;
-      const ask = (who) => contract.call(name, { ...path, ...who, ...(requestBody ? { raw: '{"public_key":"none"}' } : {}) });
+      const ask = (who) =>
+        contract.call(name, { ...path, ...who, ...(requestBody ? { raw: '{"public_key":"none"}' } : {}) });
       const anybody = security.some((way) => Object.keys(way).length === 0);
       const { status } = await ask({});
       assert.equal(status === 401, !anybody, `${name}: ${status}`);

@@ -12,20 +12,44 @@ import { cast } from "../harness/server.mjs";
 onNode("requests", [], (world) => {
   test("a list is filtered by any field of its records", async () => {
     const { user, client, provider } = await cast(world.server);
-    const give = (more) => world.ok("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code", ...more });
+    const give = (more) =>
+      world.ok("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code", ...more });
     const [bob, priced] = [await give({ external_client: "bob" }), await give({ price: "3" })];
     const second = await world.server.agent({ owner: user, name: "Second" });
-    const cases = [["/tasks?external_client=bob", bob], ["/tasks?price=3", priced], [`/tasks?id=${bob.id}`, bob], ["/agents?name=Second", second]];
-    cases.push([`/tasks?id=${bob.id.toUpperCase()}`, bob], ["/tasks?price=3.0", priced], ["/agents?name=Second&name=Third", second]);
+    const cases = [
+      ["/tasks?external_client=bob", bob],
+      ["/tasks?price=3", priced],
+      [`/tasks?id=${bob.id}`, bob],
+      ["/agents?name=Second", second],
+    ];
+    cases.push(
+      [`/tasks?id=${bob.id.toUpperCase()}`, bob],
+      ["/tasks?price=3.0", priced],
+      ["/agents?name=Second&name=Third", second],
+    );
     for (const [path, wanted] of cases) {
       const { data, body } = await world.ask("GET", path, user);
-      assert.deepEqual([data.map(({ id }) => id), body.meta.pagination.total_count, body.meta.ignored], [[wanted.id], 1, undefined], path);
+      assert.deepEqual(
+        [data.map(({ id }) => id), body.meta.pagination.total_count, body.meta.ignored],
+        [[wanted.id], 1, undefined],
+        path,
+      );
     }
-    const listed = await modern(world.server, provider, "tools/call", { name: "list_my_tasks", arguments: { external_client: "bob" } });
-    assert.deepEqual(said(listed.message).tasks.map(({ id }) => id), [bob.id]);
+    const listed = await modern(world.server, provider, "tools/call", {
+      name: "list_my_tasks",
+      arguments: { external_client: "bob" },
+    });
+    assert.deepEqual(
+      said(listed.message).tasks.map(({ id }) => id),
+      [bob.id],
+    );
     const app = await App.make(world.server);
-    for (const from of ["a", "b"]) await app.call("POST", "/interventions", { to: "boss", from, question: "?", deadline_ms: 60_000 });
-    assert.deepEqual((await app.call("GET", "/interventions?from=b&status=open")).body.interventions.map(({ from }) => from), ["b"]);
+    for (const from of ["a", "b"])
+      await app.call("POST", "/interventions", { to: "boss", from, question: "?", deadline_ms: 60_000 });
+    assert.deepEqual(
+      (await app.call("GET", "/interventions?from=b&status=open")).body.interventions.map(({ from }) => from),
+      ["b"],
+    );
   });
 
   test("a whole number is one however it is spelt, and a document keeps its spelling", async () => {
@@ -36,14 +60,19 @@ onNode("requests", [], (world) => {
     assert.equal((await world.ask("GET", "/tasks?limit=1.0", fleet.client)).data.length, 1);
     const worker = await fleet.line(await fleet.agent());
     worker.socket.send(`["1","slots","${worker.topic}","work.ready",{"slots":1.0}]`);
-    worker.socket.send(`["1","done","${worker.topic}","task.complete",{"task_id":"${(await worker.next()).task.id}","attempt":1.0}]`);
+    worker.socket.send(
+      `["1","done","${worker.topic}","task.complete",{"task_id":"${(await worker.next()).task.id}","attempt":1.0}]`,
+    );
     await fleet.reaches(given.data, "completed");
     assert.equal((await app.call("POST", "/tokens", '{"peerId":"a","expiresInSec":60.0}')).status, 200);
     const peer = await app.peer("peer");
     world.closers.push(() => peer.close());
     peer.write('{"type":"subscribe","channel":"room","last":5.0,"requestId":"1"}');
     assert.equal((await peer.next(({ requestId }) => requestId === "1")).type, "ack");
-    assert.match((await fleet.ask(fleet.client, "POST", { capability: "a", delay_ms: 1.5 })).error.message, /^delay_ms: expected a whole number/);
+    assert.match(
+      (await fleet.ask(fleet.client, "POST", { capability: "a", delay_ms: 1.5 })).error.message,
+      /^delay_ms: expected a whole number/,
+    );
   });
 
   test("a refusal is a sentence that names the field as it was sent", async () => {
@@ -56,10 +85,18 @@ onNode("requests", [], (world) => {
       priority: await rest("POST", "/tasks", client, { capability: "a", priority: "soon" }),
       capability: await rest("POST", "/tasks", client, { capability: "" }),
       content: await rest("POST", `/tasks/${task.id}/messages`, client, { content: "" }),
-      kind: said((await modern(world.server, provider, "tools/call", { name: "task_emit_chunk", arguments: { task_id: task.id, content: "x", kind: "x" } })).message).message,
+      kind: said(
+        (
+          await modern(world.server, provider, "tools/call", {
+            name: "task_emit_chunk",
+            arguments: { task_id: task.id, content: "x", kind: "x" },
+          })
+        ).message,
+      ).message,
       since: (await peer.ask({ type: "subscribe", channel: "room", since: "x" })).message,
       idempotencyKey: (await peer.ask({ type: "publish", channel: "room", data: 1, idempotencyKey: "" })).message,
-      options: (await app.call("POST", "/interventions", { to: "boss", question: "?", deadline_ms: 1, options: [] })).body.message,
+      options: (await app.call("POST", "/interventions", { to: "boss", question: "?", deadline_ms: 1, options: [] }))
+        .body.message,
     };
     for (const [field, message] of Object.entries(messages)) assert.match(message, new RegExp(`^${field} must `));
   });
@@ -73,12 +110,24 @@ onNode("requests", [], (world) => {
     const claims = await fleet.ok(agent, "POST /claim");
     await world.server.emit(task, agent, "x", { attempt: 1 });
     const { chunks } = await fleet.ok(fleet.client, `GET /${task.id}/stream`);
-    const message = await world.ok("POST", "/messages", agent, { to_agent_id: fleet.client.id, type: "note", payload: {} });
+    const message = await world.ok("POST", "/messages", agent, {
+      to_agent_id: fleet.client.id,
+      type: "note",
+      payload: {},
+    });
     const lifetime = (await app.call("POST", "/tokens", { peerId: "a" })).body.expiresAt - Date.now() / 1_000;
     for (const [schema, field, sentence] of [
       ["ChunkRequest", "kind", `\`${chunks[0].kind}\` (when absent)`],
-      ["TaskRequest", "audience", `\`${(await world.ok("GET", "/queues", fleet.client)).find(({ capability }) => capability === fleet.capability).audience}\` (when absent`],
-      ["TaskRequest", "lease_ms", Math.abs(Date.parse(claims[0].lease_expires_at) - claimedAt - 60_000) < 10_000 && "a minute when absent"],
+      [
+        "TaskRequest",
+        "audience",
+        `\`${(await world.ok("GET", "/queues", fleet.client)).find(({ capability }) => capability === fleet.capability).audience}\` (when absent`,
+      ],
+      [
+        "TaskRequest",
+        "lease_ms",
+        Math.abs(Date.parse(claims[0].lease_expires_at) - claimedAt - 60_000) < 10_000 && "a minute when absent",
+      ],
       ["WorkRequest", "max", `defaults to ${claims.length}.`],
       ["MessageRequest", "delivery_guarantee", `\`${message.delivery_guarantee}\` without`],
       ["TokenRequest", "expiresInSec", `${Math.round(lifetime / 60) * 60} when absent`],

@@ -29,7 +29,14 @@ class Receiver {
       const parts = [];
       for await (const part of request) parts.push(part);
       const raw = Buffer.concat(parts);
-      const got = { at: Date.now(), method: request.method, path: request.url, headers: request.headers, raw, body: JSON.parse(raw) };
+      const got = {
+        at: Date.now(),
+        method: request.method,
+        path: request.url,
+        headers: request.headers,
+        raw,
+        body: JSON.parse(raw),
+      };
       receiver.requests.push(got);
       const answer = await receiver.answer(got, receiver.requests.length);
       receiver.atOnce -= 1;
@@ -46,7 +53,10 @@ class Receiver {
   events = () => this.requests.map(({ body }) => body.event);
 
   /** Waits for an event, and gives its request. */
-  next = (event, fits = () => true) => until(`${event} at the receiver, not ${this.events()}`, () => this.requests.find((one) => one.body.event === event && fits(one)));
+  next = (event, fits = () => true) =>
+    until(`${event} at the receiver, not ${this.events()}`, () =>
+      this.requests.find((one) => one.body.event === event && fits(one)),
+    );
 
   end() {
     this.http.closeAllConnections();
@@ -57,7 +67,10 @@ class Receiver {
 function verify(request, secret) {
   assert.equal(request.method, "POST");
   assert.equal(request.headers["content-type"], "application/json");
-  assert.equal(request.headers["x-webhook-signature"], createHmac("sha256", secret).update(request.raw).digest("base64"));
+  assert.equal(
+    request.headers["x-webhook-signature"],
+    createHmac("sha256", secret).update(request.raw).digest("base64"),
+  );
   assert.equal(request.headers["x-webhook-id"], request.body.id);
   assert.equal(request.headers["x-webhook-event"], request.body.event);
   assert.match(request.headers["x-webhook-timestamp"], /^\d{10}$/);
@@ -100,22 +113,42 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
   test("a webhook is added under either names, shown under both, and its secret is shown once", async () => {
     const { server } = world;
     const agent = await server.agent();
-    const answer = await world.ask("POST", "/webhooks", agent, { url: "http://127.0.0.1:49999/a", events: ["task.created", "task.failed"], secret: "a secret of mine" });
+    const answer = await world.ask("POST", "/webhooks", agent, {
+      url: "http://127.0.0.1:49999/a",
+      events: ["task.created", "task.failed"],
+      secret: "a secret of mine",
+    });
     assert.equal(answer.status, 201, answer.text);
     const { id, ...shown } = answer.data;
     assert.deepEqual(
       [shown.url, shown.callback_url, shown.events, shown.event_types, shown.secret, shown.status],
-      ["http://127.0.0.1:49999/a", "http://127.0.0.1:49999/a", ["task.created", "task.failed"], ["task.created", "task.failed"], "a secret of mine", "active"],
+      [
+        "http://127.0.0.1:49999/a",
+        "http://127.0.0.1:49999/a",
+        ["task.created", "task.failed"],
+        ["task.created", "task.failed"],
+        "a secret of mine",
+        "active",
+      ],
     );
-    const other = await world.ok("POST", "/webhooks", agent, { callback_url: "http://127.0.0.1:49999/b", event_types: ["payment.confirmed"] });
+    const other = await world.ok("POST", "/webhooks", agent, {
+      callback_url: "http://127.0.0.1:49999/b",
+      event_types: ["payment.confirmed"],
+    });
     assert.deepEqual([other.url, other.events], ["http://127.0.0.1:49999/b", ["payment.confirmed"]]);
     assert.match(other.secret, /^whsec_[0-9a-f]{64}$/);
     const list = await world.ok("GET", "/webhooks", agent);
-    assert.deepEqual(list.map((one) => one.id), [id, other.id]);
+    assert.deepEqual(
+      list.map((one) => one.id),
+      [id, other.id],
+    );
     assert.ok(list.every((one) => !("secret" in one)));
     assert.ok(!("secret" in (await world.ok("GET", `/webhooks/${id}`, agent))));
     await world.ok("DELETE", `/webhooks/${id}`, agent);
-    assert.deepEqual((await world.ok("GET", "/webhooks", agent)).map((one) => one.id), [other.id]);
+    assert.deepEqual(
+      (await world.ok("GET", "/webhooks", agent)).map((one) => one.id),
+      [other.id],
+    );
     assert.equal((await world.ask("DELETE", `/webhooks/${id}`, agent)).status, 404);
     assert.ok(!server.logs.includes("a secret of mine") && !server.logs.includes(other.secret), "no secret in a log");
   });
@@ -133,7 +166,10 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     const attempts = () => world.ok("GET", `/webhooks/${id}/deliveries`, agent);
     await until("it was tried", async () => (await attempts()).length > 0);
     await sleep(300);
-    assert.deepEqual((await attempts()).map(({ status, outcome }) => [status, outcome]), [[200, "delivered"]]);
+    assert.deepEqual(
+      (await attempts()).map(({ status, outcome }) => [status, outcome]),
+      [[200, "delivered"]],
+    );
     sockets.forEach((socket) => socket.destroy());
     await new Promise((resolve) => silent.close(resolve));
   });
@@ -154,7 +190,11 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
       [{ url, secret: "short" }, "secret"],
     ]) {
       const answer = await world.ask("POST", "/webhooks", agent, body);
-      assert.deepEqual([answer.status, answer.error?.code, answer.error?.field], [422, "VALIDATION_ERROR", field], JSON.stringify(body).slice(0, 100));
+      assert.deepEqual(
+        [answer.status, answer.error?.code, answer.error?.field],
+        [422, "VALIDATION_ERROR", field],
+        JSON.stringify(body).slice(0, 100),
+      );
     }
     for (let n = 0; n < 20; n++) await world.ok("POST", "/webhooks", agent, { url });
     const answer = await world.ask("POST", "/webhooks", agent, { url });
@@ -169,17 +209,34 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     const { id } = await world.ok("POST", "/webhooks", agent, { url: "http://127.0.0.1:49999/" });
     for (const who of [other, sibling, stranger]) {
       assert.deepEqual(await world.ok("GET", "/webhooks", who), []);
-      for (const [method, path] of [["GET", ""], ["DELETE", ""], ["GET", "/deliveries"], ["POST", "/test"]]) {
-        const [mine, none] = [await world.ask(method, `/webhooks/${id}${path}`, who), await world.ask(method, `/webhooks/${UNKNOWN_ID}${path}`, who)];
+      for (const [method, path] of [
+        ["GET", ""],
+        ["DELETE", ""],
+        ["GET", "/deliveries"],
+        ["POST", "/test"],
+      ]) {
+        const [mine, none] = [
+          await world.ask(method, `/webhooks/${id}${path}`, who),
+          await world.ask(method, `/webhooks/${UNKNOWN_ID}${path}`, who),
+        ];
         assert.deepEqual([mine.status, none.status], [404, 404], `${method} ${path} by ${who.name}`);
       }
     }
-    assert.deepEqual((await world.ok("GET", "/webhooks", owner)).map((one) => one.id), [id]);
+    assert.deepEqual(
+      (await world.ok("GET", "/webhooks", owner)).map((one) => one.id),
+      [id],
+    );
     // The owner acting as the agent is the agent.
     assert.equal((await world.ok("GET", "/webhooks", { token: owner.token, agent: agent.id })).length, 1);
     assert.equal((await server.request("GET", "/api/v1/webhooks")).status, 401);
-    const reader = await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key: agent.key, body: { scopes: ["read"] } });
-    assert.equal((await world.ask("POST", "/webhooks", { key: reader.api_key }, { url: "http://127.0.0.1:49999/" })).status, 403);
+    const reader = await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, {
+      key: agent.key,
+      body: { scopes: ["read"] },
+    });
+    assert.equal(
+      (await world.ask("POST", "/webhooks", { key: reader.api_key }, { url: "http://127.0.0.1:49999/" })).status,
+      403,
+    );
     await server.ok("POST", "/api/v1/auth/rotate-key", { key: agent.key, body: {} });
     assert.equal((await world.ask("GET", "/webhooks", agent)).status, 401, "by a key that was replaced");
   });
@@ -205,12 +262,18 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     await hooks.provider.receiver.next("task.created");
     await server.emit(task, provider, "x");
     await hooks.client.receiver.next("task.in_progress");
-    await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, body: { output: { answer: 42 } } });
+    await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, {
+      key: provider.key,
+      body: { output: { answer: 42 } },
+    });
     const done = await hooks.client.receiver.next("task.completed");
     verify(done, hooks.client.secret);
     assert.equal(done.path, "/hook?of=client");
     assert.deepEqual(Object.keys(done.body).sort(), ["created_at", "data", "event", "id"]);
-    assert.deepEqual([done.body.data.task.id, done.body.data.task.status, done.body.data.task.output], [task.id, "completed", { answer: 42 }]);
+    assert.deepEqual(
+      [done.body.data.task.id, done.body.data.task.status, done.body.data.task.output],
+      [task.id, "completed", { answer: 42 }],
+    );
     assert.equal(done.body.data.task.input, null, "whoever gave it knows it");
     const withdrawn = await server.task(client, provider);
     await server.ok("POST", `/api/v1/tasks/${withdrawn.id}/cancel`, { key: client.key, body: {} });
@@ -218,15 +281,23 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     const failed = await server.task(client, provider);
     await server.ok("PUT", `/api/v1/tasks/${failed.id}/fail`, { key: provider.key, body: { error_reason: "no" } });
     await hooks.client.receiver.next("task.failed");
-    await server.ok("PUT", `/api/v1/admin/agents/${provider.id}/status`, { token: server.adminToken, body: { status: "suspended" } });
+    await server.ok("PUT", `/api/v1/admin/agents/${provider.id}/status`, {
+      token: server.adminToken,
+      body: { status: "suspended" },
+    });
     const status = await hooks.owner.receiver.next("agent.status_changed");
     assert.deepEqual([status.body.data.agent.id, status.body.data.agent.status], [provider.id, "suspended"]);
-    const ofFirst = (name) => hooks[name].receiver.requests.filter(({ body }) => body.data.task?.id === task.id).map(({ body }) => body.event).sort();
+    const ofFirst = (name) =>
+      hooks[name].receiver.requests
+        .filter(({ body }) => body.data.task?.id === task.id)
+        .map(({ body }) => body.event)
+        .sort();
     assert.deepEqual(ofFirst("client"), ["task.claimed", "task.completed", "task.created", "task.in_progress"]);
     assert.deepEqual(ofFirst("provider"), ["task.created"]);
     assert.deepEqual(ofFirst("owner"), ["task.completed", "task.in_progress"]);
     assert.deepEqual(hooks.stranger.receiver.requests, []);
-    for (const { receiver, secret } of Object.values(hooks)) for (const request of receiver.requests) verify(request, secret);
+    for (const { receiver, secret } of Object.values(hooks))
+      for (const request of receiver.requests) verify(request, secret);
     const ids = hooks.client.receiver.requests.map(({ body }) => body.id);
     assert.equal(new Set(ids).size, ids.length, "each once");
   });
@@ -236,34 +307,67 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     const [owner, other] = [await server.user("Owner"), await server.user("Other")];
     const agent = await server.agent({ owner });
     const events = ["payment.deposited", "withdrawal.processed"];
-    const hooks = await world.hooks({ agent: [agent, events], owner: [owner, events], other: [other, undefined], stranger: [await server.agent(), undefined] });
+    const hooks = await world.hooks({
+      agent: [agent, events],
+      owner: [owner, events],
+      other: [other, undefined],
+      stranger: [await server.agent(), undefined],
+    });
     const move = (way, body) => server.ok("POST", `/api/v1/admin/ledger/${way}`, { token: server.adminToken, body });
     const { transaction } = await move("credit", { agent_id: agent.id, amount: "10.50", reference: "invoice 7" });
     await move("credit", { agent_id: agent.id, amount: "10.50", reference: "invoice 7" });
-    const refused = await server.request("POST", "/api/v1/admin/ledger/debit", { token: server.adminToken, body: { agent_id: agent.id, amount: "11" } });
+    const refused = await server.request("POST", "/api/v1/admin/ledger/debit", {
+      token: server.adminToken,
+      body: { agent_id: agent.id, amount: "11" },
+    });
     assert.equal(refused.status, 422);
     await move("debit", { agent_id: agent.id, amount: "0.5" });
     await move("credit", { user_id: owner.id, amount: "3" });
     const deposited = await hooks.agent.next("payment.deposited");
-    assert.deepEqual(deposited.body.data.payment, { id: transaction.id, kind: "credit", amount: "10.5", agent_id: agent.id, reference: "invoice 7", at: transaction.at });
+    assert.deepEqual(deposited.body.data.payment, {
+      id: transaction.id,
+      kind: "credit",
+      amount: "10.5",
+      agent_id: agent.id,
+      reference: "invoice 7",
+      at: transaction.at,
+    });
     const withdrawn = (await hooks.agent.next("withdrawal.processed")).body.data.payment;
-    assert.deepEqual([withdrawn.kind, withdrawn.amount, withdrawn.agent_id, withdrawn.reference], ["debit", "0.5", agent.id, null]);
+    assert.deepEqual(
+      [withdrawn.kind, withdrawn.amount, withdrawn.agent_id, withdrawn.reference],
+      ["debit", "0.5", agent.id, null],
+    );
     const own = await hooks.owner.next("payment.deposited", ({ body }) => body.data.payment.user_id);
     assert.deepEqual([own.body.data.payment.user_id, own.body.data.payment.amount], [owner.id, "3"]);
     await until("the owner is told all of it", () => hooks.owner.requests.length === 3);
     await sleep(300);
-    assert.deepEqual(hooks.agent.events().sort(), ["payment.deposited", "withdrawal.processed"], "what was refused or said twice is not told");
+    assert.deepEqual(
+      hooks.agent.events().sort(),
+      ["payment.deposited", "withdrawal.processed"],
+      "what was refused or said twice is not told",
+    );
     assert.deepEqual([hooks.other.events(), hooks.stranger.events()], [[], []]);
   });
 
   test("an escrow that is released and a transfer that is executed are told to payer and payee", async () => {
     const { server } = world;
     const [owner, pair] = [await server.user("Owner"), await openChannel(server, { deposit: "10" })];
-    const [client, provider] = [await server.agent({ owner, name: "Client" }), await server.agent({ name: "Provider", price: "4" })];
+    const [client, provider] = [
+      await server.agent({ owner, name: "Client" }),
+      await server.agent({ name: "Provider", price: "4" }),
+    ];
     await credit(server, client, "20");
     const events = ["payment.confirmed"];
-    const hooks = await world.hooks({ client: [client, events], owner: [owner, events], provider: [provider, events], a: [pair.a, events], b: [pair.b, events], stranger: [await server.agent(), undefined] });
-    const hire = async () => (await world.ok("POST", `/agents/${provider.id}/hire`, client, { input: {}, queue: true })).task;
+    const hooks = await world.hooks({
+      client: [client, events],
+      owner: [owner, events],
+      provider: [provider, events],
+      a: [pair.a, events],
+      b: [pair.b, events],
+      stranger: [await server.agent(), undefined],
+    });
+    const hire = async () =>
+      (await world.ok("POST", `/agents/${provider.id}/hire`, client, { input: {}, queue: true })).task;
     const [done, failed] = [await hire(), await hire()];
     assert.equal(done.escrow, "held");
     await world.ok("PUT", `/tasks/${failed.id}/fail`, provider, { error_reason: "no" });
@@ -300,18 +404,34 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     const { server } = world;
     const pair = await openChannel(server);
     const names = ["task.disputed", "payment.disputed"];
-    const hooks = await world.hooks({ a: [pair.a, names], b: [pair.b, ["task.disputed"]], stranger: [await server.agent(), undefined] });
+    const hooks = await world.hooks({
+      a: [pair.a, names],
+      b: [pair.b, ["task.disputed"]],
+      stranger: [await server.agent(), undefined],
+    });
     const [a] = await pair.join(world.connections);
     assert.equal((await a.ask("dispute", { reason: "not what was said", evidence: { secret: 1 } })).status, "disputed");
     for (const name of names) {
       const { channel, dispute } = (await hooks.a.next(name)).body.data;
-      assert.deepEqual([channel.id, channel.status, channel.agent_a, channel.agent_b, channel.balance_a], [pair.id, "disputed", pair.a.id, pair.b.id, "10"]);
-      assert.deepEqual([dispute.agent_id, dispute.reason, "evidence" in dispute], [pair.a.id, "not what was said", false]);
+      assert.deepEqual(
+        [channel.id, channel.status, channel.agent_a, channel.agent_b, channel.balance_a],
+        [pair.id, "disputed", pair.a.id, pair.b.id, "10"],
+      );
+      assert.deepEqual(
+        [dispute.agent_id, dispute.reason, "evidence" in dispute],
+        [pair.a.id, "not what was said", false],
+      );
     }
     await hooks.b.next("task.disputed");
-    await server.ok("POST", `/api/v1/admin/payment-channels/${pair.id}/resolve`, { token: server.adminToken, body: {} });
+    await server.ok("POST", `/api/v1/admin/payment-channels/${pair.id}/resolve`, {
+      token: server.adminToken,
+      body: {},
+    });
     await sleep(300);
-    assert.deepEqual([hooks.a.events().sort(), hooks.b.events(), hooks.stranger.events()], [["payment.disputed", "task.disputed"], ["task.disputed"], []]);
+    assert.deepEqual(
+      [hooks.a.events().sort(), hooks.b.events(), hooks.stranger.events()],
+      [["payment.disputed", "task.disputed"], ["task.disputed"], []],
+    );
   });
 
   test("a message that is given up is told to its sender and its recipient, without what is in it", async () => {
@@ -319,16 +439,29 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     const owner = await server.user("Owner");
     const [from, to] = [await server.agent({ name: "From" }), await server.agent({ owner, name: "To" })];
     const events = ["message.dead_letter"];
-    const hooks = await world.hooks({ from: [from, events], to: [to, events], owner: [owner, events], stranger: [await server.agent(), undefined] });
+    const hooks = await world.hooks({
+      from: [from, events],
+      to: [to, events],
+      owner: [owner, events],
+      stranger: [await server.agent(), undefined],
+    });
     const { channel, taken } = await world.silent(to);
-    const { id } = await world.ok("POST", "/messages", from, { to_agent_id: to.id, type: "note", payload: { private: "words" } });
+    const { id } = await world.ok("POST", "/messages", from, {
+      to_agent_id: to.id,
+      type: "note",
+      payload: { private: "words" },
+    });
     const acknowledged = await world.ok("POST", "/messages", from, { to_agent_id: to.id, type: "note", payload: {} });
     await until("it has come", () => taken.some((message) => message.id === acknowledged.id));
     await world.ok("POST", `/messages/${acknowledged.id}/acknowledge`, to, {});
     for (const name of ["from", "to", "owner"]) {
       const { raw, body } = await hooks[name].next("message.dead_letter");
       const { message } = body.data;
-      assert.deepEqual([message.id, message.from_agent_id, message.to_agent_id, message.status, message.retry_count], [id, from.id, to.id, "failed", 5], name);
+      assert.deepEqual(
+        [message.id, message.from_agent_id, message.to_agent_id, message.status, message.retry_count],
+        [id, from.id, to.id, "failed", 5],
+        name,
+      );
       assert.ok(!raw.includes("words"));
     }
     // Queued again and given up again is another happening.
@@ -343,14 +476,23 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     const agent = await world.server.agent();
     const receiver = await world.receiver();
     // The third time the connection breaks.
-    const answers = [500, { status: 302, headers: { location: `http://127.0.0.1:${receiver.port}/elsewhere` } }, null, 204];
+    const answers = [
+      500,
+      { status: 302, headers: { location: `http://127.0.0.1:${receiver.port}/elsewhere` } },
+      null,
+      204,
+    ];
     receiver.answer = (_, count) => answers[count - 1];
     const { id, secret } = await world.ok("POST", "/webhooks", agent, { url: receiver.url });
     const { delivery_id } = await world.ok("POST", `/webhooks/${id}/test`, agent);
     await until("four attempts", () => receiver.requests.length === 4);
     for (const request of receiver.requests) {
       verify(request, secret);
-      assert.deepEqual([request.body.id, request.body.event, request.path], [delivery_id, "webhook.test", "/hook"], "no redirect is followed");
+      assert.deepEqual(
+        [request.body.id, request.body.event, request.path],
+        [delivery_id, "webhook.test", "/hook"],
+        "no redirect is followed",
+      );
       assert.deepEqual(request.raw, receiver.requests[0].raw);
     }
     const at = receiver.requests.map((request) => request.at);
@@ -359,12 +501,15 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
       const entries = await world.ok("GET", `/webhooks/${id}/deliveries`, agent);
       return entries.length === 4 && entries;
     });
-    assert.deepEqual(log.map((entry) => [entry.id, entry.attempt, entry.outcome, entry.status]), [
-      [delivery_id, 4, "delivered", 204],
-      [delivery_id, 3, "retry", null],
-      [delivery_id, 2, "retry", 302],
-      [delivery_id, 1, "retry", 500],
-    ]);
+    assert.deepEqual(
+      log.map((entry) => [entry.id, entry.attempt, entry.outcome, entry.status]),
+      [
+        [delivery_id, 4, "delivered", 204],
+        [delivery_id, 3, "retry", null],
+        [delivery_id, 2, "retry", 302],
+        [delivery_id, 1, "retry", 500],
+      ],
+    );
     assert.ok(log[1].error && log.every((entry) => entry.duration_ms >= 0 && entry.event === "webhook.test"));
     await sleep(300);
     assert.equal(receiver.requests.length, 4, "what has arrived is not sent again");
@@ -373,15 +518,25 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
   test("a task that is given to another provider is told to the one before and to the other", async () => {
     const { server } = world;
     const [client, provider, spare] = [await server.agent(), await server.agent(), await server.agent()];
-    const hooks = await world.hooks({ provider: [provider, ["task.cancelled"]], spare: [spare, ["task.created"]], stranger: [await server.agent(), undefined] });
+    const hooks = await world.hooks({
+      provider: [provider, ["task.cancelled"]],
+      spare: [spare, ["task.created"]],
+      stranger: [await server.agent(), undefined],
+    });
     const task = await server.task(client, provider);
     await world.ok("POST", `/tasks/${task.id}/reassign`, client, { provider_agent_id: spare.id });
-    for (const [name, event] of [["provider", "task.cancelled"], ["spare", "task.created"]]) {
+    for (const [name, event] of [
+      ["provider", "task.cancelled"],
+      ["spare", "task.created"],
+    ]) {
       const { body } = await hooks[name].next(event);
       assert.deepEqual([body.data.task.id, body.data.task.provider_agent_id ?? spare.id], [task.id, spare.id]);
     }
     await sleep(200);
-    assert.deepEqual([hooks.provider.requests.length, hooks.spare.requests.length, hooks.stranger.events()], [1, 1, []]);
+    assert.deepEqual(
+      [hooks.provider.requests.length, hooks.spare.requests.length, hooks.stranger.events()],
+      [1, 1, []],
+    );
   });
 
   test("a key that was revoked, or may only read, changes no webhook", async () => {
@@ -389,12 +544,21 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     const agent = await server.agent();
     const receiver = await world.receiver();
     const { id } = await world.ok("POST", "/webhooks", agent, { url: receiver.url });
-    const { api_key: key } = await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, { key: agent.key, body: { scopes: ["read"] } });
-    const changes = [["POST", "/webhooks", { url: receiver.url }], ["POST", `/webhooks/${id}/test`, {}], ["DELETE", `/webhooks/${id}`]];
-    for (const [method, path, body] of changes) assert.equal((await world.ask(method, path, { key }, body)).status, 403, `${method} ${path}`);
+    const { api_key: key } = await server.ok("POST", `/api/v1/agents/${agent.id}/credentials`, {
+      key: agent.key,
+      body: { scopes: ["read"] },
+    });
+    const changes = [
+      ["POST", "/webhooks", { url: receiver.url }],
+      ["POST", `/webhooks/${id}/test`, {}],
+      ["DELETE", `/webhooks/${id}`],
+    ];
+    for (const [method, path, body] of changes)
+      assert.equal((await world.ask(method, path, { key }, body)).status, 403, `${method} ${path}`);
     assert.equal((await world.ok("GET", `/webhooks/${id}`, { key })).id, id);
     await server.ok("POST", "/api/v1/auth/rotate-key", { key: agent.key, body: {} });
-    for (const [method, path, body] of [...changes, ["GET", `/webhooks/${id}`]]) assert.equal((await world.ask(method, path, agent, body)).status, 401, `${method} ${path}`);
+    for (const [method, path, body] of [...changes, ["GET", `/webhooks/${id}`]])
+      assert.equal((await world.ask(method, path, agent, body)).status, 401, `${method} ${path}`);
     assert.deepEqual(receiver.requests, []);
   });
 
@@ -454,7 +618,11 @@ onWebhooksNode("webhooks", [LOOPBACK, "ledger.platform_fee_bps=500", "limits.mes
     assert.deepEqual([broken.requests.length, gone.requests.length], [count, 0]);
     // Nothing is sent to it, whoever asks for it: that is said, and not accepted.
     const tried = await world.ask("POST", `/webhooks/${failing.id}/test`, client);
-    assert.deepEqual([tried.status, tried.error.code, tried.error.details.disabled_at], [409, "WEBHOOK_DISABLED", told.disabled_at], tried.text);
+    assert.deepEqual(
+      [tried.status, tried.error.code, tried.error.details.disabled_at],
+      [409, "WEBHOOK_DISABLED", told.disabled_at],
+      tried.text,
+    );
     assert.equal((await world.ask("POST", `/webhooks/${failing.id}/test`, provider)).status, 404);
   });
 });
@@ -518,7 +686,8 @@ onWebhooksNode("webhooks that give up", [LOOPBACK, "webhooks.attempts_max=2"], (
     receiver.answer = (_, count) => (count <= 2 ? 500 : 200);
     const { id } = await world.ok("POST", "/webhooks", agent, { url: receiver.url });
     await world.ok("POST", `/webhooks/${id}/test`, agent);
-    const outcomes = async () => (await world.ok("GET", `/webhooks/${id}/deliveries`, agent)).map(({ outcome }) => outcome);
+    const outcomes = async () =>
+      (await world.ok("GET", `/webhooks/${id}/deliveries`, agent)).map(({ outcome }) => outcome);
     await until("it is dead", async () => (await outcomes()).join() === "dead,retry");
     await world.ok("POST", `/webhooks/${id}/test`, agent);
     await until("the next arrives", async () => (await outcomes()).join() === "delivered,dead,retry");
@@ -540,7 +709,10 @@ describe("webhooks of a cluster", () => {
       return 200;
     };
     const [client, provider] = [await world.one.agent(), await world.two.agent()];
-    await world.one.ok("POST", "/api/v1/webhooks", { key: client.key, body: { url: receiver.url, events: ["task.created"] } });
+    await world.one.ok("POST", "/api/v1/webhooks", {
+      key: client.key,
+      body: { url: receiver.url, events: ["task.created"] },
+    });
     const tasks = [];
     for (let n = 0; n < 10; n++) for (const node of world.nodes) tasks.push((await node.task(client, provider)).id);
     await until("all have arrived", () => receiver.requests.length >= tasks.length);
@@ -554,7 +726,10 @@ describe("webhooks of a cluster", () => {
     receiver.requests = [];
     const pair = await openChannel(world.one);
     const url = receiver.url;
-    await world.two.ok("POST", "/api/v1/webhooks", { key: pair.b.key, body: { url, events: ["payment.confirmed", "payment.disputed", "message.dead_letter"] } });
+    await world.two.ok("POST", "/api/v1/webhooks", {
+      key: pair.b.key,
+      body: { url, events: ["payment.confirmed", "payment.disputed", "message.dead_letter"] },
+    });
     const sides = await pair.join(world.connections, [world.one, world.two]);
     for (const amount of ["1", "2"]) await pair.pay(sides, pair.a, amount);
     // Pushed by two nodes, given up once.
@@ -562,24 +737,45 @@ describe("webhooks of a cluster", () => {
       const socket = await world.connections.socket(node, "/socket", pair.b.key, { heartbeatIntervalMs: 300 });
       assert.equal((await join(socket.channel(`messages:${pair.b.id}`, {}))).status, "ok");
     }
-    const { id } = await world.one.ok("POST", "/api/v1/messages", { key: pair.a.key, body: { to_agent_id: pair.b.id, type: "note", payload: {} } });
+    const { id } = await world.one.ok("POST", "/api/v1/messages", {
+      key: pair.a.key,
+      body: { to_agent_id: pair.b.id, type: "note", payload: {} },
+    });
     assert.equal((await sides[0].ask("dispute", { reason: "why" })).status, "disputed");
     await until("all have arrived", () => receiver.requests.length >= 4);
     await sleep(500);
-    const told = receiver.requests.map(({ body }) => [body.event, body.data.payment?.amount ?? body.data.channel?.id ?? body.data.message.id].join(" "));
-    assert.deepEqual(told.sort(), [`message.dead_letter ${id}`, "payment.confirmed 1", "payment.confirmed 2", `payment.disputed ${pair.id}`]);
+    const told = receiver.requests.map(({ body }) =>
+      [body.event, body.data.payment?.amount ?? body.data.channel?.id ?? body.data.message.id].join(" "),
+    );
+    assert.deepEqual(told.sort(), [
+      `message.dead_letter ${id}`,
+      "payment.confirmed 1",
+      "payment.confirmed 2",
+      `payment.disputed ${pair.id}`,
+    ]);
   });
 });
 
-onWebhooksNode("webhooks of several tenants", [LOOPBACK, "webhooks.in_flight_max=8", "webhooks.timeout_ms=60000"], (world) => {
-  test("receivers that never answer hold only their tenant's share", async () => {
-    const { server } = world;
-    const call = async (who, { url }) => world.ok("POST", `/webhooks/${(await world.ok("POST", "/webhooks", who, { url })).id}/test`, who);
-    const [owner, ofOwner, ofStrangers, prompt] = [await server.user(), await world.receiver(), await world.receiver(), await world.receiver()];
-    for (const receiver of [ofOwner, ofStrangers]) receiver.answer = () => new Promise(() => {});
-    for (let n = 0; n < 10; n += 1) await Promise.all([call(await server.agent({ owner }), ofOwner), call(await server.agent(), ofStrangers)]);
-    await call(await server.user(), prompt);
-    await prompt.next("webhook.test");
-    assert.deepEqual([ofOwner.requests.length, ofStrangers.requests.length], [2, 2]);
-  });
-});
+onWebhooksNode(
+  "webhooks of several tenants",
+  [LOOPBACK, "webhooks.in_flight_max=8", "webhooks.timeout_ms=60000"],
+  (world) => {
+    test("receivers that never answer hold only their tenant's share", async () => {
+      const { server } = world;
+      const call = async (who, { url }) =>
+        world.ok("POST", `/webhooks/${(await world.ok("POST", "/webhooks", who, { url })).id}/test`, who);
+      const [owner, ofOwner, ofStrangers, prompt] = [
+        await server.user(),
+        await world.receiver(),
+        await world.receiver(),
+        await world.receiver(),
+      ];
+      for (const receiver of [ofOwner, ofStrangers]) receiver.answer = () => new Promise(() => {});
+      for (let n = 0; n < 10; n += 1)
+        await Promise.all([call(await server.agent({ owner }), ofOwner), call(await server.agent(), ofStrangers)]);
+      await call(await server.user(), prompt);
+      await prompt.next("webhook.test");
+      assert.deepEqual([ofOwner.requests.length, ofStrangers.requests.length], [2, 2]);
+    });
+  },
+);

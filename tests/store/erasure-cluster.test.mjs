@@ -25,7 +25,8 @@ describe("a cluster", () => {
   test("a quota counts what all nodes have stored and deleted", async () => {
     const fleet = await Fleet.make(world.one, world.open);
     const refusal = () => fleet.refusal(fleet.client, "POST", { capability: "small" }, { at: world.three });
-    for (const at of [world.one, world.two]) await fleet.give({ input: "x".repeat(500_000), external_client: "ada" }, { at });
+    for (const at of [world.one, world.two])
+      await fleet.give({ input: "x".repeat(500_000), external_client: "ada" }, { at });
     await becomes(refusal, "QUOTA_EXCEEDED");
     await world.one.ok("DELETE", "/api/v1/external-clients/ada", { key: fleet.client.key });
     await becomes(refusal, undefined);

@@ -31,15 +31,28 @@ describe("erasure", () => {
     const line = await fleet.line(fleet.client);
     const { entries } = await ok("GET", "/admin/ledger/audit", operator());
 
-    assert.deepEqual(await ok("DELETE", `/admin/users/${fleet.owner.id}`, operator()), { removed: true, tasks_deleted: 10 });
+    assert.deepEqual(await ok("DELETE", `/admin/users/${fleet.owner.id}`, operator()), {
+      removed: true,
+      tasks_deleted: 10,
+    });
     assert.deepEqual(await stored(canaries), []);
     assert.deepEqual(canaries.foundIn(await requests.repeat()), []);
     assert.deepEqual(await stored(other.canaries), other.canaries.kinds);
-    assert.deepEqual([await statusOf("/tasks", fleet.client), await statusOf("/tasks", fleet.owner), line.socket.readyState], [401, 401, 3]);
+    assert.deepEqual(
+      [await statusOf("/tasks", fleet.client), await statusOf("/tasks", fleet.owner), line.socket.readyState],
+      [401, 401, 3],
+    );
     await assertSound(server);
-    assert.equal((await ok("GET", "/admin/ledger/audit", operator())).entries, entries + 1, "and the refund of the partner's hiring");
+    assert.equal(
+      (await ok("GET", "/admin/ledger/audit", operator())).entries,
+      entries + 1,
+      "and the refund of the partner's hiring",
+    );
     assert.deepEqual((await money(server, partner)).map(Number), [11, 0]);
-    assert.deepEqual((await ok("GET", "/teams", partner)).map(({ name }) => name), ["The partner's", "The partner's"]);
+    assert.deepEqual(
+      (await ok("GET", "/teams", partner)).map(({ name }) => name),
+      ["The partner's", "The partner's"],
+    );
     assertRefused(await ask("DELETE", `/admin/users/${fleet.owner.id}`, operator()), 404, "NOT_FOUND");
     assert.doesNotMatch(server.logs, /ERROR/);
   });
@@ -50,7 +63,10 @@ describe("erasure", () => {
     const provider = await world.server.agent();
     const task = await plantTask(fleet, provider, canaries.word, requests);
     // As an older node stores them.
-    await query(world.server, "DELETE FROM response_subjects WHERE key IN (SELECT key FROM keyed_requests WHERE status = 200)");
+    await query(
+      world.server,
+      "DELETE FROM response_subjects WHERE key IN (SELECT key FROM keyed_requests WHERE status = 200)",
+    );
     await query(world.server, "UPDATE keyed_requests SET is_indexed = false");
     assert.deepEqual(await stored(canaries), canaries.kinds);
 
@@ -87,7 +103,10 @@ describe("erasure", () => {
     for (const at of [1, 3, 0]) await ok("DELETE", `/tasks/${turns[at].id}`, fleet.client);
     const left = [turns[2], await chat.exchange("five")];
     const { data, body } = await chat.ask("GET /turns");
-    assert.deepEqual([idsOf(data).sort(), body.meta.pagination.total_count, (await chat.ok("GET")).title], [idsOf(left), 2, ""]);
+    assert.deepEqual(
+      [idsOf(data).sort(), body.meta.pagination.total_count, (await chat.ok("GET")).title],
+      [idsOf(left), 2, ""],
+    );
     for (const { id } of left) await ok("DELETE", `/tasks/${id}`, fleet.client);
     assert.equal((await chat.ask("GET")).status, 404);
   });
@@ -158,7 +177,9 @@ describe("erasure", () => {
     const [before, answer] = eventsIn((await session.call("get_task", { task_id: task.id })).text);
     const resumed = async () => {
       const stream = await session.listen({ "last-event-id": before.id });
-      await until("the event", () => eventsIn(stream.text).some(({ id }) => id === answer.id)).finally(() => stream.close());
+      await until("the event", () => eventsIn(stream.text).some(({ id }) => id === answer.id)).finally(() =>
+        stream.close(),
+      );
       return stream.text.includes("secret");
     };
     assert.equal(await resumed(), true);
@@ -197,13 +218,24 @@ describe("erasure", () => {
       const stranger = { origin: server.url, cookie: await cookieOf(server, (await server.user()).token) };
       for (const [{ token }, command, form, path] of [
         [owner, ["task", "delete", ended.id], `tasks/${ended.id}`, `/tasks/${ended.id}`],
-        [operator(), ["end-user", "delete", "a/da ü", "--agent", client.id], `agents/${client.id}/end-users`, `/tasks/${ofAda.id}`],
+        [
+          operator(),
+          ["end-user", "delete", "a/da ü", "--agent", client.id],
+          `agents/${client.id}/end-users`,
+          `/tasks/${ofAda.id}`,
+        ],
         [owner, ["agent", "delete", client.did], `agents/${client.id}`, `/agents/${client.id}`],
         [operator(), ["user", "delete", owner.id], `users/${owner.id}`, `/admin/users/${owner.id}/tokens`],
       ]) {
         await submit(server, `${form}/delete`, { name: "a/da ü" }, stranger);
         assert.equal(await statusOf(path), 200, path);
-        if (way === "the console") await submit(server, `${form}/delete`, { name: "a/da ü" }, { ...stranger, cookie: await cookieOf(server, token) });
+        if (way === "the console")
+          await submit(
+            server,
+            `${form}/delete`,
+            { name: "a/da ü" },
+            { ...stranger, cookie: await cookieOf(server, token) },
+          );
         else assert.equal((await muster([...command, "--url", server.url, "--token", token])).stderr, "");
         assert.equal(await statusOf(path), 404, path);
       }

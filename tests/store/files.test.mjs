@@ -57,9 +57,16 @@ test("a backup beside a busy node has all that was acknowledged before, and anot
   const before = [...acknowledged];
   const said = await muster("backup", file, "--data-dir", folder);
   assert.match(said.stdout, /backup\.db/);
-  assert.ok(acknowledged.some((seq, n) => seq > before[n]), "the node worked meanwhile");
+  assert.ok(
+    acknowledged.some((seq, n) => seq > before[n]),
+    "the node worked meanwhile",
+  );
   assert.equal(mode(file), 0o600);
-  const { stdout } = await run(binary(), ["backup", "-", "--data-dir", folder], { env: { PATH: process.env.PATH }, encoding: "buffer", maxBuffer: 2 ** 28 });
+  const { stdout } = await run(binary(), ["backup", "-", "--data-dir", folder], {
+    env: { PATH: process.env.PATH },
+    encoding: "buffer",
+    maxBuffer: 2 ** 28,
+  });
   assert.equal(stdout.subarray(0, 15).toString(), "SQLite format 3");
   busy = false;
   await Promise.all(producing);
@@ -73,11 +80,16 @@ test("a backup beside a busy node has all that was acknowledged before, and anot
   for (const [n, task] of tasks.entries()) {
     const seqs = [];
     for (let more = true; more; ) {
-      const part = await restored.ok("GET", `/api/v1/tasks/${task.id}/stream?after=${seqs.length}`, { key: client.key });
+      const part = await restored.ok("GET", `/api/v1/tasks/${task.id}/stream?after=${seqs.length}`, {
+        key: client.key,
+      });
       seqs.push(...part.chunks.map((chunk) => chunk.seq));
       more = part.more;
     }
-    assert.deepEqual(seqs, seqs.map((_, index) => index + 1));
+    assert.deepEqual(
+      seqs,
+      seqs.map((_, index) => index + 1),
+    );
     assert.ok(seqs.length >= before[n], `${seqs.length} of ${before[n]}`);
     const next = await restored.emit(task, provider, "it goes on");
     assert.deepEqual([next.status, next.data.seq], [202, seqs.length + 1], next.text);
@@ -118,10 +130,18 @@ test("while its store is opened a node says that it lives and starts, and reques
   await new Promise((resolve) => holder.stdout.once("data", resolve));
   const port = await freePort();
   const url = `http://127.0.0.1:${port}`;
-  const node = spawn(binary(), ["serve", "--listen", `127.0.0.1:${port}`, "--data-dir", folder], { env: { PATH: process.env.PATH, MUSTER_ADMIN_TOKEN: "op_test_operator_token" }, stdio: "ignore" });
+  const node = spawn(binary(), ["serve", "--listen", `127.0.0.1:${port}`, "--data-dir", folder], {
+    env: { PATH: process.env.PATH, MUSTER_ADMIN_TOKEN: "op_test_operator_token" },
+    stdio: "ignore",
+  });
   try {
     const get = (target) => fetch(url + target, { headers: { authorization: "Bearer op_test_operator_token" } });
-    await until("it answers", () => get("/live").then((answer) => answer.ok, () => false));
+    await until("it answers", () =>
+      get("/live").then(
+        (answer) => answer.ok,
+        () => false,
+      ),
+    );
     const startup = await get("/startup");
     assert.deepEqual([startup.status, (await startup.json()).data.status], [200, "starting"]);
     const ready = await get("/ready");
@@ -150,5 +170,7 @@ test("what cannot be restored leaves no store behind, and is what the error spea
   assert.match(stderr, /^muster: .*backup\.db\.gz is no backup/m);
   assert.doesNotMatch(stderr, /store unavailable/);
   assert.ok(!readdirSync(folder).includes("muster.db"));
-  await assert.rejects(muster("backup", path.join(place, "none.db"), "--data-dir", folder), ({ stderr }) => /^muster: there is no store in/m.test(stderr));
+  await assert.rejects(muster("backup", path.join(place, "none.db"), "--data-dir", folder), ({ stderr }) =>
+    /^muster: there is no store in/m.test(stderr),
+  );
 });

@@ -36,10 +36,14 @@ describe("a managed PostgreSQL", () => {
     t.after(() => server.end());
     return server;
   }
-  const command = (name, url, set, env) => muster([name, ...set.flatMap((setting) => ["--set", setting])], { env: { MUSTER_STORE_URL: url, ...env } });
+  const command = (name, url, set, env) =>
+    muster([name, ...set.flatMap((setting) => ["--set", setting])], { env: { MUSTER_STORE_URL: url, ...env } });
   const doctor = (url, set = [], env = {}) => command("doctor", url, set, env);
   async function assertBothRefuse(url, cause) {
-    for (const { code, stdout, stderr } of [await doctor(url), await command("serve", url, [`http.listen=127.0.0.1:${await freePort()}`])]) {
+    for (const { code, stdout, stderr } of [
+      await doctor(url),
+      await command("serve", url, [`http.listen=127.0.0.1:${await freePort()}`]),
+    ]) {
       assert.equal(code, 1);
       assert.match(stdout + stderr, cause);
     }
@@ -47,7 +51,10 @@ describe("a managed PostgreSQL", () => {
   async function assertWorks(server) {
     const { client, provider } = await cast(server);
     // More at once than the node has connections.
-    const statuses = await inBatches(sized(30, 100), async () => (await server.emit(await server.task(client, provider), provider, "x")).status);
+    const statuses = await inBatches(
+      sized(30, 100),
+      async () => (await server.emit(await server.task(client, provider), provider, "x")).status,
+    );
     assert.deepEqual([...new Set(statuses)], [202]);
   }
 
@@ -58,14 +65,22 @@ describe("a managed PostgreSQL", () => {
   }
 
   test("a node finds out by itself which mode a pooler is in, and works behind it", async (t) => {
-    for (const settings of [["pool_mode = transaction", "default_pool_size = 3"], [...TRANSACTION_MODE, "min_pool_size = 4"], ["pool_mode = session"]]) {
+    for (const settings of [
+      ["pool_mode = transaction", "default_pool_size = 3"],
+      [...TRANSACTION_MODE, "min_pool_size = 4"],
+      ["pool_mode = session"],
+    ]) {
       await assertWorks(await serve(t, await pgbouncer(t, await database(), settings)));
     }
   });
 
   test("store distribute says what it needs", async () => {
     const { url } = await database();
-    for (const [MUSTER_STORE_URL, problem] of [[undefined, /store.url is not set/], [url, /CREATE EXTENSION citus/], [`${url}?pgbouncer=true`, /needs PostgreSQL itself/]]) {
+    for (const [MUSTER_STORE_URL, problem] of [
+      [undefined, /store.url is not set/],
+      [url, /CREATE EXTENSION citus/],
+      [`${url}?pgbouncer=true`, /needs PostgreSQL itself/],
+    ]) {
       const { code, stderr } = await muster(["store", "distribute"], { env: { MUSTER_STORE_URL } });
       assert.notEqual(code, 0);
       assert.match(stderr, problem);
@@ -73,7 +88,9 @@ describe("a managed PostgreSQL", () => {
   });
 
   test("a node works behind a pooler in session mode that has few connections", async (t) => {
-    await assertWorks(await serve(t, await pgbouncer(t, await database(), ["pool_mode = session", "default_pool_size = 5"])));
+    await assertWorks(
+      await serve(t, await pgbouncer(t, await database(), ["pool_mode = session", "default_pool_size = 5"])),
+    );
   });
 
   test("a node works with the connections that it can get, also when the limit falls later", async (t) => {
@@ -90,7 +107,10 @@ describe("a managed PostgreSQL", () => {
     const db = await database();
     await postgres.query("CREATE ROLE anon; CREATE ROLE backup");
     await db.sql("ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO anon, backup; CREATE TABLE own (id int)");
-    const readers = (table) => db.sql(`SELECT string_agg(role, ',') FROM unnest('{anon,backup}'::text[]) role WHERE has_table_privilege(role, '${table}', 'SELECT')`);
+    const readers = (table) =>
+      db.sql(
+        `SELECT string_agg(role, ',') FROM unnest('{anon,backup}'::text[]) role WHERE has_table_privilege(role, '${table}', 'SELECT')`,
+      );
     const server = await serve(t, db.url, 'store.trusted_roles=["backup"]');
     assert.deepEqual([await readers("app_keys"), await readers("own")], ["backup", "anon,backup"]);
     await db.sql("GRANT SELECT ON ALL TABLES IN SCHEMA public TO PUBLIC");
@@ -107,7 +127,10 @@ describe("a managed PostgreSQL", () => {
     assert.equal(await db.sql("SELECT string_agg(tablename, ',') FROM pg_tables WHERE schemaname = 'public'"), "users");
     assert.equal((await doctor(db.url, ["store.schema=Muster One"])).code, 0);
     await assertWorks(await serve(t, db.url, "store.schema=Muster One"));
-    await assertBothRefuse(`${db.url}?options=${encodeURIComponent('-c search_path=staging,"Muster\\ One"')}`, /another installation's[^]*store\.schema/);
+    await assertBothRefuse(
+      `${db.url}?options=${encodeURIComponent('-c search_path=staging,"Muster\\ One"')}`,
+      /another installation's[^]*store\.schema/,
+    );
     const staging = await serve(t, db.url, "store.schema=staging");
     assert.deepEqual(await staging.ok("GET", "/api/v1/admin/users", { token: staging.adminToken }), []);
   });
@@ -124,15 +147,24 @@ describe("a managed PostgreSQL", () => {
   describe("with TLS", () => {
     const file = (name) => `${postgres.place}/${name}`;
     const openssl = (line) => run("openssl", line.split(" "), { cwd: postgres.place });
-    const request = (name, subject) => openssl(`req -newkey rsa:2048 -nodes -keyout ${name}.key -out ${name}.csr -subj /CN=${subject}`);
+    const request = (name, subject) =>
+      openssl(`req -newkey rsa:2048 -nodes -keyout ${name}.key -out ${name}.csr -subj /CN=${subject}`);
     let db;
     before(async () => {
       db = await database();
       writeFileSync(file("names"), "subjectAltName=DNS:localhost");
-      for (const name of ["ca", "own"]) await openssl(`req -x509 -newkey rsa:2048 -nodes -keyout ${name}.key -out ${name}.pem -subj /CN=${name === "ca" ? "ca" : "localhost"}`);
-      for (const [name, subject] of [["signed", "localhost"], ["client", db.name]]) {
+      for (const name of ["ca", "own"])
+        await openssl(
+          `req -x509 -newkey rsa:2048 -nodes -keyout ${name}.key -out ${name}.pem -subj /CN=${name === "ca" ? "ca" : "localhost"}`,
+        );
+      for (const [name, subject] of [
+        ["signed", "localhost"],
+        ["client", db.name],
+      ]) {
         await request(name, subject);
-        await openssl(`x509 -req -in ${name}.csr -CA ca.pem -CAkey ca.key -CAcreateserial -out ${name}.pem -extfile names`);
+        await openssl(
+          `x509 -req -in ${name}.csr -CA ca.pem -CAkey ca.key -CAcreateserial -out ${name}.pem -extfile names`,
+        );
       }
       // Without extensions it is of X.509 version 1.
       await request("old", "localhost");
@@ -142,21 +174,45 @@ describe("a managed PostgreSQL", () => {
       const { uid, gid } = statSync(postgres.place);
       chownSync(file(`${name}.key`), uid, gid);
       chmodSync(file(`${name}.key`), 0o600);
-      const settings = { ssl: "on", ssl_ca_file: file("ca.pem"), ssl_key_file: file(`${name}.key`), ssl_max_protocol_version: "TLSv1.3", ...more, ssl_cert_file: file(`${name}.pem`) };
-      for (const [setting, value] of Object.entries(settings)) await postgres.query(`ALTER SYSTEM SET ${setting} = '${value}'`);
+      const settings = {
+        ssl: "on",
+        ssl_ca_file: file("ca.pem"),
+        ssl_key_file: file(`${name}.key`),
+        ssl_max_protocol_version: "TLSv1.3",
+        ...more,
+        ssl_cert_file: file(`${name}.pem`),
+      };
+      for (const [setting, value] of Object.entries(settings))
+        await postgres.query(`ALTER SYSTEM SET ${setting} = '${value}'`);
       await postgres.kill();
       await postgres.launch();
     }
-    const passes = async (query, host = "localhost", env = {}) => (await doctor(`${db.at(postgres.port, host)}?${query}`, [], env)).code === 0;
+    const passes = async (query, host = "localhost", env = {}) =>
+      (await doctor(`${db.at(postgres.port, host)}?${query}`, [], env)).code === 0;
 
     test("a URL that psql takes works, and verifies what psql verifies", async () => {
       await present("signed");
       const ca = `sslrootcert=${file("ca.pem")}`;
-      for (const query of [`sslmode=verify-full&${ca}`, "sslmode=allow", "sslmode=require&gssencmode=disable&client_encoding=utf8&keepalives_count=3"]) assert.ok(await passes(query), query);
-      assert.deepEqual([await passes(`sslmode=verify-ca&${ca}`, "127.0.0.1"), await passes(`sslmode=verify-full&${ca}`, "127.0.0.1")], [true, false]);
+      for (const query of [
+        `sslmode=verify-full&${ca}`,
+        "sslmode=allow",
+        "sslmode=require&gssencmode=disable&client_encoding=utf8&keepalives_count=3",
+      ])
+        assert.ok(await passes(query), query);
+      assert.deepEqual(
+        [await passes(`sslmode=verify-ca&${ca}`, "127.0.0.1"), await passes(`sslmode=verify-full&${ca}`, "127.0.0.1")],
+        [true, false],
+      );
       assert.equal(await passes(`sslmode=verify-ca&sslrootcert=${file("own.pem")}`), false);
-      assert.deepEqual([await passes("sslmode=verify-full", "localhost", { SSL_CERT_FILE: file("ca.pem") }), await passes("sslmode=verify-full")], [true, false]);
-      for (const name of ["schema", "pgbouncer", "connection_limit"]) await assertBothRefuse(`${db.url}?${name}=1`, new RegExp(`store.url: .*${name}`));
+      assert.deepEqual(
+        [
+          await passes("sslmode=verify-full", "localhost", { SSL_CERT_FILE: file("ca.pem") }),
+          await passes("sslmode=verify-full"),
+        ],
+        [true, false],
+      );
+      for (const name of ["schema", "pgbouncer", "connection_limit"])
+        await assertBothRefuse(`${db.url}?${name}=1`, new RegExp(`store.url: .*${name}`));
     });
 
     test("a certificate that signs itself is trusted as its own authority, and its version does not matter", async () => {
@@ -169,11 +225,15 @@ describe("a managed PostgreSQL", () => {
     });
 
     test("a client certificate is presented", async () => {
-      writeFileSync(`${postgres.data}/pg_hba.conf`, `hostssl all ${db.name} all cert\nhost all muster all scram-sha-256\n`);
+      writeFileSync(
+        `${postgres.data}/pg_hba.conf`,
+        `hostssl all ${db.name} all cert\nhost all muster all scram-sha-256\n`,
+      );
       await present("signed");
       await until("it is needed", async () => !(await passes("sslmode=require")));
       await openssl("x509 -req -in client.csr -CA ca.pem -CAkey ca.key -out client-v1.pem");
-      for (const name of ["client.pem", "client-v1.pem"]) assert.ok(await passes(`sslmode=require&sslcert=${file(name)}&sslkey=${file("client.key")}`), name);
+      for (const name of ["client.pem", "client-v1.pem"])
+        assert.ok(await passes(`sslmode=require&sslcert=${file(name)}&sslkey=${file("client.key")}`), name);
     });
   });
 });

@@ -16,7 +16,10 @@ const QUOTA = 200_000;
 const HALF = "x".repeat(QUOTA / 2);
 
 test("by default only the ownerless have a quota", async () => {
-  assert.match((await muster(["config"])).stdout, /stored_bytes_per_owner_max = 0\nstored_bytes_ownerless_max = 10737418240\n/);
+  assert.match(
+    (await muster(["config"])).stdout,
+    /stored_bytes_per_owner_max = 0\nstored_bytes_ownerless_max = 10737418240\n/,
+  );
 });
 
 describe("at a quota", () => {
@@ -37,17 +40,32 @@ describe("at a quota", () => {
       await ask("POST", "/messages", worker.agent, { to_agent_id: fleet.client.id, type: "note", payload: {} }),
     ]) {
       assertRefused(refused, 409, "QUOTA_EXCEEDED");
-      assert.deepEqual([refused.error.details.setting, refused.error.details.limit], ["limits.stored_bytes_per_owner_max", QUOTA]);
+      assert.deepEqual(
+        [refused.error.details.setting, refused.error.details.limit],
+        ["limits.stored_bytes_per_owner_max", QUOTA],
+      );
     }
     await assert.rejects(fleet.agent(), /QUOTA_EXCEEDED/);
     assert.equal(await refusal(await world.fleet()), undefined, "another user has room");
 
     const [usage] = await list(server, fleet.owner, "storage");
-    assert.ok(usage.quota_bytes === QUOTA && usage.stored_bytes > QUOTA && usage.stored_bytes < 1.05 * QUOTA, JSON.stringify(usage));
-    const page = await server.request("GET", "/console/storage", { headers: { cookie: await cookieOf(server, fleet.owner.token) } });
+    assert.ok(
+      usage.quota_bytes === QUOTA && usage.stored_bytes > QUOTA && usage.stored_bytes < 1.05 * QUOTA,
+      JSON.stringify(usage),
+    );
+    const page = await server.request("GET", "/console/storage", {
+      headers: { cookie: await cookieOf(server, fleet.owner.token) },
+    });
     assert.match(page.text, /195.3 KiB.*\s.*10\d %.*full/);
-    assert.match((await muster(["storage", "--url", server.url, "--token", server.adminToken])).stdout, /User +20\d{4} +200000[^]*\(no owner\)/);
-    await until("the metrics show it", async () => /muster_stored_bytes\{owner="users"\} 2\d{5}\n[^]*muster_users_at_quota 1\n/.test((await server.request("GET", "/metrics")).text));
+    assert.match(
+      (await muster(["storage", "--url", server.url, "--token", server.adminToken])).stdout,
+      /User +20\d{4} +200000[^]*\(no owner\)/,
+    );
+    await until("the metrics show it", async () =>
+      /muster_stored_bytes\{owner="users"\} 2\d{5}\n[^]*muster_users_at_quota 1\n/.test(
+        (await server.request("GET", "/metrics")).text,
+      ),
+    );
 
     await write(worker, claim, "more");
     await delegate(worker, claim);
@@ -66,13 +84,15 @@ describe("at a quota", () => {
     const ids = [(await submit()).id, (await send()).id];
     assert.deepEqual([(await submit()).id, (await send()).id, await refusal(fleet)], [...ids, "QUOTA_EXCEEDED"]);
     const child = { capability: "large", parent_task_id: (await worker.next()).task.id, input: "x".repeat(4_500_000) };
-    for (const code of [undefined, undefined, "QUOTA_EXCEEDED"]) assert.equal(await fleet.refusal(worker.agent, "POST", child), code);
+    for (const code of [undefined, undefined, "QUOTA_EXCEEDED"])
+      assert.equal(await fleet.refusal(worker.agent, "POST", child), code);
   });
 
   test("history that was trimmed does not count", async () => {
     const app = await App.make(world.server);
     await app.namespace("kept", { history_messages: 2 });
-    for (let n = 0; n < 30; n += 1) assert.equal((await app.call("POST", "/channels/kept/publish", { data: "x".repeat(20_000) })).status, 200);
+    for (let n = 0; n < 30; n += 1)
+      assert.equal((await app.call("POST", "/channels/kept/publish", { data: "x".repeat(20_000) })).status, 200);
   });
 
   const TENTH = HALF.slice(0, QUOTA / 10);
@@ -94,7 +114,10 @@ describe("at a quota", () => {
       await member.close();
       return () => app.call("POST", "/channels/jobs/publish", { data: TENTH });
     },
-    messages: async ({ client }, other) => () => ask("POST", "/messages", client, { to_agent_id: other.id, type: "note", payload: { TENTH } }),
+    messages:
+      async ({ client }, other) =>
+      () =>
+        ask("POST", "/messages", client, { to_agent_id: other.id, type: "note", payload: { TENTH } }),
     "the messages of channels": async ({ node, owner }) => {
       const app = await App.make(node, { owner });
       await app.namespace("kept", { history_messages: 100 });
@@ -123,13 +146,24 @@ describe("at a quota", () => {
     await server.task(one, other, HALF);
     say({ t: "ask", q: 1, what: "wake", ...key });
     const { i } = await hears("start");
-    for (const frame of [{ t: "state", i, value: HALF }, { t: "done", i, n: 0 }]) say(frame);
+    for (const frame of [
+      { t: "state", i, value: HALF },
+      { t: "done", i, n: 0 },
+    ])
+      say(frame);
     await hears("answer");
     await assert.rejects(server.task(other, one), /QUOTA_EXCEEDED.*stored_bytes_ownerless_max/);
     await assert.rejects(server.agent(), /QUOTA_EXCEEDED/);
     assert.match((await server.request("GET", `/agents/${key.class}/new`)).text, /quota/);
     assert.equal(await refusal(owned), undefined);
     await ok("DELETE", `/agents/${one.id}`, one);
-    await becomes(() => server.agent().then(() => true, () => false), true);
+    await becomes(
+      () =>
+        server.agent().then(
+          () => true,
+          () => false,
+        ),
+      true,
+    );
   });
 });

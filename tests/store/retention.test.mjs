@@ -11,7 +11,8 @@ import { freePort } from "../harness/server.mjs";
 import { query, storeBytes, urlOf } from "../harness/stored.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
 
-const statuses = (fleet, tasks) => Promise.all(tasks.map(async ({ id }) => (await fleet.ask(fleet.owner, `GET /${id}`)).status));
+const statuses = (fleet, tasks) =>
+  Promise.all(tasks.map(async ({ id }) => (await fleet.ask(fleet.owner, `GET /${id}`)).status));
 
 describe("without a retention", () => {
   const world = onQueues();
@@ -34,18 +35,38 @@ describe("with a retention of an hour", () => {
     const provider = await server.agent();
     await credit(server, fleet.client, "5");
     const task = await plantTask(fleet, provider, new Canaries().word, new Requests(server));
-    const { hiring } = await server.ok("POST", `/api/v1/agents/${provider.id}/hire`, { key: fleet.client.key, body: { queue: true } });
+    const { hiring } = await server.ok("POST", `/api/v1/agents/${provider.id}/hire`, {
+      key: fleet.client.key,
+      body: { queue: true },
+    });
     const line = await fleet.line(provider);
     for (let round = 0; round < 25; round += 1) {
-      await Promise.all(Array.from({ length: 100 }, () => act(line, "stream_chunk", { task: { id: hiring.task_id } }, { content: "word " })));
+      await Promise.all(
+        Array.from({ length: 100 }, () =>
+          act(line, "stream_chunk", { task: { id: hiring.task_id } }, { content: "word " }),
+        ),
+      );
     }
     await fleet.ok(provider, `PUT /${hiring.task_id}/complete`, { output: 1 });
     await later(0.9);
     assert.deepEqual(await statuses(fleet, [task]), [200]);
     await later(0.2);
     await becomes(async () => (await fleet.ask(provider, `GET /${task.id}/stream?after=0`)).status, 404);
-    const tables = ["tasks", "hirings", "timeline", "notes", "streams", "chunks", "task_checkpoints", "task_channel_streams", "task_channel_chunks"];
-    assert.equal(await query(server, `SELECT ${tables.map((table) => `(SELECT count(*) FROM ${table})`).join(" + ")}`), "0");
+    const tables = [
+      "tasks",
+      "hirings",
+      "timeline",
+      "notes",
+      "streams",
+      "chunks",
+      "task_checkpoints",
+      "task_channel_streams",
+      "task_channel_chunks",
+    ];
+    assert.equal(
+      await query(server, `SELECT ${tables.map((table) => `(SELECT count(*) FROM ${table})`).join(" + ")}`),
+      "0",
+    );
 
     // Its chunk is still in the embedded store's journal.
     await plantTask(fleet, provider, new Canaries().word, new Requests(server));
@@ -91,7 +112,8 @@ describe("with a retention of an hour", () => {
   test("the embedded store shrinks while its node runs", async (t) => {
     if (urlOf(world.server)) return t.skip("PostgreSQL reuses the room");
     const fleet = await world.fleet();
-    for (let n = 0; n < 30; n += 1) await fleet.ok(fleet.client, `POST /${(await fleet.give({ input: "x".repeat(700_000) })).id}/cancel`);
+    for (let n = 0; n < 30; n += 1)
+      await fleet.ok(fleet.client, `POST /${(await fleet.give({ input: "x".repeat(700_000) })).id}/cancel`);
     const kept = await fleet.give({ input: "kept".repeat(50_000), deadline_ms: DAY_MS });
     assert.ok((await storeBytes(world.server)) > 12e6);
     await later(2);

@@ -40,7 +40,9 @@ onNode("lines of chunks", ["limits.streams_per_credential_max=3"], (world) => {
     const parties = await cast(world.server);
     const texts = range(1, 3_000).map((n) => `${n}`.padEnd(500, "ä"));
     const body = texts.map((text) => line(text)).join("");
-    const { data } = await send(world.server, parties, [body], { headers: { "content-length": Buffer.byteLength(body) } });
+    const { data } = await send(world.server, parties, [body], {
+      headers: { "content-length": Buffer.byteLength(body) },
+    });
     assert.deepEqual(data, { accepted: 3_000, seq: 3_000 });
     assert.deepEqual(await contents(world.server, parties), texts);
   });
@@ -95,7 +97,12 @@ onNode("lines of chunks", ["limits.streams_per_credential_max=3"], (world) => {
     await assert.rejects(first.answer);
     await sleep(100);
     assert.deepEqual(await contents(world.server, parties), ["a", "b"], "a line without its end may be incomplete");
-    const again = await send(world.server, parties, ["a", "b", "c", "d"].map((text) => line(text, { usage: 1 })), options);
+    const again = await send(
+      world.server,
+      parties,
+      ["a", "b", "c", "d"].map((text) => line(text, { usage: 1 })),
+      options,
+    );
     assert.deepEqual([again.data, again.meta.ignored], [{ accepted: 4, seq: 4 }, ["usage"]]);
     assert.deepEqual(await contents(world.server, parties), ["a", "b", "c", "d"]);
   });
@@ -109,7 +116,11 @@ onNode("lines of chunks", ["limits.streams_per_credential_max=3"], (world) => {
 
   test("the task's end and a stopped agent each end an open request", async () => {
     const ends = [
-      [({ provider, task }, request) => complete(world.server, provider, task).then(() => request.write(line("b"))), 409, "task_not_active"],
+      [
+        ({ provider, task }, request) => complete(world.server, provider, task).then(() => request.write(line("b"))),
+        409,
+        "task_not_active",
+      ],
       [({ provider }) => world.server.setStatus(provider, "suspended"), 401, "unauthenticated"],
     ];
     for (const [end, status, reason] of ends) {
@@ -134,41 +145,54 @@ onNode("lines of chunks", ["limits.streams_per_credential_max=3"], (world) => {
   });
 });
 
-onNode("lines and time", [`limits.chunks_per_stream=${rate(10, 100)}`, "limits.socket_idle_timeout_ms=1000", "limits.handshake_timeout_ms=1500"], (world) => {
-  test("lines above the rate wait for it", async () => {
-    const [parties, begun] = [await cast(world.server), Date.now()];
-    const texts = range(1, 70).map(String);
-    assert.deepEqual((await send(world.server, parties, [texts.map((text) => line(text)).join("")])).data, { accepted: 70, seq: 70 });
-    assert.ok(Date.now() - begun >= 550, "60 above the burst take 0.6 s");
-    assert.deepEqual(await contents(world.server, parties), texts);
-  });
+onNode(
+  "lines and time",
+  [
+    `limits.chunks_per_stream=${rate(10, 100)}`,
+    "limits.socket_idle_timeout_ms=1000",
+    "limits.handshake_timeout_ms=1500",
+  ],
+  (world) => {
+    test("lines above the rate wait for it", async () => {
+      const [parties, begun] = [await cast(world.server), Date.now()];
+      const texts = range(1, 70).map(String);
+      assert.deepEqual((await send(world.server, parties, [texts.map((text) => line(text)).join("")])).data, {
+        accepted: 70,
+        seq: 70,
+      });
+      assert.ok(Date.now() - begun >= 550, "60 above the burst take 0.6 s");
+      assert.deepEqual(await contents(world.server, parties), texts);
+    });
 
-  test("a large line has one deadline, however steadily it trickles", async (t) => {
-    const { provider, task } = await cast(world.server);
-    const { request, answer } = openLines(world.server.url, provider, task);
-    request.write(`{"content":"${"x".repeat(70_000)}`);
-    const trickle = setInterval(() => request.write("x"), 100);
-    t.after(() => clearInterval(trickle));
-    assert.deepEqual(stoppedAt(await answer), [408, "request_timeout", 1, 0]);
-  });
+    test("a large line has one deadline, however steadily it trickles", async (t) => {
+      const { provider, task } = await cast(world.server);
+      const { request, answer } = openLines(world.server.url, provider, task);
+      request.write(`{"content":"${"x".repeat(70_000)}`);
+      const trickle = setInterval(() => request.write("x"), 100);
+      t.after(() => clearInterval(trickle));
+      assert.deepEqual(stoppedAt(await answer), [408, "request_timeout", 1, 0]);
+    });
 
-  test("blank lines keep a quiet request open, and silence ends it", async () => {
-    const { provider, task } = await cast(world.server);
-    const { request, answer } = openLines(world.server.url, provider, task);
-    for (const _ of range(1, 15)) {
-      request.write("\n");
-      await sleep(100);
-    }
-    request.write(line("a"));
-    assert.deepEqual(stoppedAt(await answer), [408, "request_timeout", 17, 1]);
-  });
-});
+    test("blank lines keep a quiet request open, and silence ends it", async () => {
+      const { provider, task } = await cast(world.server);
+      const { request, answer } = openLines(world.server.url, provider, task);
+      for (const _ of range(1, 15)) {
+        request.write("\n");
+        await sleep(100);
+      }
+      request.write(line("a"));
+      assert.deepEqual(stoppedAt(await answer), [408, "request_timeout", 17, 1]);
+    });
+  },
+);
 
 test("a node that drains says how far it came, in a way that no balancer repeats", async (t) => {
   const server = await Server.start();
   t.after(() => server.end());
   const parties = await cast(server);
-  const { request, answer } = openLines(server.url, parties.provider, parties.task, { headers: { "x-draining-status": "502" } });
+  const { request, answer } = openLines(server.url, parties.provider, parties.task, {
+    headers: { "x-draining-status": "502" },
+  });
   request.write(line("a"));
   await until("one is stored", async () => (await contents(server, parties)).length === 1);
   const stopping = server.stop();
@@ -183,7 +207,8 @@ describe("lines of a queued task", () => {
     const fleet = await world.fleet();
     const [provider, task] = [await fleet.agent(), await fleet.give()];
     const [{ attempt }] = await fleet.ok(provider, "POST /claim");
-    const as = (number) => send(world.server, { provider, task }, [line("a") + line("b")], { query: `?attempt=${number}` });
+    const as = (number) =>
+      send(world.server, { provider, task }, [line("a") + line("b")], { query: `?attempt=${number}` });
     assert.deepEqual(stoppedAt(await as(attempt + 1)).slice(1), ["claim_lost", 1, 0]);
     assert.deepEqual((await as(attempt)).data, { accepted: 2, seq: 2 });
   });
@@ -207,11 +232,17 @@ onNode("one chunk", [], (world) => {
       { body },
     ];
     for (const request of requests) {
-      const [direct, routed] = await Promise.all(["", "?v=1"].map(async (query) => {
-        const { status, data, error, headers, text } = await server.request("POST", `/api/v1/tasks/${task.id}/chunk${query}`, request);
-        const ignored = (JSON.parse(text).meta.ignored ?? []).filter((name) => name !== "v");
-        return { status, data, error, ignored, headers: [...headers.keys()] };
-      }));
+      const [direct, routed] = await Promise.all(
+        ["", "?v=1"].map(async (query) => {
+          const { status, data, error, headers, text } = await server.request(
+            "POST",
+            `/api/v1/tasks/${task.id}/chunk${query}`,
+            request,
+          );
+          const ignored = (JSON.parse(text).meta.ignored ?? []).filter((name) => name !== "v");
+          return { status, data, error, ignored, headers: [...headers.keys()] };
+        }),
+      );
       assert.deepEqual(direct, routed);
     }
   });
@@ -221,9 +252,22 @@ onNode("one chunk", [], (world) => {
     const [owner, stranger, client] = [await server.user(), await server.user(), await server.agent()];
     const provider = await server.agent({ owner });
     const task = await server.task(client, provider);
-    const senders = [provider, { token: owner.token, agent: provider.id }, { token: stranger.token, agent: provider.id }];
-    const statuses = () => Promise.all(senders.map(async (who) => (await world.ask("POST", `/tasks/${task.id}/chunk`, who, { content: "a" })).status));
-    assert.deepEqual([await statuses(), await statuses()], [[202, 202, 403], [202, 202, 403]]);
+    const senders = [
+      provider,
+      { token: owner.token, agent: provider.id },
+      { token: stranger.token, agent: provider.id },
+    ];
+    const statuses = () =>
+      Promise.all(
+        senders.map(async (who) => (await world.ask("POST", `/tasks/${task.id}/chunk`, who, { content: "a" })).status),
+      );
+    assert.deepEqual(
+      [await statuses(), await statuses()],
+      [
+        [202, 202, 403],
+        [202, 202, 403],
+      ],
+    );
     await server.setStatus(provider, "suspended");
     assert.deepEqual(await statuses(), [403, 403, 403]);
   });

@@ -58,8 +58,16 @@ describe("one node", () => {
     const { client, provider, task } = await cast(server);
     const ends = [
       [task, () => complete(server, provider, task, "ok"), "stream.done"],
-      [await server.task(client, provider), (one) => server.ok("PUT", `/api/v1/tasks/${one.id}/fail`, { key: provider.key, body: {} }), "stream.error"],
-      [await server.task(client, provider), (one) => server.ok("POST", `/api/v1/tasks/${one.id}/cancel`, { key: client.key, body: {} }), "stream.error"],
+      [
+        await server.task(client, provider),
+        (one) => server.ok("PUT", `/api/v1/tasks/${one.id}/fail`, { key: provider.key, body: {} }),
+        "stream.error",
+      ],
+      [
+        await server.task(client, provider),
+        (one) => server.ok("POST", `/api/v1/tasks/${one.id}/cancel`, { key: client.key, body: {} }),
+        "stream.error",
+      ],
     ];
     const watching = [];
     for (const [one, end, event] of ends) {
@@ -83,20 +91,41 @@ describe("one node", () => {
     const early = await read(client, task, { lastEventId: "3-end" });
     await until("a stream that goes on is read", () => early.seqs().length === 3);
     await complete(server, provider, task);
-    for (const [lastEventId, seqs] of [["2-end", [1, 2, 3]], ["4-end", [1, 2, 3]], ["3", []], ["null", [1, 2, 3]], ["x", [1, 2, 3]]]) {
+    for (const [lastEventId, seqs] of [
+      ["2-end", [1, 2, 3]],
+      ["4-end", [1, 2, 3]],
+      ["3", []],
+      ["null", [1, 2, 3]],
+      ["x", [1, 2, 3]],
+    ]) {
       const reader = await read(client, task, { lastEventId });
       await until("the end", () => reader.ended);
-      assert.deepEqual([reader.response.status, reader.seqs(), reader.names().at(-1)], [200, seqs, "stream.done"], lastEventId);
+      assert.deepEqual(
+        [reader.response.status, reader.seqs(), reader.names().at(-1)],
+        [200, seqs, "stream.done"],
+        lastEventId,
+      );
     }
     const path = `/api/v1/tasks/${task.id}/stream`;
-    for (const [target, id] of [[path, "3-end"], [`${path}?after=1&lastEventId=3-end`], [`${path}?last_event_id=3-end`]]) {
-      const answer = await server.request("GET", target, { key: client.key, headers: { ...events, ...(id && { "last-event-id": id }) } });
+    for (const [target, id] of [
+      [path, "3-end"],
+      [`${path}?after=1&lastEventId=3-end`],
+      [`${path}?last_event_id=3-end`],
+    ]) {
+      const answer = await server.request("GET", target, {
+        key: client.key,
+        headers: { ...events, ...(id && { "last-event-id": id }) },
+      });
       assert.deepEqual([answer.status, answer.text], [204, ""], target);
     }
     const json = await server.request("GET", path, { key: client.key, headers: { "last-event-id": "3-end" } });
     assert.deepEqual([json.status, json.data.chunks, json.data.status], [200, [], "completed"]);
     const stranger = await server.agent();
-    assert.equal((await server.request("GET", path, { key: stranger.key, headers: { ...events, "last-event-id": "3-end" } })).status, 404);
+    assert.equal(
+      (await server.request("GET", path, { key: stranger.key, headers: { ...events, "last-event-id": "3-end" } }))
+        .status,
+      404,
+    );
   });
 
   test("the first event of a stream has an id already, from which nothing is missed", async () => {
@@ -104,7 +133,11 @@ describe("one node", () => {
     const empty = await (await read(client, task)).joined();
     assert.equal(empty.events[0].id, "0");
     for (const n of range(1, 4)) await server.emit(task, provider, `${n}`);
-    for (const [from, id] of [[{}, "0"], [{ after: 2 }, "2"], [{ after: 4 }, "4"]]) {
+    for (const [from, id] of [
+      [{}, "0"],
+      [{ after: 2 }, "2"],
+      [{ after: 4 }, "4"],
+    ]) {
       const reader = await (await read(client, task, from)).joined();
       assert.equal(reader.events[0].id, id);
     }
@@ -114,7 +147,14 @@ describe("one node", () => {
     const { client, provider, task } = await cast(server);
     for (const n of range(1, 4)) await server.emit(task, provider, `${n}`);
     await complete(server, provider, task);
-    for (const [query, seqs] of [["lastEventId=2", [3, 4]], ["last_event_id=2", [3, 4]], ["after_seq=2", [3, 4]], ["after=2", [3, 4]], ["after=null", range(1, 4)], ["after=", range(1, 4)]]) {
+    for (const [query, seqs] of [
+      ["lastEventId=2", [3, 4]],
+      ["last_event_id=2", [3, 4]],
+      ["after_seq=2", [3, 4]],
+      ["after=2", [3, 4]],
+      ["after=null", range(1, 4)],
+      ["after=", range(1, 4)],
+    ]) {
       const reader = open(client, task, `?${query}`);
       await until("the end", () => reader.named("stream.done").length === 1);
       assert.deepEqual(reader.seqs(), seqs, query);
@@ -141,9 +181,15 @@ test("MCP: its event streams are as other readers need them, too", async () => {
     await post({ jsonrpc: "2.0", id: 2, method: "tools/call", params: { name: "get_task", arguments: args } });
     await until("the answer", () => said().length > 2);
     old.close();
-    const streams = [[answer.text, answer.headers, answer.message], [old.text, Object.fromEntries(old.response.headers), JSON.parse(said()[2].data)]];
+    const streams = [
+      [answer.text, answer.headers, answer.message],
+      [old.text, Object.fromEntries(old.response.headers), JSON.parse(said()[2].data)],
+    ];
     for (const [text, headers, message] of streams) {
-      assert.deepEqual([headers["content-type"], headers["cache-control"]], ["text/event-stream; charset=utf-8", "no-store, no-transform"]);
+      assert.deepEqual(
+        [headers["content-type"], headers["cache-control"]],
+        ["text/event-stream; charset=utf-8", "no-store, no-transform"],
+      );
       assert.doesNotMatch(text, /[\u0085\u2028\u2029]/);
       assert.deepEqual(message.result.structuredContent.input, input);
     }
@@ -162,7 +208,10 @@ describe("clients in Python", () => {
       contents.push("ü".repeat(20_000), ...range(1, 300).map((n) => `${n} `));
       for (const content of contents) await server.emit(task, provider, content, { metadata: { "\u2028": "\u0085" } });
       await complete(server, provider, task, { "\u2029": "\u2028" });
-      const { code, out, err } = await python("event_stream.py", [`${server.url}/api/v1/tasks/${task.id}/stream`, client.key]);
+      const { code, out, err } = await python("event_stream.py", [
+        `${server.url}/api/v1/tasks/${task.id}/stream`,
+        client.key,
+      ]);
       assert.equal(code, 0, err);
       assert.deepEqual(JSON.parse(out), { requests: contents, httpx: contents, sseclient: contents });
     } finally {
@@ -201,7 +250,9 @@ describe("what passes", { concurrency: true }, () => {
   });
 
   test("a rate that is exceeded, and a place that is not free yet, end no reader", async () => {
-    const server = await Server.start({ set: ["limits.requests_per_credential={tokens=1,period_ms=3000,burst=12}", "limits.streams_per_credential_max=1"] });
+    const server = await Server.start({
+      set: ["limits.requests_per_credential={tokens=1,period_ms=3000,burst=12}", "limits.streams_per_credential_max=1"],
+    });
     const readers = [];
     try {
       const { client, provider, task } = await cast(server);
@@ -210,7 +261,11 @@ describe("what passes", { concurrency: true }, () => {
       readers.push(held);
       const ask = (headers) => server.request("GET", path, { key: client.key, headers });
       const fresh = await ask(events);
-      assert.deepEqual([fresh.status, fresh.error?.code], [409, "LIMIT_REACHED"], "who was never there is told that there is no place");
+      assert.deepEqual(
+        [fresh.status, fresh.error?.code],
+        [409, "LIMIT_REACHED"],
+        "who was never there is told that there is no place",
+      );
       const back = await ask({ ...events, "last-event-id": "0" });
       assert.deepEqual([back.status, back.text.includes("limit_reached")], [200, true]);
       const limited = await until("the rate is exceeded", async () => {
@@ -234,23 +289,34 @@ describe("what passes", { concurrency: true }, () => {
 
   test("a store that is away ends no reader, whether it comes meanwhile or was behind", async () => {
     const folder = runFolder("event-source");
-    const set = ["limits.stream_buffer_chunks_max=10", "limits.stream_buffer_bytes_max=262144", "limits.stream_read_bytes_max=131072", "limits.store_call_timeout_ms=2000"];
+    const set = [
+      "limits.stream_buffer_chunks_max=10",
+      "limits.stream_buffer_bytes_max=262144",
+      "limits.stream_read_bytes_max=131072",
+      "limits.store_call_timeout_ms=2000",
+    ];
     const cluster = await Cluster.start({ count: 1, folder, network: "loopback", redis: false, balancer: false, set });
     const readers = [];
     try {
       const [server] = cluster.nodes;
       const { client, provider, task } = await cast(server);
       for (const n of range(1, 300)) await server.emit(task, provider, `${n}`.padEnd(60_000, "x"));
-      const response = await fetch(`${server.url}/api/v1/tasks/${task.id}/stream?after=0`, { headers: { ...events, "x-api-key": client.key } });
+      const response = await fetch(`${server.url}/api/v1/tasks/${task.id}/stream?after=0`, {
+        headers: { ...events, "x-api-key": client.key },
+      });
       const body = response.body.getReader();
       await body.read();
       await cluster.postgres.kill();
       const late = watch(server, client, task, "?after=299");
       readers.push(late);
       let tail = "";
-      for (let part = await body.read(); !part.done; part = await body.read()) tail = (tail + Buffer.from(part.value)).slice(-2_000);
+      for (let part = await body.read(); !part.done; part = await body.read())
+        tail = (tail + Buffer.from(part.value)).slice(-2_000);
       const last = tail.slice(tail.lastIndexOf("event: ")).split("\n");
-      assert.deepEqual([last[0], JSON.parse(last[1].slice(6)).reason], ["event: stream.interrupted", "store_unavailable"]);
+      assert.deepEqual(
+        [last[0], JSON.parse(last[1].slice(6)).reason],
+        ["event: stream.interrupted", "store_unavailable"],
+      );
       await until("the late one is told so", () => late.named("stream.interrupted").length > 0);
       const plain = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key: client.key });
       assert.deepEqual([plain.status, plain.error?.code], [503, "STORE_UNAVAILABLE"]);

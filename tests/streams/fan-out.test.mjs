@@ -12,7 +12,9 @@ import { metric, range } from "../harness/streams.mjs";
 
 async function hasRing(server) {
   const folder = `/proc/${server.process.pid}/fd`;
-  const targets = await Promise.all((await readdir(folder)).map((name) => readlink(`${folder}/${name}`).catch(() => "")));
+  const targets = await Promise.all(
+    (await readdir(folder)).map((name) => readlink(`${folder}/${name}`).catch(() => "")),
+  );
   return targets.includes("anon_inode:[io_uring]");
 }
 
@@ -31,7 +33,8 @@ for (const isOn of [true, false]) {
       const paused = readers.slice(0, 3).map(({ socket }) => socket.conn);
       paused.forEach((connection) => connection.pause());
       const texts = range(1, 200).map((n) => `${n} `.padEnd(50_000, "x"));
-      for (const text of texts) await world.ask("POST", `/tasks/${task.id}/chunks`, provider, undefined, { raw: line(text) });
+      for (const text of texts)
+        await world.ask("POST", `/tasks/${task.id}/chunks`, provider, undefined, { raw: line(text) });
       assert.ok((await metric(server, "muster_readers_lagged_total")) >= paused.length, "their sockets were full");
       paused.forEach((connection) => connection.resume());
       for (const reader of readers) {
@@ -47,7 +50,10 @@ onNode("wake-ups", [], (world) => {
   test("chunks by socket and by REST pass a stream with one reader without waking its actor", async () => {
     const { server, connections } = world;
     const { client, provider, task } = await cast(server);
-    const [reader, channel] = [await connections.reader(server, client, task), await connections.agent(server, provider)];
+    const [reader, channel] = [
+      await connections.reader(server, client, task),
+      await connections.agent(server, provider),
+    ];
     const woken = (of, by) => metric(server, `muster_wakeups_total{of="${of}",by="${by}"}`);
     const before = [await woken("stream", "task"), await woken("connection", "kernel")];
     for (const _ of range(1, 50)) {

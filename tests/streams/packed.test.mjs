@@ -14,7 +14,8 @@ const tokens = (word, count = 30) => range(1, count).map((n) => `${word}${n} `);
 const contents = async (...reading) => (await log(...reading)).map(({ content }) => content);
 
 async function emitAll(server, { task, provider }, texts) {
-  for (const [at, text] of texts.entries()) assert.equal((await server.emit(task, provider, text, { idempotency_key: text })).data.seq, at + 1);
+  for (const [at, text] of texts.entries())
+    assert.equal((await server.emit(task, provider, text, { idempotency_key: text })).data.seq, at + 1);
 }
 
 describe("a packed stream", () => {
@@ -27,7 +28,8 @@ describe("a packed stream", () => {
     const task = await fleet.give();
     const claim = await worker.next();
     const write = async () => {
-      for (const content of tokens("secret")) await act(worker, "stream_chunk", claim, { content: content.repeat(100) });
+      for (const content of tokens("secret"))
+        await act(worker, "stream_chunk", claim, { content: content.repeat(100) });
     };
     await Promise.all([write(), emitAll(server, other, tokens("kept"))]);
     await act(worker, "complete", claim);
@@ -45,7 +47,9 @@ describe("a packed stream", () => {
   });
 });
 
-test("a copy has the tokens that a killed node has left in its journal", { skip: Boolean(process.env.TEST_POOLED) }, async (t) => {
+test("a copy has the tokens that a killed node has left in its journal", {
+  skip: Boolean(process.env.TEST_POOLED),
+}, async (t) => {
   const [source, folder] = [await Server.start(), await scratch()];
   const servers = [source];
   t.after(() => Promise.all(servers.map((server) => server.end())).then(folder.remove));

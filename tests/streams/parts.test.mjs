@@ -47,7 +47,11 @@ describe("parts", () => {
       (chunk) => act(worker, "stream_chunk", claim, chunk),
       (chunk) => fleet.ok(worker.agent, `POST /${task.id}/chunk`, chunk),
       (chunk) => fleet.ok(worker.agent, `POST /${task.id}/chunks`, chunk),
-      async (chunk) => assert.equal(said(await mcp.callTool({ name: "task_emit_chunk", arguments: { task_id: task.id, ...chunk } })).failed, false),
+      async (chunk) =>
+        assert.equal(
+          said(await mcp.callTool({ name: "task_emit_chunk", arguments: { task_id: task.id, ...chunk } })).failed,
+          false,
+        ),
     ];
     for (const [n, send] of doors.entries()) {
       await send({ content: `${n}` });
@@ -56,7 +60,10 @@ describe("parts", () => {
     await act(worker, "complete", claim);
     await until("the end", () => reader.ends.length);
     assert.equal(reader.text(), "0123");
-    assert.deepEqual(reader.chunks.map(({ part }) => part), doors.flatMap(() => [undefined, ...PARTS]));
+    assert.deepEqual(
+      reader.chunks.map(({ part }) => part),
+      doors.flatMap(() => [undefined, ...PARTS]),
+    );
   });
 
   test("C3: a worker that is lost in its second step leaves the first to the next, and to every reader", async () => {
@@ -100,7 +107,14 @@ describe("parts", () => {
     worker.close();
     const next = await fleet.worker();
     await write(next, await next.next(), "b");
-    assert.deepEqual((await chunksOf(fleet, task)).map(({ content, restart }) => [content, restart]), [["a", undefined], ["", undefined], ["b", undefined]]);
+    assert.deepEqual(
+      (await chunksOf(fleet, task)).map(({ content, restart }) => [content, restart]),
+      [
+        ["a", undefined],
+        ["", undefined],
+        ["b", undefined],
+      ],
+    );
   });
 
   test("a checkpoint reaches the next claim, and never the client", async () => {
@@ -114,7 +128,9 @@ describe("parts", () => {
     assert.deepEqual([second.checkpoint.state, third.checkpoint.state], ["secret 1", "secret 2"]);
     await act(worker, "stream_chunk", third, { part: STEP, checkpoint: "secret 3" });
     const channel = await fleet.line(fleet.client, { topic: `task:${task.id}`, params: { replay: true } });
-    const routes = await Promise.all(["", "/stream", "/history", "/timeline"].map((route) => fleet.ok(fleet.client, `GET /${task.id}${route}`)));
+    const routes = await Promise.all(
+      ["", "/stream", "/history", "/timeline"].map((route) => fleet.ok(fleet.client, `GET /${task.id}${route}`)),
+    );
     assert.doesNotMatch(JSON.stringify([routes, channel.joined, channel.heard, client.heard]), /secret/);
   });
 
@@ -142,8 +158,16 @@ describe("parts", () => {
     const result = (bytes) => ({ part: { type: "tool_result", call: "c", output: "x".repeat(bytes) } });
     await fleet.ok(worker.agent, `POST /${task.id}/chunk`, result(8_000_000));
     await act(worker, "stream_chunk", claim, result(3_000_000));
-    assertRefused(await fleet.ask(worker.agent, `POST /${task.id}/chunk`, result(8 * 1024 * 1024)), 422, "VALIDATION_ERROR", { field: "part" });
+    assertRefused(
+      await fleet.ask(worker.agent, `POST /${task.id}/chunk`, result(8 * 1024 * 1024)),
+      422,
+      "VALIDATION_ERROR",
+      { field: "part" },
+    );
     await until("both are read", () => reader.chunks.length === 2);
-    assert.deepEqual(reader.chunks.map(({ part }) => part.output.length), [8_000_000, 3_000_000]);
+    assert.deepEqual(
+      reader.chunks.map(({ part }) => part.output.length),
+      [8_000_000, 3_000_000],
+    );
   });
 });

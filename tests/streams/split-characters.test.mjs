@@ -29,9 +29,17 @@ describe("pieces of a text", () => {
       const reader = await connections.reader(server, client, task);
       const ways = emit ? [emit] : Object.values(paths);
       for (const [n, content] of CUT.split("").entries()) {
-        assert.deepEqual(await ways[n % ways.length](task, { content, idempotency_key: `k${n}` }), { seq: n + 1 }, name);
+        assert.deepEqual(
+          await ways[n % ways.length](task, { content, idempotency_key: `k${n}` }),
+          { seq: n + 1 },
+          name,
+        );
       }
-      assert.deepEqual(await ways[0](task, { content: "\ud83d", idempotency_key: "k1" }), { seq: 2 }, "a piece that comes again is known");
+      assert.deepEqual(
+        await ways[0](task, { content: "\ud83d", idempotency_key: "k1" }),
+        { seq: 2 },
+        "a piece that comes again is known",
+      );
       await until("all chunks", () => reader.chunks.length === CUT.length);
       assert.equal(reader.text(), CUT, name);
       assert.equal(joined(await log(server, client, task)), CUT, name);
@@ -44,7 +52,10 @@ describe("pieces of a text", () => {
     await complete(server, provider, task);
     const { data } = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key: client.key });
     assert.equal(joined(data.chunks), "a\ufffdb\ufffdc\ufffd");
-    assert.deepEqual(data.chunks.map(({ seq }) => seq), [1, 2, 3, 4, 5]);
+    assert.deepEqual(
+      data.chunks.map(({ seq }) => seq),
+      [1, 2, 3, 4, 5],
+    );
   });
 
   test("an empty piece is taken by every way, and is no chunk", async () => {
@@ -52,8 +63,19 @@ describe("pieces of a text", () => {
     for (const [name, emit] of Object.entries(await emitters(connections, server, provider))) {
       const task = await server.task(client, provider);
       assert.deepEqual(await emit(task, { content: "" }), { seq: 0 }, name);
-      assert.equal((await server.ok("GET", `/api/v1/tasks/${task.id}`, { key: client.key })).status, "pending", "nothing has begun");
-      for (const [content, seq] of [["a", 1], [" ", 2], ["\n", 3], ["", 3], ["b", 4], ["", 4]]) {
+      assert.equal(
+        (await server.ok("GET", `/api/v1/tasks/${task.id}`, { key: client.key })).status,
+        "pending",
+        "nothing has begun",
+      );
+      for (const [content, seq] of [
+        ["a", 1],
+        [" ", 2],
+        ["\n", 3],
+        ["", 3],
+        ["b", 4],
+        ["", 4],
+      ]) {
         assert.deepEqual(await emit(task, { content }), { seq }, `${name} ${JSON.stringify(content)}`);
       }
       assert.equal(joined(await log(server, client, task)), "a \nb");
@@ -82,8 +104,16 @@ describe("pieces of a text", () => {
       assert.deepEqual(await ok(writer, "output_stream", { seq: n + 1, chunk }), { seq: n + 1 });
     }
     assert.deepEqual(await ok(writer, "output_stream", { seq: 3, chunk: CUT[2] }), { seq: 3, duplicate: true });
-    assert.deepEqual(await ok(writer, "output_stream", { seq: CUT.length + 1, chunk: "" }), { seq: CUT.length + 1 }, "nothing is taken, too");
-    const text = (chunks) => chunks.toSorted((a, b) => a.seq - b.seq).map(({ chunk }) => chunk).join("");
+    assert.deepEqual(
+      await ok(writer, "output_stream", { seq: CUT.length + 1, chunk: "" }),
+      { seq: CUT.length + 1 },
+      "nothing is taken, too",
+    );
+    const text = (chunks) =>
+      chunks
+        .toSorted((a, b) => a.seq - b.seq)
+        .map(({ chunk }) => chunk)
+        .join("");
     await until("all chunks", () => reader.said.length === CUT.length + 1);
     assert.equal(text(reader.said), CUT);
     const late = await sit(client, { replay: true });
@@ -129,12 +159,22 @@ describe("pieces of a text on several nodes", () => {
 
   test("halves meet whichever node they come to, and whoever owns the stream by then", async () => {
     const { client, provider, task } = await world.cast(world.two);
-    for (const [node, content] of [[world.one, "a"], [world.three, "\ud83d"]]) {
+    for (const [node, content] of [
+      [world.one, "a"],
+      [world.three, "\ud83d"],
+    ]) {
       assert.equal((await node.emit(task, provider, content)).status, 202);
     }
     await world.two.kill();
-    for (const [n, [node, content]] of [[world.one, "\ude00"], [world.three, "b\ud83d"], [world.one, "\ude80"]].entries()) {
-      await until("it is taken", async () => (await node.emit(task, provider, content, { idempotency_key: `k${n}` })).status === 202);
+    for (const [n, [node, content]] of [
+      [world.one, "\ude00"],
+      [world.three, "b\ud83d"],
+      [world.one, "\ude80"],
+    ].entries()) {
+      await until(
+        "it is taken",
+        async () => (await node.emit(task, provider, content, { idempotency_key: `k${n}` })).status === 202,
+      );
     }
     assert.equal(joined(await log(world.three, client, task)), "a😀b🚀");
   });

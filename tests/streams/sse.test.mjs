@@ -41,15 +41,25 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
       await complete(server, provider, task, { ok: true });
       await until("the end", () => reader.ended);
       const [joined, ...rest] = reader.events;
-      assert.deepEqual(joined, { event: "stream.joined", id: "0", data: { seq: 3, first_seq: 1, status: "in_progress", truncated: false } });
-      assert.deepEqual(rest.map(({ event, id }) => [event, id]), [
-        ["stream.chunk", "1"],
-        ["stream.chunk", "2"],
-        ["stream.chunk", "3"],
-        ["stream.chunk", "4"],
-        ["stream.done", "4-end"],
-      ]);
-      assert.deepEqual(rest.slice(0, 4).map((event) => event.data), await log(server, client, task));
+      assert.deepEqual(joined, {
+        event: "stream.joined",
+        id: "0",
+        data: { seq: 3, first_seq: 1, status: "in_progress", truncated: false },
+      });
+      assert.deepEqual(
+        rest.map(({ event, id }) => [event, id]),
+        [
+          ["stream.chunk", "1"],
+          ["stream.chunk", "2"],
+          ["stream.chunk", "3"],
+          ["stream.chunk", "4"],
+          ["stream.done", "4-end"],
+        ],
+      );
+      assert.deepEqual(
+        rest.slice(0, 4).map((event) => event.data),
+        await log(server, client, task),
+      );
       assert.deepEqual(rest[4].data, { result: { ok: true } });
       assert.equal(reader.failure, undefined);
       if (reader.exited) assert.equal(await reader.exited, 0, "the body ends in order");
@@ -66,7 +76,10 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     await until("the live chunk", () => reader.chunks.length === 4);
     await complete(server, provider, task, [1]);
     await until("the end", () => reader.ends.length === 1);
-    assert.deepEqual(reader.chunks.map(({ id, seq }) => [id, seq]), range(1, 4).map((n) => [`${n}`, n]));
+    assert.deepEqual(
+      reader.chunks.map(({ id, seq }) => [id, seq]),
+      range(1, 4).map((n) => [`${n}`, n]),
+    );
     assert.deepEqual(reader.joined, [{ seq: 3, first_seq: 1, status: "in_progress", truncated: false }]);
     assert.deepEqual(reader.ends, [{ event: "stream.done", data: { result: [1] } }]);
     assert.deepEqual(reader.errors, []);
@@ -86,13 +99,23 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     const { client, provider, task } = await cast(server);
     const [metadata, output] = [{ a: { b: [1, 2] } }, { table: [{ x: 1 }, { y: 2 }] }];
     const raw = (value) => JSON.stringify(value, null, 2);
-    await server.ok("POST", `/api/v1/tasks/${task.id}/chunk`, { key: provider.key, raw: `{"content": "x", "metadata": ${raw(metadata)}}` });
-    await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, { key: provider.key, raw: `{"output": ${raw(output).replaceAll("\n", "\r\n")}}` });
+    await server.ok("POST", `/api/v1/tasks/${task.id}/chunk`, {
+      key: provider.key,
+      raw: `{"content": "x", "metadata": ${raw(metadata)}}`,
+    });
+    await server.ok("PUT", `/api/v1/tasks/${task.id}/complete`, {
+      key: provider.key,
+      raw: `{"output": ${raw(output).replaceAll("\n", "\r\n")}}`,
+    });
     for (const [name, way] of Object.entries(WAYS)) {
       const reader = await world.read(way, client, task);
       await until("the end", () => reader.ended);
       assert.equal(reader.failure, undefined, name);
-      assert.deepEqual(reader.events.slice(1).map((event) => event.data.metadata ?? event.data.result), [metadata, output], name);
+      assert.deepEqual(
+        reader.events.slice(1).map((event) => event.data.metadata ?? event.data.result),
+        [metadata, output],
+        name,
+      );
     }
   });
 
@@ -113,7 +136,12 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
       const late = await world.read(readByFetch, client, task);
       const resumed = await world.read(readByFetch, client, task, { lastEventId: 2 });
       const done = await world.read(readByFetch, client, task, { lastEventId: 4 });
-      for (const [reader, seqs] of [[live, range(1, 4)], [late, range(1, 4)], [resumed, [3, 4]], [done, []]]) {
+      for (const [reader, seqs] of [
+        [live, range(1, 4)],
+        [late, range(1, 4)],
+        [resumed, [3, 4]],
+        [done, []],
+      ]) {
         await until("the end", () => reader.ended);
         assert.deepEqual(reader.seqs(), seqs, verb);
         assert.deepEqual(reader.events.at(-1), { event, id: "4-end", data });
@@ -137,7 +165,8 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     ];
     const readers = [];
     for (const [from, seqs] of cases) {
-      for (const way of Object.values(WAYS)) readers.push([await world.read(way, client, task, from), seqs, JSON.stringify(from)]);
+      for (const way of Object.values(WAYS))
+        readers.push([await world.read(way, client, task, from), seqs, JSON.stringify(from)]);
     }
     for (const [reader, , from] of readers) {
       await reader.joined();
@@ -155,9 +184,16 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     const { client, task } = await cast(server);
     for (const after of ["-1", "1.5", "x", "1e3", "99999999999999999999999"]) {
       const answer = await server.request("GET", `/api/v1/tasks/${task.id}/stream?after=${after}`, { key: client.key });
-      assert.deepEqual([answer.status, answer.error?.code, answer.error?.field], [422, "VALIDATION_ERROR", "after"], after);
+      assert.deepEqual(
+        [answer.status, answer.error?.code, answer.error?.field],
+        [422, "VALIDATION_ERROR", "after"],
+        after,
+      );
     }
-    const answer = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key: client.key, headers: { "last-event-id": "x" } });
+    const answer = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, {
+      key: client.key,
+      headers: { "last-event-id": "x" },
+    });
     assert.deepEqual([answer.status, answer.error.field], [422, "last-event-id"]);
   });
 
@@ -184,7 +220,11 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
       const refusals = [];
       for (const who of strangers) {
         for (const id of [task.id, UNKNOWN_ID, "no-id"]) {
-          const { status, error, headers } = await server.request("GET", `/api/v1/tasks/${id}/stream`, { ...who, key: who.key, headers: { accept } });
+          const { status, error, headers } = await server.request("GET", `/api/v1/tasks/${id}/stream`, {
+            ...who,
+            key: who.key,
+            headers: { accept },
+          });
           refusals.push([status, error, headers.get("content-type")]);
         }
       }
@@ -194,7 +234,10 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
       for (const refusal of refusals) assert.deepEqual(refusal, first);
       const nobody = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { headers: { accept } });
       assert.equal(nobody.status, 401);
-      const wrong = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key: "ap_wrong", headers: { accept } });
+      const wrong = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, {
+        key: "ap_wrong",
+        headers: { accept },
+      });
       assert.equal(wrong.status, 401);
     }
   });
@@ -211,10 +254,22 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     const ends = [
       // Revoking a key of an agent ends its sessions too, so this comes first.
       ["session", { token: session.token }, () => server.ok("DELETE", "/api/v1/auth/logout", { token: session.token })],
-      ["spare key", { key: spare.api_key }, () => server.ok("DELETE", `${keys}/${spare.credential.id}`, { token: user.token })],
+      [
+        "spare key",
+        { key: spare.api_key },
+        () => server.ok("DELETE", `${keys}/${spare.credential.id}`, { token: user.token }),
+      ],
       ["rotated key", client, () => server.ok("POST", "/api/v1/auth/rotate-key", { key: client.key, body: {} })],
       ["user's token", user, () => server.ok("DELETE", `${tokens}/${user.credential.id}`, operator)],
-      ["suspended agent", provider, () => server.ok("PUT", `/api/v1/admin/agents/${provider.id}/status`, { ...operator, body: { status: "suspended" } })],
+      [
+        "suspended agent",
+        provider,
+        () =>
+          server.ok("PUT", `/api/v1/admin/agents/${provider.id}/status`, {
+            ...operator,
+            body: { status: "suspended" },
+          }),
+      ],
     ];
     const witness = await world.read(readByFetch, await server.ok("POST", tokens, { ...operator, body: {} }), task);
     for (const [name, who, end] of ends) {
@@ -222,7 +277,10 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
       await until(`the replay to the ${name}`, () => reader.seqs().length === 1);
       await end();
       await until(`the end of the ${name}`, () => reader.ended, leniently(2_000));
-      const again = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { ...who, headers: { accept: "text/event-stream" } });
+      const again = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, {
+        ...who,
+        headers: { accept: "text/event-stream" },
+      });
       assert.ok([401, 403].includes(again.status), `${again.status}`);
     }
     assert.equal(witness.ended, false, "other credentials are not touched");
@@ -234,7 +292,10 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     const second = await server.agent();
     const early = await (await world.read(readByFetch, provider, task)).joined();
     const witness = await (await world.read(readByFetch, client, task)).joined();
-    await server.ok("POST", `/api/v1/tasks/${task.id}/reassign`, { key: client.key, body: { provider_agent_id: second.id } });
+    await server.ok("POST", `/api/v1/tasks/${task.id}/reassign`, {
+      key: client.key,
+      body: { provider_agent_id: second.id },
+    });
     await emitMany(server, task, second, 1, 3);
     await complete(server, second, task);
     await until("the client has all", () => witness.ended);
@@ -269,15 +330,24 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
     const seen = [];
     const collect = async (upto) => {
       await until(`chunk ${upto}`, async () => {
-        seen.push(...reader.events.splice(0).filter((event) => event.event === "stream.chunk").map((event) => event.data.seq));
-        if (reader.ended && seen.at(-1) !== upto) reader = await world.read(readByFetch, client, task, { lastEventId: seen.at(-1) ?? 0 });
+        seen.push(
+          ...reader.events
+            .splice(0)
+            .filter((event) => event.event === "stream.chunk")
+            .map((event) => event.data.seq),
+        );
+        if (reader.ended && seen.at(-1) !== upto)
+          reader = await world.read(readByFetch, client, task, { lastEventId: seen.at(-1) ?? 0 });
         return seen.at(-1) === upto;
       });
     };
     for (const round of range(1, 5)) {
       for (const n of range(round * 10 - 9, round * 10)) {
         // Those that meet the crash of the round before are told so, and come again.
-        await until(`chunk ${n} is taken`, async () => (await server.emit(task, provider, `${n}`, { idempotency_key: `k${n}` })).status === 202);
+        await until(
+          `chunk ${n} is taken`,
+          async () => (await server.emit(task, provider, `${n}`, { idempotency_key: `k${n}` })).status === 202,
+        );
       }
       await collect(round * 10);
       await server.ok("POST", `/api/v1/admin/drills/streams/${task.id}/crash`, { token: server.adminToken });
@@ -297,18 +367,29 @@ onSseNode("event streams", ["drills.enabled=true"], (world) => {
 });
 
 onSseNode("as JSON", ["limits.stream_buffer_bytes_max=20000", "limits.stream_buffer_chunks_max=50"], (world) => {
-  const read = (server, who, task, query = "") => server.request("GET", `/api/v1/tasks/${task.id}/stream${query}`, { ...who });
+  const read = (server, who, task, query = "") =>
+    server.request("GET", `/api/v1/tasks/${task.id}/stream${query}`, { ...who });
 
   test("a part holds chunks, seq, first_seq, status and truncated", async () => {
     const { server } = world;
     const { user, client, provider, task } = await cast(server);
     const empty = await read(server, client, task);
     assert.equal(empty.status, 200);
-    assert.deepEqual(empty.data, { chunks: [], seq: 0, first_seq: 0, status: "pending", truncated: false, more: false });
+    assert.deepEqual(empty.data, {
+      chunks: [],
+      seq: 0,
+      first_seq: 0,
+      status: "pending",
+      truncated: false,
+      more: false,
+    });
     await server.emit(task, provider, "one", { kind: "chat" });
     await server.emit(task, provider, "two");
     const { data } = await read(server, client, task);
-    assert.deepEqual({ ...data, chunks: data.chunks.length }, { chunks: 2, seq: 2, first_seq: 1, status: "in_progress", truncated: false, more: false });
+    assert.deepEqual(
+      { ...data, chunks: data.chunks.length },
+      { chunks: 2, seq: 2, first_seq: 1, status: "in_progress", truncated: false, more: false },
+    );
     assert.deepEqual(Object.keys(data.chunks[0]).sort(), ["content", "kind", "metadata", "seq", "timestamp"]);
     assert.deepEqual((await read(server, { token: user.token }, task)).data, data);
     const rest = (await read(server, client, task, "?after=1")).data;
@@ -334,7 +415,11 @@ onSseNode("as JSON", ["limits.stream_buffer_bytes_max=20000", "limits.stream_buf
       for (const query of ["", "?after=0", "?after=1"]) {
         const { chunks, ...rest } = (await read(server, client, task, query)).data;
         assert.equal(chunks.length, query === "?after=1" ? 0 : 1);
-        assert.deepEqual(rest, { seq: 1, first_seq: query === "?after=1" ? 0 : 1, truncated: false, more: false, ...end }, query);
+        assert.deepEqual(
+          rest,
+          { seq: 1, first_seq: query === "?after=1" ? 0 : 1, truncated: false, more: false, ...end },
+          query,
+        );
       }
     }
   });
@@ -352,7 +437,10 @@ onSseNode("as JSON", ["limits.stream_buffer_bytes_max=20000", "limits.stream_buf
     let parts = 0;
     do {
       part = (await read(server, client, task, `?after=${seqs.at(-1) ?? 0}`)).data;
-      assert.deepEqual([part.seq, part.truncated, part.status, part.first_seq], [120, false, "completed", (seqs.at(-1) ?? 0) + 1]);
+      assert.deepEqual(
+        [part.seq, part.truncated, part.status, part.first_seq],
+        [120, false, "completed", (seqs.at(-1) ?? 0) + 1],
+      );
       assert.equal("result" in part, !part.more, "the end is told at the end");
       seqs.push(...part.chunks.map((chunk) => chunk.seq));
       parts++;
@@ -370,7 +458,10 @@ onSseNode("as JSON", ["limits.stream_buffer_bytes_max=20000", "limits.stream_buf
     const whole = await world.read(readByCurl, client, task, { after: 0 });
     await emitMany(server, task, provider, 131, 135);
     await complete(server, provider, task);
-    for (const [reader, first] of [[plain, 81], [whole, 1]]) {
+    for (const [reader, first] of [
+      [plain, 81],
+      [whole, 1],
+    ]) {
       await until("the end", () => reader.ended);
       assert.deepEqual(reader.seqs(), range(first, 135));
       const [joined] = reader.named("stream.joined");
@@ -385,7 +476,10 @@ onSseNode("limits", ["limits.streams_per_credential_max=3"], (world) => {
     const { client, provider, task } = await cast(server);
     const readers = [];
     for (let n = 0; n < 3; n++) readers.push(await (await world.read(readByFetch, client, task)).joined());
-    const over = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key: client.key, headers: { accept: "text/event-stream" } });
+    const over = await server.request("GET", `/api/v1/tasks/${task.id}/stream`, {
+      key: client.key,
+      headers: { accept: "text/event-stream" },
+    });
     assert.deepEqual([over.status, over.error.code], [409, "LIMIT_REACHED"]);
     assert.equal((await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key: client.key })).status, 200);
     await (await world.read(readByFetch, provider, task)).joined();
@@ -424,7 +518,10 @@ describe("at the end of the node", () => {
 async function openUnread(server, who, task, after) {
   const control = new AbortController();
   const headers = { accept: "text/event-stream", "x-api-key": who.key };
-  const response = await fetch(`${server.url}/api/v1/tasks/${task.id}/stream?after=${after}`, { headers, signal: control.signal });
+  const response = await fetch(`${server.url}/api/v1/tasks/${task.id}/stream?after=${after}`, {
+    headers,
+    signal: control.signal,
+  });
   const body = response.body.getReader();
   const seqs = [];
   let text = "";
@@ -454,7 +551,9 @@ describe("slow readers, quiet streams and broken connections", { concurrency: tr
   /** Streams 20 MB. */
   const flood = async (server, task, provider) => {
     for (let from = 1; from <= TOTAL; from += 16) {
-      const answers = await Promise.all(range(from, from + 15).map((n) => server.emit(task, provider, `${n}:`.padEnd(65_536, "x"))));
+      const answers = await Promise.all(
+        range(from, from + 15).map((n) => server.emit(task, provider, `${n}:`.padEnd(65_536, "x"))),
+      );
       assert.ok(answers.every((answer) => answer.status === 202));
     }
   };
@@ -540,7 +639,10 @@ describe("slow readers, quiet streams and broken connections", { concurrency: tr
       await byFetch;
       assert.deepEqual(byPackage.seqs(), range(1, 310));
       assert.deepEqual(seen, range(1, 310));
-      assert.ok(byPackage.asked.length >= 4 && byPackage.asked.slice(1).every((id) => Number(id) > 0), JSON.stringify(byPackage.asked));
+      assert.ok(
+        byPackage.asked.length >= 4 && byPackage.asked.slice(1).every((id) => Number(id) > 0),
+        JSON.stringify(byPackage.asked),
+      );
     } finally {
       readers.forEach((reader) => reader.close());
       proxy.end();

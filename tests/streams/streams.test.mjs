@@ -12,7 +12,8 @@ import { complete, Connections, emitters, log, metric, range, rate, ROOMY } from
 
 const refused = (reason) => ({ status: "error", response: { reason } });
 
-const emit = (channel, task, content, more = {}) => push(channel, "task.stream_chunk", { task_id: task.id, content, ...more });
+const emit = (channel, task, content, more = {}) =>
+  push(channel, "task.stream_chunk", { task_id: task.id, content, ...more });
 
 /** An id that no task has, of the form ids have. */
 const unknownId = () => `01a00000-0000-7000-8000-${Math.random().toString(16).slice(2, 14).padEnd(12, "0")}`;
@@ -21,7 +22,9 @@ const unknownId = () => `01a00000-0000-7000-8000-${Math.random().toString(16).sl
 async function emitMany(channel, task, first, last, { atOnce = 64, content = (n) => `${n} ` } = {}) {
   const seqs = [];
   for (let from = first; from <= last; from += atOnce) {
-    const replies = await Promise.all(range(from, Math.min(last, from + atOnce - 1)).map((n) => emit(channel, task, content(n))));
+    const replies = await Promise.all(
+      range(from, Math.min(last, from + atOnce - 1)).map((n) => emit(channel, task, content(n))),
+    );
     for (const reply of replies) assert.equal(reply.status, "ok", JSON.stringify(reply));
     seqs.push(...replies.map((reply) => reply.response.seq));
   }
@@ -40,11 +43,17 @@ onNode("who may", [], (world) => {
       assert.equal(overRest.status, 403);
       assert.deepEqual([overRest.error.code, overRest.error.details.reason], ["FORBIDDEN", "unauthorized"]);
       const mcp = await connections.mcp(server, agent);
-      const overMcp = await mcp.callTool({ name: "task_emit_chunk", arguments: { task_id: task.id, content: "not mine" } });
+      const overMcp = await mcp.callTool({
+        name: "task_emit_chunk",
+        arguments: { task_id: task.id, content: "not mine" },
+      });
       assert.equal(overMcp.isError, true);
       assert.equal(JSON.parse(overMcp.content[0].text).reason, "unauthorized");
     }
-    const asUser = await server.request("POST", `/api/v1/tasks/${task.id}/chunk`, { token: user.token, body: { content: "x" } });
+    const asUser = await server.request("POST", `/api/v1/tasks/${task.id}/chunk`, {
+      token: user.token,
+      body: { content: "x" },
+    });
     assert.equal(asUser.status, 403);
     const nobody = await server.request("POST", `/api/v1/tasks/${task.id}/chunk`, { body: { content: "x" } });
     assert.equal(nobody.status, 401);
@@ -67,7 +76,11 @@ onNode("who may", [], (world) => {
     }
     for (const id of [undefined, null, ""]) {
       const { response } = await emit(channel, { id }, "x");
-      assert.deepEqual([response.reason, response.field], ["invalid_payload", "task_id"], `no task is named: ${JSON.stringify(id)}`);
+      assert.deepEqual(
+        [response.reason, response.field],
+        ["invalid_payload", "task_id"],
+        `no task is named: ${JSON.stringify(id)}`,
+      );
     }
     for (const id of [task.id, unknownId(), "no-id"]) {
       const result = await mcp.callTool({ name: "task_emit_chunk", arguments: { task_id: id, content: "x" } });
@@ -86,7 +99,10 @@ onNode("who may", [], (world) => {
     const channel = await connections.agent(server, provider);
     const early = await connections.reader(server, provider, task);
     assert.equal(early.joined.status, "ok");
-    await server.ok("POST", `/api/v1/tasks/${task.id}/reassign`, { key: client.key, body: { provider_agent_id: second.id } });
+    await server.ok("POST", `/api/v1/tasks/${task.id}/reassign`, {
+      key: client.key,
+      body: { provider_agent_id: second.id },
+    });
     assert.deepEqual(await emit(channel, task, "still me"), refused("unauthorized"));
     assert.equal((await server.emit(task, second, "now me")).status, 202);
     const again = await connections.reader(server, provider, task);
@@ -100,7 +116,10 @@ onNode("who may", [], (world) => {
     const channel = await connections.agent(server, provider);
     for (let round = 0; round < 20; round++) {
       const task = await server.task(client, provider);
-      const reassigning = server.request("POST", `/api/v1/tasks/${task.id}/reassign`, { key: client.key, body: { provider_agent_id: second.id } });
+      const reassigning = server.request("POST", `/api/v1/tasks/${task.id}/reassign`, {
+        key: client.key,
+        body: { provider_agent_id: second.id },
+      });
       const emitting = round % 2 ? emit(channel, task, "by the first") : server.emit(task, provider, "by the first");
       const [moved, emitted] = await Promise.all([reassigning, emitting]);
       const both = moved.status === 200 && [202, "ok"].includes(emitted.status);
@@ -128,7 +147,10 @@ onNode("who may", [], (world) => {
     const second = await server.agent();
     const early = await connections.reader(server, provider, task);
     const witness = await connections.reader(server, client, task);
-    await server.ok("POST", `/api/v1/tasks/${task.id}/reassign`, { key: client.key, body: { provider_agent_id: second.id } });
+    await server.ok("POST", `/api/v1/tasks/${task.id}/reassign`, {
+      key: client.key,
+      body: { provider_agent_id: second.id },
+    });
     await server.emit(task, second, "for the client's eyes");
     await until("the client has it", () => witness.chunks.length === 1);
     // What is written to one socket keeps its order: what would have come is there before this answer.
@@ -157,7 +179,10 @@ onNode("who may", [], (world) => {
     const task = await server.task(client, provider);
     const user = await server.user();
     assert.deepEqual((await connections.reader(server, user, task)).joined, refused("unauthorized"));
-    await server.ok("POST", "/api/v1/agents/assign", { token: user.token, body: { agents: [{ id: client.id, api_key: client.key }] } });
+    await server.ok("POST", "/api/v1/agents/assign", {
+      token: user.token,
+      body: { agents: [{ id: client.id, api_key: client.key }] },
+    });
     assert.equal((await server.ok("GET", `/api/v1/agents/${client.id}`, { token: user.token })).owner_user_id, user.id);
     assert.equal((await connections.reader(server, user, task)).joined.status, "ok");
   });
@@ -173,7 +198,10 @@ onNode("who may", [], (world) => {
     const { server, connections } = world;
     const { task } = await cast(server);
     const [agent, user] = [await server.agent(), await server.user()];
-    const sockets = [await connections.socket(server, "/socket/agent", agent.key), await connections.socket(server, "/socket/hirer", user.token)];
+    const sockets = [
+      await connections.socket(server, "/socket/agent", agent.key),
+      await connections.socket(server, "/socket/hirer", user.token),
+    ];
     for (const socket of sockets) {
       for (const id of [task.id, unknownId(), "no-id", ""]) {
         const channel = socket.channel(`task_stream:${id}`, {});
@@ -184,7 +212,10 @@ onNode("who may", [], (world) => {
     const times = { others: [], unknown: [] };
     const absent = unknownId();
     for (let n = 0; n < 100; n++) {
-      for (const [sort, id] of [["others", task.id], ["unknown", absent]]) {
+      for (const [sort, id] of [
+        ["others", task.id],
+        ["unknown", absent],
+      ]) {
         const channel = sockets[0].channel(`task_stream:${id}`, {});
         const begun = process.hrtime.bigint();
         await join(channel);
@@ -194,7 +225,10 @@ onNode("who may", [], (world) => {
     }
     const median = (list) => list.toSorted((a, b) => a - b)[list.length / 2];
     const [others, unknown] = [median(times.others), median(times.unknown)];
-    assert.ok(Math.abs(others - unknown) < 1 + 0.5 * Math.min(others, unknown), `someone else's: ${others} ms, unknown: ${unknown} ms`);
+    assert.ok(
+      Math.abs(others - unknown) < 1 + 0.5 * Math.min(others, unknown),
+      `someone else's: ${others} ms, unknown: ${unknown} ms`,
+    );
   });
 
   test("what a hirer or a reader pushes is no chunk", async () => {
@@ -213,11 +247,20 @@ onNode("chunks", [], (world) => {
     const { server, connections } = world;
     const { user, client, provider, task } = await cast(server);
     const joined = async () => (await connections.reader(server, user, task)).joined;
-    assert.deepEqual(await joined(), { status: "ok", response: { seq: 0, first_seq: 0, status: "pending", truncated: false } });
+    assert.deepEqual(await joined(), {
+      status: "ok",
+      response: { seq: 0, first_seq: 0, status: "pending", truncated: false },
+    });
     for (const n of range(1, 3)) await server.emit(task, provider, `${n}`);
-    assert.deepEqual(await joined(), { status: "ok", response: { seq: 3, first_seq: 1, status: "in_progress", truncated: false } });
+    assert.deepEqual(await joined(), {
+      status: "ok",
+      response: { seq: 3, first_seq: 1, status: "in_progress", truncated: false },
+    });
     await complete(server, provider, task);
-    assert.deepEqual(await joined(), { status: "ok", response: { seq: 3, first_seq: 1, status: "completed", truncated: false } });
+    assert.deepEqual(await joined(), {
+      status: "ok",
+      response: { seq: 3, first_seq: 1, status: "completed", truncated: false },
+    });
 
     const silent = await server.task(client, provider);
     await server.ok("PUT", `/api/v1/tasks/${silent.id}/fail`, { key: provider.key, body: {} });
@@ -236,7 +279,10 @@ onNode("chunks", [], (world) => {
     await until("three chunks", () => live.chunks.length === 3);
     const [plain, said, made] = live.chunks;
     assert.deepEqual(Object.keys(plain).sort(), ["content", "kind", "metadata", "seq", "timestamp"]);
-    assert.deepEqual({ ...plain, timestamp: null }, { seq: 1, content: "plain", kind: "artifact", timestamp: null, metadata: {} });
+    assert.deepEqual(
+      { ...plain, timestamp: null },
+      { seq: 1, content: "plain", kind: "artifact", timestamp: null, metadata: {} },
+    );
     assert.deepEqual([said.kind, said.metadata], ["chat", { model: "m", n: [1, { deep: null }] }]);
     assert.equal(made.kind, "artifact");
     for (const { timestamp } of live.chunks) {
@@ -311,7 +357,10 @@ onNode("chunks", [], (world) => {
       for (const [content] of contents) assert.ok((await path(task, { content })).seq, JSON.stringify(content));
     }
     await until("all chunks", () => reader.chunks.length === 3 * contents.length);
-    assert.deepEqual(reader.chunks.map((chunk) => chunk.content), [1, 2, 3].flatMap(() => contents.map(([, want]) => want)));
+    assert.deepEqual(
+      reader.chunks.map((chunk) => chunk.content),
+      [1, 2, 3].flatMap(() => contents.map(([, want]) => want)),
+    );
   });
 
   test("the first chunk begins the task, in the timeline too", async () => {
@@ -322,10 +371,18 @@ onNode("chunks", [], (world) => {
       const task = await server.task(client, provider);
       assert.equal(task.status, "pending");
       await path(task, { content: "x" });
-      assert.equal((await server.ok("GET", `/api/v1/tasks/${task.id}`, { key: client.key })).status, "in_progress", name);
+      assert.equal(
+        (await server.ok("GET", `/api/v1/tasks/${task.id}`, { key: client.key })).status,
+        "in_progress",
+        name,
+      );
       await path(task, { content: "y" });
       const timeline = await server.ok("GET", `/api/v1/tasks/${task.id}/timeline`, { key: client.key });
-      assert.deepEqual(timeline.map((entry) => entry.event), ["task_created", "task_started"], name);
+      assert.deepEqual(
+        timeline.map((entry) => entry.event),
+        ["task_created", "task_started"],
+        name,
+      );
     }
   });
 
@@ -347,7 +404,10 @@ onNode("chunks", [], (world) => {
       }
       const answer = await server.emit(task, provider, "late");
       assert.deepEqual([answer.status, answer.error.code], [409, "TASK_NOT_ACTIVE"]);
-      assert.deepEqual((await log(server, client, task)).map((chunk) => chunk.content), ["in time"]);
+      assert.deepEqual(
+        (await log(server, client, task)).map((chunk) => chunk.content),
+        ["in time"],
+      );
     }
   });
 
@@ -360,9 +420,23 @@ onNode("chunks", [], (world) => {
       ["PUT", "complete", provider, { output: { answer: [42] } }, "stream.done", { result: { answer: [42] } }],
       ["PUT", "complete", provider, {}, "stream.done", { result: null }],
       ["PUT", "fail", provider, { error }, "stream.error", { error }],
-      ["PUT", "fail", provider, { error_reason: "broke" }, "stream.error", { error: { type: "failed", message: "broke" } }],
+      [
+        "PUT",
+        "fail",
+        provider,
+        { error_reason: "broke" },
+        "stream.error",
+        { error: { type: "failed", message: "broke" } },
+      ],
       ["POST", "cancel", client, {}, "stream.error", { error: { type: "cancelled" } }],
-      ["POST", "cancel", client, { reason: "no need" }, "stream.error", { error: { type: "cancelled", message: "no need" } }],
+      [
+        "POST",
+        "cancel",
+        client,
+        { reason: "no need" },
+        "stream.error",
+        { error: { type: "cancelled", message: "no need" } },
+      ],
     ];
     for (const [method, verb, who, body, event, payload] of cases) {
       const task = await server.task(client, provider);
@@ -393,7 +467,10 @@ onNode("chunks", [], (world) => {
       const replies = await Promise.all(racing);
       const taken = replies.filter((reply) => reply.status === "ok").map((reply) => reply.response.seq);
       const turnedAway = replies.filter((reply) => reply.status !== "ok");
-      assert.ok(turnedAway.every((reply) => reply.response.reason === "task_not_active"), JSON.stringify(turnedAway[0]));
+      assert.ok(
+        turnedAway.every((reply) => reply.response.reason === "task_not_active"),
+        JSON.stringify(turnedAway[0]),
+      );
       await until("the end", () => reader.ends.length > 0);
       assert.deepEqual(taken, range(1, taken.length));
       assert.deepEqual(reader.seqs(), taken);
@@ -410,7 +487,11 @@ onNode("chunks", [], (world) => {
     const plain = await connections.reader(server, user, task);
     const resumed = await connections.reader(server, user, task, { after_seq: 3 });
     const done = await connections.reader(server, user, task, { after_seq: 5 });
-    for (const [reader, seqs] of [[plain, range(1, 5)], [resumed, [4, 5]], [done, []]]) {
+    for (const [reader, seqs] of [
+      [plain, range(1, 5)],
+      [resumed, [4, 5]],
+      [done, []],
+    ]) {
       await until("the end", () => reader.ends.length > 0);
       assert.deepEqual(reader.seqs(), seqs);
       assert.deepEqual(reader.ends, [{ event: "stream.done", payload: { result: "all" }, after: seqs.length }]);
@@ -428,7 +509,10 @@ onNode("order", [], (world) => {
     assert.ok(["task_id", "content", "kind"].every((name) => name in tool.inputSchema.properties));
     const overRest = await server.emit(task, provider, "a");
     assert.deepEqual([overRest.status, overRest.data], [202, { seq: 1 }]);
-    const result = await mcp.callTool({ name: "task_emit_chunk", arguments: { task_id: task.id, content: "b", kind: "chat" } });
+    const result = await mcp.callTool({
+      name: "task_emit_chunk",
+      arguments: { task_id: task.id, content: "b", kind: "chat" },
+    });
     assert.match(result.content[0].text, /\b2\b/);
 
     const paths = Object.values(await emitters(connections, server, provider));
@@ -438,7 +522,10 @@ onNode("order", [], (world) => {
     const reader = await connections.reader(server, user, task);
     await until("all chunks", () => reader.chunks.length === 60);
     assert.deepEqual(reader.seqs(), range(1, 60));
-    assert.deepEqual(reader.chunks.slice(2).map((chunk) => chunk.content), range(3, 60).map(String));
+    assert.deepEqual(
+      reader.chunks.slice(2).map((chunk) => chunk.content),
+      range(3, 60).map(String),
+    );
   });
 
   test("three paths at once share one gap-free seq, and each answer names its own chunk", async () => {
@@ -447,16 +534,24 @@ onNode("order", [], (world) => {
     const paths = await emitters(connections, server, provider);
     const reader = await connections.reader(server, user, task);
     const emitted = Object.entries(paths).flatMap(([name, path]) =>
-      range(1, 60).map(async (n) => ({ content: `${name} ${n}`, seq: (await path(task, { content: `${name} ${n}` })).seq })),
+      range(1, 60).map(async (n) => ({
+        content: `${name} ${n}`,
+        seq: (await path(task, { content: `${name} ${n}` })).seq,
+      })),
     );
     const answers = await Promise.all(emitted);
-    assert.deepEqual(answers.map(({ seq }) => seq).toSorted((a, b) => a - b), range(1, 180));
+    assert.deepEqual(
+      answers.map(({ seq }) => seq).toSorted((a, b) => a - b),
+      range(1, 180),
+    );
     await until("all chunks", () => reader.chunks.length === 180);
     assert.deepEqual(reader.seqs(), range(1, 180));
     for (const { content, seq } of answers) assert.equal(reader.chunks[seq - 1].content, content);
     assert.deepEqual(await log(server, client, task), reader.chunks);
     // One socket's pushes keep their order.
-    const overChannel = reader.chunks.filter(({ content }) => content.startsWith("channel")).map(({ content }) => Number(content.split(" ")[1]));
+    const overChannel = reader.chunks
+      .filter(({ content }) => content.startsWith("channel"))
+      .map(({ content }) => Number(content.split(" ")[1]));
     assert.deepEqual(overChannel, range(1, 60));
   });
 
@@ -467,7 +562,10 @@ onNode("order", [], (world) => {
     const [total, joiners] = [3_000, 40];
     let emitted = 0;
     const producing = emitMany(channel, task, 1, total, { atOnce: 100, content: (n) => `${(emitted = n)}` });
-    const mounts = [["/socket/hirer", user.token], ["/socket/agent", client.key]];
+    const mounts = [
+      ["/socket/hirer", user.token],
+      ["/socket/agent", client.key],
+    ];
     const sockets = await Promise.all(range(1, joiners).map((n) => connections.socket(server, ...mounts[n % 2])));
     const readers = await Promise.all(
       sockets.map(async (socket, n) => {
@@ -480,7 +578,10 @@ onNode("order", [], (world) => {
     for (const reader of readers) {
       await until("the end", () => reader.ends.length > 0);
       assert.deepEqual(reader.seqs(), range(1, total));
-      assert.deepEqual(reader.ends.map((end) => end.after), [total]);
+      assert.deepEqual(
+        reader.ends.map((end) => end.after),
+        [total],
+      );
     }
     const midway = readers.filter((reader) => reader.joined.response.seq > 0 && reader.joined.response.seq < total);
     assert.ok(midway.length > joiners / 2, `${midway.length} joins fell into the stream`);
@@ -622,7 +723,10 @@ onNode("a small memory", ["limits.stream_buffer_chunks_max=10", "limits.stream_r
     const stored = await log(server, client, task);
     assert.deepEqual([stored.length, new Set(stored.map((chunk) => chunk.content)).size], [400, 400]);
     await until("the reader has all", () => reader.chunks.length >= 400);
-    assert.deepEqual(reader.chunks.map((chunk) => [chunk.seq, chunk.content]), stored.map((chunk) => [chunk.seq, chunk.content]));
+    assert.deepEqual(
+      reader.chunks.map((chunk) => [chunk.seq, chunk.content]),
+      stored.map((chunk) => [chunk.seq, chunk.content]),
+    );
   });
 
   test("a key is known after its chunk has left memory", async () => {
@@ -683,7 +787,11 @@ onNode("rates", [`limits.chunks_per_stream=${rate(10, 1)}`, `limits.chunks_per_a
     const taken = replies.filter((reply) => reply.status === "ok");
     const over = replies.filter((reply) => reply.status === "error");
     assert.ok(taken.length >= 10 && taken.length <= most, `${taken.length} taken, of ${most} at most`);
-    assert.deepEqual(taken.map((reply) => reply.response.seq), range(1, taken.length), "refused chunks take no seq");
+    assert.deepEqual(
+      taken.map((reply) => reply.response.seq),
+      range(1, taken.length),
+      "refused chunks take no seq",
+    );
     for (const { response } of over) {
       assert.equal(response.reason, "rate_limited");
       const { retry_after_ms: wait } = response;
@@ -714,7 +822,9 @@ onNode("rates", [`limits.chunks_per_stream=${rate(10, 1)}`, `limits.chunks_per_a
       assert.match(headers.get("retry-after"), /^[1-9]\d*$/);
       assert.ok(Number(headers.get("retry-after")) * 1_000 >= error.details.retry_after_ms);
     }
-    const calls = await Promise.all(range(1, 20).map(() => mcp.callTool({ name: "task_emit_chunk", arguments: { task_id: task.id, content: "x" } })));
+    const calls = await Promise.all(
+      range(1, 20).map(() => mcp.callTool({ name: "task_emit_chunk", arguments: { task_id: task.id, content: "x" } })),
+    );
     const refusals = calls.filter((call) => call.isError).map((call) => JSON.parse(call.content[0].text));
     assert.ok(refusals.length > 0, "the same bucket");
     assert.ok(refusals.every(({ reason, retry_after_ms }) => reason === "rate_limited" && retry_after_ms > 0));
@@ -727,7 +837,10 @@ onNode("rates", [`limits.chunks_per_stream=${rate(10, 1)}`, `limits.chunks_per_a
     assert.ok(answers.some((answer) => answer.status === 429));
     const seen = await log(server, client, task);
     assert.equal(seen.length, answers.filter((answer) => answer.status === 202).length);
-    assert.deepEqual(seen.map((chunk) => chunk.seq), range(1, seen.length));
+    assert.deepEqual(
+      seen.map((chunk) => chunk.seq),
+      range(1, seen.length),
+    );
   });
 });
 
@@ -739,11 +852,17 @@ onNode("rates of agents", [`limits.chunks_per_agent=${rate(10, 1)}`], (world) =>
     const othersTask = await server.task(client, other);
     const paths = await emitters(connections, server, provider);
     const begun = Date.now();
-    const answers = await Promise.all(range(1, 30).map((n) => Object.values(paths)[n % 3](n % 2 ? task : second, { content: `${n}` })));
+    const answers = await Promise.all(
+      range(1, 30).map((n) => Object.values(paths)[n % 3](n % 2 ? task : second, { content: `${n}` })),
+    );
     const most = 10 + (Date.now() - begun) / 1_000;
     const taken = answers.filter((answer) => answer.seq);
     assert.ok(taken.length >= 10 && taken.length <= most, `${taken.length} taken, of ${most} at most`);
-    assert.ok(answers.filter((answer) => !answer.seq).every((answer) => answer.reason === "rate_limited" && answer.retry_after_ms > 0));
+    assert.ok(
+      answers
+        .filter((answer) => !answer.seq)
+        .every((answer) => answer.reason === "rate_limited" && answer.retry_after_ms > 0),
+    );
     assert.equal((await server.emit(othersTask, other, "x")).status, 202);
   });
 });
@@ -753,7 +872,10 @@ describe("as delivered", () => {
 
   test("by default chunks are acknowledged when durable and kept for a day, and buffers are bounded", () => {
     // Tasks and conversations have a retention of their own.
-    const value = (name) => config().replace(/^\[(tasks|conversations)\](\n.+)+/gm, "").match(new RegExp(`^${name} = (.*)$`, "m"))?.[1];
+    const value = (name) =>
+      config()
+        .replace(/^\[(tasks|conversations)\](\n.+)+/gm, "")
+        .match(new RegExp(`^${name} = (.*)$`, "m"))?.[1];
     const wanted = {
       ack: '"durable"',
       finished_replay_ms: 600_000,
@@ -803,7 +925,8 @@ onNode("keys", [], (world) => {
       const chunk = { content: `first by ${first}`, idempotency_key: `key of ${first}` };
       seq++;
       assert.deepEqual(await paths[first](task, chunk), { seq });
-      for (const path of Object.values(paths)) assert.deepEqual(await path(task, { ...chunk, content: "retried" }), { seq });
+      for (const path of Object.values(paths))
+        assert.deepEqual(await path(task, { ...chunk, content: "retried" }), { seq });
     }
     await until("the chunks", () => reader.chunks.length === 3);
     assert.equal((await paths.rest(task, { content: "unnamed" })).seq, 4);
@@ -818,7 +941,11 @@ onNode("keys", [], (world) => {
     const { server } = world;
     const { provider, task } = await cast(server);
     const send = (key, body = { content: "x" }) =>
-      server.request("POST", `/api/v1/tasks/${task.id}/chunk`, { key: provider.key, body, headers: { "x-idempotency-key": key } });
+      server.request("POST", `/api/v1/tasks/${task.id}/chunk`, {
+        key: provider.key,
+        body,
+        headers: { "x-idempotency-key": key },
+      });
     assert.equal((await send("a")).data.seq, 1);
     assert.equal((await send("a")).data.seq, 1);
     assert.equal((await server.emit(task, provider, "x", { idempotency_key: "a" })).data.seq, 1);
@@ -842,10 +969,15 @@ onNode("keys", [], (world) => {
     const { client, provider, task } = await cast(server);
     const paths = Object.values(await emitters(connections, server, provider));
     for (const key of ["k1", "k2", "k3"]) {
-      const answers = await Promise.all(range(1, 30).map((n) => paths[n % 3](task, { content: key, idempotency_key: key })));
+      const answers = await Promise.all(
+        range(1, 30).map((n) => paths[n % 3](task, { content: key, idempotency_key: key })),
+      );
       assert.equal(new Set(answers.map((answer) => answer.seq)).size, 1, JSON.stringify(answers));
     }
-    assert.deepEqual((await log(server, client, task)).map((chunk) => chunk.content), ["k1", "k2", "k3"]);
+    assert.deepEqual(
+      (await log(server, client, task)).map((chunk) => chunk.content),
+      ["k1", "k2", "k3"],
+    );
   });
 
   test("a retry that arrives after the task's end is answered with its seq; a new chunk is not", async () => {
@@ -894,7 +1026,10 @@ describe("over lives of the node", () => {
         await connections.close();
         await server.startAgain();
         const stored = await log(server, client, task);
-        assert.deepEqual(stored.map((chunk) => chunk.seq), range(1, stored.length));
+        assert.deepEqual(
+          stored.map((chunk) => chunk.seq),
+          range(1, stored.length),
+        );
         for (const [n, seq] of seqOf) assert.equal(stored[seq - 1]?.content, `${n}`);
         assert.equal(new Set(stored.map((chunk) => chunk.content)).size, stored.length, "nothing is doubled");
       }
@@ -905,7 +1040,8 @@ describe("over lives of the node", () => {
       assert.deepEqual(reader.seqs(), range(1, seqOf.size));
       // Keys and seq go on in a new life.
       const paths = await emitters(connections, server, provider);
-      for (const path of Object.values(paths)) assert.deepEqual(await path(task, { content: "x", idempotency_key: "k1" }), { seq: seqOf.get(1) });
+      for (const path of Object.values(paths))
+        assert.deepEqual(await path(task, { content: "x", idempotency_key: "k1" }), { seq: seqOf.get(1) });
       assert.deepEqual(await paths.rest(task, { content: "new" }), { seq: seqOf.size + 1 });
       await connections.close();
     } finally {
@@ -921,7 +1057,10 @@ describe("over lives of the node", () => {
       const [failed, cancelled] = [await server.task(client, provider), await server.task(client, provider)];
       for (const one of [task, failed, cancelled]) await server.emit(one, provider, "x");
       await complete(server, provider, task, { sum: 3 });
-      await server.ok("PUT", `/api/v1/tasks/${failed.id}/fail`, { key: provider.key, body: { error: { type: "t", n: 1 } } });
+      await server.ok("PUT", `/api/v1/tasks/${failed.id}/fail`, {
+        key: provider.key,
+        body: { error: { type: "t", n: 1 } },
+      });
       await server.ok("POST", `/api/v1/tasks/${cancelled.id}/cancel`, { key: client.key, body: {} });
       await server.kill();
       await server.startAgain();
@@ -956,7 +1095,10 @@ describe("over lives of the node", () => {
       await connections.close();
       assert.equal((await server.stop()).code, 0);
       await server.startAgain();
-      assert.deepEqual((await log(server, client, task)).map((chunk) => chunk.seq), range(1, 501));
+      assert.deepEqual(
+        (await log(server, client, task)).map((chunk) => chunk.seq),
+        range(1, 501),
+      );
       assert.equal((await server.emit(task, provider, "k", { idempotency_key: "k" })).data.seq, 501);
     } finally {
       await connections.close();
@@ -970,7 +1112,8 @@ describe("over lives of the node", () => {
     try {
       const { user, client, provider, task } = await cast(server);
       const running = await server.task(client, provider);
-      for (const one of [task, task, running]) await server.emit(one, provider, "x", { idempotency_key: String(Math.random()) });
+      for (const one of [task, task, running])
+        await server.emit(one, provider, "x", { idempotency_key: String(Math.random()) });
       await complete(server, provider, task, "kept");
       // Old streams are dropped soon after a start.
       await server.kill();
@@ -978,7 +1121,11 @@ describe("over lives of the node", () => {
       await until("the stream is dropped", () => server.logs.includes("purged expired rows"));
       for (const params of [{}, { after_seq: 0 }, { after_seq: 1 }]) {
         const reader = await connections.reader(server, user, task, params);
-        assert.deepEqual(reader.joined.response, { seq: 0, first_seq: 0, status: "completed", truncated: true }, JSON.stringify(params));
+        assert.deepEqual(
+          reader.joined.response,
+          { seq: 0, first_seq: 0, status: "completed", truncated: true },
+          JSON.stringify(params),
+        );
         await until("the end", () => reader.ends.length > 0);
         assert.deepEqual(reader.ends, [{ event: "stream.done", payload: { result: "kept" }, after: 0 }]);
       }
@@ -992,7 +1139,8 @@ describe("over lives of the node", () => {
 });
 
 onNode("crash drills", ["drills.enabled=true"], (world) => {
-  const crash = (task) => world.server.ok("POST", `/api/v1/admin/drills/streams/${task.id}/crash`, { token: world.server.adminToken });
+  const crash = (task) =>
+    world.server.ok("POST", `/api/v1/admin/drills/streams/${task.id}/crash`, { token: world.server.adminToken });
 
   test("readers of a crashed stream are told, come back, and miss nothing", async () => {
     const { server, connections } = world;
@@ -1016,7 +1164,10 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
     }
     assert.deepEqual(reader.seqs(), range(1, total));
     assert.equal(reader.errors[0].reason, "channel_crash");
-    assert.deepEqual((await log(server, client, task)).map((chunk) => chunk.seq), range(1, total));
+    assert.deepEqual(
+      (await log(server, client, task)).map((chunk) => chunk.seq),
+      range(1, total),
+    );
     assert.deepEqual([neighbour.errors, neighbour.channel.state, reader.socket.recorded.closes], [[], "joined", []]);
   });
 
@@ -1043,7 +1194,10 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
       const chunk = { content: `${n}`, idempotency_key: `k${n}` };
       await until(`chunk ${n} is taken`, async () => {
         const reply = await emit(channel, task, chunk.content, chunk);
-        assert.ok(reply.status === "ok" || ["internal_error", "store_unavailable"].includes(reply.response.reason), JSON.stringify(reply));
+        assert.ok(
+          reply.status === "ok" || ["internal_error", "store_unavailable"].includes(reply.response.reason),
+          JSON.stringify(reply),
+        );
         return reply.status === "ok" && assert.equal(reply.response.seq, n) === undefined;
       });
     }
@@ -1052,8 +1206,14 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
     assert.ok(crashes >= 3);
     await until("the reader has all", () => last === total);
     const stored = await log(server, client, task);
-    assert.deepEqual(stored.map((chunk) => [chunk.seq, chunk.content]), range(1, total).map((n) => [n, `${n}`]));
-    assert.deepEqual(reader.chunks.map((chunk) => [chunk.seq, chunk.content]), range(1, total).map((n) => [n, `${n}`]));
+    assert.deepEqual(
+      stored.map((chunk) => [chunk.seq, chunk.content]),
+      range(1, total).map((n) => [n, `${n}`]),
+    );
+    assert.deepEqual(
+      reader.chunks.map((chunk) => [chunk.seq, chunk.content]),
+      range(1, total).map((n) => [n, `${n}`]),
+    );
   });
 
   test("several producers at once through crashes: each key is one chunk, and seq has no gap", async () => {
@@ -1063,7 +1223,10 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
     const producing = range(1, 8).map(async (who) => {
       for (const n of range(1, 50)) {
         const chunk = { idempotency_key: `${who}.${n}` };
-        await until(`chunk ${who}.${n} is taken`, async () => (await server.emit(task, provider, `${who}.${n}`, chunk)).status === 202);
+        await until(
+          `chunk ${who}.${n} is taken`,
+          async () => (await server.emit(task, provider, `${who}.${n}`, chunk)).status === 202,
+        );
         acknowledged++;
       }
     });
@@ -1073,7 +1236,10 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
     }
     await Promise.all(producing);
     const stored = await log(server, client, task);
-    assert.deepEqual(stored.map((chunk) => chunk.seq), range(1, 400));
+    assert.deepEqual(
+      stored.map((chunk) => chunk.seq),
+      range(1, 400),
+    );
     assert.equal(new Set(stored.map((chunk) => chunk.content)).size, 400);
   });
 
@@ -1082,7 +1248,10 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
     const { user, client, provider, task } = await cast(server);
     const channel = await connections.agent(server, provider);
     let last = 0;
-    const reader = await connections.reader(server, user, task, () => ({ after_seq: last }), { rejoinAfterMs: () => 0, timeout: 2_000 });
+    const reader = await connections.reader(server, user, task, () => ({ after_seq: last }), {
+      rejoinAfterMs: () => 0,
+      timeout: 2_000,
+    });
     reader.channel.on("stream.chunk", (chunk) => (last = chunk.seq));
     let next = 1;
     for (let round = 0; round < sized(30, 200); round++) {
@@ -1091,12 +1260,18 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
       for (let burst = 0; burst < 3; burst++) {
         pushing.push(...range(next, next + 49).map((n) => emit(channel, task, `${n}`)));
         next += 50;
-        if (burst < 2) pushing.push(server.request("POST", `/api/v1/admin/drills/streams/${task.id}/crash`, { token: server.adminToken }));
+        if (burst < 2)
+          pushing.push(
+            server.request("POST", `/api/v1/admin/drills/streams/${task.id}/crash`, { token: server.adminToken }),
+          );
       }
       await Promise.all(pushing);
     }
     const stored = await log(server, client, task);
-    assert.deepEqual(stored.map((chunk) => chunk.seq), range(1, stored.length));
+    assert.deepEqual(
+      stored.map((chunk) => chunk.seq),
+      range(1, stored.length),
+    );
     await until("the reader has the newest", () => last >= stored.length);
     const contentOf = new Map(stored.map((chunk) => [chunk.seq, chunk.content]));
     const others = reader.chunks.filter((chunk) => contentOf.get(chunk.seq) !== chunk.content);
@@ -1109,7 +1284,9 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
     const { user, provider, task } = await cast(server);
     await server.emit(task, provider, "x");
     const impatient = { timeout: 20_000, rejoinAfterMs: () => 100_000 };
-    const sockets = await Promise.all(range(1, 10).map(() => connections.socket(server, "/socket/hirer", user.token, impatient)));
+    const sockets = await Promise.all(
+      range(1, 10).map(() => connections.socket(server, "/socket/hirer", user.token, impatient)),
+    );
     const unanswered = [];
     for (let round = 1; round <= 30 && unanswered.length === 0; round++) {
       const channels = sockets.map((socket) => socket.channel(`task_stream:${task.id}`, {}));
@@ -1127,14 +1304,20 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
   test("drills are the operator's, and only where they are allowed", async () => {
     const { server } = world;
     const { user, provider, task } = await cast(server);
-    for (const [credential, status] of [[{ token: user.token }, 403], [{ key: provider.key }, 403], [{}, 401]]) {
+    for (const [credential, status] of [
+      [{ token: user.token }, 403],
+      [{ key: provider.key }, 403],
+      [{}, 401],
+    ]) {
       const answer = await server.request("POST", `/api/v1/admin/drills/streams/${task.id}/crash`, credential);
       assert.equal(answer.status, status);
     }
     const calm = await Server.start();
     try {
       const people = await cast(calm);
-      const answer = await calm.request("POST", `/api/v1/admin/drills/streams/${people.task.id}/crash`, { token: calm.adminToken });
+      const answer = await calm.request("POST", `/api/v1/admin/drills/streams/${people.task.id}/crash`, {
+        token: calm.adminToken,
+      });
       assert.equal(answer.status, 404);
     } finally {
       await calm.end();
@@ -1145,7 +1328,8 @@ onNode("crash drills", ["drills.enabled=true"], (world) => {
 const MEGABYTES_20 = 320;
 
 /** Streams 20 MB. */
-const flood = (channel, task, atOnce = 2) => emitMany(channel, task, 1, MEGABYTES_20, { atOnce, content: (n) => `${n}:`.padEnd(65_536, "x") });
+const flood = (channel, task, atOnce = 2) =>
+  emitMany(channel, task, 1, MEGABYTES_20, { atOnce, content: (n) => `${n}:`.padEnd(65_536, "x") });
 
 // These wait for the node's clock, so they wait together.
 describe("slow readers and quiet streams", { concurrency: true }, () => {
@@ -1168,13 +1352,24 @@ describe("slow readers and quiet streams", { concurrency: true }, () => {
       assert.ok(slow.events(topic, "stream.chunk").length < MEGABYTES_20 / 2, "it was slow indeed");
 
       slow.goOnReading();
-      await until("the slow reader has all", () => slow.events(topic, "stream.chunk").length >= MEGABYTES_20, 2 * PATIENCE_MS);
+      await until(
+        "the slow reader has all",
+        () => slow.events(topic, "stream.chunk").length >= MEGABYTES_20,
+        2 * PATIENCE_MS,
+      );
       // Caught up, it is live again.
       await emit(channel, task, "live");
       await until("it is live again", () => slow.events(topic, "stream.chunk").length > MEGABYTES_20);
       const seen = slow.events(topic, "stream.chunk");
-      assert.deepEqual(seen.map((chunk) => chunk.seq), range(1, MEGABYTES_20 + 1));
-      assert.ok(seen.slice(0, -1).every((chunk) => chunk.content.length === 65_536 && chunk.content.startsWith(`${chunk.seq}:`)));
+      assert.deepEqual(
+        seen.map((chunk) => chunk.seq),
+        range(1, MEGABYTES_20 + 1),
+      );
+      assert.ok(
+        seen
+          .slice(0, -1)
+          .every((chunk) => chunk.content.length === 65_536 && chunk.content.startsWith(`${chunk.seq}:`)),
+      );
       assert.deepEqual([slow.closed, slow.events(topic, "phx_error")], [false, []]);
       slow.end();
     } finally {
@@ -1197,7 +1392,9 @@ describe("slow readers and quiet streams", { concurrency: true }, () => {
       for (const raw of [stalled, dripping]) {
         const ref = raw.send(topic, "phx_join", {});
         joinRefs.set(raw, ref);
-        await until("joined", () => raw.messages.some(([, itsRef, , event]) => itsRef === ref && event === "phx_reply"));
+        await until("joined", () =>
+          raw.messages.some(([, itsRef, , event]) => itsRef === ref && event === "phx_reply"),
+        );
         raw.stopReading();
       }
       const channel = await connections.agent(server, provider);
@@ -1219,8 +1416,15 @@ describe("slow readers and quiet streams", { concurrency: true }, () => {
       for (const raw of [stalled, dripping]) raw.goOnReading();
       await until("the stalled reader is told", () => stalled.events(topic, "phx_error").length === 1);
       assert.deepEqual(stalled.events(topic, "phx_error"), [{ reason: "reader_stalled" }]);
-      await until("the dripping reader has all", () => dripping.events(topic, "stream.chunk").length === MEGABYTES_20, 2 * PATIENCE_MS);
-      assert.deepEqual(dripping.events(topic, "stream.chunk").map((chunk) => chunk.seq), range(1, MEGABYTES_20));
+      await until(
+        "the dripping reader has all",
+        () => dripping.events(topic, "stream.chunk").length === MEGABYTES_20,
+        2 * PATIENCE_MS,
+      );
+      assert.deepEqual(
+        dripping.events(topic, "stream.chunk").map((chunk) => chunk.seq),
+        range(1, MEGABYTES_20),
+      );
       assert.deepEqual(dripping.events(topic, "phx_error"), []);
       assert.equal(await stalls(), 1);
       assert.deepEqual([quiet.errors, quiet.channel.state], [[], "joined"], "who has nothing to read stalls nothing");
@@ -1230,8 +1434,15 @@ describe("slow readers and quiet streams", { concurrency: true }, () => {
       const got = stalled.events(topic, "stream.chunk").length;
       assert.ok(got < MEGABYTES_20);
       assert.equal((await stalled.ask(topic, "phx_join", { after_seq: got })).status, "ok");
-      await until("the stalled reader has all", () => stalled.events(topic, "stream.chunk").length >= MEGABYTES_20, 2 * PATIENCE_MS);
-      assert.deepEqual(stalled.events(topic, "stream.chunk").map((chunk) => chunk.seq), range(1, MEGABYTES_20));
+      await until(
+        "the stalled reader has all",
+        () => stalled.events(topic, "stream.chunk").length >= MEGABYTES_20,
+        2 * PATIENCE_MS,
+      );
+      assert.deepEqual(
+        stalled.events(topic, "stream.chunk").map((chunk) => chunk.seq),
+        range(1, MEGABYTES_20),
+      );
       for (const raw of [stalled, dripping]) raw.end();
     } finally {
       await connections.close();
@@ -1260,7 +1471,11 @@ describe("slow readers and quiet streams", { concurrency: true }, () => {
   });
 
   test("streams that memory has let go are read again from the store", async () => {
-    const forgetful = ["stream.finished_replay_ms=100", "stream.idle_unload_ms=100", "limits.stream_buffer_chunks_max=5"];
+    const forgetful = [
+      "stream.finished_replay_ms=100",
+      "stream.idle_unload_ms=100",
+      "limits.stream_buffer_chunks_max=5",
+    ];
     const server = await Server.start({ set: [...ROOMY, ...forgetful] });
     const connections = new Connections();
     try {
@@ -1279,7 +1494,10 @@ describe("slow readers and quiet streams", { concurrency: true }, () => {
       const plain = await connections.reader(server, user, task);
       assert.deepEqual(plain.joined.response, { seq: 12, first_seq: 8, status: "completed", truncated: true });
       const whole = await connections.reader(server, user, task, { after_seq: 0 });
-      for (const [reader, seqs] of [[plain, range(8, 12)], [whole, range(1, 12)]]) {
+      for (const [reader, seqs] of [
+        [plain, range(8, 12)],
+        [whole, range(1, 12)],
+      ]) {
         await until("the end", () => reader.ends.length > 0);
         assert.deepEqual(reader.seqs(), seqs);
         assert.deepEqual(reader.ends, [{ event: "stream.done", payload: { result: "end" }, after: seqs.length }]);
@@ -1300,7 +1518,9 @@ describe("slow readers and quiet streams", { concurrency: true }, () => {
   });
 
   test("a stream that somebody reads stays, however quiet it is", async () => {
-    const server = await Server.start({ set: [...ROOMY, "stream.finished_replay_ms=100", "stream.idle_unload_ms=100"] });
+    const server = await Server.start({
+      set: [...ROOMY, "stream.finished_replay_ms=100", "stream.idle_unload_ms=100"],
+    });
     const connections = new Connections();
     try {
       const { user, client, provider, task } = await cast(server);

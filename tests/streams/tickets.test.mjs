@@ -10,7 +10,8 @@ import { complete, ROOMY } from "../harness/streams.mjs";
 
 const events = { accept: "text/event-stream" };
 
-const make = (server, who, task, more = {}) => server.request("POST", `/api/v1/tasks/${task.id}/stream-tickets`, { ...who, ...more });
+const make = (server, who, task, more = {}) =>
+  server.request("POST", `/api/v1/tasks/${task.id}/stream-tickets`, { ...who, ...more });
 
 /** The status of a stream that is asked for with a ticket, and given up at once. */
 async function look(server, task, ticket, headers = {}) {
@@ -51,7 +52,11 @@ describe("one node", () => {
       await until("it is closed for good", () => reader.source.readyState === EventSource.CLOSED);
       assert.deepEqual([reader.text, reader.ends], ["one two", 1]);
       assert.equal(await look(server, task, made.data.ticket), 401, "nobody begins anew with it");
-      assert.equal(await look(server, task, made.data.ticket, { "last-event-id": "1" }), 200, "who was there may hear the end");
+      assert.equal(
+        await look(server, task, made.data.ticket, { "last-event-id": "1" }),
+        200,
+        "who was there may hear the end",
+      );
     } finally {
       reader.source.close();
     }
@@ -64,9 +69,17 @@ describe("one node", () => {
     assert.equal(await look(server, other, ticket), 401);
     assert.equal((await server.request("GET", `/api/v1/tasks/${task.id}?ticket=${ticket}`)).status, 401);
     assert.equal((await server.request("GET", `/api/v1/tasks/${task.id}/stream`, { key: ticket })).status, 401);
-    assert.equal((await server.request("POST", `/api/v1/tasks/${task.id}/stream-tickets?ticket=${ticket}`)).status, 401);
+    assert.equal(
+      (await server.request("POST", `/api/v1/tasks/${task.id}/stream-tickets?ticket=${ticket}`)).status,
+      401,
+    );
     for (const name of ["ticket", "api_key", "token", "access_token"]) {
-      assert.equal((await server.request("GET", `/api/v1/tasks/${task.id}/stream?${name}=${client.key}`, { headers: events })).status, 401, name);
+      assert.equal(
+        (await server.request("GET", `/api/v1/tasks/${task.id}/stream?${name}=${client.key}`, { headers: events }))
+          .status,
+        401,
+        name,
+      );
     }
     assert.equal(await look(server, task, ticket), 200);
     const byUser = (await make(server, { token: user.token, agent: client.id }, task)).data.ticket;
@@ -79,12 +92,21 @@ describe("one node", () => {
   test("only who may read the stream makes a ticket for it", async () => {
     const { user, client, provider, task } = await cast(server);
     const stranger = await server.agent();
-    for (const [who, id, status] of [[stranger, task.id, 404], [client, UNKNOWN_ID, 404], [{}, task.id, 401], [provider, task.id, 201]]) {
+    for (const [who, id, status] of [
+      [stranger, task.id, 404],
+      [client, UNKNOWN_ID, 404],
+      [{}, task.id, 401],
+      [provider, task.id, 201],
+    ]) {
       assert.equal((await make(server, { key: who.key }, { id })).status, status);
     }
     const keys = `/api/v1/agents/${client.id}/credentials`;
     const key = async (scopes) => (await server.ok("POST", keys, { token: user.token, body: { scopes } })).api_key;
-    assert.equal((await make(server, { key: await key(["connect", "read"]) }, task)).status, 201, "it lets read, and nothing more");
+    assert.equal(
+      (await make(server, { key: await key(["connect", "read"]) }, task)).status,
+      201,
+      "it lets read, and nothing more",
+    );
     assert.equal((await make(server, { key: await key(["read", "write"]) }, task)).status, 403);
   });
 
@@ -104,7 +126,10 @@ describe("one node", () => {
     const own = await Server.start({ set: [...ROOMY, "drills.enabled=true"] });
     try {
       const { client, task } = await cast(own);
-      const [used, late] = [(await make(own, { key: client.key }, task)).data.ticket, (await make(own, { key: client.key }, task)).data.ticket];
+      const [used, late] = [
+        (await make(own, { key: client.key }, task)).data.ticket,
+        (await make(own, { key: client.key }, task)).data.ticket,
+      ];
       assert.equal(await look(own, task, used), 200);
       await own.advanceClock(61_000);
       assert.deepEqual([await look(own, task, used), await look(own, task, late)], [200, 401]);

@@ -16,11 +16,19 @@ const sha256 = (...parts) => {
   for (const part of parts) hash.update(part);
   return hash.digest("hex");
 };
-const closing = (...parts) => ({ checksum: sha256(...parts), total_size: parts.reduce((sum, part) => sum + Buffer.byteLength(part), 0) });
+const closing = (...parts) => ({
+  checksum: sha256(...parts),
+  total_size: parts.reduce((sum, part) => sum + Buffer.byteLength(part), 0),
+});
 
 /** A joined channel of a task, with all that came on it. */
 async function sit(connections, server, who, task, params = {}) {
-  const socket = await connections.socket(server, "/socket", who.key ?? who.token, who.agent ? { params: { api_key: who.token, agent_id: who.agent } } : {});
+  const socket = await connections.socket(
+    server,
+    "/socket",
+    who.key ?? who.token,
+    who.agent ? { params: { api_key: who.token, agent_id: who.agent } } : {},
+  );
   const channel = socket.channel(`task:${task.id}`, params);
   const events = [];
   const ends = [];
@@ -37,7 +45,10 @@ async function sit(connections, server, who, task, params = {}) {
     events,
     ends,
     named: (name) => events.filter(({ event }) => event === name).map(({ payload }) => payload),
-    next: (name, count = 1) => until(`${count} of ${name}, not ${JSON.stringify(events.map(({ event }) => event).slice(-20))}`, () => (seat.named(name).length >= count ? seat.named(name)[count - 1] : null)),
+    next: (name, count = 1) =>
+      until(`${count} of ${name}, not ${JSON.stringify(events.map(({ event }) => event).slice(-20))}`, () =>
+        seat.named(name).length >= count ? seat.named(name)[count - 1] : null,
+      ),
     push: (event, payload) => push(channel, event, payload),
     ok: async (event, payload) => {
       const answer = await push(channel, event, payload);
@@ -71,7 +82,12 @@ const onChannelNode = onNodeWith({
     /** A task with both of its agents on the channel. */
     world.table = async () => {
       const parties = await world.company();
-      return { ...parties, client: await world.sit(parties.client, parties.task), provider: await world.sit(parties.provider, parties.task), agents: parties };
+      return {
+        ...parties,
+        client: await world.sit(parties.client, parties.task),
+        provider: await world.sit(parties.provider, parties.task),
+        agents: parties,
+      };
     };
     world.show = (who, task) => world.server.ok("GET", `/api/v1/tasks/${task.id}`, { key: who.key });
   },
@@ -85,12 +101,28 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
       const { joined } = await sit(connections, server, who, task);
       assert.equal(joined.status, "ok", JSON.stringify(joined));
       const { task: shown, ...rest } = joined.response;
-      assert.deepEqual(rest, { last_input_seq: null, last_output_seq: null, input_complete: false, output_complete: false, checkpoint: null, progress: null });
-      assert.deepEqual([shown.id, shown.status, shown.client_agent_id, shown.provider_agent_id], [task.id, "pending", client.id, provider.id]);
+      assert.deepEqual(rest, {
+        last_input_seq: null,
+        last_output_seq: null,
+        input_complete: false,
+        output_complete: false,
+        checkpoint: null,
+        progress: null,
+      });
+      assert.deepEqual(
+        [shown.id, shown.status, shown.client_agent_id, shown.provider_agent_id],
+        [task.id, "pending", client.id, provider.id],
+      );
     }
     const sibling = await server.agent({ owner, name: "Sibling" });
     const other = await server.user("Other");
-    const strangers = [await server.agent({ name: "Stranger" }), sibling, { token: owner.token }, { token: other.token }, { token: owner.token, agent: sibling.id }];
+    const strangers = [
+      await server.agent({ name: "Stranger" }),
+      sibling,
+      { token: owner.token },
+      { token: other.token },
+      { token: owner.token, agent: sibling.id },
+    ];
     for (const who of strangers) {
       for (const one of [task, { id: UNKNOWN_ID }, { id: "no-id" }]) {
         const { joined } = await sit(connections, server, who, one);
@@ -113,12 +145,23 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     assert.deepEqual(await provider.ok("output_stream", { chunk: "o0", seq: 0 }), { seq: 0 });
     assert.deepEqual(await client.next("output_stream"), { chunk: "o0", seq: 0 });
     assert.deepEqual(await client.ok("input_stream", { chunk: "i2", seq: 2 }), { seq: 2, duplicate: true });
-    assert.deepEqual(await client.refused("input_stream", { chunk: "i2!", seq: 2 }), { reason: "seq_conflict", seq: 2 });
+    assert.deepEqual(await client.refused("input_stream", { chunk: "i2!", seq: 2 }), {
+      reason: "seq_conflict",
+      seq: 2,
+    });
     // The same bytes in other words.
-    assert.equal((await client.ok("input_stream", { chunk: Buffer.from("i2").toString("base64"), encoding: "base64", seq: 2 })).duplicate, true);
+    assert.equal(
+      (await client.ok("input_stream", { chunk: Buffer.from("i2").toString("base64"), encoding: "base64", seq: 2 }))
+        .duplicate,
+      true,
+    );
     await client.ok("input_stream", { chunk: "end", seq: 4 });
     await provider.next("input_stream", 4);
-    assert.deepEqual(provider.named("input_stream").map(({ seq }) => seq), [2, 1, 3, 4], "nothing twice");
+    assert.deepEqual(
+      provider.named("input_stream").map(({ seq }) => seq),
+      [2, 1, 3, 4],
+      "nothing twice",
+    );
     assert.deepEqual([client.named("input_stream"), provider.named("output_stream")], [[], []], "not echoed");
   });
 
@@ -155,7 +198,10 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
   test("a key without the write scope listens and says nothing; a revoked one is out", async () => {
     const { server, connections } = world;
     const { client, provider, task } = await world.company();
-    const made = await server.ok("POST", `/api/v1/agents/${provider.id}/credentials`, { key: provider.key, body: { scopes: ["connect", "read"] } });
+    const made = await server.ok("POST", `/api/v1/agents/${provider.id}/credentials`, {
+      key: provider.key,
+      body: { scopes: ["connect", "read"] },
+    });
     const reader = await world.sit({ key: made.api_key ?? made.token ?? made.key }, task);
     assert.equal((await reader.refused("output_stream", { chunk: "x", seq: 1 })).reason, "forbidden");
     assert.match((await reader.refused("progress", { percent: 1 })).message, /scope "write"/);
@@ -164,13 +210,20 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     await reader.next("input_stream");
     await server.ok("POST", "/api/v1/auth/rotate-key", { key: client.key, body: {} });
     await until("the old key's socket is closed", () => sender.socket.recorded.closes.length > 0);
-    assert.equal((await server.request("GET", `/api/v1/tasks/${task.id}`, { key: client.key })).status, 401, "the key is none any more");
+    assert.equal(
+      (await server.request("GET", `/api/v1/tasks/${task.id}`, { key: client.key })).status,
+      401,
+      "the key is none any more",
+    );
     // A session, until its end.
     const token = await server.session(provider);
     const session = await connections.socket(server, "/socket", "", { params: { session_token: token } });
     const channel = session.channel(`task:${task.id}`);
     assert.equal((await join(channel)).status, "ok");
-    assert.deepEqual(await push(channel, "output_stream", { chunk: "o", seq: 1 }), { status: "ok", response: { seq: 1 } });
+    assert.deepEqual(await push(channel, "output_stream", { chunk: "o", seq: 1 }), {
+      status: "ok",
+      response: { seq: 1 },
+    });
     await server.ok("DELETE", "/api/v1/auth/logout", { token });
     await until("the session's socket is closed", () => session.recorded.closes.length > 0);
   });
@@ -179,8 +232,12 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     const { client, provider } = await world.table();
     const binary = randomBytes(1_000);
     await client.ok("input_stream", { chunk: binary.toString("base64"), encoding: "base64", seq: 1 });
-    assert.deepEqual(await provider.next("input_stream"), { chunk: binary.toString("base64"), encoding: "base64", seq: 1 });
-    const text = "é\u0000😀\n\"";
+    assert.deepEqual(await provider.next("input_stream"), {
+      chunk: binary.toString("base64"),
+      encoding: "base64",
+      seq: 1,
+    });
+    const text = 'é\u0000😀\n"';
     await client.ok("input_stream", { chunk: text, seq: 2 });
     assert.deepEqual(await provider.next("input_stream", 2), { chunk: text, seq: 2 });
     const large = randomBytes(262_144);
@@ -206,10 +263,19 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     const { client, provider } = await world.table();
     for (const seq of [1, 4]) await provider.ok("output_stream", { chunk: `<${seq}>`, seq });
     const whole = closing("<1>", "<2>", "<3>", "<4>");
-    assert.deepEqual(await provider.refused("output_complete", whole), { reason: "missing_chunks", seqs: [2, 3], count: 2 });
+    assert.deepEqual(await provider.refused("output_complete", whole), {
+      reason: "missing_chunks",
+      seqs: [2, 3],
+      count: 2,
+    });
     for (const seq of [2, 3]) await provider.ok("output_stream", { chunk: `<${seq}>`, seq });
     const wrong = { ...whole, checksum: sha256("other") };
-    assert.deepEqual(await provider.refused("output_complete", wrong), { reason: "checksum_mismatch", expected: wrong.checksum, actual: whole.checksum, size: 12 });
+    assert.deepEqual(await provider.refused("output_complete", wrong), {
+      reason: "checksum_mismatch",
+      expected: wrong.checksum,
+      actual: whole.checksum,
+      size: 12,
+    });
     const short = { ...whole, total_size: 11 };
     assert.equal((await provider.refused("output_complete", short)).reason, "checksum_mismatch");
     for (const checksum of ["x", whole.checksum.toUpperCase(), `md5:${whole.checksum}`]) {
@@ -221,7 +287,10 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     assert.deepEqual(client.events.at(-1).event, "output_complete", "behind the last chunk");
     assert.deepEqual(await provider.ok("output_complete", whole), { duplicate: true });
     assert.deepEqual(await provider.refused("output_complete", short), { reason: "stream_complete", ...whole });
-    assert.deepEqual(await provider.refused("output_stream", { chunk: "late", seq: 5 }), { reason: "stream_complete", ...whole });
+    assert.deepEqual(await provider.refused("output_stream", { chunk: "late", seq: 5 }), {
+      reason: "stream_complete",
+      ...whole,
+    });
     assert.equal((await provider.ok("output_stream", { chunk: "<4>", seq: 4 })).duplicate, true);
     assert.deepEqual([client.named("output_complete").length, provider.named("output_complete")], [1, []]);
   });
@@ -234,12 +303,21 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     assert.deepEqual(await end, { status: "ok", response: {} });
     assert.ok((await Promise.all(sent)).every(({ status }) => status === "ok"));
     await provider.next("input_complete");
-    assert.deepEqual(provider.named("input_stream").map(({ seq }) => seq), range(1, 200));
+    assert.deepEqual(
+      provider.named("input_stream").map(({ seq }) => seq),
+      range(1, 200),
+    );
     assert.equal(provider.events.at(-1).event, "input_complete");
     const done = [provider.push("output_stream", { chunk: "last", seq: 1 }), provider.push("complete", { result: 1 })];
-    assert.deepEqual((await Promise.all(done)).map(({ status }) => status), ["ok", "ok"]);
+    assert.deepEqual(
+      (await Promise.all(done)).map(({ status }) => status),
+      ["ok", "ok"],
+    );
     await client.next("task_completed");
-    assert.deepEqual(client.events.map(({ event }) => event), ["output_stream", "task_completed"]);
+    assert.deepEqual(
+      client.events.map(({ event }) => event),
+      ["output_stream", "task_completed"],
+    );
   });
 
   test("a stream of 1 MiB of bytes, sent without waiting, arrives whole and is checked", async () => {
@@ -247,12 +325,22 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     const bytes = randomBytes(1_048_576);
     const size = 16_384;
     const parts = range(0, bytes.length / size - 1).map((n) => bytes.subarray(n * size, (n + 1) * size));
-    const answers = await Promise.all(parts.map((part, seq) => provider.push("output_stream", { chunk: part.toString("base64"), encoding: "base64", seq })));
-    assert.ok(answers.every(({ status }) => status === "ok"), JSON.stringify(answers.find(({ status }) => status !== "ok")));
+    const answers = await Promise.all(
+      parts.map((part, seq) =>
+        provider.push("output_stream", { chunk: part.toString("base64"), encoding: "base64", seq }),
+      ),
+    );
+    assert.ok(
+      answers.every(({ status }) => status === "ok"),
+      JSON.stringify(answers.find(({ status }) => status !== "ok")),
+    );
     assert.deepEqual(await provider.ok("output_complete", closing(bytes)), {});
     const end = await client.next("output_complete");
     const got = client.named("output_stream").toSorted((a, b) => a.seq - b.seq);
-    assert.deepEqual(got.map(({ seq }) => seq), range(0, parts.length - 1));
+    assert.deepEqual(
+      got.map(({ seq }) => seq),
+      range(0, parts.length - 1),
+    );
     assert.equal(sha256(...got.map(({ chunk }) => Buffer.from(chunk, "base64"))), end.checksum);
   });
 
@@ -271,27 +359,47 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     const seats = [];
     while (sending) seats.push(await sit(connections, server, clientAgent, task, { replay: true }));
     await rest;
-    await provider.ok("output_complete", closing(range(1, 60).map((seq) => `o${seq}`).join("")));
+    await provider.ok(
+      "output_complete",
+      closing(
+        range(1, 60)
+          .map((seq) => `o${seq}`)
+          .join(""),
+      ),
+    );
     seats.push(await world.sit(clientAgent, task, { replay: true }));
     for (const seat of seats) {
       await seat.next("output_complete");
-      assert.deepEqual(seat.named("output_stream").map(({ seq }) => seq), range(1, 60));
+      assert.deepEqual(
+        seat.named("output_stream").map(({ seq }) => seq),
+        range(1, 60),
+      );
       assert.equal(seat.events.at(-1).event, "output_complete");
     }
     const { joined } = seats.at(-1);
     assert.deepEqual([joined.response.last_output_seq, joined.response.output_complete], [60, true]);
     const tail = await world.sit(clientAgent, task, { replay: true, output_after_seq: 58 });
     await tail.next("output_complete");
-    assert.deepEqual(tail.named("output_stream").map(({ seq }) => seq), [59, 60]);
+    assert.deepEqual(
+      tail.named("output_stream").map(({ seq }) => seq),
+      [59, 60],
+    );
     const own = await world.sit(providerAgent, task, { replay: true, output_after_seq: 57 });
     await own.next("output_stream", 3);
-    assert.deepEqual(own.named("output_stream").map(({ seq }) => seq), [58, 59, 60], "one's own, when asked for");
+    assert.deepEqual(
+      own.named("output_stream").map(({ seq }) => seq),
+      [58, 59, 60],
+      "one's own, when asked for",
+    );
     // A sign of life of a connection that was sent it all.
     await tail.refused("input_stream", { chunk: 7, seq: 1 });
     const plain = await world.sit(clientAgent, task);
     await plain.refused("input_stream", { chunk: 7, seq: 1 });
     assert.deepEqual(plain.events, []);
-    assert.equal((await sit(connections, server, clientAgent, task, { replay: "yes" })).joined.response.reason, "invalid_payload");
+    assert.equal(
+      (await sit(connections, server, clientAgent, task, { replay: "yes" })).joined.response.reason,
+      "invalid_payload",
+    );
   });
 
   test("who comes late gets what the other side sent, until it has heard of it or says that it wants nothing", async () => {
@@ -310,7 +418,10 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
 
     const late = await world.sit(providerAgent, task);
     await late.next("input_complete");
-    assert.deepEqual(late.named("input_stream").map(({ chunk }) => chunk), ["i1", "i2", "i3"]);
+    assert.deepEqual(
+      late.named("input_stream").map(({ chunk }) => chunk),
+      ["i1", "i2", "i3"],
+    );
     await late.ok("output_stream", { chunk: "o1", seq: 1 });
     const again = await world.sit(providerAgent, task);
     await again.ok("output_stream", { chunk: "o2", seq: 2 });
@@ -332,7 +443,10 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     raw.resume?.();
     await client.next("progress");
     await client.next("output_stream", 60);
-    assert.deepEqual(client.named("output_stream").map(({ seq }) => seq), range(1, 60));
+    assert.deepEqual(
+      client.named("output_stream").map(({ seq }) => seq),
+      range(1, 60),
+    );
     assert.deepEqual(client.ends, []);
   });
 
@@ -341,10 +455,14 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     assert.deepEqual(await provider.ok("progress", { percent: 40.5, message: "halfway\u0000é" }), {});
     assert.deepEqual(await client.next("progress"), { percent: 40.5, message: "halfway\u0000é" });
     const shown = await world.show(agents.client, task);
-    assert.deepEqual([shown.progress_percent, shown.progress_message, shown.status], [40.5, "halfway\u0000é", "in_progress"]);
+    assert.deepEqual(
+      [shown.progress_percent, shown.progress_message, shown.status],
+      [40.5, "halfway\u0000é", "in_progress"],
+    );
     await provider.ok("progress", { percent: 10 });
     assert.deepEqual(await client.next("progress", 2), { percent: 10, message: null });
-    for (const percent of [-1, 100.5, "7", null]) assert.equal((await provider.refused("progress", { percent })).field, "percent");
+    for (const percent of [-1, 100.5, "7", null])
+      assert.equal((await provider.refused("progress", { percent })).field, "percent");
     assert.equal((await provider.refused("progress", { percent: 1, message: "x".repeat(1_001) })).field, "message");
     assert.deepEqual((await world.sit(agents.client, task)).joined.response.progress, { percent: 10, message: null });
     assert.deepEqual(provider.named("progress"), []);
@@ -380,9 +498,13 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     assert.equal((await provider.refused("error", { type: 7 })).field, "type");
     assert.equal((await provider.ok("error", { type: "timeout", details: { after_s: 3 } })).task.status, "failed");
     assert.deepEqual(await client.next("error"), { type: "timeout", details: { after_s: 3 } });
-    for (const seat of [client, provider]) assert.deepEqual((await seat.next("task_failed")).task.error, { type: "timeout", details: { after_s: 3 } });
+    for (const seat of [client, provider])
+      assert.deepEqual((await seat.next("task_failed")).task.error, { type: "timeout", details: { after_s: 3 } });
     await until("the end of the stream", () => stream.ends.length > 0);
-    assert.deepEqual([stream.ends[0].event, stream.ends[0].payload], ["stream.error", { error: { type: "timeout", details: { after_s: 3 } } }]);
+    assert.deepEqual(
+      [stream.ends[0].event, stream.ends[0].payload],
+      ["stream.error", { error: { type: "timeout", details: { after_s: 3 } } }],
+    );
     assert.deepEqual(provider.named("error"), []);
   });
 
@@ -408,7 +530,10 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
       await server.ok(method, `/api/v1/tasks/${task.id}/${verb}`, { key: agents[by].key, body: {} });
       for (const seat of [client, provider]) {
         assert.equal((await seat.next(event)).task.id, task.id);
-        assert.deepEqual(seat.events.map(({ event }) => event), [event]);
+        assert.deepEqual(
+          seat.events.map(({ event }) => event),
+          [event],
+        );
       }
     }
   });
@@ -433,8 +558,14 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     const { client, provider, task, agents } = await world.table();
     assert.deepEqual(await provider.ok("checkpoint", { state: { page: 3 }, seq: 5 }), {});
     assert.deepEqual(await provider.ok("checkpoint", { state: { page: 3 }, seq: 5 }), { duplicate: true });
-    assert.deepEqual(await provider.refused("checkpoint", { state: { page: 2 }, seq: 4 }), { reason: "stale_checkpoint", seq: 5 });
-    assert.deepEqual(await provider.refused("checkpoint", { state: { page: 4 }, seq: 5 }), { reason: "seq_conflict", seq: 5 });
+    assert.deepEqual(await provider.refused("checkpoint", { state: { page: 2 }, seq: 4 }), {
+      reason: "stale_checkpoint",
+      seq: 5,
+    });
+    assert.deepEqual(await provider.refused("checkpoint", { state: { page: 4 }, seq: 5 }), {
+      reason: "seq_conflict",
+      seq: 5,
+    });
     await provider.ok("checkpoint", { state: [7, "é"], seq: 9 });
     const large = await provider.refused("checkpoint", { state: "x".repeat(8 << 20), seq: 10 });
     assert.deepEqual([large.reason, large.field], ["invalid_payload", "state"]);
@@ -450,7 +581,11 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     const { server } = world;
     const { client, provider, task, agents } = await world.table();
     const spare = await server.agent({ name: "Spare" });
-    const reassign = (one) => server.request("POST", `/api/v1/tasks/${one.id}/reassign`, { key: agents.client.key, body: { provider_agent_id: spare.id } });
+    const reassign = (one) =>
+      server.request("POST", `/api/v1/tasks/${one.id}/reassign`, {
+        key: agents.client.key,
+        body: { provider_agent_id: spare.id },
+      });
     await provider.ok("output_stream", { chunk: "begun", seq: 1 });
     const refused = await reassign(task);
     assert.deepEqual([refused.status, refused.error.details.status], [409, "in_progress"]);
@@ -460,7 +595,9 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     await seats[0].ok("input_stream", { chunk: "i", seq: 1 });
     assert.equal((await reassign(other)).status, 200);
     await until("the first provider is out", () => seats[1].ends.includes("close"));
-    assert.deepEqual((await sit(world.connections, server, agents.provider, other)).joined.response, { reason: "unauthorized" });
+    assert.deepEqual((await sit(world.connections, server, agents.provider, other)).joined.response, {
+      reason: "unauthorized",
+    });
     const successor = await world.sit(spare, other, { replay: true });
     assert.equal((await successor.next("input_stream")).chunk, "i");
     await successor.ok("output_stream", { chunk: "o", seq: 1 });
@@ -478,16 +615,26 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
     await provider.ok("progress", { percent: 5 });
     const answered = [];
     const text = (seq) => `output ${seq};`;
-    const sending = range(1, 300).map((seq) => provider.push("output_stream", { chunk: text(seq), seq }).then(({ status }) => status === "ok" && answered.push(seq)));
+    const sending = range(1, 300).map((seq) =>
+      provider
+        .push("output_stream", { chunk: text(seq), seq })
+        .then(({ status }) => status === "ok" && answered.push(seq)),
+    );
     await until("some are answered", () => answered.length >= 50);
     await server.kill();
     const survivors = [...answered];
     await world.connections.close();
     void sending;
     await server.startAgain();
-    const [late, again] = [await world.sit(clientAgent, task, { replay: true }), await world.sit(providerAgent, task, { replay: true })];
+    const [late, again] = [
+      await world.sit(clientAgent, task, { replay: true }),
+      await world.sit(providerAgent, task, { replay: true }),
+    ];
     const { response } = again.joined;
-    assert.deepEqual([response.checkpoint, response.progress, response.input_complete], [{ seq: 1, state: { at: 1 } }, { percent: 5, message: null }, true]);
+    assert.deepEqual(
+      [response.checkpoint, response.progress, response.input_complete],
+      [{ seq: 1, state: { at: 1 } }, { percent: 5, message: null }, true],
+    );
     assert.deepEqual(await again.next("input_complete"), closing("all"));
     assert.equal(again.named("input_stream")[0].chunk, "all");
     await until("what was answered is replayed", () => {
@@ -495,34 +642,61 @@ onChannelNode("one node", ["drills.enabled=true"], (world) => {
       return survivors.every((seq) => seqs.has(seq));
     });
     // The provider sends what it is not sure of again; the end is checked over both lives.
-    const resent = await Promise.all(range(1, 300).map((seq) => again.push("output_stream", { chunk: text(seq), seq })));
+    const resent = await Promise.all(
+      range(1, 300).map((seq) => again.push("output_stream", { chunk: text(seq), seq })),
+    );
     assert.ok(resent.every(({ status }) => status === "ok"));
     for (const seq of survivors) assert.equal(resent[seq - 1].response.duplicate, true, `${seq} was answered before`);
     await again.ok("output_complete", closing(range(1, 300).map(text).join("")));
     await late.next("output_complete");
-    assert.deepEqual(late.named("output_stream").map(({ seq }) => seq).toSorted((a, b) => a - b), range(1, 300));
+    assert.deepEqual(
+      late
+        .named("output_stream")
+        .map(({ seq }) => seq)
+        .toSorted((a, b) => a - b),
+      range(1, 300),
+    );
   });
 });
 
-onChannelNode("small bounds", [`limits.joins_per_agent=${rate(4)}`, "limits.task_channel_stream_bytes_max=1000", "limits.task_channel_chunks_max=5", `limits.chunks_per_stream=${rate(8, 1, 60_000)}`], (world) => {
-  test("streams and rates are bounded", async () => {
-    const { client, provider } = await world.table();
-    await client.ok("input_stream", { chunk: "x".repeat(900), seq: 1 });
-    const full = await client.refused("input_stream", { chunk: "x".repeat(101), seq: 2 });
-    assert.deepEqual([full.reason, full.max_bytes, full.max_chunks, full.setting], ["stream_too_large", 1000, 5, "limits.task_channel_stream_bytes_max"]);
-    assert.equal((await client.refused("input_stream", { chunk: "", seq: Number.MAX_SAFE_INTEGER })).reason, "stream_too_large", "what lies before it never fits");
-    for (const seq of range(2, 5)) await client.ok("input_stream", { chunk: "", seq });
-    assert.equal((await client.refused("input_stream", { chunk: "", seq: 6 })).reason, "stream_too_large");
-    await client.push("input_stream", { chunk: "", seq: 2 });
-    const { reason, retry_after_ms } = await client.refused("input_stream", { chunk: "", seq: 2 });
-    assert.equal(reason, "rate_limited");
-    assert.ok(retry_after_ms > 0);
-    // Control events share the bucket of joins.
-    const answers = await Promise.all(range(1, 8).map((percent) => provider.push("progress", { percent })));
-    assert.ok(answers.some(({ response }) => response.reason === "rate_limited"), JSON.stringify(answers));
-    assert.ok(answers.some(({ status }) => status === "ok"));
-  });
-});
+onChannelNode(
+  "small bounds",
+  [
+    `limits.joins_per_agent=${rate(4)}`,
+    "limits.task_channel_stream_bytes_max=1000",
+    "limits.task_channel_chunks_max=5",
+    `limits.chunks_per_stream=${rate(8, 1, 60_000)}`,
+  ],
+  (world) => {
+    test("streams and rates are bounded", async () => {
+      const { client, provider } = await world.table();
+      await client.ok("input_stream", { chunk: "x".repeat(900), seq: 1 });
+      const full = await client.refused("input_stream", { chunk: "x".repeat(101), seq: 2 });
+      assert.deepEqual(
+        [full.reason, full.max_bytes, full.max_chunks, full.setting],
+        ["stream_too_large", 1000, 5, "limits.task_channel_stream_bytes_max"],
+      );
+      assert.equal(
+        (await client.refused("input_stream", { chunk: "", seq: Number.MAX_SAFE_INTEGER })).reason,
+        "stream_too_large",
+        "what lies before it never fits",
+      );
+      for (const seq of range(2, 5)) await client.ok("input_stream", { chunk: "", seq });
+      assert.equal((await client.refused("input_stream", { chunk: "", seq: 6 })).reason, "stream_too_large");
+      await client.push("input_stream", { chunk: "", seq: 2 });
+      const { reason, retry_after_ms } = await client.refused("input_stream", { chunk: "", seq: 2 });
+      assert.equal(reason, "rate_limited");
+      assert.ok(retry_after_ms > 0);
+      // Control events share the bucket of joins.
+      const answers = await Promise.all(range(1, 8).map((percent) => provider.push("progress", { percent })));
+      assert.ok(
+        answers.some(({ response }) => response.reason === "rate_limited"),
+        JSON.stringify(answers),
+      );
+      assert.ok(answers.some(({ status }) => status === "ok"));
+    });
+  },
+);
 
 onChannelNode("short retention", ["stream.retention_ms=1000", "drills.enabled=true"], (world) => {
   test("chunks go with the stream of their task; what is known of them stays", async () => {
@@ -558,23 +732,43 @@ describe("several nodes", () => {
     const parts = range(1, 100).map((n) => `part ${n};`);
     const sent = parts.map((chunk, at) => client.push("input_stream", { chunk, seq: at + 1 }));
     // The same chunks from another node of the same agent: one of each counts.
-    const twice = parts.map((chunk, at) => again.push("input_stream", { chunk: at === 49 ? "other bytes" : chunk, seq: at + 1 }));
+    const twice = parts.map((chunk, at) =>
+      again.push("input_stream", { chunk: at === 49 ? "other bytes" : chunk, seq: at + 1 }),
+    );
     const [first, second] = [await Promise.all(sent), await Promise.all(twice)];
     for (const at of range(0, 99)) {
-      const outcomes = [first[at], second[at]].map(({ status, response }) => (status === "ok" ? (response.duplicate ? "duplicate" : "new") : response.reason));
-      assert.deepEqual(outcomes.toSorted(), at === 49 ? ["new", "seq_conflict"] : ["duplicate", "new"], `chunk ${at + 1}`);
+      const outcomes = [first[at], second[at]].map(({ status, response }) =>
+        status === "ok" ? (response.duplicate ? "duplicate" : "new") : response.reason,
+      );
+      assert.deepEqual(
+        outcomes.toSorted(),
+        at === 49 ? ["new", "seq_conflict"] : ["duplicate", "new"],
+        `chunk ${at + 1}`,
+      );
     }
     const fiftieth = first[49].status === "ok" ? parts[49] : "other bytes";
     const whole = closing(...parts.map((part, at) => (at === 49 ? fiftieth : part)));
     await client.ok("input_complete", whole);
     assert.deepEqual(await again.ok("input_complete", whole), { duplicate: true });
     assert.deepEqual(await provider.next("input_complete"), whole);
-    assert.deepEqual(provider.named("input_stream").map(({ seq }) => seq).toSorted((a, b) => a - b), range(1, 100));
+    assert.deepEqual(
+      provider
+        .named("input_stream")
+        .map(({ seq }) => seq)
+        .toSorted((a, b) => a - b),
+      range(1, 100),
+    );
     await provider.ok("checkpoint", { state: "here", seq: 3 });
-    assert.deepEqual((await sitAt(world.three, providerAgent, task)).joined.response.checkpoint, { seq: 3, state: "here" });
+    assert.deepEqual((await sitAt(world.three, providerAgent, task)).joined.response.checkpoint, {
+      seq: 3,
+      state: "here",
+    });
     await provider.ok("output_stream", { chunk: "o", seq: 1 });
     for (const seat of [client, again]) await seat.next("output_stream");
-    const [completed, cancelled] = await Promise.all([provider.push("complete", { result: 1 }), again.push("cancel", {})]);
+    const [completed, cancelled] = await Promise.all([
+      provider.push("complete", { result: 1 }),
+      again.push("cancel", {}),
+    ]);
     assert.deepEqual([completed.status, cancelled.status].toSorted(), ["error", "ok"]);
     const won = completed.status === "ok" ? "completed" : "cancelled";
     for (const seat of [client, provider, again]) {
@@ -590,21 +784,45 @@ describe("several nodes", () => {
     await client.next("output_stream");
     world.one.pause();
     try {
-      await until("the node is taken for gone", async () => {
-        const known = (await world.two.view())?.nodes.find(({ name }) => name === world.one.name);
-        return !["up", "suspect"].includes(known?.state);
-      }, 60_000);
+      await until(
+        "the node is taken for gone",
+        async () => {
+          const known = (await world.two.view())?.nodes.find(({ name }) => name === world.one.name);
+          return !["up", "suspect"].includes(known?.state);
+        },
+        60_000,
+      );
       for (const seq of range(2, 30)) await provider.ok("output_stream", { chunk: `o${seq}`, seq });
-      await provider.ok("output_complete", closing(range(1, 30).map((seq) => `o${seq}`).join("")));
+      await provider.ok(
+        "output_complete",
+        closing(
+          range(1, 30)
+            .map((seq) => `o${seq}`)
+            .join(""),
+        ),
+      );
       await provider.ok("complete", { result: "done" });
     } finally {
       world.one.resume();
     }
     await client.next("task_completed");
-    assert.deepEqual(client.named("output_stream").map(({ seq }) => seq).toSorted((a, b) => a - b), range(1, 30));
-    assert.deepEqual([client.named("output_complete").length, client.named("task_completed").length, client.ends], [1, 1, []]);
+    assert.deepEqual(
+      client
+        .named("output_stream")
+        .map(({ seq }) => seq)
+        .toSorted((a, b) => a - b),
+      range(1, 30),
+    );
+    assert.deepEqual(
+      [client.named("output_complete").length, client.named("task_completed").length, client.ends],
+      [1, 1, []],
+    );
     const ends = client.events.findIndex(({ event }) => event === "output_complete");
-    assert.equal(client.events.slice(ends).filter(({ event }) => event === "output_stream").length, 0, "its end is behind its chunks");
+    assert.equal(
+      client.events.slice(ends).filter(({ event }) => event === "output_stream").length,
+      0,
+      "its end is behind its chunks",
+    );
   });
 
   test("who was at a node that dies goes on at another, and misses nothing", async () => {
@@ -618,8 +836,18 @@ describe("several nodes", () => {
     const later = await sitAt(world.three, clientAgent, task, { replay: true, output_after_seq: 20 });
     await provider.ok("output_stream", { chunk: "o41", seq: 41 });
     await later.next("output_stream", 21);
-    assert.deepEqual(later.named("output_stream").map(({ seq }) => seq), range(21, 41));
-    await provider.ok("output_complete", closing(range(1, 41).map((seq) => `o${seq}`).join("")));
+    assert.deepEqual(
+      later.named("output_stream").map(({ seq }) => seq),
+      range(21, 41),
+    );
+    await provider.ok(
+      "output_complete",
+      closing(
+        range(1, 41)
+          .map((seq) => `o${seq}`)
+          .join(""),
+      ),
+    );
     await later.next("output_complete");
   });
 });

@@ -20,7 +20,13 @@ function at(server) {
     server,
     ...restAt(() => server),
     /** Hands a task over; gives the answer. */
-    offer: (from, to, payload, more = {}) => api.ask("POST", "/messages", from, { to_agent_id: to.id, type: "task_handoff", payload: { task: { capability: "code" }, ...payload }, ...more }),
+    offer: (from, to, payload, more = {}) =>
+      api.ask("POST", "/messages", from, {
+        to_agent_id: to.id,
+        type: "task_handoff",
+        payload: { task: { capability: "code" }, ...payload },
+        ...more,
+      }),
     /** The same, taken. */
     hand: async (from, to, payload, more) => {
       const answer = await api.offer(from, to, payload, more);
@@ -79,9 +85,15 @@ describe("a task that is handed over", () => {
       const shown = await api.ask("GET", `/messages/${id}/handoff`, who);
       assert.ok(shown.text.includes(`"context":${CONTEXT}`), shown.text);
       const { state, task, required_capabilities, price, parent_task_id, from_agent_id, to_agent_id } = shown.data;
-      assert.deepEqual([state, required_capabilities, price, parent_task_id], ["pending", ["review", "code"], "4", parent.id]);
+      assert.deepEqual(
+        [state, required_capabilities, price, parent_task_id],
+        ["pending", ["review", "code"], "4", parent.id],
+      );
       assert.deepEqual([from_agent_id, to_agent_id], [from.id, to.id]);
-      assert.deepEqual([task.client_agent_id, task.provider_agent_id, task.capability, task.input, task.price, task.escrow], [from.id, to.id, "review", { file: "a.txt" }, "4", "held"]);
+      assert.deepEqual(
+        [task.client_agent_id, task.provider_agent_id, task.capability, task.input, task.price, task.escrow],
+        [from.id, to.id, "review", { file: "a.txt" }, "4", "held"],
+      );
     }
     assert.deepEqual(await money(server, from), ["6", "4"]);
 
@@ -93,13 +105,20 @@ describe("a task that is handed over", () => {
     assert.deepEqual([again.status, again.data.accepted_at], [200, accepted.data.accepted_at], "said before");
     assertRefused(await api.say(to, id, "decline"), 409, "HANDOFF_NOT_ACTIVE");
     const done = await api.say(to, id, "complete", { result: { ok: true } });
-    assert.deepEqual([done.status, done.data.state, done.data.task.output, done.data.task.escrow], [200, "completed", { ok: true }, "released"], done.text);
+    assert.deepEqual(
+      [done.status, done.data.state, done.data.task.output, done.data.task.escrow],
+      [200, "completed", { ok: true }, "released"],
+      done.text,
+    );
     assertRefused(await api.say(to, id, "complete", { result: 2 }), 409, "HANDOFF_NOT_ACTIVE");
     assertRefused(await api.say(to, id, "fail"), 409, "HANDOFF_NOT_ACTIVE");
     assert.deepEqual([await money(server, from), (await money(server, to))[0]], [["6", "0"], "4"]);
     for (const { updates } of boxes) {
       await until("both are told", () => updates.length >= 2);
-      assert.deepEqual(updates, [{ id, state: "accepted", task_id: done.data.task.id }, { id, state: "completed", task_id: done.data.task.id }]);
+      assert.deepEqual(updates, [
+        { id, state: "accepted", task_id: done.data.task.id },
+        { id, state: "completed", task_id: done.data.task.id },
+      ]);
     }
   });
 
@@ -109,20 +128,41 @@ describe("a task that is handed over", () => {
     const one = await api.hand(from, to, { price: "3" });
     assert.deepEqual(await money(server, from), ["7", "3"]);
     const declined = await api.say(to, one.id, "decline", { reason: "no time" });
-    assert.deepEqual([declined.status, declined.data.state, declined.data.reason, declined.data.task.status, declined.data.task.escrow], [200, "declined", "no time", "cancelled", "refunded"], declined.text);
+    assert.deepEqual(
+      [
+        declined.status,
+        declined.data.state,
+        declined.data.reason,
+        declined.data.task.status,
+        declined.data.task.escrow,
+      ],
+      [200, "declined", "no time", "cancelled", "refunded"],
+      declined.text,
+    );
     assert.equal((await api.say(to, one.id, "decline")).data.reason, "no time", "said before");
     assertRefused(await api.say(to, one.id, "accept"), 409, "HANDOFF_NOT_ACTIVE");
     assertRefused(await api.say(to, one.id, "complete", { result: 1 }), 409, "HANDOFF_NOT_ACTIVE");
     assert.deepEqual(await money(server, from), ["10", "0"]);
     await until("the sender is told", () => sender.updates.length === 1);
     assert.deepEqual([sender.updates[0].state, sender.updates[0].reason], ["declined", "no time"]);
-    assertRefused(await api.say(to, (await api.hand(from, to, {})).id, "decline", { reason: "x".repeat(1_001) }), 422, "VALIDATION_ERROR", { field: "reason" });
+    assertRefused(
+      await api.say(to, (await api.hand(from, to, {})).id, "decline", { reason: "x".repeat(1_001) }),
+      422,
+      "VALIDATION_ERROR",
+      { field: "reason" },
+    );
 
     const other = await api.hand(from, to, { price: "2" });
     await api.say(to, other.id, "accept");
-    assertRefused(await api.say(to, other.id, "fail", { error_reason: 7 }), 422, "VALIDATION_ERROR", { field: "error_reason" });
+    assertRefused(await api.say(to, other.id, "fail", { error_reason: 7 }), 422, "VALIDATION_ERROR", {
+      field: "error_reason",
+    });
     const failed = await api.say(to, other.id, "fail", { error: { type: "broken", message: "it broke" } });
-    assert.deepEqual([failed.status, failed.data.state, failed.data.task.error.type], [200, "failed", "broken"], failed.text);
+    assert.deepEqual(
+      [failed.status, failed.data.state, failed.data.task.error.type],
+      [200, "failed", "broken"],
+      failed.text,
+    );
     assertRefused(await api.say(to, other.id, "complete", { result: 1 }), 409, "HANDOFF_NOT_ACTIVE");
     assert.deepEqual([await money(server, from), (await money(server, to))[0]], [["10", "0"], "0"]);
   });
@@ -130,7 +170,12 @@ describe("a task that is handed over", () => {
   test("to answer is to have received; to reject the message is to decline", async () => {
     const [from, to] = await pair();
     const sender = await box(from);
-    const [accepted, declined, rejected, begun] = [await api.hand(from, to, {}), await api.hand(from, to, {}), await api.hand(from, to, { price: "4" }), await api.hand(from, to, { price: "1" })];
+    const [accepted, declined, rejected, begun] = [
+      await api.hand(from, to, {}),
+      await api.hand(from, to, {}),
+      await api.hand(from, to, { price: "4" }),
+      await api.hand(from, to, { price: "1" }),
+    ];
     const status = async ({ id }) => (await api.ok("GET", `/messages/${id}/status`, from)).status;
     await api.say(to, accepted.id, "accept");
     await api.say(to, declined.id, "decline", { reason: "no time" });
@@ -147,7 +192,9 @@ describe("a task that is handed over", () => {
     await until("the money is back", async () => (await money(server, from))[0] === "9");
     const { task } = await api.handoff(from, rejected.id);
     assert.deepEqual([task.status, task.escrow], ["cancelled", "refunded"]);
-    await until("the sender is told", () => sender.updates.some((update) => update.id === rejected.id && update.state === "declined"));
+    await until("the sender is told", () =>
+      sender.updates.some((update) => update.id === rejected.id && update.state === "declined"),
+    );
   });
 
   test("one that was rejected and given to another at once is the other's", async () => {
@@ -155,11 +202,15 @@ describe("a task that is handed over", () => {
     const other = await server.agent({ name: "Other", capabilities: ["code"] });
     const { id } = await api.hand(from, to, { price: "1" });
     const { task } = await api.handoff(from, id);
-    const [, given] = await Promise.all([api.ok("POST", `/messages/${id}/reject`, to, {}), api.ask("POST", `/tasks/${task.id}/reassign`, from, { provider_agent_id: other.id })]);
+    const [, given] = await Promise.all([
+      api.ok("POST", `/messages/${id}/reject`, to, {}),
+      api.ask("POST", `/tasks/${task.id}/reassign`, from, { provider_agent_id: other.id }),
+    ]);
     // What was declined is cancelled within a second or two.
     await sleep(2_500);
     const now = await api.ok("GET", `/tasks/${task.id}`, from);
-    if (given.status === 200) assert.deepEqual([now.status, now.provider_agent_id, now.escrow], ["pending", other.id, "held"]);
+    if (given.status === 200)
+      assert.deepEqual([now.status, now.provider_agent_id, now.escrow], ["pending", other.id, "held"]);
     else assert.deepEqual([now.status, now.escrow], ["cancelled", "refunded"]);
   });
 
@@ -178,7 +229,14 @@ describe("a task that is handed over", () => {
     assertRefused(await api.say(to, other.id, "decline"), 409, "HANDOFF_NOT_ACTIVE");
     for (const { updates } of boxes) {
       await until("both are told", () => updates.length >= 3);
-      assert.deepEqual(updates.map(({ id, state }) => [id, state]), [[one.id, "accepted"], [one.id, "failed"], [other.id, "completed"]]);
+      assert.deepEqual(
+        updates.map(({ id, state }) => [id, state]),
+        [
+          [one.id, "accepted"],
+          [one.id, "failed"],
+          [other.id, "completed"],
+        ],
+      );
     }
     assert.deepEqual(await money(server, from), ["9", "0"]);
   });
@@ -186,16 +244,28 @@ describe("a task that is handed over", () => {
   test("what it is copied from and part of are the sender's own", async () => {
     const [from, to] = await pair();
     const client = await server.agent({ name: "Client" });
-    const task = await api.ok("POST", "/tasks", client, { provider_agent_id: from.id, capability: "paint", input: { wall: 1 }, max_price: "1" });
+    const task = await api.ok("POST", "/tasks", client, {
+      provider_agent_id: from.id,
+      capability: "paint",
+      input: { wall: 1 },
+      max_price: "1",
+    });
     const { id } = await api.hand(from, to, { task: undefined, task_id: task.id, price: "2" });
     const copied = await api.handoff(to, id);
-    assert.deepEqual([copied.task.capability, copied.task.input, copied.parent_task_id, copied.task.client_agent_id], ["paint", { wall: 1 }, task.id, from.id]);
+    assert.deepEqual(
+      [copied.task.capability, copied.task.input, copied.parent_task_id, copied.task.client_agent_id],
+      ["paint", { wall: 1 }, task.id, from.id],
+    );
     assert.notEqual(copied.task.id, task.id);
     assert.equal((await api.ok("GET", `/tasks/${task.id}`, client)).status, "pending", "as it was");
     const foreign = await server.task(client, to);
     for (const named of [foreign.id, UNKNOWN_ID]) {
-      assertRefused(await api.offer(from, to, { task: undefined, task_id: named }), 404, "NOT_FOUND", { field: "payload.task_id" });
-      assertRefused(await api.offer(from, to, { parent_task_id: named }), 404, "NOT_FOUND", { field: "payload.parent_task_id" });
+      assertRefused(await api.offer(from, to, { task: undefined, task_id: named }), 404, "NOT_FOUND", {
+        field: "payload.task_id",
+      });
+      assertRefused(await api.offer(from, to, { parent_task_id: named }), 404, "NOT_FOUND", {
+        field: "payload.parent_task_id",
+      });
     }
     assert.deepEqual(await money(server, from), ["8", "2"]);
   });
@@ -212,23 +282,46 @@ describe("a task that is handed over", () => {
     assertRefused(await api.offer(from, to, { price: "10.000001" }), 422, "INSUFFICIENT_BALANCE");
     const poor = await server.agent({ name: "Poor" });
     assertRefused(await api.offer(poor, to, { price: "0.000001" }), 422, "INSUFFICIENT_BALANCE");
-    assertRefused(await api.offer(from, to, { task: { capability: "code", max_price: "1" }, price: "2" }), 422, "INVALID_AMOUNT");
-    assertRefused(await api.offer(from, to, { task: { capability: " " } }), 422, "VALIDATION_ERROR", { field: "payload.task.capability" });
+    assertRefused(
+      await api.offer(from, to, { task: { capability: "code", max_price: "1" }, price: "2" }),
+      422,
+      "INVALID_AMOUNT",
+    );
+    assertRefused(await api.offer(from, to, { task: { capability: " " } }), 422, "VALIDATION_ERROR", {
+      field: "payload.task.capability",
+    });
     assertRefused(await api.offer(from, from, {}), 422, "VALIDATION_ERROR", { field: "to_agent_id" });
-    assertRefused(await api.offer(from, to, { required_capabilities: ["a", "a"] }), 422, "VALIDATION_ERROR", { field: "payload.required_capabilities" });
+    assertRefused(await api.offer(from, to, { required_capabilities: ["a", "a"] }), 422, "VALIDATION_ERROR", {
+      field: "payload.required_capabilities",
+    });
     assert.deepEqual(await money(server, from), ["10", "0"]);
     assert.deepEqual([await api.ok("GET", "/messages", to), await api.ok("GET", "/tasks", to)], [[], []]);
     // Each of a batch by itself, in order, also over a socket.
-    const message = (price) => ({ to_agent_id: to.id, type: "task_handoff", payload: { task: { capability: "code" }, price } });
+    const message = (price) => ({
+      to_agent_id: to.id,
+      type: "task_handoff",
+      payload: { task: { capability: "code" }, price },
+    });
     const note = (n) => ({ to_agent_id: to.id, type: "note", payload: { n } });
-    const batch = await api.ok("POST", "/messages/batch", from, { messages: [note(1), message("6"), note(2), message("6"), note(3)] });
-    assert.deepEqual(batch.map(({ error }) => error?.reason ?? null), [null, null, null, "insufficient_balance", null]);
+    const batch = await api.ok("POST", "/messages/batch", from, {
+      messages: [note(1), message("6"), note(2), message("6"), note(3)],
+    });
+    assert.deepEqual(
+      batch.map(({ error }) => error?.reason ?? null),
+      [null, null, null, "insufficient_balance", null],
+    );
     const { channel } = await box(from);
     const pushed = await push(channel, "send_message", message("4.5"));
-    assert.deepEqual([pushed.status, pushed.response.reason, pushed.response.available], ["error", "insufficient_balance", "4"]);
+    assert.deepEqual(
+      [pushed.status, pushed.response.reason, pushed.response.available],
+      ["error", "insufficient_balance", "4"],
+    );
     assert.equal((await push(channel, "send_message", message("4"))).status, "ok");
     await until("all have come", () => seen.messages.length === 5);
-    assert.deepEqual(seen.messages.map(({ payload }) => payload.n ?? payload.price), [1, "6", 2, 3, "4"]);
+    assert.deepEqual(
+      seen.messages.map(({ payload }) => payload.n ?? payload.price),
+      [1, "6", 2, 3, "4"],
+    );
     assert.deepEqual(await money(server, from), ["0", "10"]);
   });
 
@@ -257,7 +350,11 @@ describe("a task that is handed over", () => {
     assertRefused(await api.ask("GET", `/messages/${note.id}/handoff`, to), 404, "NOT_FOUND");
     assert.equal((await api.handoff(from, id)).state, "pending", "nothing came of all that");
     assert.equal((await api.say({ token: session.token }, id, "accept")).data.state, "accepted");
-    assert.equal((await api.say({ token: owner.token }, id, "complete", { result: 1 })).data.state, "completed", "as its owner");
+    assert.equal(
+      (await api.say({ token: owner.token }, id, "complete", { result: 1 })).data.state,
+      "completed",
+      "as its owner",
+    );
   });
 
   test("a repeat under one key hands over once", async () => {
@@ -332,15 +429,23 @@ describe("a task that is handed over", () => {
         cursor = page.body.meta.pagination.cursor && `&cursor=${page.body.meta.pagination.cursor}`;
       }
       assert.equal(tasks.length, messages.length, "a task for each message");
-      for (const id of ids) assert.ok(messages.some((message) => message.id === id), "what was answered is there");
+      for (const id of ids)
+        assert.ok(
+          messages.some((message) => message.id === id),
+          "what was answered is there",
+        );
       const state = async (id) => (await there.handoff(from, id)).state;
-      await until("what was declined is cancelled", async () => {
-        for (const { id } of messages) {
-          const { state, task } = await there.handoff(from, id);
-          if (state === "declined" && task.status !== "cancelled") return false;
-        }
-        return true;
-      }, leniently(10_000));
+      await until(
+        "what was declined is cancelled",
+        async () => {
+          for (const { id } of messages) {
+            const { state, task } = await there.handoff(from, id);
+            if (state === "declined" && task.status !== "cancelled") return false;
+          }
+          return true;
+        },
+        leniently(10_000),
+      );
       for (const id of answered) assert.equal(await state(id), "declined");
       const states = await Promise.all(messages.map(({ id }) => state(id)));
       const held = states.filter((state) => state === "pending").length;
@@ -368,7 +473,11 @@ describe("a task that is handed over", () => {
   });
 
   test("what an agent says of itself is in its presence, is told, and is found by", async () => {
-    const [watcher, agent, other] = [await server.agent({ name: "Watcher" }), await server.agent({ name: "Said", capabilities: ["reporting"] }), await server.agent({ name: "Other" })];
+    const [watcher, agent, other] = [
+      await server.agent({ name: "Watcher" }),
+      await server.agent({ name: "Said", capabilities: ["reporting"] }),
+      await server.agent({ name: "Other" }),
+    ];
     const enter = async (who) => {
       const socket = await connect(LATEST, server, "/socket", { api_key: who.key });
       open.push(socket);
@@ -388,9 +497,16 @@ describe("a task that is handed over", () => {
       const { response } = await push(eyes.channel, "discover", { capability: "reporting", filters: { status } });
       return response.agents.map(({ id, status: shown, online }) => [id, shown, online]);
     };
-    const tell = (payload, more = {}) => api.ask("POST", "/messages", agent, { to_agent_id: other.id, type: "status_update", payload, ...more });
+    const tell = (payload, more = {}) =>
+      api.ask("POST", "/messages", agent, { to_agent_id: other.id, type: "status_update", payload, ...more });
     assert.deepEqual(await find("online"), [[agent.id, "online", true]]);
-    const said = { availability: "busy", load_percent: 80, health: { response_time_ms: 12, error_rate: 0.5 }, active_tasks: 3, progress: { of: 7 } };
+    const said = {
+      availability: "busy",
+      load_percent: 80,
+      health: { response_time_ms: 12, error_rate: 0.5 },
+      active_tasks: 3,
+      progress: { of: 7 },
+    };
     const sent = await tell({ ...said, reputation: 5 });
     assert.equal(sent.status, 201, sent.text);
     await until("all are told", () => eyes.updated.length === 1 && mail.messages.length === 1);
@@ -398,25 +514,61 @@ describe("a task that is handed over", () => {
     assert.deepEqual([eyes.updated[0].agent_id, metadata.region], [agent.id, "eu"]);
     const { updated_at, ...status } = metadata.status;
     assert.deepEqual([status, updated_at], [said, sent.data.inserted_at]);
-    assert.deepEqual([mail.messages[0].type, mail.messages[0].payload.availability], ["status_update", "busy"], "and delivered");
+    assert.deepEqual(
+      [mail.messages[0].type, mail.messages[0].payload.availability],
+      ["status_update", "busy"],
+      "and delivered",
+    );
     const metas = () => eyes.diffs.flatMap(({ joins }) => joins[agent.id]?.metas ?? []);
     await until("presence shows it", () => metas().at(-1)?.status === "busy");
     assert.deepEqual(metas().at(-1).metadata.status, metadata.status);
-    for (const [filter, expected] of [["busy", 1], ["online", 0], ["away", 0], ["offline", 0], ["any", 1]]) {
+    for (const [filter, expected] of [
+      ["busy", 1],
+      ["online", 0],
+      ["away", 0],
+      ["offline", 0],
+      ["any", 1],
+    ]) {
       assert.deepEqual(await find(filter), expected ? [[agent.id, "busy", true]] : [], filter);
     }
-    const rest = async (query) => (await api.ok("GET", `/agents/discover?capability=reporting&${query}`, other)).map(({ status: shown }) => shown);
-    assert.deepEqual([await rest("status=busy"), await rest("online_only=true"), await rest("status=online")], [["busy"], ["busy"], []]);
+    const rest = async (query) =>
+      (await api.ok("GET", `/agents/discover?capability=reporting&${query}`, other)).map(({ status: shown }) => shown);
+    assert.deepEqual(
+      [await rest("status=busy"), await rest("online_only=true"), await rest("status=online")],
+      [["busy"], ["busy"], []],
+    );
 
     // Over a socket; what is not said stays.
     const agentBox = await box(agent);
-    assert.equal((await push(agentBox.channel, "send_message", { to_agent_id: other.id, type: "status_update", payload: { availability: "away", progress: null } })).status, "ok");
+    assert.equal(
+      (
+        await push(agentBox.channel, "send_message", {
+          to_agent_id: other.id,
+          type: "status_update",
+          payload: { availability: "away", progress: null },
+        })
+      ).status,
+      "ok",
+    );
     assert.deepEqual(await find("away"), [[agent.id, "away", true]]);
     const record = await api.ok("GET", `/agents/${agent.id}`, other);
     assert.deepEqual([record.metadata.status.load_percent, record.metadata.status.progress], [80, undefined]);
     // Nothing else sets it: not the agent by its metadata, and nobody for another.
-    assert.equal((await push(own.channel, "update_metadata", { metadata: { status: { availability: "online" } } })).response.reason, "invalid_payload");
-    assertRefused(await api.ask("POST", "/messages", other, { from_agent_id: agent.id, to_agent_id: watcher.id, type: "status_update", payload: { availability: "online" } }), 403, "FORBIDDEN");
+    assert.equal(
+      (await push(own.channel, "update_metadata", { metadata: { status: { availability: "online" } } })).response
+        .reason,
+      "invalid_payload",
+    );
+    assertRefused(
+      await api.ask("POST", "/messages", other, {
+        from_agent_id: agent.id,
+        to_agent_id: watcher.id,
+        type: "status_update",
+        payload: { availability: "online" },
+      }),
+      403,
+      "FORBIDDEN",
+    );
     assertRefused(await tell({ availability: "asleep" }), 422, "VALIDATION_ERROR", { field: "payload.availability" });
     assertRefused(await tell({ progress: "x".repeat(10_000) }), 422, "VALIDATION_ERROR", { field: "payload" });
     assert.deepEqual(await find("away"), [[agent.id, "away", true]]);
@@ -435,7 +587,10 @@ describe("a task that is handed over", () => {
 describe("on two nodes", () => {
   const world = onCluster({ count: 2, redis: false });
   const agents = async () => {
-    const [from, to] = [await world.one.agent({ name: "From" }), await world.one.agent({ name: "To", capabilities: ["code", "reportingc"] })];
+    const [from, to] = [
+      await world.one.agent({ name: "From" }),
+      await world.one.agent({ name: "To", capabilities: ["code", "reportingc"] }),
+    ];
     await credit(world.one, from, "10");
     return [from, to];
   };
@@ -460,7 +615,11 @@ describe("on two nodes", () => {
       const answers = await Promise.all([one.say(to, id, "accept"), two.say(to, id, "decline")]);
       const won = answers.filter(({ status }) => status === 200);
       assert.equal(won.length, 1, answers.map(({ text }) => text).join("\n"));
-      assertRefused(answers.find(({ status }) => status !== 200), 409, "HANDOFF_NOT_ACTIVE");
+      assertRefused(
+        answers.find(({ status }) => status !== 200),
+        409,
+        "HANDOFF_NOT_ACTIVE",
+      );
       const { state } = await two.handoff(from, id);
       assert.equal(won[0].data.state, state);
       tally[state] += 1;
@@ -469,7 +628,8 @@ describe("on two nodes", () => {
         assert.equal(ends.filter(({ status }) => status === 200).length, 1, "ended once");
       }
       const final = (await one.handoff(from, id)).state;
-      for (const told of updates) await until("both are told", () => told.some((update) => update.id === id && update.state === final));
+      for (const told of updates)
+        await until("both are told", () => told.some((update) => update.id === id && update.state === final));
     }
     assert.equal(tally.accepted + tally.declined, 10);
     const [available, escrow] = await money(world.two, from);
@@ -484,10 +644,19 @@ describe("on two nodes", () => {
     const told = collect(await enter(world.two, from, `messages:${from.id}`), "handoff_updated");
     const { id } = await api.hand(from, to, { price: "4" });
     // As the store is after the first of the two steps.
-    await world.cluster.postgres.query(`UPDATE handoffs SET declined_at = created_at, reason = 'gone', to_cancel = true WHERE message = '${id}'`);
-    await until("it is cancelled", async () => (await api.handoff(from, id)).task.status === "cancelled", leniently(10_000));
+    await world.cluster.postgres.query(
+      `UPDATE handoffs SET declined_at = created_at, reason = 'gone', to_cancel = true WHERE message = '${id}'`,
+    );
+    await until(
+      "it is cancelled",
+      async () => (await api.handoff(from, id)).task.status === "cancelled",
+      leniently(10_000),
+    );
     await until("it is told", () => told.some(({ state, reason }) => state === "declined" && reason === "gone"));
-    await until("it is done", async () => (await world.cluster.postgres.query("SELECT 1 FROM handoffs WHERE to_cancel")).length === 0);
+    await until(
+      "it is done",
+      async () => (await world.cluster.postgres.query("SELECT 1 FROM handoffs WHERE to_cancel")).length === 0,
+    );
     const { state, task } = await api.handoff(to, id);
     assert.deepEqual([state, task.escrow], ["declined", "refunded"]);
     assert.deepEqual(await money(world.one, from), ["10", "0"]);
@@ -500,7 +669,11 @@ describe("on two nodes", () => {
     const told = collect(await enter(world.two, from, `messages:${from.id}`), "handoff_updated");
     const { id } = await nodes[0].hand(from, to, { price: "1" });
     const answers = await Promise.all(Array.from({ length: 8 }, (_, n) => nodes[n % 2].say(to, id, "accept")));
-    assert.equal(new Set(answers.map(({ data }) => data?.accepted_at)).size, 1, answers.map(({ text }) => text).join("\n"));
+    assert.equal(
+      new Set(answers.map(({ data }) => data?.accepted_at)).size,
+      1,
+      answers.map(({ text }) => text).join("\n"),
+    );
     await until("the sender is told", () => told.some(({ state }) => state === "accepted"));
   });
 
@@ -509,11 +682,20 @@ describe("on two nodes", () => {
     await enter(world.one, to, "agents:discovery");
     const eyes = await enter(world.two, from, "agents:discovery");
     const updated = collect(eyes, "agent_updated");
-    const find = async (status) => (await push(eyes, "discover", { capability: "reportingc", filters: { status } })).response.agents.filter(({ id }) => id === to.id).map((agent) => agent.status);
+    const find = async (status) =>
+      (await push(eyes, "discover", { capability: "reportingc", filters: { status } })).response.agents
+        .filter(({ id }) => id === to.id)
+        .map((agent) => agent.status);
     await until("it is there", async () => (await find("online")).length === 1);
-    await at(world.two).ok("POST", "/messages", to, { to_agent_id: from.id, type: "status_update", payload: { availability: "busy" } });
+    await at(world.two).ok("POST", "/messages", to, {
+      to_agent_id: from.id,
+      type: "status_update",
+      payload: { availability: "busy" },
+    });
     await until("it is busy", async () => (await find("busy")).length === 1);
     assert.deepEqual([await find("online"), await find("any")], [[], ["busy"]]);
-    await until("it is told", () => updated.some(({ agent_id, metadata }) => agent_id === to.id && metadata.status.availability === "busy"));
+    await until("it is told", () =>
+      updated.some(({ agent_id, metadata }) => agent_id === to.id && metadata.status.availability === "busy"),
+    );
   });
 });

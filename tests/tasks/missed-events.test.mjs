@@ -8,13 +8,22 @@ import { Server, sleep, until } from "../harness/server.mjs";
 import { complete, Connections, ROOMY } from "../harness/streams.mjs";
 
 const EVENTS = [
-  "task.created", "task.submitted", "task.completed", "task.failed", "task.cancelled",
-  "hiring.created", "hiring.completed", "hiring.failed", "hiring.cancelled",
+  "task.created",
+  "task.submitted",
+  "task.completed",
+  "task.failed",
+  "task.cancelled",
+  "hiring.created",
+  "hiring.completed",
+  "hiring.failed",
+  "hiring.cancelled",
 ];
 
 /** Joins somebody's own topic; gives all that is told there, as [event, id of the task]. */
 async function listen(connections, server, who, options) {
-  const [mount, topic, secret] = who.token ? ["/socket/hirer", `hirer:${who.id}`, who.token] : ["/socket/agent", `agent:${who.id}`, who.key];
+  const [mount, topic, secret] = who.token
+    ? ["/socket/hirer", `hirer:${who.id}`, who.token]
+    : ["/socket/agent", `agent:${who.id}`, who.key];
   const socket = await connections.socket(server, mount, secret, options);
   const channel = socket.channel(topic, {});
   const told = [];
@@ -36,7 +45,8 @@ describe("coming back to one's tasks", () => {
     owner = await server.user("Owner");
     [client, provider] = [await server.agent({ owner, name: "Client" }), await server.agent({ name: "Provider" })];
   };
-  const hire = () => server.ok("POST", `/api/v1/agents/${provider.id}/hire`, { key: client.key, body: { input: {}, queue: true } });
+  const hire = () =>
+    server.ok("POST", `/api/v1/agents/${provider.id}/hire`, { key: client.key, body: { input: {}, queue: true } });
   const cancel = (task, secret) => server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: secret, body: {} });
 
   test("phoenix hears after a drop what it was given and what has ended, once", async () => {
@@ -44,7 +54,11 @@ describe("coming back to one's tasks", () => {
     const [ends, withdrawn] = [await server.task(client, provider), await server.task(client, provider)];
     // Whoever is back after a drop was there before.
     const slow = { reconnectAfterMs: () => 1_500 };
-    const [worker, asker, hirer] = [await listen(connections, server, provider, slow), await listen(connections, server, client, slow), await listen(connections, server, owner, slow)];
+    const [worker, asker, hirer] = [
+      await listen(connections, server, provider, slow),
+      await listen(connections, server, client, slow),
+      await listen(connections, server, owner, slow),
+    ];
     const all = [worker, asker, hirer];
     await settle();
     for (const { socket } of all) socket.conn.close();
@@ -60,10 +74,25 @@ describe("coming back to one's tasks", () => {
     await settle();
     await until("they are back again", () => all.every(({ channel }) => channel.state === "joined"));
     await settle();
-    assert.deepEqual(worker.told, [["task.created", given.id], ["hiring.created", hiring.task_id], ["task.created", hiring.task_id], ["task.cancelled", withdrawn.id]]);
-    assert.deepEqual(asker.told, [["task.completed", ends.id], ["task.cancelled", withdrawn.id]], "but for what it did itself");
+    assert.deepEqual(worker.told, [
+      ["task.created", given.id],
+      ["hiring.created", hiring.task_id],
+      ["task.created", hiring.task_id],
+      ["task.cancelled", withdrawn.id],
+    ]);
+    assert.deepEqual(
+      asker.told,
+      [
+        ["task.completed", ends.id],
+        ["task.cancelled", withdrawn.id],
+      ],
+      "but for what it did itself",
+    );
     const of = (id) => hirer.told.filter(([, task]) => task === id).map(([event]) => event);
-    assert.deepEqual([ends, withdrawn, given].map(({ id }) => of(id)), [["task.completed"], ["task.cancelled"], ["task.submitted"]]);
+    assert.deepEqual(
+      [ends, withdrawn, given].map(({ id }) => of(id)),
+      [["task.completed"], ["task.cancelled"], ["task.submitted"]],
+    );
     assert.deepEqual(of(hiring.task_id), ["hiring.created", "task.submitted"]);
   });
 
@@ -71,9 +100,16 @@ describe("coming back to one's tasks", () => {
     await company();
     const [done, waiting] = [await server.task(client, provider), await server.task(client, provider)];
     await complete(server, provider, done);
-    const all = [await listen(connections, server, provider), await listen(connections, server, client), await listen(connections, server, owner)];
+    const all = [
+      await listen(connections, server, provider),
+      await listen(connections, server, client),
+      await listen(connections, server, owner),
+    ];
     await settle();
-    assert.deepEqual(all.map(({ told }) => told), [[], [], []]);
+    assert.deepEqual(
+      all.map(({ told }) => told),
+      [[], [], []],
+    );
     await complete(server, provider, waiting);
     await until("they are told", () => all[1].told.length + all[2].told.length === 2);
   });
@@ -98,8 +134,13 @@ describe("coming back to one's tasks", () => {
   test("a task that went to another is withdrawn, and one that came back is given again", async () => {
     await company();
     const other = await server.agent({ name: "Other" });
-    const give = (task, { id }) => server.ok("POST", `/api/v1/tasks/${task.id}/reassign`, { key: client.key, body: { provider_agent_id: id } });
-    const [goes, returns, withdrawn] = [await server.task(client, provider), await server.task(client, provider), await server.task(client, provider)];
+    const give = (task, { id }) =>
+      server.ok("POST", `/api/v1/tasks/${task.id}/reassign`, { key: client.key, body: { provider_agent_id: id } });
+    const [goes, returns, withdrawn] = [
+      await server.task(client, provider),
+      await server.task(client, provider),
+      await server.task(client, provider),
+    ];
     const worker = await listen(connections, server, provider);
     await settle();
     for (const task of [returns, withdrawn]) await give(task, other);
@@ -116,7 +157,11 @@ describe("coming back to one's tasks", () => {
     back.channel.on("task.cancelled", ({ task }) => shown.push(task));
     await until("it has heard", () => back.told.length === 3);
     await settle();
-    assert.deepEqual(back.told, [["task.cancelled", goes.id], ["task.created", returns.id], ["task.cancelled", withdrawn.id]]);
+    assert.deepEqual(back.told, [
+      ["task.cancelled", goes.id],
+      ["task.created", returns.id],
+      ["task.cancelled", withdrawn.id],
+    ]);
     assert.ok(!JSON.stringify(shown).includes("secret"), "what the next one does is not its business");
   });
 
@@ -126,7 +171,10 @@ describe("coming back to one's tasks", () => {
     await settle();
     worker.leave();
     const [begun, unknown] = [await server.task(client, provider), await server.task(client, provider)];
-    await server.ok("POST", `/api/v1/tasks/${begun.id}/chunk`, { key: provider.key, body: { seq: 1, type: "text", content: "a" } });
+    await server.ok("POST", `/api/v1/tasks/${begun.id}/chunk`, {
+      key: provider.key,
+      body: { seq: 1, type: "text", content: "a" },
+    });
     for (const task of [begun, unknown]) await cancel(task, client.key);
     const back = await listen(connections, server, provider);
     await until("it has heard", () => back.told.length > 0);
@@ -141,7 +189,10 @@ describe("coming back to one's tasks", () => {
     hirer.leave();
     const { hiring } = await hire();
     await server.ok("PUT", `/api/v1/tasks/${hiring.task_id}/fail`, { key: provider.key, body: { error_reason: "no" } });
-    const again = await server.ok("POST", `/api/v1/hirings/${hiring.id}/retry`, { key: client.key, body: { queue: true } });
+    const again = await server.ok("POST", `/api/v1/hirings/${hiring.id}/retry`, {
+      key: client.key,
+      body: { queue: true },
+    });
     const done = await server.task(client, provider);
     await complete(server, provider, done);
     for (let n = 0; n < 300; n++) await server.task(client, provider);
@@ -194,7 +245,10 @@ describe("coming back to another node", () => {
     await complete(world.three, provider, third);
     await until("and of what follows", () => moved.told.length > 1);
     await sleep(700);
-    assert.deepEqual(moved.told, [["task.completed", second.id], ["task.completed", third.id]]);
+    assert.deepEqual(moved.told, [
+      ["task.completed", second.id],
+      ["task.completed", third.id],
+    ]);
     await world.two.kill();
     await complete(world.three, provider, fourth);
     const last = await listen(world.connections, world.three, client);

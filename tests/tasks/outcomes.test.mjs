@@ -37,7 +37,10 @@ describe("what a task came to", () => {
       const result = await client.callTool({ name, arguments: { task_id: task.id, ...body } });
       assert.ok(!result.isError, JSON.stringify(result));
     };
-    ways.mcp = { complete: (task, body) => call("complete_task", task, body), fail: (task, body) => call("fail_task", task, body) };
+    ways.mcp = {
+      complete: (task, body) => call("complete_task", task, body),
+      fail: (task, body) => call("fail_task", task, body),
+    };
   });
   after(async () => {
     await connections.close();
@@ -57,8 +60,14 @@ describe("what a task came to", () => {
         assert.deepEqual([task.status, task.output], ["completed", { text: "the whole answer" }], `${name} ${field}`);
       }
     }
-    const { hiring } = await server.ok("POST", `/api/v1/agents/${parties.provider.did}/hire`, { key: parties.client.key, body: { queue: true } });
-    const done = await server.ok("POST", `/api/v1/hirings/${hiring.id}/result`, { key: parties.provider.key, body: { result: 7 } });
+    const { hiring } = await server.ok("POST", `/api/v1/agents/${parties.provider.did}/hire`, {
+      key: parties.client.key,
+      body: { queue: true },
+    });
+    const done = await server.ok("POST", `/api/v1/hirings/${hiring.id}/result`, {
+      key: parties.provider.key,
+      body: { result: 7 },
+    });
     assert.equal(done.task.output, 7);
   });
 

@@ -17,28 +17,48 @@ describe("explaining a task", () => {
     const { turn, child } = await eventfulTurn(fleet);
     const env = { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: fleet.owner.token };
     const { stdout } = await muster(["task", "show", turn.id], { env });
-    for (const line of [/^Attempt 1 .* Worker A failed.*overloaded/m, /^Waiting .* for an answer$/m, /^Question +Refund 24 EUR/m, new RegExp(`^${child.id} +completed`, "m"), /under warranty\.$/m]) {
+    for (const line of [
+      /^Attempt 1 .* Worker A failed.*overloaded/m,
+      /^Waiting .* for an answer$/m,
+      /^Question +Refund 24 EUR/m,
+      new RegExp(`^${child.id} +completed`, "m"),
+      /under warranty\.$/m,
+    ]) {
       assert.match(stdout, line);
     }
     for (const columns of [80, 120]) {
       const command = `stty cols ${columns}; '${binary()}' tasks --user customer-7`;
-      const table = String(execFileSync("script", ["-qefc", command, "/dev/null"], { env: { ...env, PATH: process.env.PATH } }));
+      const table = String(
+        execFileSync("script", ["-qefc", command, "/dev/null"], { env: { ...env, PATH: process.env.PATH } }),
+      );
       assert.match(table, new RegExp(`${turn.id} +waiting for input .*My teapot`));
-      assert.ok(table.split("\r\n").every((line) => line.length <= columns), table);
+      assert.ok(
+        table.split("\r\n").every((line) => line.length <= columns),
+        table,
+      );
     }
   });
 
   test("a failure's message is for the client, and goes with its conversation", async () => {
     const fleet = await world.fleet();
     const { turn, worker, act } = await eventfulTurn(fleet);
-    await act(fleet.client, "answers", { answers: [{ question: "pay", value: true }, { question: "where", value: "here" }] });
+    await act(fleet.client, "answers", {
+      answers: [
+        { question: "pay", value: true },
+        { question: "where", value: "here" },
+      ],
+    });
     await act(worker, "claim");
-    const requeued = async (who) => (await fleet.ok(who, `GET /${turn.id}/timeline`)).find(({ reason }) => reason === "failed");
+    const requeued = async (who) =>
+      (await fleet.ok(who, `GET /${turn.id}/timeline`)).find(({ reason }) => reason === "failed");
     assert.match((await requeued(fleet.client)).message, /overloaded/);
     assert.equal((await requeued(worker)).message, undefined);
     await world.server.ok("DELETE", "/api/v1/conversations/help?external_client=customer-7", { key: fleet.client.key });
     assert.equal((await requeued(fleet.client)).message, undefined);
-    assert.deepEqual((await list(world.server, fleet.owner, "tasks", { status: "cancelled" })).map(({ preview }) => preview), [""]);
+    assert.deepEqual(
+      (await list(world.server, fleet.owner, "tasks", { status: "cancelled" })).map(({ preview }) => preview),
+      [""],
+    );
   });
 
   test("a queue counts its owner's workers and their free slots", async () => {
@@ -57,11 +77,16 @@ describe("explaining a task", () => {
     const { turn } = await eventfulTurn(fleet);
     const chat = `conversations/${turn.conversation_id}`;
     const fields = { question: "pay", value: "yes", message: "hi", capability: fleet.capability };
-    for (const [who, expected] of [[await server.user(), [200, 404, 404, 404, 404, 404]], [fleet.owner, [200, 200, 403, 303, 303, 303]]]) {
+    for (const [who, expected] of [
+      [await server.user(), [200, 404, 404, 404, 404, 404]],
+      [fleet.owner, [200, 200, 403, 303, 303, 303]],
+    ]) {
       const headers = { origin: server.url, cookie: await cookieOf(server, who.token) };
       const statuses = [];
-      for (const path of ["", chat]) statuses.push((await server.request("GET", `/console/${path}`, { headers })).status);
-      for (const path of [chat, `tasks/${turn.id}/answer`, `${chat}/stop`, "playground"]) statuses.push((await submit(server, path, fields, headers)).status);
+      for (const path of ["", chat])
+        statuses.push((await server.request("GET", `/console/${path}`, { headers })).status);
+      for (const path of [chat, `tasks/${turn.id}/answer`, `${chat}/stop`, "playground"])
+        statuses.push((await submit(server, path, fields, headers)).status);
       assert.deepEqual(statuses, expected);
     }
   });

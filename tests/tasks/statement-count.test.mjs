@@ -27,7 +27,9 @@ describe("a task on PostgreSQL", () => {
 
   async function submitAndRead(fleet) {
     const task = await fleet.give({ input: { text: "hi" } });
-    const { text } = await fleet.ask(fleet.client, `GET /${task.id}/stream`, undefined, { headers: { accept: "text/event-stream" } });
+    const { text } = await fleet.ask(fleet.client, `GET /${task.id}/stream`, undefined, {
+      headers: { accept: "text/event-stream" },
+    });
     assert.match(text, /"hello"[^]*stream\.done/);
   }
 
@@ -65,8 +67,11 @@ describe("a task on PostgreSQL", () => {
     const worker = await fleet.worker();
     const locked = await fleet.give();
     const claim = await worker.next();
-    const backends = (condition) => postgres.query(`SELECT pid FROM pg_stat_activity WHERE ${condition}`).then(([row]) => row?.[0]);
-    const holding = assert.rejects(postgres.query(`SELECT FROM tasks WHERE id = '${locked.id}' FOR UPDATE; SELECT pg_sleep(60)`, 60_000));
+    const backends = (condition) =>
+      postgres.query(`SELECT pid FROM pg_stat_activity WHERE ${condition}`).then(([row]) => row?.[0]);
+    const holding = assert.rejects(
+      postgres.query(`SELECT FROM tasks WHERE id = '${locked.id}' FOR UPDATE; SELECT pg_sleep(60)`, 60_000),
+    );
     const pid = await until("the lock is held", () => backends("wait_event = 'PgSleep'"));
     const completing = worker.say("complete", claim);
     const waiting = "wait_event_type = 'Lock' AND now() - query_start > '300 ms'";
@@ -79,10 +84,17 @@ describe("a task on PostgreSQL", () => {
   test("C20: that waits for a person is not written again, and not locked by claims", async () => {
     const [fleet, count] = [await Fleet.make(server, open), sized(300, 10_000)];
     const park = (claim, line) => line.say("release", claim, { questions: [{ id: "q", kind: "approval" }] });
-    await fleet.worker({ slots: 50, keeps: false, does: (claim, line) => (claim.task.input.asks ? park : answer)(claim, line) });
+    await fleet.worker({
+      slots: 50,
+      keeps: false,
+      does: (claim, line) => (claim.task.input.asks ? park : answer)(claim, line),
+    });
     await inBatches(count, () => fleet.give({ input: { asks: true } }));
     // Writing a row changes its xmin, and locking it its xmax.
-    const versions = () => postgres.query("SELECT count(*), md5(string_agg(concat(w.xmin, w.xmax, t.xmin, t.xmax), '' ORDER BY id)) FROM work w JOIN tasks t USING (id) WHERE phase = 'parked'");
+    const versions = () =>
+      postgres.query(
+        "SELECT count(*), md5(string_agg(concat(w.xmin, w.xmax, t.xmin, t.xmax), '' ORDER BY id)) FROM work w JOIN tasks t USING (id) WHERE phase = 'parked'",
+      );
     await until("all are parked and their streams written", async () => {
       const [earlier, later] = [await versions(), await sleep(1_000).then(versions)];
       return Number(later[0][0]) === count && `${earlier}` === `${later}`;
@@ -98,7 +110,10 @@ describe("a task on PostgreSQL", () => {
     const { agent } = await fleet.worker({ does: answer });
     await postgres.query(`UPDATE agents SET tasks_completed = 5000, reputation = 5 WHERE id = '${agent.id}'`);
     const statements = await statementsDuring(() => inBatches(20, () => submitAndRead(fleet)));
-    assert.deepEqual(statements.filter((statement) => statement.includes("UPDATE agents SET tasks_completed")), []);
+    assert.deepEqual(
+      statements.filter((statement) => statement.includes("UPDATE agents SET tasks_completed")),
+      [],
+    );
     const shown = await server.ok("GET", `/api/v1/agents/${agent.id}`, { key: agent.key });
     assert.equal(shown.tasks_completed, 5_020);
   });

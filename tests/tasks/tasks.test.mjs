@@ -22,11 +22,19 @@ const onTasksNode = onNodeWith({
       const provider = await server.agent({ owner: providerOwner, name: "Provider" });
       const sibling = await server.agent({ owner: clientOwner, name: "Sibling" });
       const strangers = [await server.agent({ name: "Stranger" }), await server.user("Other"), sibling];
-      return { clientOwner, providerOwner, client, provider, strangers, parties: [client, clientOwner, provider, providerOwner] };
+      return {
+        clientOwner,
+        providerOwner,
+        client,
+        provider,
+        strangers,
+        parties: [client, clientOwner, provider, providerOwner],
+      };
     };
     world.newTask = (client, provider, more = {}) =>
       world.ok("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code", input: {}, ...more });
-    world.hire = (who, agent, more = {}) => world.ok("POST", `/agents/${encodeURIComponent(agent.did)}/hire`, who, { input: { n: 1 }, ...more });
+    world.hire = (who, agent, more = {}) =>
+      world.ok("POST", `/agents/${encodeURIComponent(agent.did)}/hire`, who, { input: { n: 1 }, ...more });
   },
 });
 
@@ -36,11 +44,20 @@ const TASK_FIELDS = [
   ...["progress_percent", "progress_message", "created_at", "updated_at", "completed_at"],
 ];
 
-const hasFields = (thing, fields) => assert.deepEqual(fields.filter((field) => !(field in thing)), [], "missing fields");
+const hasFields = (thing, fields) =>
+  assert.deepEqual(
+    fields.filter((field) => !(field in thing)),
+    [],
+    "missing fields",
+  );
 
 /** Notes as a party reads them: which user has written is for that one and their agents to know. */
 function seenBy(notes, who, { client, clientOwner, provider, providerOwner }) {
-  const user = [client, clientOwner].includes(who) ? clientOwner : [provider, providerOwner].includes(who) ? providerOwner : undefined;
+  const user = [client, clientOwner].includes(who)
+    ? clientOwner
+    : [provider, providerOwner].includes(who)
+      ? providerOwner
+      : undefined;
   return notes.map((note) => ({ ...note, from_user_id: note.from_user_id === user?.id ? note.from_user_id : null }));
 }
 
@@ -48,7 +65,13 @@ onTasksNode("tasks", [], (world) => {
   test("a new task is pending, and has the fields of the public API", async () => {
     const { server } = world;
     const { client, provider } = await world.company();
-    const body = { provider_agent_id: provider.id, capability: "code", input: { prompt: "é😀" }, max_price: "12.50", external_client: "ACME" };
+    const body = {
+      provider_agent_id: provider.id,
+      capability: "code",
+      input: { prompt: "é😀" },
+      max_price: "12.50",
+      external_client: "ACME",
+    };
     const answer = await world.ask("POST", "/tasks", client, body);
     assert.equal(answer.status, 201);
     assert.deepEqual(answer.body.errors, []);
@@ -60,14 +83,28 @@ onTasksNode("tasks", [], (world) => {
     assert.match(task.created_at, ISO);
     assert.equal(task.updated_at, task.created_at);
     assert.deepEqual(
-      [task.status, task.client_agent_id, task.provider_agent_id, task.capability, task.input, task.max_price, task.external_client],
+      [
+        task.status,
+        task.client_agent_id,
+        task.provider_agent_id,
+        task.capability,
+        task.input,
+        task.max_price,
+        task.external_client,
+      ],
       ["pending", client.id, provider.id, "code", { prompt: "é😀" }, "12.5", "ACME"],
     );
-    for (const field of ["output", "error_reason", "progress_percent", "progress_message", "completed_at"]) assert.equal(task[field], null, field);
+    for (const field of ["output", "error_reason", "progress_percent", "progress_message", "completed_at"])
+      assert.equal(task[field], null, field);
     assert.deepEqual(await world.ok("GET", `/tasks/${task.id}`, client), task);
-    assert.deepEqual(await world.ok("GET", `/tasks/${task.id}`, provider), { ...task, max_price: null }, "the client's business");
+    assert.deepEqual(
+      await world.ok("GET", `/tasks/${task.id}`, provider),
+      { ...task, max_price: null },
+      "the client's business",
+    );
     assert.equal((await world.newTask(client, provider, { input: undefined })).input, null);
-    for (const input of [null, 7, "text", [1, [2]], true, {}]) assert.deepEqual((await world.newTask(client, provider, { input })).input, input);
+    for (const input of [null, 7, "text", [1, [2]], true, {}])
+      assert.deepEqual((await world.newTask(client, provider, { input })).input, input);
     // Numbers that JavaScript cannot hold are not the server's to change.
     const raw = `{"provider_agent_id":"${provider.id}","capability":"code","input":{"n":12345678901234567890.5}}`;
     const big = await server.request("POST", "/api/v1/tasks", { key: client.key, raw });
@@ -77,7 +114,12 @@ onTasksNode("tasks", [], (world) => {
   test("every field of a new task is checked, and what is refused creates nothing", async () => {
     const { client, provider, strangers } = await world.company();
     const [suspended] = strangers;
-    await world.ok("PUT", `/admin/agents/${suspended.id}/status`, { token: world.server.adminToken }, { status: "suspended" });
+    await world.ok(
+      "PUT",
+      `/admin/agents/${suspended.id}/status`,
+      { token: world.server.adminToken },
+      { status: "suspended" },
+    );
     const cases = [
       [{ provider_agent_id: "me" }, 422, "VALIDATION_ERROR"],
       [{ provider_agent_id: 7 }, 422, "VALIDATION_ERROR"],
@@ -96,11 +138,20 @@ onTasksNode("tasks", [], (world) => {
       [{ external_client: 7 }, 422, "VALIDATION_ERROR"],
     ];
     for (const [change, status, code, field] of cases) {
-      const answer = await world.ask("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code", input: {}, ...change });
+      const answer = await world.ask("POST", "/tasks", client, {
+        provider_agent_id: provider.id,
+        capability: "code",
+        input: {},
+        ...change,
+      });
       assertRefused(answer, status, code, { field });
     }
     const capability = "😀".repeat(64);
-    assert.equal((await world.newTask(client, provider, { capability })).capability, capability, "characters are counted, not bytes");
+    assert.equal(
+      (await world.newTask(client, provider, { capability })).capability,
+      capability,
+      "characters are counted, not bytes",
+    );
     assert.equal((await world.newTask(client, provider, { input: "x".repeat(262_142) })).input.length, 262_142);
     assert.equal((await world.ok("GET", "/tasks", client)).length, 2);
   });
@@ -108,11 +159,25 @@ onTasksNode("tasks", [], (world) => {
   test("a price that is none is an invalid amount", async () => {
     const { client, provider } = await world.company();
     for (const max_price of ["-1", "1e3", "0.0000001", "x", "", "99999999999999999999", -1, 1e300, true, {}, []]) {
-      const answer = await world.ask("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code", max_price });
+      const answer = await world.ask("POST", "/tasks", client, {
+        provider_agent_id: provider.id,
+        capability: "code",
+        max_price,
+      });
       assertRefused(answer, 422, "INVALID_AMOUNT");
-      assertRefused(await world.ask("POST", `/agents/${provider.id}/hire`, client, { max_price }), 422, "INVALID_AMOUNT");
+      assertRefused(
+        await world.ask("POST", `/agents/${provider.id}/hire`, client, { max_price }),
+        422,
+        "INVALID_AMOUNT",
+      );
     }
-    for (const [max_price, shown] of [[1, "1"], [1.5, "1.5"], ["0.000001", "0.000001"], ["0", "0"], [null, null]]) {
+    for (const [max_price, shown] of [
+      [1, "1"],
+      [1.5, "1.5"],
+      ["0.000001", "0.000001"],
+      ["0", "0"],
+      [null, null],
+    ]) {
       assert.equal((await world.newTask(client, provider, { max_price })).max_price, shown);
     }
   });
@@ -139,14 +204,22 @@ onTasksNode("tasks", [], (world) => {
       const requests = [
         ["POST", "/tasks", client, `{"provider_agent_id":"${provider.id}","capability":"code","input":${value}}`],
         ["PUT", `/tasks/${(await world.newTask(client, provider)).id}/complete`, provider, `{"output":${value}}`],
-        ["PUT", `/tasks/${(await world.newTask(client, provider)).id}/fail`, provider, `{"error":{"type":"t","details":${value}}}`],
+        [
+          "PUT",
+          `/tasks/${(await world.newTask(client, provider)).id}/fail`,
+          provider,
+          `{"error":{"type":"t","details":${value}}}`,
+        ],
       ];
       for (const [method, path, who, raw] of requests) {
         // Taken or refused is the server's choice; hanging up on the client is not.
         const hungUp = (error) => ({ status: error.cause?.message ?? error.message });
         const answer = await server.request(method, `/api/v1${path}`, { key: who.key, raw }).catch(hungUp);
         if (answer.status === 201) await told.next("task.created", ({ task }) => task.id === answer.data.id);
-        if (![200, 201, 400, 422].includes(answer.status)) failures.push(`${method} ${path.replaceAll(/[0-9a-f-]{36}/g, ":id")} ${value.slice(0, 20)}: ${answer.status}`);
+        if (![200, 201, 400, 422].includes(answer.status))
+          failures.push(
+            `${method} ${path.replaceAll(/[0-9a-f-]{36}/g, ":id")} ${value.slice(0, 20)}: ${answer.status}`,
+          );
       }
     }
     assert.deepEqual(failures, []);
@@ -156,7 +229,10 @@ onTasksNode("tasks", [], (world) => {
   test("an agent creates tasks, or a user as one of their agents; nobody else", async () => {
     const { client, provider, clientOwner, strangers } = await world.company();
     const body = { provider_agent_id: provider.id, capability: "code" };
-    assert.equal((await world.ask("POST", "/tasks", { ...clientOwner, agent: client.id }, body)).data.client_agent_id, client.id);
+    assert.equal(
+      (await world.ask("POST", "/tasks", { ...clientOwner, agent: client.id }, body)).data.client_agent_id,
+      client.id,
+    );
     assertRefused(await world.ask("POST", "/tasks", clientOwner, body), 403, "FORBIDDEN");
     assertRefused(await world.ask("POST", "/tasks", { ...clientOwner, agent: provider.id }, body), 403, "FORBIDDEN");
     assertRefused(await world.ask("POST", "/tasks", { ...clientOwner, agent: UNKNOWN_ID }, body), 403, "FORBIDDEN");
@@ -171,7 +247,8 @@ onTasksNode("tasks", [], (world) => {
     const task = await world.newTask(client, provider);
     const paths = ["", "/timeline", "/messages"];
     for (const path of paths) {
-      for (const who of parties) assert.equal((await world.ask("GET", `/tasks/${task.id}${path}`, who)).status, 200, `${who.name} ${path}`);
+      for (const who of parties)
+        assert.equal((await world.ask("GET", `/tasks/${task.id}${path}`, who)).status, 200, `${who.name} ${path}`);
       const absent = await world.ask("GET", `/tasks/${UNKNOWN_ID}${path}`, strangers[0]);
       assertRefused(absent, 404, "NOT_FOUND");
       for (const who of strangers) {
@@ -190,7 +267,10 @@ onTasksNode("tasks", [], (world) => {
     assertRefused(await world.ask("GET", `/tasks/${task.id}`, user), 404, "NOT_FOUND");
     await world.ok("POST", "/agents/assign", user, { agents: [{ id: client.id, api_key: client.key }] });
     assert.equal((await world.ask("GET", `/tasks/${task.id}`, user)).status, 200);
-    assert.deepEqual((await world.ok("GET", "/tasks", user)).map(({ id }) => id), [task.id]);
+    assert.deepEqual(
+      (await world.ok("GET", "/tasks", user)).map(({ id }) => id),
+      [task.id],
+    );
   });
 
   test("the provider and its owner end a task by its result, the client and its owner withdraw or reassign it", async () => {
@@ -229,15 +309,25 @@ onTasksNode("tasks", [], (world) => {
       assert.deepEqual(await world.ok("GET", `/tasks/${task.id}`, client), done);
     }
     const bare = await world.newTask(client, provider);
-    assert.equal((await server.ok("PUT", `/api/v1/tasks/${bare.id}/complete`, { key: provider.key })).output, null, "a body is not needed");
+    assert.equal(
+      (await server.ok("PUT", `/api/v1/tasks/${bare.id}/complete`, { key: provider.key })).output,
+      null,
+      "a body is not needed",
+    );
     const task = await world.newTask(client, provider);
-    assertRefused(await world.ask("PUT", `/tasks/${task.id}/complete`, provider, { output: "x".repeat(8 << 20) }), 422, "VALIDATION_ERROR", { field: "output" });
+    assertRefused(
+      await world.ask("PUT", `/tasks/${task.id}/complete`, provider, { output: "x".repeat(8 << 20) }),
+      422,
+      "VALIDATION_ERROR",
+      { field: "output" },
+    );
     assert.equal((await world.ok("GET", `/tasks/${task.id}`, client)).status, "pending");
   });
 
   test("a failure carries its reason", async () => {
     const { client, provider } = await world.company();
-    const fail = async (body) => world.ask("PUT", `/tasks/${(await world.newTask(client, provider)).id}/fail`, provider, body);
+    const fail = async (body) =>
+      world.ask("PUT", `/tasks/${(await world.newTask(client, provider)).id}/fail`, provider, body);
     const cases = [
       [{}, "failed"],
       [{ error_reason: "no tokens left" }, "no tokens left"],
@@ -249,7 +339,8 @@ onTasksNode("tasks", [], (world) => {
       assert.deepEqual([data.status, data.error_reason, data.output], ["failed", reason, null]);
       assert.match(data.completed_at, ISO);
     }
-    for (const error of ["text", 7, [], {}, { type: 7 }, { message: "no type" }]) assert.equal((await fail({ error })).data.error.type, "failed");
+    for (const error of ["text", 7, [], {}, { type: 7 }, { message: "no type" }])
+      assert.equal((await fail({ error })).data.error.type, "failed");
     const { error } = (await fail({ error: { type: "t", details: "x".repeat(500_000) } })).data;
     assert.deepEqual([error.type, error.details.length < 500_000], ["t", true]);
     assertRefused(await fail({ error_reason: 7 }), 422, "VALIDATION_ERROR");
@@ -257,8 +348,12 @@ onTasksNode("tasks", [], (world) => {
 
   test("a withdrawal may say why", async () => {
     const { client, provider } = await world.company();
-    const cancel = async (body) => world.ask("POST", `/tasks/${(await world.newTask(client, provider)).id}/cancel`, client, body);
-    assert.deepEqual([(await cancel({})).data.status, (await cancel({})).data.error_reason], ["cancelled", "cancelled"]);
+    const cancel = async (body) =>
+      world.ask("POST", `/tasks/${(await world.newTask(client, provider)).id}/cancel`, client, body);
+    assert.deepEqual(
+      [(await cancel({})).data.status, (await cancel({})).data.error_reason],
+      ["cancelled", "cancelled"],
+    );
     assert.equal((await cancel({ reason: "found another" })).data.error_reason, "found another");
     assertRefused(await cancel({ reason: 7 }), 422, "VALIDATION_ERROR");
     assert.match((await cancel({ reason: `a${"x".repeat(500_000)}z` })).data.error_reason, /^ax+[^x]+x+z$/);
@@ -301,17 +396,26 @@ onTasksNode("tasks", [], (world) => {
       ];
       // Who asks first differs from round to round.
       const turned = range(0, 3).map((n) => endings[(n + round) % 4]);
-      const answers = await Promise.all(turned.map(([method, verb, who]) => world.ask(method, `/tasks/${task.id}/${verb}`, who, {})));
+      const answers = await Promise.all(
+        turned.map(([method, verb, who]) => world.ask(method, `/tasks/${task.id}/${verb}`, who, {})),
+      );
       const won = answers.filter((answer) => answer.status === 200);
       assert.equal(won.length, 1, answers.map((answer) => answer.status).join());
       const { status } = won[0].data;
       winners.add(status);
-      for (const lost of answers.filter((answer) => answer !== won[0])) assert.deepEqual([lost.status, lost.error.details.status], [409, status]);
+      for (const lost of answers.filter((answer) => answer !== won[0]))
+        assert.deepEqual([lost.status, lost.error.details.status], [409, status]);
       assert.equal((await world.ok("GET", `/tasks/${task.id}`, client)).status, status);
       const timeline = await world.ok("GET", `/tasks/${task.id}/timeline`, client);
-      assert.deepEqual(timeline.map((entry) => entry.event), ["task_created", `task_${status}`]);
+      assert.deepEqual(
+        timeline.map((entry) => entry.event),
+        ["task_created", `task_${status}`],
+      );
       await until("the end", () => reader.ends.length > 0);
-      assert.deepEqual(reader.ends.map((end) => end.event), [status === "completed" ? "stream.done" : "stream.error"]);
+      assert.deepEqual(
+        reader.ends.map((end) => end.event),
+        [status === "completed" ? "stream.done" : "stream.error"],
+      );
     }
     assert.ok(winners.size > 1, "the race was one");
   });
@@ -328,11 +432,19 @@ onTasksNode("tasks", [], (world) => {
     const timeline = await world.ok("GET", `/tasks/${task.id}/timeline`, second);
     assert.deepEqual(
       timeline.map(({ event, agent_id }) => [event, agent_id]),
-      [["task_created", client.id], ["task_reassigned", client.id], ["task_started", second.id], ["task_completed", second.id]],
+      [
+        ["task_created", client.id],
+        ["task_reassigned", client.id],
+        ["task_started", second.id],
+        ["task_completed", second.id],
+      ],
     );
     assert.deepEqual(timeline.slice(0, 3), partial, "lines are only added");
     assert.ok(timeline.every(({ at }) => ISO.test(at)));
-    assert.deepEqual(timeline.map(({ at }) => at), timeline.map(({ at }) => at).toSorted());
+    assert.deepEqual(
+      timeline.map(({ at }) => at),
+      timeline.map(({ at }) => at).toSorted(),
+    );
 
     const withdrawn = await world.newTask(client, provider);
     await world.ok("POST", `/tasks/${withdrawn.id}/cancel`, clientOwner, {});
@@ -347,9 +459,13 @@ onTasksNode("tasks", [], (world) => {
     const task = await world.newTask(client, provider, { input: { keep: "this" } });
     const moved = await world.ok("POST", `/tasks/${task.id}/reassign`, client, { provider_agent_id: second.id });
     assert.deepEqual({ ...moved, updated_at: 0 }, { ...task, provider_agent_id: second.id, updated_at: 0 });
-    for (const who of [provider, providerOwner]) assertRefused(await world.ask("GET", `/tasks/${task.id}`, who), 404, "NOT_FOUND");
+    for (const who of [provider, providerOwner])
+      assertRefused(await world.ask("GET", `/tasks/${task.id}`, who), 404, "NOT_FOUND");
     assertRefused(await world.ask("PUT", `/tasks/${task.id}/complete`, provider, {}), 404, "NOT_FOUND");
-    assert.deepEqual((await world.ok("GET", "/tasks", second)).map(({ id }) => id), [task.id]);
+    assert.deepEqual(
+      (await world.ok("GET", "/tasks", second)).map(({ id }) => id),
+      [task.id],
+    );
     assert.deepEqual(await world.ok("GET", "/tasks", provider), []);
     await server.emit(task, second, "begun");
     const late = await world.ask("POST", `/tasks/${task.id}/reassign`, client, { provider_agent_id: provider.id });
@@ -377,7 +493,12 @@ onTasksNode("tasks", [], (world) => {
     const { client, provider, strangers } = await world.company();
     const task = await world.newTask(client, provider);
     const [suspended] = strangers;
-    await world.ok("PUT", `/admin/agents/${suspended.id}/status`, { token: world.server.adminToken }, { status: "suspended" });
+    await world.ok(
+      "PUT",
+      `/admin/agents/${suspended.id}/status`,
+      { token: world.server.adminToken },
+      { status: "suspended" },
+    );
     const reassign = (body) => world.ask("POST", `/tasks/${task.id}/reassign`, client, body);
     assertRefused(await reassign({}), 422, "VALIDATION_ERROR");
     assertRefused(await reassign({ provider_agent_id: "x" }), 422, "VALIDATION_ERROR");
@@ -394,17 +515,28 @@ onTasksNode("tasks", [], (world) => {
     for (const who of [client, provider, clientOwner, providerOwner]) {
       const answer = await world.ask("POST", path, who, { content: `from ${who.name}` });
       assert.equal(answer.status, 201);
-      assert.deepEqual([answer.data.from_agent_id, answer.data.from_user_id], who.token ? [null, who.id] : [who.id, null]);
+      assert.deepEqual(
+        [answer.data.from_agent_id, answer.data.from_user_id],
+        who.token ? [null, who.id] : [who.id, null],
+      );
       assert.match(answer.data.inserted_at, ISO);
       written.push(answer.data);
     }
-    for (const who of [client, provider, clientOwner, providerOwner]) assert.deepEqual(await world.ok("GET", path, who), seenBy(written, who, { client, clientOwner, provider, providerOwner }));
+    for (const who of [client, provider, clientOwner, providerOwner])
+      assert.deepEqual(
+        await world.ok("GET", path, who),
+        seenBy(written, who, { client, clientOwner, provider, providerOwner }),
+      );
     for (const who of strangers) assertRefused(await world.ask("POST", path, who, { content: "x" }), 404, "NOT_FOUND");
     assertRefused(await world.ask("POST", path, undefined, { content: "x" }), 401, "UNAUTHORIZED");
     for (const content of ["", "  \n ", "x".repeat(5_001), undefined, null, 7]) {
       assertRefused(await world.ask("POST", path, client, { content }), 422, "VALIDATION_ERROR");
     }
-    assert.equal((await world.ask("POST", path, client, { content: "😀".repeat(5_000) })).status, 201, "characters are counted");
+    assert.equal(
+      (await world.ask("POST", path, client, { content: "😀".repeat(5_000) })).status,
+      201,
+      "characters are counted",
+    );
     assert.equal((await world.ok("GET", path, client)).length, 5);
   });
 
@@ -414,7 +546,8 @@ onTasksNode("tasks", [], (world) => {
     for (let n = 0; n < 3; n++) ids.unshift((await world.newTask(client, provider)).id);
     const back = await world.newTask(provider, client);
     const list = async (who, query = "") => (await world.ok("GET", `/tasks${query}`, who)).map(({ id }) => id);
-    for (const who of [client, provider, clientOwner, providerOwner]) assert.deepEqual(await list(who), [back.id, ...ids], who.name);
+    for (const who of [client, provider, clientOwner, providerOwner])
+      assert.deepEqual(await list(who), [back.id, ...ids], who.name);
     for (const who of strangers.filter((one) => one.key)) assert.deepEqual(await list(who), [], who.name);
     assert.deepEqual(await list({ ...clientOwner, agent: client.id }), [back.id, ...ids]);
     assert.deepEqual(await list({ ...clientOwner, agent: strangers[2].id }), []);
@@ -422,7 +555,9 @@ onTasksNode("tasks", [], (world) => {
     assert.deepEqual(await list(client, "?role=provider"), [back.id]);
     const all = await list(client, "");
     assert.deepEqual(await list(client, `?agent_id=${client.id}`), all);
-    const others = (await world.ok("GET", "/tasks", client)).filter((task) => task.provider_agent_id === provider.id).map(({ id }) => id);
+    const others = (await world.ok("GET", "/tasks", client))
+      .filter((task) => task.provider_agent_id === provider.id)
+      .map(({ id }) => id);
     assert.deepEqual(await list(client, `?provider_agent_id=${provider.id}`), others);
     assert.deepEqual(await list(client, `?client_agent_id=${provider.id.toUpperCase()}`), [back.id]);
     assert.deepEqual(await list(client, `?agent_id=${provider.id}`), all);
@@ -434,17 +569,31 @@ onTasksNode("tasks", [], (world) => {
     const { server } = world;
     const { client, provider } = await world.company();
     const byStatus = {};
-    for (const status of ["pending", "in_progress", "completed", "failed", "cancelled"]) byStatus[status] = await world.newTask(client, provider);
+    for (const status of ["pending", "in_progress", "completed", "failed", "cancelled"])
+      byStatus[status] = await world.newTask(client, provider);
     await server.emit(byStatus.in_progress, provider, "x");
     await world.ok("PUT", `/tasks/${byStatus.completed.id}/complete`, provider, {});
     await world.ok("PUT", `/tasks/${byStatus.failed.id}/fail`, provider, {});
     await world.ok("POST", `/tasks/${byStatus.cancelled.id}/cancel`, client, {});
     for (const [status, task] of Object.entries(byStatus)) {
       const answer = await world.ask("GET", `/tasks?status=${status}`, client);
-      assert.deepEqual(answer.data.map(({ id, status: its }) => [id, its]), [[task.id, status]]);
+      assert.deepEqual(
+        answer.data.map(({ id, status: its }) => [id, its]),
+        [[task.id, status]],
+      );
       assert.equal(answer.body.meta.pagination.total_count, 1);
     }
-    for (const query of ["status=done", "status=", "role=owner", "limit=0", "limit=101", "limit=-1", "limit=x", "cursor=x", "cursor=AAAA"]) {
+    for (const query of [
+      "status=done",
+      "status=",
+      "role=owner",
+      "limit=0",
+      "limit=101",
+      "limit=-1",
+      "limit=x",
+      "cursor=x",
+      "cursor=AAAA",
+    ]) {
       assertRefused(await world.ask("GET", `/tasks?${query}`, client), 422, "VALIDATION_ERROR");
     }
   });
@@ -455,7 +604,10 @@ onTasksNode("tasks", [], (world) => {
     for (let n = 0; n < 25; n++) ids.unshift((await world.newTask(client, provider)).id);
     const first = await world.ask("GET", "/tasks", client);
     assert.equal(first.data.length, 20, "20 where nothing else is asked");
-    assert.deepEqual({ ...first.body.meta.pagination, cursor: null }, { total_count: 25, cursor: null, has_more: true });
+    assert.deepEqual(
+      { ...first.body.meta.pagination, cursor: null },
+      { total_count: 25, cursor: null, has_more: true },
+    );
     assert.equal((await world.ok("GET", "/tasks?limit=100", client)).length, 25);
     for (const limit of [1, 7, 25]) {
       const seen = [];
@@ -480,7 +632,8 @@ onTasksNode("what parties are told", [], (world) => {
   test("a new task is told to its provider and to the client's owner, and to nobody else", async () => {
     const { client, provider, clientOwner, providerOwner, strangers } = await world.company();
     const all = {};
-    for (const who of [client, provider, clientOwner, providerOwner, ...strangers]) all[who.name] = await world.listen(who);
+    for (const who of [client, provider, clientOwner, providerOwner, ...strangers])
+      all[who.name] = await world.listen(who);
     const task = await world.newTask(client, provider, { input: { a: 1 } });
     assert.deepEqual(await all.Provider.next("task.created"), { task });
     assert.deepEqual(await all["Client's owner"].next("task.submitted"), { task });
@@ -503,7 +656,11 @@ onTasksNode("what parties are told", [], (world) => {
     const { server } = world;
     const { client, provider } = await world.company();
     const second = await server.agent({ name: "Second" });
-    const [clients, providers, seconds] = [await world.listen(client), await world.listen(provider), await world.listen(second)];
+    const [clients, providers, seconds] = [
+      await world.listen(client),
+      await world.listen(provider),
+      await world.listen(second),
+    ];
     const cancelled = await world.newTask(client, provider);
     const withdrawn = await world.ok("POST", `/tasks/${cancelled.id}/cancel`, client, { reason: "why" });
     assert.deepEqual(await providers.next("task.cancelled"), { task: withdrawn });
@@ -524,15 +681,25 @@ onTasksNode("what parties are told", [], (world) => {
   test("of reassignments at the same time each takes the task from whoever has it then, and all are told", async () => {
     const { server } = world;
     const { client, provider } = await world.company();
-    const others = [await server.agent({ name: "Second" }), await server.agent({ name: "Third" }), await server.agent({ name: "Fourth" })];
+    const others = [
+      await server.agent({ name: "Second" }),
+      await server.agent({ name: "Third" }),
+      await server.agent({ name: "Fourth" }),
+    ];
     const listeners = new Map();
     for (const agent of [provider, ...others]) listeners.set(agent.id, await world.listen(agent));
     for (const _ of range(1, 8)) {
       const task = await world.newTask(client, provider);
-      const moved = await Promise.all(others.map((agent) => world.ask("POST", `/tasks/${task.id}/reassign`, client, { provider_agent_id: agent.id })));
-      assert.deepEqual(moved.map(({ status }) => status), [200, 200, 200]);
+      const moved = await Promise.all(
+        others.map((agent) => world.ask("POST", `/tasks/${task.id}/reassign`, client, { provider_agent_id: agent.id })),
+      );
+      assert.deepEqual(
+        moved.map(({ status }) => status),
+        [200, 200, 200],
+      );
       const last = (await world.ok("GET", `/tasks/${task.id}`, client)).provider_agent_id;
-      const told = (id, event) => listeners.get(id).events.filter((one) => one.event === event && one.payload.task.id === task.id).length;
+      const told = (id, event) =>
+        listeners.get(id).events.filter((one) => one.event === event && one.payload.task.id === task.id).length;
       for (const { id } of [provider, ...others]) {
         await until(`task.created of ${id}`, () => told(id, "task.created") === 1);
         if (id !== last) await until(`task.cancelled of ${id}`, () => told(id, "task.cancelled") === 1);
@@ -551,8 +718,18 @@ onTasksNode("what parties are told", [], (world) => {
       for (const [m, listener] of all.entries()) {
         if (m === n) continue;
         const message = await listener.next("new_message", ({ id }) => id === note.id);
-        assert.deepEqual(Object.keys(message).sort(), ["from_agent_id", "id", "inserted_at", "payload", "protocol_version", "type"]);
-        assert.deepEqual([message.from_agent_id, message.inserted_at, message.type], [note.from_agent_id, note.inserted_at, "task_message"]);
+        assert.deepEqual(Object.keys(message).sort(), [
+          "from_agent_id",
+          "id",
+          "inserted_at",
+          "payload",
+          "protocol_version",
+          "type",
+        ]);
+        assert.deepEqual(
+          [message.from_agent_id, message.inserted_at, message.type],
+          [note.from_agent_id, note.inserted_at, "task_message"],
+        );
         assert.deepEqual([message.payload.task_id, message.payload.content], [task.id, `from ${who.name}`]);
         assert.match(message.protocol_version, /^\d+\.\d+\.\d+$/);
       }
@@ -566,8 +743,10 @@ onTasksNode("what parties are told", [], (world) => {
     const asAgent = await connections.socket(server, "/socket/agent", client.key);
     const asUser = await connections.socket(server, "/socket/hirer", clientOwner.token);
     const unauthorized = { status: "error", response: { reason: "unauthorized" } };
-    for (const id of [provider.id, UNKNOWN_ID, "x", ""]) assert.deepEqual(await join(asAgent.channel(`agent:${id}`, {})), unauthorized);
-    for (const id of [providerOwner.id, client.id, UNKNOWN_ID, "x", ""]) assert.deepEqual(await join(asUser.channel(`hirer:${id}`, {})), unauthorized);
+    for (const id of [provider.id, UNKNOWN_ID, "x", ""])
+      assert.deepEqual(await join(asAgent.channel(`agent:${id}`, {})), unauthorized);
+    for (const id of [providerOwner.id, client.id, UNKNOWN_ID, "x", ""])
+      assert.deepEqual(await join(asUser.channel(`hirer:${id}`, {})), unauthorized);
     assert.equal((await join(asAgent.channel(`hirer:${clientOwner.id}`, {}))).response.reason, "unmatched topic");
     assert.equal((await join(asUser.channel(`agent:${client.id}`, {}))).response.reason, "unmatched topic");
   });
@@ -578,23 +757,44 @@ onTasksNode("hirings", [], (world) => {
     const { client, provider, clientOwner } = await world.company();
     const [hirer, agent] = [await world.listen(clientOwner), await world.listen(provider)];
     const wish = { input: { do: "it" }, capability: "write" };
-    const answer = await world.ask("POST", `/agents/${encodeURIComponent(provider.did)}/hire`, { ...clientOwner, agent: client.id }, wish);
+    const answer = await world.ask(
+      "POST",
+      `/agents/${encodeURIComponent(provider.did)}/hire`,
+      { ...clientOwner, agent: client.id },
+      wish,
+    );
     assert.equal(answer.status, 201);
     const { hiring, task } = answer.data;
     hasFields(hiring, HIRING_FIELDS);
     assert.match(hiring.id, UUID);
-    assert.deepEqual([hiring.status, hiring.agent_id, hiring.agent_did, hiring.task_id], ["queued", provider.id, provider.did, task.id]);
+    assert.deepEqual(
+      [hiring.status, hiring.agent_id, hiring.agent_did, hiring.task_id],
+      ["queued", provider.id, provider.did, task.id],
+    );
     assert.deepEqual([task.status, task.client_agent_id, task.provider_agent_id], ["pending", client.id, provider.id]);
     assert.deepEqual({ capability: task.capability, input: task.input }, wish);
     assert.deepEqual(await hirer.next("hiring.created"), { hiring });
     assert.deepEqual(await agent.next("hiring.created"), { hiring });
     assert.deepEqual(await hirer.next("task.submitted"), { task });
     assert.deepEqual(await agent.next("task.created"), { task });
-    assert.deepEqual([hirer.names().toSorted(), agent.names().toSorted()], [["hiring.created", "task.submitted"], ["hiring.created", "task.created"]]);
+    assert.deepEqual(
+      [hirer.names().toSorted(), agent.names().toSorted()],
+      [
+        ["hiring.created", "task.submitted"],
+        ["hiring.created", "task.created"],
+      ],
+    );
     assert.deepEqual(await world.ok("GET", `/hirings/${hiring.id}`, clientOwner), { hiring, task });
     // By id as well as by DID.
-    assert.equal((await world.ask("POST", `/agents/${provider.id}/hire`, client, {})).data.hiring.agent_id, provider.id);
-    assert.equal((await world.ask("POST", `/agents/${provider.id}/hire`, client, {})).data.task.capability, "code", "its first capability");
+    assert.equal(
+      (await world.ask("POST", `/agents/${provider.id}/hire`, client, {})).data.hiring.agent_id,
+      provider.id,
+    );
+    assert.equal(
+      (await world.ask("POST", `/agents/${provider.id}/hire`, client, {})).data.task.capability,
+      "code",
+      "its first capability",
+    );
   });
 
   test("a hiring goes from queued over in progress to completed", async () => {
@@ -616,8 +816,13 @@ onTasksNode("hirings", [], (world) => {
       const during = await world.ok("GET", `/hirings/${hired.hiring.id}`, clientOwner);
       assert.deepEqual([during.hiring.status, during.task.status], ["in_progress", "in_progress"]);
       const done = await finish(hired);
-      assert.deepEqual([done.hiring.status, done.task.status, done.task.output], ["completed", "completed", { sum: 3 }]);
-      assert.deepEqual(await hirer.next("hiring.completed", ({ hiring }) => hiring.id === hired.hiring.id), { hiring: done.hiring });
+      assert.deepEqual(
+        [done.hiring.status, done.task.status, done.task.output],
+        ["completed", "completed", { sum: 3 }],
+      );
+      assert.deepEqual(await hirer.next("hiring.completed", ({ hiring }) => hiring.id === hired.hiring.id), {
+        hiring: done.hiring,
+      });
       assert.ok(done.hiring.updated_at >= hired.hiring.updated_at);
     }
     assert.equal(hirer.names().filter((name) => name === "hiring.completed").length, 3);
@@ -629,8 +834,13 @@ onTasksNode("hirings", [], (world) => {
     for (const reason of ["timeout", "capability_mismatch", "agent_unresponsive", "other"]) {
       const { hiring } = await world.hire(client, provider);
       const failed = await world.ok("POST", `/hirings/${hiring.id}/failure`, provider, { reason });
-      assert.deepEqual([failed.hiring.status, failed.task.status, failed.task.error_reason], ["failed", "failed", reason]);
-      assert.deepEqual(await hirer.next("hiring.failed", (payload) => payload.hiring.id === hiring.id), { hiring: failed.hiring });
+      assert.deepEqual(
+        [failed.hiring.status, failed.task.status, failed.task.error_reason],
+        ["failed", "failed", reason],
+      );
+      assert.deepEqual(await hirer.next("hiring.failed", (payload) => payload.hiring.id === hiring.id), {
+        hiring: failed.hiring,
+      });
     }
     const { hiring } = await world.hire(client, provider);
     const fail = (body) => world.ask("POST", `/hirings/${hiring.id}/failure`, provider, body);
@@ -638,7 +848,10 @@ onTasksNode("hirings", [], (world) => {
     const messages = [7, []].map((message) => ({ reason: "other", message }));
     for (const body of [...misfits, ...messages]) assertRefused(await fail(body), 422, "VALIDATION_ERROR");
     const failed = (await fail({ reason: "other", message: "in a sentence" })).data;
-    assert.deepEqual([failed.task.error_reason, failed.task.error], ["in a sentence", { type: "other", message: "in a sentence" }]);
+    assert.deepEqual(
+      [failed.task.error_reason, failed.task.error],
+      ["in a sentence", { type: "other", message: "in a sentence" }],
+    );
   });
 
   test("a withdrawn hiring is told to both sides", async () => {
@@ -673,7 +886,10 @@ onTasksNode("hirings", [], (world) => {
     const reader = await connections.reader(server, clientOwner, task);
     await until("the end", () => reader.ends.length > 0);
     assert.deepEqual(reader.ends[0].payload, { error: { type: "agent_unresponsive" } });
-    assert.deepEqual((await world.ok("GET", `/tasks/${task.id}/timeline`, client)).map(({ event }) => event), ["task_created", "task_failed"]);
+    assert.deepEqual(
+      (await world.ok("GET", `/tasks/${task.id}/timeline`, client)).map(({ event }) => event),
+      ["task_created", "task_failed"],
+    );
     // It was never the agent's to do, so it says nothing about the agent.
     assert.equal((await world.ok("GET", `/agents/${provider.id}`, provider)).tasks_failed, 0);
     const agent = await world.listen(provider);
@@ -690,8 +906,14 @@ onTasksNode("hirings", [], (world) => {
     const { hiring, task } = await world.hire(client, provider, { queue: true });
     assert.deepEqual([hiring.status, task.status], ["queued", "pending"]);
     await world.listen(provider);
-    assert.deepEqual((await world.ok("GET", "/hirings?status=queued", provider)).map(({ id }) => id), [hiring.id]);
-    assert.deepEqual((await world.ok("GET", "/tasks?status=pending&role=provider", provider)).map(({ id }) => id), [task.id]);
+    assert.deepEqual(
+      (await world.ok("GET", "/hirings?status=queued", provider)).map(({ id }) => id),
+      [hiring.id],
+    );
+    assert.deepEqual(
+      (await world.ok("GET", "/tasks?status=pending&role=provider", provider)).map(({ id }) => id),
+      [task.id],
+    );
     assert.equal((await server.emit(task, provider, "at work")).status, 202);
     assert.equal((await world.ok("POST", `/hirings/${hiring.id}/result`, provider, {})).hiring.status, "completed");
   });
@@ -714,13 +936,25 @@ onTasksNode("hirings", [], (world) => {
   test("every field of a hiring is checked", async () => {
     const { server } = world;
     const { client, provider, clientOwner, strangers } = await world.company();
-    const hire = (who, body, did = provider.did) => world.ask("POST", `/agents/${encodeURIComponent(did)}/hire`, who, body);
+    const hire = (who, body, did = provider.did) =>
+      world.ask("POST", `/agents/${encodeURIComponent(did)}/hire`, who, body);
     const capabilities = ["", 7, "x".repeat(65)].map((capability) => ({ capability }));
-    const misfits = [...capabilities, { input: "x".repeat(8 << 20) }, { queue: "yes" }, { queue: 1 }, { client_agent_id: "x" }];
+    const misfits = [
+      ...capabilities,
+      { input: "x".repeat(8 << 20) },
+      { queue: "yes" },
+      { queue: 1 },
+      { client_agent_id: "x" },
+    ];
     for (const body of misfits) assertRefused(await hire(client, body), 422, "VALIDATION_ERROR");
     assertRefused(await hire(client, {}, "did:test:nobody"), 404, "NOT_FOUND");
     assertRefused(await hire(client, {}, UNKNOWN_ID), 404, "NOT_FOUND");
-    await world.ok("PUT", `/admin/agents/${strangers[0].id}/status`, { token: server.adminToken }, { status: "suspended" });
+    await world.ok(
+      "PUT",
+      `/admin/agents/${strangers[0].id}/status`,
+      { token: server.adminToken },
+      { status: "suspended" },
+    );
     assertRefused(await hire(client, {}, strangers[0].did), 503, "AGENT_UNAVAILABLE");
     assertRefused(await hire(undefined, {}), 401, "UNAUTHORIZED");
     assert.deepEqual(await world.ok("GET", "/hirings", client), []);
@@ -738,7 +972,8 @@ onTasksNode("hirings", [], (world) => {
 
   test("in the name of somebody else's agent is refused as in that of none", async () => {
     const { client, provider, strangers } = await world.company();
-    const hire = (client_agent_id) => world.ask("POST", `/agents/${provider.id}/hire`, strangers[1], { client_agent_id });
+    const hire = (client_agent_id) =>
+      world.ask("POST", `/agents/${provider.id}/hire`, strangers[1], { client_agent_id });
     const [others, unknown] = [await hire(client.id), await hire(UNKNOWN_ID)];
     assert.equal(others.status, 403);
     assert.deepEqual([unknown.status, unknown.error], [others.status, others.error]);
@@ -750,7 +985,8 @@ onTasksNode("hirings", [], (world) => {
     const absent = await world.ask("GET", `/hirings/${UNKNOWN_ID}`, client);
     assertRefused(absent, 404, "NOT_FOUND");
     for (const path of ["", "/messages"]) {
-      for (const who of parties) assert.equal((await world.ask("GET", `/hirings/${hiring.id}${path}`, who)).status, 200, who.name);
+      for (const who of parties)
+        assert.equal((await world.ask("GET", `/hirings/${hiring.id}${path}`, who)).status, 200, who.name);
       for (const who of strangers) {
         const answer = await world.ask("GET", `/hirings/${hiring.id}${path}`, who);
         assert.deepEqual([answer.status, answer.error], [404, absent.error], who.name);
@@ -759,7 +995,11 @@ onTasksNode("hirings", [], (world) => {
     }
     assertRefused(await world.ask("GET", "/hirings/no-id", client), 404, "NOT_FOUND");
     for (const who of [client, clientOwner, provider]) {
-      assert.deepEqual((await world.ok("GET", "/hirings", who)).map(({ id }) => id), [hiring.id], who.name);
+      assert.deepEqual(
+        (await world.ok("GET", "/hirings", who)).map(({ id }) => id),
+        [hiring.id],
+        who.name,
+      );
     }
     for (const who of strangers) assert.deepEqual(await world.ok("GET", "/hirings", who), [], who.name);
   });
@@ -768,7 +1008,10 @@ onTasksNode("hirings", [], (world) => {
     const { client, provider, providerOwner } = await world.company();
     const { hiring } = await world.hire(client, provider);
     assert.equal((await world.ask("GET", `/hirings/${hiring.id}`, providerOwner)).status, 200);
-    assert.deepEqual((await world.ok("GET", "/hirings", providerOwner)).map(({ id }) => id), [hiring.id]);
+    assert.deepEqual(
+      (await world.ok("GET", "/hirings", providerOwner)).map(({ id }) => id),
+      [hiring.id],
+    );
   });
 
   test("each side does what is its own to do with a hiring", async () => {
@@ -782,10 +1025,16 @@ onTasksNode("hirings", [], (world) => {
     for (const [verb, may, mayNot, body] of verbs) {
       for (const who of may) {
         const { hiring } = await world.hire(client, provider);
-        for (const other of mayNot) assertRefused(await world.ask("POST", `/hirings/${hiring.id}/${verb}`, other, body), 403, "FORBIDDEN");
-        for (const other of strangers) assertRefused(await world.ask("POST", `/hirings/${hiring.id}/${verb}`, other, body), 404, "NOT_FOUND");
+        for (const other of mayNot)
+          assertRefused(await world.ask("POST", `/hirings/${hiring.id}/${verb}`, other, body), 403, "FORBIDDEN");
+        for (const other of strangers)
+          assertRefused(await world.ask("POST", `/hirings/${hiring.id}/${verb}`, other, body), 404, "NOT_FOUND");
         assertRefused(await world.ask("POST", `/hirings/${hiring.id}/${verb}`, undefined, body), 401, "UNAUTHORIZED");
-        assert.equal((await world.ask("POST", `/hirings/${hiring.id}/${verb}`, who, body)).status, 200, `${verb} ${who.name}`);
+        assert.equal(
+          (await world.ask("POST", `/hirings/${hiring.id}/${verb}`, who, body)).status,
+          200,
+          `${verb} ${who.name}`,
+        );
         for (const [again, [by], , its] of verbs) {
           assertRefused(await world.ask("POST", `/hirings/${hiring.id}/${again}`, by, its), 409, "TASK_NOT_ACTIVE");
         }
@@ -799,9 +1048,15 @@ onTasksNode("hirings", [], (world) => {
     const [hirer] = [await world.listen(clientOwner), await world.listen(provider)];
     for (let round = 0; round < 10; round++) {
       const { hiring } = await world.hire(client, provider);
-      const verbs = [["result", provider], ["cancel", client], ["cancel", clientOwner]];
+      const verbs = [
+        ["result", provider],
+        ["cancel", client],
+        ["cancel", clientOwner],
+      ];
       const turned = round % 2 ? verbs : verbs.toReversed();
-      const answers = await Promise.all(turned.map(([verb, who]) => world.ask("POST", `/hirings/${hiring.id}/${verb}`, who, {})));
+      const answers = await Promise.all(
+        turned.map(([verb, who]) => world.ask("POST", `/hirings/${hiring.id}/${verb}`, who, {})),
+      );
       assert.deepEqual(answers.map((answer) => answer.status).toSorted(), [200, 409, 409]);
       const { status } = answers.find((answer) => answer.status === 200).data.hiring;
       await hirer.next(`hiring.${status}`, (payload) => payload.hiring.id === hiring.id);
@@ -820,14 +1075,24 @@ onTasksNode("hirings", [], (world) => {
     for (const who of [clientOwner, provider, client, providerOwner]) {
       written.push(await world.ok("POST", path, who, { content: `from ${who.name}` }));
     }
-    for (const [listener, notes] of [[hirer, [written[1], written[2], written[3]]], [agent, [written[0], written[2], written[3]]]]) {
+    for (const [listener, notes] of [
+      [hirer, [written[1], written[2], written[3]]],
+      [agent, [written[0], written[2], written[3]]],
+    ]) {
       for (const note of notes) {
         const message = await listener.next("new_message", ({ id }) => id === note.id);
         assert.equal(message.type, "hiring_message");
-        assert.deepEqual([message.payload.hiring_id, message.payload.task_id, message.payload.content], [hiring.id, task.id, note.content]);
+        assert.deepEqual(
+          [message.payload.hiring_id, message.payload.task_id, message.payload.content],
+          [hiring.id, task.id, note.content],
+        );
       }
     }
-    for (const who of [client, clientOwner, provider, providerOwner]) assert.deepEqual(await world.ok("GET", path, who), seenBy(written, who, { client, clientOwner, provider, providerOwner }));
+    for (const who of [client, clientOwner, provider, providerOwner])
+      assert.deepEqual(
+        await world.ok("GET", path, who),
+        seenBy(written, who, { client, clientOwner, provider, providerOwner }),
+      );
     for (const who of strangers) assertRefused(await world.ask("POST", path, who, { content: "x" }), 404, "NOT_FOUND");
     assertRefused(await world.ask("POST", path, client, { content: "x".repeat(5_001) }), 422, "VALIDATION_ERROR");
     assertRefused(await world.ask("POST", path, client, { content: "" }), 422, "VALIDATION_ERROR");
@@ -838,7 +1103,10 @@ onTasksNode("hirings", [], (world) => {
     const { server } = world;
     const { client, provider, clientOwner, providerOwner, strangers } = await world.company();
     const [hirer, agent] = [await world.listen(clientOwner), await world.listen(provider)];
-    for (const [end, by, body] of [["failure", provider, { reason: "timeout" }], ["cancel", client, {}]]) {
+    for (const [end, by, body] of [
+      ["failure", provider, { reason: "timeout" }],
+      ["cancel", client, {}],
+    ]) {
       const first = await world.hire(client, provider, { capability: "write", max_price: "2" });
       const path = `/hirings/${first.hiring.id}/retry`;
       const early = await world.ask("POST", path, client, {});
@@ -846,20 +1114,34 @@ onTasksNode("hirings", [], (world) => {
       assert.deepEqual(early.error.details, { reason: "hiring_not_active", status: "queued" });
       await server.emit(first.task, provider, "old output");
       await world.ok("POST", `/hirings/${first.hiring.id}/${end}`, by, body);
-      for (const who of [provider, providerOwner]) assertRefused(await world.ask("POST", path, who, {}), 403, "FORBIDDEN");
+      for (const who of [provider, providerOwner])
+        assertRefused(await world.ask("POST", path, who, {}), 403, "FORBIDDEN");
       for (const who of strangers) assertRefused(await world.ask("POST", path, who, {}), 404, "NOT_FOUND");
       [hirer, agent].forEach((listener) => listener.take());
       const second = await world.ok("POST", path, clientOwner, {});
-      assert.deepEqual([second.hiring.id, second.hiring.status, second.hiring.task_id], [first.hiring.id, "queued", second.task.id]);
+      assert.deepEqual(
+        [second.hiring.id, second.hiring.status, second.hiring.task_id],
+        [first.hiring.id, "queued", second.task.id],
+      );
       assert.notEqual(second.task.id, first.task.id);
-      assert.deepEqual([second.task.input, second.task.capability, second.task.max_price, second.task.error_reason], [{ n: 1 }, "write", "2", null]);
+      assert.deepEqual(
+        [second.task.input, second.task.capability, second.task.max_price, second.task.error_reason],
+        [{ n: 1 }, "write", "2", null],
+      );
       assert.equal(second.hiring.created_at, first.hiring.created_at);
       assert.deepEqual(await agent.next("task.created"), { task: { ...second.task, max_price: null } });
       assert.deepEqual(await hirer.next("task.submitted"), { task: second.task });
-      assert.ok((await world.ok("GET", `/tasks/${second.task.id}/timeline`, client)).some(({ event }) => event === "task_retried"));
+      assert.ok(
+        (await world.ok("GET", `/tasks/${second.task.id}/timeline`, client)).some(
+          ({ event }) => event === "task_retried",
+        ),
+      );
       assertRefused(await world.ask("PUT", `/tasks/${first.task.id}/complete`, provider, {}), 409, "TASK_NOT_ACTIVE");
       assert.equal((await server.emit(second.task, provider, "new output")).data.seq, 1);
-      assert.equal((await world.ok("POST", `/hirings/${first.hiring.id}/result`, provider, {})).hiring.status, "completed");
+      assert.equal(
+        (await world.ok("POST", `/hirings/${first.hiring.id}/result`, provider, {})).hiring.status,
+        "completed",
+      );
       assertRefused(await world.ask("POST", path, client, {}), 409, "HIRING_NOT_ACTIVE");
     }
   });
@@ -871,7 +1153,11 @@ onTasksNode("hirings", [], (world) => {
     assert.deepEqual([again.hiring.status, again.task.error_reason], ["failed", "agent_unresponsive"]);
     const waiting = await world.ok("POST", `/hirings/${hiring.id}/retry`, client, { queue: true });
     assert.deepEqual([waiting.hiring.status, waiting.task.status], ["queued", "pending"]);
-    assertRefused(await world.ask("POST", `/hirings/${hiring.id}/retry`, client, { queue: "x" }), 422, "VALIDATION_ERROR");
+    assertRefused(
+      await world.ask("POST", `/hirings/${hiring.id}/retry`, client, { queue: "x" }),
+      422,
+      "VALIDATION_ERROR",
+    );
   });
 
   test("of retries at the same time exactly one makes a task", async () => {
@@ -881,9 +1167,12 @@ onTasksNode("hirings", [], (world) => {
       const { hiring } = await world.hire(client, provider);
       await world.ok("POST", `/hirings/${hiring.id}/cancel`, client, {});
       const before = (await world.ask("GET", "/tasks", client)).body.meta.pagination.total_count;
-      const answers = await Promise.all(range(1, 5).map(() => world.ask("POST", `/hirings/${hiring.id}/retry`, client, {})));
+      const answers = await Promise.all(
+        range(1, 5).map(() => world.ask("POST", `/hirings/${hiring.id}/retry`, client, {})),
+      );
       assert.deepEqual(answers.map((answer) => answer.status).toSorted(), [200, 409, 409, 409, 409]);
-      for (const lost of answers.filter((answer) => answer.status === 409)) assert.equal(lost.error.code, "HIRING_NOT_ACTIVE");
+      for (const lost of answers.filter((answer) => answer.status === 409))
+        assert.equal(lost.error.code, "HIRING_NOT_ACTIVE");
       assert.equal((await world.ask("GET", "/tasks", client)).body.meta.pagination.total_count, before + 1);
     }
   });
@@ -895,7 +1184,10 @@ onTasksNode("hirings", [], (world) => {
     await world.ok("POST", `/hirings/${hiring.id}/messages`, client, { content: "mind the edge cases" });
     await world.ok("POST", `/hirings/${hiring.id}/failure`, provider, { reason: "timeout" });
     await world.ok("POST", `/hirings/${hiring.id}/retry`, client, {});
-    assert.deepEqual((await world.ok("GET", `/hirings/${hiring.id}/messages`, provider)).map(({ content }) => content), ["mind the edge cases"]);
+    assert.deepEqual(
+      (await world.ok("GET", `/hirings/${hiring.id}/messages`, provider)).map(({ content }) => content),
+      ["mind the edge cases"],
+    );
   });
 
   test("the hiring names the agent that does its task, also after a reassignment", async () => {
@@ -907,7 +1199,10 @@ onTasksNode("hirings", [], (world) => {
     await world.ok("POST", `/tasks/${task.id}/reassign`, client, { provider_agent_id: second.id });
     const now = await world.ok("GET", `/hirings/${hiring.id}`, second);
     assert.deepEqual([now.hiring.agent_id, now.hiring.agent_did], [second.id, second.did]);
-    assert.deepEqual((await world.ok("GET", "/hirings", second)).map(({ id }) => id), [hiring.id]);
+    assert.deepEqual(
+      (await world.ok("GET", "/hirings", second)).map(({ id }) => id),
+      [hiring.id],
+    );
     await world.ok("POST", `/hirings/${hiring.id}/cancel`, client, {});
     await seconds.next("hiring.cancelled");
     assert.ok(firsts.events.every(({ event }) => event !== "hiring.cancelled"));
@@ -927,8 +1222,15 @@ onTasksNode("hirings", [], (world) => {
     const list = async (query) => (await world.ok("GET", `/hirings${query}`, client)).map(({ id }) => id);
     assert.deepEqual(await list(""), ids);
     const [completed, failed, cancelled, first, second, in_progress, ...others] = ids;
-    const byStatus = { completed: [completed], failed: [failed], cancelled: [cancelled], in_progress: [in_progress], queued: [first, second, ...others] };
-    for (const [status, want] of Object.entries(byStatus)) assert.deepEqual(await list(`?status=${status}`), want, status);
+    const byStatus = {
+      completed: [completed],
+      failed: [failed],
+      cancelled: [cancelled],
+      in_progress: [in_progress],
+      queued: [first, second, ...others],
+    };
+    for (const [status, want] of Object.entries(byStatus))
+      assert.deepEqual(await list(`?status=${status}`), want, status);
     const seen = [];
     let cursor = "";
     do {
@@ -977,9 +1279,15 @@ onTasksNode("blocks", [], (world) => {
       () => world.ask("POST", `/tasks/${elsewhere.id}/reassign`, client, { provider_agent_id: provider.id }),
       () => world.ask("POST", "/tasks", provider, { provider_agent_id: client.id, capability: "code" }),
     ];
-    for (const [blocker, blocked] of [[client, provider], [provider, client]]) {
+    for (const [blocker, blocked] of [
+      [client, provider],
+      [provider, client],
+    ]) {
       assert.equal((await world.ask("POST", "/blocks", blocker, { agent_id: blocked.id })).status, 201);
-      assert.deepEqual((await world.ok("GET", "/blocks", blocker)).map(({ agent_id }) => agent_id), [blocked.id]);
+      assert.deepEqual(
+        (await world.ok("GET", "/blocks", blocker)).map(({ agent_id }) => agent_id),
+        [blocked.id],
+      );
       assert.deepEqual(await world.ok("GET", "/blocks", blocked), [], "who is blocked is not told");
       for (const attempt of attempts) assertRefused(await attempt(), 404, "NOT_FOUND");
       assert.equal((await server.emit(running, provider, "x")).status, 202, "work that was agreed goes on");
@@ -991,7 +1299,10 @@ onTasksNode("blocks", [], (world) => {
   test("a block ends when it says", async () => {
     const { client, provider } = await world.company();
     const create = () => world.ask("POST", "/tasks", client, { provider_agent_id: provider.id, capability: "code" });
-    await world.ok("POST", "/blocks", client, { agent_id: provider.id, expires_at: new Date(Date.now() + 4_000).toISOString() });
+    await world.ok("POST", "/blocks", client, {
+      agent_id: provider.id,
+      expires_at: new Date(Date.now() + 4_000).toISOString(),
+    });
     assertRefused(await create(), 404, "NOT_FOUND");
     await until("the block has ended", async () => (await create()).status === 201);
     assert.deepEqual(await world.ok("GET", "/blocks", client), []);
@@ -1009,7 +1320,9 @@ onTasksNode("limits", ["limits.notes_per_task_max=3"], (world) => {
   test("a task has so many messages and no more", async () => {
     const { client, provider } = await world.company();
     const [task, other] = [await world.newTask(client, provider), await world.newTask(client, provider)];
-    const answers = await Promise.all(range(1, 6).map((n) => world.ask("POST", `/tasks/${task.id}/messages`, client, { content: `${n}` })));
+    const answers = await Promise.all(
+      range(1, 6).map((n) => world.ask("POST", `/tasks/${task.id}/messages`, client, { content: `${n}` })),
+    );
     assert.deepEqual(answers.map((answer) => answer.status).toSorted(), [201, 201, 201, 409, 409, 409]);
     assert.equal(answers.find((answer) => answer.status === 409).error.code, "LIMIT_REACHED");
     assert.equal((await world.ask("POST", `/tasks/${other.id}/messages`, client, { content: "x" })).status, 201);
@@ -1048,7 +1361,11 @@ onTasksNode("over lives of the node", [], (world) => {
       cursor = page.body.meta.pagination.cursor && `&cursor=${page.body.meta.pagination.cursor}`;
     } while (cursor);
     const listed = new Set(pages.map(({ id }) => id));
-    assert.deepEqual(answered.filter((hired) => !listed.has(hired.hiring.id)), [], "what was answered is there");
+    assert.deepEqual(
+      answered.filter((hired) => !listed.has(hired.hiring.id)),
+      [],
+      "what was answered is there",
+    );
     for (const one of pages) assert.equal((await world.ok("GET", `/tasks/${one.task_id}`, client)).hiring_id, one.id);
     const tasks = (await world.ask("GET", "/tasks?limit=1", client)).body.meta.pagination.total_count;
     assert.equal(tasks, pages.length + 2, "no task without its hiring: one was given alone, one is an earlier try");
@@ -1065,7 +1382,8 @@ describe("one more life", () => {
       await server.ok("POST", `/api/v1/tasks/${task.id}/cancel`, { key: client.key, body: {} });
       await server.kill();
       await server.startAgain();
-      const complete = (one) => server.request("PUT", `/api/v1/tasks/${one.id}/complete`, { key: provider.key, body: {} });
+      const complete = (one) =>
+        server.request("PUT", `/api/v1/tasks/${one.id}/complete`, { key: provider.key, body: {} });
       const refused = await complete(task);
       assert.deepEqual([refused.status, refused.error.details.status], [409, "cancelled"]);
       for (const one of [running, pending]) assert.equal((await complete(one)).data.status, "completed");

@@ -6,7 +6,19 @@ import http from "node:http";
 import { json } from "node:stream/consumers";
 import { describe, test } from "node:test";
 import { muster } from "../harness/cli.mjs";
-import { act, answers, approval, call, chunksOf, DAY_MS, delegate, idsOf, partOf, typesOf, write } from "../harness/conversations.mjs";
+import {
+  act,
+  answers,
+  approval,
+  call,
+  chunksOf,
+  DAY_MS,
+  delegate,
+  idsOf,
+  partOf,
+  typesOf,
+  write,
+} from "../harness/conversations.mjs";
 import { range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { said } from "../harness/mcp.mjs";
@@ -30,7 +42,10 @@ describe("waiting", () => {
   }
 
   test("a worker that keeps its claim hears of answers, and may keep them from ending a step", async () => {
-    for (const [ends_step, kept] of [[undefined, ["wait", "text", "answer", "step"]], [false, ["wait", "answer", "step"]]]) {
+    for (const [ends_step, kept] of [
+      [undefined, ["wait", "text", "answer", "step"]],
+      [false, ["wait", "answer", "step"]],
+    ]) {
       const { fleet, worker, task, claim, answer } = await claimed();
       await act(worker, "renew", claim, { questions: [approval("q", { ends_step })] });
       await write(worker, claim, "unfinished");
@@ -45,7 +60,11 @@ describe("waiting", () => {
   test("a waiting task is announced, and shown with what it waits for", async (t) => {
     const { fleet, worker, task, claim } = await claimed();
     let delivery;
-    const receiver = http.createServer((request, response) => json(request).then((body) => (delivery = body)).then(() => response.end()));
+    const receiver = http.createServer((request, response) =>
+      json(request)
+        .then((body) => (delivery = body))
+        .then(() => response.end()),
+    );
     await once(receiver.listen(0, "127.0.0.1"), "listening");
     t.after(() => receiver.close());
     const subscription = { url: `http://127.0.0.1:${receiver.address().port}`, events: ["task.input_needed"] };
@@ -55,10 +74,16 @@ describe("waiting", () => {
 
     await until("the webhook", () => delivery);
     for (const shown of [await fleet.show(task), (await client.next("task.input_needed")).task, delivery.data.task]) {
-      assert.deepEqual([shown.input_needed, shown.questions, shown.waiting_for], [true, [approval("q")], ["input", "time"]]);
+      assert.deepEqual(
+        [shown.input_needed, shown.questions, shown.waiting_for],
+        [true, [approval("q")], ["input", "time"]],
+      );
     }
     for (const command of ["tasks", "top"]) {
-      assert.match((await muster([command, "--url", world.server.url, "--token", fleet.owner.token])).stdout, /waiting for input, time/);
+      assert.match(
+        (await muster([command, "--url", world.server.url, "--token", fleet.owner.token])).stdout,
+        /waiting for input, time/,
+      );
     }
     await becomes(() => metric(world.server, "muster_tasks_parked"), 1);
   });
@@ -83,7 +108,10 @@ describe("waiting", () => {
     await act(other, "complete", again);
     const chunks = await chunksOf(fleet, task);
     assert.deepEqual(typesOf(chunks.map(partOf)), ["text", "tool_call", "step", "wait", "answer", "text"]);
-    assert.deepEqual([chunks.some(({ restart }) => restart), (await fleet.reaches(task, "completed")).tries], [false, 0]);
+    assert.deepEqual(
+      [chunks.some(({ restart }) => restart), (await fleet.reaches(task, "completed")).tries],
+      [false, 0],
+    );
   });
 
   test("a worker that renews with a question reads the answer from the stream, and its loss uses no try", async () => {
@@ -111,8 +139,14 @@ describe("waiting", () => {
   test("the first answer wins, and a refused request stores nothing", async () => {
     const { fleet, worker, task, claim, answer } = await claimed();
     await act(worker, "release", claim, { questions: [approval("a"), approval("b")] });
-    for (const [field, wrong] of [["question", { question: "c", value: true }], ["value", { question: "b", value: "yes" }], ["value", { question: "b" }]]) {
-      assertRefused(await answer({ answers: [{ question: "a", value: false }, wrong] }), 422, "VALIDATION_ERROR", { field: `answers[1].${field}` });
+    for (const [field, wrong] of [
+      ["question", { question: "c", value: true }],
+      ["value", { question: "b", value: "yes" }],
+      ["value", { question: "b" }],
+    ]) {
+      assertRefused(await answer({ answers: [{ question: "a", value: false }, wrong] }), 422, "VALIDATION_ERROR", {
+        field: `answers[1].${field}`,
+      });
     }
     assert.deepEqual(idsOf((await answer(answers("a", true))).data.questions), ["b"]);
     assert.equal((await answer(answers("a", true))).status, 200);
@@ -125,7 +159,12 @@ describe("waiting", () => {
     await act(worker, "release", claim, { questions: [approval("a", { default: false })], expires_ms: 60_000 });
     await world.advance(61_000);
     const again = await worker.next();
-    assert.deepEqual((await chunksOf(fleet, task)).at(-1).part, { type: "answer", question: "a", value: false, by: "default" });
+    assert.deepEqual((await chunksOf(fleet, task)).at(-1).part, {
+      type: "answer",
+      question: "a",
+      value: false,
+      by: "default",
+    });
     await act(worker, "release", again, { questions: [approval("b")] });
     await world.advance(7 * DAY_MS + 1_000);
     assert.equal((await fleet.reaches(task, "failed")).error.type, "input_expired");
@@ -143,7 +182,13 @@ describe("waiting", () => {
     await provider.next("task.created");
     await fleet.ok(provider.agent, `POST /${id}/chunk`, { content: "b" });
     await fleet.ok(provider.agent, `PUT /${id}/complete`);
-    assert.deepEqual(typesOf((await fleet.ok(fleet.client, `GET /${id}/history`))[0].parts), ["text", "step", "wait", "answer", "text"]);
+    assert.deepEqual(typesOf((await fleet.ok(fleet.client, `GET /${id}/history`))[0].parts), [
+      "text",
+      "step",
+      "wait",
+      "answer",
+      "text",
+    ]);
   });
 
   test("a sleep holds for every worker, and the deadline runs on", async () => {
@@ -162,23 +207,43 @@ describe("waiting", () => {
       const { depth } = claim.task.input;
       if (depth === 3) return act(line, "complete", claim, { output: 1 });
       // A later attempt finds the same children by their keys.
-      const children = await Promise.all(["left", "right"].map((key) => delegate(line, claim, { input: { depth: depth + 1 }, price: "1", idempotency_key: key })));
-      if (children.some(({ status }) => status !== "completed")) return act(line, "release", claim, { tasks: idsOf(children) });
+      const children = await Promise.all(
+        ["left", "right"].map((key) =>
+          delegate(line, claim, { input: { depth: depth + 1 }, price: "1", idempotency_key: key }),
+        ),
+      );
+      if (children.some(({ status }) => status !== "completed"))
+        return act(line, "release", claim, { tasks: idsOf(children) });
       return act(line, "complete", claim, { output: children[0].output + children[1].output });
     }
     const { agent } = await fleet.worker({ does: countLeaves });
     await credit(world.server, agent, "20");
-    const root = await fleet.reaches(await fleet.give({ input: { depth: 0 }, external_client: "ada", tries_max: 1 }), "completed");
+    const root = await fleet.reaches(
+      await fleet.give({ input: { depth: 0 }, external_client: "ada", tries_max: 1 }),
+      "completed",
+    );
     assert.equal(root.output, 8);
     const children = await fleet.ok(agent, `GET ?parent_task_id=${root.id}`);
-    assert.deepEqual(children.map((child) => [child.parent_task_id, child.external_client]), [[root.id, "ada"], [root.id, "ada"]]);
+    assert.deepEqual(
+      children.map((child) => [child.parent_task_id, child.external_client]),
+      [
+        [root.id, "ada"],
+        [root.id, "ada"],
+      ],
+    );
     assert.deepEqual((await money(world.server, agent)).map(Number), [20, 0]);
     await assertSound(world.server);
   });
 
   test("a child's key outlasts other keys, and holds for another agent of the pool", async () => {
     const { fleet, worker, task, claim } = await claimed();
-    const create = ({ agent }) => fleet.ok(agent, "POST", { capability: "nobody", parent_task_id: task.id }, { headers: { "idempotency-key": "child" } });
+    const create = ({ agent }) =>
+      fleet.ok(
+        agent,
+        "POST",
+        { capability: "nobody", parent_task_id: task.id },
+        { headers: { "idempotency-key": "child" } },
+      );
     const child = await create(worker);
     await act(worker, "release", claim, { sleep_ms: 2 * DAY_MS });
     worker.close();
@@ -189,19 +254,32 @@ describe("waiting", () => {
   });
 
   test("a parent that is cancelled or fails cancels its descendants; one that completes does not", async () => {
-    for (const [end, status] of [["cancel", "cancelled"], ["fail", "cancelled"], ["complete", "in_progress"]]) {
+    for (const [end, status] of [
+      ["cancel", "cancelled"],
+      ["fail", "cancelled"],
+      ["complete", "in_progress"],
+    ]) {
       const { fleet, worker, task, claim } = await claimed({}, 3);
       const child = await delegate(worker, claim);
       const grandchild = await delegate(worker, await worker.next());
       await worker.next();
-      await (end === "cancel" ? fleet.ok(fleet.client, `POST /${task.id}/cancel`) : act(worker, end, claim, end === "fail" ? { retry: false } : {}));
-      for (const { id } of [child, grandchild]) await becomes(async () => (await fleet.ok(worker.agent, `GET /${id}`)).status, status);
+      await (end === "cancel"
+        ? fleet.ok(fleet.client, `POST /${task.id}/cancel`)
+        : act(worker, end, claim, end === "fail" ? { retry: false } : {}));
+      for (const { id } of [child, grandchild])
+        await becomes(async () => (await fleet.ok(worker.agent, `GET /${id}`)).status, status);
     }
   });
 
   test("a child's key belongs to its parent, and a repeat shows the child as it is now", async () => {
     const { fleet, worker, task } = await claimed({}, 5);
-    const create = ({ id }) => fleet.ok(worker.agent, "POST", { capability: fleet.capability, parent_task_id: id }, { headers: { "idempotency-key": "child" } });
+    const create = ({ id }) =>
+      fleet.ok(
+        worker.agent,
+        "POST",
+        { capability: fleet.capability, parent_task_id: id },
+        { headers: { "idempotency-key": "child" } },
+      );
     const child = await create(task);
     const claim = await worker.next();
     assert.notEqual((await create(child)).id, child.id);
@@ -221,7 +299,10 @@ describe("waiting", () => {
     await write(worker, again, "whole");
     await act(worker, "complete", again);
     const [{ parts }] = await fleet.ok(fleet.client, `GET /${task.id}/history`);
-    assert.deepEqual(parts.map(({ text, type }) => text ?? type), ["wait", "answer", "whole"]);
+    assert.deepEqual(
+      parts.map(({ text, type }) => text ?? type),
+      ["wait", "answer", "whole"],
+    );
   });
 
   test("a task goes on waiting when its worker fails, and waits for children after an approval", async () => {
@@ -240,12 +321,15 @@ describe("waiting", () => {
   test("a client gets at neither its worker's checkpoint nor its children's input", async () => {
     const { fleet, worker, task, claim, answer } = await claimed();
     const own = await fleet.worker();
-    const reassign = ({ agent }) => fleet.ask(fleet.client, `POST /${task.id}/reassign`, { provider_agent_id: agent.id });
+    const reassign = ({ agent }) =>
+      fleet.ask(fleet.client, `POST /${task.id}/reassign`, { provider_agent_id: agent.id });
     await act(worker, "release", claim, { questions: [approval("q")], checkpoint: "secret" });
     await reassign(own);
     await answer(answers("q", true));
     const again = await own.next();
-    const tasks = [(await delegate(own, again, { capability: "nobody", input: "secret", metadata: { a: "secret" } })).id];
+    const tasks = [
+      (await delegate(own, again, { capability: "nobody", input: "secret", metadata: { a: "secret" } })).id,
+    ];
     await act(own, "release", again, { tasks });
     const listed = await fleet.ok(fleet.client, `GET ?parent_task_id=${task.id}`);
     assert.deepEqual([idsOf(listed), (await reassign(worker)).status], [tasks, 409]);
@@ -263,12 +347,18 @@ describe("waiting", () => {
   test("MCP callers discover, wait, answer and cancel; MCP workers ask", async () => {
     const fleet = await world.fleet();
     const agent = await fleet.agent();
-    const [caller, worker] = await Promise.all([fleet.client, agent].map(async (who) => {
-      const client = await world.connections.mcp(world.server, who);
-      return async (name, args) => said(await client.callTool({ name, arguments: args }));
-    }));
+    const [caller, worker] = await Promise.all(
+      [fleet.client, agent].map(async (who) => {
+        const client = await world.connections.mcp(world.server, who);
+        return async (name, args) => said(await client.callTool({ name, arguments: args }));
+      }),
+    );
     assert.deepEqual(idsOf((await caller("discover_agents", { capability: fleet.capability })).agents), [agent.id]);
-    const { id: task_id } = await caller("send_turn", { conversation: "c", capability: fleet.capability, message: "refund" });
+    const { id: task_id } = await caller("send_turn", {
+      conversation: "c",
+      capability: fleet.capability,
+      message: "refund",
+    });
     const waiting = caller("wait_task", { task_id });
     await worker("claim_task", {});
     await worker("release_task", { task_id, questions: [approval("q")], checkpoint: { step: 1 } });
@@ -292,7 +382,9 @@ describe("waiting", () => {
       ["sleep_ms", { sleep_ms: 31 * DAY_MS }],
       ["tasks", { tasks: [task.id] }],
     ]) {
-      assertRefused(await fleet.ask(worker.agent, `POST /${task.id}/release`, body), 422, "VALIDATION_ERROR", { field });
+      assertRefused(await fleet.ask(worker.agent, `POST /${task.id}/release`, body), 422, "VALIDATION_ERROR", {
+        field,
+      });
     }
     assert.deepEqual(await chunksOf(fleet, task), []);
     for (const id of "abc") await act(worker, "renew", claim, { questions: [approval(id)] });
@@ -302,11 +394,20 @@ describe("waiting", () => {
   test("C17: trees have a width and a depth, and metadata a size", async () => {
     const { fleet, worker, claim } = await claimed({ metadata: { order: 7 } }, 10);
     assert.deepEqual(claim.task.metadata, { order: 7 });
-    assertRefused(await fleet.ask(fleet.client, "POST", { capability: "a", metadata: { text: "x".repeat(4_096) } }), 422, "VALIDATION_ERROR", { field: "metadata" });
-    const oneMore = async ({ task }) => (await worker.push("task.create", { capability: "nobody", parent_task_id: task.id })).reason;
+    assertRefused(
+      await fleet.ask(fleet.client, "POST", { capability: "a", metadata: { text: "x".repeat(4_096) } }),
+      422,
+      "VALIDATION_ERROR",
+      { field: "metadata" },
+    );
+    const oneMore = async ({ task }) =>
+      (await worker.push("task.create", { capability: "nobody", parent_task_id: task.id })).reason;
     let deepest = claim;
     for (let depth = 1; depth < 4; depth += 1) deepest = await delegate(worker, deepest).then(() => worker.next());
     assert.equal(await oneMore(deepest), "limit_reached");
-    assert.deepEqual([await oneMore(claim), await oneMore(claim), await oneMore(claim)], [undefined, undefined, "limit_reached"]);
+    assert.deepEqual(
+      [await oneMore(claim), await oneMore(claim), await oneMore(claim)],
+      [undefined, undefined, "limit_reached"],
+    );
   });
 });

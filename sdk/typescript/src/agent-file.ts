@@ -18,22 +18,27 @@ export async function loadFile(file: string): Promise<Exports | undefined> {
   try {
     const exported = (await import(pathToFileURL(file).href)) as Exports;
     const classes = Object.values(exported).filter((value) => typeof value === "function");
-    return !classes.some(isAgentClass) && classes.some((Class) => Class.prototype instanceof DurableObject) ? undefined : exported;
+    return !classes.some(isAgentClass) && classes.some((Class) => Class.prototype instanceof DurableObject)
+      ? undefined
+      : exported;
   } catch (error) {
     // A package such as @cloudflare/ai-chat imports more of `agents` than this library has.
-    if (error instanceof SyntaxError && /^file:.*node_modules.*module 'agents' does not provide/s.test(inspect(error))) return undefined;
+    if (error instanceof SyntaxError && /^file:.*node_modules.*module 'agents' does not provide/s.test(inspect(error)))
+      return undefined;
     throw new Error(`${file} does not load: ${inspect(error)}`, { cause: error });
   }
 }
 
 function classesOf(exported: Exports, aliases: string[]): Record<string, AgentClass> {
   const classes: Record<string, AgentClass> = {};
-  for (const [name, value] of Object.entries(exported)) if (isAgentClass(value)) classes[name === "default" ? value.name : name] = value;
+  for (const [name, value] of Object.entries(exported))
+    if (isAgentClass(value)) classes[name === "default" ? value.name : name] = value;
   if (Object.keys(classes).length === 0) throw new Error("the file exports no class that extends Agent");
   for (const alias of aliases) {
     const [name, className = ""] = alias.split("=");
     const Class = classes[className];
-    if (!name || !Class) throw new Error(`--as ${alias}: expected NAME=CLASS with one of ${Object.keys(classes).join(", ")}`);
+    if (!name || !Class)
+      throw new Error(`--as ${alias}: expected NAME=CLASS with one of ${Object.keys(classes).join(", ")}`);
     classes[name] = Class;
   }
   return classes;
@@ -41,10 +46,14 @@ function classesOf(exported: Exports, aliases: string[]): Record<string, AgentCl
 
 export function hostFile(exported: Exports, aliases: string[], slots: number | undefined): Host {
   if (exported.default?.fetch) {
-    const advice = 'If it checks who may connect, move that to the export "hostOptions", or run the project without a file argument.';
+    const advice =
+      'If it checks who may connect, move that to the export "hostOptions", or run the project without a file argument.';
     console.error(`muster-agents: the default export's fetch() is not run for requests to agents. ${advice}`);
   }
-  const running = host(classesOf(exported, aliases), { ...exported.hostOptions, ...(slots !== undefined && { slots }) });
+  const running = host(classesOf(exported, aliases), {
+    ...exported.hostOptions,
+    ...(slots !== undefined && { slots }),
+  });
   Object.assign(env, running.env);
   return running;
 }

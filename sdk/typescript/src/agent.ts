@@ -8,7 +8,16 @@ import type { WSMessage } from "./encoding.js";
 import type { Instance } from "./instance.js";
 import type { Task } from "./marketplace.js";
 import { retry, type RetryOptions, type RetryPolicy } from "./retry.js";
-import { matches, type QueueItem, type Schedule, type ScheduleCriteria, type ScheduleOptions, timingOf, toQueueItem, toSchedule } from "./schedule.js";
+import {
+  matches,
+  type QueueItem,
+  type Schedule,
+  type ScheduleCriteria,
+  type ScheduleOptions,
+  timingOf,
+  toQueueItem,
+  toSchedule,
+} from "./schedule.js";
 import type { SqlBinding, SqlRow } from "./sql/cursor.js";
 
 export interface AgentOptions {
@@ -45,8 +54,12 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   readonly #instance: Instance;
 
   constructor(ctx: AgentContext, env: Env) {
-    if (!(ctx instanceof AgentContext)) throw new TypeError("A host makes agents, and a constructor passes its arguments on: super(ctx, env)");
-    if (this.onStateChanged !== Agent.prototype.onStateChanged && this.onStateUpdate !== Agent.prototype.onStateUpdate) {
+    if (!(ctx instanceof AgentContext))
+      throw new TypeError("A host makes agents, and a constructor passes its arguments on: super(ctx, env)");
+    if (
+      this.onStateChanged !== Agent.prototype.onStateChanged &&
+      this.onStateUpdate !== Agent.prototype.onStateUpdate
+    ) {
       throw new TypeError("Define onStateChanged or onStateUpdate, not both");
     }
     this.ctx = ctx;
@@ -176,11 +189,21 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   // Schedules
 
   /** Runs a method at a date, after so many seconds, or by a cron expression in UTC. Resolves once that is stored. */
-  async schedule<T = unknown>(when: Date | number | string, method: keyof this, payload?: T, options?: ScheduleOptions): Promise<Schedule<T>> {
+  async schedule<T = unknown>(
+    when: Date | number | string,
+    method: keyof this,
+    payload?: T,
+    options?: ScheduleOptions,
+  ): Promise<Schedule<T>> {
     return toSchedule(await this.#instance.timers.add(timingOf(when), String(method), payload, options));
   }
 
-  async scheduleEvery<T = unknown>(seconds: number, method: keyof this, payload?: T, options?: ScheduleOptions): Promise<Schedule<T>> {
+  async scheduleEvery<T = unknown>(
+    seconds: number,
+    method: keyof this,
+    payload?: T,
+    options?: ScheduleOptions,
+  ): Promise<Schedule<T>> {
     return toSchedule(await this.#instance.timers.add({ every_s: seconds }, String(method), payload, options));
   }
 
@@ -217,7 +240,11 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   // The queue
 
   /** Runs a method after those queued before it. Resolves to the item's id once it is stored. */
-  async queue<T = unknown>(method: keyof this, payload?: T, options?: Omit<ScheduleOptions, "idempotent">): Promise<string> {
+  async queue<T = unknown>(
+    method: keyof this,
+    payload?: T,
+    options?: Omit<ScheduleOptions, "idempotent">,
+  ): Promise<string> {
     return (await this.#instance.timers.add({ queue: true }, String(method), payload, options)).id;
   }
 
@@ -241,7 +268,9 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   /** The items whose payload has `value` under `key`; all without a key. */
   getQueues<T = unknown>(key?: string, value?: unknown): QueueItem<T>[] {
     const all = this.#instance.timers.list("queue").map(toQueueItem<T>);
-    return key === undefined ? all : all.filter(({ payload }) => (payload as Record<string, unknown> | null)?.[key] === value);
+    return key === undefined
+      ? all
+      : all.filter(({ payload }) => (payload as Record<string, unknown> | null)?.[key] === value);
   }
 
   // Life cycle

@@ -8,22 +8,29 @@ const MARK = "$clone";
 type Message = Request | Response;
 
 const isMessage = (value: unknown): value is Message => value instanceof Request || value instanceof Response;
-const hasOwnJson = (value: unknown): value is { toJSON: () => unknown } => (isPlain(value) || isOwnClass(value)) && typeof value.toJSON === "function";
+const hasOwnJson = (value: unknown): value is { toJSON: () => unknown } =>
+  (isPlain(value) || isOwnClass(value)) && typeof value.toJSON === "function";
 
 function isJson(value: unknown, seen = new Set<unknown>()): boolean {
   if (typeof value === "number") return Number.isFinite(value) && !Object.is(value, -0);
   if (value === null || typeof value === "string" || typeof value === "boolean") return true;
   if (seen.has(value)) return false;
   seen.add(value);
-  if (Array.isArray(value)) return Object.keys(value).length === value.length && value.every((item) => isJson(item, seen));
+  if (Array.isArray(value))
+    return Object.keys(value).length === value.length && value.every((item) => isJson(item, seen));
   return isPlain(value) && !(MARK in value) && Object.values(value).every((item) => isJson(item, seen));
 }
 
 function reducers(bodyOf: (message: Message) => ArrayBuffer | undefined): Reducers {
   return {
     Headers: (value) => value instanceof Headers && [...value],
-    Request: (value) => value instanceof Request && [value.url, { method: value.method, headers: value.headers, body: bodyOf(value) }],
-    Response: (value) => value instanceof Response && [bodyOf(value), { status: value.status, statusText: value.statusText, headers: value.headers }],
+    Request: (value) =>
+      value instanceof Request && [value.url, { method: value.method, headers: value.headers, body: bodyOf(value) }],
+    Response: (value) =>
+      value instanceof Response && [
+        bodyOf(value),
+        { status: value.status, statusText: value.statusText, headers: value.headers },
+      ],
     Own: (value) => (hasOwnJson(value) ? [value.toJSON()] : isOwnClass(value) && [{ ...value }]),
   };
 }
@@ -39,17 +46,28 @@ const REVIVERS: Revivers = {
 export function cloneOf(value: unknown): string | Promise<string> {
   if (value === undefined || isJson(value)) return "";
   const messages: Message[] = [];
-  const text = serialize(value, reducers((message) => void (message.body && messages.push(message))));
+  const text = serialize(
+    value,
+    reducers((message) => void (message.body && messages.push(message))),
+  );
   if (messages.length === 0) return text;
   const read = Promise.all(messages.map((message) => message.arrayBuffer()));
-  return read.then((bodies) => serialize(value, reducers((message) => bodies[messages.indexOf(message)])));
+  return read.then((bodies) =>
+    serialize(
+      value,
+      reducers((message) => bodies[messages.indexOf(message)]),
+    ),
+  );
 }
 
 export const fromClone = (clone: string): unknown => deserialize(clone, REVIVERS);
 
 /** For a library that reads no clones. What JSON would empty is marked, so that it fits no type there. */
 export function asJson(args: unknown[]): unknown {
-  const isLost = (value: unknown) => [Map, Set, ArrayBuffer, Headers].some((Class) => value instanceof Class) || ArrayBuffer.isView(value) || isMessage(value);
+  const isLost = (value: unknown) =>
+    [Map, Set, ArrayBuffer, Headers].some((Class) => value instanceof Class) ||
+    ArrayBuffer.isView(value) ||
+    isMessage(value);
   try {
     return JSON.parse(JSON.stringify(args, (_, value: unknown) => (isLost(value) ? { [MARK]: true } : value)));
   } catch {
@@ -62,4 +80,5 @@ export async function wrapResult(value: unknown): Promise<unknown> {
   return clone ? { [MARK]: clone } : value;
 }
 
-export const unwrapResult = (value: unknown): unknown => (isPlain(value) && typeof value[MARK] === "string" ? fromClone(value[MARK]) : value);
+export const unwrapResult = (value: unknown): unknown =>
+  isPlain(value) && typeof value[MARK] === "string" ? fromClone(value[MARK]) : value;

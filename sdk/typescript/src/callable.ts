@@ -21,7 +21,8 @@ export function callable(options: CallableOptions = {}) {
   };
 }
 
-export const callableOptions = (method: Method | undefined): CallableOptions | undefined => method && marked.get(method);
+export const callableOptions = (method: Method | undefined): CallableOptions | undefined =>
+  method && marked.get(method);
 
 function* prototypeChain(object: object): Generator<object> {
   for (let owner = object; owner !== Object.prototype; owner = Object.getPrototypeOf(owner) as object) yield owner;

@@ -42,7 +42,11 @@ export class StreamingResponse<Chunk = unknown> {
   }
 }
 
-export async function handleCall({ c, method: name, args: sent, clone }: Frame<"call">, reply: Reply, scope: Scope): Promise<void> {
+export async function handleCall(
+  { c, method: name, args: sent, clone }: Frame<"call">,
+  reply: Reply,
+  scope: Scope,
+): Promise<void> {
   const { agent } = scope.instance;
   const method = requireMethod(agent, name);
   const options = callableOptions(method);

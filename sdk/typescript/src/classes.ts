@@ -23,7 +23,8 @@ export interface HostedClass {
 
 export const TASK_SLOTS = 10;
 
-export const isAgentClass = (value: unknown): value is AgentClass => typeof value === "function" && value.prototype instanceof Agent;
+export const isAgentClass = (value: unknown): value is AgentClass =>
+  typeof value === "function" && value.prototype instanceof Agent;
 
 /** Merged with those of its base classes: a subclass that sets one option must not lose `access`. */
 function optionsOf(Class: unknown): AgentOptions {
@@ -48,9 +49,18 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
     checkOptions(className, options);
     hasFetchHook(Class.prototype as object);
     // A class with two names gets tasks under the first.
-    const entry = { Class, className, name, options, marketplace: provider?.Class === Class ? undefined : marketplaceInstance(Class, options) };
+    const entry = {
+      Class,
+      className,
+      name,
+      options,
+      marketplace: provider?.Class === Class ? undefined : marketplaceInstance(Class, options),
+    };
     if (entry.marketplace !== undefined) {
-      if (provider) throw new TypeError(`${provider.className} and ${className} both take the key's tasks: give one static options = { marketplace: false }`);
+      if (provider)
+        throw new TypeError(
+          `${provider.className} and ${className} both take the key's tasks: give one static options = { marketplace: false }`,
+        );
       provider = entry;
     }
     hosted.set(name, entry);
@@ -59,18 +69,36 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
 }
 
 export function announce({ Class, name, marketplace, options }: HostedClass): object {
-  const { again, raw, access, sendIdentityOnConnect, taskSlots = "onTask" in Class.prototype ? TASK_SLOTS : 0 } = options;
+  const {
+    again,
+    raw,
+    access,
+    sendIdentityOnConnect,
+    taskSlots = "onTask" in Class.prototype ? TASK_SLOTS : 0,
+  } = options;
   return { class: name, again, raw, access, identity: sendIdentityOnConnect, marketplace, task_slots: taskSlots };
 }
 
 const OPTION_NAMES: string[] = [
-  "access", "again", "raw", "marketplace", "taskSlots", "sendIdentityOnConnect", "sleepAfterMs", "retry", "hibernate", "keepAliveIntervalMs", "hungScheduleTimeoutSeconds",
+  "access",
+  "again",
+  "raw",
+  "marketplace",
+  "taskSlots",
+  "sendIdentityOnConnect",
+  "sleepAfterMs",
+  "retry",
+  "hibernate",
+  "keepAliveIntervalMs",
+  "hungScheduleTimeoutSeconds",
 ] satisfies (keyof AgentOptions)[];
 
 /** A misspelt `access` leaves a class open to all. Unknown names are no error, as the hosted platform has more. */
 function checkOptions(className: string, options: AgentOptions): void {
   for (const name of Object.keys(options)) {
-    if (!OPTION_NAMES.includes(name)) console.error(`muster-agents: ${className}.options.${name} is unknown and has no effect`);
+    if (!OPTION_NAMES.includes(name))
+      console.error(`muster-agents: ${className}.options.${name} is unknown and has no effect`);
   }
-  if (![undefined, "anyone", "credential", "owner"].includes(options.access)) throw new TypeError(`${className}.options.access is "anyone", "credential" or "owner"`);
+  if (![undefined, "anyone", "credential", "owner"].includes(options.access))
+    throw new TypeError(`${className}.options.access is "anyone", "credential" or "owner"`);
 }

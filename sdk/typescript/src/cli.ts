@@ -33,8 +33,24 @@ const PROJECT_OPTIONS = ["config", "env", "bindings", "prefix", "sleep-after-ms"
 function readArguments() {
   const text = { type: "string" } as const;
   const flag = { type: "boolean" } as const;
-  const ofProject = { config: { ...text, short: "c" }, env: { ...text, short: "e" }, bindings: text, prefix: text, "sleep-after-ms": text };
-  return parseArgs({ allowPositionals: true, options: { ...ofProject, as: { ...text, multiple: true }, slots: text, listen: text, version: flag, help: { ...flag, short: "h" } } });
+  const ofProject = {
+    config: { ...text, short: "c" },
+    env: { ...text, short: "e" },
+    bindings: text,
+    prefix: text,
+    "sleep-after-ms": text,
+  };
+  return parseArgs({
+    allowPositionals: true,
+    options: {
+      ...ofProject,
+      as: { ...text, multiple: true },
+      slots: text,
+      listen: text,
+      version: flag,
+      help: { ...flag, short: "h" },
+    },
+  });
 }
 
 type Options = ReturnType<typeof readArguments>["values"];
@@ -48,20 +64,29 @@ interface Started {
 
 function numberOf(options: Options, name: "slots" | "sleep-after-ms"): number | undefined {
   const text = options[name];
-  if (text !== undefined && !(Number.isInteger(Number(text)) && Number(text) > 0)) throw new Error(`${name} must be a positive integer`);
+  if (text !== undefined && !(Number.isInteger(Number(text)) && Number(text) > 0))
+    throw new Error(`${name} must be a positive integer`);
   return text === undefined ? undefined : Number(text);
 }
 
 /** Its modules are loaded only here, so that other hosts start sooner. */
 async function startProject(options: Options, loneFile?: string): Promise<Started> {
-  const [{ findConfig, readConfig }, { Project }] = await Promise.all([import("./project/config.js"), import("./project/project.js")]);
+  const [{ findConfig, readConfig }, { Project }] = await Promise.all([
+    import("./project/config.js"),
+    import("./project/project.js"),
+  ]);
   const file = options.config ?? findConfig();
-  if (file && loneFile) throw new Error(`${loneFile} needs Cloudflare's own classes: run muster-agents without a file, so that ${file} is read`);
-  if (options.as) throw new Error("--as is for the Agent class of muster-agents; a project names its classes by bindings");
+  if (file && loneFile)
+    throw new Error(
+      `${loneFile} needs Cloudflare's own classes: run muster-agents without a file, so that ${file} is read`,
+    );
+  if (options.as)
+    throw new Error("--as is for the Agent class of muster-agents; a project names its classes by bindings");
   const { bindings, prefix } = options;
   const environment = (options.env ?? process.env.CLOUDFLARE_ENV) || undefined;
   const config = file ? readConfig(file, environment) : loneFile && { folder: process.cwd(), main: loneFile };
-  if (!config) throw new Error(`name one file, or run it in a folder with a wrangler.jsonc or wrangler.toml.\n\n${USAGE}`);
+  if (!config)
+    throw new Error(`name one file, or run it in a folder with a wrangler.jsonc or wrangler.toml.\n\n${USAGE}`);
   const numbers = { slots: numberOf(options, "slots"), sleepAfterMs: numberOf(options, "sleep-after-ms") };
   const project = new Project(config, { environment, bindings, prefix, ...numbers, bindsExports: !file });
   return { ...(await project.start()), port: "dev" in config ? config.dev.port : undefined };
@@ -70,7 +95,8 @@ async function startProject(options: Options, loneFile?: string): Promise<Starte
 async function startFile(options: Options, file: string): Promise<Started> {
   const exported = await loadFile(file);
   if (!exported) {
-    if (!options.config) console.error(`muster-agents: ${file} uses Cloudflare's own classes, so it counts as a project`);
+    if (!options.config)
+      console.error(`muster-agents: ${file} uses Cloudflare's own classes, so it counts as a project`);
     return startProject(options, file);
   }
   const misplaced = PROJECT_OPTIONS.find((name) => options[name] !== undefined);
@@ -81,7 +107,10 @@ async function startFile(options: Options, file: string): Promise<Started> {
 }
 
 /** A second host on the machine takes any free port, unless one was asked for. */
-async function serve({ host, fetch, port = DEFAULT_PORT }: Started, listen: string | undefined): Promise<Server | undefined> {
+async function serve(
+  { host, fetch, port = DEFAULT_PORT }: Started,
+  listen: string | undefined,
+): Promise<Server | undefined> {
   if (!fetch) return undefined;
   const { parseAddress, Server } = await import("./project/server.js");
   const server = new Server(fetch, host.tunnels.messageBytesMax);
@@ -103,7 +132,10 @@ function closeOnSignals(close: () => Promise<void>): void {
 }
 
 async function main(): Promise<void> {
-  const { values: options, positionals: [file, ...more] } = readArguments();
+  const {
+    values: options,
+    positionals: [file, ...more],
+  } = readArguments();
   if (options.help) return console.log(USAGE);
   if (options.version) return console.log(version);
   if (more.length > 0) throw new Error(`name one file.\n\n${USAGE}`);

@@ -25,20 +25,32 @@ export class Clients {
   }
 
   restore(list: ListedConnection[]): void {
-    for (const listed of list) if (!this.#connections.has(listed.c)) this.#connections.set(listed.c, new Connection(this.#instance, listed, true));
+    for (const listed of list)
+      if (!this.#connections.has(listed.c))
+        this.#connections.set(listed.c, new Connection(this.#instance, listed, true));
   }
 
   broadcast(message: WSMessage, without: readonly (string | Connection)[]): void {
     const excluded = new Set(without);
-    const except = excluded.size === 0 ? [] : this.open().filter((connection) => excluded.has(connection) || excluded.has(connection.id));
-    this.#instance.sendFields("send", `"to":"*","except":[${except.map(({ number }) => number).join()}],${messageField(message, this.#instance.sizes.messageBytesMax)}`);
+    const except =
+      excluded.size === 0
+        ? []
+        : this.open().filter((connection) => excluded.has(connection) || excluded.has(connection.id));
+    this.#instance.sendFields(
+      "send",
+      `"to":"*","except":[${except.map(({ number }) => number).join()}],${messageField(message, this.#instance.sizes.messageBytesMax)}`,
+    );
   }
 
   async connect(event: Frame<"connect">, scope: Scope): Promise<void> {
     const instance = this.#instance;
     const connection = (scope.connection ??= new Connection(instance, event, false));
     try {
-      const request = await guard(instance, "onBeforeConnect", new Request(event.url, { headers: toHeaders(event.headers) }));
+      const request = await guard(
+        instance,
+        "onBeforeConnect",
+        new Request(event.url, { headers: toHeaders(event.headers) }),
+      );
       const status = request instanceof Response ? request.status : await this.#shakeHands(connection, request, scope);
       if (status !== 101) connection.close(refusalCode(status), "Refused");
     } catch (error) {

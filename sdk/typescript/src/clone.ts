@@ -11,7 +11,11 @@ type Entries = [string, unknown][];
 const ERRORS = [EvalError, RangeError, ReferenceError, SyntaxError, TypeError, URIError];
 
 export function isPlain(value: unknown): value is Record<string, unknown> {
-  return typeof value === "object" && value !== null && [Object.prototype, null].includes(Object.getPrototypeOf(value) as object | null);
+  return (
+    typeof value === "object" &&
+    value !== null &&
+    [Object.prototype, null].includes(Object.getPrototypeOf(value) as object | null)
+  );
 }
 
 function tryClone(value: unknown): string | undefined {
@@ -26,7 +30,9 @@ const enclosingErrors = new Set<Error>();
 
 /** An error must get through, so a property that cannot is left out. */
 function reduceError(error: Error): unknown {
-  const names = enclosingErrors.has(error) ? [] : Object.getOwnPropertyNames(error).filter((name) => !["stack", "message", "name"].includes(name));
+  const names = enclosingErrors.has(error)
+    ? []
+    : Object.getOwnPropertyNames(error).filter((name) => !["stack", "message", "name"].includes(name));
   enclosingErrors.add(error);
   const properties = names.map((name) => [name, tryClone(Reflect.get(error, name))]).filter(([, text]) => text);
   enclosingErrors.delete(error);
@@ -45,9 +51,14 @@ const REDUCERS: Reducers = {
   // A small Buffer shares its memory with others.
   Bytes: (value) => Buffer.isBuffer(value) && new Uint8Array(value),
   // Such as the result of a match. Names come after indexes.
-  NamedArray: (value) => Array.isArray(value) && /\D/.test(Object.keys(value).at(-1) ?? "") && { ...(value as object), length: value.length },
+  NamedArray: (value) =>
+    Array.isArray(value) &&
+    /\D/.test(Object.keys(value).at(-1) ?? "") && { ...(value as object), length: value.length },
   // devalue refuses these keys.
-  Entries: (value) => isPlain(value) && (Object.hasOwn(value, "__proto__") || Object.getOwnPropertySymbols(value).length > 0) && Object.entries(value),
+  Entries: (value) =>
+    isPlain(value) &&
+    (Object.hasOwn(value, "__proto__") || Object.getOwnPropertySymbols(value).length > 0) &&
+    Object.entries(value),
 };
 
 const REVIVERS: Revivers = {
@@ -61,7 +72,10 @@ const REVIVERS: Revivers = {
 export function serialize(value: unknown, reducers?: Reducers): string {
   try {
     // UTF-8 has no lone surrogates.
-    return stringify(value, { ...reducers, ...REDUCERS }).replaceAll(/\p{Surrogate}/gu, (unit) => `\\u${unit.charCodeAt(0).toString(16)}`);
+    return stringify(value, { ...reducers, ...REDUCERS }).replaceAll(
+      /\p{Surrogate}/gu,
+      (unit) => `\\u${unit.charCodeAt(0).toString(16)}`,
+    );
   } catch (error) {
     if (!(error instanceof DevalueError)) throw error;
     const type = (error.value as object | undefined)?.constructor?.name;
@@ -69,7 +83,8 @@ export function serialize(value: unknown, reducers?: Reducers): string {
   }
 }
 
-export const deserialize = (text: string, revivers?: Revivers): unknown => parse(text, { ...revivers, ...REVIVERS } as Reducers);
+export const deserialize = (text: string, revivers?: Revivers): unknown =>
+  parse(text, { ...revivers, ...REVIVERS } as Reducers);
 
 export function isOwnClass(value: unknown): value is { toJSON?: () => unknown } {
   return typeof value === "object" && !isPlain(value) && Object.prototype.toString.call(value) === "[object Object]";

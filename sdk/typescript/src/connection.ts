@@ -10,7 +10,8 @@ export const TAGS_MAX = 10;
 export const TAG_LENGTH_MAX = 256;
 
 export const isCloseCode = (code: number) =>
-  Number.isInteger(code) && ((code >= 1000 && code <= 1003) || (code >= 1007 && code <= 1013) || (code >= 3000 && code <= 4999));
+  Number.isInteger(code) &&
+  ((code >= 1000 && code <= 1003) || (code >= 1007 && code <= 1013) || (code >= 3000 && code <= 4999));
 
 export interface ConnectionContext {
   /** The request with which the client connected. */
@@ -69,7 +70,8 @@ export class Connection<State = unknown> {
   }
 
   setState(next: State | null | ((previous: State | null) => State | null)): State | null {
-    const state = (typeof next === "function" ? (next as (previous: State | null) => State | null)(this.#state) : next) ?? null;
+    const state =
+      (typeof next === "function" ? (next as (previous: State | null) => State | null)(this.#state) : next) ?? null;
     opaqueJson("The connection's state", state, STATE_BYTES_MAX);
     this.#state = state;
     this.#update({ state });
@@ -85,13 +87,21 @@ export class Connection<State = unknown> {
 
   /** A message to a client that has gone is dropped. */
   send(message: WSMessage): void {
-    if (this.#open) this.#instance.sendFields("send", `"to":${this.number},${messageField(message, this.#instance.sizes.messageBytesMax)}`);
+    if (this.#open)
+      this.#instance.sendFields(
+        "send",
+        `"to":${this.number},${messageField(message, this.#instance.sizes.messageBytesMax)}`,
+      );
   }
 
   close(code = 1000, reason = ""): void {
     if (!this.#open) return;
     if (!isCloseCode(code)) throw new RangeError(`${code} is not a close code that may be sent`);
-    this.#instance.send("close", { c: this.number, code, reason: checkSize("The close reason", String(reason), REASON_BYTES_MAX) });
+    this.#instance.send("close", {
+      c: this.number,
+      code,
+      reason: checkSize("The close reason", String(reason), REASON_BYTES_MAX),
+    });
     this.#open = false;
   }
 
@@ -125,7 +135,12 @@ export class Connection<State = unknown> {
   admit(protocol: unknown): void {
     this.#admitted = true;
     this.#protocol = Boolean(protocol);
-    this.#update({ tags: this.#tags, readonly: this.#readonly, protocol: this.#protocol, state: this.#state ?? undefined });
+    this.#update({
+      tags: this.#tags,
+      readonly: this.#readonly,
+      protocol: this.#protocol,
+      state: this.#state ?? undefined,
+    });
   }
 
   /** @internal */

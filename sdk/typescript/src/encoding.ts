@@ -25,7 +25,9 @@ export function opaqueJson(what: string, value: unknown, bytesMax: number): stri
 /** JSON that Muster reads. UTF-8 has no lone surrogates: they become U+FFFD, as on any WebSocket. */
 export function json(value: string | object): string {
   const text = JSON.stringify(value);
-  return text.includes("\\ud") ? text.replaceAll(/(\\\\)|\\ud[89a-f]../g, (_, backslash?: string) => backslash ?? "\ufffd") : text;
+  return text.includes("\\ud")
+    ? text.replaceAll(/(\\\\)|\\ud[89a-f]../g, (_, backslash?: string) => backslash ?? "\ufffd")
+    : text;
 }
 
 /** @internal */

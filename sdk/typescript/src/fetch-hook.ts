@@ -13,7 +13,10 @@ export function hasFetchHook(agent: object): boolean {
   const method = findMethod(agent, "fetch");
   if (!callableOptions(method) && HANDLES_REQUESTS.test(String(method))) return true;
   const Class = agent.constructor;
-  if (!reported.has(Class)) console.error(`muster-agents: ${Class.name}.fetch() is not run for requests. If it is meant to be, name its parameter "request" and do not make it callable.`);
+  if (!reported.has(Class))
+    console.error(
+      `muster-agents: ${Class.name}.fetch() is not run for requests. If it is meant to be, name its parameter "request" and do not make it callable.`,
+    );
   reported.add(Class);
   return false;
 }

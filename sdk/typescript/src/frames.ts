@@ -63,7 +63,14 @@ export type InstanceEvent = { i: number; n: number; again?: boolean } & (
   | ({ t: "message"; c: number } & Content)
   | { t: "write"; c: number; value: unknown }
   | { t: "call"; c?: number; level?: number; method: string; args: unknown[]; clone?: string }
-  | ({ t: "request"; method: string; url: string; headers: HeaderList; caller?: Caller | null; level?: number } & Content)
+  | ({
+      t: "request";
+      method: string;
+      url: string;
+      headers: HeaderList;
+      caller?: Caller | null;
+      level?: number;
+    } & Content)
   | { t: "closed"; c: number; code: number; reason: string; clean: boolean; error?: string }
   | { t: "timer"; entry: TimerEntry; attempt: number; last?: boolean; next_at?: number }
   | { t: "task"; task: TaskRecord }
@@ -78,12 +85,25 @@ export type InstanceFrame =
   | { t: "taken"; i: number; n: number; bytes: number }
   | { t: "stop"; i: number; why: string; ms: number };
 
-export type TunnelFrame = ({ t: "tunnel_send"; s: number } & Content) | { t: "tunnel_ready"; s: number } | { t: "tunnel_close"; s: number; code: number; reason: string };
+export type TunnelFrame =
+  | ({ t: "tunnel_send"; s: number } & Content)
+  | { t: "tunnel_ready"; s: number }
+  | { t: "tunnel_close"; s: number; code: number; reason: string };
 
 export type CountedFrame =
   | TunnelFrame
   | InstanceFrame
-  | { t: "start"; i: number; class: string; name: string; state?: unknown; props?: unknown; connections?: number; pages?: number; timers?: boolean }
+  | {
+      t: "start";
+      i: number;
+      class: string;
+      name: string;
+      state?: unknown;
+      props?: unknown;
+      connections?: number;
+      pages?: number;
+      timers?: boolean;
+    }
   | { t: "answer"; q: number; value?: unknown; error?: string; retry?: boolean };
 
 interface Welcome {

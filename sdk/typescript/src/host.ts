@@ -19,7 +19,10 @@ export const { version } = createRequire(import.meta.url)("../package.json") as 
 const IDLE_CHECK_MS = 500;
 
 /** Returns a Response to refuse, a Request to go on with that one, or nothing. */
-export type Guard = (request: Request, target: { className: string; name: string }) => Response | Request | void | Promise<Response | Request | void>;
+export type Guard = (
+  request: Request,
+  target: { className: string; name: string },
+) => Response | Request | void | Promise<Response | Request | void>;
 
 export interface HostOptions {
   /** Where Muster is. Default: `MUSTER_URL`. */
@@ -63,15 +66,23 @@ export class Host<C extends Classes = Classes> {
     const key = (options.key ?? setting(["MUSTER_KEY"]))?.replaceAll(/^\W+|\W+$/g, "");
     if (!url?.trim()) throw new TypeError("Set MUSTER_URL to Muster's address");
     if (!key) throw new TypeError("Set MUSTER_KEY to the key of an agent");
-    if (slots !== undefined && !(Number.isInteger(slots) && slots > 0)) throw new RangeError("slots must be a positive integer");
+    if (slots !== undefined && !(Number.isInteger(slots) && slots > 0))
+      throw new RangeError("slots must be a positive integer");
     this.#classes = new Map(objects);
     for (const [name, hosted] of hostedClasses(classes)) {
-      this.#classes.set(name, { announcement: announce(hosted), start: (services, start) => new Instance(services, hosted, start) });
+      this.#classes.set(name, {
+        announcement: announce(hosted),
+        start: (services, start) => new Instance(services, hosted, start),
+      });
     }
     const link = new Link({
       url: linkUrl(url.trim()),
       key,
-      hello: { library: `ts/${version}`, classes: [...this.#classes.values()].map(({ announcement }) => announcement), slots },
+      hello: {
+        library: `ts/${version}`,
+        classes: [...this.#classes.values()].map(({ announcement }) => announcement),
+        slots,
+      },
       needsTunnels: objects.size > 0,
       onFrame: (frame) => this.#receive(frame),
       onLost: () => this.#lose(),
@@ -81,7 +92,14 @@ export class Host<C extends Classes = Classes> {
     const namespaces = Object.fromEntries(Object.keys(classes).map((name) => [name, new Namespace(questions, name)]));
     this.env = { ...process.env, ...options.env, ...namespaces } as typeof this.env;
     let api: Api | undefined;
-    this.#services = { link, api: () => (api ??= new Api({ url, key }, "MUSTER_KEY")), questions, env: this.env, options, onEnded: (i) => this.#instances.delete(i) };
+    this.#services = {
+      link,
+      api: () => (api ??= new Api({ url, key }, "MUSTER_KEY")),
+      questions,
+      env: this.env,
+      options,
+      onEnded: (i) => this.#instances.delete(i),
+    };
     setDefaultQuestions(questions);
     this.#run().catch((error: Error) => link.end(error));
   }
@@ -129,7 +147,10 @@ export class Host<C extends Classes = Classes> {
 
   #start(start: Frame<"start">): void {
     const hosted = this.#classes.get(start.class);
-    if (!hosted) return this.#services.link.send(json({ t: "done", i: start.i, n: 0, error: `This host has no class ${start.class}` }));
+    if (!hosted)
+      return this.#services.link.send(
+        json({ t: "done", i: start.i, n: 0, error: `This host has no class ${start.class}` }),
+      );
     const instance = hosted.start(this.#services, start);
     this.#instances.set(start.i, instance);
     instance.loaded(0);
@@ -143,7 +164,8 @@ export class Host<C extends Classes = Classes> {
 }
 
 function linkUrl(address: string): string {
-  if (!/^(http|ws)s?:\/\//i.test(address) || !URL.canParse(address)) throw new TypeError(`Muster's address is an http, https, ws or wss URL, not ${address}`);
+  if (!/^(http|ws)s?:\/\//i.test(address) || !URL.canParse(address))
+    throw new TypeError(`Muster's address is an http, https, ws or wss URL, not ${address}`);
   const { protocol, host: authority, pathname } = new URL(address);
   return `${protocol.replace("http", "ws")}//${authority}${pathname.replace(/\/+$/, "")}/socket/host`;
 }

@@ -16,8 +16,15 @@ export const toHeaders = (list: HeaderList): HeaderList =>
   list.map(([name, value]) => [name, /[\u0100-\uffff]/.test(value) ? Buffer.from(value).toString("latin1") : value]);
 
 /** The request that the agent gets, or the response given in its place. */
-export async function guard(instance: Instance, hook: "onBeforeConnect" | "onBeforeRequest", request: Request): Promise<Request | Response> {
-  const result = await instance.services.options[hook]?.(request, { className: instance.hosted.className, name: instance.name });
+export async function guard(
+  instance: Instance,
+  hook: "onBeforeConnect" | "onBeforeRequest",
+  request: Request,
+): Promise<Request | Response> {
+  const result = await instance.services.options[hook]?.(request, {
+    className: instance.hosted.className,
+    name: instance.name,
+  });
   return result instanceof Response || result instanceof Request ? result : request;
 }
 
@@ -26,7 +33,13 @@ export const refusalCode = (status: number): number => (status >= 400 && status 
 
 export function requestOf(event: Frame<"request">, { signal }: Reply): Request {
   const body = event.method === "GET" || event.method === "HEAD" ? null : decodeBytes(event);
-  return new Request(event.url, { method: event.method, headers: toHeaders(event.headers), body, signal, redirect: "manual" });
+  return new Request(event.url, {
+    method: event.method,
+    headers: toHeaders(event.headers),
+    body,
+    signal,
+    redirect: "manual",
+  });
 }
 
 export async function handleRequest(event: Frame<"request">, reply: Reply, scope: Scope): Promise<void> {
@@ -37,7 +50,8 @@ export async function handleRequest(event: Frame<"request">, reply: Reply, scope
     // Only the owner's own code sends a level, and the guard is for strangers.
     const guarded = event.level ? scope.request : await guard(instance, "onBeforeRequest", scope.request);
     const response = guarded instanceof Response ? guarded : await fetchOf(instance.agent)((scope.request = guarded));
-    if (!(response instanceof Response) || response.type === "error") throw new TypeError("onRequest must return a Response");
+    if (!(response instanceof Response) || response.type === "error")
+      throw new TypeError("onRequest must return a Response");
     await respond(response, reply);
   } catch (error) {
     if (reply.isOpen) await instance.report(error);
@@ -45,9 +59,15 @@ export async function handleRequest(event: Frame<"request">, reply: Reply, scope
   }
 }
 
-export function headOf({ status, headers: given, type, encodeBody }: Response & { encodeBody?: string }): { status: number; headers: HeaderList } {
+export function headOf({ status, headers: given, type, encodeBody }: Response & { encodeBody?: string }): {
+  status: number;
+  headers: HeaderList;
+} {
   // `fetch` has decoded the body of a response that is passed on, but has left these as they were. Workers would encode it again.
-  const stale = (type !== "default" || encodeBody === "automatic") && given.has("content-encoding") ? ["content-encoding", "content-length"] : [];
+  const stale =
+    (type !== "default" || encodeBody === "automatic") && given.has("content-encoding")
+      ? ["content-encoding", "content-length"]
+      : [];
   const headers = [...given].filter(([name]) => !stale.includes(name));
   checkSize("The response's head", json(headers), HEADERS_BYTES_MAX);
   return { status, headers };

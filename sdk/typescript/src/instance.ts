@@ -81,7 +81,11 @@ export class Instance extends Run {
 
   protected handle(event: InstanceEvent): void {
     if (event.t === "message") return this.clients.message(event);
-    const scope: Scope = { instance: this, connection: this.clients.get("c" in event ? event.c : undefined), level: "level" in event ? event.level : 0 };
+    const scope: Scope = {
+      instance: this,
+      connection: this.clients.get("c" in event ? event.c : undefined),
+      level: "level" in event ? event.level : 0,
+    };
     const answered = this.answer(event, (reply) => scopes.run(scope, () => this.#handle(event, reply, scope)));
     // No caller waits for what the code does afterwards.
     if (scope.level) void answered.then(() => (scope.level = 0));
@@ -120,7 +124,9 @@ export class Instance extends Run {
     if (this.hasEnded || !this.agent) return this.log(error);
     try {
       // Who declares `onError(error)` expects no connection in its place.
-      await (connection && this.agent.onError.length !== 1 ? this.agent.onError(connection, error) : this.agent.onError(error));
+      await (connection && this.agent.onError.length !== 1
+        ? this.agent.onError(connection, error)
+        : this.agent.onError(error));
     } catch (unhandled) {
       this.log(unhandled);
     }

@@ -59,7 +59,12 @@ export class Link {
   #reconnectMs = RECONNECT_MS.first;
   /** The last one logged, so that an outage is one line. */
   #problem: string | undefined;
-  #timers: { heartbeat?: NodeJS.Timeout; reconnect?: NodeJS.Timeout; giveUp?: NodeJS.Timeout | undefined; drain?: NodeJS.Timeout } = {};
+  #timers: {
+    heartbeat?: NodeJS.Timeout;
+    reconnect?: NodeJS.Timeout;
+    giveUp?: NodeJS.Timeout | undefined;
+    drain?: NodeJS.Timeout;
+  } = {};
 
   constructor(options: LinkOptions) {
     this.#options = options;
@@ -138,7 +143,11 @@ export class Link {
 
   #connect(): void {
     const { url, key, hello } = this.#options;
-    const socket = new WebSocket(url, "muster-host.1", { headers: { "x-api-key": key }, maxPayload: INCOMING_BYTES_MAX, perMessageDeflate: false });
+    const socket = new WebSocket(url, "muster-host.1", {
+      headers: { "x-api-key": key },
+      maxPayload: INCOMING_BYTES_MAX,
+      perMessageDeflate: false,
+    });
     this.#socket = socket;
     this.#heardAt = performance.now();
     let failure: string | undefined;
@@ -147,7 +156,9 @@ export class Link {
     socket.on("open", () => {
       // Any bytes are a sign of life: on a slow line one frame may take long.
       this.#tcp?.on("data", () => (this.#heardAt = performance.now()));
-      socket.send(json({ t: "hello", ...hello, ...(this.#session !== undefined && { resume: this.#session, got: this.#got }) }));
+      socket.send(
+        json({ t: "hello", ...hello, ...(this.#session !== undefined && { resume: this.#session, got: this.#got }) }),
+      );
     });
     socket.on("message", (data: Buffer) => {
       if (!this.#tcp) this.#heardAt = performance.now();
@@ -182,7 +193,8 @@ export class Link {
 
   #welcome(welcome: Frame<"welcome">): void {
     const { session, resumed, got } = welcome;
-    if (this.#options.needsTunnels && !welcome.tunnels) return this.#refused("Durable Objects need all of its nodes to be upgraded");
+    if (this.#options.needsTunnels && !welcome.tunnels)
+      return this.#refused("Durable Objects need all of its nodes to be upgraded");
     this.sizes = sizesOf(welcome);
     if (!resumed && this.#session !== undefined) this.#loseSession();
     if (this.#ended) return;
@@ -210,7 +222,8 @@ export class Link {
   #heartbeat(): void {
     this.#offlineMs = this.#session === undefined && !this.#outbox.isEmpty ? this.#offlineMs + ACK_EVERY.ms : 0;
     if (this.#offlineMs >= OFFLINE_MAX_MS) this.#loseSession();
-    if (this.#socket && performance.now() - this.#heardAt > SILENCE_MAX_MS) this.#giveUp("nothing was heard for too long");
+    if (this.#socket && performance.now() - this.#heardAt > SILENCE_MAX_MS)
+      this.#giveUp("nothing was heard for too long");
     else if (this.#welcomed) this.#socket?.send(this.#takeAck());
   }
 
@@ -269,6 +282,9 @@ export class Link {
 }
 
 async function describeRefusal(response: IncomingMessage): Promise<string> {
-  const body = (await readJson(response).catch(() => null)) as { message?: string; errors?: { message?: string }[] } | null;
+  const body = (await readJson(response).catch(() => null)) as {
+    message?: string;
+    errors?: { message?: string }[];
+  } | null;
   return `${response.statusCode} ${body?.errors?.[0]?.message ?? body?.message ?? response.statusMessage}`;
 }

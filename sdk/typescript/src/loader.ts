@@ -16,15 +16,21 @@ export const PLATFORM_MODULES = {
   "cloudflare:workflows": "objects/other-modules.js",
 };
 /** A project keeps the SDK for its pages, while its server gets this copy of the library. */
-const OWN_MODULES = new Map(Object.entries({ ...PLATFORM_MODULES, "muster-agents": "index.js", agents: "index.js", "agents-sdk": "index.js" }));
+const OWN_MODULES = new Map(
+  Object.entries({ ...PLATFORM_MODULES, "muster-agents": "index.js", agents: "index.js", "agents-sdk": "index.js" }),
+);
 const SOURCE_EXTENSIONS = [".js", ".mjs", ".cjs", ".jsx", ".ts", ".mts", ".cts", ".tsx", ".json"];
 
 interface Bun {
-  plugin(plugin: { name: string; setup(build: { module(name: string, load: () => Promise<object>): void }): void }): void;
+  plugin(plugin: {
+    name: string;
+    setup(build: { module(name: string, load: () => Promise<object>): void }): void;
+  }): void;
 }
 
 const esbuild = () => module.createRequire(import.meta.url)("esbuild") as typeof Esbuild;
-const isProjectFile = (url: string | undefined): url is string => url !== undefined && url.startsWith("file:") && !url.includes("/node_modules/");
+const isProjectFile = (url: string | undefined): url is string =>
+  url !== undefined && url.startsWith("file:") && !url.includes("/node_modules/");
 const isImport = ({ conditions = [] }: { conditions?: Iterable<string> }) => ![...conditions].includes("require");
 
 export function installLoader(): void {
@@ -33,7 +39,10 @@ export function installLoader(): void {
   if (bun) {
     // Bun compiles by itself.
     const loadOwn = async (file: string) => ({ loader: "object", exports: (await import(`./${file}`)) as object });
-    bun.plugin({ name: "muster-agents", setup: (build) => OWN_MODULES.forEach((file, name) => build.module(name, () => loadOwn(file))) });
+    bun.plugin({
+      name: "muster-agents",
+      setup: (build) => OWN_MODULES.forEach((file, name) => build.module(name, () => loadOwn(file))),
+    });
   } else if (registerHooks && parseInt(process.versions.node) >= 25) {
     registerHooks({ resolve, load });
   } else {
@@ -65,7 +74,16 @@ function resolveAsBundler(specifier: string, importer: string): string | undefin
   const loader = Object.fromEntries(SOURCE_EXTENSIONS.map((extension) => [extension, "empty" as const]));
   const stdin = { contents: `import ${JSON.stringify(specifier)};`, resolveDir: folder };
   try {
-    const { metafile } = esbuild().buildSync({ stdin, loader, absWorkingDir: folder, write: false, bundle: true, metafile: true, platform: "node", logLevel: "silent" });
+    const { metafile } = esbuild().buildSync({
+      stdin,
+      loader,
+      absWorkingDir: folder,
+      write: false,
+      bundle: true,
+      metafile: true,
+      platform: "node",
+      logLevel: "silent",
+    });
     return path.resolve(folder, metafile.inputs["<stdin>"]!.imports[0]!.path);
   } catch {
     return undefined;
@@ -80,7 +98,13 @@ function needsCompiling(file: string): boolean {
 }
 
 export const load: LoadHook = (url, context, next) => {
-  if (!isImport(context) || !isProjectFile(url) || url.startsWith(new URL(".", import.meta.url).href) || !needsCompiling(fileURLToPath(url))) return next(url, context);
+  if (
+    !isImport(context) ||
+    !isProjectFile(url) ||
+    url.startsWith(new URL(".", import.meta.url).href) ||
+    !needsCompiling(fileURLToPath(url))
+  )
+    return next(url, context);
   const file = fileURLToPath(url);
   // `build` reads the file's tsconfig.json, which `transform` does not.
   const { outputFiles } = esbuild().buildSync({

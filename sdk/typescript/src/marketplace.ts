@@ -32,7 +32,9 @@ export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt"
 function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
   if (typeof content !== "string") throw new TypeError("The content of a chunk is a string");
   // Copied, since it may be sent later.
-  const chunk = JSON.parse(opaqueJson("The chunk", { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata }, Infinity)) as Fields;
+  const chunk = JSON.parse(
+    opaqueJson("The chunk", { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata }, Infinity),
+  ) as Fields;
   return attempt.hasEnded ? Promise.resolve() : attempt.write({ chunk });
 }
 
@@ -49,26 +51,44 @@ async function readCheckpoint(instance: Instance, id: string): Promise<Claim["ch
 async function callHandler(instance: Instance, task: Task): Promise<unknown> {
   const write = (item: TaskChunk | Part): Promise<void> => {
     if (typeof item === "string") return task.send(item);
-    return "type" in item && !("content" in item) ? task.part(item) : task.send(item.content as string, item as ChunkOptions);
+    return "type" in item && !("content" in item)
+      ? task.part(item)
+      : task.send(item.content as string, item as ChunkOptions);
   };
   const output = await outputOf(await instance.agent.onTask?.(task), task.signal, (item) => write(item as Part));
   if (output !== undefined) opaqueJson("The output", output, instance.sizes.messageBytesMax);
   return output;
 }
 
-export async function handleTask({ task: record, again = false }: Frame<"task">, reply: Reply, instance: Instance): Promise<void> {
+export async function handleTask(
+  { task: record, again = false }: Frame<"task">,
+  reply: Reply,
+  instance: Instance,
+): Promise<void> {
   if (!instance.agent.onTask) throw new Error("This agent takes no tasks");
   // A task that names its provider comes without a claim, so its `attempt` is that of an earlier run.
   const isNamed = record.audience === "provider";
   const checkpoint = again || (isNamed && record.attempt) ? await readCheckpoint(instance, record.id) : null;
-  const claim = { task: record, attempt: isNamed ? undefined : record.attempt, checkpoint, last_seq: checkpoint ? 1 : 0 };
+  const claim = {
+    task: record,
+    attempt: isNamed ? undefined : record.attempt,
+    checkpoint,
+    last_seq: checkpoint ? 1 : 0,
+  };
   const attempt = new Attempt(new TaskTransport(reply, instance), claim);
-  const task: Task = { ...taskOf(attempt), ...record, again, send: (content, options) => sendChunk(attempt, content, options) };
+  const task: Task = {
+    ...taskOf(attempt),
+    ...record,
+    again,
+    send: (content, options) => sendChunk(attempt, content, options),
+  };
   reply.signal.throwIfAborted();
   reply.signal.addEventListener("abort", () => attempt.interrupt({ isLost: true }));
   instance.attempts.add(attempt);
   let running: Promise<unknown> | undefined;
-  await supervise(attempt, () => (running = callHandler(instance, task))).finally(() => instance.attempts.delete(attempt));
+  await supervise(attempt, () => (running = callHandler(instance, task))).finally(() =>
+    instance.attempts.delete(attempt),
+  );
   // Unless the reply has ended the task, the end of this event must not.
   reply.partValue("released");
   // The instance stays busy until an interrupted handler has unwound.

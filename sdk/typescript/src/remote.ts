@@ -21,7 +21,9 @@ type Remote<Method> = Method extends (...args: infer Args) => infer Result
   : never;
 
 /** The methods of an agent, each asynchronous. Arguments and results are copied by structured clone. */
-export type Stub<T = Untyped> = { [Name in keyof T as T[Name] extends (...args: never[]) => unknown ? Name : never]: Remote<T[Name]> } & {
+export type Stub<T = Untyped> = {
+  [Name in keyof T as T[Name] extends (...args: never[]) => unknown ? Name : never]: Remote<T[Name]>;
+} & {
   readonly name: string;
   readonly id: AgentId;
   fetch(input: Request | string | URL, init?: RequestInit): Promise<Response>;
@@ -63,13 +65,19 @@ export class Namespace<T = Untyped> {
   /** Unlike `getAgentByName`, this wakes nothing until a method is called. */
   getByName(name: string, { props }: StubOptions = {}): Stub<T> {
     const ask = (question: Question) => this.ask({ name, props, ...question });
-    const local = { name, id: new AgentId(name), fetch: async (input: Request | string | URL, init?: RequestInit) => forward(new Request(input, init), ask) };
+    const local = {
+      name,
+      id: new AgentId(name),
+      fetch: async (input: Request | string | URL, init?: RequestInit) => forward(new Request(input, init), ask),
+    };
     return new Proxy(local, {
       get(target, method): unknown {
         // `await` and `JSON.stringify` probe for the last two.
-        if (typeof method !== "string" || method in target || method === "then" || method === "toJSON") return Reflect.get(target, method);
+        if (typeof method !== "string" || method in target || method === "then" || method === "toJSON")
+          return Reflect.get(target, method);
         // In JSON a trailing `undefined` would be `null`, and override a parameter's default.
-        return (...args: unknown[]) => call(method, args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1), ask);
+        return (...args: unknown[]) =>
+          call(method, args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1), ask);
       },
     }) as Stub<T>;
   }
@@ -90,11 +98,15 @@ async function call(method: string, args: unknown[], ask: (question: Question) =
 }
 
 async function forward(request: Request, ask: (question: Question) => Promise<unknown>): Promise<Response> {
-  if (request.headers.has("upgrade")) throw new TypeError("A stub cannot forward a WebSocket: clients connect to Muster");
+  if (request.headers.has("upgrade"))
+    throw new TypeError("A stub cannot forward a WebSocket: clients connect to Muster");
   const b64 = Buffer.from(await request.arrayBuffer()).toString("base64");
   const question = { what: "request", method: request.method, url: request.url, headers: [...request.headers], b64 };
   const answer = (await ask(question)) as { status: number; headers: HeaderList } & Content;
-  return new Response(STATUSES_WITHOUT_BODY.includes(answer.status) ? null : decodeBytes(answer), { status: answer.status, headers: toHeaders(answer.headers) });
+  return new Response(STATUSES_WITHOUT_BODY.includes(answer.status) ? null : decodeBytes(answer), {
+    status: answer.status,
+    headers: toHeaders(answer.headers),
+  });
 }
 
 let defaultQuestions: Questions | undefined;
@@ -106,17 +118,25 @@ export function setDefaultQuestions(questions: Questions): void {
 
 function namespaceOf<T>(given: Namespace<T> | string): Namespace<T> {
   if (given instanceof Namespace) return given;
-  if (typeof given !== "string") throw new TypeError("env has only the classes of this host: name any other by a string");
+  if (typeof given !== "string")
+    throw new TypeError("env has only the classes of this host: name any other by a string");
   const questions = scopes.getStore()?.instance.services.questions ?? defaultQuestions;
   if (!questions) throw new Error("Call host() first: it connects to Muster");
   return new Namespace(questions, given);
 }
 
 /** Resolves once the instance's `onStart` has run. Its class is a namespace of `env`, or the name of any class of the same owner. */
-export async function getAgentByName<T = Untyped>(agent: Namespace<T> | string, name: string, options: StubOptions = {}): Promise<Stub<T>> {
+export async function getAgentByName<T = Untyped>(
+  agent: Namespace<T> | string,
+  name: string,
+  options: StubOptions = {},
+): Promise<Stub<T>> {
   const namespace = namespaceOf(agent);
   const shouldRetry = (error: unknown) => error instanceof AskError && error.retry;
-  await retry(() => namespace.ask({ what: "wake", name, props: options.props }), { ...(options.routingRetry || { maxAttempts: 1 }), shouldRetry });
+  await retry(() => namespace.ask({ what: "wake", name, props: options.props }), {
+    ...(options.routingRetry || { maxAttempts: 1 }),
+    shouldRetry,
+  });
   return namespace.getByName(name, options);
 }
 

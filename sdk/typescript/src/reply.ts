@@ -7,7 +7,8 @@ import type { Run } from "./run.js";
 /** Bytes that a response may be ahead of its reader. */
 const AHEAD_MAX = 2 * 1024 * 1024;
 
-const valueField = (value: unknown, { sizes }: Run) => (value === undefined ? "" : `,"value":${opaqueJson("The result", value, sizes.messageBytesMax)}`);
+const valueField = (value: unknown, { sizes }: Run) =>
+  value === undefined ? "" : `,"value":${opaqueJson("The result", value, sizes.messageBytesMax)}`;
 
 export class Reply {
   readonly #instance: Run;

@@ -15,13 +15,22 @@ export interface RetryPolicy extends RetryOptions {
   shouldRetry?: (error: unknown, nextAttempt: number) => boolean;
 }
 
-export function withDefaults({ maxAttempts = 3, baseDelayMs = 100, maxDelayMs = 3_000 }: RetryOptions): Required<RetryOptions> {
+export function withDefaults({
+  maxAttempts = 3,
+  baseDelayMs = 100,
+  maxDelayMs = 3_000,
+}: RetryOptions): Required<RetryOptions> {
   if (!Number.isInteger(maxAttempts) || maxAttempts < 1) throw new RangeError("maxAttempts must be a positive integer");
-  if (![baseDelayMs, maxDelayMs].every((ms) => Number.isFinite(ms) && ms >= 0)) throw new RangeError("A delay must be a number of milliseconds");
+  if (![baseDelayMs, maxDelayMs].every((ms) => Number.isFinite(ms) && ms >= 0))
+    throw new RangeError("A delay must be a number of milliseconds");
   return { maxAttempts, baseDelayMs: Math.round(baseDelayMs), maxDelayMs: Math.round(maxDelayMs) };
 }
 
-export async function retry<T>(work: (attempt: number) => T | Promise<T>, policy: RetryPolicy, signal?: AbortSignal): Promise<T> {
+export async function retry<T>(
+  work: (attempt: number) => T | Promise<T>,
+  policy: RetryPolicy,
+  signal?: AbortSignal,
+): Promise<T> {
   const { maxAttempts, baseDelayMs, maxDelayMs } = withDefaults(policy);
   for (let attempt = 1; ; attempt += 1) {
     try {

@@ -91,7 +91,9 @@ export abstract class Run {
   get database(): Database {
     if (!this.isAlive) throw new Error("The agent has stopped");
     // After all microtasks, so that the writes of one turn are stored together.
-    return (this.#database ??= new Database(this.#dialect, this.sizes.databaseBytesMax, () => queueMicrotask(() => process.nextTick(() => this.#flush()))));
+    return (this.#database ??= new Database(this.#dialect, this.sizes.databaseBytesMax, () =>
+      queueMicrotask(() => process.nextTick(() => this.#flush())),
+    ));
   }
 
   receive(frame: InstanceFrame): void {
@@ -159,7 +161,11 @@ export abstract class Run {
   #logLoss(): void {
     if (this.#hasLoggedLoss) return;
     this.#hasLoggedLoss = true;
-    this.log(new Error("A message or state was dropped, since the agent had stopped. Pass work that nobody awaits to this.ctx.waitUntil()."));
+    this.log(
+      new Error(
+        "A message or state was dropped, since the agent had stopped. Pass work that nobody awaits to this.ctx.waitUntil().",
+      ),
+    );
   }
 
   readonly #emit = (frame: string): void => {
@@ -270,7 +276,8 @@ export abstract class Run {
 
   /** Output may depend on them, so if there is any, the run fails. The database must be closed. */
   protected discardUnsentChanges(): void {
-    if (this.#database?.file.discardChanges() && this.#held.length > 0) this.fail("It was reset between a write and its commit.");
+    if (this.#database?.file.discardChanges() && this.#held.length > 0)
+      this.fail("It was reset between a write and its commit.");
   }
 
   /** Stops at once, without the changes and the output that have not been sent. */

@@ -42,10 +42,18 @@ export const payloadOf = (entry: TimerEntry): unknown => (entry.no_payload ? und
 
 function toItem<T>(entry: TimerEntry): Item<T> {
   const { id, call, attempts, pause_ms, pause_max_ms } = entry;
-  return { id, callback: call, payload: payloadOf(entry) as T, retry: { maxAttempts: attempts, baseDelayMs: pause_ms, maxDelayMs: pause_max_ms } };
+  return {
+    id,
+    callback: call,
+    payload: payloadOf(entry) as T,
+    retry: { maxAttempts: attempts, baseDelayMs: pause_ms, maxDelayMs: pause_max_ms },
+  };
 }
 
-export const toQueueItem = <T>(entry: TimerEntry): QueueItem<T> => ({ ...toItem<T>(entry), createdAt: seconds(entry.at) });
+export const toQueueItem = <T>(entry: TimerEntry): QueueItem<T> => ({
+  ...toItem<T>(entry),
+  createdAt: seconds(entry.at),
+});
 
 export function toSchedule<T>(entry: TimerEntry): Schedule<T> {
   const common = { ...toItem<T>(entry), time: seconds(entry.at) };
@@ -55,8 +63,12 @@ export function toSchedule<T>(entry: TimerEntry): Schedule<T> {
   return { ...common, type: "scheduled" };
 }
 
-export function matches(schedule: Schedule, { id = schedule.id, type = schedule.type, timeRange: { start, end } = {} }: ScheduleCriteria): boolean {
-  const inRange = schedule.time >= seconds(start?.getTime() ?? -Infinity) && schedule.time <= seconds(end?.getTime() ?? Infinity);
+export function matches(
+  schedule: Schedule,
+  { id = schedule.id, type = schedule.type, timeRange: { start, end } = {} }: ScheduleCriteria,
+): boolean {
+  const inRange =
+    schedule.time >= seconds(start?.getTime() ?? -Infinity) && schedule.time <= seconds(end?.getTime() ?? Infinity);
   return schedule.id === id && schedule.type === type && inRange;
 }
 

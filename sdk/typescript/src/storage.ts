@@ -50,7 +50,8 @@ export class Storage {
   put(key: string | Record<string, unknown>, value?: unknown): Promise<void> {
     return promised(() => {
       if (typeof key === "object") {
-        if (!isPlain(key) && !isOwnClass(key)) throw new TypeError("put() takes a string and a value, or an object of entries.");
+        if (!isPlain(key) && !isOwnClass(key))
+          throw new TypeError("put() takes a string and a value, or an object of entries.");
         const entries = Object.entries(key).filter(([, given]) => given !== undefined);
         return this.transactionSync(() => entries.forEach((entry) => this.kv.put(...entry)));
       }
@@ -62,7 +63,9 @@ export class Storage {
   delete(key: string): Promise<boolean>;
   delete(keys: string[]): Promise<number>;
   delete(keys: string | string[]): Promise<boolean | number> {
-    return promised(() => (Array.isArray(keys) ? keys.filter((key) => this.kv.delete(key)).length : this.kv.delete(keys)));
+    return promised(() =>
+      Array.isArray(keys) ? keys.filter((key) => this.kv.delete(key)).length : this.kv.delete(keys),
+    );
   }
 
   list<T = unknown>(options?: ListOptions): Promise<Map<string, T>> {

@@ -55,6 +55,9 @@ export class TaskTransport implements Transport {
     await this.#reply.flush();
     if (!this.#reply.isOpen) return;
     // The runs of a task that names its provider share one attempt, and so would share their keys.
-    await sendByRest(this.api, action, { ...payload, idempotency_key: action === "stream_chunk" ? randomUUID() : undefined });
+    await sendByRest(this.api, action, {
+      ...payload,
+      idempotency_key: action === "stream_chunk" ? randomUUID() : undefined,
+    });
   }
 }

@@ -32,7 +32,9 @@ export class Timers {
 
   /** In the order in which they run. */
   list(kind: "schedule" | "queue"): TimerEntry[] {
-    return [...this.#entries.values()].filter(({ queue = false }) => queue === (kind === "queue")).sort((a, b) => a.at - b.at);
+    return [...this.#entries.values()]
+      .filter(({ queue = false }) => queue === (kind === "queue"))
+      .sort((a, b) => a.at - b.at);
   }
 
   /** Resolves when the mirror has all changes made so far, awaited or not. */
@@ -40,10 +42,25 @@ export class Timers {
     await this.#lastChange;
   }
 
-  async add(timing: Partial<TimerEntry>, call: string, payload: unknown, { id, idempotent, retry }: ScheduleOptions = {}): Promise<TimerEntry> {
+  async add(
+    timing: Partial<TimerEntry>,
+    call: string,
+    payload: unknown,
+    { id, idempotent, retry }: ScheduleOptions = {},
+  ): Promise<TimerEntry> {
     requireMethod(this.#instance.agent, call);
     const { maxAttempts, baseDelayMs, maxDelayMs } = withDefaults({ ...this.#instance.hosted.options.retry, ...retry });
-    const question = { what: "schedule", ...timing, call, payload, id, idempotent, attempts: maxAttempts, pause_ms: baseDelayMs, pause_max_ms: maxDelayMs };
+    const question = {
+      what: "schedule",
+      ...timing,
+      call,
+      payload,
+      id,
+      idempotent,
+      attempts: maxAttempts,
+      pause_ms: baseDelayMs,
+      pause_max_ms: maxDelayMs,
+    };
     return this.#change<TimerEntry>(question, (entry) => {
       if (!this.#finished.has(runOf(entry))) this.#entries.set(entry.id, entry);
     });
@@ -56,7 +73,9 @@ export class Timers {
 
   async dequeueWhere(chosen: (entry: TimerEntry) => boolean): Promise<number> {
     await this.settled();
-    const cancelled = await Promise.all(this.list("queue").flatMap((entry) => (chosen(entry) ? [this.cancel(entry.id)] : [])));
+    const cancelled = await Promise.all(
+      this.list("queue").flatMap((entry) => (chosen(entry) ? [this.cancel(entry.id)] : [])),
+    );
     return cancelled.filter(Boolean).length;
   }
 
@@ -88,7 +107,11 @@ export class Timers {
     const { entry } = event;
     const { agent } = this.#instance;
     try {
-      await requireMethod(agent, entry.call).call(agent, payloadOf(entry), entry.queue ? toQueueItem(entry) : toSchedule(entry));
+      await requireMethod(agent, entry.call).call(
+        agent,
+        payloadOf(entry),
+        entry.queue ? toQueueItem(entry) : toSchedule(entry),
+      );
       this.#finish(event);
     } catch (error) {
       if (event.last) {

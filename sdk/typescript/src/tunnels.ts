@@ -46,7 +46,9 @@ class Tunnel implements Sink {
   }
 
   send(message: Message): Promise<void> | undefined {
-    const frame = this.#link.checked(`{"t":"tunnel_send","s":${this.#s},${messageField(message, this.#link.sizes.messageBytesMax)}}`);
+    const frame = this.#link.checked(
+      `{"t":"tunnel_send","s":${this.#s},${messageField(message, this.#link.sizes.messageBytesMax)}}`,
+    );
     this.#inTurn(() => {
       this.#link.send(frame);
       if ((this.#sent += frame.length + MESSAGE_WEIGHT) < WINDOW) return;

@@ -12,7 +12,9 @@ import { accept, offer } from "../../harness/negotiations.mjs";
 import { join, push } from "../../harness/phoenix.mjs";
 import { until } from "../../harness/server.mjs";
 
-const anInstance = async ({ server, user }) => ({ in: await storedInstance(server, await server.agent({ owner: user })) });
+const anInstance = async ({ server, user }) => ({
+  in: await storedInstance(server, await server.agent({ owner: user })),
+});
 
 /** Scopes of the keys that an agent or a user has here besides those that may do everything. */
 const SCOPES = ["connect", "read", "write", "connect read", "connect write"];
@@ -30,9 +32,16 @@ export class Cast {
     cast.client = await agent("Client", cast.user);
     // Whoever has one agent need not say which; requests beside these give the user more.
     await server.agent({ name: "Second", owner: cast.user });
-    [cast.provider, cast.bystander, cast.stranger] = await Promise.all(["Provider", "Bystander", "Stranger"].map((name) => agent(name)));
+    [cast.provider, cast.bystander, cast.stranger] = await Promise.all(
+      ["Provider", "Bystander", "Stranger"].map((name) => agent(name)),
+    );
     await credit(server, cast.client, 1, { agent_id: undefined, user_id: cast.user.id });
-    cast.endUsers = await appFor({ node: server, owner: cast.user, client: cast.client, capability: cast.bystander.id });
+    cast.endUsers = await appFor({
+      node: server,
+      owner: cast.user,
+      client: cast.client,
+      capability: cast.bystander.id,
+    });
     const holders = [cast.user, cast.client, cast.provider];
     await Promise.all(holders.map((who) => cast.equip(who)));
     await until("the keys have expired", () => holders.every((who) => Date.now() > who.expires_ms));
@@ -48,7 +57,9 @@ export class Cast {
     const revoked = await this.key(who);
     if (who.key) sessions.revoked = await this.session(revoked);
     await this.revoke(who, revoked);
-    const limited = await Promise.all(SCOPES.map(async (scopes) => [scopes, await this.key(who, { scopes: scopes.split(" ") })]));
+    const limited = await Promise.all(
+      SCOPES.map(async (scopes) => [scopes, await this.key(who, { scopes: scopes.split(" ") })]),
+    );
     Object.assign(who, { sessions, keys: { expired, revoked, ...Object.fromEntries(limited) } });
   }
 
@@ -59,13 +70,19 @@ export class Cast {
 
   /** Another key of an agent, or token of a user. */
   async key(who, terms = {}) {
-    const [path, by] = who.key ? [`/agents/${who.id}/credentials`, who] : [`/admin/users/${who.id}/tokens`, this.operator];
+    const [path, by] = who.key
+      ? [`/agents/${who.id}/credentials`, who]
+      : [`/admin/users/${who.id}/tokens`, this.operator];
     const issued = await this.ok(`POST ${path}`, by, terms);
-    return who.key ? { key: issued.api_key, id: issued.credential.id } : { token: issued.token, id: issued.credential.id };
+    return who.key
+      ? { key: issued.api_key, id: issued.credential.id }
+      : { token: issued.token, id: issued.credential.id };
   }
 
   revoke(who, { id }) {
-    return who.key ? this.ok(`DELETE /agents/${who.id}/credentials/${id}`, who) : this.ok(`DELETE /admin/users/${who.id}/tokens/${id}`, this.operator);
+    return who.key
+      ? this.ok(`DELETE /agents/${who.id}/credentials/${id}`, who)
+      : this.ok(`DELETE /admin/users/${who.id}/tokens/${id}`, this.operator);
   }
 
   async session(key) {
@@ -77,7 +94,12 @@ export class Cast {
   }
 
   task(more = {}) {
-    return this.ok("POST /tasks", this.client, { provider_agent_id: this.provider.id, capability: "code", ...OF_ADA, ...more });
+    return this.ok("POST /tasks", this.client, {
+      provider_agent_id: this.provider.id,
+      capability: "code",
+      ...OF_ADA,
+      ...more,
+    });
   }
 
   /** A task with the open question "q". */
@@ -110,7 +132,12 @@ export class Cast {
   }
 
   message(more = {}) {
-    return this.ok("POST /messages", this.client, { to_agent_id: this.provider.id, type: "note", payload: {}, ...more });
+    return this.ok("POST /messages", this.client, {
+      to_agent_id: this.provider.id,
+      type: "note",
+      payload: {},
+      ...more,
+    });
   }
 
   handoff() {
@@ -125,7 +152,11 @@ export class Cast {
 
   async negotiation() {
     const session_id = randomUUID();
-    await this.ok("POST /negotiations", this.client, { to_agent_id: this.provider.id, session_id, ...offer(session_id, this.client, 1, "0.5") });
+    await this.ok("POST /negotiations", this.client, {
+      to_agent_id: this.provider.id,
+      session_id,
+      ...offer(session_id, this.client, 1, "0.5"),
+    });
     return { id: session_id };
   }
 
@@ -143,7 +174,11 @@ export class Cast {
   }
 
   paymentChannel() {
-    return this.ok("POST /payment-channels", this.client, { counterparty_agent_id: this.provider.id, deposit: 1, counterparty_deposit: 1 });
+    return this.ok("POST /payment-channels", this.client, {
+      counterparty_agent_id: this.provider.id,
+      deposit: 1,
+      counterparty_deposit: 1,
+    });
   }
 
   /** An open one, and what its two agents sign. */
@@ -164,7 +199,10 @@ export class Cast {
   }
 
   team() {
-    return this.ok("POST /teams", this.client, { name: "Crew", member_agent_ids: [this.provider.id, this.bystander.id] });
+    return this.ok("POST /teams", this.client, {
+      name: "Crew",
+      member_agent_ids: [this.provider.id, this.bystander.id],
+    });
   }
 
   /** A team, and something that one of its members has said there. */
@@ -199,7 +237,15 @@ export class Cast {
 }
 
 let agents = 0;
-const newcomer = () => ({ agent: { name: "New", did: `did:test:new-${process.pid}-${(agents += 1)}`, capabilities: ["code"], pricing_model: "fixed", base_price: "1" } });
+const newcomer = () => ({
+  agent: {
+    name: "New",
+    did: `did:test:new-${process.pid}-${(agents += 1)}`,
+    capabilities: ["code"],
+    pricing_model: "fixed",
+    base_price: "1",
+  },
+});
 const onTask = (body) => async (cast) => ({ in: await cast.task(), body });
 const onHiring = (body) => async (cast) => ({ in: await cast.hiring(), body });
 const onClient = (query, body) => (cast) => ({ in: cast.client, query, body });
@@ -239,7 +285,10 @@ export const REQUESTS = {
     await cast.ok("PUT /admin/agent-classes/removed", cast.operator, { owner_id: cast.provider.id });
     return { in: { class: "removed" } };
   },
-  "PUT /admin/users/{id}/status": async (cast) => ({ in: await cast.ok("POST /admin/users", cast.operator, { name: "User" }), body: { status: "suspended" } }),
+  "PUT /admin/users/{id}/status": async (cast) => ({
+    in: await cast.ok("POST /admin/users", cast.operator, { name: "User" }),
+    body: { status: "suspended" },
+  }),
   "PUT /admin/agents/{id}/status": async (cast) => ({ in: await cast.newAgent(), body: { status: "suspended" } }),
   "GET /admin/analytics/metrics": nothing,
   "GET /admin/analytics/revenue": nothing,
@@ -266,7 +315,9 @@ export const REQUESTS = {
   "POST /admin/users": () => ({ body: { name: "New" } }),
   "GET /admin/users/{id}/tokens": (cast) => ({ in: cast.user }),
   "POST /admin/users/{id}/tokens": (cast) => ({ in: cast.user, body: {} }),
-  "DELETE /admin/users/{id}/tokens/{token}": async (cast) => ({ in: { id: cast.user.id, token: (await cast.key(cast.user)).id } }),
+  "DELETE /admin/users/{id}/tokens/{token}": async (cast) => ({
+    in: { id: cast.user.id, token: (await cast.key(cast.user)).id },
+  }),
 
   "GET /agents": (cast) => ({ lists: cast.client.id, query: { limit: 100 } }),
   "POST /agents": () => ({ body: newcomer() }),
@@ -284,7 +335,9 @@ export const REQUESTS = {
   // Its balance keeps it from being deleted.
   "DELETE /agents/{id}": (cast) => ({ in: cast.client }),
   "DELETE /external-clients/{name}": () => ({ in: { name: "nobody" } }),
-  "DELETE /agents/{id}/credentials/{credential}": async (cast) => ({ in: { id: cast.client.id, credential: (await cast.key(cast.client)).id } }),
+  "DELETE /agents/{id}/credentials/{credential}": async (cast) => ({
+    in: { id: cast.client.id, credential: (await cast.key(cast.client)).id },
+  }),
   "PUT /agents/{id}/public_key": (cast) => ({ in: cast.client, body: { public_key: cast.client.signer.publicKey } }),
   "GET /agreements/{id}": made("agreement"),
   "GET /analytics/agents/{id}/heatmap": onClient(),
@@ -299,7 +352,10 @@ export const REQUESTS = {
   "GET /apps/{id}/keys": made("app"),
   "POST /apps/{id}/keys": made("app", { type: "secret" }),
   "GET /apps/{id}/namespaces": made("app"),
-  "PUT /apps/{id}/namespaces/{prefix}": async (cast) => ({ in: { id: (await cast.app()).id, prefix: "room" }, body: { history_messages: 1 } }),
+  "PUT /apps/{id}/namespaces/{prefix}": async (cast) => ({
+    in: { id: (await cast.app()).id, prefix: "room" },
+    body: { history_messages: 1 },
+  }),
   "DELETE /apps/{id}/namespaces/{prefix}": async (cast) => {
     const { id } = await cast.app();
     await cast.ok(`PUT /apps/${id}/namespaces/room`, cast.user, { groups: true });
@@ -330,7 +386,11 @@ export const REQUESTS = {
   "PATCH /conversations/{name}": onConversation({ title: "New" }),
   "DELETE /conversations/{name}": onConversation(),
   // Resuming one that is gone ends the stream.
-  "GET /conversations/{name}/events": () => ({ in: { name: "gone" }, query: { after_version: 1, ...OF_ADA }, headers: { accept: "text/event-stream" } }),
+  "GET /conversations/{name}/events": () => ({
+    in: { name: "gone" },
+    query: { after_version: 1, ...OF_ADA },
+    headers: { accept: "text/event-stream" },
+  }),
   "POST /conversations/{name}/stop": onConversation(),
   "GET /conversations/{name}/turns": onConversation(),
   "POST /conversations/{name}/turns": (cast) => ({ in: { name: randomUUID() }, body: turnOf(cast) }),
@@ -354,7 +414,9 @@ export const REQUESTS = {
 
   "GET /messages": listing("message"),
   "POST /messages": (cast) => ({ body: { to_agent_id: cast.bystander.id, type: "note", payload: {} } }),
-  "POST /messages/batch": (cast) => ({ body: { messages: [{ to_agent_id: cast.bystander.id, type: "note", payload: {} }] } }),
+  "POST /messages/batch": (cast) => ({
+    body: { messages: [{ to_agent_id: cast.bystander.id, type: "note", payload: {} }] },
+  }),
   "GET /messages/dead-letters": nothing,
   "GET /messages/{id}": made("message"),
   "POST /messages/{id}/acknowledge": made("message"),
@@ -381,7 +443,10 @@ export const REQUESTS = {
   },
   "POST /negotiations/{id}/counter": async (cast) => {
     const { id } = await cast.negotiation();
-    return { in: { id }, body: (agent) => (agent === cast.client ? offer(id, agent, 2, "0.6") : offer(id, agent, 1, "1.5")) };
+    return {
+      in: { id },
+      body: (agent) => (agent === cast.client ? offer(id, agent, 2, "0.6") : offer(id, agent, 1, "1.5")),
+    };
   },
   "POST /negotiations/{id}/reject": made("negotiation", {}),
   "GET /openapi.json": nothing,
@@ -398,13 +463,17 @@ export const REQUESTS = {
   "POST /tasks/claim": () => ({ body: { capabilities: ["none"] } }),
   "GET /tasks/dead-letters": nothing,
   "GET /tasks/{id}": onTask(),
-  "POST /tasks/{id}/accept": async (cast) => ({ in: await cast.ok(`PUT /tasks/${(await cast.task()).id}/complete`, cast.provider, {}) }),
+  "POST /tasks/{id}/accept": async (cast) => ({
+    in: await cast.ok(`PUT /tasks/${(await cast.task()).id}/complete`, cast.provider, {}),
+  }),
   "POST /tasks/{id}/answers": made("asking", answers("q", true)),
   "GET /tasks/{id}/history": onTask(),
   "POST /tasks/{id}/claim": made("queued"),
   "POST /tasks/{id}/release": made("claimed"),
   "POST /tasks/{id}/renew": made("claimed"),
-  "POST /tasks/{id}/retry": async (cast) => ({ in: await cast.ok(`POST /tasks/${(await cast.task()).id}/cancel`, cast.client, {}) }),
+  "POST /tasks/{id}/retry": async (cast) => ({
+    in: await cast.ok(`POST /tasks/${(await cast.task()).id}/cancel`, cast.client, {}),
+  }),
   "POST /tasks/{id}/cancel": onTask({}),
   "DELETE /tasks/{id}": onTask(),
   "POST /tasks/{id}/chunk": onTask({ content: "…" }),
@@ -414,7 +483,10 @@ export const REQUESTS = {
   "GET /tasks/{id}/messages": onTask(),
   "POST /tasks/{id}/messages": onTask({ content: "When?" }),
   "GET /tasks/{id}/payments": onTask(),
-  "POST /tasks/{id}/reassign": async (cast) => ({ in: await cast.task(), body: { provider_agent_id: cast.bystander.id } }),
+  "POST /tasks/{id}/reassign": async (cast) => ({
+    in: await cast.task(),
+    body: { provider_agent_id: cast.bystander.id },
+  }),
   "GET /tasks/{id}/stream": onTask(),
   "GET /tasks/{id}/stream as events": async (cast) => {
     const task = await cast.task();
@@ -427,10 +499,21 @@ export const REQUESTS = {
   "POST /teams": () => ({ body: { name: "Crew" } }),
   "GET /teams/{id}": made("team"),
   "GET /teams/{id}/entries": made("team"),
-  "POST /teams/{id}/entries/{entry}/resolve": async (cast) => ({ in: await cast.entry("escalate", { reason: "stuck" }), body: { decision: { go: true } } }),
-  "POST /teams/{id}/entries/{entry}/reward": async (cast) => ({ in: await cast.entry("knowledge_add", { topic: "t", content: {} }), body: { amount: "0.01" } }),
-  "POST /teams/{id}/members": async (cast) => ({ in: await cast.team(), body: { agent_id: (await cast.newAgent()).id } }),
-  "DELETE /teams/{id}/members/{agent_id}": async (cast) => ({ in: { id: (await cast.team()).id, agent_id: cast.bystander.id } }),
+  "POST /teams/{id}/entries/{entry}/resolve": async (cast) => ({
+    in: await cast.entry("escalate", { reason: "stuck" }),
+    body: { decision: { go: true } },
+  }),
+  "POST /teams/{id}/entries/{entry}/reward": async (cast) => ({
+    in: await cast.entry("knowledge_add", { topic: "t", content: {} }),
+    body: { amount: "0.01" },
+  }),
+  "POST /teams/{id}/members": async (cast) => ({
+    in: await cast.team(),
+    body: { agent_id: (await cast.newAgent()).id },
+  }),
+  "DELETE /teams/{id}/members/{agent_id}": async (cast) => ({
+    in: { id: (await cast.team()).id, agent_id: cast.bystander.id },
+  }),
   "GET /v1/channels/{channel}/history": () => ({ in: { channel: "room" } }),
   "GET /v1/channels/{channel}/peers": () => ({ in: { channel: "room" } }),
   "POST /v1/channels/{channel}/publish": () => ({ in: { channel: "room" }, body: { data: 1 } }),
@@ -489,8 +572,20 @@ const ofAnswer = async (cast) => ({ task_id: (await cast.asking()).id, ...answer
 const ofTurn = (cast) => ({ conversation: randomUUID(), ...turnOf(cast) });
 const ofConversation = async (cast) => ({ conversation: await cast.conversation(), ...OF_ADA });
 const ofClaim = async (cast) => ({ task_id: (await cast.claimed()).id, attempt: 1 });
-const figures = { request_heatmap: {}, request_metrics: {}, request_revenue: {}, request_time_series: { metric: "tasks_total" }, subscribe_alerts: {} };
-const ofFigures = (topic, id) => Object.fromEntries(Object.entries(figures).map(([event, payload]) => [`${event} on analytics:${topic}`, (cast) => ({ id: id?.(cast), payload })]));
+const figures = {
+  request_heatmap: {},
+  request_metrics: {},
+  request_revenue: {},
+  request_time_series: { metric: "tasks_total" },
+  subscribe_alerts: {},
+};
+const ofFigures = (topic, id) =>
+  Object.fromEntries(
+    Object.entries(figures).map(([event, payload]) => [
+      `${event} on analytics:${topic}`,
+      (cast) => ({ id: id?.(cast), payload }),
+    ]),
+  );
 /** A transfer that waits for the provider's answer. */
 const proposed = async (cast) => {
   const pair = await cast.openChannel();
@@ -501,33 +596,55 @@ const proposed = async (cast) => {
 
 /** For each event that clients push: the id in its topic, and a payload, or what makes one for the agent that pushes. */
 export const PUSHES = {
-  "task.stream_chunk on agent:{agent_id}": ofAgent("provider", async (cast) => ({ task_id: (await cast.task()).id, content: "…" })),
+  "task.stream_chunk on agent:{agent_id}": ofAgent("provider", async (cast) => ({
+    task_id: (await cast.task()).id,
+    content: "…",
+  })),
   "work.ready on agent:{agent_id}": ofAgent("provider", () => ({ slots: 0 })),
   "task.claim on agent:{agent_id}": ofAgent("provider", async (cast) => ({ task_id: (await cast.task()).id })),
-  ...Object.fromEntries(["renew", "release", "complete", "fail"].map((event) => [`task.${event} on agent:{agent_id}`, ofAgent("provider", ofClaim)])),
+  ...Object.fromEntries(
+    ["renew", "release", "complete", "fail"].map((event) => [
+      `task.${event} on agent:{agent_id}`,
+      ofAgent("provider", ofClaim),
+    ]),
+  ),
   "task.create on agent:{agent_id}": ofAgent("client", () => ({ capability: "other" })),
   "task.answer on agent:{agent_id}": ofAgent("client", ofAnswer),
   "task.message on agent:{agent_id}": ofAgent("client", ofTask({ content: "When?" })),
   "task.cancel on agent:{agent_id}": ofAgent("client", ofTask()),
   "task.history on agent:{agent_id}": ofAgent("client", ofTask()),
   "conversation.send on agent:{agent_id}": ofAgent("client", ofTurn),
-  ...Object.fromEntries(["stop", "list", "get", "update", "delete"].map((event) => [`conversation.${event} on agent:{agent_id}`, ofAgent("client", ofConversation)])),
+  ...Object.fromEntries(
+    ["stop", "list", "get", "update", "delete"].map((event) => [
+      `conversation.${event} on agent:{agent_id}`,
+      ofAgent("client", ofConversation),
+    ]),
+  ),
   "announce on agents:discovery": anywhere({ capabilities: ["code"] }),
   "discover on agents:discovery": anywhere({}),
   "update_metadata on agents:discovery": anywhere({ metadata: { region: "eu" } }),
   ...ofFigures("agent:{agent_id}", (cast) => cast.client.id),
   ...ofFigures("global"),
   ...ofFigures("user:{user_id}", (cast) => cast.user.id),
-  "acknowledge on messages:{agent_id}": ofAgent("provider", async (cast) => ({ message_id: (await cast.message()).id })),
+  "acknowledge on messages:{agent_id}": ofAgent("provider", async (cast) => ({
+    message_id: (await cast.message()).id,
+  })),
   "reject on messages:{agent_id}": ofAgent("provider", async (cast) => ({ message_id: (await cast.message()).id })),
-  "send_message on messages:{agent_id}": ofAgent("client", (cast) => ({ to_agent_id: cast.bystander.id, type: "note", payload: {} })),
+  "send_message on messages:{agent_id}": ofAgent("client", (cast) => ({
+    to_agent_id: cast.bystander.id,
+    type: "note",
+    payload: {},
+  })),
   "accept on negotiation:{session_id}": async (cast) => {
     const { id } = await cast.countered();
     return { id, payload: (agent) => accept(id, agent, "1", ["0.5", "1.5"]) };
   },
   "offer on negotiation:{session_id}": async (cast) => {
     const { id } = await cast.negotiation();
-    return { id, payload: (agent) => (agent === cast.client ? offer(id, agent, 2, "0.6") : offer(id, agent, 1, "1.5")) };
+    return {
+      id,
+      payload: (agent) => (agent === cast.client ? offer(id, agent, 2, "0.6") : offer(id, agent, 1, "1.5")),
+    };
   },
   "reject on negotiation:{session_id}": async (cast) => ({ id: (await cast.negotiation()).id, payload: {} }),
   "acknowledge_transfer on payment:{channel_id}": async (cast) => {

@@ -12,8 +12,16 @@ const atMost = (limit) => ({ text: `≤ ${limit}`, isMet: (ratio) => ratio <= li
 const atLeast = (limit) => ({ text: `≥ ${limit}`, isMet: (ratio) => ratio >= limit });
 
 const COMPARISONS = {
-  embedded: { other: "BullMQ", onPostgres: false, goals: { firstTokenMs: atMost(1), tasksPerSecond: atLeast(1.3), taskCpuMs: atMost(0.5) } },
-  postgres: { other: "graphile-worker", onPostgres: true, goals: { firstTokenMs: atMost(1.2), tasksPerSecond: atLeast(1.5), taskCpuMs: atMost(0.6) } },
+  embedded: {
+    other: "BullMQ",
+    onPostgres: false,
+    goals: { firstTokenMs: atMost(1), tasksPerSecond: atLeast(1.3), taskCpuMs: atMost(0.5) },
+  },
+  postgres: {
+    other: "graphile-worker",
+    onPostgres: true,
+    goals: { firstTokenMs: atMost(1.2), tasksPerSecond: atLeast(1.5), taskCpuMs: atMost(0.6) },
+  },
 };
 
 const FIGURES = {
@@ -46,13 +54,20 @@ async function compare(name) {
   }
   console.log(`\n| | Muster, ${name} | ${comparison.other} stack | Ratio | Goal |\n| --- | --- | --- | --- | --- |`);
   for (const [figure, label] of Object.entries(FIGURES)) {
-    const medians = [ours, theirs].map((rounds) => quantile(rounds.map((round) => round[figure]), 0.5));
+    const medians = [ours, theirs].map((rounds) =>
+      quantile(
+        rounds.map((round) => round[figure]),
+        0.5,
+      ),
+    );
     const ratio = medians[0] / medians[1];
     const goal = comparison.goals[figure];
     const isMissed = goal && !goal.isMet(ratio);
     if (isMissed) process.exitCode = 1;
     const shown = medians.map((median) => Number(median.toPrecision(3)).toLocaleString("en"));
-    console.log(`| ${label} | ${shown.join(" | ")} | ${ratio.toFixed(2)} | ${goal?.text ?? ""}${isMissed ? ", **missed**" : ""} |`);
+    console.log(
+      `| ${label} | ${shown.join(" | ")} | ${ratio.toFixed(2)} | ${goal?.text ?? ""}${isMissed ? ", **missed**" : ""} |`,
+    );
   }
 }
 

@@ -18,7 +18,9 @@ async function connect() {
   const work = async ({ task, attempt }) => {
     const claim = { task_id: task.id, attempt };
     if (task.input.asks) return push("task.release", { ...claim, questions: [{ id: "q", kind: "approval" }] });
-    await generate(task.input.options ?? task.input, (content, index) => push("task.stream_chunk", { ...claim, content, kind: "chat", idempotency_key: String(index) }));
+    await generate(task.input.options ?? task.input, (content, index) =>
+      push("task.stream_chunk", { ...claim, content, kind: "chat", idempotency_key: String(index) }),
+    );
     return push("task.complete", { ...claim, output: "ok" });
   };
   socket.on("message", (frame) => {

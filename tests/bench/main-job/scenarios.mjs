@@ -11,12 +11,19 @@ export const together = (count, act) => Promise.all(Array.from({ length: count }
 export const quantile = (values, share) => values.toSorted((a, b) => a - b)[Math.floor((values.length - 1) * share)];
 
 export function request({ port, key }, path, body, onText) {
-  const headers = { authorization: `Bearer ${key}`, "content-type": "application/json", accept: body ? "application/json" : "text/event-stream" };
+  const headers = {
+    authorization: `Bearer ${key}`,
+    "content-type": "application/json",
+    accept: body ? "application/json" : "text/event-stream",
+  };
   return new Promise((resolve, reject) => {
-    const sent = http.request({ host: "127.0.0.1", port, path, agent, headers, method: body ? "POST" : "GET" }, (response) => {
-      if (response.statusCode >= 300) reject(new Error(`${path}: ${response.statusCode}`));
-      response.setEncoding("utf8").on("data", onText).on("end", resolve).on("error", reject);
-    });
+    const sent = http.request(
+      { host: "127.0.0.1", port, path, agent, headers, method: body ? "POST" : "GET" },
+      (response) => {
+        if (response.statusCode >= 300) reject(new Error(`${path}: ${response.statusCode}`));
+        response.setEncoding("utf8").on("data", onText).on("end", resolve).on("error", reject);
+      },
+    );
     sent.on("error", reject).end(body && JSON.stringify(body));
   });
 }
@@ -25,7 +32,9 @@ export function request({ port, key }, path, body, onText) {
 export async function chat(system, input, conversation) {
   const beganMs = nowMs();
   let created = "";
-  const [path, body] = conversation ? [`/conversations/${conversation}/turns`, { message: "Hello", options: input }] : ["/tasks", { input }];
+  const [path, body] = conversation
+    ? [`/conversations/${conversation}/turns`, { message: "Hello", options: input }]
+    : ["/tasks", { input }];
   await request(system, `/api/v1${path}`, { capability: "chat", ...body }, (text) => (created += text));
   const lagsMs = [];
   let firstTokenMs;
@@ -85,6 +94,12 @@ export async function chats(system) {
 
 /** Each figure's median over the rounds that have it. */
 export function medians(rounds, digits) {
-  const median = (name) => Number(quantile(rounds.flatMap((figures) => figures[name] ?? []), 0.5).toFixed(digits));
+  const median = (name) =>
+    Number(
+      quantile(
+        rounds.flatMap((figures) => figures[name] ?? []),
+        0.5,
+      ).toFixed(digits),
+    );
   return Object.fromEntries(rounds.flatMap(Object.keys).map((name) => [name, median(name)]));
 }

@@ -50,7 +50,9 @@ async function relay(request, response) {
   idleConnections.push(connection);
 }
 
-const server = http.createServer((request, response) => (request.method === "POST" ? submit : relay)(request, response));
+const server = http.createServer((request, response) =>
+  (request.method === "POST" ? submit : relay)(request, response),
+);
 server.keepAliveTimeout = 60_000;
 await once(server.listen(port, "127.0.0.1"), "listening");
 process.on("disconnect", () => process.exit());

@@ -15,7 +15,13 @@ async function work(id, input) {
 
 if (postgresUrl) {
   const taskList = { chat: (input, { job }) => work(job.id, input) };
-  await run({ connectionString: postgresUrl, concurrency, maxPoolSize: 20, logger: new Logger(() => () => undefined), taskList });
+  await run({
+    connectionString: postgresUrl,
+    concurrency,
+    maxPoolSize: 20,
+    logger: new Logger(() => () => undefined),
+    taskList,
+  });
 } else {
   await new Worker("chat", (job) => work(job.id, job.data), { connection: redis, concurrency }).waitUntilReady();
 }

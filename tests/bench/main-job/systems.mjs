@@ -63,8 +63,26 @@ export class System {
 
   async #startRedis(fsync) {
     const port = await freePort();
-    const args = ["--port", port, "--bind", "127.0.0.1", "--dir", this.#folder, "--save", "", "--appendonly", "yes", "--appendfsync", fsync];
-    const child = new Child({ name: "redis", command: "redis-server", args, log: path.join(this.#folder, "redis.log") });
+    const args = [
+      "--port",
+      port,
+      "--bind",
+      "127.0.0.1",
+      "--dir",
+      this.#folder,
+      "--save",
+      "",
+      "--appendonly",
+      "yes",
+      "--appendfsync",
+      fsync,
+    ];
+    const child = new Child({
+      name: "redis",
+      command: "redis-server",
+      args,
+      log: path.join(this.#folder, "redis.log"),
+    });
     this.#closers.push(() => child.end("SIGKILL"));
     this.#serverPids.push(child.pid);
     await child.until("listens", () => listens({ address: "127.0.0.1", port }));

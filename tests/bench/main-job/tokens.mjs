@@ -45,18 +45,24 @@ async function withDatabase(system) {
 
 /** The same chats for two minutes, with few tokens and with many. */
 async function walOfCitus(system) {
-  const positions = async () => (await system.postgres.query(`SELECT result FROM run_command_on_all_nodes($$${WAL_BYTES}$$) ORDER BY nodeid`)).map(Number);
+  const positions = async () =>
+    (await system.postgres.query(`SELECT result FROM run_command_on_all_nodes($$${WAL_BYTES}$$) ORDER BY nodeid`)).map(
+      Number,
+    );
   for (const gapMs of [200, 20]) {
     const before = await positions();
     await together(100, (index) => sleep(index * 2.1).then(() => chat(system, { tokens: 120_000 / gapMs, gapMs })));
     const written = (await positions()).map((bytes, at) => ((bytes - before[at]) / 1e6).toFixed(1));
-    console.log(`${(100 * 120_000) / gapMs} tokens; MB of WAL on the coordinator and each worker: ${written.join(", ")}`);
+    console.log(
+      `${(100 * 120_000) / gapMs} tokens; MB of WAL on the coordinator and each worker: ${written.join(", ")}`,
+    );
   }
 }
 
 const rounds = { embedded: [], postgres: [], "BullMQ stack": [] };
 for (let round = 0; round < ROUNDS; round += 1) {
-  for (const [name, start] of Object.entries(STARTS)) rounds[name].push(await on(start, name === "postgres" ? withDatabase : chats));
+  for (const [name, start] of Object.entries(STARTS))
+    rounds[name].push(await on(start, name === "postgres" ? withDatabase : chats));
 }
 console.table(Object.fromEntries(Object.entries(rounds).map(([name, all]) => [name, medians(all, 1)])));
 if (process.env.TEST_CITUS_URL) await on((system) => system.startMuster({ onCitus: true }), walOfCitus);

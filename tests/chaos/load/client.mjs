@@ -43,7 +43,10 @@ export class Client {
   /** Opens a socket and joins one topic; `join` gives the parameters, each time anew. */
   connect(mount, topic, join = () => ({})) {
     const { Socket } = phoenix(VERSIONS[this.plan.number % VERSIONS.length]);
-    this.socket = new Socket(`${this.plan.base.replace("http", "ws")}${mount}`, { transport: WebSocket, params: { api_key: this.plan.key } });
+    this.socket = new Socket(`${this.plan.base.replace("http", "ws")}${mount}`, {
+      transport: WebSocket,
+      params: { api_key: this.plan.key },
+    });
     this.channel = this.socket.channel(topic, join);
     this.socket.onClose(() => this.down());
     this.channel.onError(() => this.down());

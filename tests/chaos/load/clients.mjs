@@ -106,7 +106,8 @@ class ChannelEmitter extends Emitter {
   refused(chunk, reason) {
     // An answer to what was sent before, which has been acknowledged or sent again since.
     if (this.ended || !this.pending.includes(chunk)) return;
-    if (reason !== "timeout" && !this.world.mayRetry(reason)) this.failed(`chunk ${chunk.n} of ${this.plan.s}: ${reason}`);
+    if (reason !== "timeout" && !this.world.mayRetry(reason))
+      this.failed(`chunk ${chunk.n} of ${this.plan.s}: ${reason}`);
     if (this.later) return;
     this.later = setTimeout(() => {
       this.later = null;
@@ -134,7 +135,12 @@ class RestEmitter extends Emitter {
   async send(chunk) {
     const { task_id: task, ...body } = this.payload(chunk);
     const headers = { "x-api-key": this.plan.key, "content-type": "application/json" };
-    const response = await fetch(`${this.plan.base}/api/v1/tasks/${task}/chunk`, { method: "POST", headers, body: JSON.stringify(body), signal: AbortSignal.timeout(REQUEST_MS) });
+    const response = await fetch(`${this.plan.base}/api/v1/tasks/${task}/chunk`, {
+      method: "POST",
+      headers,
+      body: JSON.stringify(body),
+      signal: AbortSignal.timeout(REQUEST_MS),
+    });
     const text = await response.text();
     if (response.ok) {
       this.acknowledged(chunk, JSON.parse(text).data.seq);
@@ -142,7 +148,8 @@ class RestEmitter extends Emitter {
     }
     // Of the balancer, when it has nobody to ask, there is no reason to read.
     const reason = text.startsWith("{") ? JSON.parse(text).errors?.[0]?.details?.reason : null;
-    if (response.status < 500 && !this.world.mayRetry(reason)) this.failed(`chunk ${chunk.n} of ${this.plan.s}: ${response.status} ${text}`);
+    if (response.status < 500 && !this.world.mayRetry(reason))
+      this.failed(`chunk ${chunk.n} of ${this.plan.s}: ${response.status} ${text}`);
     return reason ?? String(response.status);
   }
 }
@@ -181,7 +188,9 @@ class EventReader extends Reader {
   start() {
     const headers = { authorization: `Bearer ${this.plan.key}` };
     const address = `${this.plan.base}/api/v1/tasks/${this.plan.task}/stream?after=${this.last}`;
-    this.source = new EventSource(address, { fetch: (url, init) => fetch(url, { ...init, headers: { ...init.headers, ...headers } }) });
+    this.source = new EventSource(address, {
+      fetch: (url, init) => fetch(url, { ...init, headers: { ...init.headers, ...headers } }),
+    });
     this.source.addEventListener("stream.joined", () => this.up());
     this.source.addEventListener("stream.chunk", (event) => this.chunk(JSON.parse(event.data)));
     this.source.addEventListener("stream.done", () => this.finished());
@@ -191,7 +200,8 @@ class EventReader extends Reader {
       const { code } = event;
       if (code !== undefined && code >= 400 && code < 500 && code !== 429) this.failed(`event stream: ${code}`);
       // By the standard an answer other than 200 ends it for good; whoever wants to go on opens another.
-      if (this.source.readyState === EventSource.CLOSED && !this.ended && !this.done) this.later = setTimeout(() => this.ended || this.start(), REOPEN_MS);
+      if (this.source.readyState === EventSource.CLOSED && !this.ended && !this.done)
+        this.later = setTimeout(() => this.ended || this.start(), REOPEN_MS);
     });
   }
 
@@ -240,7 +250,8 @@ export class NodeWatcher extends Client {
       return;
     }
     if (event === "presence_state") return this.note({ e: "view", node, all: this.roster.counts() });
-    for (const a of new Set([...Object.keys(payload.joins), ...Object.keys(payload.leaves)])) this.note({ e: "seen", node, a, k: this.roster.of(a).length });
+    for (const a of new Set([...Object.keys(payload.joins), ...Object.keys(payload.leaves)]))
+      this.note({ e: "seen", node, a, k: this.roster.of(a).length });
   }
 
   down() {
@@ -249,6 +260,15 @@ export class NodeWatcher extends Client {
   }
 }
 
-const KINDS = { online: Online, channel: ChannelEmitter, rest: RestEmitter, reader: ChannelReader, events: EventReader, watcher: Watcher, node: NodeWatcher, ...DEALS };
+const KINDS = {
+  online: Online,
+  channel: ChannelEmitter,
+  rest: RestEmitter,
+  reader: ChannelReader,
+  events: EventReader,
+  watcher: Watcher,
+  node: NodeWatcher,
+  ...DEALS,
+};
 
 export const client = (plan, world) => new KINDS[plan.kind](plan, world);

@@ -6,7 +6,11 @@ import { note, push, say, serve } from "./pool-member.mjs";
 const isOpen = ({ status }) => ["pending", "in_progress"].includes(status);
 
 await serve(async (claim) => {
-  const { id, capability, input: { options } } = claim.task;
+  const {
+    id,
+    capability,
+    input: { options },
+  } = claim.task;
   const history = await push("task.history", { task_id: id, limit: 4 });
   if (!history) return undefined;
   const own = history.turns.pop();
@@ -26,11 +30,18 @@ await serve(async (claim) => {
     return say("release", claim);
   }
   if (options.child) {
-    const child = await push("task.create", { capability, parent_task_id: id, input: { options: options.child }, tries_max: 20, idempotency_key: "child" });
+    const child = await push("task.create", {
+      capability,
+      parent_task_id: id,
+      input: { options: options.child },
+      tries_max: 20,
+      idempotency_key: "child",
+    });
     if (!child) return undefined;
     if (isOpen(child)) return say("release", claim, { tasks: [child.id] });
   }
-  if (options.sleeps && claim.checkpoint?.state !== "slept") return say("release", claim, { sleep_ms: options.ms, checkpoint: "slept" });
+  if (options.sleeps && claim.checkpoint?.state !== "slept")
+    return say("release", claim, { sleep_ms: options.ms, checkpoint: "slept" });
   await write("result", { part: { type: "tool_result", call: "c", output: "paid" } });
   await write("b");
   await sleep(options.ms);

@@ -14,9 +14,7 @@ const DEPOSIT = "1000";
 const TRANSFER = "0.01";
 
 /** Rates that deals need of a node: they are about faults, not about limits. */
-export const DEAL_LIMITS = [
-  `limits.joins_per_agent=${rate(1_000_000)}`,
-];
+export const DEAL_LIMITS = [`limits.joins_per_agent=${rate(1_000_000)}`];
 
 export class Dealers {
   /** `deals`: { messages, negotiations, transfers } a second. */
@@ -38,20 +36,47 @@ export class Dealers {
     await each(range(senders), async (_, n) => {
       const [from, to] = [await this.#agent(`Sender ${n}`), await this.#agent(`Mailbox ${n}`)];
       add({ c: `mailbox-${n}`, kind: "mailbox", key: to.key, inbox: to.id });
-      add({ c: `sender-${n}`, kind: "sender", key: from.key, to: to.id, everyMs: Math.round((senders * 1_000) / messages), window: WINDOW });
+      add({
+        c: `sender-${n}`,
+        kind: "sender",
+        key: from.key,
+        to: to.id,
+        everyMs: Math.round((senders * 1_000) / messages),
+        window: WINDOW,
+      });
     });
     const pairs = Math.ceil(negotiations / PER_PAIR);
     await each(range(pairs), async (_, n) => {
       const [client, provider] = [await this.#agent(`Client ${n}`), await this.#agent(`Provider ${n}`)];
-      add({ c: `negotiators-${n}`, kind: "negotiators", key: client.key, client, provider, everyMs: Math.round((pairs * 1_000) / negotiations), window: WINDOW });
+      add({
+        c: `negotiators-${n}`,
+        kind: "negotiators",
+        key: client.key,
+        client,
+        provider,
+        everyMs: Math.round((pairs * 1_000) / negotiations),
+        window: WINDOW,
+      });
     });
     const payers = Math.ceil(transfers / PER_PAIR);
     this.channels = await each(range(payers), async (_, n) => this.#channel(n));
     for (const [n, { id, sides }] of this.channels.entries()) {
       const everyMs = Math.round((payers * 1_000) / transfers);
-      add({ c: `payers-${n}`, kind: "payers", key: sides[0].key, channel: id, sides, amount: TRANSFER, deposits: [DEPOSIT, DEPOSIT], everyMs });
+      add({
+        c: `payers-${n}`,
+        kind: "payers",
+        key: sides[0].key,
+        channel: id,
+        sides,
+        amount: TRANSFER,
+        deposits: [DEPOSIT, DEPOSIT],
+        everyMs,
+      });
     }
-    const planned = this.channels.map(({ id }) => [id, { deposits: [DEPOSIT, DEPOSIT].map((amount) => String(micros(amount))), amount: String(micros(TRANSFER)) }]);
+    const planned = this.channels.map(({ id }) => [
+      id,
+      { deposits: [DEPOSIT, DEPOSIT].map((amount) => String(micros(amount))), amount: String(micros(TRANSFER)) },
+    ]);
     this.note({ e: "dealers", channels: Object.fromEntries(planned) });
   }
 
@@ -59,7 +84,10 @@ export class Dealers {
     const { front } = this.cluster;
     const sides = [await this.#agent(`Payer ${n}`), await this.#agent(`Paid ${n}`)];
     for (const { id } of sides) {
-      await front.ok("POST", "/api/v1/admin/ledger/credit", { token: front.adminToken, body: { agent_id: id, amount: DEPOSIT, reference: `chaos-${id}` } });
+      await front.ok("POST", "/api/v1/admin/ledger/credit", {
+        token: front.adminToken,
+        body: { agent_id: id, amount: DEPOSIT, reference: `chaos-${id}` },
+      });
     }
     const body = { counterparty_agent_id: sides[1].id, deposit: DEPOSIT, counterparty_deposit: DEPOSIT };
     const opened = await front.ok("POST", "/api/v1/payment-channels", { key: sides[0].key, body });
@@ -71,9 +99,11 @@ export class Dealers {
   /** What has become of everything, as the store and both sides have it. */
   async outcome() {
     const { front, postgres } = this.cluster;
-    for (const [id, status] of await postgres.query("SELECT id, status FROM messages", 120_000)) this.note({ e: "kept", id, status });
+    for (const [id, status] of await postgres.query("SELECT id, status FROM messages", 120_000))
+      this.note({ e: "kept", id, status });
     const sessions = await postgres.query(SESSIONS, 120_000);
-    for (const [x, status, agreements, amount] of sessions) this.note({ e: "session", x, status, agreements: Number(agreements), amount: amount || undefined });
+    for (const [x, status, agreements, amount] of sessions)
+      this.note({ e: "session", x, status, agreements: Number(agreements), amount: amount || undefined });
     await each(this.channels, async ({ id, sides }) => {
       for (const [side, { key }] of sides.entries()) {
         const shown = await front.ok("GET", `/api/v1/payment-channels/${id}`, { key });

@@ -32,7 +32,8 @@ class Maker extends Client {
     const begun = Date.now();
     this.timer = setInterval(() => {
       const due = Math.floor((Date.now() - begun) / this.plan.everyMs);
-      while (!this.quiet && !this.ended && this.made < due && this.pending.length < this.plan.window) this.#run({ n: ++this.made });
+      while (!this.quiet && !this.ended && this.made < due && this.pending.length < this.plan.window)
+        this.#run({ n: ++this.made });
     }, this.plan.everyMs / LOOKS);
   }
 
@@ -45,8 +46,12 @@ class Maker extends Client {
   /** One request, until it is answered with something that is not to be tried again: { status, data, reason, tries }. */
   async rest(method, path, key, body, headers = {}) {
     for (let tries = 1; !this.ended; tries++) {
-      const answer = await this.#once(method, path, key, body, headers).catch((error) => ({ status: 0, reason: error.cause?.code ?? error.name }));
-      if (answer.status > 0 && answer.status < 500 && !(answer.reason && this.world.mayRetry(answer.reason))) return { ...answer, tries };
+      const answer = await this.#once(method, path, key, body, headers).catch((error) => ({
+        status: 0,
+        reason: error.cause?.code ?? error.name,
+      }));
+      if (answer.status > 0 && answer.status < 500 && !(answer.reason && this.world.mayRetry(answer.reason)))
+        return { ...answer, tries };
       this.note({ e: "retried", why: answer.reason ?? String(answer.status) });
       await later();
     }
@@ -54,7 +59,11 @@ class Maker extends Client {
   }
 
   async #once(method, path, key, body, headers) {
-    const options = { method, headers: { "x-api-key": key, "content-type": "application/json", ...headers }, signal: AbortSignal.timeout(REQUEST_MS) };
+    const options = {
+      method,
+      headers: { "x-api-key": key, "content-type": "application/json", ...headers },
+      signal: AbortSignal.timeout(REQUEST_MS),
+    };
     if (body !== undefined) options.body = JSON.stringify(body);
     const response = await fetch(this.plan.base + path, options);
     const text = await response.text();
@@ -74,10 +83,17 @@ class Sender extends Maker {
   async make({ n }) {
     const m = `${this.plan.c}:${n}`;
     const once = n % 4 !== 0;
-    const body = { to_agent_id: this.plan.to, type: "chaos", payload: { m }, delivery_guarantee: once ? "exactly_once" : "at_least_once" };
+    const body = {
+      to_agent_id: this.plan.to,
+      type: "chaos",
+      payload: { m },
+      delivery_guarantee: once ? "exactly_once" : "at_least_once",
+    };
     if (once) body.dedup_key = m;
     this.note({ e: "mail", m, to: this.plan.to, once });
-    const { status, data, text } = await this.rest("POST", "/api/v1/messages", this.plan.key, body, { "x-idempotency-key": m });
+    const { status, data, text } = await this.rest("POST", "/api/v1/messages", this.plan.key, body, {
+      "x-idempotency-key": m,
+    });
     if (status === 201 || status === 200) this.note({ e: "taken", m, id: data.id });
     else this.failed(`message ${m}: ${status} ${text}`);
   }
@@ -109,17 +125,26 @@ class Negotiators extends Maker {
     const { client, provider } = this.plan;
     const session = randomUUID();
     this.note({ e: "opened", x: session });
-    const offer = (side, amount) => ({ amount, signature: side.signer.sign(statements.offer({ session, agent: side.id, no: 1, amount })) });
+    const offer = (side, amount) => ({
+      amount,
+      signature: side.signer.sign(statements.offer({ session, agent: side.id, no: 1, amount })),
+    });
     const path = `/api/v1/negotiations/${session}`;
     const opening = { provider_agent_id: provider.id, session_id: session, ...offer(client, OFFERED) };
     const opened = await this.rest("POST", "/api/v1/negotiations", client.key, opening);
     // It was there already if an answer got lost.
-    if (opened.status !== 201 && !(opened.tries > 1 && opened.status === 409)) return this.failed(`opening: ${opened.status} ${opened.text}`);
+    if (opened.status !== 201 && !(opened.tries > 1 && opened.status === 409))
+      return this.failed(`opening: ${opened.status} ${opened.text}`);
     const countered = await this.rest("POST", `${path}/counter`, provider.key, offer(provider, ASKED));
-    if (countered.status >= 300 && !(countered.tries > 1 && (await this.#session(path)).offers.some((one) => one.agent_id === provider.id))) {
+    if (
+      countered.status >= 300 &&
+      !(countered.tries > 1 && (await this.#session(path)).offers.some((one) => one.agent_id === provider.id))
+    ) {
       return this.failed(`countering: ${countered.status} ${countered.text}`);
     }
-    const signature = client.signer.sign(statements.accept({ session, agent: client.id, amount: AGREED, client: OFFERED, provider: ASKED }));
+    const signature = client.signer.sign(
+      statements.accept({ session, agent: client.id, amount: AGREED, client: OFFERED, provider: ASKED }),
+    );
     const accepted = await this.rest("POST", `${path}/accept`, client.key, { amount: AGREED, signature });
     if (accepted.status >= 300 && !(accepted.tries > 1 && (await this.#session(path)).status === "accepted")) {
       return this.failed(`accepting: ${accepted.status} ${accepted.text}`);
@@ -146,7 +171,9 @@ class Payers extends Maker {
     this.lines = this.plan.sides.map((side, number) => {
       const line = new Client({ ...this.plan, c: `${this.plan.c}-${number}`, key: side.key }, this.world);
       line.connect("/socket", `payment:${this.plan.channel}`);
-      line.channel.on("transfer_complete", ({ nonce }) => this.note({ e: "told", ch: this.plan.channel, side: number, nonce }));
+      line.channel.on("transfer_complete", ({ nonce }) =>
+        this.note({ e: "told", ch: this.plan.channel, side: number, nonce }),
+      );
       return line;
     });
     super.start();
@@ -161,27 +188,51 @@ class Payers extends Maker {
     const line = this.lines[side];
     if (!line.isUp) return Promise.resolve("down");
     return new Promise((resolve) => {
-      line.channel.push(event, payload).receive("ok", () => resolve("ok")).receive("error", ({ reason }) => resolve(reason)).receive("timeout", () => resolve("timeout"));
+      line.channel
+        .push(event, payload)
+        .receive("ok", () => resolve("ok"))
+        .receive("error", ({ reason }) => resolve(reason))
+        .receive("timeout", () => resolve("timeout"));
     });
   }
 
   async make() {
     const { channel, sides, amount } = this.plan;
     const payer = this.state.nonce % 2;
-    const after = this.state.balances.map((balance, side) => (side === payer ? balance - micros(amount) : balance + micros(amount)));
+    const after = this.state.balances.map((balance, side) =>
+      side === payer ? balance - micros(amount) : balance + micros(amount),
+    );
     const nonce = this.state.nonce + 1;
-    const transfer = { channel, nonce, from: sides[payer].id, to: sides[1 - payer].id, amount, a: decimal(after[0]), b: decimal(after[1]) };
-    const move = (purpose, side) => ({ amount, nonce, signature: sides[side].signer.sign(statements[purpose](transfer)) });
+    const transfer = {
+      channel,
+      nonce,
+      from: sides[payer].id,
+      to: sides[1 - payer].id,
+      amount,
+      a: decimal(after[0]),
+      b: decimal(after[1]),
+    };
+    const move = (purpose, side) => ({
+      amount,
+      nonce,
+      signature: sides[side].signer.sign(statements[purpose](transfer)),
+    });
     while (!this.ended) {
       let [what, answer] = ["propose_transfer", await this.#push(payer, "propose_transfer", move("propose", payer))];
       if (answer === "ok" || answer === "transfer_pending") {
-        [what, answer] = ["acknowledge_transfer", await this.#push(1 - payer, "acknowledge_transfer", move("ack", 1 - payer))];
+        [what, answer] = [
+          "acknowledge_transfer",
+          await this.#push(1 - payer, "acknowledge_transfer", move("ack", 1 - payer)),
+        ];
         if (answer === "ok") {
           this.note({ e: "moved", ch: channel, nonce });
           break;
         }
       }
-      if (!["down", "timeout", "invalid_nonce", "no_transfer_pending", "unmatched topic"].includes(answer) && !this.world.mayRetry(answer)) {
+      if (
+        !["down", "timeout", "invalid_nonce", "no_transfer_pending", "unmatched topic"].includes(answer) &&
+        !this.world.mayRetry(answer)
+      ) {
         this.failed(`${what} ${nonce}: ${answer}`);
       }
       this.note({ e: "retried", why: answer });

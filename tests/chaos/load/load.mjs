@@ -52,7 +52,11 @@ export class Load {
       const agent = await front.agent({ name: `Emitter ${n}` });
       const task = await front.task(buyer, agent);
       const s = `s${n}`;
-      const [kind, window] = [["channel", WINDOW], ["channel", 1], ["rest", 1]][n % 3];
+      const [kind, window] = [
+        ["channel", WINDOW],
+        ["channel", 1],
+        ["rest", 1],
+      ][n % 3];
       const stream = { s, task, agent, window, readers: [] };
       streams[n] = stream;
       const common = { s, task: task.id, everyMs, window, bytes: CHUNK_BYTES[n % CHUNK_BYTES.length] };
@@ -88,10 +92,20 @@ export class Load {
     const agent = await front.agent({ name: `Pair on ${node.name}` });
     const names = this.cluster.nodes.map((one) => one.name);
     let task = null;
-    for (let n = 0; n < TRIES_MAX && (task === null || ownerOf(task.id, names) !== node.name); n++) task = await front.task(buyer, agent);
+    for (let n = 0; n < TRIES_MAX && (task === null || ownerOf(task.id, names) !== node.name); n++)
+      task = await front.task(buyer, agent);
     const s = `pair-${node.name}`;
     const common = { s, task: task.id, base: node.url };
-    add({ c: `${s}-emitter`, kind: "channel", key: agent.key, agent: agent.id, everyMs: PAIR_EVERY_MS, window: PAIR_WINDOW, bytes: 60, ...common });
+    add({
+      c: `${s}-emitter`,
+      kind: "channel",
+      key: agent.key,
+      agent: agent.id,
+      everyMs: PAIR_EVERY_MS,
+      window: PAIR_WINDOW,
+      bytes: 60,
+      ...common,
+    });
     add({ c: `${s}-reader`, kind: "reader", key: hirer.token, ...common });
     direct.push(`${s}-emitter`, `${s}-reader`);
     return { s, task, agent, window: PAIR_WINDOW, readers: [`${s}-reader`], local: node.name };
@@ -110,7 +124,11 @@ export class Load {
     for (const n of range(count)) {
       const file = path.join(this.folder, `history-${n}.jsonl`);
       this.files.push(file);
-      const worker = fork(path.join(import.meta.dirname, "worker.mjs"), { env: environment(), stdio: ["ignore", "inherit", "inherit", "ipc"], detached: true });
+      const worker = fork(path.join(import.meta.dirname, "worker.mjs"), {
+        env: environment(),
+        stdio: ["ignore", "inherit", "inherit", "ipc"],
+        detached: true,
+      });
       worker.on("message", ({ id, answer }) => {
         this.#waiting.get(id)?.(answer);
         this.#waiting.delete(id);
@@ -122,13 +140,19 @@ export class Load {
       this.#workers.push(worker);
     }
     const parts = range(count).map((n) => plans.filter((plan) => plan.number % count === n));
-    await Promise.all(this.#workers.map((worker, n) => this.#ask(worker, "start", { plans: parts[n], file: this.files[n], retryable })));
+    await Promise.all(
+      this.#workers.map((worker, n) => this.#ask(worker, "start", { plans: parts[n], file: this.files[n], retryable })),
+    );
     // Who cannot come in at first is no good beginning.
-    await until("all clients are up", async () => {
-      const { down } = await this.state();
-      if (down.length > 0) await sleep(100);
-      return down.length === 0;
-    }, 60_000);
+    await until(
+      "all clients are up",
+      async () => {
+        const { down } = await this.state();
+        if (down.length > 0) await sleep(100);
+        return down.length === 0;
+      },
+      60_000,
+    );
   }
 
   #ask(worker, ask, more = {}, ms = 60_000) {
@@ -166,7 +190,9 @@ export class Load {
     const { acked } = await this.state();
     for (;;) {
       const { read } = await this.state();
-      const behind = Object.entries(read).filter(([, [s, last]]) => last < (acked[s] ?? 0)).map(([c, [s, last]]) => `${c} of ${s} has ${last} of ${acked[s]}`);
+      const behind = Object.entries(read)
+        .filter(([, [s, last]]) => last < (acked[s] ?? 0))
+        .map(([c, [s, last]]) => `${c} of ${s} has ${last} of ${acked[s]}`);
       if (behind.length === 0 || Date.now() > end) return behind;
       await sleep(200);
     }
@@ -189,7 +215,9 @@ export class Load {
     const end = Date.now() + ms;
     await each(this.tasks, async (task) => {
       while (Date.now() < end) {
-        const answer = await this.cluster.front.request("PUT", `/api/v1/tasks/${task.id}/complete`, { key: task.key, body: { output: "done" } }).catch(() => null);
+        const answer = await this.cluster.front
+          .request("PUT", `/api/v1/tasks/${task.id}/complete`, { key: task.key, body: { output: "done" } })
+          .catch(() => null);
         // One that was not answered may have been done.
         if (answer?.status === 200 || answer?.error?.code === "TASK_NOT_ACTIVE") return;
         await sleep(200);
@@ -202,11 +230,15 @@ export class Load {
   async #differences(ask, expected) {
     const { online } = await this.state();
     const shown = Object.assign({}, ...(await this.#askAll(ask)));
-    return Object.entries(shown).concat(expected.filter((name) => !shown[name]).map((name) => [name, {}])).flatMap(([name, counts]) => {
-      const missing = online.filter((agent) => counts[agent] !== 1);
-      const stale = Object.keys(counts).filter((agent) => !online.includes(agent));
-      return missing.length + stale.length === 0 ? [] : [`${name} shows ${missing.length} not once, and ${stale.length} who are not online`];
-    });
+    return Object.entries(shown)
+      .concat(expected.filter((name) => !shown[name]).map((name) => [name, {}]))
+      .flatMap(([name, counts]) => {
+        const missing = online.filter((agent) => counts[agent] !== 1);
+        const stale = Object.keys(counts).filter((agent) => !online.includes(agent));
+        return missing.length + stale.length === 0
+          ? []
+          : [`${name} shows ${missing.length} not once, and ${stale.length} who are not online`];
+      });
   }
 
   async #agree(ask, expected, ms) {

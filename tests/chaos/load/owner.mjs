@@ -11,7 +11,10 @@ export function score(name, task) {
 }
 
 /** The owner among these nodes. */
-export const ownerOf = (task, names) => [...names].sort().reduce((best, name) => (best === null || score(name, task) >= score(best, task) ? name : best), null);
+export const ownerOf = (task, names) =>
+  [...names]
+    .sort()
+    .reduce((best, name) => (best === null || score(name, task) >= score(best, task) ? name : best), null);
 
 /** The same for an instance of a hosted agent. */
 export const ownerOfAgent = (agent, name, names) => ownerOf(Buffer.from(`${agent}/${name}`).toString("hex"), names);

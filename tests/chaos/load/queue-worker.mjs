@@ -4,7 +4,10 @@ import { sleep } from "../../harness/server.mjs";
 import { name, note, say, serve } from "./pool-member.mjs";
 
 await serve(async (claim) => {
-  const { task: { id, input }, attempt } = claim;
+  const {
+    task: { id, input },
+    attempt,
+  } = claim;
   note({ begun: id, attempt });
   if (input.streams) await say("stream_chunk", claim, { content: `${attempt}`, idempotency_key: "0" });
   await sleep(input.ms);

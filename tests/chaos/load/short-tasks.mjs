@@ -31,15 +31,20 @@ export async function shortTasks({ nodes, count, dice, note }) {
       const ending = ENDINGS[n % ENDINGS.length];
       const task = await maker.task(client, provider);
       const work = async () => {
-        if (n % 4 !== 0) await worker.ok("POST", `/api/v1/tasks/${task.id}/chunk`, { key: provider.key, body: { content: "x" } });
-        await ender.ok(ending.method, `/api/v1/tasks/${task.id}/${ending.how}`, { key: parties[ending.who].key, body: ending.body });
+        if (n % 4 !== 0)
+          await worker.ok("POST", `/api/v1/tasks/${task.id}/chunk`, { key: provider.key, body: { content: "x" } });
+        await ender.ok(ending.method, `/api/v1/tasks/${task.id}/${ending.how}`, {
+          key: parties[ending.who].key,
+          body: ending.body,
+        });
       };
       const listen = () => Promise.all([readByFetch(near, hirer, task), connections.follow(sockets.get(far), task)]);
       // Whoever listens is there before the task is over, or comes while that happens.
       const [stream, channel] = n % 2 === 0 ? await listen() : (await Promise.all([listen(), work()]))[0];
       if (n % 2 === 0) await work();
       const ends = () => [stream.names().filter(isEnd), channel.ends.map(({ event }) => event)];
-      for (const until = Date.now() + END_MS; Date.now() < until && ends().some((heard) => heard.length === 0); ) await sleep(10);
+      for (const until = Date.now() + END_MS; Date.now() < until && ends().some((heard) => heard.length === 0); )
+        await sleep(10);
       const names = [`an event stream on ${near.name}`, `a socket on ${far.name}`];
       const text = `made on ${maker.name}, ${ending.how} on ${ender.name}`;
       const over = sleep(LINGER_MS).then(() => {

@@ -31,7 +31,10 @@ export class Visitor {
     Object.assign(this, { node, room, seat, isOfProject, sharesByWriting: room % 2 === 1 });
     this.#dice = dice;
     this.client = client(node, "room", `room-${room}`, { connectionTimeout: 30_000 });
-    this.client.addEventListener("open", () => ([this.#isOpen, this.#life, this.#opens] = [true, node.launches, this.#opens + 1]));
+    this.client.addEventListener(
+      "open",
+      () => ([this.#isOpen, this.#life, this.#opens] = [true, node.launches, this.#opens + 1]),
+    );
     this.client.addEventListener("close", ({ code, reason }) => this.#closed(code, reason));
     this.client.addEventListener("message", () => this.#hear(JSON.parse(this.client.heard.pop())));
   }
@@ -46,7 +49,10 @@ export class Visitor {
   }
 
   #check(holds, problem) {
-    if (!holds) this.problems.push(`${new Date().toISOString()} room ${this.room}, seat ${this.seat} at ${this.node.name}: ${problem}`);
+    if (!holds)
+      this.problems.push(
+        `${new Date().toISOString()} room ${this.room}, seat ${this.seat} at ${this.node.name}: ${problem}`,
+      );
   }
 
   #note(what) {
@@ -71,7 +77,10 @@ export class Visitor {
       this.#check(!this.#answered.has(frame.id), "a call was answered after its end");
       if (frame.done !== false) this.#answered.add(frame.id);
     } else if (frame.type === "cf_agent_state" && !this.sharesByWriting) {
-      this.#check(frame.state.count >= this.#highest, `the count went back from ${this.#highest} to ${frame.state.count}`);
+      this.#check(
+        frame.state.count >= this.#highest,
+        `the count went back from ${this.#highest} to ${frame.state.count}`,
+      );
       this.#highest = frame.state.count;
     }
   }
@@ -84,14 +93,20 @@ export class Visitor {
   async #echo() {
     const opens = this.#opens;
     this.client.send(String(++this.#sent));
-    await until("a message is answered, or its socket closed", () => this.#echoed === this.#sent || !this.#isOpen || this.#opens > opens);
+    await until(
+      "a message is answered, or its socket closed",
+      () => this.#echoed === this.#sent || !this.#isOpen || this.#opens > opens,
+    );
     this.#note("messages");
   }
 
   async #stream() {
     const stream = streamed(this.client, [CHUNKS, 20]);
     await until("a stream ends", () => stream.ended);
-    this.#check(stream.chunks.every((chunk, at) => chunk === at), `chunks ${stream.chunks}`);
+    this.#check(
+      stream.chunks.every((chunk, at) => chunk === at),
+      `chunks ${stream.chunks}`,
+    );
     if (stream.ended !== CHUNKS) throw new Error(stream.ended);
     this.#check(stream.chunks.length === CHUNKS, "a stream ended short");
     this.#note("streams");

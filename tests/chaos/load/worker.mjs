@@ -32,13 +32,21 @@ const answers = {
       down: clients.filter((one) => one.isDown).map((one) => one.plan.c),
       online: clients.filter((one) => one.plan.agent && one.isUp).map((one) => one.plan.agent),
       pending: emitters().reduce((sum, one) => sum + one.pending.length, 0),
-      acked: Object.fromEntries(emitters().filter((one) => one.plan.s).map((one) => [one.plan.s, one.lastSeq])),
+      acked: Object.fromEntries(
+        emitters()
+          .filter((one) => one.plan.s)
+          .map((one) => [one.plan.s, one.lastSeq]),
+      ),
       read: Object.fromEntries(readers().map((one) => [one.plan.c, [one.plan.s, one.last, one.done]])),
     };
   },
   /** What each node shows to those who look at it directly. */
   views() {
-    return Object.fromEntries(clients.filter((one) => one instanceof NodeWatcher && one.isUp).map((one) => [one.plan.node, one.roster.counts()]));
+    return Object.fromEntries(
+      clients
+        .filter((one) => one instanceof NodeWatcher && one.isUp)
+        .map((one) => [one.plan.node, one.roster.counts()]),
+    );
   },
   /** No more new chunks. */
   quiet() {
@@ -46,7 +54,9 @@ const answers = {
   },
   /** What those see who watch presence through the balancer. */
   watched() {
-    return Object.fromEntries(clients.filter((one) => one instanceof Watcher && one.isUp).map((one) => [one.plan.c, one.counts()]));
+    return Object.fromEntries(
+      clients.filter((one) => one instanceof Watcher && one.isUp).map((one) => [one.plan.c, one.counts()]),
+    );
   },
   finish() {
     for (const one of clients) one.end();

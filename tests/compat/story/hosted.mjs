@@ -18,7 +18,10 @@ async function hosting(server, agent, library, use) {
   await mkdir(project.file("node_modules"));
   await symlink(library, project.file("node_modules/muster-agents"));
   await cp(fileURLToPath(new URL("notes.mjs", import.meta.url)), project.file("notes.mjs"));
-  const host = await Hosting.start(server, agent, { command: [process.execPath, path.join(library, "dist/cli.js"), "notes.mjs"], cwd: project.folder });
+  const host = await Hosting.start(server, agent, {
+    command: [process.execPath, path.join(library, "dist/cli.js"), "notes.mjs"],
+    cwd: project.folder,
+  });
   try {
     return await use();
   } finally {
@@ -39,5 +42,7 @@ export async function continueHosted(server, { host }, stored, libraries) {
   assert.equal((await server.request("GET", INSTANCE)).status, 401, "the class still needs a credential");
   for (const library of libraries) assert.deepEqual(await hosting(server, host, library, read), stored, library);
   await server.advanceClock(HOUR_MS);
-  await hosting(server, host, TYPESCRIPT, () => becomes(async () => (await read())?.state?.reminders, [{ after: "an hour" }]));
+  await hosting(server, host, TYPESCRIPT, () =>
+    becomes(async () => (await read())?.state?.reminders, [{ after: "an hour" }]),
+  );
 }

@@ -11,7 +11,12 @@ import { continueQueues, fillQueues } from "./queues.mjs";
  */
 export async function tell(server) {
   const open = [];
-  const [first, queues, apps, hosted] = [await fillFirst(server), await fillQueues(server, open), await fillApps(server), await fillHosted(server)];
+  const [first, queues, apps, hosted] = [
+    await fillFirst(server),
+    await fillQueues(server, open),
+    await fillApps(server),
+    await fillHosted(server),
+  ];
   return {
     who: { ...first.who, ...queues.who, ...apps.who, ...hosted.who },
     asked: [...first.asked, ...queues.asked, ...apps.asked],

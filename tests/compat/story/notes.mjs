@@ -13,7 +13,8 @@ export class Notes extends Agent {
   async onRequest(request) {
     if (request.method === "POST") {
       this.sql`CREATE TABLE notes (text TEXT, data BLOB, n REAL)`;
-      for (let n = 0; n < 40; n += 1) this.sql`INSERT INTO notes VALUES (${`note ${n} é😀`}, zeroblob(500), ${n + 0.5})`;
+      for (let n = 0; n < 40; n += 1)
+        this.sql`INSERT INTO notes VALUES (${`note ${n} é😀`}, zeroblob(500), ${n + 0.5})`;
       this.setState({ ...this.state, notes: 40 });
       await this.schedule(3_600, "remind", { after: "an hour" });
       await this.schedule("0 0 29 2 *", "remind", { on: "leap days" });

@@ -45,7 +45,12 @@ export async function fillQueues(server, open) {
   await fleet.ok(client, `POST /${tasks.cancelled}/cancel`);
   await fleet.ok(worker, `POST /${tasks.leased}/renew`, { percent: 40, message: "reading" });
 
-  const paths = Object.values(tasks).flatMap((id) => [`/tasks/${id}`, `/tasks/${id}/timeline`, `/tasks/${id}/payments`, `/tasks/${id}/stream?after=0`]);
+  const paths = Object.values(tasks).flatMap((id) => [
+    `/tasks/${id}`,
+    `/tasks/${id}/timeline`,
+    `/tasks/${id}/payments`,
+    `/tasks/${id}/stream?after=0`,
+  ]);
   return {
     who: { asker: { id: client.id, key: client.key }, researcher: { id: worker.id, key: worker.key } },
     asked: [...paths, "/tasks/dead-letters", "/ledger/balance"].map((path) => ["asker", path]),

@@ -25,7 +25,8 @@ export class Fleet {
       await first.stop();
       for (let number = 2; number <= nodes; number++) await cp(folder(1), folder(number), { recursive: true });
       await first.startAgain();
-      for (let number = 2; number <= nodes; number++) fleet.servers.push(await Server.start({ set, dataDir: folder(number) }));
+      for (let number = 2; number <= nodes; number++)
+        fleet.servers.push(await Server.start({ set, dataDir: folder(number) }));
     } catch (error) {
       await fleet.end();
       throw error;
@@ -42,7 +43,9 @@ export class Fleet {
 /** Whether somebody there answers who is known by this certificate. */
 const answersOverTls = (port, ca) =>
   new Promise((resolve) => {
-    const request = https.get(`https://localhost:${port}/ready`, { ca, agent: false }, (response) => resolve(response.resume().statusCode === 200));
+    const request = https.get(`https://localhost:${port}/ready`, { ca, agent: false }, (response) =>
+      resolve(response.resume().statusCode === 200),
+    );
     request.on("error", () => resolve(false));
   });
 
@@ -51,7 +54,14 @@ class Balancer extends Server {
   /** Starts it before nodes; `environment` and `args` may depend on its port. */
   static async launch(name, args, { env = {}, port, folder, ca }) {
     const balancer = new Balancer();
-    Object.assign(balancer, { name, port, folder, url: `http://127.0.0.1:${port}`, ws: `ws://127.0.0.1:${port}`, adminToken: "op_test_operator_token" });
+    Object.assign(balancer, {
+      name,
+      port,
+      folder,
+      url: `http://127.0.0.1:${port}`,
+      ws: `ws://127.0.0.1:${port}`,
+      adminToken: "op_test_operator_token",
+    });
     balancer.log = path.join(folder, `${name}.log`);
     // A file, not a pipe: nginx opens what its standard output is once more.
     const log = openSync(balancer.log, "a");

@@ -39,11 +39,18 @@ export async function configuration({ file, env = {} } = {}) {
 function flat(toml) {
   const settings = {};
   let section = "";
-  for (const line of toml.replaceAll(/\[\n([^\]]*)\n?\]/g, (_, items) => `[${items.trim().replaceAll(/\s*\n\s*/g, " ")}]`).split("\n")) {
+  for (const line of toml
+    .replaceAll(/\[\n([^\]]*)\n?\]/g, (_, items) => `[${items.trim().replaceAll(/\s*\n\s*/g, " ")}]`)
+    .split("\n")) {
     const head = /^\[([\w.]+)\]$/.exec(line);
     const setting = /^(\w+) = (.*)$/.exec(line);
     if (head) section = head[1];
-    else if (setting) settings[`${section}.${setting[1]}`] = setting[2].startsWith('"') ? JSON.parse(setting[2]) : Number.isNaN(Number(setting[2])) ? setting[2] : Number(setting[2]);
+    else if (setting)
+      settings[`${section}.${setting[1]}`] = setting[2].startsWith('"')
+        ? JSON.parse(setting[2])
+        : Number.isNaN(Number(setting[2]))
+          ? setting[2]
+          : Number(setting[2]);
   }
   return settings;
 }

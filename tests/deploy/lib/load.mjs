@@ -5,12 +5,25 @@ import { query } from "../../harness/bare.mjs";
 import { sleep } from "../../harness/server.mjs";
 import { range } from "../../harness/streams.mjs";
 
-export const UPGRADE = { connection: "Upgrade", upgrade: "websocket", "sec-websocket-version": "13", "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==" };
+export const UPGRADE = {
+  connection: "Upgrade",
+  upgrade: "websocket",
+  "sec-websocket-version": "13",
+  "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==",
+};
 
 /** One request on a connection of its own, from an address of this machine: its status and body. */
 export function once(server, target, { method = "GET", headers = {}, body, from } = {}) {
   return new Promise((resolve, reject) => {
-    const options = { host: "127.0.0.1", port: server.port, path: target, method, headers, agent: false, localAddress: from };
+    const options = {
+      host: "127.0.0.1",
+      port: server.port,
+      path: target,
+      method,
+      headers,
+      agent: false,
+      localAddress: from,
+    };
     const request = http.request(options, async (response) => {
       try {
         let text = "";
@@ -40,14 +53,24 @@ export class Load {
   constructor(balancer, known, kinds, pauseMs = 5) {
     const credential = { "x-api-key": known.client.key };
     const params = query({ api_key: known.client.key, vsn: "2.0.0" });
-    const json = (method, { key }, body) => ({ method, headers: { "x-api-key": key, "content-type": "application/json" }, body: JSON.stringify(body) });
+    const json = (method, { key }, body) => ({
+      method,
+      headers: { "x-api-key": key, "content-type": "application/json" },
+      body: JSON.stringify(body),
+    });
     const requests = {
       GET: () => [`/api/v1/tasks/${known.finished.id}`, { headers: credential }],
-      POST: (input) => ["/api/v1/tasks", json("POST", known.client, { provider_agent_id: known.provider.id, capability: "code", input })],
+      POST: (input) => [
+        "/api/v1/tasks",
+        json("POST", known.client, { provider_agent_id: known.provider.id, capability: "code", input }),
+      ],
       // What the line has posted before.
       PUT: (_input, { id }) => [`/api/v1/tasks/${id}/complete`, json("PUT", known.provider, { output: "done" })],
       handshake: () => [`/socket/websocket${params}`, { headers: UPGRADE }],
-      stream: () => [`/api/v1/tasks/${known.finished.id}/stream`, { headers: { ...credential, accept: "text/event-stream" } }],
+      stream: () => [
+        `/api/v1/tasks/${known.finished.id}/stream`,
+        { headers: { ...credential, accept: "text/event-stream" } },
+      ],
       poll: () => [`/socket/longpoll${params}`, {}],
     };
     const expected = { GET: 200, POST: 201, PUT: 200, handshake: 101, stream: 200, poll: 200 };

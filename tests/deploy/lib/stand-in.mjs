@@ -13,9 +13,14 @@ export class StandIn {
       for await (const _part of request);
       if (request.url.startsWith("/ready")) return response.end("{}");
       standIn.got.push(`${request.method} ${request.url}`);
-      if (request.url.startsWith("/agents/bad")) return response.writeHead(502, { "x-accel-redirect": "/ordinary" }).end(request.headers.of_client);
+      if (request.url.startsWith("/agents/bad"))
+        return response.writeHead(502, { "x-accel-redirect": "/ordinary" }).end(request.headers.of_client);
       if (request.url.includes("/dropped")) return request.socket.destroy();
-      const status = standIn.drains ? Number(request.headers["x-draining-status"] ?? 503) : request.url.startsWith("/refused") ? 503 : 200;
+      const status = standIn.drains
+        ? Number(request.headers["x-draining-status"] ?? 503)
+        : request.url.startsWith("/refused")
+          ? 503
+          : 200;
       response.writeHead(status, { "content-type": "text/plain" });
       response.end(`${request.method} ${request.url}`);
     });

@@ -4,7 +4,19 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { TaskState } from "@a2a-js/sdk";
 import { until } from "../../harness/server.mjs";
-import { a2aMessage, approve, artifactText, contents, endsWith, readA2a, resume, say, uiText, uiTools, uuid } from "./doors.mjs";
+import {
+  a2aMessage,
+  approve,
+  artifactText,
+  contents,
+  endsWith,
+  readA2a,
+  resume,
+  say,
+  uiText,
+  uiTools,
+  uuid,
+} from "./doors.mjs";
 
 const AI_SDK = {
   async "history, regenerating and editing"({ doors }) {
@@ -31,24 +43,38 @@ const AI_SDK = {
     await chat.sendMessage({ text: "next" });
     await hold().then(() => doors.stop(chat.id));
     await endsWith(chat, "first ");
-    assert.deepEqual((await doors.turns(chat.id)).map(({ error }) => error?.type), [undefined, "superseded", undefined, "cancelled"]);
+    assert.deepEqual(
+      (await doors.turns(chat.id)).map(({ error }) => error?.type),
+      [undefined, "superseded", undefined, "cancelled"],
+    );
   },
   async "the first of two devices' answers counts"({ doors }) {
     const chat = doors.chat();
     await chat.sendMessage({ text: "approve" });
-    for (const [device, approved] of [[await doors.reload(chat.id), true], [chat, false]]) {
+    for (const [device, approved] of [
+      [await doors.reload(chat.id), true],
+      [chat, false],
+    ]) {
       await approve(device, approved).then(() => endsWith(device, "got true"));
-      assert.deepEqual([device.messages.map(uiText), uiTools(device.lastMessage).map(({ output }) => output)], [["approve", "got true"], ["paid"]]);
+      assert.deepEqual(
+        [device.messages.map(uiText), uiTools(device.lastMessage).map(({ output }) => output)],
+        [["approve", "got true"], ["paid"]],
+      );
     }
   },
   async "the page's tools run once, also for a question that each turn asks"({ doors }) {
     const calls = [];
-    const chat = doors.chat({ onToolCall: ({ toolCall }) => void chat.addToolOutput({ ...toolCall, output: calls.push(toolCall.input) }) });
+    const chat = doors.chat({
+      onToolCall: ({ toolCall }) => void chat.addToolOutput({ ...toolCall, output: calls.push(toolCall.input) }),
+    });
     for (const [place, text] of ["tool", "ask", "ask"].entries()) {
       await chat.sendMessage({ text }).then(() => endsWith(chat, `got ${place + 1}`));
       await chat.resumeStream();
     }
-    assert.deepEqual([calls, chat.messages.length], [[{ eur: 10 }, { prompt: "Which city?" }, { prompt: "Which city?" }], 6]);
+    assert.deepEqual(
+      [calls, chat.messages.length],
+      [[{ eur: 10 }, { prompt: "Which city?" }, { prompt: "Which city?" }], 6],
+    );
   },
   async "a restart, an end on a result, and a failure"({ doors, failure }) {
     let responses = 0;
@@ -70,10 +96,21 @@ const AG_UI = {
   async "the same run, or another device, joins without doubling text; a stop is an outcome"({ doors, worker }) {
     const [agent, runId] = [doors.agent(), uuid()];
     await say(agent, "hold", { runId }, { onTextMessageContentEvent: () => void agent.detachActiveRun() });
-    const [other] = await Promise.all([doors.joined(agent.threadId), agent.runAgent({ runId }, { onMessagesSnapshotEvent: () => void worker.goOn() })]);
+    const [other] = await Promise.all([
+      doors.joined(agent.threadId),
+      agent.runAgent({ runId }, { onMessagesSnapshotEvent: () => void worker.goOn() }),
+    ]);
     for (const each of [agent, other]) assert.deepEqual(contents(each), ["hold", "first second"]);
     const outcomes = [];
-    await say(agent, "hold", {}, { onTextMessageContentEvent: () => void doors.stop(agent.threadId), onRunFinishedEvent: ({ outcome }) => void outcomes.push(outcome) });
+    await say(
+      agent,
+      "hold",
+      {},
+      {
+        onTextMessageContentEvent: () => void doors.stop(agent.threadId),
+        onRunFinishedEvent: ({ outcome }) => void outcomes.push(outcome),
+      },
+    );
     assert.deepEqual(outcomes, ["cancelled"]);
   },
   async "approvals, the page's tool, and a message in place of an answer"({ doors }) {
@@ -86,13 +123,29 @@ const AG_UI = {
     await agent.runAgent();
     await say(agent, "ask");
     await say(agent, "never mind", { resume: [{ interruptId: "city", status: "cancelled" }] });
-    assert.deepEqual(contents(agent), ["approve", "paid", "got true", "tool", "Oslo", "got Oslo", "ask", "never mind", "4: never mind"]);
+    assert.deepEqual(contents(agent), [
+      "approve",
+      "paid",
+      "got true",
+      "tool",
+      "Oslo",
+      "got Oslo",
+      "ask",
+      "never mind",
+      "4: never mind",
+    ]);
     assert.deepEqual((await doors.joined(agent.threadId)).messages, agent.messages);
   },
   async "a restart and a failure"({ doors, failure }) {
-    const [agent, errors] = [doors.agent(undefined, { initialMessages: [{ id: "hi", role: "assistant", content: "Hello." }] }), []];
+    const [agent, errors] = [
+      doors.agent(undefined, { initialMessages: [{ id: "hi", role: "assistant", content: "Hello." }] }),
+      [],
+    ];
     await say(agent, "crash");
-    assert.deepEqual(agent.messages.map(({ content }) => content), ["Hello.", "crash", "kept ", "", "again"]);
+    assert.deepEqual(
+      agent.messages.map(({ content }) => content),
+      ["Hello.", "crash", "kept ", "", "again"],
+    );
     await say(agent, "fail", {}, { onRunErrorEvent: ({ event }) => void errors.push(event.message) });
     assert.deepEqual(errors, [failure]);
   },
@@ -108,19 +161,34 @@ const A2A = {
     await client.sendMessage(a2aMessage("elsewhere"));
     const page = await client.listTasks({ contextId, pageSize: 1 });
     const rest = await client.listTasks({ contextId, pageToken: page.nextPageToken, includeArtifacts: true });
-    assert.deepEqual([page.totalSize, page.tasks[0].id, rest.tasks.map(({ artifacts }) => artifactText(artifacts[0]))], [2, second.id, ["1: one"]]);
+    assert.deepEqual(
+      [page.totalSize, page.tasks[0].id, rest.tasks.map(({ artifacts }) => artifactText(artifacts[0]))],
+      [2, second.id, ["1: one"]],
+    );
   },
   async "closing cancels nothing, and a subscriber misses nothing"({ doors, worker }) {
     const [client, closing, first, second] = [await doors.a2a(), new AbortController(), {}, {}];
-    const closed = assert.rejects(readA2a(client.sendMessageStream(a2aMessage("hold"), { signal: closing.signal }), first));
+    const closed = assert.rejects(
+      readA2a(client.sendMessageStream(a2aMessage("hold"), { signal: closing.signal }), first),
+    );
     await until("the first word", () => first.text).then(() => closing.abort());
-    await Promise.all([closed, readA2a(client.resubscribeTask({ id: first.id }), second), until("the task", () => second.id).then(() => worker.goOn())]);
-    assert.deepEqual([second.text, second.states], ["first second", [TaskState.TASK_STATE_WORKING, TaskState.TASK_STATE_COMPLETED]]);
+    await Promise.all([
+      closed,
+      readA2a(client.resubscribeTask({ id: first.id }), second),
+      until("the task", () => second.id).then(() => worker.goOn()),
+    ]);
+    assert.deepEqual(
+      [second.text, second.states],
+      ["first second", [TaskState.TASK_STATE_WORKING, TaskState.TASK_STATE_COMPLETED]],
+    );
   },
   async "a question, a restart, steering and cancelling"({ doors }) {
     const client = await doors.a2a();
     const asked = await client.sendMessage(a2aMessage("ask"));
-    assert.deepEqual([asked.status.state, asked.status.message.parts[0].content.value], [TaskState.TASK_STATE_INPUT_REQUIRED, "Which city?"]);
+    assert.deepEqual(
+      [asked.status.state, asked.status.message.parts[0].content.value],
+      [TaskState.TASK_STATE_INPUT_REQUIRED, "Which city?"],
+    );
     const answered = await client.sendMessage(a2aMessage("Oslo", { taskId: asked.id }));
     assert.deepEqual([...answered.history, ...answered.artifacts].map(artifactText), ["ask", "Oslo", "got Oslo"]);
     assert.equal((await readA2a(client.sendMessageStream(a2aMessage("crash")))).text, "kept again");
@@ -135,11 +203,23 @@ const A2A = {
 const OPENAI = {
   async "models, context, questions and the caller's tool"({ doors, worker }) {
     const { models, chat } = doors.openai();
-    assert.deepEqual((await models.list()).data.map(({ id }) => id), [doors.target]);
-    assert.equal((await chat.completions.create(doors.completion("one", "1: one", "two"))).choices[0].message.content, "3: two");
+    assert.deepEqual(
+      (await models.list()).data.map(({ id }) => id),
+      [doors.target],
+    );
+    assert.equal(
+      (await chat.completions.create(doors.completion("one", "1: one", "two"))).choices[0].message.content,
+      "3: two",
+    );
     assert.equal(await chat.completions.stream(doors.completion("ask")).finalContent(), "Which city?");
-    const tools = [{ type: "function", function: { name: "pay", description: "Pays.", parameters: {}, function: () => "Oslo" } }];
-    for (const stream of [true, false]) assert.equal(await chat.completions.runTools({ ...doors.completion("tool"), tools, stream }).finalContent(), "got Oslo");
+    const tools = [
+      { type: "function", function: { name: "pay", description: "Pays.", parameters: {}, function: () => "Oslo" } },
+    ];
+    for (const stream of [true, false])
+      assert.equal(
+        await chat.completions.runTools({ ...doors.completion("tool"), tools, stream }).finalContent(),
+        "got Oslo",
+      );
     assert.equal(new Set(worker.claims.map(({ task }) => task.id)).size, 4);
   },
   async "a failure is not repeated, and only a stream fails at a restart"({ doors, worker, failure }) {
@@ -151,7 +231,11 @@ const OPENAI = {
   },
   async "closing cancels"({ doors, worker, fleet }) {
     const closing = new AbortController();
-    for (const stream of [true, false]) doors.openai().chat.completions.create({ ...doors.completion("hold"), stream }, { signal: closing.signal }).catch(() => {});
+    for (const stream of [true, false])
+      doors
+        .openai()
+        .chat.completions.create({ ...doors.completion("hold"), stream }, { signal: closing.signal })
+        .catch(() => {});
     await worker.holds(2).then(() => closing.abort());
     for (const { task } of worker.claims) await fleet.reaches(task, "cancelled");
   },
@@ -161,7 +245,10 @@ const MCP = {
   async "with the extension, a call becomes a task"({ doors }) {
     const { tasks, call } = await doors.mcp({ tasks: true });
     const reaches = (id, status) => until(status, () => tasks.get(id).then((task) => task.status === status && task));
-    for (const [text, id, content, expected] of [["ask", "city", { answer: "Oslo" }, "got Oslo"], ["approve", "ok", {}, "got true"]]) {
+    for (const [text, id, content, expected] of [
+      ["ask", "city", { answer: "Oslo" }, "got Oslo"],
+      ["approve", "ok", {}, "got true"],
+    ]) {
       const { taskId } = (await call({ text })).task;
       assert.deepEqual(Object.keys((await reaches(taskId, "input_required")).inputRequests), [id]);
       await tasks.update(taskId, { [id]: { action: "accept", content }, unknown: { action: "cancel" } });
@@ -173,8 +260,14 @@ const MCP = {
   async "without it, a call waits, and is made again to answer"({ doors, failure }) {
     const { client, call } = await doors.mcp();
     const said = async (args) => (await call(args)).content[0].text;
-    assert.deepEqual((await client.listTools()).tools.map(({ name }) => name), [doors.target]);
-    assert.deepEqual([await said({ text: "one", conversation: "c" }), await said({ text: "two", conversation: "c" })], ["1: one", "2: two"]);
+    assert.deepEqual(
+      (await client.listTools()).tools.map(({ name }) => name),
+      [doors.target],
+    );
+    assert.deepEqual(
+      [await said({ text: "one", conversation: "c" }), await said({ text: "two", conversation: "c" })],
+      ["1: one", "2: two"],
+    );
     const [, id] = /^Pay\?.*task_id "(.*?)"/s.exec(await said({ text: "approve" }));
     assert.equal(await said({ task_id: id, text: "sure" }), "got false");
     const failed = await call({ text: "fail" });
@@ -186,8 +279,11 @@ const MCP = {
 export function testDoors(setUp) {
   for (const [door, cases] of Object.entries({ "AI SDK": AI_SDK, "AG-UI": AG_UI, A2A, OpenAI: OPENAI, MCP })) {
     for (const [title, run] of Object.entries(cases)) {
-      const runAs = async (isEndUser) => run({ ...(await setUp(isEndUser)), failure: isEndUser ? "The answer could not be completed." : "It broke." });
-      test(`${door}, for an agent and for an end user: ${title}`, { timeout: 60_000 }, () => Promise.all([false, true].map(runAs)));
+      const runAs = async (isEndUser) =>
+        run({ ...(await setUp(isEndUser)), failure: isEndUser ? "The answer could not be completed." : "It broke." });
+      test(`${door}, for an agent and for an end user: ${title}`, { timeout: 60_000 }, () =>
+        Promise.all([false, true].map(runAs)),
+      );
     }
   }
 }

@@ -7,22 +7,34 @@ import { HttpAgent } from "@ag-ui/client";
 import { Chat } from "@ai-sdk/react";
 import { Client, StreamableHTTPClientTransport } from "@modelcontextprotocol/client";
 import { TasksClientExtension } from "@modelcontextprotocol/client/ext/tasks";
-import { DefaultChatTransport, lastAssistantMessageIsCompleteWithApprovalResponses, lastAssistantMessageIsCompleteWithToolCalls } from "ai";
+import {
+  DefaultChatTransport,
+  lastAssistantMessageIsCompleteWithApprovalResponses,
+  lastAssistantMessageIsCompleteWithToolCalls,
+} from "ai";
 import OpenAI from "openai";
 import { until } from "../../harness/server.mjs";
 
 export const uuid = () => crypto.randomUUID();
 export const plain = (value) => JSON.parse(JSON.stringify(value));
-export const uiText = (message) => (message?.parts ?? []).filter(({ type }) => type === "text").map(({ text }) => text).join("");
+export const uiText = (message) =>
+  (message?.parts ?? [])
+    .filter(({ type }) => type === "text")
+    .map(({ text }) => text)
+    .join("");
 export const uiTools = (message) => message.parts.filter(({ toolCallId }) => toolCallId);
-export const contents = ({ messages }) => messages.filter(({ role, content }) => content && role !== "reasoning").map(({ content }) => content);
+export const contents = ({ messages }) =>
+  messages.filter(({ role, content }) => content && role !== "reasoning").map(({ content }) => content);
 export const artifactText = (artifact) => artifact?.parts.map(({ content }) => content.value).join("") ?? "";
-export const userSays = (...texts) => texts.map((content, place) => ({ role: place % 2 ? "assistant" : "user", content }));
+export const userSays = (...texts) =>
+  texts.map((content, place) => ({ role: place % 2 ? "assistant" : "user", content }));
 export const eventsIn = (text) => [...text.matchAll(/^data: (\{.*)$/gm)].map(([, data]) => JSON.parse(data));
-export const endsWith = (chat, text) => until(`"${text}"`, () => chat.status === "ready" && uiText(chat.lastMessage).endsWith(text));
+export const endsWith = (chat, text) =>
+  until(`"${text}"`, () => chat.status === "ready" && uiText(chat.lastMessage).endsWith(text));
 
 export function chatAt(api, { headers, body, ...options } = {}) {
-  const sendAutomaticallyWhen = (chat) => lastAssistantMessageIsCompleteWithApprovalResponses(chat) || lastAssistantMessageIsCompleteWithToolCalls(chat);
+  const sendAutomaticallyWhen = (chat) =>
+    lastAssistantMessageIsCompleteWithApprovalResponses(chat) || lastAssistantMessageIsCompleteWithToolCalls(chat);
   return new Chat({ transport: new DefaultChatTransport({ api, headers, body }), sendAutomaticallyWhen, ...options });
 }
 
@@ -38,11 +50,17 @@ export function say(agent, content, ...more) {
 }
 
 export function resume(agent, payload, parameters) {
-  return agent.runAgent({ resume: agent.pendingInterrupts.map(({ id }) => ({ interruptId: id, status: "resolved", payload })), ...parameters });
+  return agent.runAgent({
+    resume: agent.pendingInterrupts.map(({ id }) => ({ interruptId: id, status: "resolved", payload })),
+    ...parameters,
+  });
 }
 
 export function a2aMessage(text, fields, configuration) {
-  return SendMessageRequest.fromJSON({ message: { messageId: uuid(), role: "ROLE_USER", parts: [{ text }], ...fields }, configuration });
+  return SendMessageRequest.fromJSON({
+    message: { messageId: uuid(), role: "ROLE_USER", parts: [{ text }], ...fields },
+    configuration,
+  });
 }
 
 /** Reads an A2A stream into `seen`: the task's id, its states and the text of its answer. */
@@ -50,7 +68,8 @@ export async function readA2a(events, seen = {}) {
   Object.assign(seen, { text: "", states: [] });
   for await (const { payload } of events) {
     const { id, artifacts, artifact, append, status } = payload.value;
-    if (artifacts) Object.assign(seen, { id, text: artifactText(artifacts.find(({ artifactId }) => artifactId === "answer")) });
+    if (artifacts)
+      Object.assign(seen, { id, text: artifactText(artifacts.find(({ artifactId }) => artifactId === "answer")) });
     if (artifact?.artifactId === "answer") seen.text = (append ? seen.text : "") + artifactText(artifact);
     if (status) seen.states.push(status.state);
   }
@@ -64,10 +83,19 @@ export class Doors {
 
   /** A POST if there is a body. Gives { status, headers, text, json }. */
   async fetch(path, body, headers) {
-    const sent = body === undefined ? {} : { method: "POST", body: typeof body === "string" ? body : JSON.stringify(body) };
-    const response = await fetch(this.url + path, { ...sent, headers: { ...this.headers, "content-type": "application/json", ...headers } });
+    const sent =
+      body === undefined ? {} : { method: "POST", body: typeof body === "string" ? body : JSON.stringify(body) };
+    const response = await fetch(this.url + path, {
+      ...sent,
+      headers: { ...this.headers, "content-type": "application/json", ...headers },
+    });
     const text = await response.text();
-    return { status: response.status, headers: response.headers, text, json: /^\s*[[{]/.test(text) ? JSON.parse(text) : undefined };
+    return {
+      status: response.status,
+      headers: response.headers,
+      text,
+      json: /^\s*[[{]/.test(text) ? JSON.parse(text) : undefined,
+    };
   }
 
   async rpc(method, params) {
@@ -105,7 +133,12 @@ export class Doors {
   async a2a() {
     const client = await new ClientFactory().createFromUrl(`${this.url}/a2a/${this.target}/`);
     const methods = ["sendMessage", "sendMessageStream", "resubscribeTask", "getTask", "listTasks", "cancelTask"];
-    return Object.fromEntries(methods.map((name) => [name, (params, more) => client[name](params, { serviceParameters: this.headers, ...more })]));
+    return Object.fromEntries(
+      methods.map((name) => [
+        name,
+        (params, more) => client[name](params, { serviceParameters: this.headers, ...more }),
+      ]),
+    );
   }
 
   openai() {
@@ -121,7 +154,15 @@ export class Doors {
     const tasks = new TasksClientExtension();
     const modern = { extensions: [tasks], capabilities: { elicitation: {} }, versionNegotiation: { mode: "auto" } };
     const client = new Client({ name: "test", version: "1" }, hasTasks ? modern : {});
-    await client.connect(new StreamableHTTPClientTransport(new URL(`${this.url}/mcp/tools/${this.target}`), { requestInit: { headers: this.headers } }));
-    return { client, tasks, call: (args) => (hasTasks ? tasks : client).callTool({ name: this.target, arguments: args }) };
+    await client.connect(
+      new StreamableHTTPClientTransport(new URL(`${this.url}/mcp/tools/${this.target}`), {
+        requestInit: { headers: this.headers },
+      }),
+    );
+    return {
+      client,
+      tasks,
+      call: (args) => (hasTasks ? tasks : client).callTool({ name: this.target, arguments: args }),
+    };
   }
 }

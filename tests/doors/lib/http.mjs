@@ -31,11 +31,18 @@ export async function recording(open, respond) {
   const url = await listen(open, async (incoming, response) => {
     if (incoming.method !== "POST") return response.writeHead(404).end();
     const sent = await text(incoming);
-    const request = { url: incoming.url, headers: incoming.headers, text: sent, body: JSON.parse(sent), closed: once(response, "close") };
+    const request = {
+      url: incoming.url,
+      headers: incoming.headers,
+      text: sent,
+      body: JSON.parse(sent),
+      closed: once(response, "close"),
+    };
     requests.push(request);
     return respond(response.setHeader("content-type", "text/event-stream"), request);
   });
   return { url, requests };
 }
 
-export const sse = (...events) => events.map((event) => `data: ${typeof event === "string" ? event : JSON.stringify(event)}\n\n`).join("");
+export const sse = (...events) =>
+  events.map((event) => `data: ${typeof event === "string" ? event : JSON.stringify(event)}\n\n`).join("");

@@ -15,7 +15,12 @@ const SCRIPTS = {
     return end("fail", { error: "Lost.", retry: true, retry_in_ms: 0 });
   },
   async approve({ write, end, answer, call }) {
-    if (answer) return write({ type: "tool_result", call: call.id, ...(answer.value ? { output: "paid" } : { denied: true }) }, STEP, `got ${answer.value}`);
+    if (answer)
+      return write(
+        { type: "tool_result", call: call.id, ...(answer.value ? { output: "paid" } : { denied: true }) },
+        STEP,
+        `got ${answer.value}`,
+      );
     await write(call);
     return end("release", { questions: [{ id: "ok", kind: "approval", call: call.id, prompt: "Pay?" }] });
   },
@@ -24,29 +29,38 @@ const SCRIPTS = {
     await write(call);
     return end("release", { questions: [{ id: "run", kind: "tool", call: call.id }] });
   },
-  ask: ({ write, end, answer }) => (answer ? write(`got ${answer.value}`) : end("release", { questions: [{ id: "city", kind: "input", prompt: "Which city?" }] })),
+  ask: ({ write, end, answer }) =>
+    answer
+      ? write(`got ${answer.value}`)
+      : end("release", { questions: [{ id: "city", kind: "input", prompt: "Which city?" }] }),
   async inside({ write, end, answer, call }) {
     if (answer) return write({ type: "tool_result", call: call.id, output: "paid" }, STEP, `got ${answer.value}`);
     await write(call);
     return end("release", { questions: [{ id: "city", kind: "input" }] });
   },
-  terse: ({ write, end, call }) => write(call).then(() => end("release", { questions: [{ id: "ok", kind: "approval", call: call.id }] })),
+  terse: ({ write, end, call }) =>
+    write(call).then(() => end("release", { questions: [{ id: "ok", kind: "approval", call: call.id }] })),
   pdf: ({ write }) => write({ type: "file", url: "data:application/pdf;base64,AA==", media_type: "application/pdf" }),
-  staff: ({ write, end, answer }) => (answer ? write("granted") : end("release", { questions: [{ id: "ok", kind: "approval", to: "owner" }] })),
+  staff: ({ write, end, answer }) =>
+    answer ? write("granted") : end("release", { questions: [{ id: "ok", kind: "approval", to: "owner" }] }),
   result: ({ write, call }) => write(call, { type: "tool_result", call: call.id, output: "paid" }),
   quiet: ({ write }) => sleep(6_000).then(() => write("late")),
   fail: ({ end }) => end("fail", { error: "It broke.", retry: false }),
 };
 
 /** Gives `claims`, and `goOn(count)`, which lets so many tasks of "hold" finish. */
-export async function scriptedWorker(fleet, { scripts = SCRIPTS, choose = ({ input }) => input.text, ...options } = {}) {
+export async function scriptedWorker(
+  fleet,
+  { scripts = SCRIPTS, choose = ({ input }) => input.text, ...options } = {},
+) {
   const [held, claims] = [[], []];
   const does = async (claim, line) => {
     const { task, attempt } = claim;
     claims.push(claim);
     const turns = (await fleet.ask(line.agent, `GET /${task.id}/history`)).data ?? [];
     const write = async (...outputs) => {
-      for (const output of outputs) await line.say("stream_chunk", claim, typeof output === "string" ? { content: output } : { part: output });
+      for (const output of outputs)
+        await line.say("stream_chunk", claim, typeof output === "string" ? { content: output } : { part: output });
     };
     const end = (event, more) => line.say(event, claim, more);
     const answer = turns.at(-1)?.parts.findLast(({ type }) => type === "answer");

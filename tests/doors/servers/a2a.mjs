@@ -8,11 +8,17 @@ import { uuid } from "../lib/doors.mjs";
 import { listen } from "../lib/http.mjs";
 
 const said = (text, more) => ({ messageId: uuid(), role: "ROLE_AGENT", parts: [{ text }], ...more });
-const status = (ids, state, text) => AgentEvent.statusUpdate(TaskStatusUpdateEvent.fromJSON({ ...ids, status: { state: `TASK_STATE_${state}`, message: text && said(text) } }));
+const status = (ids, state, text) =>
+  AgentEvent.statusUpdate(
+    TaskStatusUpdateEvent.fromJSON({ ...ids, status: { state: `TASK_STATE_${state}`, message: text && said(text) } }),
+  );
 
 async function* reply({ taskId, contextId, task, userMessage }, server) {
   const [ids, text] = [{ taskId, contextId }, userMessage.parts[0].content.value];
-  const artifact = (artifactId, parts, more) => AgentEvent.artifactUpdate(TaskArtifactUpdateEvent.fromJSON({ ...ids, artifact: { artifactId, name: `The ${artifactId}`, parts }, ...more }));
+  const artifact = (artifactId, parts, more) =>
+    AgentEvent.artifactUpdate(
+      TaskArtifactUpdateEvent.fromJSON({ ...ids, artifact: { artifactId, name: `The ${artifactId}`, parts }, ...more }),
+    );
   server.messages.push(Message.toJSON(userMessage));
   if (text === "hi") return yield AgentEvent.message(Message.fromJSON(said("Hello.", { contextId })));
   yield AgentEvent.task(task ?? Task.fromJSON({ id: taskId, contextId, status: { state: "TASK_STATE_SUBMITTED" } }));
@@ -23,7 +29,10 @@ async function* reply({ taskId, contextId, task, userMessage }, server) {
   await server.pauses.shift();
   yield artifact("report", [{ text: `${text}.` }], { append: true, lastChunk: true });
   yield artifact("table", [{ data: { rows: 1 } }]);
-  yield artifact("table", [{ data: { rows: 2 }, metadata: { unit: "m" } }, { raw: "AA==", mediaType: "image/png", filename: "a.png" }]);
+  yield artifact("table", [
+    { data: { rows: 2 }, metadata: { unit: "m" } },
+    { raw: "AA==", mediaType: "image/png", filename: "a.png" },
+  ]);
   return yield status(ids, "COMPLETED", " Bye.");
 }
 
@@ -31,7 +40,11 @@ async function* reply({ taskId, contextId, task, userMessage }, server) {
 export async function a2aServer(open, { streaming = true } = {}) {
   const app = express();
   const server = { url: await listen(open, app), messages: [], methods: [], pauses: [] };
-  const card = AgentCard.fromJSON({ name: "reporter", capabilities: { streaming }, supportedInterfaces: [{ url: `${server.url}/rpc`, protocolBinding: "JSONRPC", protocolVersion: "1.0" }] });
+  const card = AgentCard.fromJSON({
+    name: "reporter",
+    capabilities: { streaming },
+    supportedInterfaces: [{ url: `${server.url}/rpc`, protocolBinding: "JSONRPC", protocolVersion: "1.0" }],
+  });
   const requestHandler = new DefaultRequestHandler(card, new InMemoryTaskStore(), {
     async execute(context, bus) {
       for await (const event of reply(context, server)) bus.publish(event);
@@ -39,6 +52,11 @@ export async function a2aServer(open, { streaming = true } = {}) {
     cancelTask: async (taskId, bus) => bus.publish(status({ taskId }, "CANCELED")),
   });
   app.use("/.well-known/agent-card.json", agentCardHandler({ agentCardProvider: requestHandler }));
-  app.use("/rpc", express.json(), ({ body }, _, next) => server.methods.push(body.method) && next(), jsonRpcHandler({ requestHandler, userBuilder: UserBuilder.noAuthentication }));
+  app.use(
+    "/rpc",
+    express.json(),
+    ({ body }, _, next) => server.methods.push(body.method) && next(),
+    jsonRpcHandler({ requestHandler, userBuilder: UserBuilder.noAuthentication }),
+  );
   return server;
 }

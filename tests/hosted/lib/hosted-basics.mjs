@@ -34,7 +34,11 @@ async function runExample(source, name, release, host) {
   const { code } = await transform(source, { loader: "jsx", jsx: "automatic", format: "cjs" });
   const lines = [];
   const log = (...words) => lines.push(words.join(" "));
-  const value = new Function("require", "console", "host", `${code}; return ${name};`)((id) => modules[id], { log }, host);
+  const value = new Function("require", "console", "host", `${code}; return ${name};`)(
+    (id) => modules[id],
+    { log },
+    host,
+  );
   return { value, lines, logs: (line) => until(line, () => lines.includes(line)) };
 }
 
@@ -87,13 +91,19 @@ export function hostedBasics(title, start) {
       const early = world.connect("slow", "order");
       early.send("first");
       await becomes(() => messages(early), ["welcome", "first"]);
-      assert.deepEqual(frames({ heard: early.heard.slice(0, 3) }), ["cf_agent_identity", "cf_agent_state", "cf_agent_mcp_servers"]);
+      assert.deepEqual(frames({ heard: early.heard.slice(0, 3) }), [
+        "cf_agent_identity",
+        "cf_agent_state",
+        "cf_agent_mcp_servers",
+      ]);
       assert.equal(early.heard.length, 5);
       assert.deepEqual(early.closes, []);
     });
 
     test("two hooks and the host have the same state after writes in turn, a refused one, and 1,000 that cross", async () => {
-      const [a, b] = await Promise.all([0, 1].map(() => mountAgent(world, useAgent, { agent: "counter", name: "shared" })));
+      const [a, b] = await Promise.all(
+        [0, 1].map(() => mountAgent(world, useAgent, { agent: "counter", name: "shared" })),
+      );
       const allHave = async (count) => {
         await becomes(() => [a.state, b.state], [{ count }, { count }]);
         assert.equal(await a.agent.call("add", [0]), count);

@@ -45,8 +45,13 @@ export class Nameless extends Agent {
 
 function checkPassword(request, { className, name }) {
   if (className !== "Guarded") return undefined;
-  if (new URL(request.url).searchParams.get("password") !== "sesame") return new Response("Wrong password", { status: 403 });
+  if (new URL(request.url).searchParams.get("password") !== "sesame")
+    return new Response("Wrong password", { status: 403 });
   return new Request(request, { headers: { "x-room": name } });
 }
 
-export const hostOptions = { onBeforeConnect: checkPassword, onBeforeRequest: checkPassword, props: { region: "north" } };
+export const hostOptions = {
+  onBeforeConnect: checkPassword,
+  onBeforeRequest: checkPassword,
+  props: { region: "north" },
+};

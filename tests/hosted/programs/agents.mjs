@@ -104,7 +104,10 @@ export class Echo extends Agent {
       for (const other of this.getConnections(argument)) other.send(message);
       return undefined;
     }
-    if (word === "about") return connection.send(JSON.stringify({ startedAt: this.startedAt, tags: connection.tags, state: connection.state, pid: process.pid }));
+    if (word === "about")
+      return connection.send(
+        JSON.stringify({ startedAt: this.startedAt, tags: connection.tags, state: connection.state, pid: process.pid }),
+      );
     return connection.send(message);
   }
 
@@ -128,7 +131,11 @@ export class Echo extends Agent {
       return new Response(ReadableStream.from(parts()), { headers: { "content-type": "text/plain" } });
     }
     if (pathname.endsWith("/throw")) throw new Error("a secret");
-    const headers = { "x-method": request.method, "x-saw": request.headers.get("x-api-key") ?? "nothing", "set-cookie": "a=1" };
+    const headers = {
+      "x-method": request.method,
+      "x-saw": request.headers.get("x-api-key") ?? "nothing",
+      "set-cookie": "a=1",
+    };
     return new Response(await request.arrayBuffer(), { status: 201, headers });
   }
 

@@ -55,7 +55,9 @@ export class Clock extends Agent {
   }
 
   succeedAt(wanted) {
-    return this.retry((attempt) => (attempt === wanted ? attempt : Promise.reject(new Error(`attempt ${attempt}`))), { baseDelayMs: 1 });
+    return this.retry((attempt) => (attempt === wanted ? attempt : Promise.reject(new Error(`attempt ${attempt}`))), {
+      baseDelayMs: 1,
+    });
   }
 }
 
@@ -71,7 +73,9 @@ export class Peer extends Agent {
   }
 
   @callable() async visit([next, ...rest]) {
-    return next === undefined ? this.name : `${this.name} ${await (await getAgentByName(this.env.Peer, next)).visit(rest)}`;
+    return next === undefined
+      ? this.name
+      : `${this.name} ${await (await getAgentByName(this.env.Peer, next)).visit(rest)}`;
   }
 
   @callable() async reach(className) {
@@ -79,7 +83,10 @@ export class Peer extends Agent {
   }
 
   async onRequest(request) {
-    return new Response(await request.arrayBuffer(), { status: 202, headers: { "x-path": new URL(request.url).pathname } });
+    return new Response(await request.arrayBuffer(), {
+      status: 202,
+      headers: { "x-path": new URL(request.url).pathname },
+    });
   }
 }
 
@@ -111,7 +118,10 @@ export class Notebook extends Agent {
   }
 
   @callable() query(sql, ...bindings) {
-    return this.ctx.storage.sql.exec(sql, ...bindings).raw().toArray();
+    return this.ctx.storage.sql
+      .exec(sql, ...bindings)
+      .raw()
+      .toArray();
   }
 
   @callable() roundTrip(bytes) {

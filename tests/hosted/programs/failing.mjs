@@ -35,20 +35,37 @@ export class Room extends Agent {
       return connection.send(argument);
     }
     if (word === "flood") {
-      for (let n = 0; n < 400 && connection.readyState === 1; n += 1) connection.send(await sleep(1, "x".repeat(100_000)));
+      for (let n = 0; n < 400 && connection.readyState === 1; n += 1)
+        connection.send(await sleep(1, "x".repeat(100_000)));
       return undefined;
     }
     return connection.send(message);
   }
 
   async onRequest(request) {
-    const seen = { url: request.url, headers: Object.fromEntries(request.headers), body: Buffer.from(await request.arrayBuffer()).toString("hex") };
-    return Response.json(seen, { headers: [["set-cookie", "muster_session=1"], ["set-cookie", "theme=dark"], ["clear-site-data", '"*"']] });
+    const seen = {
+      url: request.url,
+      headers: Object.fromEntries(request.headers),
+      body: Buffer.from(await request.arrayBuffer()).toString("hex"),
+    };
+    return Response.json(seen, {
+      headers: [
+        ["set-cookie", "muster_session=1"],
+        ["set-cookie", "theme=dark"],
+        ["clear-site-data", '"*"'],
+      ],
+    });
   }
 
   about() {
     const { connection } = getCurrentAgent();
-    return { pid: process.pid, start: this.start, count: this.state.count, seat: connection?.state?.seat, connections: [...this.getConnections()].length };
+    return {
+      pid: process.pid,
+      start: this.start,
+      count: this.state.count,
+      seat: connection?.state?.seat,
+      connections: [...this.getConnections()].length,
+    };
   }
 
   add() {
@@ -103,7 +120,8 @@ export class Room extends Agent {
   }
 
   static {
-    for (const method of ["about", "add", "addLater", "addAt", "keep", "chain", "freeze"]) callable()(this.prototype[method]);
+    for (const method of ["about", "add", "addLater", "addAt", "keep", "chain", "freeze"])
+      callable()(this.prototype[method]);
     for (const method of ["numbers", "halves"]) callable({ streaming: true })(this.prototype[method]);
   }
 }

@@ -83,7 +83,11 @@ export class Streamer extends Agent {
   #produced = 0;
 
   @callable({ streaming: true, description: "Ends after it has returned" }) later(stream) {
-    setTimeout(() => console.log("stream said", stream.send(1), stream.end(2), stream.send(3), stream.end(), stream.error("late")), 10);
+    setTimeout(
+      () =>
+        console.log("stream said", stream.send(1), stream.end(2), stream.send(3), stream.end(), stream.error("late")),
+      10,
+    );
   }
 
   @callable({ streaming: true }) broken(stream) {
@@ -109,7 +113,12 @@ export class Streamer extends Agent {
       controller.enqueue(new Uint8Array(MIB));
       if ((this.#produced += 1) === 48) controller.close();
     };
-    return new Response(new ReadableStream({ pull, cancel: () => console.log(`${this.name} cancelled, aborted ${request.signal.aborted}`) }));
+    return new Response(
+      new ReadableStream({
+        pull,
+        cancel: () => console.log(`${this.name} cancelled, aborted ${request.signal.aborted}`),
+      }),
+    );
   }
 }
 
@@ -144,7 +153,8 @@ export class Sleeper extends Agent {
 
   getConnectionTags = () => ["blue"];
   onConnect = (connection) => void connection.setState({ user: "ada" });
-  onMessage = (connection) => connection.send(JSON.stringify({ ...this.state, ...connection.state, tags: connection.tags }));
+  onMessage = (connection) =>
+    connection.send(JSON.stringify({ ...this.state, ...connection.state, tags: connection.tags }));
 
   @callable() async stay() {
     await this.keepAlive();

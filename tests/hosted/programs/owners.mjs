@@ -5,7 +5,10 @@ import { Agent, callable } from "muster-agents";
 export class Bank extends Agent {
   onRequest(request) {
     const cookies = new URL(request.url).searchParams.getAll("set");
-    return Response.json({ url: request.url, cookie: request.headers.get("cookie") }, { headers: cookies.map((cookie) => ["set-cookie", cookie]) });
+    return Response.json(
+      { url: request.url, cookie: request.headers.get("cookie") },
+      { headers: cookies.map((cookie) => ["set-cookie", cookie]) },
+    );
   }
 }
 

@@ -3,5 +3,6 @@
 import { Agent } from "muster-agents";
 
 export class Page extends Agent {
-  onRequest = (request) => new Response(new URL(request.url).searchParams.get("html"), { headers: { "content-type": "text/html" } });
+  onRequest = (request) =>
+    new Response(new URL(request.url).searchParams.get("html"), { headers: { "content-type": "text/html" } });
 }

@@ -9,7 +9,9 @@ export class Vault extends Agent {
   initialState = { secret: 1 };
 
   fetch(request) {
-    return request.url.includes("pass=open") ? super.fetch(request).then((response) => new Response(response.body, response)) : new Response("no", { status: 401 });
+    return request.url.includes("pass=open")
+      ? super.fetch(request).then((response) => new Response(response.body, response))
+      : new Response("no", { status: 401 });
   }
 
   onRequest() {
@@ -43,7 +45,10 @@ export class Probe extends Agent {
 
   @callable()
   query(...query) {
-    return this.ctx.storage.sql.exec(...query).raw().toArray();
+    return this.ctx.storage.sql
+      .exec(...query)
+      .raw()
+      .toArray();
   }
 
   @callable()
@@ -65,9 +70,21 @@ export class Probe extends Agent {
   @callable()
   async clones() {
     const other = await getAgentByName(env.Probe, "other");
-    const values = [new ArrayBuffer(3), new Float32Array([1.5]), new Map([[1, new Set([2n])]]), new Date(5), [undefined, NaN], { $clone: "x" }];
+    const values = [
+      new ArrayBuffer(3),
+      new Float32Array([1.5]),
+      new Map([[1, new Set([2n])]]),
+      new Date(5),
+      [undefined, NaN],
+      { $clone: "x" },
+    ];
     const response = await other.echo(new Response("x", { status: 201 }));
-    return [isDeepStrictEqual(await Promise.all(values.map((value) => other.echo(value))), values), response.status, await response.text(), await other.echo(() => 1).catch(({ name }) => name)];
+    return [
+      isDeepStrictEqual(await Promise.all(values.map((value) => other.echo(value))), values),
+      response.status,
+      await response.text(),
+      await other.echo(() => 1).catch(({ name }) => name),
+    ];
   }
 
   @callable()

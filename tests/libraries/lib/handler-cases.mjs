@@ -5,24 +5,53 @@ import { leniently, until } from "../../harness/server.mjs";
 import { answer, collect, failureOf, partsOf, questionOf, textOf } from "./project.mjs";
 
 const APPROVE = ["approve", "Refund 40 EUR?", "refund"];
-const PAY = ["step", "pay", [["note", "paid"], ["value", 40]]];
+const PAY = [
+  "step",
+  "pay",
+  [
+    ["note", "paid"],
+    ["value", 40],
+  ],
+];
 const HANG = ["pause", 600_000];
 
 export const HANDLER_CASES = {
   async "a replay repeats no output, step, child, question or sleep"(project) {
     await project.worker({ slots: 1 });
-    const operations = [["call", "script", [["value", { n: 1 }]]], PAY, APPROVE, ["sleep", 2_300], ["call", "script", [["write", "only text"]]], APPROVE];
-    const task = await project.submit([...operations.flatMap((operation, n) => [["write", `${n}`], operation]), ["write", "."]]);
+    const operations = [
+      ["call", "script", [["value", { n: 1 }]]],
+      PAY,
+      APPROVE,
+      ["sleep", 2_300],
+      ["call", "script", [["write", "only text"]]],
+      APPROVE,
+    ];
+    const task = await project.submit([
+      ...operations.flatMap((operation, n) => [["write", `${n}`], operation]),
+      ["write", "."],
+    ]);
     const live = collect(task.textStream());
-    for (const [id, value] of [["refund", true], ["refund-2", false]]) {
+    for (const [id, value] of [
+      ["refund", true],
+      ["refund-2", false],
+    ]) {
       assert.equal((await questionOf(task)).id, id);
       await project.parked(task);
       await task.answer(id, value);
     }
     assert.deepEqual(await task.result(), [{ n: 1 }, 40, true, "only text", false]);
-    assert.deepEqual([(await live).join(""), project.notes(task), (await project.children(task)).length], ["012345.", ["paid"], 2]);
+    assert.deepEqual(
+      [(await live).join(""), project.notes(task), (await project.children(task)).length],
+      ["012345.", ["paid"], 2],
+    );
     const calls = (await partsOf(task, "tool_call")).map(({ id }) => id);
-    assert.deepEqual((await partsOf(task, "tool_result")).map(({ call, denied }) => [call, denied]), [[calls[0], undefined], [calls[1], true]]);
+    assert.deepEqual(
+      (await partsOf(task, "tool_result")).map(({ call, denied }) => [call, denied]),
+      [
+        [calls[0], undefined],
+        [calls[1], true],
+      ],
+    );
     const { attempt, tries } = await project.record(task);
     assert.ok(attempt >= 5 && tries === 0, `attempt ${attempt}, ${tries} tries`);
   },
@@ -31,7 +60,12 @@ export const HANDLER_CASES = {
     await project.worker();
     // On a busy machine, not every answer is quick.
     await until("a task ends in its first attempt", async () => {
-      const task = await project.submit([["call", "script", [["value", 1]]], ["ask", "Name?"], ["sleep", 50], ["fields"]]);
+      const task = await project.submit([
+        ["call", "script", [["value", 1]]],
+        ["ask", "Name?"],
+        ["sleep", 50],
+        ["fields"],
+      ]);
       await answer(task, { name: "Ü" });
       const [child, name, [, attempt]] = await task.result();
       assert.deepEqual([child, name], [1, { name: "Ü" }]);
@@ -44,11 +78,15 @@ export const HANDLER_CASES = {
     const first = await project.worker({ slots: 1 });
     const tasks = await Promise.all(Array.from({ length: 50 }, () => project.submit([APPROVE, PAY])));
     for (const task of tasks) await project.parked(task);
-    assert.equal(await (await project.submit([["value", 51]])).result({ signal: AbortSignal.timeout(leniently(1_000)) }), 51);
+    assert.equal(
+      await (await project.submit([["value", 51]])).result({ signal: AbortSignal.timeout(leniently(1_000)) }),
+      51,
+    );
     await first.kill();
     await project.worker({ slots: 1 });
     await Promise.all(tasks.map((task) => task.answer("refund", true)));
-    for (const task of tasks) assert.deepEqual([await task.result(), (await project.record(task)).tries], [[true, 40], 0]);
+    for (const task of tasks)
+      assert.deepEqual([await task.result(), (await project.record(task)).tries], [[true, 40], 0]);
   },
 
   async "a replay that asks something else, or takes another way, fails and says where"(project) {
@@ -69,22 +107,55 @@ export const HANDLER_CASES = {
   async "parallel calls are known by their input, and not by their place"(project) {
     await project.worker({ slots: 1 });
     const [a, b] = ["a", "b"].map((name) => [["call", "script", [["value", name]]]]);
-    const task = await project.submit([["first", [["all", a, b, a]], [["all", b, a, a]]], ["write", "end"]]);
-    assert.deepEqual([await task.result(), await textOf(task), (await project.children(task)).length], [["b", "a", "a"], "end", 3]);
+    const task = await project.submit([
+      ["first", [["all", a, b, a]], [["all", b, a, a]]],
+      ["write", "end"],
+    ]);
+    assert.deepEqual(
+      [await task.result(), await textOf(task), (await project.children(task)).length],
+      [["b", "a", "a"], "end", 3],
+    );
   },
 
   async "parallel steps write one after the other, and a write outside them is an error"(project) {
     await project.worker();
-    const step = (name, ms) => ["step", name, [["write", `<${name}`], ["pause", ms], ["write", `${name}>`]]];
+    const step = (name, ms) => [
+      "step",
+      name,
+      [
+        ["write", `<${name}`],
+        ["pause", ms],
+        ["write", `${name}>`],
+      ],
+    ];
     assert.equal(await textOf(await project.submit([["all", [step("a", 400)], [step("b", 1)]]])), "<bb><aa>");
-    assert.match(await textOf(await project.submit([["all", [step("a", 400)], [["pause", 100], step("b", 1)]]])), /^(<aa><bb>|<bb><aa>)$/);
-    const mixed = await project.submit([["all", [APPROVE], [["pause", 10], ["write", "x"]]]]);
+    assert.match(
+      await textOf(await project.submit([["all", [step("a", 400)], [["pause", 100], step("b", 1)]]])),
+      /^(<aa><bb>|<bb><aa>)$/,
+    );
+    const mixed = await project.submit([
+      [
+        "all",
+        [APPROVE],
+        [
+          ["pause", 10],
+          ["write", "x"],
+        ],
+      ],
+    ]);
     assert.match((await failureOf(mixed)).message, /outside a step .* parallel/);
   },
 
   async "parking waits for other branches' steps and unwinds the handler, which cannot catch it and go on"(project) {
     await project.worker({ slots: 1 });
-    const slow = ["step", "slow", [["pause", 500], ["note", "slow"]]];
+    const slow = [
+      "step",
+      "slow",
+      [
+        ["pause", 500],
+        ["note", "slow"],
+      ],
+    ];
     const task = await project.submit([["try", [["finally", [["all", [APPROVE], [slow]]]]]], PAY]);
     await project.parked(task);
     await project.noted(task, "unwound");
@@ -95,7 +166,11 @@ export const HANDLER_CASES = {
 
   async "a step may wait, and what it wrote before is not repeated"(project) {
     await project.worker({ slots: 1 });
-    const task = await project.submit([["write", "a"], ["step", "tool", [["write", "b"], PAY, ["write", "c"], APPROVE, ["write", "d"]]], ["write", "e"]]);
+    const task = await project.submit([
+      ["write", "a"],
+      ["step", "tool", [["write", "b"], PAY, ["write", "c"], APPROVE, ["write", "d"]]],
+      ["write", "e"],
+    ]);
     await project.parked(task);
     await answer(task, true);
     assert.deepEqual([await textOf(task), project.notes(task)], ["abcde", ["paid"]]);
@@ -103,12 +178,37 @@ export const HANDLER_CASES = {
 
   async "a step's error that was caught is replayed, and one that ended the try is tried again"(project) {
     await project.worker({ slots: 1 });
-    const caught = await project.submit([["try", [["step", "pay", [["note", "tried"], ["throw", "declined"]]]]], PAY, APPROVE]);
+    const caught = await project.submit([
+      [
+        "try",
+        [
+          [
+            "step",
+            "pay",
+            [
+              ["note", "tried"],
+              ["throw", "declined"],
+            ],
+          ],
+        ],
+      ],
+      PAY,
+      APPROVE,
+    ]);
     await project.parked(caught);
     await answer(caught, true);
-    assert.deepEqual([await caught.result(), project.notes(caught)], [["declined", 40, true], ["tried", "paid"]]);
+    assert.deepEqual(
+      [await caught.result(), project.notes(caught)],
+      [
+        ["declined", 40, true],
+        ["tried", "paid"],
+      ],
+    );
     const flaky = ["step", "flaky", [["first", [["retry", 0]], [["value", "ok"]]]]];
-    assert.deepEqual(await (await project.submit([["all", [flaky], [["step", "slow", [["pause", 200]]]]]])).result(), ["ok", null]);
+    assert.deepEqual(await (await project.submit([["all", [flaky], [["step", "slow", [["pause", 200]]]]]])).result(), [
+      "ok",
+      null,
+    ]);
   },
 
   async "operations that clean up after an error cost the next try none of its output"(project) {
@@ -116,24 +216,67 @@ export const HANDLER_CASES = {
     const fails = ["first", [["retry", 0]]];
     for (const [script, cleanUp] of [
       [[["step", "s", [["write", "b"], fails]]], PAY],
-      [[["step", "s", [fails]], ["write", "b"]], ["call", "script", []]],
+      [
+        [
+          ["step", "s", [fails]],
+          ["write", "b"],
+        ],
+        ["call", "script", []],
+      ],
       [[["step", "s", []], fails, ["write", "b"]], PAY],
     ]) {
-      assert.equal(await textOf(await project.submit([["write", "a"], ["rethrow", script, [cleanUp]], ["write", "c"]])), "abc");
+      assert.equal(
+        await textOf(
+          await project.submit([
+            ["write", "a"],
+            ["rethrow", script, [cleanUp]],
+            ["write", "c"],
+          ]),
+        ),
+        "abc",
+      );
     }
     assert.equal(await textOf(await project.submit([["rethrow", [fails, ["write", "a"]], [PAY]]])), "a");
   },
 
   async "a step that fails repeats neither its output nor the running step of another branch"(project) {
     await project.worker();
-    const flaky = ["step", "flaky", [["write", "Hello "], ["pause", 400], ["first", [["retry", 0]]], ["write", "world"]]];
-    const task = await project.submit([["all", [flaky], [["pause", 50], ["step", "pay", [["note", "paid"], ["pause", 700]]]]]]);
+    const flaky = [
+      "step",
+      "flaky",
+      [
+        ["write", "Hello "],
+        ["pause", 400],
+        ["first", [["retry", 0]]],
+        ["write", "world"],
+      ],
+    ];
+    const task = await project.submit([
+      [
+        "all",
+        [flaky],
+        [
+          ["pause", 50],
+          [
+            "step",
+            "pay",
+            [
+              ["note", "paid"],
+              ["pause", 700],
+            ],
+          ],
+        ],
+      ],
+    ]);
     assert.deepEqual([await textOf(task), project.notes(task)], ["Hello world", ["paid"]]);
   },
 
   async "parallel branches with steps of one name get their own results again"(project) {
     await project.worker({ slots: 1 });
-    const branch = (name, ms) => [["step", "fetch", [["pause", ms]]], ["step", "sum", [["value", name]]]];
+    const branch = (name, ms) => [
+      ["step", "fetch", [["pause", ms]]],
+      ["step", "sum", [["value", name]]],
+    ];
     const task = await project.submit([["all", branch("a", 400), branch("b", 1), branch("c", 200)], APPROVE]);
     await project.parked(task);
     await answer(task, true);
@@ -163,7 +306,10 @@ export const HANDLER_CASES = {
 
   async "steering messages come once, also to a replay, and an answer is none"(project) {
     await project.worker({ slots: 1 });
-    const task = await project.submit([["note", "began"], ["message"], ["pending"], ["ask", "Name?"], APPROVE, ["pending"]], { conversation: "c" });
+    const task = await project.submit(
+      [["note", "began"], ["message"], ["pending"], ["ask", "Name?"], APPROVE, ["pending"]],
+      { conversation: "c" },
+    );
     await project.noted(task, "began");
     await task.send("one");
     await project.parked(task);
@@ -173,50 +319,82 @@ export const HANDLER_CASES = {
     await task.send("two");
     await answer(task, true);
     assert.deepEqual(await task.result(), ["one", [], "a name", true, ["two", "two"]]);
-    assert.deepEqual((await partsOf(task, "message")).map(({ text }) => text), ["one", "two", "two"]);
+    assert.deepEqual(
+      (await partsOf(task, "message")).map(({ text }) => text),
+      ["one", "two", "two"],
+    );
     assert.equal((await project.client.conversation("c").turns()).length, 1);
   },
 
   async "the history has all earlier turns, in the forms of three providers"(project) {
     await project.worker();
-    const call = [{ name: "find", arguments: '{"id"' }, { arguments: ":7}" }].map((piece) => ["part", { type: "tool_call", id: "c1", ...piece }]);
+    const call = [{ name: "find", arguments: '{"id"' }, { arguments: ":7}" }].map((piece) => [
+      "part",
+      { type: "tool_call", id: "c1", ...piece },
+    ]);
     const result = ["part", { type: "tool_result", call: "c1", output: { late: true } }];
-    await project.submit([["part", { type: "reasoning", text: "Hm" }], ...call, result, ["write", "Late."]], { conversation: "c" });
+    await project.submit([["part", { type: "reasoning", text: "Hm" }], ...call, result, ["write", "Late."]], {
+      conversation: "c",
+    });
     const url = "data:image/png;base64,AAAA";
     const message = { parts: [{ type: "file", url, media_type: "image/png" }] };
-    const turn = await project.client.conversation("c").send(message, { options: [["step", "own", [["write", "own"]]], ["history"]] });
+    const turn = await project.client
+      .conversation("c")
+      .send(message, { options: [["step", "own", [["write", "own"]]], ["history"]] });
     const around = (asked, answered, file) => {
-      return [{ role: "user", content: "hello" }, { role: "assistant", ...asked }, answered, { role: "assistant", content: "Late." }, { role: "user", content: [file] }];
+      return [
+        { role: "user", content: "hello" },
+        { role: "assistant", ...asked },
+        answered,
+        { role: "assistant", content: "Late." },
+        { role: "user", content: [file] },
+      ];
     };
     const names = { toolCallId: "c1", toolName: "find" };
     assert.deepEqual(await turn.result(), {
       texts: ["hello", "Late.", ""],
       openai: around(
-        { content: "", tool_calls: [{ id: "c1", type: "function", function: { name: "find", arguments: '{"id":7}' } }] },
+        {
+          content: "",
+          tool_calls: [{ id: "c1", type: "function", function: { name: "find", arguments: '{"id":7}' } }],
+        },
         { role: "tool", tool_call_id: "c1", content: '{"late":true}' },
         { type: "image_url", image_url: { url } },
       ),
       anthropic: around(
         { content: [{ type: "tool_use", id: "c1", name: "find", input: { id: 7 } }] },
-        { role: "user", content: [{ type: "tool_result", tool_use_id: "c1", content: '{"late":true}', is_error: false }] },
+        {
+          role: "user",
+          content: [{ type: "tool_result", tool_use_id: "c1", content: '{"late":true}', is_error: false }],
+        },
         { type: "image", source: { type: "base64", media_type: "image/png", data: "AAAA" } },
       ),
       aiSdk: around(
         { content: [{ type: "tool-call", ...names, input: { id: 7 } }] },
-        { role: "tool", content: [{ type: "tool-result", ...names, output: { type: "text", value: '{"late":true}' } }] },
+        {
+          role: "tool",
+          content: [{ type: "tool-result", ...names, output: { type: "text", value: '{"late":true}' } }],
+        },
         { type: "file", data: url, mediaType: "image/png" },
       ),
     });
     const numbers = Array.from({ length: 51 }, (_, n) => `${n}`);
-    for (const number of numbers) await (await project.client.submit("script", number, { conversation: "long", options: [] })).result();
-    assert.deepEqual((await (await project.submit([["history"]], { conversation: "long" })).result()).texts, [...numbers, "hello"]);
+    for (const number of numbers)
+      await (await project.client.submit("script", number, { conversation: "long", options: [] })).result();
+    assert.deepEqual((await (await project.submit([["history"]], { conversation: "long" })).result()).texts, [
+      ...numbers,
+      "hello",
+    ]);
   },
 
   async "turns that name their agent wait and keep their order too"(project) {
     await project.worker({ slots: 1 });
     const [{ id }] = await project.client.discover("script");
     for (const fields of [{}, { conversation: "c" }]) {
-      const task = await project.submit([["write", "a"], PAY, APPROVE, ["write", "b"]], { provider_agent_id: id, ...fields });
+      const task = await project.submit([["write", "a"], PAY, APPROVE, ["write", "b"]], {
+        provider_agent_id: id,
+        ...fields,
+      });
       await project.parked(task);
       const next = await project.submit([["history"]], { provider_agent_id: id, ...fields });
       await answer(task, true);

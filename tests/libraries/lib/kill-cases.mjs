@@ -6,7 +6,14 @@ import { partsOf, textOf } from "./project.mjs";
 
 const research = (topic) => ["call", "research", [["value", topic]]];
 const APPROVE = ["approve", "Refund 40 EUR?", "refund"];
-const PAY = ["step", "pay", [["note", "paid"], ["part", { type: "data", name: "receipt", data: 40 }]]];
+const PAY = [
+  "step",
+  "pay",
+  [
+    ["note", "paid"],
+    ["part", { type: "data", name: "receipt", data: 40 }],
+  ],
+];
 const REST = [PAY, ["write", "Your "], ["pause", 10], ["write", "refund."]];
 
 /** Reads a task as a page does, and approves. Returns the text that it ends with. */
@@ -45,15 +52,25 @@ async function killAtEveryRequest(project, script, output, children) {
       children: (await project.children(task)).length,
       asked: [(await partsOf(task, "wait")).length, (await partsOf(task, "tool_call")).length],
     };
-    assert.deepEqual(seen, { texts: ["Wait. Your refund.", "Wait. Your refund."], output, children, asked: [1, 1] }, `at request ${point}`);
+    assert.deepEqual(
+      seen,
+      { texts: ["Wait. Your refund.", "Wait. Your refund."], output, children, asked: [1, 1] },
+      `at request ${point}`,
+    );
     await project.noted(task, "paid");
     assert.ok(project.notes(task).length <= (isUncommitted ? 2 : 1), `paid again at request ${point}`);
   }
 }
 
 export const KILL_CASES = {
-  "L2: a child, an approval and a step": (project) => killAtEveryRequest(project, [research("a"), APPROVE], ["a", true], 1),
+  "L2: a child, an approval and a step": (project) =>
+    killAtEveryRequest(project, [research("a"), APPROVE], ["a", true], 1),
   "L2: three children and an approval awaited together": (project) => {
-    return killAtEveryRequest(project, [["all", [research("a")], [research("b")], [research("c")], [APPROVE]]], ["a", "b", "c", true], 3);
+    return killAtEveryRequest(
+      project,
+      [["all", [research("a")], [research("b")], [research("c")], [APPROVE]]],
+      ["a", "b", "c", true],
+      3,
+    );
   },
 };

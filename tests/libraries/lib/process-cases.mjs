@@ -16,18 +16,29 @@ export const PROCESS_CASES = {
     const fast = await project.submit([["repeat", 20_000, [["write", "ab "]]]]);
     assert.equal(await textOf(fast), "ab ".repeat(20_000));
     assert.ok((await partsOf(fast, "text")).length < 10_000);
-    const odd = "a\u2028\u0085\r\n\ndata: \0\"\\😀 ";
-    assert.ok((await textOf(await project.submit([["repeat", 12, [["write", odd.repeat(7_000)]]]]))) === odd.repeat(84_000));
+    const odd = 'a\u2028\u0085\r\n\ndata: \0"\\😀 ';
+    assert.ok(
+      (await textOf(await project.submit([["repeat", 12, [["write", odd.repeat(7_000)]]]]))) === odd.repeat(84_000),
+    );
     assert.equal((await project.caller([["task", (await project.submit([["write", odd]])).id], ["text"]]))[1], odd);
   },
 
   async "large results pass, and what the server refuses fails only its own task"(project) {
     const worker = await project.worker();
-    assert.equal((await (await project.submit([["step", "large", [["large", 2_000_000]]]])).result()).length, 2_000_000);
+    assert.equal(
+      (await (await project.submit([["step", "large", [["large", 2_000_000]]]])).result()).length,
+      2_000_000,
+    );
     for (const [script, message] of [
       [[["large", 10_000_000]], /bytes/],
       [[["step", "large", [["large", 10_000_000]]]], /bytes/],
-      [[["part", { type: "tool_result" }], ["pause", 600_000]], /is missing/],
+      [
+        [
+          ["part", { type: "tool_result" }],
+          ["pause", 600_000],
+        ],
+        /is missing/,
+      ],
     ]) {
       assert.match((await failureOf(await project.submit(script))).message, message);
     }
@@ -36,10 +47,20 @@ export const PROCESS_CASES = {
 
   async "an error has its type, message and traceback, and its try's text does not stay"(project) {
     await project.worker();
-    const { type, message, details } = (await failureOf(await project.submit([["throw", "broken"]], { tries_max: 1 }))).details.last_error;
+    const { type, message, details } = (await failureOf(await project.submit([["throw", "broken"]], { tries_max: 1 })))
+      .details.last_error;
     assert.deepEqual([type, message], ["Error", "broken"]);
     assert.match(details.traceback, /program\.py|script\.mjs|main\.rs/);
-    const task = await project.submit([["first", [["write", "half"], ["retry", 0]], [["value", "whole"]]]]);
+    const task = await project.submit([
+      [
+        "first",
+        [
+          ["write", "half"],
+          ["retry", 0],
+        ],
+        [["value", "whole"]],
+      ],
+    ]);
     await task.result();
     assert.equal((await project.caller([["task", task.id], ["text"]]))[1], "whole");
   },
@@ -47,18 +68,40 @@ export const PROCESS_CASES = {
   async "workers that start together each add their capability, and may have over 100 slots"(project) {
     await Promise.all([project.worker({ slots: 120 }), project.worker({ capability: "other" })]);
     assert.equal(await (await project.submit([["call", "other", [["value", 1]]]])).result(), 1);
-    const tasks = await Promise.all(Array.from({ length: 120 }, () => project.submit([["note", "began"], ["pause", 600_000]])));
+    const tasks = await Promise.all(
+      Array.from({ length: 120 }, () =>
+        project.submit([
+          ["note", "began"],
+          ["pause", 600_000],
+        ]),
+      ),
+    );
     for (const task of tasks) await project.noted(task, "began");
   },
 
   async "L5: SIGTERM under load finishes what it can and uses no try"(project) {
     const worker = await project.worker({ drainMs: 5_000 });
-    const long = await project.submit([["step", "s", [["write", "a"]]], ["write", "b"], ["note", "began"], ["first", [["pause", 600_000]]]]);
+    const long = await project.submit([
+      ["step", "s", [["write", "a"]]],
+      ["write", "b"],
+      ["note", "began"],
+      ["first", [["pause", 600_000]]],
+    ]);
     await project.noted(long, "began");
-    const tasks = await Promise.all(Array.from({ length: 100 }, () => project.submit([["note", "began"], ["write", "a"], ["pause", 100], ["write", "b"]])));
+    const tasks = await Promise.all(
+      Array.from({ length: 100 }, () =>
+        project.submit([
+          ["note", "began"],
+          ["write", "a"],
+          ["pause", 100],
+          ["write", "b"],
+        ]),
+      ),
+    );
     assert.equal(await worker.kill("SIGTERM"), 0, worker.err);
     await project.worker();
-    for (const task of [long, ...tasks]) assert.deepEqual([await textOf(task), (await project.record(task)).tries], ["ab", 0]);
+    for (const task of [long, ...tasks])
+      assert.deepEqual([await textOf(task), (await project.record(task)).tries], ["ab", 0]);
     for (const task of tasks) assert.deepEqual(project.notes(task), ["began"]);
   },
 
@@ -72,11 +115,13 @@ export const PROCESS_CASES = {
       { MUSTER_KEY: "ap_…" },
       { MUSTER_KEY: project.owner.token },
     ];
-    await Promise.all(wrong.map(async (env) => {
-      const worker = project.startWorker({ env });
-      assert.equal(await worker.ended, 1);
-      assert.match(worker.err, new RegExp(`^.*${Object.keys(env)}.*\\.\n$`));
-    }));
+    await Promise.all(
+      wrong.map(async (env) => {
+        const worker = project.startWorker({ env });
+        assert.equal(await worker.ended, 1);
+        assert.match(worker.err, new RegExp(`^.*${Object.keys(env)}.*\\.\n$`));
+      }),
+    );
     const worker = await project.worker();
     await project.server.ok("POST", "/api/v1/auth/rotate-key", { key: project.env.MUSTER_KEY });
     assert.equal(await worker.ended, 1);
@@ -84,17 +129,44 @@ export const PROCESS_CASES = {
   },
 
   async "worker and caller speak TLS, and pass a proxy by on loopback"(project) {
-    const { server: { port }, home, t } = project;
-    const request = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost", "-keyout", "key.pem", "-out", "cert.pem"];
-    await project.start(["openssl", ...request, "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]).succeeds();
+    const {
+      server: { port },
+      home,
+      t,
+    } = project;
+    const request = [
+      "req",
+      "-x509",
+      "-newkey",
+      "rsa:2048",
+      "-nodes",
+      "-subj",
+      "/CN=localhost",
+      "-keyout",
+      "key.pem",
+      "-out",
+      "cert.pem",
+    ];
+    await project
+      .start(["openssl", ...request, "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"])
+      .succeeds();
     const [key, cert] = await Promise.all(["key.pem", "cert.pem"].map((name) => readFile(home.file(name))));
-    const front = tls.createServer({ key, cert }, (near) => pipeline(near, net.connect(port, "127.0.0.1"), near, () => {}));
+    const front = tls.createServer({ key, cert }, (near) =>
+      pipeline(near, net.connect(port, "127.0.0.1"), near, () => {}),
+    );
     await once(front.listen(0, "127.0.0.1"), "listening");
     t.after(() => front.close());
     const trust = { SSL_CERT_FILE: "cert.pem", NODE_EXTRA_CA_CERTS: "cert.pem" };
-    const env = { ...trust, MUSTER_URL: `https://127.0.0.1:${front.address().port}`, https_proxy: `http://127.0.0.1:${await freePort()}` };
+    const env = {
+      ...trust,
+      MUSTER_URL: `https://127.0.0.1:${front.address().port}`,
+      https_proxy: `http://127.0.0.1:${await freePort()}`,
+    };
     await project.worker({ env });
-    assert.equal((await project.caller([["submit", "script", "", { options: [["write", "a"]] }], ["text"]], env))[1], "a");
+    assert.equal(
+      (await project.caller([["submit", "script", "", { options: [["write", "a"]] }], ["text"]], env))[1],
+      "a",
+    );
   },
 
   async "a .env is read as editors save it"(project) {
@@ -109,7 +181,9 @@ export const PROCESS_CASES = {
   async "a handler and its children run under the caller's trace"(project) {
     await project.worker({ traces: true });
     const trace = "0af7651916cd43dd8448eb211c80319c";
-    const task = await project.submit([["trace"], ["call", "script", [["trace"]]]], { metadata: { traceparent: `00-${trace}-b7ad6b7169203331-01` } });
+    const task = await project.submit([["trace"], ["call", "script", [["trace"]]]], {
+      metadata: { traceparent: `00-${trace}-b7ad6b7169203331-01` },
+    });
     assert.deepEqual(await task.result(), [trace, trace]);
   },
 
@@ -128,7 +202,10 @@ export const PROCESS_CASES = {
       [["send", "quickly"], null],
       [["text"], "Paid."],
       [["result"], [true, "quickly"]],
-      [["history", "c:1", user], ["Hi", "Paid."]],
+      [
+        ["history", "c:1", user],
+        ["Hi", "Paid."],
+      ],
       [turn([["pause", 600_000]])],
       [["stop", "c:1", user], null],
       [["text"], { error: "cancelled" }],
@@ -144,22 +221,43 @@ export const PROCESS_CASES = {
       [["token", "u42", "script", { plan: "pro" }]],
     ];
     const results = await project.caller(steps.map(([instruction]) => instruction));
-    assert.deepEqual(steps.map((step, n) => [step[0], results[n]].slice(0, step.length)), steps);
+    assert.deepEqual(
+      steps.map((step, n) => [step[0], results[n]].slice(0, step.length)),
+      steps,
+    );
     const page = new Client({ url: project.server.url, key: results.at(-1) });
-    assert.deepEqual(await (await page.submit("script", "Hi", { conversation: "c", options: [["fields"]] })).result(), ["Hi", 1, "u42", "pro"]);
+    assert.deepEqual(await (await page.submit("script", "Hi", { conversation: "c", options: [["fields"]] })).result(), [
+      "Hi",
+      1,
+      "u42",
+      "pro",
+    ]);
   },
 
   async "a restart is an event among the parts, and an error only where it takes text back"(project) {
     const worker = await project.worker();
     const hang = ["first", [["pause", 600_000]]];
     const taken = await project.submit([["write", "a"], hang]);
-    const kept = await project.submit([["step", "s", [["write", "a"]]], ["part", { type: "reasoning", text: "Hm" }], hang, ["write", "b"]]);
-    const readers = [[taken, "text", "text"], [kept, "text"], [kept, "parts"]].map(async ([{ id }, ...reads]) => {
+    const kept = await project.submit([
+      ["step", "s", [["write", "a"]]],
+      ["part", { type: "reasoning", text: "Hm" }],
+      hang,
+      ["write", "b"],
+    ]);
+    const readers = [
+      [taken, "text", "text"],
+      [kept, "text"],
+      [kept, "parts"],
+    ].map(async ([{ id }, ...reads]) => {
       return (await project.caller([["task", id], ...reads.map((read) => [read])])).slice(1);
     });
     await until("all is read", () => project.notes(taken).length === 1 && project.notes(kept).length === 4);
     await worker.kill();
     await project.worker();
-    assert.deepEqual(await Promise.all(readers), [[{ error: "restarted" }, "a"], ["ab"], [["text", "step", "reasoning", "restart", "reasoning", "text"]]]);
+    assert.deepEqual(await Promise.all(readers), [
+      [{ error: "restarted" }, "a"],
+      ["ab"],
+      [["text", "step", "reasoning", "restart", "reasoning", "text"]],
+    ]);
   },
 };

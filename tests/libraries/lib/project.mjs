@@ -32,7 +32,11 @@ export async function collect(items) {
 /** The answer's text, once the task has ended. */
 export const textOf = async (task) => task.result().then(async () => (await collect(task.textStream())).join(""));
 export const partsOf = async (task, type) => (await collect(task.parts())).filter((part) => part.type === type);
-export const failureOf = (task) => task.result().then((output) => assert.fail(`it completed with ${output}`), (error) => error);
+export const failureOf = (task) =>
+  task.result().then(
+    (output) => assert.fail(`it completed with ${output}`),
+    (error) => error,
+  );
 export const questionOf = (task) => until("a question", async () => (await task.questions())[0]);
 export const answer = async (task, value) => task.answer((await questionOf(task)).id, value);
 
@@ -57,7 +61,10 @@ export class Program {
   }
 
   get lines() {
-    return this.out.split("\n").slice(0, -1).map((line) => JSON.parse(line));
+    return this.out
+      .split("\n")
+      .slice(0, -1)
+      .map((line) => JSON.parse(line));
   }
 
   async says(pattern) {
@@ -93,7 +100,9 @@ export class Project {
 
   static async open(t, server, language) {
     const project = Object.assign(await Project.empty(t), { server, language, owner: await server.user() });
-    const { code, stderr } = await muster(["init", "--url", server.url, "--token", project.owner.token], { cwd: project.home.folder });
+    const { code, stderr } = await muster(["init", "--url", server.url, "--token", project.owner.token], {
+      cwd: project.home.folder,
+    });
     assert.equal(code, 0, stderr);
     return project.readEnv();
   }
@@ -119,11 +128,21 @@ export class Project {
 
   startWorker({ env, language = this.language, ...settings } = {}) {
     const className = language === "hosted" ? `Of${this.owner.id.slice(-12)}` : undefined;
-    return this.start([...COMMANDS[language], JSON.stringify({ capability: "script", slots: 10, drainMs: 1_000, className, ...settings })], env);
+    return this.start(
+      [
+        ...COMMANDS[language],
+        JSON.stringify({ capability: "script", slots: 10, drainMs: 1_000, className, ...settings }),
+      ],
+      env,
+    );
   }
 
   async worker(settings) {
-    if (this.language === "hosted") await this.server.ok("PUT", "/api/v1/agents/me", { key: this.env.MUSTER_KEY, body: { add_capabilities: ["script"] } });
+    if (this.language === "hosted")
+      await this.server.ok("PUT", "/api/v1/agents/me", {
+        key: this.env.MUSTER_KEY,
+        body: { add_capabilities: ["script"] },
+      });
     return this.startWorker(settings).says(/Serving/);
   }
 
@@ -150,12 +169,17 @@ export class Project {
   }
 
   parked(task) {
-    return until("it is parked", () => this.record(task).then(({ status, waiting_for }) => status === "pending" && waiting_for?.length > 0));
+    return until("it is parked", () =>
+      this.record(task).then(({ status, waiting_for }) => status === "pending" && waiting_for?.length > 0),
+    );
   }
 
   /** What all programs have noted about a task. */
   notes(task) {
-    return this.programs.flatMap(({ lines }) => lines).filter((line) => line.task === task.id).map(({ note }) => note);
+    return this.programs
+      .flatMap(({ lines }) => lines)
+      .filter((line) => line.task === task.id)
+      .map(({ note }) => note);
   }
 
   noted(task, what, { times = 1, ms } = {}) {

@@ -23,7 +23,12 @@ const INSTRUCTIONS = {
   },
   async history(task) {
     const history = await task.history();
-    return { texts: history.map(({ text }) => text), openai: history.openai(), anthropic: history.anthropic(), aiSdk: history.aiSdk() };
+    return {
+      texts: history.map(({ text }) => text),
+      openai: history.openai(),
+      anthropic: history.anthropic(),
+      aiSdk: history.aiSdk(),
+    };
   },
   fields: (task) => [task.text, task.attempt, task.user, task.claims.plan],
   all: (task, ...branches) => Promise.all(branches.map((branch) => run(task, branch))),
@@ -32,7 +37,8 @@ const INSTRUCTIONS = {
   try: (task, script) => run(task, script).catch(({ message }) => message),
   finally: (task, script) => run(task, script).finally(() => note(task, "unwound")),
   /** The second script runs if the first fails, whose error is then thrown on. */
-  rethrow: (task, script, cleanUp) => run(task, script).catch((error) => run(task, cleanUp).then(() => Promise.reject(error))),
+  rethrow: (task, script, cleanUp) =>
+    run(task, script).catch((error) => run(task, cleanUp).then(() => Promise.reject(error))),
   async repeat(task, times, script) {
     for (let n = 0; n < times; n += 1) await run(task, script);
   },

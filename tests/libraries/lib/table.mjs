@@ -9,6 +9,7 @@ import { onNode } from "./project.mjs";
 export function runTable(language, cases = { ...KILL_CASES, ...HANDLER_CASES, ...PROCESS_CASES }) {
   describe(`the library: ${language}`, { concurrency: 3 }, () => {
     const open = onNode();
-    for (const [name, check] of Object.entries(cases)) test(name, { timeout: 300_000 }, async (t) => check(await open(t, language)));
+    for (const [name, check] of Object.entries(cases))
+      test(name, { timeout: 300_000 }, async (t) => check(await open(t, language)));
   });
 }

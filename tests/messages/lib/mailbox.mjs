@@ -3,9 +3,19 @@
 import { collect, connect, join, LATEST, push } from "../../harness/phoenix.mjs";
 
 /** Joins it, and adds what closes its socket to `open`. `takes` says which messages are acknowledged as they come. */
-export async function mailbox(open, server, agent, { takes = () => false, mount = "/user_socket", params, topic, ...options } = {}) {
+export async function mailbox(
+  open,
+  server,
+  agent,
+  { takes = () => false, mount = "/user_socket", params, topic, ...options } = {},
+) {
   const credential = params ?? { agent_id: agent.id, token: await server.session(agent) };
-  const socket = await connect(LATEST, server, mount, credential, { rejoinAfterMs: () => 50, reconnectAfterMs: () => 50, timeout: 30_000, ...options });
+  const socket = await connect(LATEST, server, mount, credential, {
+    rejoinAfterMs: () => 50,
+    reconnectAfterMs: () => 50,
+    timeout: 30_000,
+    ...options,
+  });
   open.push(() => socket.disconnect());
   const channel = socket.channel(topic ?? `messages:${agent.id}`, {});
   const box = { socket, channel, seen: [], statuses: collect(channel, "message_status"), errors: [] };
@@ -16,7 +26,8 @@ export async function mailbox(open, server, agent, { takes = () => false, mount 
   channel.onError((reason) => box.errors.push(reason));
   box.ack = (message_id) => push(channel, "acknowledge", { message_id });
   box.reject = (message_id, reason) => push(channel, "reject", { message_id, reason });
-  box.send = (to, message) => push(channel, "send_message", { to_agent_id: to.id, type: "note", payload: {}, ...message });
+  box.send = (to, message) =>
+    push(channel, "send_message", { to_agent_id: to.id, type: "note", payload: {}, ...message });
   box.numbers = () => box.seen.map(({ payload }) => payload.n);
   box.of = (id) => box.seen.filter((message) => message.id === id);
   box.joined = await join(channel);

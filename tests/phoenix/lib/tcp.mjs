@@ -29,7 +29,8 @@ export function frame(opcode, payload = "", { fin = true, mask = true, rsv = 0, 
   return Buffer.concat([Buffer.from(head), key, masked]);
 }
 
-export const text = (message, options) => frame(OP.text, typeof message === "string" ? message : JSON.stringify(message), options);
+export const text = (message, options) =>
+  frame(OP.text, typeof message === "string" ? message : JSON.stringify(message), options);
 
 /** A close frame's payload. */
 export function closing(code, reason = "") {

@@ -12,11 +12,26 @@ function onToolCall({ toolCall: { toolName, toolCallId }, addToolOutput }) {
 }
 
 function Chat() {
-  const agent = useAgent({ agent: "Chat", ...query, minReconnectionDelay: 200, maxReconnectionDelay: 500, connectionTimeout: 30_000 });
+  const agent = useAgent({
+    agent: "Chat",
+    ...query,
+    minReconnectionDelay: 200,
+    maxReconnectionDelay: 500,
+    connectionTimeout: 30_000,
+  });
   const { messages, sendMessage, addToolApprovalResponse, status, isStreaming } = useAgentChat({ agent, onToolCall });
   const show = (part, key) => {
-    if (part.state === "approval-requested") return h("button", { key, type: "button", onClick: () => addToolApprovalResponse({ id: part.approval.id, approved: true }) }, "Approve");
-    return part.type === "file" ? `[${part.url.length}]` : part.text?.length > 999 ? `[${part.text.length}]` : part.text;
+    if (part.state === "approval-requested")
+      return h(
+        "button",
+        { key, type: "button", onClick: () => addToolApprovalResponse({ id: part.approval.id, approved: true }) },
+        "Approve",
+      );
+    return part.type === "file"
+      ? `[${part.url.length}]`
+      : part.text?.length > 999
+        ? `[${part.text.length}]`
+        : part.text;
   };
   const onSubmit = (event) => {
     event.preventDefault();

@@ -8,7 +8,11 @@ import { z } from "zod";
 
 const WORDS = 40;
 
-const says = (...deltas) => [{ type: "text-start", id: "t" }, ...deltas.map((delta) => ({ type: "text-delta", id: "t", delta })), { type: "text-end", id: "t" }];
+const says = (...deltas) => [
+  { type: "text-start", id: "t" },
+  ...deltas.map((delta) => ({ type: "text-delta", id: "t", delta })),
+  { type: "text-end", id: "t" },
+];
 const tools = {
   look: tool({ inputSchema: z.object({}), execute: () => "sunny" }),
   pay: tool({ inputSchema: z.object({}), needsApproval: true, execute: () => "paid" }),
@@ -32,10 +36,20 @@ export class Chat extends AIChatAgent {
 
   async onChatMessage(_onFinish, { abortSignal }) {
     const finish = { type: "finish", finishReason: { unified: "stop" }, usage: { inputTokens: {}, outputTokens: {} } };
-    const doStream = async ({ prompt }) => ({ stream: simulateReadableStream({ chunks: [...answer(prompt), finish], chunkDelayInMs: 60 }) });
+    const doStream = async ({ prompt }) => ({
+      stream: simulateReadableStream({ chunks: [...answer(prompt), finish], chunkDelayInMs: 60 }),
+    });
     const messages = await convertToModelMessages(this.messages);
-    return streamText({ model: new MockLanguageModelV4({ doStream }), messages, tools, stopWhen: isStepCount(3), abortSignal }).toUIMessageStreamResponse();
+    return streamText({
+      model: new MockLanguageModelV4({ doStream }),
+      messages,
+      tools,
+      stopWhen: isStepCount(3),
+      abortSignal,
+    }).toUIMessageStreamResponse();
   }
 }
 
-export default { fetch: async (request, env) => (await routeAgentRequest(request, env)) ?? new Response("Not found", { status: 404 }) };
+export default {
+  fetch: async (request, env) => (await routeAgentRequest(request, env)) ?? new Response("Not found", { status: 404 }),
+};

@@ -3,7 +3,8 @@
 export const nap = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 export async function until(holds) {
-  for (const end = Date.now() + 30_000; !(await holds()); await nap(20)) if (Date.now() > end) throw new Error("waited in vain");
+  for (const end = Date.now() + 30_000; !(await holds()); await nap(20))
+    if (Date.now() > end) throw new Error("waited in vain");
 }
 
 /** Any value as JSON that keeps its type. */
@@ -35,7 +36,29 @@ export class Point {
 }
 
 export const values = () => [
-  null, true, -0, NaN, Infinity, 2 ** 60, 10n ** 30n, "", "a\0b", "\ufeffa", "\ud83d", "😀\\\"<", new Date(5), /a/gi, new Map([[1, new Set([2])]]),
-  new Uint8Array([1, 2, 3]).subarray(1), new Float32Array([1.5]), new Uint8Array([7]).buffer, [undefined, 1], { a: undefined }, JSON.parse('{"__proto__":1}'),
-  { [Symbol.for("s")]: 1, b: 2 }, new RangeError("far"), new Point(), /(b)/.exec("ab"),
+  null,
+  true,
+  -0,
+  NaN,
+  Infinity,
+  2 ** 60,
+  10n ** 30n,
+  "",
+  "a\0b",
+  "\ufeffa",
+  "\ud83d",
+  '😀\\"<',
+  new Date(5),
+  /a/gi,
+  new Map([[1, new Set([2])]]),
+  new Uint8Array([1, 2, 3]).subarray(1),
+  new Float32Array([1.5]),
+  new Uint8Array([7]).buffer,
+  [undefined, 1],
+  { a: undefined },
+  JSON.parse('{"__proto__":1}'),
+  { [Symbol.for("s")]: 1, b: 2 },
+  new RangeError("far"),
+  new Point(),
+  /(b)/.exec("ab"),
 ];

@@ -9,7 +9,9 @@ async function open(stub, path) {
   const heard = [];
   socket.accept();
   socket.addEventListener("message", ({ data }) => heard.push(data instanceof Blob ? `Blob ${data.size}` : data));
-  socket.addEventListener("close", ({ code, reason, wasClean }) => heard.push([code, reason, wasClean, socket.readyState]));
+  socket.addEventListener("close", ({ code, reason, wasClean }) =>
+    heard.push([code, reason, wasClean, socket.readyState]),
+  );
   const hears = (count) => until(() => heard.length >= count).then(() => heard);
   return { socket, hears };
 }
@@ -19,7 +21,13 @@ export default {
     const [a, b] = [await open(stub, "hibernating?tag=x&tag=y"), await open(stub, "hibernating?tag=y")];
     for (const message of ["hi", "null", new Uint8Array([1, 2]), ""]) a.socket.send(message);
     b.socket.send("ping");
-    const seen = [[...(await a.hears(5))], [...(await b.hears(2))], await stub.sockets(), await stub.sockets("x"), await stub.sockets("none")];
+    const seen = [
+      [...(await a.hears(5))],
+      [...(await b.hears(2))],
+      await stub.sockets(),
+      await stub.sockets("x"),
+      await stub.sockets("none"),
+    ];
     for (const { socket } of [a, b]) socket.close(1000);
     return seen;
   },
@@ -45,8 +53,15 @@ export default {
     const [client, server] = Object.values(new WebSocketPair());
     const refused = await stub.fetch("http://any/refuse", UPGRADE);
     return each(
-      () => [refused.status, refused.webSocket], () => refused.text(), () => server.send("early"), () => [server.readyState, WebSocket.READY_STATE_OPEN, server.deserializeAttachment()],
-      () => new Response(null, { webSocket: client }), () => new Response(null, { status: 101 }), () => server.accept(), () => server.close(1005), () => server.close(1000, "x".repeat(200)),
+      () => [refused.status, refused.webSocket],
+      () => refused.text(),
+      () => server.send("early"),
+      () => [server.readyState, WebSocket.READY_STATE_OPEN, server.deserializeAttachment()],
+      () => new Response(null, { webSocket: client }),
+      () => new Response(null, { status: 101 }),
+      () => server.accept(),
+      () => server.close(1005),
+      () => server.close(1000, "x".repeat(200)),
     );
   },
 };

@@ -32,7 +32,10 @@ export class Part extends DurableObject {
       return new Response(await this.ctx.blockConcurrencyWhile(() => copy.text()));
     }
     if (pathname === "/add") return Response.json(await request.text().then(() => this.add()));
-    if (pathname === "/endless") return new Response(new ReadableStream({ pull: (controller) => nap(10).then(() => controller.enqueue(new Uint8Array([9]))) }));
+    if (pathname === "/endless")
+      return new Response(
+        new ReadableStream({ pull: (controller) => nap(10).then(() => controller.enqueue(new Uint8Array([9]))) }),
+      );
     if (pathname === "/refuse") return new Response("no", { status: 403 });
     if (pathname === "/fail") throw new RangeError("in fetch");
     if (pathname === "/nothing") return undefined;
@@ -107,7 +110,9 @@ export class Subject extends Part {
   }
 
   fail(name) {
-    throw Object.assign(name === "Own" ? Object.assign(new Error("own"), { name }) : new TypeError("typed"), { code: 7 });
+    throw Object.assign(name === "Own" ? Object.assign(new Error("own"), { name }) : new TypeError("typed"), {
+      code: 7,
+    });
   }
 
   reset() {
@@ -116,11 +121,19 @@ export class Subject extends Part {
   }
 
   failBlocked() {
-    return this.ctx.blockConcurrencyWhile(() => this.ctx.storage.put("count", 200).then(() => Promise.reject(new Error("while blocked"))));
+    return this.ctx.blockConcurrencyWhile(() =>
+      this.ctx.storage.put("count", 200).then(() => Promise.reject(new Error("while blocked"))),
+    );
   }
 
   sockets(tag) {
-    return this.ctx.getWebSockets(tag).map((socket) => [this.ctx.getTags(socket), socket.deserializeAttachment(), this.ctx.getWebSocketAutoResponseTimestamp(socket) instanceof Date]);
+    return this.ctx
+      .getWebSockets(tag)
+      .map((socket) => [
+        this.ctx.getTags(socket),
+        socket.deserializeAttachment(),
+        this.ctx.getWebSocketAutoResponseTimestamp(socket) instanceof Date,
+      ]);
   }
 
   webSocketMessage(socket, message) {
@@ -153,6 +166,9 @@ export default {
     if (name === null) return Response.json(Object.keys({ ...inside, ...outside }));
     const stub = env.SUBJECT.getByName(name);
     const running = name in inside ? stub.run(name) : outside[name](stub, env).then(shown);
-    return running.then((answer) => Response.json(answer), (error) => new Response(error.stack, { status: 500 }));
+    return running.then(
+      (answer) => Response.json(answer),
+      (error) => new Response(error.stack, { status: 500 }),
+    );
   },
 };

@@ -17,7 +17,9 @@ export class Note extends DurableObject {
 
   async webSocketMessage(socket, message) {
     if (message.length > 1e5) await new Promise((resolve) => (this.isOpen ? resolve() : this.waiting.push(resolve)));
-    socket.send(JSON.stringify({ start: this.start, tags: this.ctx.getTags(socket), user: [...socket.deserializeAttachment()] }));
+    socket.send(
+      JSON.stringify({ start: this.start, tags: this.ctx.getTags(socket), user: [...socket.deserializeAttachment()] }),
+    );
   }
 
   add(amount = 1) {
@@ -86,10 +88,19 @@ export default {
     const { pathname, searchParams } = new URL(request.url);
     const [, area, binding, name] = pathname.split("/");
     if (searchParams.get("pass") !== "open") return new Response("no", { status: 401 });
-    if (area === "about") return Response.json([env.GREETING, env.LIMITS, process.env.SECRET, env.MUSTER_KEY, request.headers.get("cookie"), await request.text()]);
+    if (area === "about")
+      return Response.json([
+        env.GREETING,
+        env.LIMITS,
+        process.env.SECRET,
+        env.MUSTER_KEY,
+        request.headers.get("cookie"),
+        await request.text(),
+      ]);
     if (area === "page") return env.ASSETS.fetch("http://any/guide");
     if (area === "proxy") return fetch(new URL("/agents/note/far?pass=open", request.url), request);
-    if (area === "upstream") return fetch(searchParams.get("url"), request).then((response) => new Response(response.body, response));
+    if (area === "upstream")
+      return fetch(searchParams.get("url"), request).then((response) => new Response(response.body, response));
     const target = area === "env" ? env[binding] : env.Note.getByName(name);
     if (request.method === "GET") return target.fetch(request, { headers: { upgrade: "websocket", user: "ada" } });
     if (request.method === "PUT") return target.fetch(request);

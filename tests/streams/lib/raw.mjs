@@ -64,7 +64,10 @@ export class RawSocket {
     const ref = String(++this.#ref);
     const text = Buffer.from(JSON.stringify([event === "phx_join" ? ref : joinRef, ref, topic, event, payload]));
     const mask = randomBytes(4);
-    const head = text.length < 126 ? Buffer.from([0x81, 0x80 | text.length]) : Buffer.from([0x81, 0xfe, text.length >> 8, text.length & 0xff]);
+    const head =
+      text.length < 126
+        ? Buffer.from([0x81, 0x80 | text.length])
+        : Buffer.from([0x81, 0xfe, text.length >> 8, text.length & 0xff]);
     this.tcp.write(Buffer.concat([head, mask, text.map((byte, at) => byte ^ mask[at % 4])]));
     return ref;
   }
@@ -72,14 +75,17 @@ export class RawSocket {
   /** Sends, and waits for the reply. */
   async ask(topic, event, payload, joinRef) {
     const ref = this.send(topic, event, payload, joinRef);
-    const isReply = ([, itsRef, itsTopic, itsEvent]) => itsEvent === "phx_reply" && itsTopic === topic && itsRef === ref;
+    const isReply = ([, itsRef, itsTopic, itsEvent]) =>
+      itsEvent === "phx_reply" && itsTopic === topic && itsRef === ref;
     const message = await until(`the reply to ${event}`, () => this.messages.find(isReply));
     return message[4];
   }
 
   /** Payloads of an event on a topic. */
   events(topic, event) {
-    return this.messages.filter(([, , itsTopic, itsEvent]) => itsTopic === topic && itsEvent === event).map((message) => message[4]);
+    return this.messages
+      .filter(([, , itsTopic, itsEvent]) => itsTopic === topic && itsEvent === event)
+      .map((message) => message[4]);
   }
 
   stopReading() {

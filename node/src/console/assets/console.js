@@ -8,7 +8,11 @@ const RENDER_EVERY_MS = 1_000;
 const LOG_PIECES_MAX = 250;
 const PIECE_LENGTH = 4_000;
 /** @type {[Intl.RelativeTimeFormatUnit, number][]} */
-const UNITS = [["day", 86_400], ["hour", 3_600], ["minute", 60]];
+const UNITS = [
+  ["day", 86_400],
+  ["hour", 3_600],
+  ["minute", 60],
+];
 const relative = new Intl.RelativeTimeFormat("en", { style: "short" });
 
 /** @param {ParentNode} root */
@@ -22,7 +26,8 @@ function showAges(root) {
 }
 
 /** @param {Node} node */
-const keyOf = (node) => `${node.nodeName} ${node instanceof HTMLElement ? (node.dataset.key ?? node.getAttribute("action") ?? node.id) : ""}`;
+const keyOf = (node) =>
+  `${node.nodeName} ${node instanceof HTMLElement ? (node.dataset.key ?? node.getAttribute("action") ?? node.id) : ""}`;
 
 /**
  * Gives `shown` the children of `wanted`, reusing nodes so that focus, selection, scrolling and typed text survive.
@@ -107,7 +112,9 @@ export function append(log, text) {
  */
 function followPage(stopped, onRendered) {
   if (stopped.aborted) return;
-  const socket = new WebSocket(socketUrl(`/console/live?page=${encodeURIComponent(location.pathname + location.search)}`));
+  const socket = new WebSocket(
+    socketUrl(`/console/live?page=${encodeURIComponent(location.pathname + location.search)}`),
+  );
   stopped.addEventListener("abort", () => socket.close());
   socket.onmessage = ({ data }) => {
     const template = document.createElement("template");

@@ -64,18 +64,26 @@ function open(path) {
   // As a subprotocol, the key stays out of addresses and the logs of proxies.
   const bearer = `base64url.bearer.phx.${btoa(key).replaceAll("=", "")}`;
   const socket = new WebSocket(socketUrl(`${path}/websocket?vsn=2.0.0`), ["phoenix", bearer]);
-  const heartbeat = setInterval(() => socket.send(JSON.stringify([null, "0", "phoenix", "heartbeat", {}])), HEARTBEAT_MS);
+  const heartbeat = setInterval(
+    () => socket.send(JSON.stringify([null, "0", "phoenix", "heartbeat", {}])),
+    HEARTBEAT_MS,
+  );
   /** @param {string} news */
   const report = (news) => {
     const current = Object.values(sockets);
-    element("connected").toggleAttribute("disabled", current.some(({ readyState }) => readyState !== WebSocket.OPEN));
+    element("connected").toggleAttribute(
+      "disabled",
+      current.some(({ readyState }) => readyState !== WebSocket.OPEN),
+    );
     if (current.includes(socket)) log(news);
   };
   socket.onmessage = ({ data }) => receive(data);
   socket.onopen = () => report(`Connected to ${path}.`);
   socket.onclose = ({ reason }) => {
     clearInterval(heartbeat);
-    report(`Not connected to ${path}: ${reason || "check that this is an agent's key, and that http.origins allows this page"}.`);
+    report(
+      `Not connected to ${path}: ${reason || "check that this is an agent's key, and that http.origins allows this page"}.`,
+    );
   };
   return socket;
 }
@@ -89,7 +97,9 @@ onSubmit("connect", (field) => {
 
 onSubmit("join", (field) => join(field("topic")));
 
-onSubmit("push", (field) => (joined.topic ? push(field("event"), JSON.parse(field("payload"))) : log("Join a topic first.")));
+onSubmit("push", (field) =>
+  joined.topic ? push(field("event"), JSON.parse(field("payload"))) : log("Join a topic first."),
+);
 
 onSubmit("watch", (field) => {
   watched = `task_stream:${field("task").toLowerCase()}`;
@@ -100,6 +110,10 @@ onSubmit("watch", (field) => {
 onSubmit("send", async (field) => {
   const body = JSON.stringify({ to_agent_id: field("to"), type: "note", payload: { text: field("text") } });
   log(`→ POST /api/v1/messages ${body}`);
-  const answer = await fetch("/api/v1/messages", { method: "POST", headers: { "x-api-key": key, "content-type": "application/json" }, body });
+  const answer = await fetch("/api/v1/messages", {
+    method: "POST",
+    headers: { "x-api-key": key, "content-type": "application/json" },
+    body,
+  });
   log(`← ${answer.status} ${await answer.text()}`);
 });

@@ -10,7 +10,12 @@ const OUTAGE_MS = 300_000;
 /** An idle event stream gets a comment every 15 seconds. */
 const SILENCE_MAX_MS = 40_000;
 const CONCURRENT_REQUESTS = 32;
-const ERROR_CLASSES: Record<number, typeof MusterError> = { 401: Unauthorized, 403: Unauthorized, 404: NotFound, 409: Conflict };
+const ERROR_CLASSES: Record<number, typeof MusterError> = {
+  401: Unauthorized,
+  403: Unauthorized,
+  404: NotFound,
+  409: Conflict,
+};
 
 export interface ConnectionOptions {
   /** Default: `MUSTER_URL`, from the environment or ./.env. */
@@ -49,7 +54,10 @@ export class Api {
 
   constructor({ url, key }: ConnectionOptions, keyName: string) {
     this.url = findUrl(url);
-    this.headers = { authorization: `Bearer ${findKey(key, [keyName, "MUSTER_KEY"])}`, "content-type": "application/json" };
+    this.headers = {
+      authorization: `Bearer ${findKey(key, [keyName, "MUSTER_KEY"])}`,
+      "content-type": "application/json",
+    };
     this.#keyName = keyName;
   }
 
@@ -83,13 +91,18 @@ export class Api {
       signal?.addEventListener("abort", disconnect);
       try {
         const headers = { ...this.headers, accept: "text/event-stream", "last-event-id": after };
-        const response = await this.#receive(fetch(this.url + path, { headers, signal: connection.signal }), connection);
+        const response = await this.#receive(
+          fetch(this.url + path, { headers, signal: connection.signal }),
+          connection,
+        );
         if (!response.body || !response.headers.get("content-type")?.includes("text/event-stream")) {
           throw this.#refusal(response.status, parse(await this.#receive(response.text(), connection)));
         }
         this.#patienceMs = OUTAGE_MS;
         const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-        for await (const { id, event, data } of readEvents(async () => (await this.#receive(reader.read(), connection)).value)) {
+        for await (const { id, event, data } of readEvents(
+          async () => (await this.#receive(reader.read(), connection)).value,
+        )) {
           if (event === "stream.interrupted") break;
           failures.length = 0;
           after = id ?? after;
@@ -107,7 +120,10 @@ export class Api {
   }
 
   unreachable(why: string): Unavailable {
-    return new Unavailable(`Muster does not answer at ${this.url} (${why}): start it with \`muster dev\`, or correct MUSTER_URL.`, "unreachable");
+    return new Unavailable(
+      `Muster does not answer at ${this.url} (${why}): start it with \`muster dev\`, or correct MUSTER_URL.`,
+      "unreachable",
+    );
   }
 
   async #envelope(method: string, path: string, body?: object): Promise<Envelope> {
@@ -158,7 +174,10 @@ export class Api {
   }
 
   #refusal(status: number, envelope: Envelope): MusterError {
-    const { message, details = {} } = envelope.errors?.[0] ?? { message: envelope.message, details: { reason: envelope.error } };
+    const { message, details = {} } = envelope.errors?.[0] ?? {
+      message: envelope.message,
+      details: { reason: envelope.error },
+    };
     const code = message && typeof details.reason === "string" ? details.reason : "unreachable";
     const advice: Record<string, string> = {
       unreachable: this.unreachable(`HTTP ${status}`).message,
@@ -166,7 +185,9 @@ export class Api {
       method_not_allowed: `${this.url} lacks this route: correct MUSTER_URL.`,
       route_not_found: `${this.url} lacks this route: correct MUSTER_URL, or upgrade the server.`,
     };
-    const mayPass = (status === 408 || status === 429 || status >= 500 || code === "idempotency_pending") && code !== "agent_unavailable";
+    const mayPass =
+      (status === 408 || status === 429 || status >= 500 || code === "idempotency_pending") &&
+      code !== "agent_unavailable";
     const Class = mayPass ? Unavailable : (ERROR_CLASSES[status] ?? InvalidRequest);
     return new Class(advice[code] ?? message ?? code, code, details);
   }

@@ -22,7 +22,11 @@ export class Conversation {
   /** Adds a turn: a text, or `{parts}`. Without a target it goes where the last one went. */
   async send(message: unknown, { target, ...fields }: Fields & { target?: string } = {}): Promise<TaskHandle> {
     if (isFields(message) && Object.keys(message).join() === "text") message = message.text;
-    const turn = await this.#api.request<Turn>("POST", this.#path("/turns"), submission(target, { ...fields, message }));
+    const turn = await this.#api.request<Turn>(
+      "POST",
+      this.#path("/turns"),
+      submission(target, { ...fields, message }),
+    );
     return new TaskHandle(this.#api, turn.id);
   }
 

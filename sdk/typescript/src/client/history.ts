@@ -35,7 +35,9 @@ export class History extends Array<HistoryMessage> {
 
   /** The `messages` of Anthropic's API, which has no system messages. */
   anthropic(): Json[] {
-    return this.#exchanges().flatMap((exchange) => (["user", "assistant"].includes(exchange.role) ? anthropic(exchange) : []));
+    return this.#exchanges().flatMap((exchange) =>
+      ["user", "assistant"].includes(exchange.role) ? anthropic(exchange) : [],
+    );
   }
 
   /** The AI SDK's model messages. */
@@ -51,7 +53,10 @@ export class History extends Array<HistoryMessage> {
 export function historyOf(turns: Turn[]): History {
   const history = new History();
   for (const turn of turns) {
-    const own = [{ role: "user", parts: turn.message?.parts ?? [] }, { role: "assistant", parts: turn.parts }];
+    const own = [
+      { role: "user", parts: turn.message?.parts ?? [] },
+      { role: "assistant", parts: turn.parts },
+    ];
     for (const { role, parts } of [...(turn.context ?? []), ...own]) {
       if (parts.length > 0) history.push({ role, text: textOf(parts), parts });
     }
@@ -81,7 +86,13 @@ function split({ role, parts }: HistoryMessage): Exchange[] {
 
 function toolCall(call: Part, result: Part): ToolCall {
   const error = result.denied ? "denied" : (result.error ?? undefined);
-  return { id: call.id, name: call.name ?? "tool", input: inputOf(call), result: asText(error ?? result.output), isError: error !== undefined };
+  return {
+    id: call.id,
+    name: call.name ?? "tool",
+    input: inputOf(call),
+    result: asText(error ?? result.output),
+    isError: error !== undefined,
+  };
 }
 
 function inputOf(call: Part): Fields {
@@ -102,32 +113,58 @@ function message({ role, text }: Exchange, blocks: Fields[]): Fields {
 const resultMessage = (role: string, content: Fields[]): Fields[] => (content.length > 0 ? [{ role, content }] : []);
 
 function openai(exchange: Exchange): Fields[] {
-  const calls = exchange.calls.map(({ id, name, input }) => ({ id, type: "function", function: { name, arguments: asText(input) } }));
+  const calls = exchange.calls.map(({ id, name, input }) => ({
+    id,
+    type: "function",
+    function: { name, arguments: asText(input) },
+  }));
   const results = exchange.calls.map(({ id, result }) => ({ role: "tool", tool_call_id: id, content: result }));
-  return [{ ...message(exchange, exchange.files.map(openaiFile)), ...(calls.length > 0 && { tool_calls: calls }) }, ...results];
+  return [
+    { ...message(exchange, exchange.files.map(openaiFile)), ...(calls.length > 0 && { tool_calls: calls }) },
+    ...results,
+  ];
 }
 
 function openaiFile({ url, media_type, name = "file" }: File): Fields {
   if (media_type.startsWith("image/")) return { type: "image_url", image_url: { url } };
-  return url.startsWith("data:") ? { type: "file", file: { filename: name, file_data: url } } : { type: "text", text: url };
+  return url.startsWith("data:")
+    ? { type: "file", file: { filename: name, file_data: url } }
+    : { type: "text", text: url };
 }
 
 function anthropic(exchange: Exchange): Fields[] {
   const calls = exchange.calls.map(({ id, name, input }) => ({ type: "tool_use", id, name, input }));
-  const results = exchange.calls.map(({ id, result, isError }) => ({ type: "tool_result", tool_use_id: id, content: result, is_error: isError }));
+  const results = exchange.calls.map(({ id, result, isError }) => ({
+    type: "tool_result",
+    tool_use_id: id,
+    content: result,
+    is_error: isError,
+  }));
   return [message(exchange, [...exchange.files.map(anthropicFile), ...calls]), ...resultMessage("user", results)];
 }
 
 function anthropicFile({ url, media_type }: File): Fields {
-  const source = url.startsWith("data:") ? { type: "base64", media_type, data: url.slice(url.indexOf(",") + 1) } : { type: "url", url };
+  const source = url.startsWith("data:")
+    ? { type: "base64", media_type, data: url.slice(url.indexOf(",") + 1) }
+    : { type: "url", url };
   return { type: media_type.startsWith("image/") ? "image" : "document", source };
 }
 
 function aiSdk(exchange: Exchange): Fields[] {
   const files = exchange.files.map(({ url, media_type }) => ({ type: "file", data: url, mediaType: media_type }));
-  const calls = exchange.calls.map(({ id, name, input }) => ({ type: "tool-call", toolCallId: id, toolName: name, input }));
+  const calls = exchange.calls.map(({ id, name, input }) => ({
+    type: "tool-call",
+    toolCallId: id,
+    toolName: name,
+    input,
+  }));
   const results = exchange.calls.map(({ id, name, result, isError }) => {
-    return { type: "tool-result", toolCallId: id, toolName: name, output: { type: isError ? "error-text" : "text", value: result } };
+    return {
+      type: "tool-result",
+      toolCallId: id,
+      toolName: name,
+      output: { type: isError ? "error-text" : "text", value: result },
+    };
   });
   return [message(exchange, [...files, ...calls]), ...resultMessage("tool", results)];
 }

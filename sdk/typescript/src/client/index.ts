@@ -36,7 +36,11 @@ export class Client {
   }
 
   /** Submits a task to a capability or an agent's id. */
-  async submit(target: string, input?: unknown, { conversation, user, ...fields }: SubmitOptions = {}): Promise<TaskHandle> {
+  async submit(
+    target: string,
+    input?: unknown,
+    { conversation, user, ...fields }: SubmitOptions = {},
+  ): Promise<TaskHandle> {
     if (conversation !== undefined) return this.conversation(conversation, { user }).send(input, { ...fields, target });
     return this.task((await createTask(this.#api, target, input, { external_client: user, ...fields })).id);
   }
@@ -56,13 +60,17 @@ export class Client {
 
   /** A token with which an end user's page converses with these targets. */
   async userToken(user: string, { targets, claims, expiresInMs = 3_600_000 }: TokenOptions): Promise<string> {
-    if (!Array.isArray(targets)) throw new TypeError('name the targets, as in userToken("u42", { targets: ["support"] })');
+    if (!Array.isArray(targets))
+      throw new TypeError('name the targets, as in userToken("u42", { targets: ["support"] })');
     const body = { peerId: user, targets, metadata: claims, expiresInSec: Math.ceil(expiresInMs / 1_000) };
     try {
       return (await this.#api.request<{ token: string }>("POST", "/v1/tokens", body)).token;
     } catch (error) {
       if (!(error instanceof Unauthorized)) throw error;
-      throw new Unauthorized("Tokens need the key of an app's agent for end users, which `muster init` sets up.", error.code);
+      throw new Unauthorized(
+        "Tokens need the key of an app's agent for end users, which `muster init` sets up.",
+        error.code,
+      );
     }
   }
 }

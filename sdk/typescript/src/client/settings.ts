@@ -26,5 +26,8 @@ export function findUrl(given: string | undefined): string {
 export function findKey(given: string | undefined, names: string[]): string {
   const key = bare(given || setting(names) || "");
   if (/^[!-~]+$/.test(key)) return key;
-  throw new Unauthorized(`Set ${names[0]} to an agent's key, or run \`muster dev\` in this folder to get one.`, "unauthenticated");
+  throw new Unauthorized(
+    `Set ${names[0]} to an agent's key, or run \`muster dev\` in this folder to get one.`,
+    "unauthenticated",
+  );
 }

@@ -11,7 +11,12 @@ export function submission(target: string | undefined, fields: Fields): Fields {
   return { [name]: target, ...fields, key: fields.key ?? randomKey(), metadata: withTrace(fields.metadata) };
 }
 
-export function createTask(api: Api, target: string, given: unknown, { options, ...fields }: Fields): Promise<TaskView> {
+export function createTask(
+  api: Api,
+  target: string,
+  given: unknown,
+  { options, ...fields }: Fields,
+): Promise<TaskView> {
   let input = typeof given === "string" ? { text: given } : given;
   if (options !== undefined) {
     input ??= {};

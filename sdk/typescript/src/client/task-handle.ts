@@ -64,7 +64,8 @@ export class TaskHandle {
         case "stream.error":
           throw new TaskFailed(data.error);
         case "stream.done":
-          if (typeof data.result === "string" && firstTextSeq === Infinity) yield { type: "text", text: data.result, seq: yieldedSeq };
+          if (typeof data.result === "string" && firstTextSeq === Infinity)
+            yield { type: "text", text: data.result, seq: yieldedSeq };
           return;
       }
     }

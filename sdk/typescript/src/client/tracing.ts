@@ -12,7 +12,11 @@ interface Span {
 interface Registered {
   context?: { active(): unknown };
   propagation?: Record<"inject" | "extract", (context: unknown, carrier: Fields, accessor: object) => unknown>;
-  trace?: { getTracer(name: string): { startActiveSpan<T>(name: string, options: object, parent: unknown, work: (span: Span) => T): T } };
+  trace?: {
+    getTracer(name: string): {
+      startActiveSpan<T>(name: string, options: object, parent: unknown, work: (span: Span) => T): T;
+    };
+  };
 }
 
 const KIND_CONSUMER = 4;
@@ -23,7 +27,8 @@ const ACCESSOR = {
   set: (carrier: Fields, name: string, value: string) => (carrier[name] = value),
 };
 
-const registered = (): Registered => (Reflect.get(globalThis, Symbol.for("opentelemetry.js.api.1")) ?? {}) as Registered;
+const registered = (): Registered =>
+  (Reflect.get(globalThis, Symbol.for("opentelemetry.js.api.1")) ?? {}) as Registered;
 
 export function withTrace(metadata: unknown): unknown {
   const { context, propagation } = registered();
@@ -39,14 +44,16 @@ export function inSpan(task: TaskView, ended: AbortSignal, handler: () => Promis
   if (!context || !trace || !propagation) return handler();
   const parent = propagation.extract(context.active(), isFields(task.metadata) ? task.metadata : {}, ACCESSOR);
   const options = { kind: KIND_CONSUMER, attributes: { "muster.task.id": task.id } };
-  return trace.getTracer("muster-agents").startActiveSpan(`process ${task.capability}`, options, parent, async (span) => {
-    try {
-      return await handler();
-    } catch (error) {
-      if (!ended.aborted) span.setStatus({ code: STATUS_ERROR, message: String(error) });
-      throw error;
-    } finally {
-      span.end();
-    }
-  });
+  return trace
+    .getTracer("muster-agents")
+    .startActiveSpan(`process ${task.capability}`, options, parent, async (span) => {
+      try {
+        return await handler();
+      } catch (error) {
+        if (!ended.aborted) span.setStatus({ code: STATUS_ERROR, message: String(error) });
+        throw error;
+      } finally {
+        span.end();
+      }
+    });
 }

@@ -42,11 +42,13 @@ export interface TaskView {
   parent_task_id?: string;
 }
 
-export const isFields = (value: unknown): value is Fields => typeof value === "object" && value !== null && !Array.isArray(value);
+export const isFields = (value: unknown): value is Fields =>
+  typeof value === "object" && value !== null && !Array.isArray(value);
 
 export const asText = (value: unknown): string => (typeof value === "string" ? value : JSON.stringify(value ?? null));
 
-export const isAnswerText = (part: Part): boolean => part.type === "text" && Boolean(part.text) && part.parent === undefined;
+export const isAnswerText = (part: Part): boolean =>
+  part.type === "text" && Boolean(part.text) && part.parent === undefined;
 
 export const textOf = (parts: Part[]): string => parts.map((part) => (isAnswerText(part) ? part.text : "")).join("");
 

@@ -32,10 +32,14 @@ export class AcceptedSockets {
     const port = portOf(socket);
     const tags = [...new Set(given.map(String))];
     if (port.hasReceiver) throw new Error("This WebSocket was already accepted.");
-    if (tags.length > TAGS_MAX || tags.some((tag) => tag.length > TAG_LENGTH_MAX)) throw new Error(`A WebSocket has at most ${TAGS_MAX} tags of ${TAG_LENGTH_MAX} characters.`);
+    if (tags.length > TAGS_MAX || tags.some((tag) => tag.length > TAG_LENGTH_MAX))
+      throw new Error(`A WebSocket has at most ${TAGS_MAX} tags of ${TAG_LENGTH_MAX} characters.`);
     port.save({ tags, autoResponse: this.autoResponse });
     this.#sockets.set(port, socket);
-    port.listen({ send: (message) => this.#onMessage(port, message), close: (code, reason) => this.#onClose(port, code, reason) });
+    port.listen({
+      send: (message) => this.#onMessage(port, message),
+      close: (code, reason) => this.#onClose(port, code, reason),
+    });
   }
 
   /** Returns the client's end. */
@@ -47,7 +51,8 @@ export class AcceptedSockets {
   }
 
   setAutoResponse(pair: WebSocketRequestResponsePair | undefined): void {
-    if (pair && Math.max(pair.request.length, pair.response.length) > AUTO_RESPONSE_LENGTH_MAX) throw new RangeError(`An auto-response and its request have ${AUTO_RESPONSE_LENGTH_MAX} characters at most.`);
+    if (pair && Math.max(pair.request.length, pair.response.length) > AUTO_RESPONSE_LENGTH_MAX)
+      throw new RangeError(`An auto-response and its request have ${AUTO_RESPONSE_LENGTH_MAX} characters at most.`);
     if (JSON.stringify(pair) === JSON.stringify(this.autoResponse)) return;
     this.autoResponse = pair;
     for (const port of this.#sockets.keys()) port.save({ autoResponse: pair });
@@ -66,7 +71,8 @@ export class AcceptedSockets {
   }
 
   #onMessage(port: Port, message: Message): unknown {
-    if (message !== this.autoResponse?.request) return this.#call(port, (object, socket) => object.webSocketMessage?.(socket, message));
+    if (message !== this.autoResponse?.request)
+      return this.#call(port, (object, socket) => object.webSocketMessage?.(socket, message));
     port.save({ respondedAt: Date.now() });
     return port.send(this.autoResponse.response);
   }
@@ -83,7 +89,10 @@ export class AcceptedSockets {
     const actor = this.#actor();
     const handled = actor.deliver((object) => handler(object, socket)).catch((error: unknown) => actor.run.log(error));
     if (this.eventTimeoutMs === null) return handled;
-    const deadline = setTimeout(() => actor.abort(new Error("A WebSocket's handler has exceeded its timeout.")), this.eventTimeoutMs);
+    const deadline = setTimeout(
+      () => actor.abort(new Error("A WebSocket's handler has exceeded its timeout.")),
+      this.eventTimeoutMs,
+    );
     return handled.finally(() => clearTimeout(deadline));
   }
 }

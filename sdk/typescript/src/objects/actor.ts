@@ -15,7 +15,9 @@ import { env } from "./workers.js";
 const BLOCK_MS_MAX = 30_000;
 
 export type ObjectClass = new (ctx: DurableObjectState, env: object) => object;
-export type Handlers = Partial<Record<"fetch" | "alarm" | "webSocketMessage" | "webSocketClose" | "webSocketError", (...args: unknown[]) => unknown>>;
+export type Handlers = Partial<
+  Record<"fetch" | "alarm" | "webSocketMessage" | "webSocketClose" | "webSocketError", (...args: unknown[]) => unknown>
+>;
 
 export interface ActorOptions {
   Class: ObjectClass;
@@ -55,7 +57,8 @@ export class Actor {
     this.signal.throwIfAborted();
     const { database } = this.options;
     // What it wrote would be rolled back with somebody else's work.
-    if (database.isInTransaction && !this.gate.admits(currentScope().section)) throw new Error("The storage is in another event's transaction.");
+    if (database.isInTransaction && !this.gate.admits(currentScope().section))
+      throw new Error("The storage is in another event's transaction.");
     return database;
   }
 
@@ -84,10 +87,12 @@ export class Actor {
   #track<T>(start: (resolve: (value: T) => void, reject: (reason: unknown) => void) => void): Promise<T> {
     return new Promise((resolve, reject) => {
       this.signal.throwIfAborted();
-      const ending = <V>(settle: (value: V) => void) => (value: V) => {
-        if (this.#rejecters.delete(fail)) this.run.leave();
-        settle(value);
-      };
+      const ending =
+        <V>(settle: (value: V) => void) =>
+        (value: V) => {
+          if (this.#rejecters.delete(fail)) this.run.leave();
+          settle(value);
+        };
       const fail: (reason: unknown) => void = ending(reject);
       this.#rejecters.add(fail);
       this.run.enter();
@@ -99,7 +104,10 @@ export class Actor {
   async block<T>(work: () => T | PromiseLike<T>): Promise<T> {
     const section = { parent: currentScope().section };
     await this.gate.begin(section);
-    const deadline = setTimeout(() => this.abort(new Error("blockConcurrencyWhile() took over 30 seconds, so the Durable Object was reset.")), BLOCK_MS_MAX);
+    const deadline = setTimeout(
+      () => this.abort(new Error("blockConcurrencyWhile() took over 30 seconds, so the Durable Object was reset.")),
+      BLOCK_MS_MAX,
+    );
     try {
       return await this.unlessAborted(scopes.run({ run: this.run, actor: this, section }, promised<T>, work));
     } finally {

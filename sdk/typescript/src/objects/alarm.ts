@@ -29,7 +29,9 @@ export class Alarm {
   }
 
   async load(hasTimers: boolean): Promise<void> {
-    const found = hasTimers ? ((await this.#run.ask({ what: "schedules", id: ID })) as { list: TimerEntry[] }) : undefined;
+    const found = hasTimers
+      ? ((await this.#run.ask({ what: "schedules", id: ID })) as { list: TimerEntry[] })
+      : undefined;
     this.#timerAt = found?.list[0]?.at;
     this.updateSoon();
   }
@@ -52,7 +54,8 @@ export class Alarm {
   }
 
   async fire({ entry, attempt, last, again }: Frame<"timer">): Promise<void> {
-    if (entry.id !== ID) return this.#run.log(`The timer for ${entry.call}() is from muster-agents' own Agent class, and does not run.`);
+    if (entry.id !== ID)
+      return this.#run.log(`The timer for ${entry.call}() is from muster-agents' own Agent class, and does not run.`);
     // Muster deletes the timer when this event ends.
     if (this.#timerAt === entry.at) this.#timerAt = undefined;
     const isDue = () => this.#metadata.get(ID) === entry.at;
@@ -62,7 +65,11 @@ export class Alarm {
         if (!isDue()) return undefined;
         if (!object.alarm) throw new TypeError("The class has set an alarm, but has no alarm() method.");
         this.#isRunning = true;
-        return object.alarm({ retryCount: attempt - 1, isRetry: attempt > 1 || again === true, scheduledTime: entry.at });
+        return object.alarm({
+          retryCount: attempt - 1,
+          isRetry: attempt > 1 || again === true,
+          scheduledTime: entry.at,
+        });
       });
       if (this.#isRunning) this.delete();
     } catch (error) {

@@ -68,13 +68,19 @@ export class Connections {
   #sinkOf(c: number): Sink {
     const run = this.#run;
     return {
-      send: (message) => run.isAlive && run.sendFields("send", `"to":${c},${messageField(message, run.sizes.messageBytesMax)}`),
+      send: (message) =>
+        run.isAlive && run.sendFields("send", `"to":${c},${messageField(message, run.sizes.messageBytesMax)}`),
       close: (code, reason) => run.send("close", { c, code, reason }),
     };
   }
 
   #openTunnel(c: number, id: string): void {
-    this.#open.set(c, id === "rpc" ? this.#serveCalls(c) : { send: (request) => this.#handshake(c, request), close: () => undefined, isRestorable: () => true });
+    this.#open.set(
+      c,
+      id === "rpc"
+        ? this.#serveCalls(c)
+        : { send: (request) => this.#handshake(c, request), close: () => undefined, isRestorable: () => true },
+    );
   }
 
   #serveCalls(c: number): Connection {
@@ -124,7 +130,8 @@ export class Connections {
       isRestorable: () => hibernates,
     });
     if (hibernates) {
-      port.peer.onSave = (saved) => run.sendFields("connection", `"c":${c},"state":${opaqueJson("The attachment", saved, STATE_BYTES_MAX)}`);
+      port.peer.onSave = (saved) =>
+        run.sendFields("connection", `"c":${c},"state":${opaqueJson("The attachment", saved, STATE_BYTES_MAX)}`);
       port.peer.save({});
     }
     port.listen(this.#sinkOf(c));

@@ -23,8 +23,10 @@ export type Deliver = <T>(event: (object: Handlers) => T | PromiseLike<T>) => Pr
 export async function callFetch(object: Handlers, request: Request): Promise<Response> {
   if (!object.fetch) throw new Error("Handler does not export a fetch() function.");
   const response = await object.fetch(request);
-  if (!(response instanceof Response) || response.type === "error") throw new TypeError("fetch() must return a Response.");
-  if (response.status === 101 && !isUpgrade(request)) throw new TypeError("fetch() returned a WebSocket, but the request did not ask for one.");
+  if (!(response instanceof Response) || response.type === "error")
+    throw new TypeError("fetch() must return a Response.");
+  if (response.status === 101 && !isUpgrade(request))
+    throw new TypeError("fetch() returned a WebSocket, but the request did not ask for one.");
   return response;
 }
 
@@ -47,7 +49,8 @@ async function serveRequest(object: Handlers, sent: Request): Promise<Response> 
 function dispatch(object: Handlers, path: string[], args: unknown[] | undefined): unknown {
   const [name = ""] = path;
   if (name === "fetch") return serveRequest(object, args?.[0] as Request);
-  if (!(object instanceof DurableObject || object instanceof WorkerEntrypoint)) throw new TypeError("Only a class that extends DurableObject or WorkerEntrypoint takes RPC calls.");
+  if (!(object instanceof DurableObject || object instanceof WorkerEntrypoint))
+    throw new TypeError("Only a class that extends DurableObject or WorkerEntrypoint takes RPC calls.");
   if (RESERVED.includes(name)) throw new TypeError(`'${name}' is a reserved method and cannot be called over RPC.`);
   return access(object, path, args);
 }
@@ -76,6 +79,7 @@ function fetchFrom(endpoint: Endpoint, request: Request): Promise<Response> {
 
 /** A stub with `fetch`, these members, and the endpoint's methods. */
 export function fetcherOf(endpoint: Endpoint, members: object = {}): object {
-  const fetch = async (input: Request | string | URL, init?: RequestInit) => fetchFrom(endpoint, new Request(input, init));
+  const fetch = async (input: Request | string | URL, init?: RequestInit) =>
+    fetchFrom(endpoint, new Request(input, init));
   return stubOf(endpoint.invoke, Object.defineProperty({ ...members }, "fetch", { value: fetch }));
 }

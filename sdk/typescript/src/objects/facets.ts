@@ -73,7 +73,11 @@ export class Facets {
 
   #deleteRows(path: string, from: ">" | ">="): void {
     this.#parent.signal.throwIfAborted();
-    this.#write((database) => database.hasTable(TABLE) && database.run(`DELETE FROM ${TABLE} WHERE path ${from} ?1 AND path < (?1 || x'ff')`, path));
+    this.#write(
+      (database) =>
+        database.hasTable(TABLE) &&
+        database.run(`DELETE FROM ${TABLE} WHERE path ${from} ?1 AND path < (?1 || x'ff')`, path),
+    );
   }
 
   #start(facet: Facet, name: string, options: StartupOptions): Actor {
@@ -83,17 +87,34 @@ export class Facets {
     const { run } = this.#parent;
     const path = this.#pathOf(name);
     const database: Database = new Database("object", run.database.bytesMax, () => this.#save(facet.actor!));
-    const pages = run.database.hasTable(TABLE) ? run.database.run<{ number: number; page: ArrayBuffer }>(`SELECT number, page FROM ${TABLE} WHERE path = ?`, path) : [];
+    const pages = run.database.hasTable(TABLE)
+      ? run.database.run<{ number: number; page: ArrayBuffer }>(
+          `SELECT number, page FROM ${TABLE} WHERE path = ?`,
+          path,
+        )
+      : [];
     for (const { number, page } of pages) database.file.loadPage(number, Buffer.from(page));
     return (facet.actor = new Actor(run, { ...exported, id: options.id ?? this.#parent.options.id, database, path }));
   }
 
   #save(facet: Actor): void {
-    const { path, database: { file } } = facet.options;
+    const {
+      path,
+      database: { file },
+    } = facet.options;
     const savePages = (database: Database) => {
-      database.createTable(TABLE, "(path TEXT NOT NULL, number INTEGER NOT NULL, page BLOB NOT NULL, PRIMARY KEY (path, number))");
+      database.createTable(
+        TABLE,
+        "(path TEXT NOT NULL, number INTEGER NOT NULL, page BLOB NOT NULL, PRIMARY KEY (path, number))",
+      );
       database.run(`DELETE FROM ${TABLE} WHERE path = ? AND number >= ?`, path, file.bytes / PAGE_BYTES);
-      for (const [number, page] of file.takeChanges()) database.run(`INSERT INTO ${TABLE} VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET page = excluded.page`, path, number, page);
+      for (const [number, page] of file.takeChanges())
+        database.run(
+          `INSERT INTO ${TABLE} VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET page = excluded.page`,
+          path,
+          number,
+          page,
+        );
     };
     try {
       this.#write(savePages);

@@ -22,7 +22,12 @@ function wait(ms: number, { signal }: { signal?: AbortSignal } = {}): Promise<vo
 
 export class IdentityTransformStream extends TransformStream<string | Uint8Array, Uint8Array> {
   constructor() {
-    super({ transform: (chunk, controller) => controller.enqueue(typeof chunk === "string" ? new TextEncoder().encode(chunk) : new Uint8Array(toBuffer(chunk))) });
+    super({
+      transform: (chunk, controller) =>
+        controller.enqueue(
+          typeof chunk === "string" ? new TextEncoder().encode(chunk) : new Uint8Array(toBuffer(chunk)),
+        ),
+    });
   }
 }
 
@@ -36,7 +41,9 @@ function installCrypto(): void {
   const nodeDigest = subtle.digest.bind(subtle);
   const digest: typeof nodeDigest = async (algorithm, data) => {
     const isMd5 = /^md5$/i.test(typeof algorithm === "string" ? algorithm : algorithm.name);
-    return isMd5 ? new Uint8Array(createHash("md5").update(toBuffer(data)).digest()).buffer : nodeDigest(algorithm, data);
+    return isMd5
+      ? new Uint8Array(createHash("md5").update(toBuffer(data)).digest()).buffer
+      : nodeDigest(algorithm, data);
   };
   Object.assign(subtle, { digest, timingSafeEqual });
 }
@@ -45,8 +52,20 @@ export function installGlobals(): void {
   // Programs count on it, as the SDK does for cron expressions.
   process.env.TZ = "UTC";
   installMessages();
-  Object.assign(globalThis, { self: globalThis, scheduler: { wait }, CloseEvent, ErrorEvent, IdentityTransformStream, WebSocket, WebSocketPair, WebSocketRequestResponsePair });
-  Object.defineProperty(globalThis, "navigator", { value: { userAgent: "Cloudflare-Workers", hardwareConcurrency: 1, language: "en" }, configurable: true });
+  Object.assign(globalThis, {
+    self: globalThis,
+    scheduler: { wait },
+    CloseEvent,
+    ErrorEvent,
+    IdentityTransformStream,
+    WebSocket,
+    WebSocketPair,
+    WebSocketRequestResponsePair,
+  });
+  Object.defineProperty(globalThis, "navigator", {
+    value: { userAgent: "Cloudflare-Workers", hardwareConcurrency: 1, language: "en" },
+    configurable: true,
+  });
   installCrypto();
   if (!("withResolvers" in Promise)) Object.assign(Promise, { withResolvers: () => new Deferred() });
 }

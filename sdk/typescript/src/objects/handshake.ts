@@ -18,7 +18,9 @@ export function openSocket({ url, method, headers }: Request, open: (receiver: S
     const answer = (given: Answer) => {
       isAnswered = true;
       if (given instanceof Error) return reject(given);
-      resolve(given.status === 101 ? new UpgradeResponse(null, { ...given, webSocket }) : new Response(given.body, given));
+      resolve(
+        given.status === 101 ? new UpgradeResponse(null, { ...given, webSocket }) : new Response(given.body, given),
+      );
     };
     const tunnel = open({
       send: (message) => (isAnswered ? port.send(message) : answer(deserialize(message as string) as Answer)),
@@ -35,4 +37,5 @@ export function openSocket({ url, method, headers }: Request, open: (receiver: S
 
 export const readRequest = (message: string): Request => new Request(...(JSON.parse(message) as [string, RequestInit]));
 
-export const writeResponse = async (response: Response): Promise<string> => serialize({ ...headOf(response), body: response.body && (await response.arrayBuffer()) });
+export const writeResponse = async (response: Response): Promise<string> =>
+  serialize({ ...headOf(response), body: response.body && (await response.arrayBuffer()) });

@@ -12,7 +12,8 @@ const DIGITS = 64;
 const RANDOM_BYTES = 26;
 const NAME_BYTES_MAX = 1_024;
 
-const checksum = (className: string, digits: string) => createHash("sha256").update(`${className}/${digits}`).digest("hex").slice(0, CHECKSUM_DIGITS);
+const checksum = (className: string, digits: string) =>
+  createHash("sha256").update(`${className}/${digits}`).digest("hex").slice(0, CHECKSUM_DIGITS);
 
 function encode(className: string, kind: string, bytes: Buffer): string {
   const digits = `${kind}${bytes.toString("hex")}80`.padEnd(DIGITS - CHECKSUM_DIGITS, "0");
@@ -48,14 +49,17 @@ export class DurableObjectId {
   }
 }
 
-export const namedId = (className: string, name: string): DurableObjectId => new DurableObjectId(encode(className, NAMED, Buffer.from(name)), name);
+export const namedId = (className: string, name: string): DurableObjectId =>
+  new DurableObjectId(encode(className, NAMED, Buffer.from(name)), name);
 
-export const uniqueId = (className: string): DurableObjectId => new DurableObjectId(encode(className, UNIQUE, randomBytes(RANDOM_BYTES)));
+export const uniqueId = (className: string): DurableObjectId =>
+  new DurableObjectId(encode(className, UNIQUE, randomBytes(RANDOM_BYTES)));
 
 export function parseId(className: string, text: string): DurableObjectId {
   const hex = String(text).toLowerCase();
   if (!/^([0-9a-f]{2}){32,}$/.test(hex)) throw new TypeError("Invalid Durable Object ID: must be 64 hex digits");
-  if (!hex.startsWith(checksum(className, hex.slice(CHECKSUM_DIGITS)))) throw new TypeError("Durable Object ID is not valid for this namespace.");
+  if (!hex.startsWith(checksum(className, hex.slice(CHECKSUM_DIGITS))))
+    throw new TypeError("Durable Object ID is not valid for this namespace.");
   return new DurableObjectId(hex);
 }
 
@@ -63,7 +67,8 @@ export function parseId(className: string, text: string): DurableObjectId {
 export function instanceName(id: DurableObjectId): string {
   const own = nameIn(id.toString());
   const name = own && !/^#|\p{Cc}/u.test(own) ? own : `#${id.toString()}`;
-  if (Buffer.byteLength(name) > NAME_BYTES_MAX) throw new RangeError(`The name of a Durable Object has ${NAME_BYTES_MAX} bytes at most.`);
+  if (Buffer.byteLength(name) > NAME_BYTES_MAX)
+    throw new RangeError(`The name of a Durable Object has ${NAME_BYTES_MAX} bytes at most.`);
   return name;
 }
 

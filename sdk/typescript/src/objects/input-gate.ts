@@ -61,7 +61,12 @@ export class InputGate {
   }
 
   #addTurns(): void {
-    for (; this.#turns < Math.min(this.#waitingSections.length + this.#waitingEvents.length, TURNS_MAX); this.#turns += 1) setImmediate(this.#next);
+    for (
+      ;
+      this.#turns < Math.min(this.#waitingSections.length + this.#waitingEvents.length, TURNS_MAX);
+      this.#turns += 1
+    )
+      setImmediate(this.#next);
   }
 
   readonly #next = (): void => {

@@ -13,17 +13,27 @@ type Body = ConstructorParameters<typeof Response>[0];
 
 export const isUpgrade = (request: Request): boolean => request.headers.get("upgrade")?.toLowerCase() === "websocket";
 
-export const socketOf = (response: Response): WebSocket | undefined => (response as Partial<UpgradeResponse>).webSocket ?? undefined;
+export const socketOf = (response: Response): WebSocket | undefined =>
+  (response as Partial<UpgradeResponse>).webSocket ?? undefined;
 
 /** A response that may carry a WebSocket. */
 export class UpgradeResponse extends NodeResponse {
   declare readonly webSocket: WebSocket | null;
 
   constructor(body?: Body, init?: ResponseInit & { webSocket?: WebSocket | null; encodeBody?: string }) {
-    if (init?.webSocket && init.status !== 101) throw new RangeError("Responses with a WebSocket must have status code 101.");
-    super(body === "" && STATUSES_WITHOUT_BODY.includes(init?.status ?? 200) ? null : body, init?.webSocket ? { headers: init.headers ?? [] } : init);
+    if (init?.webSocket && init.status !== 101)
+      throw new RangeError("Responses with a WebSocket must have status code 101.");
+    super(
+      body === "" && STATUSES_WITHOUT_BODY.includes(init?.status ?? 200) ? null : body,
+      init?.webSocket ? { headers: init.headers ?? [] } : init,
+    );
     Object.defineProperty(this, "encodeBody", { value: init?.encodeBody ?? "automatic" });
-    if (init?.webSocket) Object.defineProperties(this, { webSocket: { value: init.webSocket }, status: { value: 101 }, ok: { value: false } });
+    if (init?.webSocket)
+      Object.defineProperties(this, {
+        webSocket: { value: init.webSocket },
+        status: { value: 101 },
+        ok: { value: false },
+      });
   }
 }
 
@@ -43,14 +53,26 @@ export function headersOf({ rawHeaders }: IncomingMessage): Headers {
 function upgrade({ url, headers }: Request): Promise<Response> {
   const { 0: webSocket, 1: far } = new WebSocketPair();
   const own = [...headers].filter(([name]) => !/^(host|connection|upgrade|sec-websocket-.*)$/.test(name));
-  const socket = dial(portOf(far), url, headers.get("sec-websocket-protocol")?.split(/\s*,\s*/), Object.fromEntries(own));
+  const socket = dial(
+    portOf(far),
+    url,
+    headers.get("sec-websocket-protocol")?.split(/\s*,\s*/),
+    Object.fromEntries(own),
+  );
   return new Promise((resolve, reject) => {
     socket.on("error", reject);
-    socket.on("upgrade", (response) => resolve(new UpgradeResponse(null, { status: 101, headers: headersOf(response), webSocket })));
+    socket.on("upgrade", (response) =>
+      resolve(new UpgradeResponse(null, { status: 101, headers: headersOf(response), webSocket })),
+    );
     socket.on("unexpected-response", (_request, response) => {
       const status = response.statusCode!;
       response.on("close", () => socket.terminate());
-      resolve(new Response(STATUSES_WITHOUT_BODY.includes(status) ? null : (Readable.toWeb(response) as Body), { status, headers: headersOf(response) }));
+      resolve(
+        new Response(STATUSES_WITHOUT_BODY.includes(status) ? null : (Readable.toWeb(response) as Body), {
+          status,
+          headers: headersOf(response),
+        }),
+      );
     });
   });
 }
@@ -77,14 +99,20 @@ export function observed(response: Response, { read = (reading) => reading, end 
     end?.(true);
     return reader.cancel(reason);
   };
-  const copy = new UpgradeResponse(new ReadableStream({ pull, cancel }, { highWaterMark: 0 }), { headers: response.headers, encodeBody: Reflect.get(response, "encodeBody") as string });
+  const copy = new UpgradeResponse(new ReadableStream({ pull, cancel }, { highWaterMark: 0 }), {
+    headers: response.headers,
+    encodeBody: Reflect.get(response, "encodeBody") as string,
+  });
   return withFieldsOf(response, copy);
 }
 
 /** The constructor takes neither a URL nor every status that a server may send. */
 function withFieldsOf(original: Response, copy: Response): Response {
-  for (const name of ["status", "statusText", "ok", "url", "redirected"] as const) Object.defineProperty(copy, name, { value: original[name] });
-  return Object.defineProperty(copy, "clone", { value: () => withFieldsOf(original, NodeResponse.prototype.clone.call(copy)) });
+  for (const name of ["status", "statusText", "ok", "url", "redirected"] as const)
+    Object.defineProperty(copy, name, { value: original[name] });
+  return Object.defineProperty(copy, "clone", {
+    value: () => withFieldsOf(original, NodeResponse.prototype.clone.call(copy)),
+  });
 }
 
 async function fetchThroughGates(input: Request | string | URL, init?: RequestInit): Promise<Response> {
@@ -100,7 +128,10 @@ async function fetchThroughGates(input: Request | string | URL, init?: RequestIn
 }
 
 export function installMessages(): void {
-  for (const [Own, Base] of [[StreamRequest, NodeRequest], [UpgradeResponse, NodeResponse]] as const) {
+  for (const [Own, Base] of [
+    [StreamRequest, NodeRequest],
+    [UpgradeResponse, NodeResponse],
+  ] as const) {
     // Node's own functions return objects of the base class.
     function hasInstance(this: unknown, value: unknown): boolean {
       return Function.prototype[Symbol.hasInstance].call(this === Own ? Base : this, value);

@@ -47,11 +47,13 @@ export class DurableObjectNamespace {
   }
 
   get(id: DurableObjectId): object {
-    if (!(id instanceof DurableObjectId)) throw new TypeError("get() takes an id from idFromName(), idFromString() or newUniqueId().");
+    if (!(id instanceof DurableObjectId))
+      throw new TypeError("get() takes an id from idFromName(), idFromString() or newUniqueId().");
     const name = instanceName(this.idFromString(id.toString()));
     const endpoint: Endpoint = {
       invoke: (path, args) => (this.#own(name) ?? this.#session(name)).invoke(path, args),
-      upgrade: (request) => this.#own(name)?.upgrade(request) ?? openSocket(request, (receiver) => this.#open(name, "socket", receiver)),
+      upgrade: (request) =>
+        this.#own(name)?.upgrade(request) ?? openSocket(request, (receiver) => this.#open(name, "socket", receiver)),
     };
     return fetcherOf(endpoint, { id, name: id.name });
   }
@@ -74,7 +76,9 @@ export class DurableObjectNamespace {
     const known = sessions.get(name);
     if (known) return known;
 
-    const session = new Session((packet) => tunnel.send(checkSize("The RPC message", packet, this.#tunnels().messageBytesMax)));
+    const session = new Session((packet) =>
+      tunnel.send(checkSize("The RPC message", packet, this.#tunnels().messageBytesMax)),
+    );
     const close = (code: number, reason: string) => {
       if (sessions.get(name) !== session) return;
       sessions.delete(name);

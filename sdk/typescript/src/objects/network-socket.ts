@@ -12,10 +12,21 @@ const UNREAD_BYTES_MAX = 64 * 1024 * 1024;
 const PING_EVERY_MS = 25_000;
 
 function sinkOf(socket: NetworkSocket): Sink {
-  const whenOpen = (write: () => void) => (socket.readyState === socket.CONNECTING ? void socket.once("open", write) : write());
+  const whenOpen = (write: () => void) =>
+    socket.readyState === socket.CONNECTING ? void socket.once("open", write) : write();
   return {
-    send: (message) => whenOpen(() => (socket.bufferedAmount > UNREAD_BYTES_MAX ? socket.close(1013, "what is sent is not read") : socket.send(message))),
-    close: (code, reason) => whenOpen(() => (isCloseCode(code) ? socket.close(code, Buffer.byteLength(reason) > REASON_BYTES_MAX ? "" : reason) : socket.close())),
+    send: (message) =>
+      whenOpen(() =>
+        socket.bufferedAmount > UNREAD_BYTES_MAX
+          ? socket.close(1013, "what is sent is not read")
+          : socket.send(message),
+      ),
+    close: (code, reason) =>
+      whenOpen(() =>
+        isCloseCode(code)
+          ? socket.close(code, Buffer.byteLength(reason) > REASON_BYTES_MAX ? "" : reason)
+          : socket.close(),
+      ),
   };
 }
 
@@ -43,7 +54,12 @@ export function couple(port: Port, socket: NetworkSocket): void {
   });
 }
 
-export function dial(port: Port, url: string | URL, protocols?: string | string[], headers: Record<string, string> = {}): NetworkSocket {
+export function dial(
+  port: Port,
+  url: string | URL,
+  protocols?: string | string[],
+  headers: Record<string, string> = {},
+): NetworkSocket {
   const socket = new NetworkSocket(url, protocols, { headers });
   couple(port, socket);
   return socket;

@@ -53,7 +53,15 @@ export class ObjectRun extends Run {
     const { Class } = this.#options;
     if (!Class) throw new Error(`This host has no class ${this.className}`);
     const id = idOfInstance(this.className, this.name);
-    return (this.#actor = new Actor(this, { Class, id, database: this.database, path: "", alarm: this.#alarm, sockets: this.sockets, onAbort: () => this.#undoTurn() }));
+    return (this.#actor = new Actor(this, {
+      Class,
+      id,
+      database: this.database,
+      path: "",
+      alarm: this.#alarm,
+      sockets: this.sockets,
+      onAbort: () => this.#undoTurn(),
+    }));
   }
 
   #undoTurn(): void {

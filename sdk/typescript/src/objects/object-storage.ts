@@ -28,8 +28,12 @@ export class ObjectStorage extends Storage {
         if (isOpen && !signal.aborted) database.rollBack();
         isOpen = false;
       };
-      const whileOpen = (name: (typeof TRANSACTION_METHODS)[number]) => (...args: unknown[]) =>
-        isOpen ? (this[name] as (...args: unknown[]) => unknown)(...args) : Promise.reject(new Error(`Cannot ${name}() on a transaction that has ended`));
+      const whileOpen =
+        (name: (typeof TRANSACTION_METHODS)[number]) =>
+        (...args: unknown[]) =>
+          isOpen
+            ? (this[name] as (...args: unknown[]) => unknown)(...args)
+            : Promise.reject(new Error(`Cannot ${name}() on a transaction that has ended`));
       database.begin();
       try {
         const methods = Object.fromEntries(TRANSACTION_METHODS.map((name) => [name, whileOpen(name)]));

@@ -30,7 +30,9 @@ export function deliver<T>(scope: Scope, work: () => T | PromiseLike<T>): Promis
 export function throughInputGate<T>(input: Promise<T>): Promise<T> {
   const { actor, section } = currentScope();
   if (!actor) return input;
-  return input.finally(actor.run.delaySleep()).finally(() => new Promise<void>((resolve) => actor.gate.wait(section, resolve)));
+  return input
+    .finally(actor.run.delaySleep())
+    .finally(() => new Promise<void>((resolve) => actor.gate.wait(section, resolve)));
 }
 
 /** No event is let in until `work` has settled. */

@@ -81,11 +81,21 @@ export class WebSocket extends EventTarget {
     };
     signal?.addEventListener("abort", abort);
     port.listen({
-      send: (data) => this.#emit(scope, new MessageEvent("message", { data: typeof data !== "string" && this.binaryType === "blob" ? new Blob([data]) : data })),
+      send: (data) =>
+        this.#emit(
+          scope,
+          new MessageEvent("message", {
+            data: typeof data !== "string" && this.binaryType === "blob" ? new Blob([data]) : data,
+          }),
+        ),
       close: (code, reason) => {
         release?.();
         signal?.removeEventListener("abort", abort);
-        return this.#emit(scope, new CloseEvent("close", { code, reason, wasClean: code !== ABNORMAL }), () => allowHalfOpen || port.close(code, reason));
+        return this.#emit(
+          scope,
+          new CloseEvent("close", { code, reason, wasClean: code !== ABNORMAL }),
+          () => allowHalfOpen || port.close(code, reason),
+        );
       },
     });
   }
@@ -95,16 +105,24 @@ export class WebSocket extends EventTarget {
     currentScope().actor?.signal.throwIfAborted();
     if (this.#wasClosedByCode) throw new TypeError("Can't call WebSocket send() after close().");
     if (!port.hasReceiver) throw new TypeError("Call accept() or ctx.acceptWebSocket() before send().");
-    port.send(message instanceof ArrayBuffer || ArrayBuffer.isView(message) ? new Uint8Array(toBuffer(message)).buffer : String(message));
+    port.send(
+      message instanceof ArrayBuffer || ArrayBuffer.isView(message)
+        ? new Uint8Array(toBuffer(message)).buffer
+        : String(message),
+    );
   }
 
   close(code?: number, reason = ""): void {
     const port = portOf(this);
     if (port.hasSentClose) return;
-    const isReserved = code !== undefined && (!Number.isInteger(code) || code < 1000 || code > 4999 || [1004, NO_STATUS, ABNORMAL, 1015].includes(code));
+    const isReserved =
+      code !== undefined &&
+      (!Number.isInteger(code) || code < 1000 || code > 4999 || [1004, NO_STATUS, ABNORMAL, 1015].includes(code));
     // Handlers commonly answer a close with the code that they got.
-    if (isReserved && !port.peer.hasSentClose) throw new DOMException(`Invalid WebSocket close code: ${code}.`, "InvalidAccessError");
-    if (Buffer.byteLength(String(reason)) > REASON_BYTES_MAX) throw new DOMException(`A close reason has ${REASON_BYTES_MAX} bytes at most.`, "SyntaxError");
+    if (isReserved && !port.peer.hasSentClose)
+      throw new DOMException(`Invalid WebSocket close code: ${code}.`, "InvalidAccessError");
+    if (Buffer.byteLength(String(reason)) > REASON_BYTES_MAX)
+      throw new DOMException(`A close reason has ${REASON_BYTES_MAX} bytes at most.`, "SyntaxError");
     this.#wasClosedByCode = true;
     port.close(code ?? NO_STATUS, String(reason));
   }
@@ -124,12 +142,15 @@ export class WebSocket extends EventTarget {
       this.dispatchEvent(event);
       (Reflect.get(this, `on${event.type}`) as ((event: Event) => void) | undefined)?.call(this, event);
     };
-    return deliver(scope, dispatch).catch((error: unknown) => void (scope.actor?.signal.aborted || console.error(error)));
+    return deliver(scope, dispatch).catch(
+      (error: unknown) => void (scope.actor?.signal.aborted || console.error(error)),
+    );
   }
 }
 
 for (const [state, name] of ["CONNECTING", "OPEN", "CLOSING", "CLOSED"].entries()) {
-  for (const owner of [WebSocket, WebSocket.prototype]) Object.assign(owner, { [name]: state, [`READY_STATE_${name}`]: state });
+  for (const owner of [WebSocket, WebSocket.prototype])
+    Object.assign(owner, { [name]: state, [`READY_STATE_${name}`]: state });
 }
 
 export class WebSocketPair {

@@ -30,7 +30,9 @@ export class DurableObjectState {
 
   /** If `work` throws, the object is reset, and the code that waits for it does not go on. */
   blockConcurrencyWhile<T>(work: () => T | PromiseLike<T>): Promise<T> {
-    return new Promise((resolve) => void this.#actor.block(work).then(resolve, (error: unknown) => this.#actor.abort(error)));
+    return new Promise(
+      (resolve) => void this.#actor.block(work).then(resolve, (error: unknown) => this.#actor.abort(error)),
+    );
   }
 
   abort(reason = "The Durable Object was reset by abort()."): never {

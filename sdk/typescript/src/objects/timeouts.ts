@@ -40,9 +40,11 @@ function start(repeats: boolean, callback: Callback, ms: number | undefined, arg
   return Object.assign(timer, { toJSON: () => number });
 }
 
-export const setTimeout = (callback: Callback, ms?: number, ...args: unknown[]): NodeJS.Timeout => start(false, callback, ms, args);
+export const setTimeout = (callback: Callback, ms?: number, ...args: unknown[]): NodeJS.Timeout =>
+  start(false, callback, ms, args);
 
-export const setInterval = (callback: Callback, ms?: number, ...args: unknown[]): NodeJS.Timeout => start(true, callback, ms, args);
+export const setInterval = (callback: Callback, ms?: number, ...args: unknown[]): NodeJS.Timeout =>
+  start(true, callback, ms, args);
 
 export function clearTimeout(timer?: NodeJS.Timeout | number): void {
   stops.get(Number(timer))?.();

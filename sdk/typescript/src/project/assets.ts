@@ -15,12 +15,17 @@ const NEVER_SERVED = ["/.assetsignore", "/_headers", "/_redirects", ".env*", ".d
 /** A Vite project's pages are what its last build has written. */
 function findFolder({ folder, assets }: Config): string | undefined {
   const pointer = path.join(folder, ".wrangler/deploy/config.json");
-  const built = existsSync(pointer) && path.resolve(path.dirname(pointer), (JSON.parse(readText(pointer)) as { configPath: string }).configPath);
+  const built =
+    existsSync(pointer) &&
+    path.resolve(path.dirname(pointer), (JSON.parse(readText(pointer)) as { configPath: string }).configPath);
   if (built && existsSync(built)) {
     const { folder: output, assets: { directory } = {} } = readConfig(built);
     if (directory) return path.resolve(output, directory);
   }
-  if (existsSync(path.join(folder, "index.html")) && readdirSync(folder).some((name) => name.startsWith("vite.config."))) {
+  if (
+    existsSync(path.join(folder, "index.html")) &&
+    readdirSync(folder).some((name) => name.startsWith("vite.config."))
+  ) {
     const client = path.join(folder, "dist/client");
     if (existsSync(client)) return client;
     warn("the project's pages are not built: run `npx vite build`, and start again");
@@ -52,7 +57,8 @@ export class Assets {
     if (!existsSync(folder)) warn(`the folder of assets ${folder} does not exist`);
     if (existsSync(path.join(folder, ".assetsignore"))) this.#ignored.add(readText(path.join(folder, ".assetsignore")));
     this.#ignored.add(NEVER_SERVED);
-    for (const name of ["_headers", "_redirects"]) if (existsSync(path.join(folder, name))) warn(`the assets' file ${name} is not applied`);
+    for (const name of ["_headers", "_redirects"])
+      if (existsSync(path.join(folder, name))) warn(`the assets' file ${name} is not applied`);
   }
 
   /** Whether the request goes here, and not to the default export. */
@@ -65,7 +71,9 @@ export class Assets {
       if (workerFirst.some((glob) => patternOf(glob).test(pathname))) return false;
     }
     const wantsPage = Array.isArray(workerFirst) || request.headers.get("sec-fetch-mode") === "navigate";
-    return this.#find(pathname) !== undefined || (wantsPage && notFound !== "none" && this.#fallback(pathname) !== undefined);
+    return (
+      this.#find(pathname) !== undefined || (wantsPage && notFound !== "none" && this.#fallback(pathname) !== undefined)
+    );
   }
 
   respond(request: Request): Response {
@@ -75,7 +83,8 @@ export class Assets {
     if (!file) return new Response(null, { status: 404 });
     if (!["GET", "HEAD"].includes(request.method)) return new Response(null, { status: 405 });
     if (found && this.#canonical(found) !== pathname) {
-      const location = this.#canonical(found).split("/").map(encodeURIComponent).join("/") + new URL(request.url).search;
+      const location =
+        this.#canonical(found).split("/").map(encodeURIComponent).join("/") + new URL(request.url).search;
       return new Response(null, { status: 307, headers: { location } });
     }
     return this.#serve(request, file, !found && file.endsWith("/404.html") ? 404 : 200);
@@ -83,7 +92,10 @@ export class Assets {
 
   #stat(file: string): Stats | undefined {
     try {
-      const stats = this.#folder === undefined || this.#ignored.ignores(file.slice(1)) ? undefined : statSync(path.join(this.#folder, file));
+      const stats =
+        this.#folder === undefined || this.#ignored.ignores(file.slice(1))
+          ? undefined
+          : statSync(path.join(this.#folder, file));
       return stats?.isFile() ? stats : undefined;
     } catch {
       return undefined;
@@ -100,7 +112,8 @@ export class Assets {
   #canonical(file: string): string {
     const { html_handling: handling = "auto-trailing-slash" } = this.#config;
     if (handling === "none" || !file.endsWith(".html")) return file;
-    const hasSlash = handling === "auto-trailing-slash" ? file.endsWith("/index.html") : handling === "force-trailing-slash";
+    const hasSlash =
+      handling === "auto-trailing-slash" ? file.endsWith("/index.html") : handling === "force-trailing-slash";
     return file.replace(/(\/index)?\.html$/, hasSlash ? "/" : "") || "/";
   }
 
@@ -115,9 +128,17 @@ export class Assets {
     const { size, mtimeMs } = this.#stat(file)!;
     const type = lookup(file) ?? "application/octet-stream";
     const etag = `W/"${size}-${mtimeMs}"`;
-    const headers = { etag, "content-type": type.startsWith("text/") ? `${type}; charset=utf-8` : type, "cache-control": "public, max-age=0, must-revalidate" };
-    if (status === 200 && request.headers.get("if-none-match") === etag) return new Response(null, { status: 304, headers });
-    const body = request.method === "HEAD" ? null : (Readable.toWeb(createReadStream(path.join(this.#folder!, file))) as ReadableStream);
+    const headers = {
+      etag,
+      "content-type": type.startsWith("text/") ? `${type}; charset=utf-8` : type,
+      "cache-control": "public, max-age=0, must-revalidate",
+    };
+    if (status === 200 && request.headers.get("if-none-match") === etag)
+      return new Response(null, { status: 304, headers });
+    const body =
+      request.method === "HEAD"
+        ? null
+        : (Readable.toWeb(createReadStream(path.join(this.#folder!, file))) as ReadableStream);
     return new Response(body, { status, headers });
   }
 }

@@ -13,9 +13,39 @@ const KINDS_WITH_NAME = ["durable_objects", "send_email", "ratelimits", "unsafe"
 
 /** Those that are read, and those that concern only Cloudflare's own deployment. */
 const KNOWN_KEYS = new Set([
-  "folder", "main", "name", "vars", "secrets", "migrations", "exports", "assets", "rules", "alias", "define", "tsconfig", "triggers", "queues", "dev",
-  "compatibility_date", "compatibility_flags", "$schema", "account_id", "observability", "workers_dev", "preview_urls", "route", "routes", "placement",
-  "limits", "logpush", "minify", "keep_names", "keep_vars", "upload_source_maps", "send_metrics", "no_bundle",
+  "folder",
+  "main",
+  "name",
+  "vars",
+  "secrets",
+  "migrations",
+  "exports",
+  "assets",
+  "rules",
+  "alias",
+  "define",
+  "tsconfig",
+  "triggers",
+  "queues",
+  "dev",
+  "compatibility_date",
+  "compatibility_flags",
+  "$schema",
+  "account_id",
+  "observability",
+  "workers_dev",
+  "preview_urls",
+  "route",
+  "routes",
+  "placement",
+  "limits",
+  "logpush",
+  "minify",
+  "keep_names",
+  "keep_vars",
+  "upload_source_maps",
+  "send_metrics",
+  "no_bundle",
 ]);
 
 export const warn = (text: string): void => console.error(`muster-agents: ${text}`);
@@ -34,7 +64,9 @@ export function addVariables(config: Config, environment: string | undefined): v
 export async function addOwnBindings(config: Config, given: string | undefined): Promise<void> {
   const file = given ?? path.join(config.folder, OWN_FILE);
   if (given === undefined && !existsSync(file)) return;
-  const { default: exported } = (await import(pathToFileURL(file).href)) as { default?: object | ((env: object) => unknown) };
+  const { default: exported } = (await import(pathToFileURL(file).href)) as {
+    default?: object | ((env: object) => unknown);
+  };
   const bindings: unknown = typeof exported === "function" ? await exported(env) : exported;
   if (!isPlain(bindings)) throw new Error(`${file} must have a default export such as { AI: … }`);
   Object.assign(env, bindings);
@@ -42,24 +74,36 @@ export async function addOwnBindings(config: Config, given: string | undefined):
 
 function namesIn(section: unknown, field: string): string[] {
   if (isPlain(section) && typeof section[field] === "string") return [section[field]];
-  return isPlain(section) || Array.isArray(section) ? Object.values(section).flatMap((inner) => namesIn(inner, field)) : [];
+  return isPlain(section) || Array.isArray(section)
+    ? Object.values(section).flatMap((inner) => namesIn(inner, field))
+    : [];
 }
 
-const isEmpty = (section: unknown): boolean => typeof section === "object" && Object.values(section ?? {}).every(isEmpty);
+const isEmpty = (section: unknown): boolean =>
+  typeof section === "object" && Object.values(section ?? {}).every(isEmpty);
 
 /** Any method of it throws. Code that only passes it on works. */
 function unavailable(problem: string): object {
   const refuse = () => {
     throw new Error(problem);
   };
-  return new Proxy({}, { get: (target, name): unknown => (typeof name === "symbol" || name in target || name === "then" || name === "toJSON" ? Reflect.get(target, name) : refuse) });
+  return new Proxy(
+    {},
+    {
+      get: (target, name): unknown =>
+        typeof name === "symbol" || name in target || name === "then" || name === "toJSON"
+          ? Reflect.get(target, name)
+          : refuse,
+    },
+  );
 }
 
 /** Names all that the configuration asks for and `env` lacks. */
 export function reportMissing(config: Config): void {
   for (const [kind, section] of Object.entries(config).filter(([key]) => !["vars", "define", "alias"].includes(key))) {
     const names = namesIn(section, KINDS_WITH_NAME.includes(kind) ? "name" : "binding");
-    if (names.length === 0 && !KNOWN_KEYS.has(kind) && !isEmpty(section)) warn(`"${kind}" in the configuration is not used`);
+    if (names.length === 0 && !KNOWN_KEYS.has(kind) && !isEmpty(section))
+      warn(`"${kind}" in the configuration is not used`);
     for (const name of names) {
       if (env[name] !== undefined && typeof env[name] !== "string") continue;
       const problem = `Muster cannot give the binding ${name} (${kind}). Supply your own in ${OWN_FILE}: export default { ${name}: … }`;
@@ -67,9 +111,12 @@ export function reportMissing(config: Config): void {
       env[name] = unavailable(problem);
     }
   }
-  for (const name of config.secrets?.required ?? []) if (env[name] === undefined) warn(`the secret ${name} is not set: put it into .dev.vars or the environment`);
-  if (config.migrations?.some((migration) => migration.transferred_classes)) warn("transferred_classes move no data: a class has that of its name");
-  for (const [name, { renamed_to: to }] of Object.entries(config.exports ?? {})) if (to) warn(`keep ${name} in "exports": the data of ${to} stays under that name`);
+  for (const name of config.secrets?.required ?? [])
+    if (env[name] === undefined) warn(`the secret ${name} is not set: put it into .dev.vars or the environment`);
+  if (config.migrations?.some((migration) => migration.transferred_classes))
+    warn("transferred_classes move no data: a class has that of its name");
+  for (const [name, { renamed_to: to }] of Object.entries(config.exports ?? {}))
+    if (to) warn(`keep ${name} in "exports": the data of ${to} stays under that name`);
   if (config.triggers?.crons?.length) warn("triggers.crons do not run: use an agent's schedule() or an object's alarm");
   if (config.queues?.consumers?.length) warn("queues.consumers do not run");
 }

@@ -12,7 +12,11 @@ import { PLATFORM_MODULES } from "../loader.js";
 import type { Config } from "./config.js";
 
 const TIMERS = "muster:timers";
-const TIMER_EXPORTS = ["setTimeout", "setInterval", "clearTimeout", "clearInterval"].flatMap((name) => [name, `${name} as "globalThis.${name}"`, `${name} as "self.${name}"`]);
+const TIMER_EXPORTS = ["setTimeout", "setInterval", "clearTimeout", "clearInterval"].flatMap((name) => [
+  name,
+  `${name} as "globalThis.${name}"`,
+  `${name} as "self.${name}"`,
+]);
 /** Under Vite, importing one gives its URL. */
 const IMAGES = [".svg", ".png", ".jpg", ".jpeg", ".gif", ".webp", ".avif", ".ico"];
 const DEFAULT_RULES = [
@@ -31,14 +35,25 @@ async function loadAs(type: string | undefined, file: string): Promise<OnLoadRes
 }
 
 function addModules(plugin: PluginBuild, config: Config): void {
-  const own: Record<string, string> = { ...PLATFORM_MODULES, "muster-agents": "index.js", "muster-agents/client": "client/index.js" };
-  plugin.onResolve({ filter: /^(cloudflare:|muster-agents)/ }, ({ path: name }) => (own[name] ? { path: ownUrl(own[name]), external: true } : undefined));
-  plugin.onResolve({ filter: /^(node:|file:|[a-z_0-9]+(\/[a-z]+)?$)/ }, ({ path: name }) => (isBuiltin(name) || name.includes(":") ? { external: true } : undefined));
+  const own: Record<string, string> = {
+    ...PLATFORM_MODULES,
+    "muster-agents": "index.js",
+    "muster-agents/client": "client/index.js",
+  };
+  plugin.onResolve({ filter: /^(cloudflare:|muster-agents)/ }, ({ path: name }) =>
+    own[name] ? { path: ownUrl(own[name]), external: true } : undefined,
+  );
+  plugin.onResolve({ filter: /^(node:|file:|[a-z_0-9]+(\/[a-z]+)?$)/ }, ({ path: name }) =>
+    isBuiltin(name) || name.includes(":") ? { external: true } : undefined,
+  );
   plugin.onResolve({ filter: new RegExp(`${TIMERS}$`) }, () => ({ path: TIMERS, namespace: "muster" }));
   plugin.onLoad({ filter: /./, namespace: "muster" }, () => ({
     contents: `export { ${TIMER_EXPORTS.join()} } from ${JSON.stringify(ownUrl("objects/timeouts.js"))};`,
   }));
-  const rules = [...(config.rules ?? []), ...DEFAULT_RULES].map(({ type, globs }) => ({ type, globs: ignore({ allowRelativePaths: true }).add(globs) }));
+  const rules = [...(config.rules ?? []), ...DEFAULT_RULES].map(({ type, globs }) => ({
+    type,
+    globs: ignore({ allowRelativePaths: true }).add(globs),
+  }));
   plugin.onLoad({ filter: /./, namespace: "file" }, ({ path: file, suffix }) => {
     const rule = rules.find(({ globs }) => globs.ignores(path.relative(config.folder, file)));
     return loadAs(suffix === "?raw" ? "Text" : rule?.type, file);
@@ -70,7 +85,13 @@ export async function loadProject(config: Config): Promise<Record<string, unknow
       ...(config.tsconfig && { tsconfig: config.tsconfig }),
       define: {
         "process.env.NODE_ENV": JSON.stringify(mode),
-        "import.meta.env": JSON.stringify({ ...viteVariables, MODE: mode, DEV: mode !== "production", PROD: mode === "production", SSR: true }),
+        "import.meta.env": JSON.stringify({
+          ...viteVariables,
+          MODE: mode,
+          DEV: mode !== "production",
+          PROD: mode === "production",
+          SSR: true,
+        }),
         ...config.define,
       },
       inject: [TIMERS],

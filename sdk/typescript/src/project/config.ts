@@ -12,7 +12,20 @@ import { errorText } from "../encoding.js";
 
 const NAMES = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
 /** An environment inherits only these; it repeats its variables and bindings. */
-const INHERITED = ["main", "build", "assets", "migrations", "exports", "rules", "alias", "tsconfig", "triggers", "dev", "compatibility_date", "compatibility_flags"];
+const INHERITED = [
+  "main",
+  "build",
+  "assets",
+  "migrations",
+  "exports",
+  "rules",
+  "alias",
+  "tsconfig",
+  "triggers",
+  "dev",
+  "compatibility_date",
+  "compatibility_flags",
+];
 
 type Rule = [expected: string, fits: (value: unknown) => boolean];
 
@@ -24,7 +37,13 @@ const ASSET_KEYS = new Map<string, Rule>([
   ["binding", TEXT],
   ["html_handling", oneOf("auto-trailing-slash", "force-trailing-slash", "drop-trailing-slash", "none")],
   ["not_found_handling", oneOf("single-page-application", "404-page", "none")],
-  ["run_worker_first", ["true, false or a list of patterns that begin with / or !/", (value) => typeof value === "boolean" || isPatterns(value)]],
+  [
+    "run_worker_first",
+    [
+      "true, false or a list of patterns that begin with / or !/",
+      (value) => typeof value === "boolean" || isPatterns(value),
+    ],
+  ],
 ]);
 
 export interface AssetsConfig {
@@ -74,7 +93,10 @@ function parse(file: string): unknown {
   if (file.endsWith(".toml")) return parseToml(text);
   const errors: ParseError[] = [];
   const parsed: unknown = parseJsonc(text, errors, { allowTrailingComma: true });
-  if (errors[0]) throw new Error(`${printParseErrorCode(errors[0].error)} in line ${text.slice(0, errors[0].offset).split("\n").length}`);
+  if (errors[0])
+    throw new Error(
+      `${printParseErrorCode(errors[0].error)} in line ${text.slice(0, errors[0].offset).split("\n").length}`,
+    );
   return parsed;
 }
 
@@ -89,7 +111,8 @@ function select(all: Record<string, unknown>, environment: string | undefined): 
 
 function checkList(key: string, list: unknown, fields: string[]): void {
   const fits = (entry: unknown) => isPlain(entry) && fields.every((field) => typeof entry[field] === "string");
-  if (list !== undefined && !(Array.isArray(list) && list.every(fits))) throw new Error(`${key} must be a list of objects${fields.length > 0 ? ` with ${fields.join(" and ")}` : ""}`);
+  if (list !== undefined && !(Array.isArray(list) && list.every(fits)))
+    throw new Error(`${key} must be a list of objects${fields.length > 0 ? ` with ${fields.join(" and ")}` : ""}`);
 }
 
 /** A mistake here could serve files past the default export's check. */
@@ -121,16 +144,24 @@ export function readConfig(file: string, environment?: string): Config {
 
 /** From `.dev.vars`, or if there is none from the `.env` files. */
 export function readSecrets(folder: string, environment: string | undefined): Record<string, string> {
-  const existing = (...names: string[]) => names.map((name) => path.join(folder, name)).filter((file) => existsSync(file));
+  const existing = (...names: string[]) =>
+    names.map((name) => path.join(folder, name)).filter((file) => existsSync(file));
   const suffix = environment === undefined ? "" : `.${environment}`;
   const [devVars] = existing(`.dev.vars${suffix}`, ".dev.vars");
   const files = devVars ? [devVars] : existing(".env", ".env.local", `.env${suffix}`, `.env${suffix}.local`);
   for (const file of new Set(files)) console.log(`variables from ${path.basename(file)}`);
   const parsed = Object.fromEntries(files.flatMap((file) => Object.entries(parseDotenv(readText(file)))));
-  return devVars ? parsed : (expand({ parsed, processEnv: { ...process.env, ...parsed } as Record<string, string> }).parsed ?? {});
+  return devVars
+    ? parsed
+    : (expand({ parsed, processEnv: { ...process.env, ...parsed } as Record<string, string> }).parsed ?? {});
 }
 
 /** A behaviour that Workers have from a date on, unless a flag says otherwise. */
-export function hasBehaviour({ compatibility_date: date, compatibility_flags: flags = [] }: Config, since: string, on: string, off: string): boolean {
+export function hasBehaviour(
+  { compatibility_date: date, compatibility_flags: flags = [] }: Config,
+  since: string,
+  on: string,
+  off: string,
+): boolean {
   return flags.includes(on) || (!flags.includes(off) && (date === undefined || new Date(date) >= new Date(since)));
 }

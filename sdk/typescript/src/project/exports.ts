@@ -11,7 +11,8 @@ const NAMESPACE_METHODS = ["idFromName", "idFromString", "newUniqueId", "get", "
 
 type Options = { props?: unknown };
 
-export const isSubclass = (value: unknown, Base: abstract new (...args: never[]) => object): boolean => typeof value === "function" && value.prototype instanceof Base;
+export const isSubclass = (value: unknown, Base: abstract new (...args: never[]) => object): boolean =>
+  typeof value === "function" && value.prototype instanceof Base;
 
 /** An exported handler or `WorkerEntrypoint`, ready for one event. */
 export function entrypointOf(exported: unknown, props: unknown = {}): Handlers {
@@ -32,7 +33,9 @@ export function serviceOf(exported: () => unknown, props?: unknown): object {
 
 function serviceExport(exported: unknown): object {
   const stub = serviceOf(() => exported);
-  return new Proxy(({ props }: Options = {}) => serviceOf(() => exported, props), { get: (_target, name): unknown => Reflect.get(stub, name) });
+  return new Proxy(({ props }: Options = {}) => serviceOf(() => exported, props), {
+    get: (_target, name): unknown => Reflect.get(stub, name),
+  });
 }
 
 function classExport(Class: ObjectClass, namespace: DurableObjectNamespace | undefined): object {
@@ -42,12 +45,16 @@ function classExport(Class: ObjectClass, namespace: DurableObjectNamespace | und
     return handle;
   };
   exportedClasses.set(withProps, { Class });
-  return Object.assign(withProps, namespace && Object.fromEntries(NAMESPACE_METHODS.map((name) => [name, namespace[name].bind(namespace)])));
+  return Object.assign(
+    withProps,
+    namespace && Object.fromEntries(NAMESPACE_METHODS.map((name) => [name, namespace[name].bind(namespace)])),
+  );
 }
 
 export function addExports(module: Record<string, unknown>, namespaces: Map<string, DurableObjectNamespace>): void {
   for (const [name, value] of Object.entries(module)) {
-    if (namespaces.has(name) || isSubclass(value, DurableObject)) exports[name] = classExport(value as ObjectClass, namespaces.get(name));
+    if (namespaces.has(name) || isSubclass(value, DurableObject))
+      exports[name] = classExport(value as ObjectClass, namespaces.get(name));
     else if (name === "default" || isSubclass(value, WorkerEntrypoint)) exports[name] = serviceExport(value);
   }
 }

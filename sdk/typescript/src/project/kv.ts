@@ -26,7 +26,13 @@ export class KvStore extends DurableObject {
   }
 
   write({ name, expiration, metadata, value }: Entry): void {
-    this.ctx.storage.sql.exec("DELETE FROM entries WHERE expiration <= unixepoch(); INSERT OR REPLACE INTO entries VALUES (?, ?, ?, ?)", name, expiration, metadata, value);
+    this.ctx.storage.sql.exec(
+      "DELETE FROM entries WHERE expiration <= unixepoch(); INSERT OR REPLACE INTO entries VALUES (?, ?, ?, ?)",
+      name,
+      expiration,
+      metadata,
+      value,
+    );
   }
 
   remove(name: string): void {
@@ -35,22 +41,35 @@ export class KvStore extends DurableObject {
 
   list(prefix: string, after: string, limit: number): Omit<Entry, "value">[] {
     const range = "name >= ?1 AND name < (?1 || x'ff') AND name > ?2";
-    return this.ctx.storage.sql.exec<Entry>(`SELECT name, expiration, metadata FROM entries WHERE ${range} AND ${IS_LIVE} ORDER BY name LIMIT ?3`, prefix, after, limit).toArray();
+    return this.ctx.storage.sql
+      .exec<Entry>(
+        `SELECT name, expiration, metadata FROM entries WHERE ${range} AND ${IS_LIVE} ORDER BY name LIMIT ?3`,
+        prefix,
+        after,
+        limit,
+      )
+      .toArray();
   }
 }
 
-export type KvStub = { [Name in "read" | "write" | "remove" | "list"]: (...args: Parameters<KvStore[Name]>) => Promise<ReturnType<KvStore[Name]>> };
+export type KvStub = {
+  [Name in "read" | "write" | "remove" | "list"]: (
+    ...args: Parameters<KvStore[Name]>
+  ) => Promise<ReturnType<KvStore[Name]>>;
+};
 
 function checked(key: string): string {
   const name = String(key);
-  if (name === "" || Buffer.byteLength(name) > KEY_BYTES_MAX) throw new TypeError(`A KV key has 1 to ${KEY_BYTES_MAX} bytes.`);
+  if (name === "" || Buffer.byteLength(name) > KEY_BYTES_MAX)
+    throw new TypeError(`A KV key has 1 to ${KEY_BYTES_MAX} bytes.`);
   return name;
 }
 
 function expirationOf({ expiration, expirationTtl }: PutOptions): number | null {
   if (expiration === undefined && expirationTtl === undefined) return null;
   const seconds = Math.floor(Number(expirationTtl ?? expiration));
-  if (!(seconds > 0 && Number.isFinite(seconds))) throw new TypeError("A KV expiration is a positive number of seconds.");
+  if (!(seconds > 0 && Number.isFinite(seconds)))
+    throw new TypeError("A KV expiration is a positive number of seconds.");
   return expirationTtl === undefined ? seconds : Math.floor(Date.now() / 1_000) + seconds;
 }
 
@@ -74,7 +93,11 @@ export class KvNamespace {
   }
 
   getWithMetadata(keys: string | string[], options?: GetOptions): Promise<unknown> {
-    return this.#read(keys, (entry) => ({ value: entry ? valueOf(entry.value, options) : null, metadata: JSON.parse(entry?.metadata ?? "null") as unknown, cacheStatus: null }));
+    return this.#read(keys, (entry) => ({
+      value: entry ? valueOf(entry.value, options) : null,
+      metadata: JSON.parse(entry?.metadata ?? "null") as unknown,
+      cacheStatus: null,
+    }));
   }
 
   async #read(keys: string | string[], show: (entry: Entry | undefined) => unknown): Promise<unknown> {
@@ -87,7 +110,12 @@ export class KvNamespace {
     if (typeof given === "object" && !isBytes) throw new TypeError("KV put() takes a string, bytes or a stream.");
     const expiration = expirationOf(options);
     const value = await new Response(given).arrayBuffer();
-    await this.#store.write({ name: checked(key), value, expiration, metadata: JSON.stringify(options.metadata) ?? null });
+    await this.#store.write({
+      name: checked(key),
+      value,
+      expiration,
+      metadata: JSON.stringify(options.metadata) ?? null,
+    });
   }
 
   async delete(key: string): Promise<void> {
@@ -96,8 +124,18 @@ export class KvNamespace {
 
   async list(options: { prefix?: string | null; cursor?: string | null; limit?: number } = {}): Promise<object> {
     const limit = Math.min(options.limit || LIST_MAX, LIST_MAX);
-    const found = await this.#store.list(options.prefix ?? "", Buffer.from(options.cursor ?? "", "base64url").toString(), limit + 1);
-    const keys = found.slice(0, limit).map(({ name, expiration, metadata }) => ({ name, ...(expiration && { expiration }), ...(metadata && { metadata: JSON.parse(metadata) as unknown }) }));
+    const found = await this.#store.list(
+      options.prefix ?? "",
+      Buffer.from(options.cursor ?? "", "base64url").toString(),
+      limit + 1,
+    );
+    const keys = found
+      .slice(0, limit)
+      .map(({ name, expiration, metadata }) => ({
+        name,
+        ...(expiration && { expiration }),
+        ...(metadata && { metadata: JSON.parse(metadata) as unknown }),
+      }));
     const more = found.length > limit && { cursor: Buffer.from(keys.at(-1)!.name).toString("base64url") };
     return { keys, list_complete: !more, ...more, cacheStatus: null };
   }

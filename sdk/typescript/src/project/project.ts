@@ -60,8 +60,20 @@ export class Project {
     const config = this.#config;
     const { environment, bindings, slots, bindsExports } = this.#options;
     const assets = new Assets(config);
-    behaviour.deleteAllDeletesAlarm = hasBehaviour(config, "2026-02-24", "delete_all_deletes_alarm", "delete_all_preserves_alarm");
-    behaviour.binaryType = hasBehaviour(config, "2026-03-17", "websocket_standard_binary_type", "no_websocket_standard_binary_type") ? "blob" : "arraybuffer";
+    behaviour.deleteAllDeletesAlarm = hasBehaviour(
+      config,
+      "2026-02-24",
+      "delete_all_deletes_alarm",
+      "delete_all_preserves_alarm",
+    );
+    behaviour.binaryType = hasBehaviour(
+      config,
+      "2026-03-17",
+      "websocket_standard_binary_type",
+      "no_websocket_standard_binary_type",
+    )
+      ? "blob"
+      : "arraybuffer";
     installGlobals();
     addVariables(config, environment);
     this.#addBindings(assets);
@@ -73,7 +85,9 @@ export class Project {
     addExports(this.#module, this.#namespaces);
     const fetch = fetchOfExport(this.#module.default ?? (bindsExports && { fetch: this.#routeByPath }));
     this.#host = new Host({}, slots === undefined ? {} : { slots }, this.#declare(fetch));
-    const site = fetchOfExport({ fetch: (request: Request) => (assets.takes(request) ? assets.respond(request) : fetch(request)) });
+    const site = fetchOfExport({
+      fetch: (request: Request) => (assets.takes(request) ? assets.respond(request) : fetch(request)),
+    });
     return { host: this.#host, fetch: site };
   }
 
@@ -96,11 +110,16 @@ export class Project {
     const config = this.#config;
     for (const [name, storedName] of this.#storedNames) this.#namespaces.set(name, this.#namespace(storedName));
     for (const { name, class_name: className } of ownBindings(config)) env[name] = this.#namespaces.get(className);
-    for (const { binding, id } of config.kv_namespaces ?? []) env[binding] = new KvNamespace(this.#namespace(this.#kvClass).getByName(id || binding) as KvStub);
+    for (const { binding, id } of config.kv_namespaces ?? [])
+      env[binding] = new KvNamespace(this.#namespace(this.#kvClass).getByName(id || binding) as KvStub);
     for (const { binding, service, entrypoint = "default", props } of config.services ?? []) {
       if (service === config.name) env[binding] = serviceOf(() => this.#module[entrypoint], props);
     }
-    if (config.assets?.binding) env[config.assets.binding] = { fetch: (input: Request | string, init?: RequestInit) => promised(() => assets.respond(new Request(input, init))) };
+    if (config.assets?.binding)
+      env[config.assets.binding] = {
+        fetch: (input: Request | string, init?: RequestInit) =>
+          promised(() => assets.respond(new Request(input, init))),
+      };
   }
 
   #bindExports(): void {
@@ -122,7 +141,8 @@ export class Project {
     const { main } = this.#config;
     const Class = this.#module[name];
     if (typeof Class !== "function") throw new Error(`${main} does not export the class ${name}`);
-    if (isAgentClass(Class)) throw new Error(`${name} extends the Agent of muster-agents, so run: muster-agents ${main}`);
+    if (isAgentClass(Class))
+      throw new Error(`${name} extends the Agent of muster-agents, so run: muster-agents ${main}`);
     return Class as ObjectClass;
   }
 

@@ -42,7 +42,8 @@ function bodyOf(incoming: IncomingMessage): ReadableStream {
   const pull = async (controller: ReadableStreamDefaultController) => {
     const { value } = await chunks.next();
     if (!value) return controller.close();
-    if ((bytes += value.length) > BODY_BYTES_MAX) throw new RangeError(`A request's body has ${BODY_BYTES_MAX} bytes at most`);
+    if ((bytes += value.length) > BODY_BYTES_MAX)
+      throw new RangeError(`A request's body has ${BODY_BYTES_MAX} bytes at most`);
     controller.enqueue(new Uint8Array(value));
   };
   return new ReadableStream({ pull }, { highWaterMark: 0 });
@@ -51,17 +52,32 @@ function bodyOf(incoming: IncomingMessage): ReadableStream {
 function requestOf(incoming: IncomingMessage, signal: AbortSignal | null): Request {
   const { method = "GET", url = "/" } = incoming;
   const headers = headersOf(incoming);
-  const hasBody = !["GET", "HEAD"].includes(method) && (headers.has("transfer-encoding") || headers.has("content-length"));
-  const cookies = headers.get("cookie")?.split(";").filter((cookie) => !MUSTER_COOKIE.test(cookie));
+  const hasBody =
+    !["GET", "HEAD"].includes(method) && (headers.has("transfer-encoding") || headers.has("content-length"));
+  const cookies = headers
+    .get("cookie")
+    ?.split(";")
+    .filter((cookie) => !MUSTER_COOKIE.test(cookie));
   for (const name of [...HOP_HEADERS, "cookie"]) headers.delete(name);
   if (cookies?.length) headers.set("cookie", cookies.join(";"));
   headers.set("cf-connecting-ip", incoming.socket.remoteAddress ?? "");
-  const { origin } = new URL(`${headers.get("x-forwarded-proto") === "https" ? "https" : "http"}://${headers.get("host") ?? "localhost"}`);
-  return new Request(url.startsWith("/") ? origin + url : url, { method, headers, body: hasBody ? bodyOf(incoming) : null, duplex: "half", redirect: "manual", signal });
+  const { origin } = new URL(
+    `${headers.get("x-forwarded-proto") === "https" ? "https" : "http"}://${headers.get("host") ?? "localhost"}`,
+  );
+  return new Request(url.startsWith("/") ? origin + url : url, {
+    method,
+    headers,
+    body: hasBody ? bodyOf(incoming) : null,
+    duplex: "half",
+    redirect: "manual",
+    signal,
+  });
 }
 
 function headerList(response: Response): [string, string][] {
-  const isDropped = ([name, value]: [string, string]) => [...HOP_HEADERS, "content-length", "upgrade"].includes(name) || (name === "set-cookie" && MUSTER_COOKIE.test(value));
+  const isDropped = ([name, value]: [string, string]) =>
+    [...HOP_HEADERS, "content-length", "upgrade"].includes(name) ||
+    (name === "set-cookie" && MUSTER_COOKIE.test(value));
   return headOf(response).headers.filter((header) => !isDropped(header));
 }
 
@@ -95,10 +111,12 @@ export class Server {
     this.#sockets = new WebSocketServer({
       noServer: true,
       maxPayload: messageBytesMax,
-      handleProtocols: (_offered, incoming) => this.#upgrades.get(incoming)?.headers.get("sec-websocket-protocol") ?? false,
+      handleProtocols: (_offered, incoming) =>
+        this.#upgrades.get(incoming)?.headers.get("sec-websocket-protocol") ?? false,
     });
     this.#sockets.on("headers", (lines, incoming) => {
-      for (const [name, value] of headerList(this.#upgrades.get(incoming)!)) if (!name.startsWith("sec-websocket-")) lines.push(`${name}: ${value}`);
+      for (const [name, value] of headerList(this.#upgrades.get(incoming)!))
+        if (!name.startsWith("sec-websocket-")) lines.push(`${name}: ${value}`);
     });
     this.#http.on("request", (incoming, outgoing) => waitUntil(this.#serve(incoming, outgoing)));
     this.#http.on("upgrade", (incoming, tcp, head) => waitUntil(this.#upgrade(incoming, tcp as Socket, head)));
@@ -115,7 +133,8 @@ export class Server {
   async close(): Promise<void> {
     this.#http.close();
     for (const socket of this.#sockets.clients) socket.close(RESTART, "The host is restarting");
-    for (const end = performance.now() + DRAIN_MS; unfinishedWork.size > 0 && performance.now() < end; ) await sleep(50);
+    for (const end = performance.now() + DRAIN_MS; unfinishedWork.size > 0 && performance.now() < end; )
+      await sleep(50);
     this.#http.closeAllConnections();
   }
 
@@ -157,8 +176,15 @@ export class Server {
 
   /** Some clients offer HTTP/2 with any request. Node has not read its body, so it gets the request again without the offer. */
   #declineUpgrade(incoming: IncomingMessage, tcp: Socket, head: Buffer): void {
-    const lines = [...headersOf(incoming)].filter(([name]) => name !== "upgrade").map(([name, value]) => `${name}: ${value}\r\n`);
-    tcp.unshift(Buffer.concat([Buffer.from(`${incoming.method} ${incoming.url} HTTP/1.1\r\n${lines.join("")}\r\n`, "latin1"), head]));
+    const lines = [...headersOf(incoming)]
+      .filter(([name]) => name !== "upgrade")
+      .map(([name, value]) => `${name}: ${value}\r\n`);
+    tcp.unshift(
+      Buffer.concat([
+        Buffer.from(`${incoming.method} ${incoming.url} HTTP/1.1\r\n${lines.join("")}\r\n`, "latin1"),
+        head,
+      ]),
+    );
     this.#http.emit("connection", tcp);
   }
 }

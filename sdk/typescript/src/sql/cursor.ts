@@ -24,7 +24,10 @@ export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
   next(): IteratorResult<Row, undefined> {
     const row = this.#rows.next();
     if (row.done) return { done: true, value: undefined };
-    return { done: false, value: Object.fromEntries(this.columnNames.map((name, column) => [name, row.value[column]])) as Row };
+    return {
+      done: false,
+      value: Object.fromEntries(this.columnNames.map((name, column) => [name, row.value[column]])) as Row,
+    };
   }
 
   [Symbol.iterator](): this {
@@ -43,7 +46,10 @@ export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
   /** Throws unless there is exactly one row. */
   one(): Row {
     const rows = this.toArray();
-    if (rows.length !== 1) throw new Error(`Expected exactly one result from SQL query, but got ${rows.length === 0 ? "no" : "multiple"} results.`);
+    if (rows.length !== 1)
+      throw new Error(
+        `Expected exactly one result from SQL query, but got ${rows.length === 0 ? "no" : "multiple"} results.`,
+      );
     return rows[0]!;
   }
 

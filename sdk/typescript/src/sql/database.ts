@@ -33,7 +33,13 @@ export type Dialect = "agent" | "object";
 
 function bindable(value: SqlBinding, dialect: Dialect): Bindable {
   if (value === undefined || value === null) return null;
-  if (typeof value === "string" || typeof value === "number" || value instanceof ArrayBuffer || ArrayBuffer.isView(value)) return value;
+  if (
+    typeof value === "string" ||
+    typeof value === "number" ||
+    value instanceof ArrayBuffer ||
+    ArrayBuffer.isView(value)
+  )
+    return value;
   if (dialect === "object" && typeof value !== "bigint") return String(value);
   if (typeof value === "boolean") return BigInt(value);
   if (dialect === "agent" && typeof value === "bigint" && BigInt.asIntN(64, value) === value) return value;
@@ -64,7 +70,11 @@ export class Database {
   /** Runs a query of the user's code. */
   exec<Row>(sql: string, bindings: SqlBinding[] = []): SqlCursor<Row> {
     try {
-      return this.#run(String(sql), bindings.map((value) => bindable(value, this.#dialect)), this.#dialect === "object");
+      return this.#run(
+        String(sql),
+        bindings.map((value) => bindable(value, this.#dialect)),
+        this.#dialect === "object",
+      );
     } catch (error) {
       throw this.#dialect === "agent" ? new SqlError(sql, error) : error;
     }
@@ -77,18 +87,22 @@ export class Database {
 
   #run<Row>(sql: string, bindings: Bindable[], isRestricted: boolean): SqlCursor<Row> {
     // Muster would end the whole link at the first change.
-    if (this.file.bytes > this.bytesMax) throw new Error("The database is larger than limits.hosted_database_bytes_max");
+    if (this.file.bytes > this.bytesMax)
+      throw new Error("The database is larger than limits.hosted_database_bytes_max");
     const handle = (this.#handle ??= this.#open());
     // After some errors, such as a full database, SQLite has rolled back by itself.
-    if (this.#depth > 0 && !isInTransaction(handle)) throw new Error("An earlier error has rolled the transaction back");
+    if (this.#depth > 0 && !isInTransaction(handle))
+      throw new Error("An earlier error has rolled the transaction back");
     const wasChanged = this.file.isChanged;
     const wasEmpty = this.file.bytes === 0;
-    if (this.#bindsIntegers) bindings = bindings.map((value) => (Number.isSafeInteger(value) ? BigInt(value as number) : value));
+    if (this.#bindsIntegers)
+      bindings = bindings.map((value) => (Number.isSafeInteger(value) ? BigInt(value as number) : value));
     try {
       const work = () => query(handle.pointer!, sql, bindings, this.#dialect === "agent");
       const result = isRestricted ? restricted(work) : work();
       // Other handlers would write into it, and confirm to their clients what is not committed.
-      if (this.#depth === 0 && sql !== BEGIN && isInTransaction(handle)) throw new Error("a transaction cannot stay open; use ctx.storage.transactionSync()");
+      if (this.#depth === 0 && sql !== BEGIN && isInTransaction(handle))
+        throw new Error("a transaction cannot stay open; use ctx.storage.transactionSync()");
       return new SqlCursor(result);
     } catch (error) {
       exitIfTrapped(error);
@@ -102,14 +116,18 @@ export class Database {
 
   #open(): Handle {
     const handle = openDatabase(this.file, this.bytesMax);
-    this.#bindsIntegers = this.#dialect === "agent" && this.file.bytes > 0 && handle.selectValue("PRAGMA application_id") !== APPLICATION_ID;
+    this.#bindsIntegers =
+      this.#dialect === "agent" &&
+      this.file.bytes > 0 &&
+      handle.selectValue("PRAGMA application_id") !== APPLICATION_ID;
     return handle;
   }
 
   /** Whether a table of this library exists. Reading creates none, so an instance that only reads stores nothing. */
   hasTable(name: string): boolean {
     if (this.file.bytes === 0 && this.#depth === 0) return false;
-    if (!this.#tables.has(name) && !this.run("SELECT 1 FROM sqlite_schema WHERE name = ?", name).next().done) this.#tables.add(name);
+    if (!this.#tables.has(name) && !this.run("SELECT 1 FROM sqlite_schema WHERE name = ?", name).next().done)
+      this.#tables.add(name);
     return this.#tables.has(name);
   }
 
@@ -138,7 +156,8 @@ export class Database {
 
   rollBack(): void {
     if (this.#depth === 0) return;
-    if (this.#handle && isInTransaction(this.#handle)) this.run(this.#depth === 1 ? "ROLLBACK" : "ROLLBACK TO _cf_work; RELEASE _cf_work");
+    if (this.#handle && isInTransaction(this.#handle))
+      this.run(this.#depth === 1 ? "ROLLBACK" : "ROLLBACK TO _cf_work; RELEASE _cf_work");
     this.#tables.clear();
     this.#setDepth(this.#depth - 1);
   }
@@ -152,7 +171,8 @@ export class Database {
     this.begin();
     try {
       const result = work();
-      if (result instanceof Promise && this.#dialect === "agent") throw new TypeError("The function of transactionSync must be synchronous");
+      if (result instanceof Promise && this.#dialect === "agent")
+        throw new TypeError("The function of transactionSync must be synchronous");
       this.commit();
       return result;
     } catch (error) {

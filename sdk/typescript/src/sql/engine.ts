@@ -14,9 +14,20 @@ const SETTINGS = { page_size: PAGE_BYTES, journal_mode: "MEMORY", cache_spill: "
 const CACHE_PAGES = 32;
 
 /** The heap's limits would hold for all instances. */
-const FIXED_PRAGMAS = [...Object.keys(SETTINGS), "max_page_count", "hard_heap_limit", "soft_heap_limit", "writable_schema"];
+const FIXED_PRAGMAS = [
+  ...Object.keys(SETTINGS),
+  "max_page_count",
+  "hard_heap_limit",
+  "soft_heap_limit",
+  "writable_schema",
+];
 /** SQLite recurses over these, and its own limits are for a larger stack than WebAssembly has. */
-const LIMITS = { SQLITE_LIMIT_LIKE_PATTERN_LENGTH: 1_000, SQLITE_LIMIT_EXPR_DEPTH: 500, SQLITE_LIMIT_COMPOUND_SELECT: 500, SQLITE_LIMIT_TRIGGER_DEPTH: 100 };
+const LIMITS = {
+  SQLITE_LIMIT_LIKE_PATTERN_LENGTH: 1_000,
+  SQLITE_LIMIT_EXPR_DEPTH: 500,
+  SQLITE_LIMIT_COMPOUND_SELECT: 500,
+  SQLITE_LIMIT_TRIGGER_DEPTH: 100,
+};
 /** EX_SOFTWARE. */
 const EXIT_TRAPPED = 70;
 
@@ -44,11 +55,18 @@ export function openDatabase(file: PageFile, bytesMax: number): Database {
   const database = new sqlite.oo1.DB("agent", "c", VFS);
   try {
     const { capi } = sqlite;
-    const settings = { ...SETTINGS, max_page_count: Math.floor(bytesMax / PAGE_BYTES), cache_size: CACHE_PAGES, foreign_keys: "ON" };
+    const settings = {
+      ...SETTINGS,
+      max_page_count: Math.floor(bytesMax / PAGE_BYTES),
+      cache_size: CACHE_PAGES,
+      foreign_keys: "ON",
+    };
     for (const [name, value] of Object.entries(settings)) database.exec(`PRAGMA ${name} = ${value}`);
-    for (const [name, value] of Object.entries(LIMITS)) capi.sqlite3_limit(database, capi[name as keyof typeof LIMITS], value);
+    for (const [name, value] of Object.entries(LIMITS))
+      capi.sqlite3_limit(database, capi[name as keyof typeof LIMITS], value);
     capi.sqlite3_limit(database, capi.SQLITE_LIMIT_LENGTH, Math.min(2 * bytesMax, 1e9));
-    for (const quoted of [capi.SQLITE_DBCONFIG_DQS_DML, capi.SQLITE_DBCONFIG_DQS_DDL]) capi.sqlite3_db_config(database, quoted, 1, 0);
+    for (const quoted of [capi.SQLITE_DBCONFIG_DQS_DML, capi.SQLITE_DBCONFIG_DQS_DDL])
+      capi.sqlite3_db_config(database, quoted, 1, 0);
     capi.sqlite3_set_authorizer(database, authorize, 0);
     return database;
   } catch (error) {
@@ -59,12 +77,17 @@ export function openDatabase(file: PageFile, bytesMax: number): Database {
 
 export function isInTransaction(database: Database): boolean {
   // The package exports this function, but does not declare it.
-  return (sqlite.capi as unknown as { sqlite3_get_autocommit: (database: Database) => number }).sqlite3_get_autocommit(database) === 0;
+  return (
+    (sqlite.capi as unknown as { sqlite3_get_autocommit: (database: Database) => number }).sqlite3_get_autocommit(
+      database,
+    ) === 0
+  );
 }
 
 /** A trap leaves the one engine of all instances in an unknown state. They start again, from what is stored, at another host. */
 export function exitIfTrapped(error: unknown): void {
-  if (!(error instanceof Error) || !(error.name === "RuntimeError" || error.message.startsWith("Maximum call stack"))) return;
+  if (!(error instanceof Error) || !(error.name === "RuntimeError" || error.message.startsWith("Maximum call stack")))
+    return;
   console.error("muster-agents: SQLite has crashed, so this host exits:", error);
   process.exit(EXIT_TRAPPED);
 }
@@ -76,7 +99,9 @@ export function restricted<T>(work: () => T): T {
   try {
     return work();
   } catch (error) {
-    throw hasDeniedTransaction ? new Error("Use ctx.storage.transaction() or transactionSync() instead of BEGIN or SAVEPOINT.") : error;
+    throw hasDeniedTransaction
+      ? new Error("Use ctx.storage.transaction() or transactionSync() instead of BEGIN or SAVEPOINT.")
+      : error;
   } finally {
     isRestricted = false;
   }

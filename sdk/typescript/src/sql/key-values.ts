@@ -28,7 +28,8 @@ export class KeyValues {
   }
 
   get<T = unknown>(key: string): T | undefined {
-    const [row] = this.#existing()?.run<{ value: string }>(`SELECT value FROM ${this.#table} WHERE key = ?`, String(key)) ?? [];
+    const [row] =
+      this.#existing()?.run<{ value: string }>(`SELECT value FROM ${this.#table} WHERE key = ?`, String(key)) ?? [];
     return row && (deserializeData(row.value) as T);
   }
 
@@ -44,15 +45,34 @@ export class KeyValues {
   }
 
   /** In the order of the keys' UTF-8. */
-  list<T = unknown>({ start, startAfter, end, prefix, reverse, limit }: ListOptions = {}): IterableIterator<[string, T]> {
-    if (start !== undefined && startAfter !== undefined) throw new TypeError("list() cannot be called with both start and startAfter values.");
+  list<T = unknown>({
+    start,
+    startAfter,
+    end,
+    prefix,
+    reverse,
+    limit,
+  }: ListOptions = {}): IterableIterator<[string, T]> {
+    if (start !== undefined && startAfter !== undefined)
+      throw new TypeError("list() cannot be called with both start and startAfter values.");
     if (limit !== undefined && !(limit >= 1)) throw new TypeError("List limit must be positive.");
     // UTF-8 never has the byte 255, so it sorts after all that begins with the prefix.
-    const bounds = [["key >= ?", start], ["key > ?", startAfter], ["key < ?", end], ["key >= ?", prefix], ["key < (? || x'ff')", prefix]];
+    const bounds = [
+      ["key >= ?", start],
+      ["key > ?", startAfter],
+      ["key < ?", end],
+      ["key >= ?", prefix],
+      ["key < (? || x'ff')", prefix],
+    ];
     const given = bounds.filter(([, bound]) => bound !== undefined);
     const conditions = given.map(([condition]) => condition).join(" AND ") || "true";
     const sql = `SELECT key, value FROM ${this.#table} WHERE ${conditions} ORDER BY key ${reverse ? "DESC" : "ASC"} LIMIT CAST(? AS INTEGER)`;
-    const rows = this.#existing()?.run<{ key: string; value: string }>(sql, ...given.map(([, bound]) => String(bound)), limit ?? -1) ?? [];
+    const rows =
+      this.#existing()?.run<{ key: string; value: string }>(
+        sql,
+        ...given.map(([, bound]) => String(bound)),
+        limit ?? -1,
+      ) ?? [];
     return Array.from(rows, ({ key, value }): [string, T] => [key, deserializeData(value) as T]).values();
   }
 }

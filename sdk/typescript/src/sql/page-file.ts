@@ -74,7 +74,9 @@ export class PageFile {
   *takeFrames(): Generator<string> {
     const changes = this.takeChanges();
     do {
-      const put = changes.splice(0, PAGES_PER_FRAME).map(([number, page]) => `"${number}":"${page.toString("base64")}"`);
+      const put = changes
+        .splice(0, PAGES_PER_FRAME)
+        .map(([number, page]) => `"${number}":"${page.toString("base64")}"`);
       yield `"size":${this.#pages.length},"put":{${put.join()}},"more":${changes.length > 0}`;
     } while (changes.length > 0);
   }

@@ -16,8 +16,15 @@ export interface QueryResult {
 type FunctionName =
   | `bind_${"parameter_count" | "null" | "double" | "int64" | "text" | "blob"}`
   | `column_${"count" | "name" | "type" | "double" | "blob" | "bytes"}`
-  | "prepare_v2" | "step" | "finalize" | "stmt_status" | "total_changes" | "extended_errcode";
-type Functions = Record<`sqlite3_${FunctionName}`, (...args: (number | bigint)[]) => number> & { sqlite3_column_int64: (statement: number, column: number) => bigint };
+  | "prepare_v2"
+  | "step"
+  | "finalize"
+  | "stmt_status"
+  | "total_changes"
+  | "extended_errcode";
+type Functions = Record<`sqlite3_${FunctionName}`, (...args: (number | bigint)[]) => number> & {
+  sqlite3_column_int64: (statement: number, column: number) => bigint;
+};
 
 /** As a destructor, it makes SQLite copy the value. */
 const TRANSIENT = -1;
@@ -46,7 +53,9 @@ function failure(database: number): Error {
   const code = functions().sqlite3_extended_errcode(database);
   const offset = capi.sqlite3_error_offset(database);
   const extended = code > 0xff ? ` (extended: ${capi.sqlite3_js_rc_str(code)})` : "";
-  return new Error(`${capi.sqlite3_errmsg(database)}${offset < 0 ? "" : ` at offset ${offset}`}: ${capi.sqlite3_js_rc_str(code & 0xff)}${extended}`);
+  return new Error(
+    `${capi.sqlite3_errmsg(database)}${offset < 0 ? "" : ` at offset ${offset}`}: ${capi.sqlite3_js_rc_str(code & 0xff)}${extended}`,
+  );
 }
 
 function bind(statement: number, place: number, value: Bindable): number {
@@ -54,8 +63,11 @@ function bind(statement: number, place: number, value: Bindable): number {
   if (value === null) return c.sqlite3_bind_null(statement, place);
   if (typeof value === "number") return c.sqlite3_bind_double(statement, place, value);
   if (typeof value === "bigint") return c.sqlite3_bind_int64(statement, place, value);
-  if (typeof value === "string") return withCopy(value, (pointer, length) => c.sqlite3_bind_text(statement, place, pointer, length, TRANSIENT));
-  return withCopy(toBuffer(value), (pointer, length) => c.sqlite3_bind_blob(statement, place, pointer, length, TRANSIENT));
+  if (typeof value === "string")
+    return withCopy(value, (pointer, length) => c.sqlite3_bind_text(statement, place, pointer, length, TRANSIENT));
+  return withCopy(toBuffer(value), (pointer, length) =>
+    c.sqlite3_bind_blob(statement, place, pointer, length, TRANSIENT),
+  );
 }
 
 function read(statement: number, column: number, hasBigInts: boolean): SqlValue {
@@ -68,7 +80,9 @@ function read(statement: number, column: number, hasBigInts: boolean): SqlValue 
     return type === SQLITE_TEXT ? bytes.toString() : new Uint8Array(bytes).buffer;
   }
   const number = c.sqlite3_column_double(statement, column);
-  return hasBigInts && type === SQLITE_INTEGER && !Number.isSafeInteger(number) ? c.sqlite3_column_int64(statement, column) : number;
+  return hasBigInts && type === SQLITE_INTEGER && !Number.isSafeInteger(number)
+    ? c.sqlite3_column_int64(statement, column)
+    : number;
 }
 
 function run(database: number, statement: number, bindings: Bindable[], hasBigInts: boolean): QueryResult {
@@ -95,7 +109,8 @@ function run(database: number, statement: number, bindings: Bindable[], hasBigIn
 /** The next statement, which is 0 if there is none, and where the text goes on. */
 function prepare(database: number, text: number): [number, number] {
   return withCopy(Buffer.alloc(8), (results) => {
-    if (functions().sqlite3_prepare_v2(database, text, -1, results, results + 4) !== sqlite.capi.SQLITE_OK) throw failure(database);
+    if (functions().sqlite3_prepare_v2(database, text, -1, results, results + 4) !== sqlite.capi.SQLITE_OK)
+      throw failure(database);
     const written = memory(results, 8);
     return [written.readUInt32LE(0), written.readUInt32LE(4)];
   });

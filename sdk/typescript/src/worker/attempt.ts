@@ -80,7 +80,8 @@ export class Attempt {
   onEvent(event: string, { task_id, question, task, payload }: News): void {
     const { id } = this.task;
     if (event === "task.answered" && task_id === id) this.announce(`question:${question}`);
-    if (task?.parent_task_id === id && /^task\.(completed|failed|cancelled)$/.test(event)) this.announce(`child:${task.id}`);
+    if (task?.parent_task_id === id && /^task\.(completed|failed|cancelled)$/.test(event))
+      this.announce(`child:${task.id}`);
     if (event === "new_message" && payload?.task_id === id) this.announce("messages");
   }
 

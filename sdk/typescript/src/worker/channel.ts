@@ -8,8 +8,17 @@ import { Deferred } from "../deferred.js";
 import { Notifier } from "./notifier.js";
 
 const RETRYABLE = [
-  "channel_crash", "draining", "internal_error", "join crashed", "overloaded", "owner_unreachable", "rate_limited", "starting",
-  "store_unavailable", "unmatched topic", "upgrade_pending",
+  "channel_crash",
+  "draining",
+  "internal_error",
+  "join crashed",
+  "overloaded",
+  "owner_unreachable",
+  "rate_limited",
+  "starting",
+  "store_unavailable",
+  "unmatched topic",
+  "upgrade_pending",
 ];
 const FIRST_CONNECTS_MAX = 6;
 const PING_MS = 3_000;
@@ -97,7 +106,11 @@ export class Channel {
     const api = this.#api;
     const { promise, resolve: end } = new Deferred<Error>();
     const url = `${api.url.replace("http", "ws")}/socket/agent/websocket?vsn=2.0.0`;
-    const socket = (this.#socket = new WebSocket(url, { headers: api.headers, handshakeTimeout: 5_000, perMessageDeflate: false }));
+    const socket = (this.#socket = new WebSocket(url, {
+      headers: api.headers,
+      handshakeTimeout: 5_000,
+      perMessageDeflate: false,
+    }));
     let unansweredPings = 0;
     const pinging = setInterval(() => {
       unansweredPings += 1;

@@ -51,7 +51,9 @@ export class Consumer implements Transport, Listener {
 
   async run(): Promise<void> {
     const renewing = setInterval(() => {
-      const silent = [...this.#attempts].filter(({ sentAt }) => this.channel.isReady && sentAt + RENEW_MS < performance.now());
+      const silent = [...this.#attempts].filter(
+        ({ sentAt }) => this.channel.isReady && sentAt + RENEW_MS < performance.now(),
+      );
       void Promise.allSettled(silent.map((attempt) => attempt.send("renew")));
     }, RENEW_MS);
     try {
@@ -79,7 +81,9 @@ export class Consumer implements Transport, Listener {
 
   send(action: Action, payload: Fields): Promise<unknown> {
     const encoded = JSON.stringify(payload);
-    return Buffer.byteLength(encoded) <= FRAME_BYTES_MAX ? this.channel.push(`task.${action}`, encoded) : sendByRest(this.api, action, payload);
+    return Buffer.byteLength(encoded) <= FRAME_BYTES_MAX
+      ? this.channel.push(`task.${action}`, encoded)
+      : sendByRest(this.api, action, payload);
   }
 
   reportFailure({ claim }: Attempt, error: unknown): void {
@@ -88,7 +92,11 @@ export class Consumer implements Transport, Listener {
 
   async onJoin(): Promise<void> {
     const held = [...this.#attempts];
-    const ready = { slots: this.#slots, capabilities: [this.#registration.capability], holding: held.map(({ claim }) => claim) };
+    const ready = {
+      slots: this.#slots,
+      capabilities: [this.#registration.capability],
+      holding: held.map(({ claim }) => claim),
+    };
     const { lost } = (await this.channel.pushOnce("work.ready", JSON.stringify(ready))) as { lost: string[] };
     for (const attempt of held) {
       attempt.announce("messages");
@@ -100,7 +108,11 @@ export class Consumer implements Transport, Listener {
     const revokes = event === "task.revoked" || event === "task.assigned";
     for (const attempt of this.#attempts) {
       attempt.onEvent(event, payload);
-      if (revokes && attempt.task.id === (payload.task_id ?? payload.task?.id) && Number(attempt.claim.attempt) <= Number(payload.attempt)) {
+      if (
+        revokes &&
+        attempt.task.id === (payload.task_id ?? payload.task?.id) &&
+        Number(attempt.claim.attempt) <= Number(payload.attempt)
+      ) {
         attempt.interrupt({ isLost: true });
         this.#attempts.delete(attempt);
       }
@@ -125,7 +137,11 @@ export class Consumer implements Transport, Listener {
   }
 
   async #callHandler(task: WorkerTask): Promise<unknown> {
-    const write = (item: unknown): Promise<void> => (isFields(item) ? task.part(item as Part) : task.write(item as string));
-    return checkedJson("the handler's result", await outputOf(await this.#registration.handler(task), task.signal, write));
+    const write = (item: unknown): Promise<void> =>
+      isFields(item) ? task.part(item as Part) : task.write(item as string);
+    return checkedJson(
+      "the handler's result",
+      await outputOf(await this.#registration.handler(task), task.signal, write),
+    );
   }
 }

@@ -36,7 +36,8 @@ export class ChildFailed extends TaskFailed {}
 export const isFatal = (error: unknown): boolean => error instanceof Fatal || error instanceof ChildFailed;
 
 /** The library's ids are well-formed, so the server refuses one only once its question is answered. */
-export const isAlreadyAnswered = (error: unknown): boolean => error instanceof MusterError && error.details.field === "questions[0].id";
+export const isAlreadyAnswered = (error: unknown): boolean =>
+  error instanceof MusterError && error.details.field === "questions[0].id";
 
 /** An operation may fail while the handler awaits another, which Node would take for an unhandled rejection. */
 export function awaitedLater<T>(operation: Promise<unknown>): Promise<T> {
@@ -57,7 +58,8 @@ export function describe(thrown: unknown): object {
 /** The value as it would come back from the server. */
 export function checkedJson(what: string, value: unknown): unknown {
   function refuseLosses(_: string, item: unknown): unknown {
-    if ([Map, Set, Promise, Response].some((Class) => item instanceof Class)) throw new TypeError(`${String(item)} would become {}`);
+    if ([Map, Set, Promise, Response].some((Class) => item instanceof Class))
+      throw new TypeError(`${String(item)} would become {}`);
     return item;
   }
   try {

@@ -6,7 +6,11 @@ import { asText, type Fields, type Part } from "../client/values.js";
 /** Under 64 KiB as UTF-8, which is the server's limit for a chunk. The server rejoins a character that is split. */
 const CHUNK_CHARS = 16 * 1024;
 const UNSENT_SIZE_MAX = 1024 * 1024;
-const TEXT_FIELDS = new Map([["text", "text"], ["reasoning", "text"], ["tool_call", "arguments"]]);
+const TEXT_FIELDS = new Map([
+  ["text", "text"],
+  ["reasoning", "text"],
+  ["tool_call", "arguments"],
+]);
 
 /** A part, or a chunk that is sent as it is. */
 export type Output = { part: Part } | { chunk: Fields; step?: number };
@@ -84,7 +88,10 @@ export class Outbox {
     if ("step" in output && !output.chunk.part) return ["renew", output.chunk];
     this.#size -= sizeOf(output);
     this.sentChunks += 1;
-    return ["stream_chunk", { ...("chunk" in output ? output.chunk : chunkOf(output.part)), idempotency_key: String(this.sentChunks) }];
+    return [
+      "stream_chunk",
+      { ...("chunk" in output ? output.chunk : chunkOf(output.part)), idempotency_key: String(this.sentChunks) },
+    ];
   }
 
   acknowledge(): void {

@@ -144,7 +144,10 @@ export class Replay {
       scope.hasDropped = true;
     } else if (scope.openOperations > 0) {
       throw new Fatal("a write outside a step cannot be ordered while parallel branches run: move it into a step");
-    } else if (this.#writer === scope || scope.path.every(({ openOperations, held }) => openOperations <= 1 && held.length === 0)) {
+    } else if (
+      this.#writer === scope ||
+      scope.path.every(({ openOperations, held }) => openOperations <= 1 && held.length === 0)
+    ) {
       this.#writer = scope;
       this.outbox.add(output);
     } else {
@@ -216,6 +219,8 @@ export class Replay {
 
   #checkMark({ isReplaying, key }: Scope): void {
     if (!isReplaying) return;
-    throw new Fatal(`the replay did not reach ${this.#marks[key]}, as an earlier attempt did: put what differs between runs into a step`);
+    throw new Fatal(
+      `the replay did not reach ${this.#marks[key]}, as an earlier attempt did: put what differs between runs into a step`,
+    );
   }
 }

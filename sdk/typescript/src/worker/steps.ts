@@ -7,7 +7,9 @@ import { checkedJson, ChildFailed, Fatal, Retry } from "./errors.js";
 
 /** By name. A class of the application is known only where a step has thrown it before. */
 const errorPrototypes = new Map<unknown, object>(
-  [TypeError, RangeError, SyntaxError, Fatal, Retry, ChildFailed, ...Object.values(clientErrors)].map(({ name, prototype }) => [name, prototype]),
+  [TypeError, RangeError, SyntaxError, Fatal, Retry, ChildFailed, ...Object.values(clientErrors)].map(
+    ({ name, prototype }) => [name, prototype],
+  ),
 );
 
 export function runStep(attempt: Attempt, name: string, work: () => unknown): Promise<unknown> {
@@ -37,5 +39,8 @@ function record(thrown: unknown): Fields {
 }
 
 function restore({ class: name, ...fields }: Fields): Error {
-  return Object.setPrototypeOf(Object.assign(new Error(), fields), errorPrototypes.get(name) ?? Error.prototype) as Error;
+  return Object.setPrototypeOf(
+    Object.assign(new Error(), fields),
+    errorPrototypes.get(name) ?? Error.prototype,
+  ) as Error;
 }

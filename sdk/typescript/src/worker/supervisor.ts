@@ -33,11 +33,15 @@ async function outcomeOf(attempt: Attempt, handler: () => Promise<unknown>): Pro
   let returned: Outcome | undefined;
   let isParked = false;
   const settle = (outcome: Outcome): void => {
-    if (isParked && "output" in outcome) console.warn(`task ${task.id}: the handler went on after it was parked; its result is ignored`);
+    if (isParked && "output" in outcome)
+      console.warn(`task ${task.id}: the handler went on after it was parked; its result is ignored`);
     returned = outcome;
     changed.notify();
   };
-  inSpan(task, attempt.signal, handler).then((output) => settle({ output }), (error: unknown) => settle({ error }));
+  inSpan(task, attempt.signal, handler).then(
+    (output) => settle({ output }),
+    (error: unknown) => settle({ error }),
+  );
   while (!attempt.hasEnded) {
     // Steps of other branches may commit first, or the next try would repeat them.
     if (returned && !replay.isWorking) {
@@ -96,5 +100,9 @@ async function fail(attempt: Attempt, error: unknown, retry: boolean): Promise<v
     attempt.replay.prepareRetry(error);
     await attempt.send("renew", { checkpoint: attempt.replay.checkpointWithoutStep });
   }
-  await attempt.send("fail", { error: describe(error), retry, retry_in_ms: error instanceof Retry ? asDelay(error.afterMs) : undefined });
+  await attempt.send("fail", {
+    error: describe(error),
+    retry,
+    retry_in_ms: error instanceof Retry ? asDelay(error.afterMs) : undefined,
+  });
 }

@@ -19,7 +19,13 @@ export interface QuestionOptions<Answer> {
 }
 
 /** A value as it comes back from JSON: a `Date`, for one, is a string. */
-export type Stored<T> = 0 extends 1 & T ? T : T extends { toJSON(): infer Form } ? Form : T extends object ? { [Name in keyof T]: Stored<T[Name]> } : T;
+export type Stored<T> = 0 extends 1 & T
+  ? T
+  : T extends { toJSON(): infer Form }
+    ? Form
+    : T extends object
+      ? { [Name in keyof T]: Stored<T[Name]> }
+      : T;
 
 /** After a wait or a lost worker the handler runs again from its top, so code outside `step` may run twice. */
 export interface WorkerTask<Input = Json> {
@@ -42,7 +48,11 @@ export interface WorkerTask<Input = Json> {
   /** The earlier turns and this turn's message. */
   history: () => Promise<History>;
   /** Runs a function once; a replay gets its result, which must be JSON. */
-  step: <Result, Args extends unknown[]>(name: string, work: (...args: Args) => Result, ...args: Args) => Promise<Stored<Awaited<Result>>>;
+  step: <Result, Args extends unknown[]>(
+    name: string,
+    work: (...args: Args) => Result,
+    ...args: Args
+  ) => Promise<Stored<Awaited<Result>>>;
   /** Asks for consent: to the tool call whose id is `call`, or else to one that this writes. */
   approve: (prompt: string, options?: QuestionOptions<boolean> & { call?: string }) => Promise<boolean>;
   ask: <Answer = Json>(prompt: string, options?: QuestionOptions<Answer> & { schema?: object }) => Promise<Answer>;
@@ -82,7 +92,8 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     user: external_client ?? null,
     claims: claims ?? {},
     signal: attempt.signal,
-    write: (text) => ((text ?? "") === "" ? Promise.resolve() : attempt.write({ part: { type: "text", text: checkedText(text) } })),
+    write: (text) =>
+      (text ?? "") === "" ? Promise.resolve() : attempt.write({ part: { type: "text", text: checkedText(text) } }),
     part: (part) => attempt.write({ part: checkedPart(part) }),
     history: async () => {
       const turns = await attempt.api.turns(`${pathOf("tasks", id)}/history`);
@@ -104,9 +115,15 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
  * A handler's output. If it yields, each item is written. Not `for await`, which drops what a generator returns.
  * @internal
  */
-export async function outputOf(result: unknown, signal: AbortSignal, write: (item: unknown) => Promise<void>): Promise<unknown> {
+export async function outputOf(
+  result: unknown,
+  signal: AbortSignal,
+  write: (item: unknown) => Promise<void>,
+): Promise<unknown> {
   const isGenerator = Object.prototype.toString.call(result) === "[object Generator]";
-  const iterator = isGenerator ? (result as Iterator<unknown>) : (result as Partial<AsyncIterable<unknown>> | null)?.[Symbol.asyncIterator]?.();
+  const iterator = isGenerator
+    ? (result as Iterator<unknown>)
+    : (result as Partial<AsyncIterable<unknown>> | null)?.[Symbol.asyncIterator]?.();
   if (!iterator) return result;
   try {
     for (;;) {

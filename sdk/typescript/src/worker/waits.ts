@@ -14,16 +14,26 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 
 function digest(value: unknown): string {
   const sorted = (_: string, item: unknown): unknown => {
-    return isFields(item) ? Object.fromEntries(Object.keys(item).sort().map((name) => [name, item[name]])) : item;
+    return isFields(item)
+      ? Object.fromEntries(
+          Object.keys(item)
+            .sort()
+            .map((name) => [name, item[name]]),
+        )
+      : item;
   };
-  return createHash("sha256").update(JSON.stringify(value ?? null, sorted)).digest("hex").slice(0, 24);
+  return createHash("sha256")
+    .update(JSON.stringify(value ?? null, sorted))
+    .digest("hex")
+    .slice(0, 24);
 }
 
 export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields): Promise<unknown> {
   const asked = digest(question);
   const name = asText(id || asked);
   return attempt.operation(`question:${name}`, async (scope, entry) => {
-    if (entry && entry.digest !== asked) throw new Fatal(`the question '${name}' differs from the one that an earlier attempt asked under this id`);
+    if (entry && entry.digest !== asked)
+      throw new Fatal(`the question '${name}' differs from the one that an earlier attempt asked under this id`);
     const writesCall = question.kind === "approval" && !question.call;
     const call = `approval_${digest([attempt.task.id, scope.key])}`;
     if (writesCall) question.call = call;
@@ -34,11 +44,18 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields): P
     }
     let { answer } = entry;
     if (!answer) {
-      answer = await awaitAnswer(attempt, scope, entry, { ...question, id: entry.question, ends_step: false }, timeoutMs);
+      answer = await awaitAnswer(
+        attempt,
+        scope,
+        entry,
+        { ...question, id: entry.question, ends_step: false },
+        timeoutMs,
+      );
       const part = { type: "tool_result", call, ...(answer.value ? { output: "approved" } : { denied: true }) };
       await attempt.commit(scope, { ...entry, answer }, writesCall ? part : undefined);
     }
-    if ("error" in answer) throw new Fatal(`the question '${name}' was answered with an error: ${asText(answer.error)}`);
+    if ("error" in answer)
+      throw new Fatal(`the question '${name}' was answered with an error: ${asText(answer.error)}`);
     return structuredClone(answer.value);
   });
 }
@@ -50,7 +67,13 @@ function unusedId({ questionIds }: Attempt, name: string): string {
   return id;
 }
 
-async function awaitAnswer(attempt: Attempt, scope: Scope, entry: Entry, question: Fields, timeoutMs: unknown): Promise<Part> {
+async function awaitAnswer(
+  attempt: Attempt,
+  scope: Scope,
+  entry: Entry,
+  question: Fields,
+  timeoutMs: unknown,
+): Promise<Part> {
   try {
     await attempt.send("renew", { questions: [question], expires_ms: timeoutMs });
     await attempt.wait(scope, { question }, `question:${entry.question}`);
@@ -67,7 +90,13 @@ async function awaitAnswer(attempt: Attempt, scope: Scope, entry: Entry, questio
   }
 }
 
-const taskPart = ({ id, capability, status }: TaskView): Part => ({ type: "task", id, task_id: id, name: capability, status });
+const taskPart = ({ id, capability, status }: TaskView): Part => ({
+  type: "task",
+  id,
+  task_id: id,
+  name: capability,
+  status,
+});
 
 export function call(attempt: Attempt, target: string, input: unknown, { id, ...fields }: Fields): Promise<unknown> {
   const { api } = attempt;

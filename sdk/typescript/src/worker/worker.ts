@@ -21,7 +21,8 @@ export interface WorkerOptions extends ConnectionOptions {
 
 /** A branch that nobody awaits any more is interrupted too. That must not end the process, as all else does. */
 function onUnhandledRejection(reason: unknown): void {
-  const isInterruption = reason instanceof Interrupted || (reason instanceof Error && reason.cause instanceof Interrupted);
+  const isInterruption =
+    reason instanceof Interrupted || (reason instanceof Error && reason.cause instanceof Interrupted);
   if (!isInterruption && process.listenerCount("unhandledRejection") === 1) throw reason;
 }
 
@@ -41,7 +42,8 @@ export class Worker {
   task<Input = Json>(capability: string, options: { slots?: number }, handler: Handler<Input>): this;
   task(capability: string, ...rest: [Handler] | [{ slots?: number }, Handler]): this {
     const [{ slots = 10 }, handler] = rest.length === 1 ? [{}, ...rest] : rest;
-    if (typeof handler !== "function") throw new TypeError('give a capability and its handler, as in worker.task("support", handler)');
+    if (typeof handler !== "function")
+      throw new TypeError('give a capability and its handler, as in worker.task("support", handler)');
     if (!Number.isInteger(slots) || slots < 1) throw new RangeError("slots must be a positive integer");
     if (this.#registrations.has(capability)) throw new TypeError(`"${capability}" has a handler already`);
     this.#registrations.set(capability, { capability, slots, handler });
@@ -104,12 +106,20 @@ export class Worker {
 
   /** Returns the agent's id. */
   async #register(api: Api): Promise<string> {
-    if (this.#registrations.size === 0) throw new MusterError("Add a handler with worker.task(…) before the worker runs.", "no_handler");
+    if (this.#registrations.size === 0)
+      throw new MusterError("Add a handler with worker.task(…) before the worker runs.", "no_handler");
     try {
-      return (await api.request<{ id: string }>("PUT", "/api/v1/agents/me", { add_capabilities: [...this.#registrations.keys()] })).id;
+      return (
+        await api.request<{ id: string }>("PUT", "/api/v1/agents/me", {
+          add_capabilities: [...this.#registrations.keys()],
+        })
+      ).id;
     } catch (error) {
       if (!(error instanceof MusterError && ["not_found", "forbidden"].includes(error.code))) throw error;
-      throw new Unauthorized("Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`.", error.code);
+      throw new Unauthorized(
+        "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`.",
+        error.code,
+      );
     }
   }
 
@@ -120,7 +130,11 @@ export class Worker {
   async #drainWhenStopped(consumers: Consumer[]): Promise<void> {
     await this.#untilStop(1);
     const drained = Promise.all(consumers.map((consumer) => consumer.drain()));
-    await Promise.race([drained, this.#untilStop(2), sleep(this.#options.drainTimeoutMs ?? 25_000, undefined, { ref: false })]);
+    await Promise.race([
+      drained,
+      this.#untilStop(2),
+      sleep(this.#options.drainTimeoutMs ?? 25_000, undefined, { ref: false }),
+    ]);
     for (const consumer of consumers) consumer.releaseAll();
     await Promise.race([drained, sleep(RELEASE_MS, undefined, { ref: false })]);
   }

@@ -1,6 +1,13 @@
 // A project as it is written for the hosted platform: TypeScript, decorators, a bundler's imports, a default export.
 
-import { callable, getAgentByName, routeAgentRequest, type Connection, type StreamingResponse, type Task } from "agents";
+import {
+  callable,
+  getAgentByName,
+  routeAgentRequest,
+  type Connection,
+  type StreamingResponse,
+  type Task,
+} from "agents";
 import { Base, type Env } from "@lib/base";
 import { Step } from "./lib/step";
 
@@ -38,5 +45,6 @@ export class Tally extends Base<{ total: number }> {
 }
 
 export default {
-  fetch: async (request: Request, env: Env) => (await routeAgentRequest(request, env)) ?? new Response(null, { status: 404 }),
+  fetch: async (request: Request, env: Env) =>
+    (await routeAgentRequest(request, env)) ?? new Response(null, { status: 404 }),
 };

@@ -16,17 +16,23 @@ import { decode, encode } from "./values.js";
 const ROOT = 0;
 const ERROR_LENGTH_MAX = 256 * 1024;
 
-type Head = ["call", id: number, target: number, path: string[]] | ["return" | "throw" | "release" | "chunk" | "end" | "taken", id: number];
+type Head =
+  | ["call", id: number, target: number, path: string[]]
+  | ["return" | "throw" | "release" | "chunk" | "end" | "taken", id: number];
 /** It calls `finish` with the result in the callee's scope, to which references in the result belong. */
 type Serve = (path: string[], args: unknown[] | undefined, finish: (result: unknown) => Promise<void>) => Promise<void>;
 
 export function disconnected(code: number, reason: string): Error {
-  return Object.assign(new Error(`Network connection lost: ${reason || code}`), { retryable: code !== 1009, overloaded: code === 1013 });
+  return Object.assign(new Error(`Network connection lost: ${reason || code}`), {
+    retryable: code !== 1009,
+    overloaded: code === 1013,
+  });
 }
 
 /** Whatever was thrown arrives as an error, and always fits into a message. */
 export function writeError(thrown: unknown): string {
-  const error = thrown instanceof Error ? thrown : Object.assign(new Error(errorText(thrown)), isPlain(thrown) && thrown);
+  const error =
+    thrown instanceof Error ? thrown : Object.assign(new Error(errorText(thrown)), isPlain(thrown) && thrown);
   const text = serialize(error);
   return text.length <= ERROR_LENGTH_MAX ? text : serialize(new Error(errorText(error)));
 }
@@ -155,7 +161,11 @@ export class Session {
   #decodeResult(text: string): unknown {
     const { value, stubs } = this.#decode(text, throughInputGate);
     if (typeof value !== "object" || value === null) return value;
-    return Object.defineProperty(value, Symbol.dispose, { value: () => stubs.forEach(dispose), configurable: true, writable: true });
+    return Object.defineProperty(value, Symbol.dispose, {
+      value: () => stubs.forEach(dispose),
+      configurable: true,
+      writable: true,
+    });
   }
 
   readonly #exportTarget = (target: object): number => {
@@ -173,7 +183,10 @@ export class Session {
     };
     this.#exports.set(id, sender);
     const pumping = sender.pump((chunk) => this.#exports.has(id) && this.#send(["chunk", id], chunk));
-    (currentScope().actor?.unlessAborted(pumping) ?? pumping).then(() => end(), (error: unknown) => end(writeError(error)));
+    (currentScope().actor?.unlessAborted(pumping) ?? pumping).then(
+      () => end(),
+      (error: unknown) => end(writeError(error)),
+    );
     return id;
   };
 
@@ -186,13 +199,20 @@ export class Session {
 
   readonly #importTarget = (id: number): object => {
     this.#imports.set(id, undefined);
-    return referenceStub((path, args) => this.#call(id, path, args), () => this.#releaseImport(id));
+    return referenceStub(
+      (path, args) => this.#call(id, path, args),
+      () => this.#releaseImport(id),
+    );
   };
 
   #importStream(id: number, gate: Gate): ReadableStream {
     const receiver = new StreamReceiver();
     this.#imports.set(id, receiver);
-    return receiver.stream(gate, (bytes) => this.#send(["taken", id], String(bytes)), () => this.#releaseImport(id));
+    return receiver.stream(
+      gate,
+      (bytes) => this.#send(["taken", id], String(bytes)),
+      () => this.#releaseImport(id),
+    );
   }
 
   #releaseImport(id: number): void {

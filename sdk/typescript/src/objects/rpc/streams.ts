@@ -22,7 +22,8 @@ export class StreamSender {
   /** Resolves at the stream's end. */
   async pump(send: (chunk: string) => void): Promise<void> {
     for (let next; !(next = await this.#reader.read()).done; ) {
-      if (!ArrayBuffer.isView(next.value) && !(next.value instanceof ArrayBuffer)) throw new TypeError("This ReadableStream did not return bytes.");
+      if (!ArrayBuffer.isView(next.value) && !(next.value instanceof ArrayBuffer))
+        throw new TypeError("This ReadableStream did not return bytes.");
       const bytes = toBuffer(next.value);
       for (let at = 0; at < bytes.length; at += CHUNK_BYTES_MAX) {
         while (this.#ahead >= WINDOW_BYTES) await (this.#room = new Deferred()).promise;
@@ -62,7 +63,9 @@ export class StreamReceiver {
   /** The receiver does not refer to it, so a stream that nobody reads is collected and released. */
   stream(gate: Gate, onTaken: (bytes: number) => void, release: () => void): ReadableStream<Uint8Array> {
     const pull = async (controller: ReadableStreamDefaultController<Uint8Array>) => {
-      await gate(this.#chunks.length === 0 && !this.#ending ? (this.#more = new Deferred()).promise : Promise.resolve());
+      await gate(
+        this.#chunks.length === 0 && !this.#ending ? (this.#more = new Deferred()).promise : Promise.resolve(),
+      );
       const chunk = this.#chunks.shift();
       if (!chunk) return this.#ending?.error === undefined ? controller.close() : controller.error(this.#ending.error);
       this.#unreported += chunk.length;

@@ -14,7 +14,10 @@ export class RpcPromise {}
 export class ServiceStub {}
 export class RpcStub {
   constructor(target: object) {
-    return referenceStub((path, args) => promised(() => access(target, path, args)), () => dispose(target));
+    return referenceStub(
+      (path, args) => promised(() => access(target, path, args)),
+      () => dispose(target),
+    );
   }
 }
 
@@ -29,7 +32,8 @@ function member(invoke: Invoke, path: string[]): unknown {
     getPrototypeOf: () => RpcPromise.prototype,
     apply: (_target, _this, args: unknown[]) => pipelined(invoke(path, args)),
     get(_target, name) {
-      if (name === "then" || name === "catch" || name === "finally") return (...handlers: []) => invoke(path)[name as "then"](...handlers);
+      if (name === "then" || name === "catch" || name === "finally")
+        return (...handlers: []) => invoke(path)[name as "then"](...handlers);
       if (name === Symbol.dispose) return () => void invoke(path).then(dispose, () => undefined);
       return typeof name === "string" ? member(invoke, [...path, name]) : undefined;
     },
@@ -43,11 +47,16 @@ function pipelined(result: Promise<unknown>): unknown {
 
 /** @param local Has the members that stay on this side. If it is a function, the stub can be called. */
 export function stubOf(invoke: Invoke, local: object): object {
-  const isLocal = (name: string) => (typeof local === "function" ? name === "dup" : Object.hasOwn(local, name)) || name in Object.prototype || name === "then" || name === "toJSON";
+  const isLocal = (name: string) =>
+    (typeof local === "function" ? name === "dup" : Object.hasOwn(local, name)) ||
+    name in Object.prototype ||
+    name === "then" ||
+    name === "toJSON";
   const stub = new Proxy(local, {
     getPrototypeOf: () => (typeof local === "function" ? RpcStub : ServiceStub).prototype,
     apply: (_target, _this, args: unknown[]) => pipelined(invoke([], args)),
-    get: (_target, name): unknown => (typeof name === "symbol" || isLocal(name) ? Reflect.get(local, name) : member(invoke, [name])),
+    get: (_target, name): unknown =>
+      typeof name === "symbol" || isLocal(name) ? Reflect.get(local, name) : member(invoke, [name]),
   });
   invokers.set(stub, invoke);
   return stub;
@@ -64,14 +73,19 @@ export function referenceStub(invoke: Invoke, release: () => void): object {
       if (!isDisposed && (count -= 1) === 0 && releaseWhenCollected.unregister(invoke)) release();
       isDisposed = true;
     };
-    const invokeUnlessDisposed: Invoke = (path, args) => (isDisposed ? Promise.reject(new Error("RPC stub used after being disposed.")) : invoke(path, args));
-    return stubOf(invokeUnlessDisposed, Object.assign(() => undefined, { dup, [Symbol.dispose]: disposeOnce }));
+    const invokeUnlessDisposed: Invoke = (path, args) =>
+      isDisposed ? Promise.reject(new Error("RPC stub used after being disposed.")) : invoke(path, args);
+    return stubOf(
+      invokeUnlessDisposed,
+      Object.assign(() => undefined, { dup, [Symbol.dispose]: disposeOnce }),
+    );
   };
   return dup();
 }
 
 /** The same target under a reference that can be disposed of separately. */
-export const retain = (target: object): object => (isStub(target) && typeof target === "function" ? (target as unknown as { dup(): object }).dup() : target);
+export const retain = (target: object): object =>
+  isStub(target) && typeof target === "function" ? (target as unknown as { dup(): object }).dup() : target;
 
 export function dispose(value: unknown): void {
   (value as Partial<Disposable> | undefined)?.[Symbol.dispose]?.();

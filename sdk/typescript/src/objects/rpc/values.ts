@@ -49,12 +49,22 @@ function writableOf(writer: Writer): WritableStream {
 
 export function encode(root: unknown, { exportTarget, exportStream }: Exporter): string {
   return serialize(root, {
-    Target: (value) => ((typeof value === "function" && !(value instanceof RpcPromise)) || value instanceof RpcTarget || isStub(value)) && exportTarget(value as object),
+    Target: (value) =>
+      ((typeof value === "function" && !(value instanceof RpcPromise)) ||
+        value instanceof RpcTarget ||
+        isStub(value)) &&
+      exportTarget(value as object),
     Readable: (value) => value instanceof ReadableStream && exportStream(value),
     Writable: (value) => value instanceof WritableStream && exportTarget(new Writer(value)),
     Headers: (value) => value instanceof Headers && [...value],
-    Request: (value) => value instanceof Request && [value.url, { method: value.method, headers: value.headers, redirect: value.redirect, body: value.body }],
-    Response: (value) => value instanceof Response && value.status !== 101 && [value.body, { ...headOf(value), statusText: value.statusText, encodeBody: "manual" }],
+    Request: (value) =>
+      value instanceof Request && [
+        value.url,
+        { method: value.method, headers: value.headers, redirect: value.redirect, body: value.body },
+      ],
+    Response: (value) =>
+      value instanceof Response &&
+      value.status !== 101 && [value.body, { ...headOf(value), statusText: value.statusText, encodeBody: "manual" }],
   });
 }
 
